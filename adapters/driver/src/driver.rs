@@ -157,7 +157,7 @@ struct End<N: Drivable> {
 #[derive(Default)]
 struct Timers {
     due: BTreeMap<Instant, Vec<oneshot::Sender<()>>>,
-    /// The number of further timers after which the cancelled ones are removed.
+    /// The number of timers that may still be added before the next sweep removes the cancelled ones.
     until_sweep: usize,
 }
 
@@ -364,7 +364,7 @@ impl<N: Drivable, I: Io> Driver<N, I> {
     fn act(&mut self, now: Instant) -> bool {
         if self.retry_at.is_none() {
             for task in mem::take(&mut self.deferred) {
-                self.start(task, now);
+                self.start_task(task, now);
             }
         }
 
@@ -384,7 +384,7 @@ impl<N: Drivable, I: Io> Driver<N, I> {
                 Action::Run(queue, job) => {
                     let task = self.task_for(queue, job);
                     self.running_tasks += 1;
-                    self.start(task, now);
+                    self.start_task(task, now);
                 }
                 Action::Show(view) => self.end.shared.state.update(|state| state.view = *view),
                 Action::Stopped(reason) => self.end.reason = Some(reason),
@@ -404,7 +404,8 @@ impl<N: Drivable, I: Io> Driver<N, I> {
         Task { queue, run: Box::new(run) }
     }
 
-    fn start(&mut self, task: Task, now: Instant) {
+    /// Passes a task to a thread, or defers the task if no thread can be started.
+    fn start_task(&mut self, task: Task, now: Instant) {
         if let Err(task) = self.io.run(task) {
             warn!(code = "Q303", "cannot start a thread; trying again");
             self.deferred.push(task);

@@ -289,7 +289,8 @@ impl Network {
         encode: impl FnOnce(&mut Vec<u8>) -> Result<(), BufferFull>,
     ) {
         let Self { local, limits, metrics, peers, connections, cuts, .. } = self;
-        let Some(peer) = peers.get_mut(&to).filter(|_| !cuts.contains(&to)) else {
+        let peer = if cuts.contains(&to) { None } else { peers.get_mut(&to) };
+        let Some(peer) = peer else {
             metrics.dropped_unreachable.add(1);
             return;
         };

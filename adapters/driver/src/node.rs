@@ -184,10 +184,12 @@ impl<S: Service> RawNode<S> {
         match control {
             Control::Inspect(inspect) => inspect(self.machine.machine()),
             Control::FreeStorage => self.machine.free_storage(self.now),
-            Control::Operate(operation, reply) => self.ask(Request::Operation(operation), Some(reply)),
-            Control::Transfer(to) => self.ask(Request::Transfer(to), None),
-            Control::HandOver(reply) => self.ask(Request::HandOver, Some(reply)),
-            Control::Report(fact) => self.ask(Request::Fact(fact), None),
+            Control::Operate(operation, reply) => {
+                self.request_cluster(Request::Operation(operation), Some(reply))
+            }
+            Control::Transfer(to) => self.request_cluster(Request::Transfer(to), None),
+            Control::HandOver(reply) => self.request_cluster(Request::HandOver, Some(reply)),
+            Control::Report(fact) => self.request_cluster(Request::Fact(fact), None),
             Control::Cut(peer, is_cut) => self.outputs.network.set_cut(self.address_id(peer), is_cut),
             Control::Shutdown => self.shut_down(),
             Control::Kill => self.stop(StopReason::Killed),
@@ -196,7 +198,7 @@ impl<S: Service> RawNode<S> {
     }
 
     /// Passes a request to the cluster. The `reply` is answered when the request completes.
-    fn ask(
+    fn request_cluster(
         &mut self,
         request: Request<<S::Machine as Machine>::Request>,
         reply: Option<Reply<Result<(), Reason>>>,
@@ -204,7 +206,7 @@ impl<S: Service> RawNode<S> {
         let is_hand_over = matches!(request, Request::HandOver);
         let ticket = match request {
             // The last running node of a cluster has no peer that could take over, so it must not wait.
-            Request::HandOver if !self.has_peer() => Ok(Ticket::Done),
+            Request::HandOver if !self.has_connected_peer() => Ok(Ticket::Done),
             request => self.machine.request(self.now, request),
         };
 
@@ -377,7 +379,7 @@ impl<S: Service> RawNode<S> {
             self.disk = Some(space);
             self.outputs.has_changed = true;
         }
-        self.ask(Request::Fact(Fact::DiskSpace(space)), None);
+        self.request_cluster(Request::Fact(Fact::DiskSpace(space)), None);
     }
 
     fn on_snapshot(&mut self, result: SnapshotResult<'_>) -> Result<(), StopReason> {
@@ -398,7 +400,7 @@ impl<S: Service> RawNode<S> {
             if self.machine.deadline().is_some_and(|deadline| deadline <= self.now) {
                 self.machine.handle(self.now, Input::Wake);
             }
-            match self.drain(read_clock) {
+            match self.poll_machine(read_clock) {
                 Ok(has_entries_left) => has_more = has_entries_left,
                 Err(reason) => self.stop(reason),
             }
@@ -420,9 +422,9 @@ impl<S: Service> RawNode<S> {
 
     /// Carries out the outputs of the machine, and lets it apply entries one by one. Returns true if entries
     /// are left for the next step.
-    fn drain(&mut self, read_clock: impl Fn() -> Instant) -> Result<bool, StopReason> {
+    fn poll_machine(&mut self, read_clock: impl Fn() -> Instant) -> Result<bool, StopReason> {
         let until = self.now.after(APPLY_TIME);
-        for turn in 0..MAX_APPLIED {
+        for applied_entries in 0..MAX_APPLIED {
             while let Some(output) = self.machine.poll() {
                 self.outputs.carry_out(output)?;
             }
@@ -446,7 +448,7 @@ impl<S: Service> RawNode<S> {
             // Messages are sent only between steps. A leader that applied a long series of slow commands in
             // one step would send no heartbeat meanwhile, and its followers would start an election.
             // Rule node.apply.pace: A slow machine does not hold back the messages of its node.
-            if turn > 0 && !S::HAS_STATE && read_clock() >= until {
+            if applied_entries > 0 && !S::HAS_STATE && read_clock() >= until {
                 break;
             }
         }
@@ -584,7 +586,7 @@ impl<S: Service> RawNode<S> {
         self.outputs.store.queued_bytes() >= self.limits.storage_bytes
     }
 
-    fn has_peer(&self) -> bool {
+    fn has_connected_peer(&self) -> bool {
         self.outputs.network.connected_peers().next().is_some()
     }
 

@@ -82,8 +82,9 @@ pub struct TransactionSettings<T> {
 
 /// The settings of [`Transactions`].
 impl<T: Resource, R: Spawn> Builder<T, R> {
-    /// The prepared transactions of this resource, and the requests of this node, beyond which others wait.
-    /// The database has to allow as many. The default is 100, and the most is 4,096.
+    /// Limits the prepared transactions of this resource, and also the requests that this node has in
+    /// progress. Further ones wait. The database has to allow as many prepared transactions. The default is
+    /// 100, and the most is 4,096.
     pub fn max_transactions(mut self, count: u32) -> Self {
         self.own.limits.branches = count.clamp(1, MAX_BRANCHES as u32);
         self
@@ -321,17 +322,19 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     }
 
     /// Refuses further transactions, finishes those of this node and of its resource, and shuts the replica
-    /// down. It leaves to its next start what takes more than twice the timeout, or finds no majority.
+    /// down. A transaction is left for the next start if it takes more than twice the timeout, or if there is
+    /// no majority.
     ///
     /// # Errors
     /// As [`Replica::shutdown`].
     pub fn shutdown(&self) -> BoxFuture<'static, Result<(), Error>> {
         let worker = self.worker();
         Box::pin(async move {
-            // The node does this itself. A caller that gave up halfway would leave it closed, and running.
+            // The shutdown runs on the task of the node. In the caller's future it could be dropped halfway,
+            // and the node would keep running while it refuses transactions.
             let this = Arc::clone(&worker);
             worker.node.tasks().spawn(Box::pin(async move {
-                this.finish().await;
+                this.finish_transactions().await;
                 let _ = this.handle.shutdown().await;
             }));
             replica::unless_shut_down(worker.node.stopped().await)

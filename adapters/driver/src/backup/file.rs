@@ -257,10 +257,10 @@ pub fn open_blocks<'f, F: Read + 'f>(
 
 fn decrypt<'f>(file: impl Read + 'f, key: Option<&BackupKey>) -> io::Result<Box<dyn Read + 'f>> {
     let mut file = BufReader::new(file);
-    let start = file.fill_buf()?;
-    let is_encrypted = start.starts_with(MAGIC);
+    let first_bytes = file.fill_buf()?;
+    let is_encrypted = first_bytes.starts_with(MAGIC);
     // A file that ends within the magic bytes of LZ4 counts as a truncated backup.
-    let is_plain = start.starts_with(&LZ4_MAGIC[..start.len().min(LZ4_MAGIC.len())]);
+    let is_plain = first_bytes.starts_with(&LZ4_MAGIC[..first_bytes.len().min(LZ4_MAGIC.len())]);
     if !is_encrypted && !is_plain {
         return Err(io::Error::new(ErrorKind::InvalidData, "it is not a backup of quorate"));
     }

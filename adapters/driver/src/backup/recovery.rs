@@ -41,16 +41,16 @@ pub(crate) struct Survivor {
     pub(crate) reader: DiskReader,
     pub(crate) identity: Identity,
     /// The groups in which the state of this node has differed from that of other nodes.
-    doubted: Vec<GroupId>,
-    unwrap: Unwrap,
+    divergent_groups: Vec<GroupId>,
+    extract_record: ExtractRecord,
 }
 
 /// Extracts the record of a group from a record of the machine that contains the group.
-type Unwrap = fn(&[u8]) -> Result<&[u8], Malformed>;
+type ExtractRecord = fn(&[u8]) -> Result<&[u8], Malformed>;
 
 impl Survivor {
     fn is_trusted(&self, group: GroupId) -> bool {
-        !self.doubted.contains(&group)
+        !self.divergent_groups.contains(&group)
     }
 
     /// Fails if the state of this node has differed in the group, and another survivor's state has not. Only
@@ -95,7 +95,7 @@ impl Survivor {
                 let decoded = StoredRecord::decode(&stored).map_err(StorageError::new)?;
                 let StoredRecord::Machine(record) = decoded else { continue };
 
-                let record = (self.unwrap)(record).map_err(StorageError::new)?;
+                let record = (self.extract_record)(record).map_err(StorageError::new)?;
                 let entries = SnapshotResult::Entries { group, record };
                 log.handle_snapshot_result(Instant::default(), entries).map_err(StorageError::new)?;
             }
@@ -108,7 +108,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Survivors<Replicated<A, S, SESSIONS, REPLIES>>
 {
     /// Reads the directories of nodes that ran the machine `M`. `split` divides that machine into its groups,
-    /// and `unwrap` extracts the record of a group from a record of `M`.
+    /// and `extract_record` extracts the record of a group from a record of `M`.
     ///
     /// For each group, this keeps the most up-to-date log, which would win an election. Among equal logs, it
     /// prefers that of a node whose state has not differed.
@@ -120,7 +120,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     pub fn read<M: DurableMachine, I: IntoIterator<Item = (GroupId, Replicated<A, S, SESSIONS, REPLIES>)>>(
         directories: &[PathBuf],
         split: impl Fn(M) -> I,
-        unwrap: Unwrap,
+        extract_record: ExtractRecord,
         settings: impl Fn(&Identity) -> M::Settings,
     ) -> Result<Self, StorageError> {
         let mut nodes = Vec::<Rc<Survivor>>::new();
@@ -131,7 +131,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         for directory in directories {
             let unreadable =
                 |error| StorageError::new(format!("cannot read {}: {error}", directory.display()));
-            let (node, machine) = read_node(directory, unwrap, &settings).map_err(unreadable)?;
+            let (node, machine) = read_node(directory, extract_record, &settings).map_err(unreadable)?;
             if nodes.iter().any(|other| other.identity.cluster != node.identity.cluster) {
                 return Err(StorageError::new("the directories belong to different clusters"));
             }
@@ -143,8 +143,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
                 let rank = |log: &Replicated<A, S, SESSIONS, REPLIES>, node: &Survivor| {
                     (log.last_entry(), node.is_trusted(group))
                 };
-                let best = groups.get(&group).map(|(log, node, _): &(_, Rc<Survivor>, _)| rank(log, node));
-                if best < Some(rank(&log, &node)) {
+                let best_rank =
+                    groups.get(&group).map(|(log, node, _): &(_, Rc<Survivor>, _)| rank(log, node));
+                if best_rank < Some(rank(&log, &node)) {
                     groups.insert(group, (log, Rc::clone(&node), None));
                 }
             }
@@ -204,7 +205,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 /// Reads a data directory, and restores the machine from its records. No snapshot is loaded yet.
 fn read_node<M: DurableMachine>(
     directory: &Path,
-    unwrap: Unwrap,
+    extract_record: ExtractRecord,
     settings: impl FnOnce(&Identity) -> M::Settings,
 ) -> Result<(Rc<Survivor>, M), StorageError> {
     let reader = DiskReader::open(directory)?;
@@ -216,12 +217,12 @@ fn read_node<M: DurableMachine>(
         Some(IdentityFile::Empty { .. }) | None => None,
     };
     let mut machine_records = Vec::new();
-    let mut doubted = Vec::new();
+    let mut divergent_groups = Vec::new();
     for record in &records {
         match StoredRecord::decode(record).map_err(StorageError::new)? {
             StoredRecord::Machine(record) => machine_records.push(record),
             StoredRecord::Node(record) => {
-                doubted = record.doubted_groups().collect();
+                divergent_groups = record.doubted_groups().collect();
                 identity = Some(record.identity);
             }
             // The new cluster has other members.
@@ -236,7 +237,8 @@ fn read_node<M: DurableMachine>(
     let machine =
         M::restore(&settings(&identity), 1, Instant::default(), stored).map_err(StorageError::new)?;
 
-    let node = Rc::new(Survivor { directory: directory.into(), reader, identity, doubted, unwrap });
+    let node =
+        Rc::new(Survivor { directory: directory.into(), reader, identity, divergent_groups, extract_record });
     Ok((node, machine))
 }
 

@@ -34,8 +34,8 @@ pub trait Runtime: Sized + 'static {
         random_seed()
     }
 
-    /// Binds an address, and may block. Returns `None` if the connections of this runtime are not those of
-    /// the system.
+    /// Binds an address, and may block. Returns the listener, or `None` if this runtime does not use the
+    /// sockets of the operating system.
     ///
     /// # Errors
     /// Those of the system.
@@ -113,8 +113,8 @@ impl<S: Service, R: Runtime> Builder<S, R> {
     }
 
     /// Adds the addresses of the nodes, as `host:port`. A managed cluster assigns IDs itself, so it uses only
-    /// the addresses. With [`Membership::Open`] the contacts are enough, and an entry for the node itself is
-    /// the address that the others learn. The default for that is the address of its listener.
+    /// the addresses. With [`Membership::Open`], the addresses of the first contacts are enough. An entry for
+    /// this node then sets the address that it advertises, which defaults to the address of its listener.
     pub fn peers(mut self, addresses: impl IntoIterator<Item = (NodeId, String)>) -> Self {
         match &mut self.setup.settings.members {
             Members::Fixed { peers, .. } => peers.extend(addresses),

@@ -13,8 +13,8 @@ use crate::limits::Limits;
 use crate::network::admission::BACKLOG;
 use crate::node::{Queue, StartError};
 
-/// The time for which a port may be in use after its node has stopped. A child process has a copy of each
-/// socket until it has loaded its program.
+/// How long a start waits for a port that is in use. The port of a stopped node may stay open briefly,
+/// because a new child process holds a copy of each socket until it has loaded its program.
 const BIND_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The threads that run the jobs of one node. When this value is dropped, each thread finishes its jobs and
@@ -33,7 +33,7 @@ impl Workers {
         let queue = task.queue;
         let thread = match self.0.remove(&queue) {
             Some(thread) => thread,
-            None => match start(queue) {
+            None => match start_thread(queue) {
                 Some(thread) => thread,
                 None => return Err(task),
             },
@@ -48,7 +48,7 @@ impl Workers {
 }
 
 /// Starts a thread that runs tasks until the returned sender is dropped.
-fn start(queue: Queue) -> Option<Sender<Task>> {
+fn start_thread(queue: Queue) -> Option<Sender<Task>> {
     let name = match queue {
         Queue::Log => "quorate-log",
         Queue::Application => "quorate-apply",
@@ -140,7 +140,7 @@ impl Listen {
         let Some(listener) = listener.map_err(failed)? else { return Ok(None) };
         listener.set_nonblocking(true).map_err(failed)?;
 
-        // The default queue is shorter. An error is ignored, because the listener works with that one too.
+        // Lengthen the listener's queue. An error is ignored, because the default length works too.
         let _ = SockRef::from(&listener).listen(BACKLOG);
         Ok(Some(listener))
     }

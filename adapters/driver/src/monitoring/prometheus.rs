@@ -83,14 +83,14 @@ impl<T: AsRef<NodeFigures>> Metric<T> {
         Histogram,
         "Time from the submission of a command or transaction until it is durable on a majority and \
          applied.",
-        |all| times(all.as_ref().commits),
+        |all| histogram(all.as_ref().commits),
     );
     pub const DISK_SYNC: Self = Self::new(
         "quorate_disk_sync_seconds",
         "",
         Histogram,
         "Time of a sync, which also writes the records.",
-        |all| times(all.as_ref().syncs),
+        |all| histogram(all.as_ref().syncs),
     );
     pub const DISK_WRITTEN: Self = Self::new(
         "quorate_disk_written_bytes_total",
@@ -203,8 +203,8 @@ fn optional(value: Option<u64>) -> Samples {
     value.into_iter().map(|value| (String::new(), Sample::Number(value as f64))).collect()
 }
 
-fn times(times: Durations) -> Samples {
-    vec![(String::new(), Sample::Durations(times))]
+fn histogram(durations: Durations) -> Samples {
+    vec![(String::new(), Sample::Durations(durations))]
 }
 
 fn groups(all: &NodeFigures, read: fn((u64, bool, u64)) -> u64) -> Samples {

@@ -99,7 +99,7 @@ impl Network {
         self.handshakes.remove(id);
         self.metrics.connections.add(1);
         // Other connections may come and go at any rate, and stay out of the log.
-        if self.is_peer(&caller) {
+        if self.is_regular_peer(&caller) {
             let address = self.connections[&id].address;
             info!(peer = caller.address, %address, lane = ?caller.lane, "accepted a connection");
         }
@@ -115,9 +115,9 @@ impl Network {
 
     /// The connection that has to be closed for a new one from `caller`.
     ///
-    /// A caller that dials again has lost its previous connection, so that one is replaced. Otherwise, if
-    /// there are too many connections, the choice is the oldest one from a stranger, or else the oldest one
-    /// to an alias.
+    /// A caller that dials again has lost its previous connection, so that one is replaced. Any other caller
+    /// replaces a connection only at [`MAX_CALLERS`]. The choice is then the oldest one, preferring
+    /// connections from strangers, and next those that were dialled under an alias.
     fn connection_replaced_by(&self, caller: &Caller) -> Option<ConnectionId> {
         if let Some((previous, _)) = self.callers().find(|(_, connected)| *connected == caller) {
             return Some(previous);
@@ -169,12 +169,14 @@ impl Network {
 
         if deserves_warning {
             warn!(code = "Q302", peer = caller.address, %address, "closed a connection: {error}");
-        } else if self.is_peer(caller) {
+        } else if self.is_regular_peer(caller) {
             info!(peer = caller.address, lane = ?caller.lane, "lost a connection: {error}");
         }
     }
 
-    fn is_peer(&self, caller: &Caller) -> bool {
+    /// Returns true if the caller is a peer that this node dials too, and has dialled this node under its
+    /// advertised address. Always false with open membership.
+    fn is_regular_peer(&self, caller: &Caller) -> bool {
         self.peers.contains_key(&caller.address_id) && !caller.uses_alias && !self.local.is_open
     }
 

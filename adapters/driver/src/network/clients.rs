@@ -113,7 +113,8 @@ impl ClientConnections<'_> {
         }
     }
 
-    /// Returns false if the message is too long. A message for a client that has disconnected is dropped.
+    /// Queues a message for a client. Returns false if the message is too long. A message for a client that
+    /// has disconnected is dropped, and counts as sent.
     pub(crate) fn send(&mut self, id: ConnectionId, message: &impl Serialize) -> bool {
         match self.0.connections.get_mut(&id) {
             Some(connection) if connection.is_client() => {
@@ -123,6 +124,7 @@ impl ClientConnections<'_> {
         }
     }
 
+    /// Disconnects a client that does not read its answers.
     pub(crate) fn close(&mut self, id: ConnectionId) {
         self.0.on_error(id, &ConnectionError::TimedOut);
     }

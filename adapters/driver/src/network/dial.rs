@@ -55,7 +55,7 @@ pub(super) struct Peer {
     /// The peer has connected to this node since the last attempt started.
     has_called: bool,
     /// Number of links so far that have reached an alias.
-    aliases: usize,
+    alias_links: usize,
     /// Why the last attempt has failed.
     error: Option<String>,
 }
@@ -115,8 +115,8 @@ impl Peer {
     }
 
     fn pause(&mut self, now: Instant) {
-        // Even the shortest delay is not zero. Otherwise two nodes that close each other's connections would
-        // redial in a tight loop.
+        // Even the shortest delay is above zero. Without a delay, two nodes that close each other's
+        // connections would redial in a tight loop.
         let (shortest, delay) = match self.link {
             Some(_) => (RECHECK_INTERVAL, RECHECK_INTERVAL),
             None => self.backoff.next_delays(),
@@ -159,7 +159,7 @@ impl Network {
             has_answered: false,
             was_calling: false,
             has_called: false,
-            aliases: 0,
+            alias_links: 0,
             error: None,
         })
     }
@@ -245,8 +245,8 @@ impl Network {
             Some(_) => {}
             None => {
                 // An alias at the first address must not hide the peer at a later one.
-                let turn = peer.aliases.checked_rem(addresses.len()).unwrap_or_default();
-                addresses.rotate_left(turn);
+                let skipped = peer.alias_links.checked_rem(addresses.len()).unwrap_or_default();
+                addresses.rotate_left(skipped);
 
                 // A name may be out of date, so the address from which the peer calls is tried too. A new
                 // managed node must first answer at its name, or it could join under a name that nobody can
@@ -373,7 +373,7 @@ impl Network {
                 info!(peer = peer.address, address = %link.address, "connected");
             }
             Reached::Alias => {
-                peer.aliases = peer.aliases.wrapping_add(1);
+                peer.alias_links = peer.alias_links.wrapping_add(1);
                 debug!(peer = peer.address, "connected to a node that has another address");
             }
         }

@@ -39,7 +39,8 @@ pub(crate) struct LocalNode {
     pub(super) address_id: NodeId,
     /// The address that this node advertises to peers. May be empty if the members are fixed.
     pub(super) address: String,
-    /// If the members are managed, a number for the application, or zero.
+    /// The ID of the cluster if the members are fixed. If they are managed, this is the number of the
+    /// application instead: see [`Setup::application`](crate::Setup::application), which is zero by default.
     cluster: ClusterId,
     /// The listed nodes, with their addresses. `None` if the members are managed.
     fixed_peers: Option<BTreeMap<NodeId, String>>,
@@ -58,7 +59,8 @@ pub(super) struct Hello<'b> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Head {
     version: u8,
-    /// Names the application instead if the members are managed: an applicant has no cluster yet.
+    /// The ID of the cluster if the members are fixed. If they are managed, this is the number of the
+    /// application, because a node that wants to join has no cluster yet.
     cluster: ClusterId,
     from: NodeId,
     to: NodeId,
@@ -130,15 +132,21 @@ impl LocalNode {
         // A credential covers an address, and not an ID. Without this check, a node could present its own
         // address together with the ID of another node.
         // Rule handshake.address: An address ID belongs to the address that the credential has to cover.
-        let is_bound = address_id(address) == id || address_id(&self.address) != self.address_id;
+        let is_bound = address_id(address) == id || !self.has_hashed_id();
         let has_valid_length = (1..=u8::MAX.into()).contains(&address.len());
         is_bound && has_valid_length
+    }
+
+    /// Returns true if the address ID of this node is the hash of its address.
+    fn has_hashed_id(&self) -> bool {
+        address_id(&self.address) == self.address_id
     }
 
     /// The first message on a connection to `to`.
     pub(super) fn hello(&self, to: NodeId, lane: Lane) -> Vec<u8> {
         let mut bytes = self.head(to).encode();
-        // The settings of a managed node allow no longer address, and a node with fixed members needs none.
+        // An address of more than 255 bytes is left out. The settings of a managed node forbid such an
+        // address, and a node with fixed members need not send one.
         let length = u8::try_from(self.address.len()).unwrap_or_default();
         bytes.extend([lane as u8, length]);
         bytes.extend(self.address.bytes().take(length.into()));
@@ -204,11 +212,15 @@ impl LocalNode {
         // The address in the settings counts more than the one that the caller claims.
         let listed = self.fixed_peers.as_ref().and_then(|peers| peers.get(&from)).map(String::as_str);
         let claimed = str::from_utf8(&address[..usize::from(*length)]).ok();
-        let claimed = claimed.filter(|address| self.allows_aliases() && self.may_belong(address, from));
+        let claimed = if self.allows_aliases() {
+            claimed.filter(|address| self.may_belong(address, from))
+        } else {
+            None
+        };
         let address = listed.or(claimed).ok_or(ConnectionError::UnknownPeer(from))?.to_owned();
 
-        // Otherwise the certificate of one host would be enough to speak for every node of the cluster.
         // Rule handshake.credential: A node speaks only for an address that its credential covers.
+        // Otherwise the certificate of one host would be enough to speak for every node of the cluster.
         if encryption.is_some_and(|encryption| !encryption.covers(&address)) {
             return Err(ConnectionError::WrongCredential(address));
         }

@@ -390,7 +390,7 @@ impl Encryption for TlsEncryption {
     }
 }
 
-/// Checks the files periodically, until the last user of the certificates has dropped them.
+/// Checks the files periodically, until the [`Tls`] is dropped.
 fn watch(tls: &Weak<Tls>) {
     let mut watcher = Watcher::default();
     while let Some(tls) = tls.upgrade() {
@@ -470,7 +470,7 @@ impl NodeTls {
     /// # Errors
     /// The certificate belongs to another cluster.
     pub fn check_client(&self, connection: &CommonState) -> io::Result<Option<Role>> {
-        let Some((Some(owner), _)) = peer(connection)? else { return Ok(None) };
+        let Some((Some(owner), _)) = peer_certificate(connection)? else { return Ok(None) };
         self.check_cluster(owner).map(Some)
     }
 
@@ -492,7 +492,7 @@ impl NodeTls {
         admits_users: bool,
     ) -> io::Result<(Role, PeerCertificate)> {
         let (owner, certificate) =
-            peer(connection)?.ok_or_else(|| invalid("the peer has no certificate".to_owned()))?;
+            peer_certificate(connection)?.ok_or_else(|| invalid("the peer has no certificate".to_owned()))?;
         let owner =
             owner.ok_or_else(|| invalid("the certificate of the peer does not name a cluster".to_owned()))?;
 
@@ -510,7 +510,7 @@ impl NodeTls {
 }
 
 /// The certificate of the other end, and its owner.
-fn peer(connection: &CommonState) -> io::Result<Option<(Option<Owner>, PeerCertificate)>> {
+fn peer_certificate(connection: &CommonState) -> io::Result<Option<(Option<Owner>, PeerCertificate)>> {
     let Some(der) = connection.peer_certificates().and_then(<[_]>::first) else { return Ok(None) };
     let owner = Certificate::read(der).map_err(invalid)?.owner;
     Ok(Some((owner, PeerCertificate(der.clone().into_owned()))))

@@ -107,14 +107,16 @@ pub trait Service: Sized + Send + 'static {
         true
     }
 
-    /// A snapshot begins after the events so far, and waits for one [`Order::Body`]. That may leave out a
-    /// durable state, unless it `needs_state`.
+    /// Asks for a copy of the application's state as of the events so far. The service answers with one
+    /// [`Order::Body`], for which the snapshot waits. If `needs_state` is false, the body may omit a state
+    /// that is durable anyway.
     fn copy_body(&mut self, needs_state: bool) {}
 
     /// The machine is about to load the head of a snapshot that has this body.
     fn on_body(&mut self, body: StoredBody) {}
 
-    /// Corrects the sizes of the state in a measurement of the disk. They are those of the last snapshots.
+    /// Lets the service correct a measurement of the disk, which estimates the sizes of the state from the
+    /// last snapshots.
     fn on_disk_space(&mut self, machine: &Cluster<Self::Machine>, space: &mut DiskSpace) {}
 
     /// The node shuts down. No further request will come, and it stops once the service is

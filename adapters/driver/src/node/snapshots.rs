@@ -1,7 +1,7 @@
 //! The snapshots that a machine reads and writes.
 //!
-//! A node writes one snapshot at a time. Of any other group that asks meanwhile, the node keeps only the ID.
-//! A copy of that group's state may be large, and would be outdated by the time it is written.
+//! A node writes one snapshot at a time. If another group asks meanwhile, the node queues only the ID of that
+//! group. A copy of that group's state may be large, and would be outdated by the time it is written.
 //!
 //! ```text
 //!  request --+--> AwaitsBody --+--> Opening --> Working --> Written
@@ -304,9 +304,9 @@ impl Snapshots {
     pub(super) fn poll_abandoned(&mut self, now: Instant) -> Option<GroupId> {
         match self.writing {
             None => {
+                // Rule node.snapshot.problem: A failure is no longer reported once no group wants a snapshot.
                 // Otherwise only a successful snapshot would clear the error, and the node could report it
                 // forever.
-                // Rule node.snapshot.problem: A failure is no longer reported once no group wants a snapshot.
                 if self.waiting_groups.is_empty() {
                     self.body_error = None;
                 }

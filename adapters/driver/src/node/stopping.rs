@@ -56,16 +56,16 @@ impl<S: Service> RawNode<S> {
 
         self.phase = Phase::Draining { until: self.now.after(self.limits.shutdown_timeout) };
         self.outputs.service.on_shutdown();
-        self.ask(Request::HandOver, None);
+        self.request_cluster(Request::HandOver, None);
     }
 
     /// Stops a node that is shutting down, once it has nothing left to wait for or the timeout has expired.
     pub(super) fn stop_if_drained(&mut self) {
         let Phase::Draining { until } = self.phase else { return };
 
-        let is_handing_over = self.outputs.is_handing_over() && self.has_peer();
-        // Otherwise a planned restart would leave callers in doubt whether their requests took effect.
+        let is_handing_over = self.outputs.is_handing_over() && self.has_connected_peer();
         // Rule node.shutdown.answers: A node that shuts down answers the requests that it has accepted.
+        // Otherwise a planned restart would leave callers in doubt whether their requests took effect.
         let has_answered = !self.outputs.has_operation() && self.outputs.service.is_idle();
         let is_drained = !is_handing_over && has_answered && !self.outputs.network.is_flushing();
 
@@ -100,11 +100,11 @@ impl<S: Service> RawNode<S> {
 
     /// The time at which the current phase times out.
     pub(super) fn phase_deadline(&self) -> Option<Instant> {
-        let timeouts = if self.outputs.store.is_closed() { 1 } else { DISK_TIMEOUTS };
+        let timeout_count = if self.outputs.store.is_closed() { 1 } else { DISK_TIMEOUTS };
         match self.phase {
             Phase::Draining { until } => Some(until),
             Phase::Closing { since, .. } => {
-                Some(since.after(self.limits.shutdown_timeout.saturating_mul(timeouts)))
+                Some(since.after(self.limits.shutdown_timeout.saturating_mul(timeout_count)))
             }
             Phase::Running | Phase::Stopped(_) => None,
         }

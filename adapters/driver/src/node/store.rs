@@ -304,8 +304,8 @@ impl Store {
         // frees space.
         let may_write = !self.writes.is_empty() && (self.retry_at.is_none() || self.writes.has_new_records());
         let is_turn_of_task = self.was_writing && self.ready_tasks > 0;
-        // Otherwise a shutdown, for example, would close the storage before the last records are written.
         // Rule store.task.order: A task follows the records that were saved before it.
+        // Otherwise a shutdown, for example, would close the storage before the last records are written.
         if may_write && !is_turn_of_task {
             self.ready_tasks = self.tasks.len();
             self.was_writing = true;

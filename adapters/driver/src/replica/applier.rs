@@ -39,7 +39,8 @@ pub(super) struct Reader {
     call: Box<dyn FnOnce(Seen<'_>) -> Value + Send>,
     /// The function is so short that the node may call it without a job.
     pub(super) is_inline: bool,
-    /// The function is the query of a client, and gets the blame if its job hangs after it has begun.
+    /// The function is the query of a client. If the job hangs after this query has begun, the node tells the
+    /// client that the query is slow.
     pub(super) is_tracked: bool,
 }
 
@@ -85,7 +86,7 @@ pub struct Job {
 }
 
 pub(super) enum Task {
-    /// Closes the state, and opens the one in this directory.
+    /// Closes the state. Then opens the one in this directory, if a directory is given.
     Open(Option<PathBuf>),
     /// Loads the body of a snapshot, unless the state has the entry with this index.
     Restore(Index, StoredBody),
@@ -147,15 +148,15 @@ pub(super) struct Effects {
     pub(super) has_hashed_state: bool,
     /// The events up to this entry are unknown, because the state was opened or restored.
     pub(super) gap: Option<Index>,
-    /// The job has lacked the state, because the state is damaged.
+    /// Set if the job could not use the state, because the state is damaged.
     pub(super) damage: Option<DamagedState>,
 }
 
 pub(super) enum Outcome {
     Unchanged,
-    /// The state is another one, so commands are skipped.
+    /// The state was replaced, so the receivers of changes have missed commands.
     Replaced,
-    /// The same, by a [`Task::Repair`].
+    /// A [`Task::Repair`] has replaced the state.
     Repaired,
     /// The state lacks entries that the log has dropped, and the snapshot has no state.
     Lost,
@@ -195,12 +196,13 @@ pub(super) trait Applier: Send {
     fn is_committed(&self) -> bool;
 
     /// What a read sees, if there is a state and it is committed.
-    fn show(&self, time: Timestamp) -> Option<Seen<'_>>;
+    fn read_view(&self, time: Timestamp) -> Option<Seen<'_>>;
 
     /// The time at which the state has work to do, as of the last job.
     fn deadline(&self) -> Option<Timestamp>;
 
-    /// What is wrong with the state: it is damaged, or has a [mistake](OpenState::mistake).
+    /// Returns an error if the state is damaged, or reveals a [bug of the
+    /// application](OpenState::application_bug).
     fn defect(&self) -> Option<Error>;
 
     /// Copies the commands of the last job that the state has not refused.
@@ -276,8 +278,8 @@ impl<S: StateMachine> Applier for StateApplier<S> {
         self.open.as_ref().is_none_or(OpenState::is_committed)
     }
 
-    fn show(&self, time: Timestamp) -> Option<Seen<'_>> {
-        self.open.as_ref()?.show(time)
+    fn read_view(&self, time: Timestamp) -> Option<Seen<'_>> {
+        self.open.as_ref()?.read_view(time)
     }
 
     fn deadline(&self) -> Option<Timestamp> {
@@ -286,8 +288,8 @@ impl<S: StateMachine> Applier for StateApplier<S> {
 
     fn defect(&self) -> Option<Error> {
         match &self.open {
-            Some(open) => open.mistake(),
-            None => self.damage.is_some().then(|| self.missing()),
+            Some(open) => open.application_bug(),
+            None => self.damage.is_some().then(|| self.no_state_error()),
         }
     }
 
@@ -352,8 +354,9 @@ impl<S: StateMachine> StateApplier<S> {
             Task::Repair(_, ref body) => self.restore(body, Outcome::Repaired, is_cancelled),
             Task::Copy { needs_state, purpose } => {
                 let copied = self.copy(needs_state);
-                let body =
-                    self.unless_damaged(copied)?.unwrap_or_else(|| Err(io::Error::other(self.missing())));
+                let body = self
+                    .unless_damaged(copied)?
+                    .unwrap_or_else(|| Err(io::Error::other(self.no_state_error())));
                 effects.damage.clone_from(&self.damage);
                 return Ok(Outcome::Copied(purpose, body));
             }
@@ -390,7 +393,8 @@ impl<S: StateMachine> StateApplier<S> {
             set_aside_others(directory)?;
         }
 
-        // The snapshot of this node may follow and replace a damaged state, so only a later job reports it.
+        // Damage is only noted here, and a later job reports it. The next task may restore this node's own
+        // snapshot, which replaces the damaged state.
         let opened = OpenState::open(directory);
         self.open = self.unless_damaged(opened)?;
         self.replies_hash = (self.applied() == Index::default()).then_some(0);
@@ -424,9 +428,10 @@ impl<S: StateMachine> StateApplier<S> {
         Ok(success)
     }
 
-    /// The inner error only fails the copy.
+    /// Makes the state durable, and copies it. The inner error fails only the copy. The outer error is a
+    /// failure of the state.
     fn copy(&mut self, needs_state: bool) -> Result<io::Result<Body>, StateError> {
-        let Some(open) = &mut self.open else { return Ok(Err(io::Error::other(self.missing()))) };
+        let Some(open) = &mut self.open else { return Ok(Err(io::Error::other(self.no_state_error()))) };
         open.commit()?;
 
         // Rule replica.snapshot.sync: The state is durable before a snapshot replaces its log.
@@ -454,7 +459,8 @@ impl<S: StateMachine> StateApplier<S> {
 
         self.applying = Some(Applying { index, runs_migration: entry.previous_version < entry.meta.version });
         if let Some((command, reply)) = open.apply(entry)? {
-            // The text of a refusal may differ between builds, as the name of a type does.
+            // The hash leaves out the text of a refusal. That text may differ between builds, for example if
+            // it names a type.
             let accepted = reply.as_ref().ok();
             self.replies_hash = self.replies_hash.map(|before| codec::digest(&(before, accepted)));
 
@@ -504,13 +510,13 @@ impl<S: StateMachine> StateApplier<S> {
 
     fn read(&mut self, reads: Vec<Reader>, time: Timestamp) -> Result<Outcome, StateError> {
         self.commit()?;
-        let run = |read: Reader| read.call(self.show(time).ok_or_else(|| self.missing())?);
+        let run = |read: Reader| read.call(self.read_view(time).ok_or_else(|| self.no_state_error())?);
         let mut values = Vec::from_iter(reads.into_iter().map(run));
 
         self.close_if_damaged();
         // Rule replica.damage.read: A read that has met damage fails, even if it has ignored the error.
         if self.damage.is_some() {
-            values.fill_with(|| Err(self.missing()));
+            values.fill_with(|| Err(self.no_state_error()));
         }
         Ok(Outcome::Read(values))
     }
@@ -553,7 +559,7 @@ impl<S: StateMachine> StateApplier<S> {
         }
     }
 
-    /// The files stay until a copy replaces them.
+    /// Closes a damaged state. Its files stay until a copy replaces them.
     fn close_damaged(&mut self, damage: DamagedState) {
         self.damage = Some(damage);
         self.applying = None;
@@ -562,7 +568,8 @@ impl<S: StateMachine> StateApplier<S> {
         let _ = catch_unwind(AssertUnwindSafe(|| drop(open)));
     }
 
-    /// The text of an error that stops the node. That of a full disk may name neither a file nor a remedy.
+    /// The text of an error that stops the node. For a full disk, this adds the directory and a remedy, which
+    /// the application's own message may lack.
     fn explain(&self, error: &StateError) -> String {
         let text = error.to_string();
         let kind = find_cause::<io::Error>(&**error).map(io::Error::kind);
@@ -575,7 +582,7 @@ impl<S: StateMachine> StateApplier<S> {
     }
 
     /// The error for a request that finds no state.
-    fn missing(&self) -> Error {
+    fn no_state_error(&self) -> Error {
         match &self.damage {
             Some(damage) => Error::new(ErrorKind::Unavailable, damage),
             None => Error::new(ErrorKind::Unavailable, "this node has no state yet: wait until it is ready"),

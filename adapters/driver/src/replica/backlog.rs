@@ -20,7 +20,7 @@ use super::state_type::StateType;
 const ENTRY_BYTES: usize = 128;
 /// A task counts as `max_bytes / MAX_TASKS`, so this many fill the backlog.
 const MAX_TASKS: usize = 4;
-/// The assumed pace of an application that has not applied any command.
+/// The number of commands per period that an application is assumed to apply, until a job has measured it.
 const FIRST_PACE: usize = 64;
 /// The commands of one period are divided into this many jobs, so that their replies do not wait for each
 /// other.
@@ -42,7 +42,7 @@ pub(super) struct Backlog {
     /// The number of waiting steps that have a command.
     unapplied_commands: usize,
     /// The number of steps that jobs have taken.
-    taken: u64,
+    taken_steps: u64,
     /// The callers of commands, in the order of their entries.
     commands: VecDeque<(Index, Waiter<Executed>)>,
     reads: VecDeque<WaitingRead>,
@@ -102,7 +102,7 @@ impl Backlog {
             size_bytes: 0,
             max_bytes,
             unapplied_commands: 0,
-            taken: 0,
+            taken_steps: 0,
             commands: VecDeque::new(),
             reads: VecDeque::new(),
             pace: FIRST_PACE,
@@ -151,18 +151,19 @@ impl Backlog {
         if read.is_inline
             && is_current
             && let Activity::Idle(applier) = &self.activity
-            && let Some(seen) = applier.show(Timestamp::default())
+            && let Some(seen) = applier.read_view(Timestamp::default())
         {
             waiter.reply.answer(read.call(seen));
             return;
         }
 
         // Rule replica.read.order: A read follows all entries that the machine has applied.
-        let after_steps = self.taken + self.steps.len() as u64;
+        let after_steps = self.taken_steps + self.steps.len() as u64;
         self.reads.push_back(WaitingRead { after_steps, read, waiter });
     }
 
-    /// Fails all present and future callers with this error, or serves callers again without one.
+    /// Fails all present and future callers with this error. After a call with `None`, callers are served
+    /// again.
     pub(super) fn set_refusal(&mut self, refusal: Option<Error>) {
         if let Some(error) = &refusal {
             self.fail_waiters(Instant::from_micros(u64::MAX), &|| error.clone());
@@ -170,13 +171,14 @@ impl Backlog {
         self.refusal = refusal;
     }
 
-    /// Returns the next job, unless one is running. `time` is that of the cluster.
+    /// Returns the next job, if work is due and no job is running. `time` is the time of the cluster.
     pub(super) fn poll(&mut self, now: Instant, time: Timestamp) -> Option<Job> {
         self.retry_at.take_if(|at| *at <= now);
         let Activity::Idle(applier) = &self.activity else { return None };
-        let is_read_due = self.reads.front().is_some_and(|read| read.after_steps <= self.taken);
+        let is_read_due = self.reads.front().is_some_and(|read| read.after_steps <= self.taken_steps);
         let needs_commit = is_read_due || !applier.is_committed();
-        if self.retry_at.is_some() || !needs_commit && self.steps.is_empty() {
+        let has_work = needs_commit || !self.steps.is_empty();
+        if self.retry_at.is_some() || !has_work {
             return None;
         }
 
@@ -212,7 +214,7 @@ impl Backlog {
 
     fn take_task(&mut self, job: &mut RunningJob) -> Task {
         let Some((_, Step::Task(task))) = self.steps.pop_front() else { unreachable!("a task is next") };
-        self.taken += 1;
+        self.taken_steps += 1;
 
         job.size_bytes = self.max_bytes / MAX_TASKS;
         if let Task::Restore(last, _) | Task::Repair(last, _) = task {
@@ -223,7 +225,7 @@ impl Backlog {
 
     fn take_entries(&mut self, job: &mut RunningJob) -> Vec<Entry> {
         let count = self.batch_len();
-        self.taken += count as u64;
+        self.taken_steps += count as u64;
 
         let mut entries = Vec::with_capacity(count);
         for (_, step) in self.steps.drain(..count) {
@@ -266,7 +268,7 @@ impl Backlog {
     }
 
     fn take_reads(&mut self, job: &mut RunningJob) -> Vec<Reader> {
-        let count = self.reads.partition_point(|read| read.after_steps <= self.taken).min(MAX_BATCH);
+        let count = self.reads.partition_point(|read| read.after_steps <= self.taken_steps).min(MAX_BATCH);
         // All reads of a job see one state, so their order is free. The tracked ones run last. Otherwise the
         // query of a client could get the blame for another read that hangs after it.
         self.reads.make_contiguous()[..count].sort_by_key(|waiting| waiting.read.is_tracked);
@@ -312,7 +314,7 @@ impl Backlog {
 
         match outcome {
             Ok(Outcome::Postponed(task)) => {
-                self.taken -= 1;
+                self.taken_steps -= 1;
                 self.size_bytes += job.size_bytes;
                 self.steps.push_front((job.due_since, Step::Task(task)));
                 self.retry_at = Some(now.after(RETRY_DELAY));
@@ -331,7 +333,7 @@ impl Backlog {
                 // The node stops now. The readers return to the queue, where they get the reason.
                 for waiter in job.readers.into_iter().flatten() {
                     let read = Reader::new(|_| ());
-                    self.reads.push_back(WaitingRead { after_steps: self.taken, read, waiter });
+                    self.reads.push_back(WaitingRead { after_steps: self.taken_steps, read, waiter });
                 }
                 Err(failure)
             }

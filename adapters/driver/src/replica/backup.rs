@@ -26,11 +26,12 @@ use crate::start::directory::{check_directory, claim_directory, state_directory}
 use crate::start::{Builder, Settings};
 use crate::storage::body;
 
-/// A recovery may apply gigabytes, which are too many for one transaction.
+/// A recovery commits the state after this many entries. It may apply gigabytes, which are too many for one
+/// transaction.
 const ENTRIES_PER_COMMIT: u64 = 64;
 
 const FORMAT: u32 = 2;
-/// More than all sessions, keys and locks take.
+/// The limit for the head of a backup. All sessions, keys and locks together take less.
 const MAX_HEAD_BYTES: u64 = 64 << 20;
 /// The election timeout of machines that are only read.
 const ANY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -105,8 +106,9 @@ impl<N: ReplicaKind> Builder<N> {
     /// again. The own directory has to be empty.
     ///
     /// The most up-to-date log is used, with all its commands. **Commands that only the lost nodes had are
-    /// lost**, although they were answered. Its last commands take effect although the old cluster may have
-    /// discarded them. `Transactions` lists those that they decide as in doubt.
+    /// lost**, although they were answered. The last commands of that log take effect although the old
+    /// cluster may have discarded them. If such a command decides a transaction, `Transactions` lists the
+    /// transaction as in doubt.
     ///
     /// # Errors
     /// As [`init`](Self::init), or the own directory is not empty, or one of the others is in use, is
@@ -138,7 +140,7 @@ impl<N: ReplicaKind> Builder<N> {
     }
 }
 
-/// The files and directories in a directory, except that of the file system itself.
+/// The files and directories in a directory, except `lost+found`. Empty if the directory cannot be read.
 fn files_in(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.filter(|entry| entry.file_name() != "lost+found").map(|entry| entry.path()).collect()
@@ -191,8 +193,12 @@ fn recover_survivors<N: ReplicaKind>(settings: &Settings, directories: &[PathBuf
     let committed = survivors.known_commit(GroupId::default());
     let (group, (mut log, node, snapshot)) = survivors.groups.pop_first().ok_or("there is no log")?;
     let directory = state_directory(&settings.directory, (identity.cluster, identity.id));
-    let mut open =
-        copy_state::<N::State>(&node, snapshot, log.application().last_delivered().index, &directory)?;
+    let mut open = copy_survivor_state::<N::State>(
+        &node,
+        snapshot,
+        log.application().last_delivered().index,
+        &directory,
+    )?;
 
     let mut replayed = Ok(());
     node.apply_log(group, &mut log, |delivery| {
@@ -267,7 +273,7 @@ fn check_version(version: u8, release: u8) -> Result<(), String> {
 }
 
 /// Creates a state in `directory` that has all entries of a node's snapshot, up to `last`, and maybe more.
-fn copy_state<S: StateMachine>(
+fn copy_survivor_state<S: StateMachine>(
     node: &Survivor,
     snapshot: Option<SnapshotId>,
     last: Index,

@@ -42,8 +42,8 @@ pub(super) struct Access {
     pub(super) timeout: Duration,
     /// The [`VERSION`](StateMachine::VERSION) of this program.
     pub(super) release: u8,
-    /// The upper half of the numbers of all lock holders, and the lower half of the next one. Both start at
-    /// random.
+    /// The number of a lock holder has `owner` as its upper half, and the next value of `next_holder` as its
+    /// lower half. Both start at random.
     owner: u32,
     next_holder: AtomicU32,
     /// The number of dropped guards whose locks are being released.
@@ -97,7 +97,8 @@ impl<S: StateMachine> ClientHandle<S> {
         let command = Encoded { id: Some(Box::new(id)), ..encode_command::<S>(&command)? };
         let (reply, _) = self.execute(command).await?;
 
-        // A repetition gets the encoded reply from the journal. If that is an error, so is the first result.
+        // A repetition gets the encoded reply from the journal, and so fails if the reply cannot be encoded.
+        // The first call has to fail in the same way.
         if let Port::Node(_) = self.access.port {
             Parcel::of_reply::<S>(&reply)?;
         }

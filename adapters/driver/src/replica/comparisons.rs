@@ -20,7 +20,7 @@ pub(super) struct Comparisons {
     /// The time at which this node has got its state, until it has proposed a comparison.
     opened_at: Option<Instant>,
     /// The state is not hashed before this time, however often other nodes start.
-    resting_until: Option<Instant>,
+    hash_paused_until: Option<Instant>,
 }
 
 impl Comparisons {
@@ -30,7 +30,7 @@ impl Comparisons {
             interval: timeout.saturating_mul(2),
             changed_at: None,
             opened_at: None,
-            resting_until: None,
+            hash_paused_until: None,
         }
     }
 
@@ -44,7 +44,7 @@ impl Comparisons {
 
     /// Returns what this node computes for a comparison in its log.
     pub(super) fn on_compared(&mut self, now: Instant) -> Comparison {
-        if self.resting_until.is_some_and(|until| now < until) {
+        if self.hash_paused_until.is_some_and(|until| now < until) {
             // The state is not hashed now, so another comparison stays due.
             self.changed_at = Some(now);
             return Comparison::Replies;
@@ -55,13 +55,18 @@ impl Comparisons {
 
     /// A job that has computed digests has taken this long.
     pub(super) fn on_cost(&mut self, now: Instant, took: Duration) {
-        self.resting_until = Some(now.after(took.saturating_mul(PAUSE_FACTOR / 10).min(self.interval / 2)));
+        // Other nodes may propose comparisons sooner. This node hashes again after a tenth of the usual
+        // pause, or half an interval if that is shorter.
+        let shortest_pause = took.saturating_mul(PAUSE_FACTOR / 10).min(self.interval / 2);
+        self.hash_paused_until = Some(now.after(shortest_pause));
         // One job may have been slow for another reason, so the interval at most doubles.
         let longest = MAX_INTERVAL.min(self.interval.saturating_mul(2));
         self.interval = took.saturating_mul(PAUSE_FACTOR).min(longest).max(self.timeout.saturating_mul(2));
     }
 
-    /// A node `repeats` comparisons if it leads, or waits for the end of a dispute.
+    /// Returns true if this node should propose a comparison. Each node proposes one after it has got its
+    /// state. Only a node that `repeats` proposes further ones: the leader, or a node that waits for the end
+    /// of a dispute.
     pub(super) fn is_due(&self, now: Instant, repeats: bool) -> bool {
         // A node that has just started first meets all its peers.
         self.opened_at.is_some_and(|at| now.since(at) >= self.timeout / 2)

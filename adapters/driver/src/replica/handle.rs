@@ -24,9 +24,9 @@ const UPGRADE_DELAY: Duration = Duration::from_secs(3);
 /// [`command`](ClientHandle::command), queries, locks and watches.
 ///
 /// A request waits up to the [timeout](super::ReplicaBuilder::timeout) for a leader and for its turn, and
-/// surely has no effect if it fails then. It has its answer after about twice that time at most, even if the
-/// application hangs. Its future may be dropped at any time. Its answer is then lost, a command or a change
-/// of members may still take effect, and a new call starts from the beginning.
+/// surely has no effect if it fails then. The request is answered within about twice that time, even if the
+/// application hangs. The future of a request may be dropped at any time. The answer is then lost, a command
+/// or a change of members may still take effect, and a new call starts from the beginning.
 pub struct ReplicaHandle<S: StateMachine> {
     pub(super) port: Arc<NodePort>,
     pub(super) client: ClientHandle<S>,
@@ -94,7 +94,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
             self.port.read(Request::LocalRead, read).await?.ok_or_else(|| self.port.unavailable())
         };
 
-        // Without a wait, the deadline of the node is enough, which saves a timer.
+        // If the index is reached already, the node's own timeout covers the read. That saves a timer.
         if applied.read(is_reached) { value.await } else { self.port.within_timeout(value).await }
     }
 
@@ -272,7 +272,8 @@ impl<S: StateMachine> ReplicaHandle<S> {
         self.port.unavailable()
     }
 
-    /// The latest member at an address. An earlier one is leaving.
+    /// The ID of the member at an address. If several members have that address, returns the latest, because
+    /// the others are leaving.
     async fn member_at(&self, address: &str) -> Result<NodeId, Error> {
         let Status { members, .. } =
             self.port.within_timeout(self.port.status_where(|status| !status.members.is_empty())).await?;

@@ -13,7 +13,8 @@ const EVENT_BYTES: usize = 96;
 /// An answer ends with the entry in which it has reached this size, or has passed this many events.
 const MAX_ANSWER_BYTES: usize = 256 << 10;
 const MAX_SCANNED: usize = 4096;
-/// The events that a node looks at in one step, for all watchers. It refuses further ones as overload.
+/// The most events that a node scans in one step, for all watchers together. Beyond that, it refuses watches
+/// as overload.
 const MAX_SCANNED_IN_STEP: usize = 1 << 17;
 const MAX_WATCHERS: usize = 1 << 16;
 
@@ -105,7 +106,7 @@ impl History {
             woken.extend(std::mem::take(&mut self.watchers));
         }
         for (index, event) in events {
-            for key in levels(event.key()) {
+            for key in covering_keys(event.key()) {
                 woken.extend(self.watchers.remove_entry(key));
             }
             self.size_bytes += EVENT_BYTES + event.size_bytes();
@@ -126,8 +127,8 @@ impl History {
         }
     }
 
-    /// Answers the watchers whose time has come up to `now`, and forgets those who have left. They learn how
-    /// far the node is, or get the `error` of a node that makes no progress.
+    /// Answers and removes the watchers that have timed out by `now`, or have left. The answer has no events,
+    /// and names the applied index. If `error` is given, the watchers get that instead.
     pub(super) fn expire(&mut self, now: Instant, error: Option<&Error>) {
         self.watchers.retain(|_, watchers| {
             let has_ended = |watcher: &mut Watcher| watcher.until <= now || !watcher.reply.is_waiting();
@@ -154,7 +155,7 @@ impl History {
             }
             through = *index;
             self.scanned += 1;
-            if levels(event.key()).any(|level| level == key) {
+            if covering_keys(event.key()).any(|level| level == key) {
                 size_bytes += EVENT_BYTES + event.size_bytes();
                 found.push((*index, event.clone()));
             }
@@ -165,6 +166,6 @@ impl History {
 
 /// The keys that cover an event: the empty key, each prefix of the event's key that ends with a slash, and
 /// the event's key.
-fn levels(key: &str) -> impl Iterator<Item = &str> {
+fn covering_keys(key: &str) -> impl Iterator<Item = &str> {
     key.match_indices('/').map(|(at, _)| &key[..=at]).chain(["", key])
 }

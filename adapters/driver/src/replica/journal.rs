@@ -23,7 +23,7 @@ const FORMAT: u8 = 2;
 const MAX_BYTES: usize = 32 << 20;
 /// The memory that a reply takes besides its bytes.
 const ROW_BYTES: usize = 64;
-/// A file is written anew when it has this much more than twice its content.
+/// The file is rewritten once it exceeds twice the size of the live replies by this much.
 const SLACK_BYTES: usize = 1 << 20;
 
 /// The encoded reply to a command, or the error that its callers get instead.
@@ -112,11 +112,11 @@ impl Journal {
 
         match record {
             Record::Reply(index, reply) => {
-                self.forget(index);
+                self.remove_reply(index);
                 self.size_bytes += size_of_row(&reply);
                 self.replies.insert(index, reply);
             }
-            Record::Forgotten(index) => self.forget(index),
+            Record::Forgotten(index) => self.remove_reply(index),
             Record::Version(index, version) => {
                 self.versions.insert(index, version);
             }
@@ -125,7 +125,7 @@ impl Journal {
         while self.size_bytes > MAX_BYTES
             && let Some(&oldest) = self.replies.keys().next()
         {
-            self.forget(oldest);
+            self.remove_reply(oldest);
         }
     }
 
@@ -140,7 +140,8 @@ impl Journal {
             return Ok(());
         }
 
-        // The file is mostly obsolete records. Without descriptors, a later flush replaces it.
+        // Most records in the file are obsolete, so it is rewritten. If the process is out of file
+        // descriptors, a later flush tries again.
         let path = file.path.clone();
         match self.store(&path) {
             Err(error) if quorate_disk::is_out_of_descriptors(&error) => Ok(()),
@@ -173,7 +174,7 @@ impl Journal {
         || [vec![FORMAT], encode(records)].concat()
     }
 
-    fn forget(&mut self, index: Index) {
+    fn remove_reply(&mut self, index: Index) {
         if let Some(reply) = self.replies.remove(&index) {
             self.size_bytes -= size_of_row(&reply);
         }

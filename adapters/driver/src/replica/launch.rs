@@ -107,8 +107,8 @@ impl ReplicaSettings {
         Ok(())
     }
 
-    /// Fails if the start would fail. A new cluster fills the directory, so a second attempt with corrected
-    /// settings would be refused.
+    /// Checks the settings, the certificates and the port before a cluster is bootstrapped. Bootstrapping
+    /// fills the directory, so a second attempt with corrected settings would be refused.
     pub(super) fn check_start<R: Runtime>(&self, settings: &Settings) -> Result<(), Error> {
         self.check(settings)?;
         #[cfg(feature = "tls")]

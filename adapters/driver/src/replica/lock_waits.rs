@@ -9,7 +9,7 @@ use super::Error;
 use super::call::Answer;
 use crate::node::Reply;
 
-/// Makes a holder ask again.
+/// The reply when a wait times out or is replaced. It makes the holder ask again.
 const QUEUED: lock_service::Reply = lock_service::Reply::Queued { ahead: 0 };
 
 /// The withheld reply to the request of each session. The lock table bounds the sessions.
@@ -36,7 +36,7 @@ impl LockWaits {
         }
     }
 
-    /// Answers those whose time has come up to `now`.
+    /// Answers the waits that have timed out by `now`.
     pub(super) fn expire(&mut self, now: Instant) {
         for (_, wait) in self.0.extract_if(.., |_, wait| wait.until <= now) {
             wait.answer(QUEUED);

@@ -239,7 +239,7 @@ impl Access {
         mut holder: LeaseHolder,
         first: LockCall,
         origin: Arc<Origin>,
-        status: Publisher,
+        publisher: Publisher,
         released: oneshot::Receiver<Releasing>,
     ) {
         let mut calls = FuturesUnordered::new();
@@ -251,7 +251,7 @@ impl Access {
         loop {
             // This task and the guard both read the clock under the lock of the status. Otherwise the task
             // could renew a lease that the guard has already seen expire.
-            status.0.update(|status| {
+            publisher.0.update(|status| {
                 let now = self.tasks.now();
                 match wakeup {
                     Wakeup::Input(input) => holder.handle(now, input),
@@ -297,12 +297,15 @@ impl Access {
         }
     }
 
-    /// Ends the session of a holder when its client follows a restored cluster. Its next renewal may be hours
-    /// away.
+    /// Waits until the client follows a restored cluster, and then ends the session of the holder. The holder
+    /// would notice only at its next renewal, which may be hours away. Never returns if the session is not
+    /// open yet, or has ended already.
     async fn until_replaced(&self, origin: &Origin) -> Input {
-        let Some(&cluster) = origin.cluster.get().filter(|_| origin.end.get().is_none()) else {
+        let Some(&cluster) = origin.cluster.get() else { return pending().await };
+        if origin.end.get().is_some() {
             return pending().await;
-        };
+        }
+
         self.port.replaced(cluster).await;
         origin.end_with(Error::new(ErrorKind::Restored, "its cluster was restored: take the lock again"))
     }
@@ -310,8 +313,8 @@ impl Access {
 
 /// Returns true if no repetition of a call can succeed. A `Close` is repeated until its lease has expired.
 fn is_final(error: &Error, action: Action) -> bool {
-    let is_foreign = matches!(error.kind(), ErrorKind::LockLost | ErrorKind::Outdated);
-    is_foreign && !matches!(action, Action::Close(_))
+    let is_permanent = matches!(error.kind(), ErrorKind::LockLost | ErrorKind::Outdated);
+    is_permanent && !matches!(action, Action::Close(_))
 }
 
 impl Origin {
@@ -323,7 +326,8 @@ impl Origin {
 }
 
 impl LockRequest {
-    /// Returns `None` if the node stops before.
+    /// Waits until the status satisfies `holds`, and returns that status. Returns `None` if the node stops
+    /// first.
     async fn until(&self, holds: impl Fn(Status) -> bool) -> Option<Status> {
         self.status.until(|status| Some(*status).filter(|status| status.is_none_or(&holds))).await
     }

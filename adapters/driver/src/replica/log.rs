@@ -8,7 +8,7 @@ use quorate::{NodeId, Replicated, raft, space::Heap};
 
 use super::{Error, ErrorKind, MAX_COMMAND_BYTES, StateMachine};
 
-/// Maximum number of members. Each may have a successor at the same time.
+/// Maximum number of members. The log has capacity for a replacement of each, in addition.
 pub(super) const MAX_MEMBERS: usize = 15;
 /// Limits of the log in memory. A snapshot is due at half of either.
 const LOG_ENTRIES: usize = 1 << 18;
@@ -67,7 +67,8 @@ pub(super) fn settings(election_timeout: Duration, is_state_durable: bool) -> Se
     Settings { is_state_durable, log_bytes: DISK_LOG_BYTES, ..Settings::with_raft(raft) }
 }
 
-/// A checkpoint has the entries that are not applied yet, which may be all those in memory.
+/// The options of the log on disk. One checkpoint holds all entries that are not applied yet, so a record may
+/// be as large as the log in memory.
 pub(super) fn disk_options() -> quorate_disk::Options {
     crate::storage::DiskStorage::options_for(LOG_BYTES)
 }

@@ -99,7 +99,7 @@ impl NodePort {
             Err(error) if error.kind() == ErrorKind::Outdated => {}
             result => return result,
         }
-        // The command has had no effect, whatever becomes of the upgrade.
+        // The command has had no effect so far. So the error is not in doubt, even if the upgrade is.
         let refused =
             |error: Error| Error::new(error.kind(), format!("the command needs version {version}: {error}"));
         let upgrade = async {
@@ -137,11 +137,11 @@ impl NodePort {
 
     /// Waits until the node can serve, or has stopped.
     pub(super) async fn until_serving(&self) -> Result<(), Error> {
-        let is_running = |latest: &mut Latest| {
+        let readiness = |latest: &mut Latest| {
             let is_settled = latest.has_ended || latest.report.can_serve;
             is_settled.then_some(!latest.has_ended)
         };
-        if self.published.latest.until(is_running).await { Ok(()) } else { Err(self.stopped().await) }
+        if self.published.latest.until(readiness).await { Ok(()) } else { Err(self.stopped().await) }
     }
 
     pub(super) fn report<T>(&self, read: impl FnOnce(&Report) -> T) -> T {

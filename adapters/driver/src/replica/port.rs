@@ -26,7 +26,7 @@ pub(super) enum Port {
     Remote(RemotePort),
 }
 
-/// Dropping it stops the client.
+/// The way to the driver of a client. Dropping it stops the client.
 pub(super) struct RemotePort {
     pub(super) driver: Arc<Shared<Remote>>,
     /// The cluster that serves the client.
@@ -87,7 +87,8 @@ impl Port {
 }
 
 impl RemotePort {
-    /// The box keeps the future of a command small on a node, which never takes this way.
+    /// Sends a call, and waits for its answer. The future is boxed, so that it does not enlarge the future of
+    /// a command on a node, which never calls this.
     pub(super) fn call(&self, call: Call) -> BoxFuture<'_, Result<Answer, Error>> {
         async {
             let (reply, result) = reply();

@@ -73,8 +73,8 @@ const FORMAT: u8 = 2;
 const FILE: &str = "state.redb";
 /// Has the [`Header`] under the key [`FORMAT`], sealed as a row.
 const HEADER: TableDefinition<'_, u8, &[u8]> = TableDefinition::new("header");
-/// A commit is durable after about this many bytes of pages. Only then does redb reuse those that it has
-/// replaced.
+/// A commit is made durable once about this many bytes of pages were written. Redb reuses replaced pages only
+/// after a durable commit.
 const MAX_UNSYNCED_BYTES: usize = 64 << 20;
 
 /// The result of a call that may be [refused](Refusal), or fail on this node alone.
@@ -212,7 +212,7 @@ impl<T: RedbState> Redb<T> {
         })
     }
 
-    /// Returns the open transaction, or a new one. The caller puts it back or stores it.
+    /// Returns the open transaction, or a new one. The caller puts it back or commits it.
     fn begin(&mut self) -> Result<Transaction> {
         if let Some(open) = self.open.take() {
             return Ok(open);
@@ -259,7 +259,7 @@ impl<T: RedbState> Redb<T> {
         self.open = Some(write);
     }
 
-    fn store(&mut self, write: Transaction, is_sync: bool) -> Result<()> {
+    fn commit_transaction(&mut self, write: Transaction, is_sync: bool) -> Result<()> {
         let View { store: Store { source: Source::Open(batch), .. }, index: applied, version } = write.view
         else {
             unreachable!("a transaction is open")
@@ -311,14 +311,14 @@ impl<T: RedbState> StateMachine for Redb<T> {
     fn commit(&mut self, applied: Index) -> Result<()> {
         let mut write = self.begin()?;
         write.view.index = applied;
-        self.store(write, false)?;
+        self.commit_transaction(write, false)?;
         self.deadline = T::deadline(&self.view())?;
         Ok(())
     }
 
     fn sync(&mut self) -> Result<()> {
         let write = self.begin()?;
-        self.store(write, true)
+        self.commit_transaction(write, true)
     }
 
     /// The rows have the layout of the active version, which each running release reads.
@@ -344,11 +344,11 @@ impl<T: RedbState> StateMachine for Redb<T> {
             write.store.put(path, Some(&read_block(from)?))?;
             // A larger sync would hold up the logs on the same disk.
             if write.store.batch().unsynced_bytes.get() >= MAX_UNSYNCED_BYTES {
-                state.store(write, true)?;
+                state.commit_transaction(write, true)?;
                 write = state.begin()?;
             }
         }
-        state.store(write, false)?;
+        state.commit_transaction(write, false)?;
 
         if state.header.digest != u64::from_le_bytes(read_array(from)?) {
             return Err("its rows do not match its digest".into());
@@ -441,7 +441,8 @@ fn write_commit(mut write: redb::WriteTransaction, header: Header, is_durable: b
     write.commit().map_err(failed)
 }
 
-/// Checks each row on the way. A snapshot of a damaged state gets no end, so nobody can restore it.
+/// Writes a snapshot, and verifies each row. After damage, the snapshot lacks its end mark and its digest, so
+/// it cannot be restored.
 fn write_snapshot(rows: &Committed, header: Header, to: &mut dyn Write) -> Result<()> {
     to.write_all(&[FORMAT, header.version])?;
 

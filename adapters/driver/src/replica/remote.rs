@@ -46,7 +46,7 @@ pub struct Remote {
     attempt: u64,
     look_ups: usize,
     /// The seeds that have not refused this client for good. Empty once a node has served it.
-    untried: Vec<String>,
+    unrefused_seeds: Vec<String>,
     errors: BTreeMap<String, String>,
     actions: VecDeque<Action<LookUp>>,
 }
@@ -95,7 +95,7 @@ impl Remote {
             connection: None,
             attempt: 0,
             look_ups: 0,
-            untried: nodes,
+            unrefused_seeds: nodes,
             errors: BTreeMap::new(),
             actions: VecDeque::new(),
         }
@@ -109,7 +109,7 @@ impl Remote {
     fn look_up(&mut self, node: String) {
         self.attempt += 1;
         self.node.clone_from(&node);
-        // This is the error of the node unless the attempt ends in another way.
+        // Note a timeout in advance. If the attempt ends in another way, that result replaces the note.
         self.note_error(&ConnectionError::TimedOut);
 
         match node.parse() {
@@ -164,12 +164,12 @@ impl Remote {
         }
     }
 
-    /// The present node will never accept this client. Until its first success, a client does not wait once
-    /// that is true of all its seeds.
+    /// Notes that the present node will never accept this client. If all seeds have refused a client that was
+    /// never served, its requests fail at once instead of timing out.
     fn on_refused(&mut self) {
-        let was_untried = self.untried.contains(&self.node);
-        self.untried.retain(|seed| *seed != self.node);
-        if was_untried && self.untried.is_empty() {
+        let was_unrefused = self.unrefused_seeds.contains(&self.node);
+        self.unrefused_seeds.retain(|seed| *seed != self.node);
+        if was_unrefused && self.unrefused_seeds.is_empty() {
             self.fail_all(&Error::setup(format!("no node accepts this client{}", self.causes())));
         }
     }
@@ -239,7 +239,7 @@ impl Remote {
 
 impl Drivable for Remote {
     type Request = RemoteRequest;
-    /// Stops it.
+    /// The only control stops the client.
     type Control = ();
     type Job = LookUp;
 
@@ -253,6 +253,7 @@ impl Drivable for Remote {
 
     fn request(&mut self, RemoteRequest(mut call, reply): RemoteRequest) {
         let size_bytes = codec::encoded_bytes(&call);
+        // The extra KiB is for the fields of the call around its command.
         if size_bytes > MAX_COMMAND_BYTES + (1 << 10) {
             reply.answer(Err(Error::new(ErrorKind::Refused, "the request has more than 1 MiB: split it")));
             return;
@@ -298,9 +299,9 @@ impl Drivable for Remote {
             Ok(found) => {
                 // One address of a name may never answer, so the attempts begin with different ones.
                 self.addresses = found;
-                let turn =
+                let skipped =
                     (self.now.as_micros() as usize).checked_rem(self.addresses.len()).unwrap_or_default();
-                self.addresses.rotate_left(turn);
+                self.addresses.rotate_left(skipped);
                 if let Some(address) = self.addresses.pop() {
                     self.connect(address);
                 }
@@ -322,7 +323,7 @@ impl Drivable for Remote {
     }
 
     fn on_received(&mut self, id: ConnectionId, bytes: &[u8]) {
-        let Self { session, connection, errors, untried, node, now, .. } = self;
+        let Self { session, connection, errors, unrefused_seeds, node, now, .. } = self;
         let Some(connection) = connection.as_mut().filter(|connection| connection.id == id) else { return };
         session.handle(*now, Input::Progress);
 
@@ -344,7 +345,7 @@ impl Drivable for Remote {
                 errors.insert(node.clone(), problem);
             } else if heartbeat.is_some() {
                 errors.remove(node);
-                untried.clear();
+                unrefused_seeds.clear();
             }
             Ok(())
         });

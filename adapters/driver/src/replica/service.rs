@@ -50,9 +50,10 @@ pub(super) use health::Report;
 use repair::Difference;
 use snapshots::Snapshots;
 
-/// A time at which all waits have ended.
-const NEVER: Instant = Instant::from_micros(u64::MAX);
-/// The log accepts as many commands of a node as its application applies in this part of the timeout.
+/// The latest possible time. Passing it as the current time expires all waits.
+const END_OF_TIME: Instant = Instant::from_micros(u64::MAX);
+/// The timeout is divided into this many periods. A node has at most as many commands in progress as its
+/// application applies in one period.
 const PERIODS_PER_TIMEOUT: u32 = 5;
 
 /// The [`Service`] of a replica. It is the same type for all applications.
@@ -175,7 +176,7 @@ impl StateService {
             Delivery::Snapshot(last) => {
                 self.log.delivered = last;
                 self.comparisons.on_opened(self.now);
-                self.lock_waits.expire(NEVER);
+                self.lock_waits.expire(END_OF_TIME);
                 if let Some(body) = self.snapshots.loading.take() {
                     self.load_body(last.index, body);
                 }
@@ -424,7 +425,9 @@ impl Service for StateService {
         self.snapshots.loading = Some(body);
     }
 
-    /// A leader may have a large snapshot because it has copied a state on disk for another node. The
+    /// Keeps a leader with a state on disk from reserving space for that state.
+    ///
+    /// Such a leader may have a large snapshot because it has copied the state for another node. The
     /// leader's next snapshots omit that state, so it needs no space for them. A follower needs the space to
     /// restore its copy.
     fn on_disk_space(&mut self, _: &Cluster<CommandLog>, space: &mut DiskSpace) {
@@ -443,9 +446,9 @@ impl Service for StateService {
         self.set_difference(None);
 
         self.admission.fail_pending(&error);
-        self.lock_waits.expire(NEVER);
-        self.history.expire(NEVER, None);
-        self.backlog.fail_waiters(NEVER, &|| error.clone());
+        self.lock_waits.expire(END_OF_TIME);
+        self.history.expire(END_OF_TIME, None);
+        self.backlog.fail_waiters(END_OF_TIME, &|| error.clone());
         self.snapshots.abandon(&error);
 
         self.backlog.close(self.now);

@@ -73,9 +73,9 @@ impl<S: StateMachine> OpenState<S> {
 
     pub(super) fn open(directory: &Path) -> Result<Self, StateError> {
         // Rule replica.restore.partial: A state that was restored in part is never opened.
-        if S::IS_DURABLE && (marker(directory).exists() || !directory.exists()) {
+        if S::IS_DURABLE && (incomplete_marker(directory).exists() || !directory.exists()) {
             clear(directory)?;
-            unmark(directory)?;
+            mark_complete(directory)?;
         }
 
         let failure = format!(
@@ -88,7 +88,7 @@ impl<S: StateMachine> OpenState<S> {
         let file = directory.with_file_name(JOURNAL_FILE);
         let mut journal = Journal::default();
         if S::IS_DURABLE {
-            // An empty state has nothing to do with the journal of an earlier one.
+            // An empty state ignores the journal, which an earlier state may have left.
             if applied > Index::default() && file.exists() {
                 journal = Journal::read(File::open(&file)?, applied)?;
             }
@@ -97,7 +97,8 @@ impl<S: StateMachine> OpenState<S> {
         Ok(Self::new(state, applied, applied, journal))
     }
 
-    /// Replaces what the directory has by the state in a body, if that has one.
+    /// Replaces the contents of the directory by the state in the body of a snapshot. Returns `None`, and
+    /// changes nothing, if the body has no state.
     pub(super) fn restore(directory: &Path, mut body: impl Read) -> Result<Option<Self>, StateError> {
         let mut version = [0];
         body.read_exact(&mut version)?;
@@ -129,12 +130,13 @@ impl<S: StateMachine> OpenState<S> {
         let mut restored = Self::new(state, applied, Index::default(), journal);
         restored.sync()?;
         if S::IS_DURABLE {
-            unmark(directory)?;
+            mark_complete(directory)?;
         }
         Ok(Some(restored))
     }
 
-    /// Applies an entry, unless the state has it. Returns its command with the reply.
+    /// Applies an entry. Returns its command with the reply, or `None` if the entry has no command or the
+    /// state has the entry already.
     pub(super) fn apply(&mut self, entry: &Entry) -> Result<Option<Applied<S>>, StateError> {
         let &Entry { meta: entry, previous_version, ref command, keeps_reply, ref forgotten, .. } = entry;
         let index = entry.index.get();
@@ -249,16 +251,17 @@ impl<S: StateMachine> OpenState<S> {
         self.encoding_error = invalid.map(|invalid| Error::encoding("the state", invalid));
     }
 
-    /// A mistake of the application that all replicas have alike, and that no caller would notice.
-    pub(super) fn mistake(&self) -> Option<Error> {
-        let stuck = |(_, error): &(Timestamp, Error)| {
+    /// Returns an application bug that no request would report: the state does not survive encoding, or
+    /// `tick` was refused.
+    pub(super) fn application_bug(&self) -> Option<Error> {
+        let tick_error = |(_, error): &(Timestamp, Error)| {
             let message = format!("timers do not run, because the application refuses its `tick`: {error}");
             Error::new(ErrorKind::Refused, message)
         };
-        self.encoding_error.clone().or_else(|| self.refused_tick.as_ref().map(stuck))
+        self.encoding_error.clone().or_else(|| self.refused_tick.as_ref().map(tick_error))
     }
 
-    pub(super) fn show(&self, time: Timestamp) -> Option<Seen<'_>> {
+    pub(super) fn read_view(&self, time: Timestamp) -> Option<Seen<'_>> {
         let is_readable = self.is_committed() && self.damage().is_none();
         is_readable.then_some(Seen { state: &self.state, journal: &self.journal, index: self.applied, time })
     }
@@ -283,7 +286,8 @@ impl<S: StateMachine> OpenState<S> {
         self.state.sync().map_err(Failure::of("its state cannot be synced"))
     }
 
-    /// The body of a snapshot of the committed state, or one without it.
+    /// The body of a snapshot. It contains the committed state if `needs_state` is true, and only
+    /// [`NO_STATE`] otherwise.
     pub(super) fn body(&mut self, needs_state: bool) -> Result<Body, StateError> {
         if !needs_state {
             return Ok(Box::new(|to| to.write_all(&[NO_STATE])));
@@ -328,13 +332,13 @@ impl std::error::Error for Failure {
 }
 
 /// A file that exists while the directory is not complete.
-fn marker(directory: &Path) -> PathBuf {
+fn incomplete_marker(directory: &Path) -> PathBuf {
     directory.with_extension("incomplete")
 }
 
 /// Empties or creates the directory, and marks it as incomplete.
 fn clear(directory: &Path) -> io::Result<()> {
-    File::create(marker(directory))?;
+    File::create(incomplete_marker(directory))?;
     sync_parent(directory)?;
     if directory.exists() {
         fs::remove_dir_all(directory)?;
@@ -343,9 +347,9 @@ fn clear(directory: &Path) -> io::Result<()> {
     sync_parent(directory)
 }
 
-fn unmark(directory: &Path) -> io::Result<()> {
+fn mark_complete(directory: &Path) -> io::Result<()> {
     sync_directory(directory)?;
-    fs::remove_file(marker(directory))?;
+    fs::remove_file(incomplete_marker(directory))?;
     sync_parent(directory)
 }
 

@@ -104,7 +104,7 @@ pub trait StateMachine: Sized + Send + 'static {
     }
 
     /// Opens the state in a directory, which is empty for a new node. Keep all files in it: a node that gets
-    /// a new ID gets a new directory. It exists only for a durable state.
+    /// a new ID gets a new directory. The directory exists only for a durable state.
     fn open(directory: &Path) -> Result<Self, StateError>;
 
     /// The index of the last [`commit`](Self::commit) that the opened state includes, or zero.
@@ -128,8 +128,8 @@ pub trait StateMachine: Sized + Send + 'static {
     fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError>;
 
     /// Creates a state from what a [`snapshot`](Self::snapshot) has written for `version`. The directory is
-    /// empty. A commit and a sync follow, after which all the data have to be stored. The node begins anew
-    /// after a crash before their end.
+    /// empty. A commit and a sync follow, after which all the data have to be stored. If the node crashes
+    /// before that, it discards the directory.
     fn restore(directory: &Path, version: u8, from: &mut dyn Read) -> Result<Self, StateError>;
 
     /// The first version that knows a command.

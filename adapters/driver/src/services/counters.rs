@@ -38,8 +38,8 @@ pub struct SharedCounter<R: Runtime> {
 /// One node of a quota. Each node spends its own part without the others, so together they cannot overspend.
 ///
 /// After each start, changes fail until all nodes have answered once: any of them may know of spending that
-/// the directory lacks. An old copy can spend again only what it had spent without any other node learning of
-/// it.
+/// the directory lacks. A node that starts from an old copy of its directory can spend an amount twice only
+/// if no other node has learned of the first spending.
 ///
 /// If the future of a change is dropped, the change may still take effect, and a new call makes it again. So
 /// a dropped [`spend`](Self::spend) can use up an amount that no caller gets.
@@ -86,7 +86,7 @@ impl<R: Runtime> SharedCounter<R> {
     /// If the future is dropped, the amount may still be added, and a new call adds it again.
     pub fn add(&self, amount: i32) -> BoxFuture<'static, Result<(), Error>> {
         let node = self.node.port();
-        Box::pin(async move { node.request(amount).await?.map_err(full) })
+        Box::pin(async move { node.request(amount).await?.map_err(full_error) })
     }
 
     /// The sum of the changes that this node knows. Fails while earlier starts of the nodes take all 64
@@ -94,7 +94,7 @@ impl<R: Runtime> SharedCounter<R> {
     pub fn value(&self) -> BoxFuture<'static, Result<i64, Error>> {
         let value =
             self.node.port().inspect(|machine| machine.document().unless_full().map(PnCounter::value));
-        Box::pin(async move { value.await?.map_err(full) })
+        Box::pin(async move { value.await?.map_err(full_error) })
     }
 
     /// Gives the peers time to fetch the last changes, and then shuts the node down. If the future is
@@ -103,7 +103,7 @@ impl<R: Runtime> SharedCounter<R> {
     /// # Errors
     /// The node had stopped before for another reason, or its disk hangs.
     pub fn shutdown(&self) -> BoxFuture<'static, Result<(), Error>> {
-        Box::pin(self.node.clone().linger())
+        Box::pin(self.node.clone().shut_down_after_exchange())
     }
 
     /// Waits until the node has stopped and closed its files.
@@ -160,7 +160,7 @@ impl<R: Runtime> Quota<R> {
     pub fn remaining(&self) -> BoxFuture<'static, Result<u64, Error>> {
         let value = |machine: &Machine| Ok(machine.document().parts().unless_full()?.value());
         let value = self.node.port().inspect(value);
-        Box::pin(async move { value.await?.map_err(full) })
+        Box::pin(async move { value.await?.map_err(full_error) })
     }
 
     /// Gives the peers time to fetch the last changes, and then shuts the node down. If the future is
@@ -169,7 +169,7 @@ impl<R: Runtime> Quota<R> {
     /// # Errors
     /// The node had stopped before for another reason, or its disk hangs.
     pub fn shutdown(&self) -> BoxFuture<'static, Result<(), Error>> {
-        Box::pin(self.node.clone().linger())
+        Box::pin(self.node.clone().shut_down_after_exchange())
     }
 
     /// Waits until the node has stopped and closed its files.
@@ -190,18 +190,22 @@ impl Port<Bare<Machine>> {
         convert: fn(bool) -> T,
     ) -> Result<T, Error> {
         let deadline = self.handle.now().after(self.timeout);
-        let next = move |machine: &Machine| command(machine.document()).filter(|_| !machine.is_waiting());
+        let next = move |machine: &Machine| {
+            let command = command(machine.document());
+            if machine.is_waiting() { None } else { command }
+        };
 
         while self.handle.now() <= deadline {
             if let Some(command) = self.clone().inspect(next).await? {
-                return self.request(command).await?.map(convert).map_err(full);
+                return self.request(command).await?.map(convert).map_err(full_error);
             }
             self.handle.tasks().sleep(EXCHANGE_INTERVAL).await;
         }
         Err(self.unavailable("this node has not heard from all nodes since its start"))
     }
 
-    /// Shows the peers to which actor they can transfer, for as long as the node runs.
+    /// Announces the actor of this node periodically, so that the peers know the recipient for their
+    /// transfers.
     async fn announce(self: Arc<Self>) {
         loop {
             _ = self.clone().change_quota(|_| Some(Command::Announce), drop).await;
@@ -213,13 +217,13 @@ impl Port<Bare<Machine>> {
 impl<S: Service, R: Runtime> Running<S, R> {
     /// The last changes may be only in the directory of this node, which may never start again. So the peers
     /// get time to fetch them before the shutdown.
-    async fn linger(self) -> Result<(), Error> {
+    async fn shut_down_after_exchange(self) -> Result<(), Error> {
         self.port.handle.tasks().sleep(3 * EXCHANGE_INTERVAL).await;
         self.shut_down().await
     }
 }
 
-fn full(_: Full) -> Error {
+fn full_error(_: Full) -> Error {
     let message = "earlier starts take all 64 places, so changes may be missing: run all nodes of `cluster` \
         to free them, or else begin again with another `name`";
     Error::new(ErrorKind::Unavailable, message)

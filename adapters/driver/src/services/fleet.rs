@@ -151,7 +151,8 @@ impl<R: Runtime> FleetChanges<R> {
     }
 }
 
-/// Updates one member in which the two lists differ, and returns it.
+/// Finds one member in which the two lists differ, updates it in `reported`, and returns it. A member that
+/// has vanished is returned as dead. Returns `None` if the lists are equal.
 fn take_difference(reported: &mut Members, present: &Members) -> Option<FleetMember> {
     if let Some(&dead) = reported.keys().find(|id| !present.contains_key(id)) {
         return Some(FleetMember { status: Status::Dead, ..reported.remove(&dead)? });

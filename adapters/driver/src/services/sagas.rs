@@ -184,7 +184,7 @@ impl<R: Runtime> Sagas<R> {
     /// If the future is dropped, the saga may still start.
     pub fn start(&self, name: &str, saga: Saga) -> BoxFuture<'static, Result<(), Error>> {
         let table = self.table();
-        let name = limited(name.into());
+        let name = check_length(name.into());
         let Saga { steps, pivot, timeout, keep } = saga;
 
         Box::pin(async move {
@@ -214,7 +214,7 @@ impl<R: Runtime> Sagas<R> {
     /// The state of a saga; `None` if it was never started, or is no longer kept. This is linearizable.
     pub fn progress(&self, name: &str) -> BoxFuture<'static, Result<Option<Progress>, Error>> {
         let table = self.table();
-        let find = finder(name);
+        let find = progress_reader(name);
         Box::pin(async move { table.read(find).await })
     }
 
@@ -224,10 +224,11 @@ impl<R: Runtime> Sagas<R> {
     pub fn ended(&self, name: &str) -> BoxFuture<'static, Result<Progress, Error>> {
         let table = self.table();
         let node = self.node().clone();
-        let find = finder(name);
+        let find = progress_reader(name);
 
         Box::pin(async move {
-            // Bounded by the life of the node. Its own table may be behind, so only a read proves an absence.
+            // Bounded by the life of the node. The local table may be behind, so only a linearizable read
+            // proves that the saga does not exist.
             loop {
                 let look = find.clone();
                 let is_over =
@@ -268,7 +269,7 @@ impl<R: Runtime> Sagas<R> {
 
         Box::pin(async move {
             let ttl = Ttl::new(queue.lease).ok_or_else(|| refused("choose a lease from 1 ms to a day"))?;
-            let worker = Worker { table, node, queue: limited(queue.name.into())?, ttl };
+            let worker = Worker { table, node, queue: check_length(queue.name.into())?, ttl };
             while let Ok(claimed) = retry(&worker.node, || worker.claim()).await {
                 let Reply::Claimed(claimed) = claimed else { continue };
                 let attempt = async {
@@ -381,7 +382,7 @@ async fn retry<T, F: Future<Output = Result<T, Error>>>(
     }
 }
 
-fn finder(name: &str) -> impl Fn(&Table) -> Option<Progress> + Clone + use<> {
+fn progress_reader(name: &str) -> impl Fn(&Table) -> Option<Progress> + Clone + use<> {
     let query = Query::Saga { saga: name.to_owned().into() };
     move |table| {
         let QueryReply::Saga(Some((saga, steps))) = table.query(Timestamp::default(), &query) else {
@@ -392,7 +393,7 @@ fn finder(name: &str) -> impl Fn(&Table) -> Option<Progress> + Clone + use<> {
 }
 
 fn encode(value: &impl Value) -> Result<Bytes, Error> {
-    limited(crate::replica::encode("the payload or result of the step", value)?.into())
+    check_length(crate::replica::encode("the payload or result of the step", value)?.into())
 }
 
 fn decode<T: Value>(bytes: &[u8]) -> Result<T, Error> {
@@ -400,7 +401,7 @@ fn decode<T: Value>(bytes: &[u8]) -> Result<T, Error> {
         .map_err(|_| refused("the step has other types: declare its queue alike everywhere"))
 }
 
-fn limited(bytes: Vec<u8>) -> Result<Bytes, Error> {
+fn check_length(bytes: Vec<u8>) -> Result<Bytes, Error> {
     let too_long = "a name, payload or result has more than 1 KiB: store the data elsewhere, and pass a key";
     if bytes.len() <= MAX_TEXT_BYTES { Ok(bytes.into()) } else { Err(refused(too_long)) }
 }

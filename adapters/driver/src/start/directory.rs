@@ -91,7 +91,8 @@ pub(crate) fn check_directory(directory: &Path, application: &str) -> Result<boo
     Err(Error::setup(message))
 }
 
-/// The setting `name` helps only if both applications run on the same engine.
+/// The advice to set `name` to the name that was found. Empty if the two applications run on different
+/// engines, where that setting does not help.
 fn rename_advice(found: &str, application: &str) -> String {
     let (found_engine, found_name) = found.split_once(": ").unwrap_or(("", found));
     let (engine, _) = application.split_once(": ").unwrap_or_default();

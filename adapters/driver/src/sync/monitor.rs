@@ -73,9 +73,9 @@ impl<T> Drop for Waiter<'_, T> {
     fn drop(&mut self) {
         let Some(key) = self.key else { return };
 
+        // Rule monitor.dropped: A future that is dropped removes its waker.
         // Otherwise the wakers of cancelled futures would pile up until the next update. The binding keeps
         // the waker alive until the lock is released.
-        // Rule monitor.dropped: A future that is dropped removes its waker.
         let _waker = enter(&self.monitor.0).waiters.remove(&key);
     }
 }

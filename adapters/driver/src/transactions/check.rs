@@ -24,7 +24,7 @@ pub async fn check_resource<T: Resource, D: PartialEq + Debug>(
 ) -> Result<(), ResourceError> {
     let mut resource = succeeds("`open`", open().await)?;
 
-    // The longest IDs, which differ only at their ends.
+    // The check uses the longest possible IDs, which differ only in their last digits.
     let coordinator = NodeId::new(random_seed() | 0xf << 60);
     for (round, reopens) in [false, false, true, true].into_iter().enumerate() {
         let [kept, undone, unknown] =
@@ -67,9 +67,10 @@ pub async fn check_resource<T: Resource, D: PartialEq + Debug>(
 
             let before = data;
             data = read(&resource).await?;
-            let applies = matches!(step, Step::Apply(_));
-            if applies == (before == data) {
-                let wanted = if applies { "change" } else { "stay the same" };
+            let must_change = matches!(step, Step::Apply(_));
+            let has_changed = before != data;
+            if has_changed != must_change {
+                let wanted = if must_change { "change" } else { "stay the same" };
                 return Err(format!(
                     "after {name}, the data have to {wanted}: they were {before:?}, and are {data:?}"
                 )

@@ -73,11 +73,11 @@ impl Worker {
         loop {
             let permit = self.permit(deadline).await?;
             let reply = self.handle.command(Command::Begin(begin.clone())).await;
-            // A key may belong to an earlier transaction with another ID, so only an error without a key
-            // names this one.
-            let name =
+            // A key may belong to an earlier transaction with another ID, so an error names the ID `tx` only
+            // if there is no key.
+            let attach_id =
                 |error: Error| if begin.key.is_none() { error.of_transaction(tx, None) } else { error };
-            let rejection = match reply.map_err(name)? {
+            let rejection = match reply.map_err(attach_id)? {
                 Ok(begun) => return Ok((begun.unwrap_or(tx), permit)),
                 Err(rejection) => rejection,
             };
@@ -143,11 +143,11 @@ impl Worker {
 
     /// Waits for the resources of a committed transaction.
     pub(super) async fn applied(self: &Arc<Self>, tx: TxId, limit: Duration) -> Result<(), Error> {
-        let mixed = move |coordinator: &Coordinator| {
+        let lost_at = move |coordinator: &Coordinator| {
             let Status { pending, mixed, .. } = coordinator.status(tx, WallTime::default())?;
             (pending.is_empty() || !mixed.is_empty()).then_some(mixed)
         };
-        match self.wait(self.after(limit), mixed).await.as_deref() {
+        match self.wait(self.after(limit), lost_at).await.as_deref() {
             Some([]) => Ok(()),
             Some(mixed) => {
                 let at = mixed.join(" and ");
@@ -177,7 +177,8 @@ impl Worker {
         self.locally(move |participant, coordinator| participant.in_doubt(now, wall_time, coordinator)).await
     }
 
-    /// Calls a function with this node's copy of the coordinator, or with an empty one if it has none.
+    /// Calls a function with this node's copy of the coordinator. If the node has no copy, the function gets
+    /// an empty coordinator.
     async fn locally<T: Send + 'static>(
         self: &Arc<Self>,
         call: impl Fn(&mut Participant, &Coordinator) -> T + Copy + Send + 'static,
@@ -264,8 +265,9 @@ impl Worker {
         Ok(())
     }
 
-    /// The part of a shutdown that needs the cluster.
-    pub(super) async fn finish(&self) {
+    /// Refuses further transactions, and waits for those in progress. This is the part of a shutdown that
+    /// needs the cluster, so it ends early without a majority.
+    pub(super) async fn finish_transactions(&self) {
         let deadline = self.after(self.timeout.saturating_mul(2));
         self.permits.update(|permits| permits.is_closed = true);
 

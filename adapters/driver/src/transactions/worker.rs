@@ -31,7 +31,8 @@ pub(super) struct Worker {
     pub(super) timeout: Duration,
     pub(super) participant: Monitor<Participant>,
     pub(super) permits: Monitor<Permits>,
-    /// One for each future of a caller. They share the reads of the participant.
+    /// One waiter for each future of a caller. Each read of the coordinator for the participant also runs all
+    /// waiters.
     waiters: Monitor<Vec<Waiter>>,
     /// The prepares in progress, which the participant limits.
     prepares: Monitor<BTreeMap<TxId, AbortHandle>>,
@@ -79,15 +80,15 @@ impl Worker {
                 this.observe(coordinator);
                 None::<()>
             };
-            // It fails while the node gets a new ID.
+            // The wait fails while the node gets a new ID, and is repeated after a pause.
             let _ = self.handle.wait_for(observe).await;
             self.node.tasks().sleep(TICK).await;
         }
     }
 
     async fn follow_time(self: Arc<Self>) {
-        let mut has_failed = false;
-        let mut was_in_doubt = 0;
+        let mut was_failing = false;
+        let mut previous_in_doubt = 0;
         loop {
             let tasks = self.node.tasks();
             join(tasks.until(self.after(TICK), self.refresh()), tasks.sleep(TICK)).await;
@@ -96,18 +97,18 @@ impl Worker {
             let (failure, in_doubt) = self.participant.update(|participant| {
                 (participant.failure(self.node.now()).map(String::from), participant.counters().in_doubt)
             });
-            if let Some(failure) = failure.as_ref().filter(|_| !has_failed) {
+            if !was_failing && let Some(failure) = &failure {
                 warn!(code = "Q208", "the resource fails; trying again: {failure}");
             }
-            if in_doubt > was_in_doubt {
+            if in_doubt > previous_in_doubt {
                 warn!(
                     code = "Q209",
                     in_doubt, "transactions wait for an operator: see `in_doubt` and `resolve`"
                 );
             }
 
-            has_failed = failure.is_some();
-            was_in_doubt = in_doubt;
+            was_failing = failure.is_some();
+            previous_in_doubt = in_doubt;
         }
     }
 
@@ -234,7 +235,7 @@ impl Worker {
 
     pub(super) async fn refresh(self: &Arc<Self>) {
         let this = Arc::clone(self);
-        // The next tick repeats it.
+        // An error is ignored, because the next tick repeats the read.
         let _ = self.handle.read_stale(move |coordinator| this.observe(coordinator)).await;
     }
 

@@ -47,7 +47,8 @@ pub(super) struct Batch {
     pub(super) unsynced_bytes: Cell<usize>,
     /// `None` outside a call that may be refused.
     undo: RefCell<Option<UndoLog>>,
-    /// The first error of this node alone. The application may have hidden it.
+    /// The first failure of the database in this batch. It is kept here, because the application may ignore
+    /// it.
     failure: RefCell<Option<String>>,
 }
 
@@ -222,8 +223,11 @@ impl UndoLog {
     }
 }
 
+/// Returns the first row within the bounds, or the last one if the search `is_backward`.
+///
 /// A damaged key can mislead a search, so that it misses intact rows. Such a search ends beside the damaged
-/// key, or between two rows that do not enclose its start. So the rows on both sides of its end are checked.
+/// key, or between two rows that do not enclose the start bound. So the rows on both sides of that place are
+/// checked.
 fn find(
     rows: &impl ReadableTable<&'static [u8], &'static [u8]>,
     bounds: &Bounds,
@@ -265,8 +269,8 @@ fn find(
     Ok(Some(Found { path: path.value().to_vec(), value }))
 }
 
-/// Tells damage from other errors of redb. These have no `source`, and the node has to see whether it lacks
-/// file descriptors.
+/// Converts an error of redb, and reports damage as a [`DamagedState`]. An I/O error is unwrapped, because
+/// the errors of redb have no `source` and the node has to recognize a lack of file descriptors.
 pub(super) fn failed(error: impl Into<redb::Error>) -> StateError {
     use redb::Error::{
         Corrupted, DatabaseClosed, Io, TableDoesNotExist, TableIsMultimap, TableTypeMismatch,

@@ -58,9 +58,9 @@ enum Offer {
 /// The load of the application at the start of a step.
 #[derive(Clone, Copy)]
 struct Load {
-    /// See [`StateService::is_open`].
-    is_open: bool,
-    /// The committed commands of all nodes would take the application a timeout.
+    /// See [`StateService::can_submit`].
+    can_submit: bool,
+    /// The application would need a whole timeout to apply the commands that are committed already.
     is_behind: bool,
 }
 
@@ -189,8 +189,8 @@ impl StateService {
         self.admission.len() + self.backlog.waiters()
     }
 
-    /// Clients leave some capacity for the callers in this process, and their other calls leave some for
-    /// their lock calls.
+    /// Returns true if the node can accept a further call of a client. An eighth of the capacity is reserved
+    /// for callers in this process. Of the calls of clients, only lock calls may use a further eighth.
     pub(super) fn has_capacity_for_client(&self, is_lock_call: bool) -> bool {
         let reserved = if is_lock_call { MAX_WAITERS / 8 } else { MAX_WAITERS / 4 };
         self.waiters() < MAX_WAITERS - reserved
@@ -224,7 +224,7 @@ impl StateService {
 
         // Rule replica.overload.others: The entries of other nodes take the time of the application too.
         let is_behind = unapplied / u64::from(PERIODS_PER_TIMEOUT) >= self.backlog.pace() as u64;
-        Load { is_open: self.is_open(), is_behind }
+        Load { can_submit: self.can_submit(), is_behind }
     }
 
     fn offer(&self, admitted: &Admitted, load: Load, machine: &mut Cluster<CommandLog>) -> Offer {
@@ -236,7 +236,7 @@ impl StateService {
         }
 
         let own_commands = self.admission.pending_commands + self.backlog.waiting_commands();
-        let is_paced = load.is_behind || own_commands >= self.backlog.pace();
+        let is_at_capacity = load.is_behind || own_commands >= self.backlog.pace();
         match &admitted.request {
             // Rule replica.locks.stall: Locks do not wait for the application.
             Request::Lock(call, _) if self.applies_log() => {
@@ -244,9 +244,9 @@ impl StateService {
             }
             Request::Lock(..) => Offer::Postponed,
             // A request that waits here for a leader surely has no effect if none is elected.
-            _ if !load.is_open || self.difference.is_some() => Offer::Postponed,
+            _ if !load.can_submit || self.difference.is_some() => Offer::Postponed,
             // Rule replica.overload: The log gets no more commands than the application applies in time.
-            Request::Command(..) if is_paced => Offer::Postponed,
+            Request::Command(..) if is_at_capacity => Offer::Postponed,
             Request::Command(command, _) => propose(machine, self.now, Operation::Command(command.clone())),
             Request::Read(..) if self.awaits_first_entry() => Offer::Postponed,
             Request::Read(..) => submit(machine, self.now, replicated::Request::Query(())),
@@ -295,14 +295,16 @@ impl StateService {
     /// Proposes the entries that no caller asks for.
     pub(super) fn propose_own(&mut self, machine: &mut Cluster<CommandLog>) {
         let is_leader = self.health.is_leader();
-        let is_open = self.is_open();
+        let can_submit = self.can_submit();
 
-        // An idle cluster would never append its first entry, and a comparison changes no state.
-        if is_open && is_leader && self.awaits_first_entry() {
+        // An idle cluster would never append the first entry, for which reads wait. A comparison serves as
+        // that entry, because it changes no state.
+        if can_submit && is_leader && self.awaits_first_entry() {
             propose(machine, self.now, Operation::Compare);
         }
 
-        // Only a later comparison ends a dispute, and no caller gets a command into the log meanwhile.
+        // Only a later comparison ends a dispute. Commands usually make one due, but none enters the log
+        // during a dispute. So the node acts as if it had seen a command.
         let is_disputed = self.difference.as_ref().is_some_and(Difference::is_disputed);
         if is_disputed {
             self.comparisons.on_command(self.now);
@@ -310,7 +312,7 @@ impl StateService {
         let is_due =
             self.comparisons.is_due(self.now, is_leader || is_disputed) || self.needs_confirmation(machine);
         // Rule replica.compare: Replicas compare their digests now and then.
-        if is_open && is_due {
+        if can_submit && is_due {
             self.propose_comparison(machine);
         }
     }

@@ -23,9 +23,9 @@ use crate::sync::lock;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// The bytes of the requests of all clients together. Further ones are refused as overload.
 const MAX_REQUEST_BYTES: usize = 64 << 20;
-/// A client that has not read this much gets refusals instead of answers.
+/// A client with this many unread bytes gets refusals instead of answers.
 const MAX_UNSENT_BYTES: usize = 8 << 20;
-/// Beyond this much for all clients, those with the most are disconnected.
+/// If all clients together have more unread bytes than this, those with the most are disconnected.
 const MAX_TOTAL_UNSENT_BYTES: usize = 128 << 20;
 
 type Outbox = Arc<Mutex<Vec<(Ticket, Result<Answer, Error>)>>>;
@@ -42,13 +42,13 @@ pub(super) struct Clients {
     /// The last query that the running job has begun.
     running: Arc<Mutex<Option<Ticket>>>,
     /// The value of `running` at the last heartbeat.
-    ran: Option<Ticket>,
+    running_at_heartbeat: Option<Ticket>,
 }
 
 #[derive(Default)]
 struct Client {
     /// Each call of the client has a weak reference to this, and so notices when the client has left.
-    life: Arc<()>,
+    presence: Arc<()>,
     requests: usize,
     request_bytes: usize,
     /// The [owner](owner_of) of its lock holders, from its first call for a lock on.
@@ -64,7 +64,7 @@ struct Ticket {
 
 struct RemoteCaller {
     ticket: Ticket,
-    life: Weak<()>,
+    presence: Weak<()>,
     outbox: Outbox,
     request_bytes: Arc<AtomicUsize>,
 }
@@ -72,14 +72,15 @@ struct RemoteCaller {
 /// Shows the node which query of a client its application is running.
 pub(super) struct Tracker {
     ticket: Ticket,
-    life: Weak<()>,
+    presence: Weak<()>,
     running: Arc<Mutex<Option<Ticket>>>,
 }
 
 impl Tracker {
-    /// Fails if the client has left, because it has then sent the query to another node.
+    /// Marks the query as running. Fails if the client has left, because the client has then sent the query
+    /// to another node.
     pub(super) fn begin(&self) -> Result<(), Error> {
-        if self.life.strong_count() == 0 {
+        if self.presence.strong_count() == 0 {
             return Err(Error::new(ErrorKind::Unavailable, "the client has left"));
         }
         *lock(&self.running) = Some(self.ticket);
@@ -95,7 +96,7 @@ impl Drop for RemoteCaller {
 
 impl Caller<Result<Answer, Error>> for RemoteCaller {
     fn is_waiting(&self) -> bool {
-        self.life.strong_count() > 0
+        self.presence.strong_count() > 0
     }
 
     fn answer(self: Box<Self>, result: Result<Answer, Error>) -> bool {
@@ -140,11 +141,12 @@ impl StateService {
 
         let caller = RemoteCaller {
             ticket,
-            life: Arc::downgrade(&client.life),
+            presence: Arc::downgrade(&client.presence),
             outbox: Arc::clone(outbox),
             request_bytes: Arc::clone(request_bytes),
         };
-        let tracker = Tracker { ticket, life: Arc::downgrade(&client.life), running: Arc::clone(running) };
+        let tracker =
+            Tracker { ticket, presence: Arc::downgrade(&client.presence), running: Arc::clone(running) };
         let reply: Reply<_> = Box::new(caller);
 
         // A lease would expire if its renewals were refused, so lock calls pass during overload.
@@ -160,8 +162,8 @@ impl StateService {
     }
 
     pub(super) fn flush_clients(&mut self, connections: &mut ClientConnections<'_>) {
-        for (id, has_come) in connections.take_changes() {
-            if has_come {
+        for (id, has_connected) in connections.take_changes() {
+            if has_connected {
                 self.clients.connected.insert(id, Client::default());
                 connections.send(id, &self.heartbeat());
             } else {
@@ -260,10 +262,10 @@ impl Clients {
     fn report_slow_query(&mut self, connections: &mut ClientConnections<'_>) {
         let running = *lock(&self.running);
         // Rule replica.query.slow: A client learns which of its queries keeps the node busy.
-        if let Some(ticket) = running.filter(|ticket| self.ran == Some(*ticket)) {
+        if let Some(ticket) = running.filter(|ticket| self.running_at_heartbeat == Some(*ticket)) {
             connections.send(ticket.client, &Response::Slow(ticket.number));
         }
-        self.ran = running;
+        self.running_at_heartbeat = running;
     }
 
     fn limit_unsent(&self, connections: &mut ClientConnections<'_>) {

@@ -8,7 +8,6 @@ use quorate::replicated::{self, Failure};
 use quorate::{GroupId, Index, Instant, Machine};
 use tracing::{info, warn};
 
-use super::repair::Difference;
 use super::{PERIODS_PER_TIMEOUT, Phase, StateService};
 use crate::node::{Conditions, StopReason};
 use crate::replica::updates::Publisher;
@@ -188,14 +187,16 @@ impl StateService {
         self.health.full_since = is_full.then(|| self.health.full_since.unwrap_or(self.now));
     }
 
+    /// Notes since when a committed entry waits in the log for space in the backlog.
+    ///
     /// The backlog is small, and the log may hold gigabytes behind it. An application that keeps up with its
     /// backlog can therefore still be far behind.
     fn note_overflow(&mut self, log: &CommandLog) {
-        let is_waiting = |overflow: &Overflow| overflow.index > log.applied() && !self.log.lacks_state;
+        let is_unapplied = |overflow: &Overflow| overflow.index > log.applied() && !self.log.lacks_state;
         // Rule replica.overflow: An entry also waits for the application while the backlog is full.
         let is_full = !self.backlog.has_capacity();
         let latest = is_full.then(|| Overflow { index: log.status().commit, since: self.now });
-        self.health.overflow = self.health.overflow.filter(is_waiting).or(latest.filter(is_waiting));
+        self.health.overflow = self.health.overflow.filter(is_unapplied).or(latest.filter(is_unapplied));
     }
 
     pub(super) fn update_report(&mut self, cluster: &cluster::Status, conditions: Conditions<'_>) {
@@ -228,8 +229,8 @@ impl StateService {
         }
 
         // The cluster learns only with its next tick that the state is back.
-        let is_current = |problem: &&Problem| self.log.lacks_state || **problem != Problem::LostState;
-        problems.extend(cluster.problems.iter().filter(is_current).cloned());
+        let still_holds = |problem: &&Problem| self.log.lacks_state || **problem != Problem::LostState;
+        problems.extend(cluster.problems.iter().filter(still_holds).cloned());
         problems
     }
 
@@ -242,7 +243,7 @@ impl StateService {
     }
 
     /// Returns true if the log has a leader, and the application keeps up with the log.
-    pub(super) fn is_open(&self) -> bool {
+    pub(super) fn can_submit(&self) -> bool {
         self.applies_log() && self.lag() < self.config.timeout
     }
 
@@ -262,7 +263,11 @@ impl StateService {
         let is_running = self.log.leader.is_some() && !self.log.lacks_state && self.phase == Phase::Running;
         // Rule replica.serve.current: A node that is behind its cluster serves no client and no watch.
         let is_current = self.health.is_current;
-        is_running && self.difference.as_ref().map_or(is_current, Difference::is_disputed)
+        is_running
+            && match &self.difference {
+                Some(difference) => difference.is_disputed(),
+                None => is_current,
+            }
     }
 
     /// The reason why this node cannot serve.
@@ -282,6 +287,7 @@ impl StateService {
     /// The error for a request that has timed out before the log had its outcome.
     pub(super) fn unavailable(&self) -> Error {
         let report = &self.health.report;
+        // The application counts as the cause if it has kept the node waiting for a quarter of a period.
         let is_slow = self.lag() > self.config.timeout / (4 * PERIODS_PER_TIMEOUT);
         if is_slow && report.problem.is_none() {
             Error::overloaded()

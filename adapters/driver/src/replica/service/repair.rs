@@ -4,7 +4,7 @@
 use quorate::Index;
 use quorate::cluster::{Cluster, Problem};
 
-use super::{NEVER, StateService};
+use super::{END_OF_TIME, StateService};
 use crate::replica::applier::Task;
 use crate::replica::{CommandLog, Error, ErrorKind};
 use crate::storage::StoredBody;
@@ -30,10 +30,10 @@ impl StateService {
     pub(super) fn follow_verdict(&mut self, machine: &Cluster<CommandLog>) {
         let Some(log) = machine.machine() else { return };
         // The status shows only after the next tick that a copy has arrived.
-        let is_current =
+        let still_holds =
             |problem: &&Problem| log.lacks_state() || !matches!(problem, Problem::Outvoted { .. });
         let problems = &machine.status().problems;
-        let reported = problems.iter().find(|problem| problem.distrusts_state()).filter(is_current);
+        let reported = problems.iter().find(|problem| problem.distrusts_state()).filter(still_holds);
         let known = self.difference.as_ref().map(|difference| &difference.problem);
 
         // The cluster trusts a copy once that is durable, which is before the application has restored it.
@@ -53,7 +53,7 @@ impl StateService {
         self.backlog.set_refusal(self.difference.as_ref().map(Difference::error));
         self.admission.retry();
         if self.difference.is_some() {
-            self.expire_watches(NEVER);
+            self.expire_watches(END_OF_TIME);
         }
 
         if self.difference.as_ref().is_some_and(Difference::is_disputed) {

@@ -64,8 +64,8 @@ impl Snapshots {
 }
 
 impl StateService {
-    /// The machine has asked for a snapshot. The snapshot of a state on disk does not wait, because no replay
-    /// rebuilds such a state.
+    /// Makes the snapshot that the machine has asked for wait for a comparison. The snapshot of a state on
+    /// disk does not wait, because no replay rebuilds such a state.
     pub(super) fn hold_snapshot(&mut self) {
         // Rule replica.snapshot.confirmed: A snapshot replaces the log only once a quorum confirms its state.
         if !self.config.state_type.is_durable {
@@ -101,10 +101,12 @@ impl StateService {
     /// Passes the held snapshot on once its wait has ended, or fails it if the state may be wrong.
     pub(super) fn release_snapshot(&mut self, machine: &Cluster<CommandLog>) {
         let Some(held) = &mut self.snapshots.held else { return };
-        let needs_space = machine.status().disk != DiskState::Ample || machine.machine().is_some_and(is_full);
+        let needs_space =
+            machine.status().disk != DiskState::Ample || machine.machine().is_some_and(is_log_full);
         let is_confirmed = machine.confirmed(GroupId::default()) >= held.index;
         let is_hopeless = self.now >= held.expires_at || lacks_majority(machine.status());
-        if !(is_confirmed || is_hopeless || needs_space || self.difference.is_some()) {
+        let has_wait_ended = is_confirmed || is_hopeless || needs_space || self.difference.is_some();
+        if !has_wait_ended {
             return;
         }
 
@@ -150,7 +152,8 @@ impl StateService {
     }
 }
 
-/// The survivor of two voters has no majority, and its new peer waits for a snapshot.
+/// Returns true if at least half of the voters are silent, so that no comparison can be confirmed. For
+/// example, one of two voters has lost its data, and its replacement waits for this very snapshot.
 fn lacks_majority(status: &Status) -> bool {
     let voters = status.nodes.iter().filter(|node| node.is_in_groups && node.row.role == Role::Voter);
     let voters = voters.filter(|node| node.row.joining.is_none());
@@ -159,7 +162,7 @@ fn lacks_majority(status: &Status) -> bool {
 }
 
 /// Returns true if the log accepts no further command until a snapshot has replaced a part of it.
-fn is_full(log: &CommandLog) -> bool {
+fn is_log_full(log: &CommandLog) -> bool {
     log.is_log_nearly_full()
         && log.disk_usage().is_none_or(|(used_bytes, limit_bytes)| used_bytes >= limit_bytes)
 }

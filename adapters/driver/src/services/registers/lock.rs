@@ -26,7 +26,8 @@ const POLL_MICROS: u64 = 100_000;
 pub(super) struct Locks {
     /// Draws the numbers of holders.
     rng: Rng,
-    /// The observers by register. They outlast a wait, so that short waits add up.
+    /// For each register, the observer that measures how long its lock has stayed unchanged. An observer
+    /// outlasts a wait, so that short waits add up.
     observers: BTreeMap<u16, Observer>,
     /// The holders that have a lock, or may have one.
     claims: BTreeSet<u64>,
@@ -50,7 +51,8 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
     /// Fails if no majority answers, or if `ttl` is shorter than a round trip or longer than 49 days.
     ///
     /// A future that is dropped holds nothing: the node releases a lock that it has taken meanwhile. A new
-    /// call needs two round trips again, so keep the future in a loop whose turns are shorter.
+    /// call needs two round trips again. In a `select!` loop that repeats faster than that, keep the future
+    /// outside of the loop.
     pub fn lock(&self, register: u16, ttl: Duration) -> BoxFuture<'static, Result<RegisterGuard, Error>> {
         Box::pin(self.clone().acquire(register, ttl))
     }
@@ -186,7 +188,7 @@ impl<V: RegisterValue> LockTask<V> {
         let _ = report.send(result);
     }
 
-    /// Returns the token.
+    /// Polls the lock until this holder has acquired it, and returns the fencing token.
     async fn acquire(&mut self, is_cancelled: impl Fn() -> bool) -> Result<u64, Error> {
         while !is_cancelled() {
             let (_, lock) = self.node.read(self.register).await?;
