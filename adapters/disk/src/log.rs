@@ -289,10 +289,10 @@ impl RecordLog {
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> Result<(), Error> {
         let (buffer, start) = self.batch.begin_record(self.tail.free_bytes(self.tail_end), header);
-        let begin = buffer.len();
+        let payload_start = buffer.len();
         encode(buffer);
-        assert!(buffer.len() >= begin, "`encode` truncated the buffer");
-        let bytes = buffer.len() - begin;
+        assert!(buffer.len() >= payload_start, "`encode` truncated the buffer");
+        let bytes = buffer.len() - payload_start;
         self.batch.end_record(start);
 
         let placed = if bytes > self.options.max_record_bytes as usize {

@@ -282,7 +282,7 @@ impl DiskState {
         self.names.values().map(|file| self.files[*file].written.len() as u64).sum()
     }
 
-    fn rename(&mut self, change: DirectoryChange) {
+    fn change_names(&mut self, change: DirectoryChange) {
         apply(&mut self.names, change.clone());
         self.unsynced.push(change);
     }
@@ -323,7 +323,7 @@ impl Directory for MemoryDisk {
 
         let file = state.files.len();
         state.files.push(FileContents::default());
-        state.rename(DirectoryChange::Link(name.into(), file));
+        state.change_names(DirectoryChange::Link(name.into(), file));
         Ok(self.handle(&state, file))
     }
 
@@ -346,7 +346,7 @@ impl Directory for MemoryDisk {
         let mut state = self.lock();
         state.count_operation()?;
         state.find(from)?;
-        state.rename(DirectoryChange::Rename(from.into(), to.into()));
+        state.change_names(DirectoryChange::Rename(from.into(), to.into()));
         Ok(())
     }
 
@@ -354,7 +354,7 @@ impl Directory for MemoryDisk {
         let mut state = self.lock();
         state.count_operation()?;
         state.find(name)?;
-        state.rename(DirectoryChange::Remove(name.into()));
+        state.change_names(DirectoryChange::Remove(name.into()));
         Ok(())
     }
 

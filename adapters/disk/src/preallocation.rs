@@ -77,8 +77,8 @@ struct AllocationState {
     /// The segments to delete in the background. Recovery deletes any that remain.
     obsolete: Vec<u64>,
     next_number: u64,
-    /// Size of the next segment. It doubles with each segment, up to the usual size. Until then, the segment
-    /// that is reserved for a checkpoint is longer than the whole log before it.
+    /// Size of the next segment. It doubles with each segment, up to the usual size. While the size still
+    /// doubles, the segment that is reserved for a checkpoint is longer than the whole log before it.
     next_bytes: u64,
     reserve: Reserve,
     /// `true` while a thread allocates files.
@@ -97,7 +97,7 @@ impl Preallocation {
         snapshots: Arc<SnapshotIndex>,
         options: &Options,
         found: &[u64],
-        reserved: bool,
+        has_reserve: bool,
     ) -> Result<Arc<Self>, Error> {
         let Options { segment_bytes, reserve_bytes, .. } = *options;
         let mut ready = VecDeque::new();
@@ -115,7 +115,7 @@ impl Preallocation {
         }
 
         let next_number = found.iter().max().map_or(0, |last| last + 1);
-        let reserve = if reserved || reserve_bytes == 0 { Reserve::Available } else { Reserve::Missing };
+        let reserve = if has_reserve || reserve_bytes == 0 { Reserve::Available } else { Reserve::Missing };
         let state = AllocationState {
             ready,
             obsolete: Vec::new(),

@@ -106,17 +106,17 @@ impl<'a> Records<'a> {
                 }
             }
 
-            let Some((entry, left)) = split_record(&self.body[self.body_offset..]) else {
+            let Some((record, left)) = split_record(&self.body[self.body_offset..]) else {
                 return Err(self.changed_since_open());
             };
             let ordinal = self.ordinal;
-            let group = entry.header.group;
+            let group = record.header.group;
             self.ordinal += 1;
             self.body_offset = self.body.len() - left.len();
 
             // `read_batch` has already advanced `batch`.
             if self.log.retention.needs(group, self.batch - 1, ordinal) {
-                return Ok(Some((group, entry.bytes.to_vec())));
+                return Ok(Some((group, record.bytes.to_vec())));
             }
         }
     }

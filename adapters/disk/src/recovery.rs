@@ -204,8 +204,8 @@ fn find_log(
 ) -> Result<Option<LogExtent>, Error> {
     match contents.segments.last() {
         Some(last) => {
-            let durable = Some(marked_batch.unwrap_or(0));
-            read_log(directory, identity, *last, &contents.segments, durable).map(Some)
+            let last_durable = Some(marked_batch.unwrap_or(0));
+            read_log(directory, identity, *last, &contents.segments, last_durable).map(Some)
         }
         None if marked_batch.is_some() => {
             Err(missing_file(directory, "the log is missing, but the high-water mark exists"))
@@ -227,16 +227,16 @@ fn open_high_water_mark(
 }
 
 /// Reads all needed segments up to the one with the number `last`. Fails if a durable batch is damaged. A
-/// batch was durable if a newer one follows, or if its number is at most `durable`. If `durable` is `None`,
-/// the log may end with a damaged batch.
+/// batch was durable if a newer one follows, or if its number is at most `last_durable`. If `last_durable` is
+/// `None`, the log may end with a damaged batch.
 fn read_log(
     directory: &dyn Directory,
     identity: Identity,
     last: u64,
     segments: &[u64],
-    durable: Option<u64>,
+    last_durable: Option<u64>,
 ) -> Result<LogExtent, Error> {
-    let base = read_base(&Segment::open(directory, last, identity)?, durable)?;
+    let base = read_base(&Segment::open(directory, last, identity)?, last_durable)?;
     if (base..=last).any(|number| segments.binary_search(&number).is_err()) {
         return Err(missing_file(
             directory,
@@ -273,7 +273,7 @@ fn read_log(
         }
 
         let next_first = first_batch_of(directory, number + 1, identity)?;
-        check_log_end(&extent.tail, extent.end, extent.next_batch, Some(next_first), durable)?;
+        check_log_end(&extent.tail, extent.end, extent.next_batch, Some(next_first), last_durable)?;
         retention = extent.retention;
         previous = Some((extent.next_batch, header_base));
     }
@@ -281,7 +281,7 @@ fn read_log(
 }
 
 /// Returns the oldest needed segment, as the last batch names it.
-fn read_base(newest: &Segment, durable: Option<u64>) -> Result<u64, Error> {
+fn read_base(newest: &Segment, last_durable: Option<u64>) -> Result<u64, Error> {
     let SegmentHeader { mut base, first_batch: mut batch, .. } = newest.header;
     let mut position = SEGMENT_HEADER_BYTES;
     let mut body = Vec::new();
@@ -291,7 +291,7 @@ fn read_base(newest: &Segment, durable: Option<u64>) -> Result<u64, Error> {
         position = end;
     }
 
-    check_log_end(newest, position, batch, None, durable)?;
+    check_log_end(newest, position, batch, None, last_durable)?;
     Ok(base)
 }
 
@@ -299,7 +299,7 @@ fn first_batch_of(directory: &dyn Directory, number: u64, identity: Identity) ->
     Ok(Segment::open(directory, number, identity)?.header.first_batch)
 }
 
-/// Reads all valid batches of a segment. Returns the length of an incomplete one after them.
+/// Reads all valid batches of a segment. Returns the length of a torn batch after them, if there is one.
 fn read_segment(extent: &mut LogExtent, body: &mut Vec<u8>) -> Result<Option<u64>, Error> {
     loop {
         match extent.tail.read_batch(extent.end, extent.next_batch, body)? {
@@ -320,11 +320,11 @@ fn retain_records(extent: &mut LogExtent, body: &[u8]) {
     let mut rest = split_base(body).map_or(body, |(_, rest)| rest);
     let mut retention_starts = Vec::new();
     let mut ordinal = 0;
-    while let Some((entry, left)) = split_record(rest) {
-        let bytes = entry.bytes.len() as u64;
-        let needs_location = extent.retention.on_append(entry.header, bytes);
+    while let Some((record, left)) = split_record(rest) {
+        let bytes = record.bytes.len() as u64;
+        let needs_location = extent.retention.on_append(record.header, bytes);
         if needs_location {
-            retention_starts.push(RetentionStart { header: entry.header, ordinal, bytes });
+            retention_starts.push(RetentionStart { header: record.header, ordinal, bytes });
         }
         rest = left;
         ordinal += 1;
@@ -343,7 +343,7 @@ fn check_log_end(
     end: u64,
     next_batch: u64,
     next_first: Option<u64>,
-    durable: Option<u64>,
+    last_durable: Option<u64>,
 ) -> Result<(), Error> {
     match next_first {
         Some(first) if first == next_batch => return Ok(()),
@@ -353,8 +353,8 @@ fn check_log_end(
         None => {}
     }
 
-    let Some(durable) = durable else { return Ok(()) };
-    if next_batch <= durable {
+    let Some(last_durable) = last_durable else { return Ok(()) };
+    if next_batch <= last_durable {
         return Err(
             tail.corrupt(end, "a batch is invalid, but the high-water mark shows that it was durable")
         );
@@ -425,13 +425,13 @@ fn resume(
     Ok(Some((sectors, file)))
 }
 
-/// Makes the incomplete snapshots durable. Renames those that are in fact complete.
+/// Makes the incomplete snapshots durable. Renames those that are in fact complete, and returns the others.
 fn resume_partial_snapshots(
     directory: &dyn Directory,
     identity: Identity,
     partials: Vec<PartialSnapshot>,
 ) -> Result<Vec<PartialSnapshot>, Error> {
-    let mut left = Vec::new();
+    let mut incomplete = Vec::new();
     for mut partial in partials {
         let id = partial.id;
         let name = names::partial_snapshot(id);
@@ -440,12 +440,12 @@ fn resume_partial_snapshots(
             partial.sectors.rewrite(&*file, identity, id).map_err(io)?;
         }
         if partial.durable_bytes < id.size {
-            left.push(partial);
+            incomplete.push(partial);
         } else {
             directory.rename(&name, &names::snapshot(id)).map_err(io)?;
         }
     }
-    Ok(left)
+    Ok(incomplete)
 }
 
 /// Deletes files that a crash has left: unfinished ones, and those that a durable checkpoint has made

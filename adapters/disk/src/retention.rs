@@ -132,16 +132,19 @@ impl Retention {
     /// Returns `true` if the group of a durable record still needs it.
     pub(crate) fn needs(&self, group: u64, batch: u64, ordinal: u32) -> bool {
         let group_retention = self.positions.get(&group).and_then(|at| self.groups.get(*at));
-        group_retention.and_then(|need| need.first_record).is_some_and(|from| from <= (batch, ordinal))
+        group_retention
+            .and_then(|retention| retention.first_record)
+            .is_some_and(|from| from <= (batch, ordinal))
     }
 
     /// The batches with the entries of a group from `index` on.
     pub(crate) fn runs_from(&self, group: u64, index: u64) -> impl Iterator<Item = &Run> {
         let group_retention = self.positions.get(&group).and_then(|at| self.groups.get(*at));
-        group_retention.into_iter().flat_map(move |need| need.runs.starting_at(index))
+        group_retention.into_iter().flat_map(move |retention| retention.runs.starting_at(index))
     }
 
-    /// Returns `true` if the entries of a group from `index` on are not in the oldest segment that it needs.
+    /// Returns `true` if the entries of a group from `index` on begin after the oldest segment that the group
+    /// needs. The group can then give that segment up.
     pub(crate) fn leaves_segment(&self, group: u64, index: u64) -> bool {
         let oldest = self.positions.get(&group).and_then(|at| self.groups.get(*at)?.segment);
         self.runs_from(group, index).next().map(|run| run.start.segment) > oldest

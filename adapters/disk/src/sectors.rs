@@ -63,7 +63,9 @@ impl Sectors {
 
         let end = self.bytes.div_ceil(DATA_BYTES as u64);
         let mut first = 0;
-        while let Some(mut sectors) = read_sectors(file, first)?.filter(|_| first < end) {
+        while let Some(mut sectors) = read_sectors(file, first)?
+            && first < end
+        {
             let count = (end - first).min(CHUNK_SECTORS as u64) as usize;
             sectors.truncate(count * SECTOR_BYTES);
             file.write_at(&sectors, position(first))?;

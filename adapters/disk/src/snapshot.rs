@@ -17,7 +17,8 @@ use crate::snapshot_index::SnapshotIndex;
 /// Bytes buffered before a write.
 const BUFFER_BYTES: usize = 1 << 16;
 
-/// Checks that the header of a file matches its name. Returns `None` if it does not, or is damaged.
+/// Checks that the header of a file names the snapshot `id`. Returns `None` if the header names another
+/// snapshot or is damaged. Fails if the file has another owner or format version.
 pub(crate) fn check_header(
     path: &Path,
     file: &dyn DataFile,

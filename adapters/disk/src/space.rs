@@ -52,7 +52,8 @@ impl DiskSpace {
                 FileName::Snapshot(_) => snapshots.push(len),
                 FileName::Segment(number) => {
                     let segment = (number, len);
-                    old_log_bytes += segment.min(newest).1;
+                    let (_, older_len) = segment.min(newest);
+                    old_log_bytes += older_len;
                     newest = segment.max(newest);
                 }
                 FileName::PartialSnapshot(_) | FileName::Unfinished => free = free.saturating_add(len),

@@ -79,9 +79,9 @@ fn run<N: Drivable>(driver: &mut Driver<N, MioIo>, waker: &Waker) {
         let _ = poller.poll(&mut events, timer.map(|at| at.saturating_duration_since(Instant::now())));
 
         for event in &events {
-            let news = ready.entry(event.token()).or_default();
-            news.can_read |= event.is_readable() || event.is_read_closed() || event.is_error();
-            news.can_write |= event.is_writable() || event.is_write_closed() || event.is_error();
+            let reported = ready.entry(event.token()).or_default();
+            reported.can_read |= event.is_readable() || event.is_read_closed() || event.is_error();
+            reported.can_write |= event.is_writable() || event.is_write_closed() || event.is_error();
         }
     }
 }
@@ -95,7 +95,8 @@ impl Wake for Alarm {
     }
 }
 
-/// No context is ever stored: each event makes the driver take a turn.
+/// The sockets and the timer of a node on `mio`. The methods ignore their context, because each event makes
+/// the driver take a turn anyway.
 struct MioIo {
     poller: mio::Poll,
     listener: Option<TcpListener>,
@@ -130,10 +131,10 @@ impl MioIo {
         Ok(Socket { stream, token: self.last_token, readiness: Readiness::default() })
     }
 
-    fn update(&mut self, socket: &mut Socket) {
-        let news = self.ready.remove(&socket.token).unwrap_or_default();
-        socket.readiness.can_read |= news.can_read;
-        socket.readiness.can_write |= news.can_write;
+    fn take_readiness(&mut self, socket: &mut Socket) {
+        let reported = self.ready.remove(&socket.token).unwrap_or_default();
+        socket.readiness.can_read |= reported.can_read;
+        socket.readiness.can_write |= reported.can_write;
     }
 }
 
@@ -153,10 +154,10 @@ impl Io for MioIo {
     type Socket = Socket;
 
     fn poll_accept(&mut self, _: &mut Context<'_>) -> Poll<io::Result<(Socket, SocketAddr)>> {
-        let (Some(listener), Some(news)) = (&self.listener, self.ready.get_mut(&LISTENER)) else {
+        let (Some(listener), Some(reported)) = (&self.listener, self.ready.get_mut(&LISTENER)) else {
             return Poll::Pending;
         };
-        attempt(&mut news.can_read, || listener.accept()).map(|accepted| {
+        attempt(&mut reported.can_read, || listener.accept()).map(|accepted| {
             let (stream, from) = accepted?;
             system::set_options(&stream, &self.limits);
             Ok((self.register(stream)?, from))
@@ -173,7 +174,7 @@ impl Io for MioIo {
         _: &mut Context<'_>,
         into: &mut [u8],
     ) -> Poll<io::Result<usize>> {
-        self.update(socket);
+        self.take_readiness(socket);
         attempt(&mut socket.readiness.can_read, || socket.stream.read(into))
             .map(|read| system::with_cause(&socket.stream, read))
     }
@@ -184,7 +185,7 @@ impl Io for MioIo {
         _: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.update(socket);
+        self.take_readiness(socket);
         attempt(&mut socket.readiness.can_write, || socket.stream.write(bytes))
             .map(|written| system::with_cause(&socket.stream, written))
     }

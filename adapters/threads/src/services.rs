@@ -277,7 +277,8 @@ impl Start<services::SharedCounter<Threads>> for Threads {
     }
 }
 
-/// One node of a quota, of which each node spends its part alone. See [`services::Quota`].
+/// One of the nodes that share a quota. Each node spends its own part without asking the others. See
+/// [`services::Quota`].
 #[derive(Clone, Debug)]
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Quota(services::Quota<Threads>);

@@ -109,7 +109,8 @@ pub type Fleet = services::Fleet<Tokio>;
 /// One node of a counter that needs no agreement. See [`services::SharedCounter`].
 pub type SharedCounter = services::SharedCounter<Tokio>;
 
-/// One node of a quota, of which each node spends its part alone. See [`services::Quota`].
+/// One of the nodes that share a quota. Each node spends its own part without asking the others. See
+/// [`services::Quota`].
 pub type Quota = services::Quota<Tokio>;
 
 #[cfg(doctest)]

@@ -40,9 +40,11 @@ const OPEN_GUARD: &str = "DECLARE quorate_guard CURSOR WITH HOLD FOR \
 /// Fails if a statement has failed, or if the transaction has ended or is another one. In the first two cases
 /// `PREPARE TRANSACTION` would succeed, and prepare nothing.
 const CLOSE_GUARD: &str = "CLOSE quorate_guard";
-/// Keeps the statements from writing after a `ROLLBACK`, where each would commit at once.
+/// Makes a session read-only outside of our transactions. After a `ROLLBACK` among the statements, each
+/// further write would otherwise commit at once.
 const SESSION_OPTIONS: &str = "-c default_transaction_read_only=on";
-/// Only the role that has prepared a transaction can end it.
+/// Returns to the role of the connection before a prepare, because only the role that has prepared a
+/// transaction can end it.
 const RESET_ROLE: &str = "RESET SESSION AUTHORIZATION; RESET ROLE";
 /// Clears what outlives a transaction. `DISCARD ALL` would also drop the statements that the client caches.
 const RESET_SESSION: &str = "RESET ALL; DISCARD SEQUENCES; SELECT pg_catalog.pg_advisory_unlock_all()";
@@ -182,11 +184,11 @@ impl<W> Postgres<W> {
         Self { lock_timeout, ..self }
     }
 
-    async fn take<'p>(
+    async fn take_connection<'p>(
         &self,
-        share: &'p Semaphore,
+        permits: &'p Semaphore,
     ) -> Result<(Connection, SemaphorePermit<'p>), ResourceError> {
-        let permit = share.acquire().await?;
+        let permit = permits.acquire().await?;
         let idle = std::iter::from_fn(|| lock(&self.idle).pop()).find(|idle| !idle.client.is_closed());
         match idle {
             Some(idle) => Ok((idle, permit)),
@@ -201,7 +203,7 @@ impl<W> Postgres<W> {
 
     /// The key of the advisory lock by which an abort finds the session of a transaction, also one that an
     /// earlier process has left behind.
-    fn marker_of(&self, tx: TxId) -> i64 {
+    fn advisory_key_of(&self, tx: TxId) -> i64 {
         (SnapshotId::of(Position::ORIGIN, self.name_of(tx).as_bytes()).digest >> 1) as i64
     }
 
@@ -209,7 +211,7 @@ impl<W> Postgres<W> {
     /// notice a closed connection during a statement. Afterwards the transaction is prepared, or never will
     /// be.
     async fn stop_statements(&self, client: &Client, tx: TxId) -> Result<(), ResourceError> {
-        let marker = self.marker_of(tx);
+        let marker = self.advisory_key_of(tx);
         for _ in 0..END_ATTEMPTS {
             if client.query_typed(END_HOLDER, &[(&marker, Type::INT8)]).await?.is_empty() {
                 return Ok(());
@@ -236,7 +238,7 @@ impl<W: Statements> Postgres<W> {
             Some(Isolation::Serializable) => "ISOLATION LEVEL SERIALIZABLE",
         };
         let millis = self.lock_timeout.as_millis().clamp(1, i32::MAX as u128);
-        let marker = self.marker_of(tx);
+        let marker = self.advisory_key_of(tx);
         let begin = format!(
             "BEGIN READ WRITE {isolation}; SET LOCAL lock_timeout = {millis}; {SERVER_TIMEOUTS}; \
              SELECT pg_catalog.pg_advisory_xact_lock({marker}); {OPEN_GUARD}"
@@ -265,7 +267,7 @@ impl<W: Statements> Resource for Postgres<W> {
     type Write = W;
 
     async fn prepare(&self, tx: TxId, write: &W) -> Result<(), ResourceError> {
-        let (connection, _permit) = self.take(&self.prepares).await?;
+        let (connection, _permit) = self.take_connection(&self.prepares).await?;
         let Err(error) = self.run_and_prepare(&connection.client, tx, write).await else {
             lock(&self.idle).push(connection);
             return Ok(());
@@ -279,14 +281,14 @@ impl<W: Statements> Resource for Postgres<W> {
     }
 
     async fn commit(&self, tx: TxId) -> Result<(), ResourceError> {
-        let (connection, _permit) = self.take(&self.others).await?;
+        let (connection, _permit) = self.take_connection(&self.others).await?;
         self.end(&connection.client, "COMMIT", tx).await?;
         lock(&self.idle).push(connection);
         Ok(())
     }
 
     async fn abort(&self, tx: TxId) -> Result<(), ResourceError> {
-        let (connection, _permit) = self.take(&self.others).await?;
+        let (connection, _permit) = self.take_connection(&self.others).await?;
         self.stop_statements(&connection.client, tx).await?;
         self.end(&connection.client, "ROLLBACK", tx).await?;
         lock(&self.idle).push(connection);
@@ -294,7 +296,7 @@ impl<W: Statements> Resource for Postgres<W> {
     }
 
     async fn prepared(&self) -> Result<Vec<TxId>, ResourceError> {
-        let (connection, _permit) = self.take(&self.others).await?;
+        let (connection, _permit) = self.take_connection(&self.others).await?;
         let list = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()";
         let rows = connection.client.query_typed(list, &[]).await?;
         lock(&self.idle).push(connection);

@@ -90,8 +90,9 @@ async fn run<N: Drivable>(mut driver: Box<Driver<N, TokioIo>>) {
     poll_fn(|context| {
         let began = Instant::now();
         let polled = driver.poll(context);
-        // A paused clock jumps to the next timer when all tasks wait, though a thread or a socket has work
-        // for them.
+        // In tests, tokio's clock may be paused, which shows as no time having elapsed. A paused clock jumps
+        // to the next timer once all tasks wait, even if a thread or a socket is about to wake one. So a
+        // helper task holds the clock while the driver is busy.
         if !driver.is_busy() || !began.elapsed().is_zero() {
             hold = None;
         } else if hold.is_none() {
@@ -102,8 +103,8 @@ async fn run<N: Drivable>(mut driver: Box<Driver<N, TokioIo>>) {
     .await;
 }
 
-/// Keeps the runtime and a node awake. The node cannot do that itself: it is in no queue while a thread wakes
-/// it.
+/// Keeps the runtime busy and wakes the node, so that a paused clock does not jump. Waking itself would not
+/// be enough for the node: its task is in no run queue while another thread is in the middle of waking it.
 async fn hold_clock(node: Waker) {
     let began = std::time::Instant::now();
     while began.elapsed() < MAX_HOLD {
@@ -167,7 +168,8 @@ impl Io for TokioIo {
         self.workers.run(task)
     }
 
-    /// Tokio looks at its sockets only after 61 turns of a task that wakes itself.
+    /// Yields to tokio, which then polls its sockets. If the task only woke itself, tokio would poll them
+    /// just once in 61 turns.
     fn yield_turn(&mut self, context: &mut Context<'_>) {
         let _ = pin!(yield_now()).poll(context);
     }
