@@ -110,7 +110,7 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
         // The time at which the current session was opened.
         let mut opened_at = now();
         // The last entry whose reply has reported the request as queued.
-        let mut queued_by = None;
+        let mut queued_at_entry = None;
 
         loop {
             if let Some(call) = shared.with(LeaseHolder::poll).flatten() {
@@ -122,22 +122,22 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
 
                 if let Reply::Opened { .. } = reply {
                     opened_at = now();
-                    queued_by = None;
+                    queued_at_entry = None;
                 } else if let Reply::Queued { .. } = reply {
-                    queued_by = Some(index);
+                    queued_at_entry = Some(index);
                 }
                 shared.with(|holder, now| holder.handle(now, Input::Replied(call, reply)));
                 continue;
             }
 
             let mut deadline = shared.with(|holder, _| holder.deadline()).flatten();
-            if queued_by.is_some() && shared.status() == Status::Pending {
+            if queued_at_entry.is_some() && shared.status() == Status::Pending {
                 // Asking for the lock again is a write on all voters. So first ask, without a write, whether
                 // any lock has changed hands since the request was queued.
                 if let Response::LastNotification(index) = self.handle.call(Request::LastNotification).await
-                    && queued_by.is_some_and(|queued_by| index > queued_by)
+                    && queued_at_entry.is_some_and(|queued_at_entry| index > queued_at_entry)
                 {
-                    queued_by = None;
+                    queued_at_entry = None;
                     shared.with(|holder, now| holder.handle(now, Input::NotificationsMissed));
                     continue;
                 }

@@ -22,7 +22,7 @@ use quorate::{Instant, NodeId, Rng, codec};
 use serde::{Deserialize, Serialize};
 
 /// The number of its own incarnations that a board remembers, to recognise the claim of a peer that was away.
-const RUNS: usize = 8;
+const REMEMBERED_INCARNATIONS: usize = 8;
 
 /// The largest accepted step between two frame counters of a peer. Counters can start at a random number, so
 /// a larger step comes from another board with the same ID, such as the peer before it was erased.
@@ -72,7 +72,7 @@ struct Peer {
 /// Decides which peers this board exchanges messages with.
 #[derive(Debug, Default)]
 pub(crate) struct Admission<const NODES: usize> {
-    pub(crate) lineage: Lineage<NODES, RUNS>,
+    pub(crate) lineage: Lineage<NODES, REMEMBERED_INCARNATIONS>,
     /// The highest application version that is known to be active. It is stored with the lineage.
     pub(crate) version: u8,
     /// The lineage has changed. Nothing is sent or admitted until it is stored.
@@ -108,7 +108,7 @@ impl<const NODES: usize> Admission<NODES> {
         // Rule radio.lineage.alone: Any other boot counts only once a peer has sent a claim. Otherwise a
         // board with an old copy of its flash could get far ahead by booting alone.
         if self.lineage.is_new() {
-            self.begin();
+            self.begin_incarnation();
         }
         Ok(())
     }
@@ -151,7 +151,7 @@ impl<const NODES: usize> Admission<NODES> {
     }
 
     /// Begins the incarnation of this boot, unless it has begun already.
-    fn begin(&mut self) {
+    fn begin_incarnation(&mut self) {
         if let Some(random) = self.next_incarnation.take() {
             self.lineage.begin(random);
             self.is_unsaved = true;
@@ -218,7 +218,8 @@ impl<const NODES: usize> Admission<NODES> {
         let is_disputed = self.lineage.is_disputed_by(claim);
         let peer = self.peer(header.from).ok_or(DropReason::PeerTableFull)?;
 
-        let earlier = peer.latest.as_ref().filter(|_| peer.incarnation == header.incarnation);
+        let is_same_boot = peer.incarnation == header.incarnation;
+        let earlier = if is_same_boot { peer.latest.as_ref() } else { None };
         let is_later = header.counter > peer.counter;
         // Accepting an older claim would lower the peer's counter, and the frames since then could be
         // replayed.
@@ -229,9 +230,10 @@ impl<const NODES: usize> Admission<NODES> {
 
         let is_echo = greeting.echo == peer.challenge;
         // The peer may not have received the new challenge yet.
-        let continues = earlier.is_some() && is_later && greeting.echo == peer.challenge.wrapping_sub(1);
+        let follows_accepted_claim =
+            earlier.is_some() && is_later && greeting.echo == peer.challenge.wrapping_sub(1);
         // Rule radio.replay.claim: A claim counts only if it echoes the challenge, or follows one that did.
-        if !is_echo && !continues {
+        if !is_echo && !follows_accepted_claim {
             // The sender of a disputed claim may remember another board with this ID. An echo would make the
             // sender accept our claim, and that claim could stop the sender.
             if !is_disputed {
@@ -257,7 +259,7 @@ impl<const NODES: usize> Admission<NODES> {
         peer.is_challenged = false;
         let is_founder = peer.is_founder;
 
-        self.begin();
+        self.begin_incarnation();
         let finding = self.lineage.on_claim(header.from, claim);
         self.is_unsaved |= finding != Finding::Nothing;
         if is_founder {

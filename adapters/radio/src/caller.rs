@@ -30,7 +30,8 @@ const ROUND_TRIP_BYTES: usize = 48;
 /// The pending request of a board, and when to retry it. Times are in microseconds.
 pub(crate) struct Caller<A: Application> {
     call: Call,
-    /// The index of the call is recent, so the request can be sent without a hello.
+    /// The call has a recent log index, so the request itself can be sent. Until then, the board sends a
+    /// *hello*, which asks for an index. The leader's answer to a hello is an *invitation*.
     is_invited: bool,
     /// The last reply on the channel during this request was for another board.
     is_passed_over: bool,
@@ -134,7 +135,8 @@ impl<A: Application> Caller<A> {
         // boards that started together.
         let first_round_trips = if self.is_invited { 2 } else { 1 };
         let round_trips: u32 = first_round_trips + self.attempts / 4;
-        let wait = self.round_trip * u64::from(round_trips << (packet.len() / ROUND_TRIP_BYTES));
+        let doublings = packet.len() / ROUND_TRIP_BYTES;
+        let wait = self.round_trip * u64::from(round_trips << doublings);
         self.retry_at = now + wait + self.rng.below(wait / 4);
         self.attempts += 1;
         self.overheard = 0;
@@ -184,10 +186,10 @@ impl<A: Application> Caller<A> {
             self.is_passed_over = !header.to.contains(NodeId::new(self.call.client));
         }
 
-        let is_waiting = self.request.is_some() && !self.is_invited;
+        let awaits_invitation = self.request.is_some() && !self.is_invited;
         // Rule radio.client.crowd: Each request postpones the waiting clients by about a round trip, so that
         // all of them together send about one request per round trip.
-        if header.kind == MessageKind::Request && is_waiting && self.overheard < MAX_OVERHEARD {
+        if header.kind == MessageKind::Request && awaits_invitation && self.overheard < MAX_OVERHEARD {
             self.overheard += 1;
             let max_delay = self.round_trip * (2 << (bytes.min(FRAME_BYTES) / ROUND_TRIP_BYTES));
             self.retry_at += self.rng.below(max_delay);

@@ -98,7 +98,9 @@ impl<'c, A: Application> Client<'c, A> {
 
         // Broadcasts alternate with attempts through each member in turn.
         let turn = (self.unanswered / 2).checked_rem(self.members.len())?;
-        self.members.get(turn).filter(|_| self.unanswered % 2 == 1).map(|&id| NodeId::new(id))
+        let &member = self.members.get(turn)?;
+        let is_relayed = self.unanswered % 2 == 1;
+        if is_relayed { Some(NodeId::new(member)) } else { None }
     }
 
     /// Takes the response to the last request, if it has arrived.

@@ -155,7 +155,7 @@ impl<F: NorFlash> Flash<F> {
     pub fn checkpoint(&mut self, record: &[u8], keep: Option<SnapshotId>) -> Result<(), F> {
         checked_len(record.len() as u64, self.ring.options.record_bytes)?;
         let slot = match keep {
-            Some(id) => Some(self.segment.contents.complete(&id).ok_or(FlashError::MissingSnapshot)?),
+            Some(id) => Some(self.segment.contents.complete_slot(&id).ok_or(FlashError::MissingSnapshot)?),
             None => None,
         };
 
@@ -169,7 +169,7 @@ impl<F: NorFlash> Flash<F> {
     /// The snapshot is too long, or the device failed.
     pub fn write_snapshot(&mut self, id: SnapshotId, bytes: &[u8]) -> Result<(), F> {
         checked_len(bytes.len() as u64, self.ring.options.snapshot_bytes)?;
-        if self.segment.contents.complete(&id).is_some() {
+        if self.segment.contents.complete_slot(&id).is_some() {
             return Ok(());
         }
 
@@ -184,7 +184,7 @@ impl<F: NorFlash> Flash<F> {
     /// The snapshot is too long, the chunk leaves a gap, the chunks are too small, or the device failed.
     pub fn write_chunk(&mut self, id: SnapshotId, offset: u64, bytes: &[u8]) -> Result<(), F> {
         let size = checked_len(id.size_bytes, self.ring.options.snapshot_bytes)?;
-        if self.segment.contents.complete(&id).is_some() {
+        if self.segment.contents.complete_slot(&id).is_some() {
             return Ok(());
         }
 

@@ -24,13 +24,13 @@ use quorate::raft::{self, Role};
 use quorate::replicated::{Event, Message};
 use quorate::space::Compact;
 use quorate::{Bounded, DurableMachine, Index, Instant, Machine as _, NodeId, codec};
-use serve::{MAX_SERVED, Origin};
+use serve::{MAX_IN_PROGRESS, Origin};
 use sleep::Sleep;
 use upgrade::Roster;
 
 /// After a follower has received a claim or has joined, it retransmits its unanswered claims at this many
 /// heartbeats.
-const MEETINGS: u8 = 16;
+const CLAIM_RETRIES: u8 = 16;
 
 /// A voter or a learner: a machine with its flash and its link. [`Memory::start`] returns one.
 ///
@@ -58,13 +58,13 @@ pub struct Member<'m, A: Bounded, F, const NODES: usize, const CHANGES: bool> {
     leader: Option<NodeId>,
     /// Until this time, a leader sends no beacons. A board has sent a claim, and may need answers from the
     /// followers too, so they must not sleep.
-    wakeful_until: Instant,
-    /// Remaining heartbeats at which unanswered claims are retransmitted, up to [`MEETINGS`].
-    meetings: u8,
+    no_beacons_until: Instant,
+    /// Remaining heartbeats at which unanswered claims are retransmitted, up to [`CLAIM_RETRIES`].
+    claim_retries: u8,
     malformed: u32,
     caller: Caller<A>,
     /// The calls that this leader has appended, and not applied yet.
-    served: Vec<Origin, MAX_SERVED>,
+    in_progress: Vec<Origin, MAX_IN_PROGRESS>,
     roster: Roster<NODES>,
     stored: StoredMachine<'m, Machine<A, NODES, CHANGES>, F>,
 }
@@ -116,7 +116,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         };
 
         if matches!(kind, MessageKind::Heartbeat | MessageKind::Beacon) {
-            self.meet_members();
+            self.exchange_claims();
         }
         if decoded.is_err() {
             self.malformed = self.malformed.saturating_add(1);
@@ -156,7 +156,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                     buffer.put(&[upgrade::prefix::<A>(&message, self.admission.version)])?;
                     Machine::<A, NODES, CHANGES>::encode_message(&message, buffer)
                 };
-                let beacon_index = (now >= self.wakeful_until).then_some(last);
+                let beacon_index = (now >= self.no_beacons_until).then_some(last);
                 self.link.enqueue(now, to, kind_of(&message, beacon_index), put);
             }
             MachineOutput::Event(Event::Notification(_) | Event::SnapshotLoaded { .. }) => {
@@ -169,7 +169,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             self.notified = self.stored.machine.applied();
         }
 
-        self.poll_served(now);
+        self.poll_in_progress(now);
         if is_busy || self.stored.machine.is_outdated() {
             return Ok(true);
         }
@@ -184,7 +184,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// When to poll next, and whether to listen until then.
     #[inline(never)]
     pub fn receiver(&self, now: Instant) -> Receiver {
-        let is_idle = self.served.is_empty()
+        let is_idle = self.in_progress.is_empty()
             && self.caller.deadline().is_none()
             && self.stored.machine.status().role == Role::Follower;
         let Receiver { is_on, until } = self.sleep.receiver(now, self.timing);
@@ -234,8 +234,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             self.admission.version = self.admission.version.min(version);
         }
 
-        self.meetings = MEETINGS;
-        self.wakeful_until = Instant::from_micros(now.as_micros() + 2 * self.timing.heartbeat);
+        self.claim_retries = CLAIM_RETRIES;
+        self.no_beacons_until = Instant::from_micros(now.as_micros() + 2 * self.timing.heartbeat);
         self.sleep.stay_awake();
     }
 
@@ -249,9 +249,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
     /// Exchanges claims with the other followers. Followers send each other nothing until an election,
     /// so the election would otherwise have to wait for that exchange.
-    fn meet_members(&mut self) {
-        let Some(meetings) = self.meetings.checked_sub(1) else { return };
-        self.meetings = meetings;
+    fn exchange_claims(&mut self) {
+        let Some(claim_retries) = self.claim_retries.checked_sub(1) else { return };
+        self.claim_retries = claim_retries;
 
         for member in self.stored.machine.members() {
             if member.id != self.id && member.role.is_member() {
@@ -265,7 +265,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     fn poll_leader(&mut self) {
         let raft::Status { role, leader, .. } = self.stored.machine.status();
         let former = self.leader;
-        self.leader = leader.filter(|_| role == Role::Follower);
+        self.leader = if role == Role::Follower { leader } else { None };
 
         if let Some(silent) = former
             && role == Role::PreCandidate

@@ -132,7 +132,7 @@ impl<C: Change<Value: MaxSize>, const NODES: usize> RegisterMemory<C, NODES> {
             restored: promised(stored.machine),
             promises: [Ballot::ZERO; NODES],
             claims_at: None,
-            claimed: 0,
+            last_claim_index: 0,
             claim_interval_micros: self.claim_interval_micros,
             waiting: None,
             response: None,
@@ -156,7 +156,7 @@ pub struct RegisterMember<'m, C: Change, F, const NODES: usize> {
     /// The time of the next claim, while some board has not admitted this one.
     claims_at: Option<Instant>,
     /// The index of the board that was last considered for a claim.
-    claimed: usize,
+    last_claim_index: usize,
     claim_interval_micros: u64,
     /// The latest request, until the machine accepts it.
     waiting: Option<Request<C>>,
@@ -237,10 +237,8 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
         // Requests and replies of clients bypass the admission, so they could be replays.
         // Rule radio.register.guest: A frame of a client is never handled as a message of a board.
         let is_for_register = matches!(header.kind, MessageKind::Peer | MessageKind::Claim);
-        let heard = at
-            .filter(|_| is_for_register)
-            .and_then(|at| self.promises.get_mut(at))
-            .ok_or(DropReason::NotAdmitted)?;
+        let at = if is_for_register { at } else { None };
+        let highest_promise = at.and_then(|at| self.promises.get_mut(at)).ok_or(DropReason::NotAdmitted)?;
         let sender = self.admission.on_frame(header)?;
         let Some(mut message) = self.link.deliver(now, header, payload, sender) else { return Ok(()) };
 
@@ -251,13 +249,13 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
             // Such a board runs on an old copy of its flash, and could accept a ballot that it has promised
             // to refuse.
             // Rule radio.register.copy: A board that boots with a lower promise than it has made is rejected.
-            if has_booted && restored < *heard {
+            if has_booted && restored < *highest_promise {
                 self.admission.reject(header.from);
             }
         } else {
             let promised = codec::decode(&mut message)?;
             let message = Machine::<C, NODES>::decode_message(message)?;
-            *heard = Ballot::max(*heard, promised);
+            *highest_promise = Ballot::max(*highest_promise, promised);
             self.stored.machine.handle(now, Input::Message { from: header.from, message });
         }
         Ok(())
@@ -269,8 +267,9 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
         self.claims_at = None;
         for _ in 1..NODES {
             // Index 0 is this board.
-            self.claimed = if self.claimed + 1 < NODES { self.claimed + 1 } else { 1 };
-            let Some(&peer) = self.stored.machine.config().nodes.get(self.claimed) else { continue };
+            self.last_claim_index =
+                if self.last_claim_index + 1 < NODES { self.last_claim_index + 1 } else { 1 };
+            let Some(&peer) = self.stored.machine.config().nodes.get(self.last_claim_index) else { continue };
 
             // Rule radio.register.claims: A board repeats its claim until each other one has admitted it.
             let is_settled = self.admission.may_send(peer);

@@ -182,7 +182,8 @@ impl State {
     /// The grant of the present turn. The clock is read here, inside the critical section, so that no renewal
     /// happens between reading the state and reading the time.
     fn grant(&self) -> Option<Grant> {
-        self.holder.grant(now()).filter(|_| self.demand == Demand::Granted)
+        let grant = self.holder.grant(now());
+        if self.demand == Demand::Granted { grant } else { None }
     }
 }
 
@@ -236,8 +237,8 @@ impl RegisterGuard<'_> {
     /// Waits until [`is_held`](Self::is_held) is false: no majority has renewed the lease in time.
     pub async fn lost(&self) {
         while let Some(grant) = self.shared.grant() {
-            let taken_over = self.shared.until(&self.shared.owner, |state| state.grant().is_none());
-            select(Timer::at(on_clock(Some(grant.expires_at))), taken_over).await;
+            let ended = self.shared.until(&self.shared.owner, |state| state.grant().is_none());
+            select(Timer::at(on_clock(Some(grant.expires_at))), ended).await;
         }
     }
 }

@@ -152,7 +152,7 @@ impl Contents {
     }
 
     /// The slot of a snapshot, if all of its bytes are stored.
-    pub(super) fn complete(&self, id: &SnapshotId) -> Option<Slot> {
+    pub(super) fn complete_slot(&self, id: &SnapshotId) -> Option<Slot> {
         self.find(id, id.size_bytes).map(|(slot, _)| slot)
     }
 

@@ -78,7 +78,7 @@ impl<F: NorFlash> Ring<F> {
         while has_header && segment.end < start + self.bytes() {
             let mut name = [0; NAME_BYTES as usize];
             let is_marked = self.is_marked(segment.end);
-            let used = match self.read_entry(segment.end, 0, &mut name) {
+            let used_until = match self.read_entry(segment.end, 0, &mut name) {
                 Ok(entry) if is_marked => {
                     segment.contents.track::<F>(entry.kind, segment.end, entry.len, &name);
                     segment.end = entry.next;
@@ -95,7 +95,7 @@ impl<F: NorFlash> Ring<F> {
                 Err(_) => segment.end,
             };
 
-            segment.erased = ((used + Self::LOOKAHEAD) / Self::PAGE + 1) * Self::PAGE;
+            segment.erased = ((used_until + Self::LOOKAHEAD) / Self::PAGE + 1) * Self::PAGE;
             return Ok(());
         }
 

@@ -175,8 +175,10 @@ impl<F: NorFlash> Ring<F> {
 
         let len = head & 0xFF_FFFF;
         let page = self.page_of(at);
-        let kind = Kind::decode((head >> 24) as u8).filter(|_| len < self.bytes());
-        let kind = kind.ok_or(FlashError::Corrupt { page })?;
+        let kind = match Kind::decode((head >> 24) as u8) {
+            Some(kind) if len < self.bytes() => kind,
+            Some(_) | None => return Err(FlashError::Corrupt { page }),
+        };
 
         let total = Self::content_bytes(len);
         let mut done = 0;

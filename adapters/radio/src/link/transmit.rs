@@ -136,7 +136,9 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         }
     }
 
-    /// Chooses the message for the next frame: the oldest of those with the lowest rank.
+    /// Chooses the message for the next frame: the oldest of those with the lowest rank. Messages that fit
+    /// into one frame have the ranks 2 to 5. Larger ones have 6 or 7, but 0 or 1 once they have been delayed
+    /// often enough.
     fn next_message(&self, mtu: usize) -> Option<QueuedMessage> {
         // Rule radio.fragment.delay: Small messages delay a large one only a few times.
         let may_delay_large = self.fragment_progress.messages_between < MAX_MESSAGES_BETWEEN_FRAGMENTS;

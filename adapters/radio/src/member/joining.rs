@@ -5,7 +5,7 @@
 //! even if no reachable board remembers the erased one.
 
 use super::serve::Origin;
-use super::{MEETINGS, Member};
+use super::{CLAIM_RETRIES, Member};
 use crate::config::micros;
 use crate::link::{DropReason, Sender};
 use crate::request::{Packet, put_call, put_request};
@@ -66,7 +66,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         };
         if has_joined {
             self.joining = Joining::Done;
-            self.meetings = MEETINGS;
+            self.claim_retries = CLAIM_RETRIES;
             return;
         }
 

@@ -2,6 +2,10 @@
 //!
 //! Only the leader appends commands. Any other member relays the requests that are addressed to it, and their
 //! responses. A relay keeps no state.
+//!
+//! A board first sends a *hello*, which is a call without a request. The leader answers with an *invitation*,
+//! which is a call without a response. The invitation names a recent log index, with which the board then
+//! sends its command.
 
 use super::Member;
 use crate::frame::{FrameHeader, Receivers};
@@ -14,7 +18,7 @@ use quorate::replicated::{Call, CallStatus, Reason};
 use quorate::{Bounded, Instant, NodeId};
 
 /// Commands that a leader works on at a time.
-pub(super) const MAX_SERVED: usize = 4;
+pub(super) const MAX_IN_PROGRESS: usize = 4;
 /// Commands of clients that a leader works on at a time.
 const MAX_GUESTS: usize = 3;
 /// With this many commands of clients in progress, the leader invites no further client. The limit is below
@@ -79,13 +83,13 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         let version = rest.split_off_first().map_or(1, |version| *version);
         let is_direct = call.client == via.get();
         let request = codec::decode_exact(rest);
-        let is_early = version > self.stored.machine.version();
+        let needs_later_version = version > self.stored.machine.version();
 
         let refusal = match request {
             Ok(Request::IsNew) => None,
             // An earlier copy of the request may have been refused before its version became active.
             Ok(_) if version > 1 => Some(CommandError::Outdated),
-            Err(_) if is_early => Some(CommandError::Outdated),
+            Err(_) if needs_later_version => Some(CommandError::Outdated),
             Ok(_) | Err(_) => Some(CommandError::Invalid),
         };
         let sender = if is_direct { sender } else { Sender::Guest };
@@ -113,8 +117,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                 }
             }
             // Rule radio.upgrade.command: A command enters the log only under a version that knows it.
-            request if is_early => {
-                self.on_early_request(now, origin, matches!(request, Ok(Request::FinishUpgrade)))
+            request if needs_later_version => {
+                self.on_request_for_later_version(now, origin, matches!(request, Ok(Request::FinishUpgrade)))
             }
             Ok(Request::FinishUpgrade) => self.respond(now, origin, Some(Response::Upgraded)),
             Ok(Request::Command(command)) => self.submit(now, origin, Some(command)),
@@ -164,18 +168,20 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         Ok(())
     }
 
-    /// Appends a new call to the log. Without a command, the entry refuses the call, or proves that this
-    /// leader is up to date.
+    /// Appends a call to the log, unless the call is in progress, applied or stale. If the call cannot be
+    /// appended now, the board gets an invitation to send it again.
+    ///
+    /// An entry without a command either refuses the call, or proves that this leader is up to date.
     pub(super) fn submit(&mut self, now: Instant, origin: &Origin, command: Option<A::Command>) {
         let Call { client, number, .. } = origin.call;
-        let is_served =
-            self.served.iter().any(|served| (served.call.client, served.call.number) == (client, number));
+        let is_in_progress =
+            self.in_progress.iter().any(|other| (other.call.client, other.call.number) == (client, number));
         // Rule radio.serve.once: A retransmitted or replayed request causes no write.
-        if is_served {
+        if is_in_progress {
             return;
         }
-        let is_finished = self.finish(now, origin);
-        if is_finished {
+        let is_completed = self.complete_unless_new(now, origin);
+        if is_completed {
             return;
         }
 
@@ -183,7 +189,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         if self.has_capacity(origin.sender, MAX_GUESTS) {
             match self.stored.machine.propose_call(now, &origin.call, command) {
                 Ok(()) => {
-                    let _ = self.served.push(*origin);
+                    let _ = self.in_progress.push(*origin);
                     return;
                 }
                 Err(Reason::TooLarge { .. }) => {
@@ -203,18 +209,19 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// Responds to the calls that were applied, in order. A member that has lost its leadership forgets the
     /// remaining calls, and their boards retry them.
     #[inline(never)]
-    pub(super) fn poll_served(&mut self, now: Instant) {
-        while let Some(&origin) = self.served.first() {
-            let is_finished = self.finish(now, &origin);
-            if !is_finished && self.stored.machine.accepts_calls() {
+    pub(super) fn poll_in_progress(&mut self, now: Instant) {
+        while let Some(&origin) = self.in_progress.first() {
+            let is_completed = self.complete_unless_new(now, &origin);
+            if !is_completed && self.stored.machine.accepts_calls() {
                 return;
             }
-            self.served.remove(0);
+            self.in_progress.remove(0);
         }
     }
 
-    /// Responds to a call that was applied, or drops a stale one. Returns false for a new one.
-    fn finish(&mut self, now: Instant, origin: &Origin) -> bool {
+    /// Responds to a call that was applied, or drops a stale one, and returns true. Returns false for a call
+    /// that the log has not applied yet.
+    fn complete_unless_new(&mut self, now: Instant, origin: &Origin) -> bool {
         match self.stored.machine.call_status(&origin.call) {
             CallStatus::New => return false,
             CallStatus::Applied(index, Some(reply)) => {
@@ -233,9 +240,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     }
 
     fn has_capacity(&self, sender: Sender, max_guests: usize) -> bool {
-        let guests = self.served.iter().filter(|served| served.sender == Sender::Guest).count();
+        let guests = self.in_progress.iter().filter(|origin| origin.sender == Sender::Guest).count();
         // The limit on clients reserves capacity for the commands of members.
-        !self.served.is_full() && (sender == Sender::Peer || guests < max_guests)
+        !self.in_progress.is_full() && (sender == Sender::Peer || guests < max_guests)
     }
 
     /// Sends a response, or an invitation for `None`.

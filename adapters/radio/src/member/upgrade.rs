@@ -107,14 +107,19 @@ impl<const NODES: usize> Roster<NODES> {
 }
 
 impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_, A, F, NODES, CHANGES> {
-    /// Handles a request that needs a later version than the active one. `finishes` is true for a request to
-    /// finish the upgrade, and false for a command.
-    pub(super) fn on_early_request(&mut self, now: Instant, origin: &Origin, finishes: bool) {
+    /// Handles a request that needs a later version than the active one. `asks_to_finish` is true for a
+    /// request to finish the upgrade, and false for a command.
+    pub(super) fn on_request_for_later_version(
+        &mut self,
+        now: Instant,
+        origin: &Origin,
+        asks_to_finish: bool,
+    ) {
         if A::VERSION > 1 && self.stored.machine.is_upgrading() {
             // The board retries its request, and its version may be active by then.
             return;
         }
-        if A::VERSION > 1 && finishes && self.may_finish(now, origin) {
+        if A::VERSION > 1 && asks_to_finish && self.may_finish(now, origin) {
             // The board repeats its request until the version is active.
             let _ = self.stored.machine.upgrade(now, origin.version);
             return;
@@ -122,7 +127,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
         // A new leader may not have heard each member yet, so it does not refuse the upgrade.
         let leading_ticks = ticks(now.as_micros()).wrapping_sub(self.roster.followed_at);
-        if A::VERSION > 1 && finishes && leading_ticks <= self.roster.max_age {
+        if A::VERSION > 1 && asks_to_finish && leading_ticks <= self.roster.max_age {
             return;
         }
 
@@ -144,7 +149,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             && self.stored.machine.followers().all(|follower| is_updated(follower.id))
             // Rule radio.upgrade.once: A request that was refused does not finish the upgrade later.
             && matches!(self.stored.machine.call_status(&origin.call), CallStatus::New)
-            && self.served.iter().all(|served| served.call.client != origin.call.client)
+            && self.in_progress.iter().all(|other| other.call.client != origin.call.client)
     }
 
     /// Raises the stored version and the version of the log to the higher of the two.
