@@ -457,6 +457,7 @@ where
                     replicated::Reason::Busy
                     | replicated::Reason::Membership(_)
                     | replicated::Reason::Unsupported
+                    | replicated::Reason::NeedsUpgrade
                     | replicated::Reason::Exhausted => Reason::Busy,
                     replicated::Reason::TooLarge { limit_bytes } => Reason::TooLarge { limit_bytes },
                     replicated::Reason::Encoding(error) => Reason::Encoding(error),

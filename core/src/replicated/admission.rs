@@ -30,6 +30,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return Err(Reason::Exhausted);
         }
 
+        // Rule replicated.upgrade.command: A command is refused until its version is active or required.
+        // A snapshot in the layout of an earlier version would lose the effect of the command.
+        if A::VERSION > 1 && A::version_of(command) > self.version().max(self.required_version.latest) {
+            return Err(Reason::NeedsUpgrade);
+        }
+
         let command_bytes = codec::encoded_bytes(command);
         let limit_bytes = self.max_command_bytes();
         // Rule replicated.command.size: A command that does not fit into a message is refused.

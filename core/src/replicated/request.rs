@@ -46,6 +46,8 @@ pub enum Reason {
     Unsupported,
     /// Indexes or terms have [reached their maximum](crate::Raft::is_exhausted).
     Exhausted,
+    /// The [version](Application::version_of) of the command is not active yet.
+    NeedsUpgrade,
 }
 
 impl fmt::Display for Reason {
@@ -58,6 +60,7 @@ impl fmt::Display for Reason {
             Self::Membership(reason) => reason.fmt(f),
             Self::Unsupported => raft::Reason::Unsupported.fmt(f),
             Self::Exhausted => raft::Reason::Exhausted.fmt(f),
+            Self::NeedsUpgrade => f.write_str("the command needs a later version: finish the upgrade first"),
         }
     }
 }

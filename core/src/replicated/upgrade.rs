@@ -12,7 +12,8 @@
 //!   the decision yet.
 //!
 //! So a command that a node has accepted under a version is never applied under an earlier one. A `Cluster`
-//! with fixed members makes no such decision: it requires no version, and its application stays at version 1.
+//! with fixed members makes no such decision: it requires no version, so its application stays at version 1,
+//! and the commands of later versions are refused.
 
 use super::{LogOperation, Replicated, StampedOperation};
 use crate::codec::{BufferFull, Sink};

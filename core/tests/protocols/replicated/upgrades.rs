@@ -3,7 +3,7 @@
 use crate::driver::{Driver, assert_outcome};
 use quorate::groups::Groups;
 use quorate::raft::Role;
-use quorate::replicated::{Outcome, Request, Settings, UpgradeError};
+use quorate::replicated::{Outcome, Reason, Request, Settings, UpgradeError};
 use quorate::space::Heap;
 use quorate::{EntryMeta, Replicated, State};
 use std::time::Duration;
@@ -113,4 +113,38 @@ fn required_version_is_appended_again_after_its_entry_was_lost() {
     let ticket = cluster.request(3, Request::Command(()));
     cluster.advance(Duration::from_millis(100));
     assert_outcome!(cluster, 3, ticket, Outcome::Applied { reply: (2, 1), .. });
+}
+
+/// Has only a command of its second version.
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+struct Later;
+
+impl State for Later {
+    const VERSION: u8 = 2;
+
+    type Command = ();
+    /// The version of the entry.
+    type Reply = u8;
+
+    fn apply(&mut self, entry: EntryMeta, (): &()) -> u8 {
+        entry.version
+    }
+
+    fn version_of((): &()) -> u8 {
+        2
+    }
+}
+
+#[test]
+fn command_of_a_later_version_is_refused_until_the_upgrade() {
+    let mut cluster = Driver::<Replicated<Later, Heap<3, 32, 16>>>::of(3, Settings::new);
+    cluster.expire(1);
+    cluster.run();
+    let refusal = cluster.try_request(2, Request::Command(())).expect_err("version 1 is active");
+    assert_eq!(refusal.reason, Reason::NeedsUpgrade);
+
+    assert_eq!(cluster.act(1, |node, now| node.upgrade(now, 2)), Ok(()));
+    cluster.advance(Duration::from_millis(100));
+    let outcome = cluster.request_outcome(2, Request::Command(()));
+    assert!(matches!(outcome, Outcome::Applied { reply: 2, .. }), "{outcome:?}");
 }

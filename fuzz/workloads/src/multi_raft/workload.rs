@@ -445,6 +445,7 @@ impl ReplicatedClients<Machine> for BurstClients {
                     | Reason::Snapshot(_)
                     | Reason::Membership(_)
                     | Reason::Unsupported
+                    | Reason::NeedsUpgrade
                     | Reason::Exhausted => {}
                 }
                 self.on_lost(id);
