@@ -175,10 +175,11 @@ pub trait Application: Debug + Default + 'static {
         self.write_snapshot(sink)
     }
 
-    /// A copy of the state that another thread encodes as [`write_snapshot`](Self::write_snapshot) does.
-    /// Implement it if the state is large, and shares its parts so that a copy takes constant time.
+    /// A copy of the state that another thread encodes as [`write_snapshot_for`](Self::write_snapshot_for)
+    /// does for the active `version`. Implement it if the state is large, and shares its parts so that a copy
+    /// takes constant time.
     #[cfg(feature = "alloc")]
-    fn freeze(&self) -> Option<crate::FrozenSnapshot> {
+    fn freeze(&self, _version: u8) -> Option<crate::FrozenSnapshot> {
         None
     }
 

@@ -79,13 +79,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Snap
 
     #[cfg(feature = "alloc")]
     fn freeze(&self) -> Option<crate::FrozenSnapshot> {
-        // A frozen state has the layout of this release. That layout must not be written while an earlier
-        // version is active.
-        let rest = self.application.freeze()?;
-        if self.version != A::VERSION {
-            return None;
-        }
-
+        let rest = self.application.freeze(self.version)?;
         let mut encoded = alloc::vec::Vec::new();
         self.write_header(&mut encoded).ok()?;
         Some(alloc::boxed::Box::new(PartlyEncoded { encoded, rest }))

@@ -292,8 +292,8 @@ impl<A: Transactional<Query: Clone>> Application for Participant<A> {
         QueryReply::Application(self.application.query(now, query))
     }
 
-    fn freeze(&self) -> Option<crate::FrozenSnapshot> {
-        self.freeze()
+    fn freeze(&self, version: u8) -> Option<crate::FrozenSnapshot> {
+        self.freeze(version)
     }
 
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {

@@ -42,7 +42,7 @@ impl Application for Counter {
     }
 
     /// With this, a job of the node encodes and compresses the snapshots.
-    fn freeze(&self) -> Option<FrozenSnapshot> {
+    fn freeze(&self, _: u8) -> Option<FrozenSnapshot> {
         Some(Box::new(self.clone()))
     }
 

@@ -135,7 +135,7 @@ impl<const BYTES: u64> Application for Keyspace<BYTES> {
         snapshot::encode(self.store.values(), &self.prepared, sink)
     }
 
-    fn freeze(&self) -> Option<FrozenSnapshot> {
+    fn freeze(&self, _: u8) -> Option<FrozenSnapshot> {
         let values = self.store.values().clone();
         let prepared = self.prepared.clone();
         Some(Box::new(FrozenKeyspace { values, prepared }))

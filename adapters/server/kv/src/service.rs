@@ -397,8 +397,8 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         sink.put(&length.to_le_bytes())
     }
 
-    fn freeze(&self) -> Option<FrozenSnapshot> {
-        let keyspace = self.keyspace.freeze()?;
+    fn freeze(&self, version: u8) -> Option<FrozenSnapshot> {
+        let keyspace = self.keyspace.freeze(version)?;
         // The tables are small.
         let mut tables = Vec::new();
         self.write_tables(&mut tables).ok()?;

@@ -16,8 +16,8 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 impl<A: Transactional> Participant<A> {
-    pub(super) fn freeze(&self) -> Option<FrozenSnapshot> {
-        let rest = self.application.freeze()?;
+    pub(super) fn freeze(&self, version: u8) -> Option<FrozenSnapshot> {
+        let rest = self.application.freeze(version)?;
         let mut encoded = Vec::new();
         self.encode_own_state(&mut encoded).ok()?;
         Some(Box::new(PartlyEncoded { encoded, rest }))

@@ -1,11 +1,12 @@
 //! The version of the application in the log.
 
 use crate::driver::{Driver, assert_outcome};
+use quorate::codec::{BufferFull, Malformed, Sink};
 use quorate::groups::Groups;
 use quorate::raft::Role;
 use quorate::replicated::{Outcome, Reason, Request, Settings, UpgradeError};
 use quorate::space::Heap;
-use quorate::{EntryMeta, Replicated, State};
+use quorate::{EntryMeta, FrozenSnapshot, Replicated, Snapshot, State, Timestamp};
 use std::time::Duration;
 
 /// Counts its migrations.
@@ -147,4 +148,52 @@ fn command_of_a_later_version_is_refused_until_the_upgrade() {
     cluster.advance(Duration::from_millis(100));
     let outcome = cluster.request_outcome(2, Request::Command(()));
     assert!(matches!(outcome, Outcome::Applied { reply: 2, .. }), "{outcome:?}");
+}
+
+/// Its frozen copy has only the version for which it was made.
+#[derive(Debug, Default)]
+struct Layouts;
+
+struct Layout(u8);
+
+impl Snapshot for Layout {
+    fn write(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        sink.put(&[self.0])
+    }
+}
+
+impl quorate::Application for Layouts {
+    const VERSION: u8 = 2;
+
+    type Command = ();
+    type Reply = ();
+    type Query = ();
+    type QueryReply = ();
+    type Notification = ();
+
+    fn apply(&mut self, _: EntryMeta, (): &()) {}
+
+    fn query(&self, _: Timestamp, (): &()) {}
+
+    fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        Layout(2).write(sink)
+    }
+
+    fn freeze(&self, version: u8) -> Option<FrozenSnapshot> {
+        Some(Box::new(Layout(version)))
+    }
+
+    fn load_snapshot(&mut self, _: &[u8]) -> Result<(), Malformed> {
+        Ok(())
+    }
+}
+
+#[test]
+fn state_is_frozen_in_the_active_layout_before_the_upgrade() {
+    let cluster = Driver::<Replicated<Layouts, Heap<3, 32, 16>>>::of(3, Settings::new);
+    let frozen = cluster.node(1).snapshot().freeze().expect("the application can be copied");
+
+    let mut bytes = Vec::new();
+    frozen.write(&mut bytes).expect("a vector grows");
+    assert_eq!(bytes.last(), Some(&1));
 }

@@ -165,7 +165,7 @@ impl Application for Bank {
         codec::encode(self, sink)
     }
 
-    fn freeze(&self) -> Option<FrozenSnapshot> {
+    fn freeze(&self, _: u8) -> Option<FrozenSnapshot> {
         Some(Box::new(self.clone()))
     }
 

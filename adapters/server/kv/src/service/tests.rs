@@ -66,7 +66,11 @@ fn snapshot(service: &Service) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut frozen = Vec::new();
     service.write_snapshot(&mut bytes).expect("a vector is never full");
-    service.freeze().expect("it can be copied").write(&mut frozen).expect("a vector is never full");
+    service
+        .freeze(crate::VERSION)
+        .expect("it can be copied")
+        .write(&mut frozen)
+        .expect("a vector is never full");
     assert_eq!(frozen, bytes);
     bytes
 }
@@ -75,7 +79,7 @@ fn snapshot(service: &Service) -> Vec<u8> {
 fn frozen_state_does_not_change() {
     let mut service = service();
     let before = snapshot(&service);
-    let frozen = service.freeze().expect("it can be copied");
+    let frozen = service.freeze(crate::VERSION).expect("it can be copied");
 
     service.apply(meta(6, 0), &set("k", 1));
     service.apply(meta(7, 0), &set("l", 1));
