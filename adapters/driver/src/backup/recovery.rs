@@ -84,6 +84,13 @@ impl Survivor {
     ) -> Result<(), StorageError> {
         let mut last_read = None;
         while let Some(first) = DetachedState::apply_log(log, &mut notify) {
+            if log.is_outdated() {
+                let directory = self.directory.display();
+                return Err(StorageError::new(format!(
+                    "{directory} has entries of a later version: recover it with the release that wrote them"
+                )));
+            }
+
             // The log asks for the same entry again if the last read has not found it.
             if last_read == Some(first) {
                 let directory = self.directory.display();
