@@ -62,7 +62,8 @@ pub enum Fact {
     /// replaces the state, even if the application stores a later one itself.
     Digest(Digest),
     /// The cluster time at which a state that the application keeps outside the machine has work to do. A
-    /// leader appends a tick then. Only a single [`Replicated`](crate::Replicated) acts on this fact.
+    /// leader appends a tick then. Only a single [`Replicated`](crate::Replicated) on the heap acts on
+    /// this fact.
     Deadline(Option<Timestamp>),
     /// The store cannot read a snapshot or a part of its log.
     Damage,
