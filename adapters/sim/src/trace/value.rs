@@ -106,9 +106,11 @@ impl<'t> Value<'t> {
     /// The innermost variant: `AppendEntries` of `Raft(AppendEntries { .. })`.
     pub(crate) fn variant(&self) -> &'t str {
         let is_number = |value: &Self| value.only_item().is_some_and(|item| !item.is_named());
-        let wrapped = self.only_item().map(|item| match (item.bracket, &item.items[..]) {
-            (Some('['), [(None, only)]) => only,
-            _ => item,
+        let wrapped = self.only_item().or_else(|| self.field("operations")).map(|item| {
+            match (item.bracket, &item.items[..]) {
+                (Some('['), [(None, only)]) => only,
+                _ => item,
+            }
         });
         let wrapped = wrapped.filter(|item| !is_number(item));
         let content = CONTENTS.iter().find_map(|key| self.field(key)).or(wrapped);
@@ -283,6 +285,7 @@ mod tests {
         let inner = "AppendEntries { term: t2, prev: i7/t1, round: 3, text: \"a, }\" }";
         assert_eq!(value.short(), format!("WithGroup {{ group: g1, inner: Raft({inner}) }}"));
         assert_eq!(Value::parse("Store(Ticket(7))").variant(), "Store");
+        assert_eq!(Value::parse("Forward { version: 0, operations: [Tick] }").variant(), "Tick");
     }
 
     #[test]
