@@ -45,16 +45,21 @@ class RedisServer(Node):
         self.command = [binary, "--port", str(self.port), "--bind", HOST, "--dir", str(self.data), *options]
 
 
-def quorate_node(number, binary, directory):
-    """A cluster of one node."""
-    directory.mkdir(exist_ok=True)
-    port, peer_port = free_ports(2)
-    node = Node(number, binary, "", port, directory)
-    node.command = [binary, "serve", "--data", str(node.data)]
+class QuorateServer(Node):
+    """A cluster of one node. It is bootstrapped whenever it starts without data."""
 
-    addresses = ["--listen", f"{HOST}:{port}", "--peer-address", f"{HOST}:{peer_port}"]
-    subprocess.run([binary, "init", "--data", str(node.data), *addresses], check=True, capture_output=True)
-    return node
+    def __init__(self, number, binary, directory):
+        port, peer_port = free_ports(2)
+        super().__init__(number, binary, "", port, directory)
+        self.data.mkdir(parents=True)
+        self.command = [binary, "serve", "--data", str(self.data)]
+        addresses = ["--listen", f"{HOST}:{port}", "--peer-address", f"{HOST}:{peer_port}"]
+        self.init = [binary, "init", "--data", str(self.data), *addresses]
+
+    def start(self):
+        if not any(self.data.iterdir()):
+            subprocess.run(self.init, check=True, capture_output=True)
+        super().start()
 
 
 def answers(store):
@@ -346,7 +351,7 @@ def restarts(claims, binary, server, directory, kind):
 
 def stores(claims, binary, directory):
     servers = {name: shutil.which(name) for name in ("redis-server", "valkey-server")}
-    kinds = {"quorate": [quorate_node(at, binary, directory / "quorate") for at in (1, 2, 3)]}
+    kinds = {"quorate": [QuorateServer(at, binary, directory / "quorate") for at in (1, 2, 3)]}
     for name, server in servers.items():
         if server is None:
             claims.skip(name, "it is not installed")
