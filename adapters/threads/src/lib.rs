@@ -80,7 +80,7 @@ pub use services::{Fleet, Mutex, Quota, Registers, SharedCounter};
 #[doc(inline)]
 pub use transactions::Transactions;
 
-/// The storage of a node's log: files, or one of your own. Tests can use a [`MemoryDisk`](crate::MemoryDisk).
+/// The storage of a node's log: files, or one of your own. Tests can use a [`MemoryDisk`].
 pub mod storage {
     pub use quorate_driver::{Contents, DiskStorage, SnapshotReader, SnapshotWriter, Storage, StorageError};
 }

@@ -77,12 +77,12 @@ pub use quorate_driver::transactions::{Resource, ResourceError};
 pub use replica::{Client, Replica};
 pub use runtime::Tokio;
 
-/// The storage of a node's log: files, or one of your own. Tests can use a [`MemoryDisk`](crate::MemoryDisk).
+/// The storage of a node's log: files, or one of your own. Tests can use a [`MemoryDisk`].
 pub mod storage {
     pub use quorate_driver::{Contents, DiskStorage, SnapshotReader, SnapshotWriter, Storage, StorageError};
 }
 
-/// The settings of [`Transactions`](crate::Transactions), and the test for a [`Resource`](crate::Resource).
+/// The settings of [`Transactions`], and the test for a [`Resource`].
 pub mod transactions {
     pub use quorate_driver::transactions::check_resource;
 

@@ -138,7 +138,7 @@ impl<S: Checkable> Deref for Cluster<S> {
     }
 }
 
-/// The paths of [`run`], none of them reached. The counts of another program can be merged with these.
+/// The rare paths of a run of replicas, with counts of zero. Those of another program can be merged in.
 #[must_use]
 pub fn no_paths() -> crate::Coverage {
     let mut paths = crate::Coverage::of(Path::NAMES);
