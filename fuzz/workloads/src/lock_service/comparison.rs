@@ -138,8 +138,8 @@ impl Comparison {
 }
 
 impl replicated::Model<Table> for Comparison {
-    fn check_stamp(&mut self, index: Index, stamp: &Stamp, command: Option<&Command>) -> Check {
-        self.steps.on_stamp(index, stamp, command)
+    fn check_stamp(&mut self, index: Index, stamp: &Stamp) -> Check {
+        self.steps.on_stamp(index, stamp)
     }
 
     fn check_entry(

@@ -5,12 +5,13 @@ use super::workload::KEYS;
 use crate::checks::refusal;
 use crate::checks::replicated::{Stamp, fastest_micros};
 use quorate::lock_service::{LockOptions, Name, Notification, Reply, SessionId};
-use quorate::{Index, Instant, Term};
+use quorate::{Index, Term};
 use quorate_kv::service::LockCommand as Command;
 use quorate_sim::{BrokenInvariant, Check};
 use quorate_specification::Conformance;
 use quorate_specification::lease::{Constants, Lease, Limit, Lock, Micros, Step};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
 
 /// The clock of a holder may lose 1 %.
 const DRIFT: u64 = 100;
@@ -24,10 +25,12 @@ type Terms = (Limit, Micros);
 pub(super) struct Steps {
     state: Conformance<Lease>,
     term: Term,
-    /// By holder, the times at which its connection has sent a command for the first time.
-    calls: BTreeMap<u64, Vec<Instant>>,
-    /// The client that has opened each session.
-    owners: BTreeMap<SessionId, u64>,
+    /// The clients that have a holder.
+    holders: BTreeSet<u64>,
+    /// The real times at which the last entry may have been stamped. The specification has the first one.
+    stamped: RangeInclusive<Micros>,
+    /// The same times for the last entry that has opened or renewed each session.
+    renewed: BTreeMap<u64, RangeInclusive<Micros>>,
     /// The requests that wait for a lock.
     waits: BTreeMap<(SessionId, Lock), Terms>,
     /// Steps of holders, each with an entry that comes before it. A node may report an entry before the
@@ -40,15 +43,16 @@ impl Steps {
         Self {
             state: Conformance::new(&Constants { drift: DRIFT, ..Constants::default() }),
             term: Term::default(),
-            calls: BTreeMap::new(),
-            owners: BTreeMap::new(),
+            holders: BTreeSet::new(),
+            stamped: 0..=0,
+            renewed: BTreeMap::new(),
             waits: BTreeMap::new(),
             deferred: VecDeque::new(),
         }
     }
 
-    pub(super) fn on_call(&mut self, holder: u64, now: Instant) {
-        self.calls.entry(holder).or_default().push(now);
+    pub(super) fn on_call(&mut self, holder: u64) {
+        self.holders.insert(holder);
     }
 
     /// A holder takes a step, and may have heard of the entries up to `reported`.
@@ -58,7 +62,7 @@ impl Steps {
     }
 
     /// The next entry with a stamp is committed.
-    pub(super) fn on_stamp(&mut self, index: Index, stamp: &Stamp, command: Option<&Command>) -> Check {
+    pub(super) fn on_stamp(&mut self, index: Index, stamp: &Stamp) -> Check {
         let (last, time) = (self.state.last(), stamp.time.as_micros());
         if std::mem::replace(&mut self.term, stamp.term) != stamp.term {
             self.take(Step::Elect(stamp.waits_at.is_none_or(|applied| applied.get() >= last.index)))?;
@@ -67,9 +71,9 @@ impl Steps {
             self.take(Step::Start)?;
         }
         // Only an interval is known. The earliest possible time in it leaves the most time for later entries.
-        let called_at = command.and_then(|command| self.called_at(command, stamp.latest));
-        let earliest = fastest_micros(stamp.earliest.max(called_at.unwrap_or_default()));
+        let earliest = fastest_micros(stamp.earliest);
         let at = earliest.max(last.at + time.saturating_sub(last.time)).min(stamp.latest_micros());
+        self.stamped = at..=stamp.latest_micros();
         self.take(Step::Stamp(index.get(), time, at))
     }
 
@@ -108,12 +112,16 @@ impl Steps {
         match (command, reply) {
             (&Command::Open { client, ttl }, &Reply::Opened { session }) => {
                 self.take(Step::Open(session.get(), ttl.into()))?;
+                let is_new = self.renewed.insert(session.get(), self.stamped.clone()).is_none();
                 // The erratic client has no holder.
-                if self.owners.insert(session, client).is_none() && !self.calls.contains_key(&client) {
+                if is_new && !self.holders.contains(&client) {
                     self.take(Step::Waive(session.get()))?;
                 }
             }
-            (Command::Renew { session }, Reply::Renewed) => self.take(Step::Renew(session.get()))?,
+            (Command::Renew { session }, Reply::Renewed) => {
+                self.take(Step::Renew(session.get()))?;
+                self.renewed.insert(session.get(), self.stamped.clone());
+            }
             (Command::Release { session, name, token }, Reply::Released) => {
                 self.take(Step::Release(session.get(), lock(name), token.get()))?;
             }
@@ -159,14 +167,14 @@ impl Steps {
         Ok(())
     }
 
-    /// The time at which a holder has sent an `Open` or a `Renew`. Its connection has one command at a time.
-    fn called_at(&self, command: &Command, stamped_by: Instant) -> Option<Instant> {
-        let holder = match command {
-            Command::Open { client, .. } => client,
-            Command::Renew { session } => self.owners.get(session)?,
-            _ => return None,
-        };
-        self.calls.get(holder)?.iter().rfind(|at| **at <= stamped_by).copied()
+    /// A call that was sent within the interval of a stamp may have preceded that stamp. The specification
+    /// has the start of the interval for the stamp, so it gets that time for the call too.
+    fn align_with_renewal(&self, step: Step) -> Step {
+        let Step::Rely(session, lock, token, sent, length) = step else { return step };
+        match self.renewed.get(&session) {
+            Some(times) if times.contains(&sent) => Step::Rely(session, lock, token, *times.start(), length),
+            Some(_) | None => step,
+        }
     }
 
     fn take_deferred(&mut self) -> Check {
@@ -174,7 +182,7 @@ impl Steps {
             && after.get() <= self.state.last().index
         {
             self.deferred.pop_front();
-            self.take(step)?;
+            self.take(self.align_with_renewal(step))?;
         }
         Ok(())
     }
@@ -191,4 +199,46 @@ pub(super) fn lock(name: &Name) -> Lock {
 
 fn terms(options: &LockOptions) -> Terms {
     (options.max_holders.get().min(MAX_LIMIT) as Limit, options.delay.map_or(0, u64::from))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate::lock_service::{Token, Ttl, Wait};
+    use quorate::{Instant, Timestamp};
+    use std::time::Duration;
+
+    /// A holder has opened its session in an entry that was stamped between 1 and 2 ms, and has a lock.
+    fn granted() -> Steps {
+        let session = SessionId::new(1);
+        let ttl = Ttl::new(Duration::from_secs(1)).expect("it is valid");
+        let name = Name::new(KEYS[0]).expect("it is short");
+        let entries = [
+            (Command::Open { client: 7, ttl }, Reply::Opened { session }),
+            (Command::Acquire { session, name, wait: Wait::No }, Reply::Granted { token: Token::new(2) }),
+        ];
+
+        let mut steps = Steps::new();
+        steps.on_call(7);
+        for (index, (command, reply)) in (1..).zip(&entries) {
+            let stamp = Stamp {
+                time: Timestamp::default(),
+                term: Term::new(1),
+                earliest: Instant::from_micros(1_000 * index),
+                latest: Instant::from_micros(1_000 * (index + 1)),
+                waits_at: None,
+            };
+            steps.on_stamp(Index::new(index), &stamp).expect("the stamps are in order");
+            steps.on_applied(Some((command, reply)), &[]).expect("the table may do that");
+        }
+        steps
+    }
+
+    #[test]
+    fn holder_counts_from_no_later_time_than_that_of_its_entry() {
+        let rely = |sent| granted().on_holder(Index::new(2), Step::Rely(1, 0, 2, sent, 900_000));
+        assert!(rely(500).is_ok());
+        assert!(rely(2_000).is_ok());
+        assert!(rely(2_100).is_err());
+    }
 }

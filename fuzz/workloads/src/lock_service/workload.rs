@@ -165,7 +165,7 @@ impl Clients {
         }
         let id = self.replicas.base.next_tag();
         owner.pending = Some(Pending { id, command: command.clone(), call, sent_micros: now });
-        self.replicas.reference.model.steps.on_call(owner.number, Instant::from_micros(now));
+        self.replicas.reference.model.steps.on_call(owner.number);
 
         if let Command::Close { .. } = command {
             self.hit(Path::Closed);

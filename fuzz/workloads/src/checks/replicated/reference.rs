@@ -25,8 +25,8 @@ const COMPARE_EVERY: u64 = 4;
 
 /// A simple implementation of an application, to compare it with.
 pub(crate) trait Model<A: Application>: Debug {
-    /// The next entry with a stamp is committed, and executes this command.
-    fn check_stamp(&mut self, _index: Index, _stamp: &Stamp, _command: Option<&A::Command>) -> Check {
+    /// The next entry with a stamp is committed.
+    fn check_stamp(&mut self, _index: Index, _stamp: &Stamp) -> Check {
         Ok(())
     }
 
@@ -291,7 +291,7 @@ where
         {
             (entry.time, entry.is_stamped) = (entry.time.max(time), true);
             let command = self.command_to_execute(index, operation);
-            self.model.check_stamp(index, &stamped, command.as_ref())?;
+            self.model.check_stamp(index, &stamped)?;
             self.time.on_applied(entry.time, stamped)?;
             let now = EntryMeta::new(index, entry.time);
             self.application.tick(now);
