@@ -4,12 +4,12 @@ use crate::driver::{Driver, Environment, Job, encoded};
 use crate::generate::{self, FuzzApplication};
 use crate::peer;
 use crate::tape::Tape;
-use quorate::codec::{encode, encode_batch};
+use quorate::codec::{self, encode, encode_batch};
 use quorate::raft::{self, Config, Role, Status};
-use quorate::replicated::{self, Settings};
+use quorate::replicated::{self, Settings, StampedOperation};
 use quorate::space::List;
 use quorate::{
-    DurableMachine, GroupId, NodeId, Position, Raft, Replicated, RestoreError, Snapshot, SnapshotId,
+    Command, DurableMachine, GroupId, NodeId, Position, Raft, Replicated, RestoreError, Snapshot, SnapshotId,
     SnapshotRequest, Space,
 };
 use serde::Serialize;
@@ -18,6 +18,8 @@ use serde::Serialize;
 pub trait FuzzMachine: DurableMachine {
     /// Number of Raft groups in the machine.
     const GROUPS: u64 = 1;
+    /// The first byte of each Raft record.
+    const RECORD_VERSION: u8 = codec::VERSION;
 
     fn settings() -> Self::Settings;
     fn status(&self) -> Status {
@@ -117,6 +119,8 @@ impl<S: Space> FuzzMachine for Raft<Bytes, S> {
 impl<A: FuzzApplication, S: Space, const SESSIONS: usize, const REPLIES: usize> FuzzMachine
     for Replicated<A, S, SESSIONS, REPLIES>
 {
+    const RECORD_VERSION: u8 = StampedOperation::<A::Command, S::Profile>::RECORD_VERSION;
+
     fn settings() -> Settings<S> {
         Settings::with_raft(config())
     }

@@ -3,7 +3,7 @@
 use crate::harness::FuzzMachine;
 use crate::peer;
 use crate::tape::Tape;
-use quorate::codec::{VERSION, encode};
+use quorate::codec::encode;
 use quorate::raft::{Role, Status};
 use quorate::{Index, NodeId, Position, SnapshotId, Term};
 
@@ -26,7 +26,7 @@ impl ConsistentLog {
     pub fn generate<M: FuzzMachine>(tape: &mut Tape<'_>) -> Self {
         let mut log = Self::default();
         for _ in 0..tape.below(24) {
-            let mut record = vec![VERSION];
+            let mut record = vec![M::RECORD_VERSION];
             match tape.below(8) {
                 0 | 1 => {
                     log.term += tape.below(3) as u64;
@@ -116,7 +116,7 @@ pub fn put_unrelated_record<M: FuzzMachine>(tape: &mut Tape<'_>, record: &mut Ve
         last: Index::new(5),
     };
     let tag = tape.below(3) as u8;
-    record.extend([VERSION, tag]);
+    record.extend([M::RECORD_VERSION, tag]);
     match tag {
         0 => return put_value(record, &(tape.number_near(&[3]), Some(tape.number_near(&[1, 2])))),
         1 => put_value(record, &(tape.number_near(&[0, 2, 5]), tape.number_near(&[0, 2, 5]))),
