@@ -7,7 +7,7 @@
 //! # Start here
 //!
 //! To replicate a state of your own, implement [`State`], and run it with `Replica` of `quorate-tokio` or
-//! `quorate-threads`. Those store it, connect the nodes, and let them join and heal.
+//! `quorate-threads`. A `Replica` stores the state, connects the nodes, and lets nodes join and heal.
 //!
 //! ```
 //! use quorate::{EntryMeta, State};

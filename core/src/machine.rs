@@ -98,7 +98,8 @@ pub type OutputOf<'a, M> =
     Output<<M as Machine>::Message<'a>, <M as Machine>::Record<'a>, <M as Machine>::Event<'a>>;
 
 /// A machine whose [`poll`](Machine::poll) is split in two halves, for machines that contain others. The
-/// outer machine can plan an action of the inner one, and handle it itself instead of returning it.
+/// outer machine can inspect the planned action of the inner machine, and handle that action instead of
+/// returning it to the driver.
 pub trait SplitPoll: Machine {
     /// An action without its borrowed contents. Valid until the next call that changes the machine.
     type Plan;
@@ -117,7 +118,7 @@ pub enum Input<M> {
     Message {
         /// The sender, as the transport identified it.
         from: NodeId,
-        /// Decoded, but not trusted: it may be late, repeated or invalid.
+        /// The message is decoded, but not trusted: it may be late, repeated or invalid.
         message: M,
     },
     /// A write and all earlier writes of this machine are durable.
@@ -134,9 +135,9 @@ pub enum Output<M, R, E> {
     Save(Write<R>),
     /// Send this message. The network may lose it.
     Send {
-        /// The peer that gets it as [`Input::Message`].
+        /// The peer that receives the message as [`Input::Message`].
         to: NodeId,
-        /// May borrow from the machine: encode it before the next call.
+        /// The message may borrow from the machine, so encode it before the next call.
         message: M,
     },
     /// Pass this event to the application.
@@ -146,7 +147,7 @@ pub enum Output<M, R, E> {
 /// A refused request. Returns it unchanged, with the reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Refusal<R, W> {
-    /// Unchanged, so that the caller can retry it without a copy.
+    /// The request, unchanged, so that the caller can retry it without a copy.
     pub request: R,
     /// The reason for the refusal.
     pub reason: W,

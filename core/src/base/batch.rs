@@ -123,9 +123,10 @@ impl<'a, T> Batch<'a, T> {
     where
         T: Clone,
     {
-        // With a single call of `visit`, the compiler inlines it.
-        let mut rest = *self;
-        while let Some(item) = rest.pop_first() {
+        // One loop serves all kinds of batch. `visit` thus has a single call site, and the compiler inlines
+        // it.
+        let mut remaining = *self;
+        while let Some(item) = remaining.pop_first() {
             visit(item)?;
         }
         Ok(())

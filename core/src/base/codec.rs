@@ -48,7 +48,8 @@ pub trait Sink {
     /// There is not enough space. Earlier bytes remain.
     fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull>;
 
-    /// The slot in which [`encode`] reports a skipped field. Only a sink that checks a state has one.
+    /// The slot in which [`encode`] reports a field that serde has skipped. Only the sink of
+    /// [`check_readable`] has this slot.
     #[doc(hidden)]
     fn first_error(&mut self) -> Option<&mut Option<EncodingError>> {
         None
@@ -79,7 +80,7 @@ pub enum Malformed {
     Trailing,
     /// The checksum does not match the contents.
     Checksum,
-    /// The format has this version, which this build does not support.
+    /// The bytes have the given format version, which this build does not support.
     Version(u8),
     /// The frame belongs to this other cluster.
     Cluster(crate::ClusterId),
@@ -158,12 +159,12 @@ fn crc32(bytes: &[u8]) -> u32 {
     CRC.checksum(bytes)
 }
 
-/// Extends the digest `earlier` with `bytes`. The digest of no bytes is 0.
+/// Extends the digest `previous_digest` with `bytes`. The digest of no bytes is 0.
 ///
 /// CRC-64/ECMA-182 neither reflects nor inverts its state, so a finished digest can serve as the initial
 /// value.
-pub(crate) fn continue_digest(earlier: u64, bytes: &[u8]) -> u64 {
-    let mut digest = DIGEST.digest_with_initial(earlier);
+pub(crate) fn continue_digest(previous_digest: u64, bytes: &[u8]) -> u64 {
+    let mut digest = DIGEST.digest_with_initial(previous_digest);
     digest.update(bytes);
     digest.finalize()
 }
@@ -195,6 +196,7 @@ impl postcard::ser_flavors::Flavor for SinkFlavor<'_> {
 /// # Errors
 /// The sink is full, or the `Serialize` implementation of the item failed.
 pub fn encode<T: Serialize + ?Sized>(item: &T, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+    // A sink that collects errors asks for a search for skipped fields, until the first error is found.
     if let Some(error @ None) = sink.first_error() {
         *error = probe::count_unnamed_fields(item).err();
     }
@@ -273,9 +275,10 @@ pub fn encode_batch<T: Serialize>(batch: &Batch<'_, T>, sink: &mut dyn Sink) -> 
 /// # Errors
 /// As [`decode`].
 pub fn decode_batch<'a, T: DeserializeOwned>(input: &mut &'a [u8]) -> Result<Batch<'a, T>, Malformed> {
-    let len: u64 = decode(input)?;
+    let claimed_len: u64 = decode(input)?;
     // Each item takes at least one byte. A greater count is invalid, and must not cause a long loop.
-    let len = usize::try_from(len).ok().filter(|&len| len <= input.len()).ok_or(Malformed::Content)?;
+    let len =
+        usize::try_from(claimed_len).ok().filter(|&len| len <= input.len()).ok_or(Malformed::Content)?;
 
     let bytes = *input;
     for _ in 0..len {
@@ -359,13 +362,13 @@ pub fn decode_frame_with(
     cluster: ClusterId,
     to: NodeId,
 ) -> Result<(NodeId, &[u8]), Malformed> {
-    let (checked, checksum) = frame.split_last_chunk::<CHECKSUM_BYTES>().ok_or(Malformed::Content)?;
+    let (header_and_body, checksum) = frame.split_last_chunk::<CHECKSUM_BYTES>().ok_or(Malformed::Content)?;
     // Rule frame.checksum: A frame with a wrong checksum is rejected.
-    if crc32(checked) != u32::from_le_bytes(*checksum) {
+    if crc32(header_and_body) != u32::from_le_bytes(*checksum) {
         return Err(Malformed::Checksum);
     }
 
-    let (header, body) = checked.split_at_checked(HEADER_BYTES).ok_or(Malformed::Content)?;
+    let (header, body) = header_and_body.split_at_checked(HEADER_BYTES).ok_or(Malformed::Content)?;
     let (&version, numbers) = header.split_first().ok_or(Malformed::Content)?;
     if version != VERSION {
         return Err(Malformed::Version(version));

@@ -26,12 +26,13 @@ const SIZE_TOLERANCE_BYTES: usize = 8;
 /// ```
 pub trait Command: Clone + Debug + Serialize + DeserializeOwned + 'static {
     /// True if every value decodes to itself and [`size_bytes`](Self::size_bytes) is correct. Machines then
-    /// skip both checks. If the claim is wrong, a node may store a log that it cannot read back.
+    /// check neither the encoding nor the size. If the claim is wrong, a node may store a log that it cannot
+    /// read back.
     const IS_VERIFIED: bool = false;
 
     /// The first byte of each record of a [`Raft`](crate::Raft) log with these commands. A node refuses a
-    /// record with another first byte as unsupported. So it does not mistake an earlier encoding of the
-    /// commands for damage.
+    /// record with another first byte as unsupported. An earlier encoding of the commands is thus not
+    /// mistaken for damaged data.
     const RECORD_VERSION: u8 = codec::VERSION;
 
     /// Size of the encoding, which counts toward the limits of logs and messages. The default measures it.

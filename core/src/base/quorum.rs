@@ -76,20 +76,21 @@ impl NodeSet {
         }
 
         let shift = start % Self::MAX_NODES;
-        let ahead = self.0 >> shift << shift;
-        let candidates = if ahead == 0 { self.0 } else { ahead };
+        // The two shifts clear the bits below `start`.
+        let from_start = self.0 >> shift << shift;
+        let candidates = if from_start == 0 { self.0 } else { from_start };
         Some(candidates.trailing_zeros() as usize)
     }
 
     /// Iterates over the nodes in ascending order.
     pub fn iter(self) -> impl Iterator<Item = usize> {
-        let mut rest = self.0;
+        let mut remaining = self.0;
         core::iter::from_fn(move || {
-            if rest == 0 {
+            if remaining == 0 {
                 return None;
             }
-            let peer_index = rest.trailing_zeros() as usize;
-            rest &= rest - 1;
+            let peer_index = remaining.trailing_zeros() as usize;
+            remaining &= remaining - 1; // Clears the lowest set bit.
             Some(peer_index)
         })
     }
@@ -122,17 +123,19 @@ impl Quorum {
         Self { voters, majority, old_voters, old_majority }
     }
 
-    /// Returns these quorums, except that `survivor` decides alone in each set of two voters whose other
-    /// voter is `lost`. A majority of two voters contains both, so the new quorums intersect the old ones.
+    /// Returns a quorum system in which `survivor` decides alone wherever the voters are exactly `survivor`
+    /// and one `lost` node. Other sets of voters are unchanged. A majority of two voters contains both, so
+    /// the new quorums intersect the old ones.
     #[cfg(feature = "alloc")]
     pub(crate) fn without_partner(self, survivor: usize, lost: NodeSet) -> Self {
-        let reduce = |voters: NodeSet| {
-            // In a larger set, a majority without the survivor may have committed entries that it lacks.
+        let without_lost_partner = |voters: NodeSet| {
+            // In a larger set, a majority without the survivor may have committed entries that the survivor
+            // lacks.
             // Rule raft.quorum.pair: A voter is certain to have all committed entries only in a set of two.
             let is_pair = voters.len() == 2 && voters.contains(survivor);
             if is_pair { voters.difference(lost) } else { voters }
         };
-        Self::joint(reduce(self.voters), reduce(self.old_voters))
+        Self::joint(without_lost_partner(self.voters), without_lost_partner(self.old_voters))
     }
 
     /// Returns true if a node is a voter.
@@ -151,11 +154,11 @@ impl Quorum {
     }
 
     /// Returns true if these nodes form a quorum.
-    pub const fn is_met(&self, by: NodeSet) -> bool {
+    pub const fn is_met(&self, nodes: NodeSet) -> bool {
         // Rule raft.quorum.joint: During a membership change, a decision needs a majority of the old and of
         // the new voters (Raft 6).
-        self.voters.intersection(by).len() >= self.majority
-            && (!self.is_joint() || self.old_voters.intersection(by).len() >= self.old_majority)
+        self.voters.intersection(nodes).len() >= self.majority
+            && (!self.is_joint() || self.old_voters.intersection(nodes).len() >= self.old_majority)
     }
 
     /// The largest value that a quorum has reached, where `reached` returns the value of each voter.
@@ -163,10 +166,13 @@ impl Quorum {
         self.all_voters().iter().filter_map(&reached).filter(|&value| self.is_agreed(value, &reached)).max()
     }
 
-    /// Returns true if a quorum has reached `value`.
+    /// Returns true if a quorum has reached at least `value`, where `reached` returns the value of each
+    /// voter.
     pub fn is_agreed<T: Ord>(&self, value: T, reached: impl Fn(usize) -> Option<T>) -> bool {
         let mut agreeing = NodeSet::EMPTY;
-        for voter in self.all_voters().iter().filter(|&voter| reached(voter).is_some_and(|at| at >= value)) {
+        for voter in
+            self.all_voters().iter().filter(|&voter| reached(voter).is_some_and(|progress| progress >= value))
+        {
             agreeing.insert(voter);
         }
         self.is_met(agreeing)

@@ -25,8 +25,8 @@ pub trait Space: sealed::Sealed + Copy + Debug + 'static {
     const REQUESTS: usize;
     /// True if the members of a cluster can change. If false, the compiler omits the code for changes.
     const MEMBERSHIP_CHANGES: bool;
-    /// True if the collections are on the heap. It affects default settings, and a few settings have no
-    /// effect without it.
+    /// True if the collections are on the heap. Some default settings depend on this constant, and a few
+    /// settings have an effect only on the heap.
     const IS_ON_HEAP: bool;
 
     /// The set of optional features.
@@ -34,7 +34,8 @@ pub trait Space: sealed::Sealed + Copy + Debug + 'static {
 
     /// Reads and queries (thesis 6.4). [`Standard`] only.
     const READS: bool = !Self::Profile::IS_COMPACT;
-    /// Each node accepts commands, and forwards them to the leader in its own session. [`Standard`] only.
+    /// Each node accepts commands, numbers them in a session of its own, and forwards them to the leader.
+    /// [`Standard`] only.
     const FORWARDING: bool = !Self::Profile::IS_COMPACT;
     /// Leadership transfer (thesis 3.10). Membership changes need it in each profile, to remove a leader.
     const LEADERSHIP_TRANSFER: bool = !Self::Profile::IS_COMPACT || Self::MEMBERSHIP_CHANGES;
@@ -44,7 +45,8 @@ pub trait Space: sealed::Sealed + Copy + Debug + 'static {
     const COMMIT_NOTICES: bool = !Self::Profile::IS_COMPACT;
     /// A node decodes each command and each snapshot before it stores them. [`Standard`] only.
     const ENCODING_CHECKS: bool = !Self::Profile::IS_COMPACT;
-    /// A leader repeats entries with each heartbeat, and slows commands for a snapshot. [`Compact`] only.
+    /// A leader repeats unacknowledged entries with each heartbeat, and delays commands while a follower
+    /// receives a snapshot. [`Compact`] only.
     const PACING: bool = Self::Profile::IS_COMPACT;
     /// The width of node IDs, terms and indexes: 64, or the parameter of [`Compact`].
     const NUMBER_BITS: u32 = Self::Profile::NUMBER_BITS;
@@ -65,15 +67,15 @@ pub trait Space: sealed::Sealed + Copy + Debug + 'static {
     type Items<T: Debug, const N: usize>: List<T>;
     /// A queue of at most `N` items, for applications.
     type Queue<T: Debug, const N: usize>: Window<T>;
-    /// State that takes neither memory nor code on a chip.
+    /// Holds a `T` on the heap, and nothing in a [`Fixed`] space, where it costs neither memory nor code.
     type HeapOnly<T: Debug + Default>: HeapOnly<T>;
 }
 
 /// The optional features of [`Raft`](crate::Raft) and [`Replicated`](crate::Replicated): [`Standard`] or
 /// [`Compact`]. The other machines ignore the profile.
 ///
-/// The profile decides the format of messages and records. So all nodes of a cluster have the same one, for
-/// the life of the cluster.
+/// The profile decides the format of messages and records. So all nodes of a cluster have the same profile,
+/// for the life of the cluster.
 pub trait Profile: sealed::Sealed + Copy + Debug + Eq + 'static {
     /// True for [`Compact`].
     const IS_COMPACT: bool;
@@ -180,7 +182,7 @@ pub trait List<T>: Default + Debug + Deref<Target = [T]> + DerefMut {
     /// Returns the item if the list is full.
     fn push(&mut self, item: T) -> Result<(), T>;
 
-    /// Inserts an item before the one at `at`, or at the end of a shorter list.
+    /// Inserts an item at position `at`. If `at` is beyond the end of the list, the item is appended.
     ///
     /// # Errors
     /// Returns the item if the list is full.
@@ -223,14 +225,14 @@ pub trait List<T>: Default + Debug + Deref<Target = [T]> + DerefMut {
 /// Removes the items for which `keep` returns false, in a single pass that preserves the order.
 pub fn retain<T>(list: &mut impl List<T>, mut keep: impl FnMut(&mut T) -> bool) {
     let mut kept_count = 0;
-    for at in 0..list.len() {
-        let is_kept = list.get_mut(at).is_some_and(&mut keep);
+    for position in 0..list.len() {
+        let is_kept = list.get_mut(position).is_some_and(&mut keep);
         if !is_kept {
             continue;
         }
 
-        // Moves the item into the first hole, if an earlier item has left one.
-        if let Some((front, back)) = list.split_at_mut_checked(at)
+        // Swaps the retained item with the first rejected one, so that rejected items collect at the end.
+        if let Some((front, back)) = list.split_at_mut_checked(position)
             && let Some(hole) = front.get_mut(kept_count)
             && let Some(item) = back.first_mut()
         {
@@ -239,8 +241,8 @@ pub fn retain<T>(list: &mut impl List<T>, mut keep: impl FnMut(&mut T) -> bool) 
         kept_count += 1;
     }
 
-    for at in (kept_count..list.len()).rev() {
-        let _ = list.remove(at);
+    for position in (kept_count..list.len()).rev() {
+        let _ = list.remove(position);
     }
 }
 
@@ -270,7 +272,8 @@ pub trait Window<T>: Default + Debug {
     /// All items in order, in two slices.
     fn as_slices(&self) -> (&[T], &[T]);
 
-    /// The items from `from` to before `to` in two slices. Positions beyond the end are ignored.
+    /// The items at the positions `from..to`, in two slices because the queue may wrap around. Positions
+    /// beyond the end are ignored.
     fn range(&self, from: usize, to: usize) -> (&[T], &[T]) {
         if from >= to {
             return (&[], &[]);
@@ -281,16 +284,16 @@ pub trait Window<T>: Default + Debug {
             return (part, &[]);
         }
 
-        let in_front = |at: usize| at.min(front.len());
-        let in_back = |at: usize| at.saturating_sub(front.len()).min(back.len());
+        let front_position = |position: usize| position.min(front.len());
+        let back_position = |position: usize| position.saturating_sub(front.len()).min(back.len());
         (
-            front.get(in_front(from)..in_front(to)).unwrap_or_default(),
-            back.get(in_back(from)..in_back(to)).unwrap_or_default(),
+            front.get(front_position(from)..front_position(to)).unwrap_or_default(),
+            back.get(back_position(from)..back_position(to)).unwrap_or_default(),
         )
     }
 
-    /// Number of items from `from` to before `to` that precede the first one for which `predicate` is false.
-    /// The items must be partitioned by `predicate`, as for [`slice::partition_point`].
+    /// Counts the leading items in `from..to` that satisfy `predicate`, by binary search. The items must be
+    /// partitioned by `predicate`, as for [`slice::partition_point`].
     fn partition_point(&self, from: usize, to: usize, predicate: &dyn Fn(&T) -> bool) -> usize {
         let (front, back) = self.range(from, to);
         let count = front.partition_point(predicate);
@@ -428,6 +431,7 @@ impl<T: Debug, const N: usize> List<T> for heapless::Vec<T, N> {
             return None;
         }
 
+        // Shifts the later items forward one by one, from the back. `item` ends as the removed item.
         let mut item = self.pop()?;
         for slot in self.iter_mut().skip(at).rev() {
             core::mem::swap(slot, &mut item);

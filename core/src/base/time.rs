@@ -58,10 +58,10 @@ pub(crate) const fn duration_from_micros(micros: u64) -> Duration {
     // Multiplies by the reciprocal instead of dividing by 1,000,000, because small chips have to emulate
     // division. The result is exact for every `u64`.
     let seconds = ((micros as u128 * 0x431B_DE82_D7B6_34DB) >> 82) as u64;
-    let rest = (micros - seconds * 1_000_000) as u32;
+    let subsec_micros = (micros - seconds * 1_000_000) as u32;
 
     // The comparison is always true. It lets the compiler omit the overflow check of `Duration::new`.
-    let nanos = if rest < 1_000_000 { rest * 1_000 } else { 0 };
+    let nanos = if subsec_micros < 1_000_000 { subsec_micros * 1_000 } else { 0 };
     Duration::new(seconds, nanos)
 }
 

@@ -4,8 +4,8 @@ use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
 /// The time of day, in microseconds since 1970, as a clock has shown it. Unlike a
-/// [`Timestamp`](crate::Timestamp) it continues during an outage, and it jumps in both directions when a
-/// clock is set or another node leads.
+/// [`Timestamp`](crate::Timestamp), the time of day continues during an outage. It may jump in either
+/// direction when a clock is set or the leader changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct WallTime(u64);

@@ -46,9 +46,9 @@ pub struct EntryMeta {
     pub index: Index,
     /// Cluster time at which the entry is applied. Use it for leases and timeouts.
     pub time: Timestamp,
-    /// The leader's time of day when it appended the entry. Use it for dates, and for what is due at a
-    /// certain hour. It is zero on a board, and under a driver that does not
-    /// [set it](crate::Replicated::set_wall_time).
+    /// The leader's time of day when it appended the entry. Use it for dates, and for work that is scheduled
+    /// at a certain hour. The time is zero on a microcontroller, and under a driver that does not [set
+    /// it](crate::Replicated::set_wall_time).
     pub wall_time: WallTime,
     /// The active version of the application. It rises when an upgrade is finished.
     pub version: u8,
@@ -78,20 +78,21 @@ impl Default for EntryMeta {
 /// notifications, and leaves the encoding to the application. [`Replicated`](crate::Replicated) has an
 /// example.
 pub trait Application: Debug + Default + 'static {
-    /// Whether a node decodes its state before a snapshot of it replaces the log. The node keeps its log if
-    /// that fails, and reports [`SnapshotRefused`](crate::replicated::Event::SnapshotRefused).
+    /// Whether a node decodes its state before a snapshot of it replaces the log. If decoding fails, the node
+    /// keeps its log, and reports [`SnapshotRefused`](crate::replicated::Event::SnapshotRefused).
     ///
     /// The check blocks the node while it encodes and decodes the state, and needs memory for the bytes and
-    /// for a second state. Without the feature `alloc`, both are on the stack. A large application turns it
-    /// off, and tests its encoding itself.
+    /// for a second state. Without the feature `alloc`, both are on the stack. An application with a large
+    /// state should turn the check off, and test its encoding instead.
     const CHECKS_SNAPSHOTS: bool = true;
 
-    /// Whether a node [decodes](crate::codec::round_trip) each command before the log gets it. Turn it off
-    /// only if every value decodes to itself: otherwise a node may store a log that it cannot read.
+    /// Whether a node [decodes](crate::codec::round_trip) each command before it appends the command to the
+    /// log. Turn the check off only if every value decodes to itself: otherwise a node may store a log that
+    /// it cannot read.
     const CHECKS_COMMANDS: bool = true;
 
     /// Whether clients on any node wait for notifications. If so, followers learn at once that an entry with
-    /// a notification is committed. Otherwise they learn it within a millisecond.
+    /// a notification is committed. If not, followers learn of the commit within a millisecond.
     const NOTIFIES_CLIENTS: bool = true;
 
     /// The longest time for which a leader holds back a command that [can wait](Self::can_wait).
@@ -116,7 +117,7 @@ pub trait Application: Debug + Default + 'static {
     /// Executes a command.
     fn apply(&mut self, now: EntryMeta, command: &Self::Command) -> Self::Reply;
 
-    /// The first version that knows a command.
+    /// The first version of the application that supports this command.
     fn version_of(_command: &Self::Command) -> u8 {
         1
     }
@@ -135,9 +136,10 @@ pub trait Application: Debug + Default + 'static {
         alloc::vec::Vec::new()
     }
 
-    /// Returns true if no client gains from an early commit of this command, as when it only joins a long
-    /// queue. The leader then appends it just before the next command that cannot wait, so both share a sync.
-    /// Called only on the heap, and if [`MAX_DEFERRAL`](Self::MAX_DEFERRAL) is set.
+    /// Returns true if no client benefits from an early commit of this command, for example because the
+    /// command only joins a long queue. The leader then appends the command just before the next command that
+    /// cannot wait, so that both share a sync. Called only on the heap, and if
+    /// [`MAX_DEFERRAL`](Self::MAX_DEFERRAL) is set.
     fn can_wait(&self, _command: &Self::Command) -> bool {
         false
     }
@@ -175,9 +177,9 @@ pub trait Application: Debug + Default + 'static {
         self.write_snapshot(sink)
     }
 
-    /// A copy of the state that another thread encodes as [`write_snapshot_for`](Self::write_snapshot_for)
-    /// does for the active `version`. Implement it if the state is large, and shares its parts so that a copy
-    /// takes constant time.
+    /// Returns a copy of the state for another thread to encode. The copy must encode as
+    /// [`write_snapshot_for`](Self::write_snapshot_for) does for the active `version`. Implement this method
+    /// if the state is large, and can be copied in constant time by sharing its parts.
     #[cfg(feature = "alloc")]
     fn freeze(&self, _version: u8) -> Option<crate::FrozenSnapshot> {
         None

@@ -39,7 +39,7 @@ pub trait Bounded: Application {
 impl<S: State<Command: MaxSize, Reply: MaxSize> + MaxSize> Bounded for S {
     const COMMAND_BYTES: usize = <S as State>::Command::POSTCARD_MAX_SIZE;
     const REPLY_BYTES: usize = <S as State>::Reply::POSTCARD_MAX_SIZE;
-    // A version comes first.
+    // A snapshot starts with one byte for the version.
     const STATE_BYTES: usize = 1 + S::POSTCARD_MAX_SIZE;
 }
 

@@ -24,8 +24,10 @@ impl<S: Space> ClusterConfig<S> {
         Self { id, nodes: S::NodeIds::from_items(fitting), timeout }
     }
 
+    /// Checks that the list contains this node and no duplicates, that it fits a `NodeSet`, and that the
+    /// timeout is not zero.
     pub(crate) fn check(&self) -> Result<(), RestoreError> {
-        let is_duplicate = |(at, node): (usize, &NodeId)| self.index_of(*node) != Some(at);
+        let is_duplicate = |(index, node): (usize, &NodeId)| self.index_of(*node) != Some(index);
         let reason = if self.index_of(self.id).is_none() {
             "the list of nodes lacks this one, or is longer than the capacity"
         } else if self.nodes.len() > NodeSet::MAX_NODES {
@@ -41,7 +43,7 @@ impl<S: Space> ClusterConfig<S> {
     }
 
     pub(crate) fn index_of(&self, node: NodeId) -> Option<usize> {
-        self.nodes.iter().position(|&known| known == node)
+        self.nodes.iter().position(|&listed| listed == node)
     }
 
     /// The index of this node, if the settings are valid.

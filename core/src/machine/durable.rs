@@ -6,9 +6,9 @@
 //! the message once the receipt has come back.
 //!
 //! Changes are counted in *epochs*. A change belongs to the current epoch. The write that leaves nothing
-//! unsaved ends this epoch and bears its number; an earlier write bears the number of the previous one. So a
-//! receipt covers an epoch as a whole. If an entry is overwritten while its write is in flight, the late
-//! receipt does not cover the replacement, which belongs to a later epoch.
+//! unsaved ends the current epoch and carries its number. An earlier write carries the number of the previous
+//! epoch. So a receipt covers an epoch as a whole. If an entry is overwritten while its write is in flight,
+//! the late receipt does not cover the replacement, which belongs to a later epoch.
 //!
 //! Misuse does not compile. A driver cannot create a receipt:
 //!
@@ -98,20 +98,20 @@ impl<R> Write<R> {
         Ok(self.pending.assert_durable())
     }
 
-    /// Splits the write for storage that finishes later: into the record, and the pending write to keep until
-    /// then.
+    /// Splits the write into its record and its pending receipt, for asynchronous storage. Keep the
+    /// [`Pending`] until the record is durable.
     pub fn split(self) -> (R, Pending) {
         (self.record, self.pending)
     }
 
-    /// Borrows the record, for example to find its size. That yields no receipt.
+    /// Borrows the record, for example to find its size. Borrowing yields no receipt.
     pub const fn record(&self) -> &R {
         &self.record
     }
 
     /// Converts the record, for machines that contain others.
-    pub fn map<T>(self, record: impl FnOnce(R) -> T) -> Write<T> {
-        Write { record: record(self.record), pending: self.pending }
+    pub fn map<T>(self, convert: impl FnOnce(R) -> T) -> Write<T> {
+        Write { record: convert(self.record), pending: self.pending }
     }
 }
 
@@ -132,9 +132,9 @@ impl Pending {
     ///
     /// # Panics
     /// If the writes belong to different machines, or to different runs of one.
-    pub fn merge(self, later: Self) -> Self {
-        assert!(self.is_same_incarnation(&later), "pending writes of two machines cannot be merged");
-        if later.epoch >= self.epoch { later } else { self }
+    pub fn merge(self, other: Self) -> Self {
+        assert!(self.is_same_incarnation(&other), "pending writes of two machines cannot be merged");
+        if other.epoch >= self.epoch { other } else { self }
     }
 }
 

@@ -23,10 +23,12 @@ use core::fmt;
 /// The rules of a machine for new peers, and for peers that have lost their data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Membership {
-    /// The peers rely on what a node has stored, such as its votes. A new store takes part after its cluster
-    /// has accepted it, and a node that has lost data does not take part under its ID.
+    /// The peers rely on what a node has stored, such as its votes. A node with a new store participates only
+    /// after its cluster has accepted that store. A node that has lost data does not participate under its
+    /// old ID.
     Voters,
-    /// The listed nodes take part at once, with whatever data they have. The machine copes with their loss.
+    /// The listed nodes take part at once, with whatever data they have. The machine tolerates the loss of a
+    /// node's data.
     Listed,
     /// Any node takes part at once. The listed nodes are only the first contacts, and the driver connects on
     /// demand.
@@ -35,8 +37,8 @@ pub enum Membership {
 
 /// A machine that a driver can run without knowing its protocol.
 ///
-/// The functions with a default are for machines that write checkpoints or snapshots, or that host many
-/// groups. A protocol without them implements none of them.
+/// The provided methods are for machines that write checkpoints or snapshots, or that host many groups. Other
+/// machines keep the defaults.
 pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::Debug + Sized {
     /// The configuration of a node, constant while it runs: its ID, its peers, limits and timeouts.
     type Settings: Clone;
@@ -74,8 +76,8 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
     /// The bytes do not encode a message.
     fn decode_message(bytes: &[u8]) -> Result<Self::Message<'_>, Malformed>;
 
-    /// Returns true if this message should not wait behind others, as a heartbeat behind large entries.
-    /// Urgent messages are small.
+    /// Returns true if this message should not queue behind others. For example, a heartbeat should not wait
+    /// for large entries. Urgent messages are small.
     ///
     /// A driver may let urgent messages overtake the others, for example on a connection of their own. It
     /// should keep the order within each of the two classes.
@@ -131,8 +133,9 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
         Ok(machine)
     }
 
-    /// Reports that the store may be an old copy. Peers detect old copies only among
-    /// [voters](Membership::Voters). So a node calls this after each restore of any other machine.
+    /// Reports that the store may be an old copy. Peers detect an old copy only if the membership is
+    /// [`Voters`](Membership::Voters). With any other membership, a node therefore calls this method after
+    /// each restore.
     fn distrust_store(&mut self) {}
 
     /// Returns the place where a record is stored.
@@ -151,8 +154,8 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
     /// A checkpoint deletes other snapshots, so this call has no effect while one is being written. The
     /// machine writes a checkpoint itself when that snapshot is complete. If the driver abandons the
     /// snapshot, it has to call this method again. A `Replicated` on the heap also ignores the call while it
-    /// receives a snapshot that has advanced since the last one. If its log is on the disk, it writes a
-    /// snapshot instead of copying a long log, unless a follower is catching up.
+    /// receives a snapshot, if a chunk has arrived since the previous call. A `Replicated` with a long log on
+    /// the disk writes a snapshot instead of copying that log, unless a follower is catching up.
     fn checkpoint(&mut self, _now: Instant) {}
 
     /// [`checkpoint`](Self::checkpoint) for one group of a machine with many. Unknown groups are ignored.
@@ -170,8 +173,8 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
     /// Lets the application apply one more entry. Returns true if one is waiting.
     ///
     /// By default, `poll` applies all committed entries, however long they take. After the first call of this
-    /// method, the machine applies one entry for each call. So a driver that calls it whenever `poll` has
-    /// returned `None` can send heartbeats between entries.
+    /// method, the machine applies one entry for each call. So a driver that calls this method whenever
+    /// `poll` has returned `None` can send heartbeats between entries.
     fn pace(&mut self) -> bool {
         false
     }

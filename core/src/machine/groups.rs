@@ -19,26 +19,26 @@ pub trait Groups {
     fn statuses(&self) -> Vec<GroupStatus>;
 
     /// Takes the next steps towards these members, if this node leads the group. Nodes that `wanted` does not
-    /// list keep their role. Repeat the call a few times a second until the group has them.
+    /// list keep their role. Repeat the call a few times a second until the group has the wanted members.
     fn steer(&mut self, now: Instant, group: GroupId, wanted: &[WantedMember]);
 
     /// Spreads the preferred leaders of the groups over these nodes. All nodes pass the same list.
     fn spread_leaders(&mut self, _nodes: &[NodeId]) {}
 
     /// Reports that all members can run this version of the application, and that the decision to use it is
-    /// final. Each group activates it before any later command of this node, as far as its application knows
-    /// the version.
+    /// final. Each group activates the version before any later command of this node. A group whose
+    /// application does not support the version activates the latest one that it supports.
     fn require_version(&mut self, version: u8);
 
     /// Sets the time of day for the entries that this node appends, until the next call.
     fn set_wall_time(&mut self, time: WallTime);
 
-    /// Reports the cluster time at which a state outside the machine has work to do. A leader appends a tick
-    /// at that time. Only a single group on the heap acts on this call.
+    /// Sets the next deadline, in cluster time, of a state that the host stores outside the machine. A leader
+    /// appends a tick at that time. Only a single group on the heap acts on this call.
     fn set_deadline(&mut self, _deadline: Option<Timestamp>) {}
 
-    /// Reports that the application has lost the state that it stores itself. The node keeps its log and its
-    /// vote, and applies nothing until a leader has sent it a snapshot. The default ignores the call.
+    /// Reports that an application which stores its own state has lost that state. The node keeps its log and
+    /// its vote, and applies nothing until a leader has sent it a snapshot. The default ignores the call.
     fn lose_state(&mut self) {}
 
     /// Reports how far the state of a group can be trusted. Returns false if the machine ignores the call, as
@@ -51,8 +51,8 @@ pub trait Groups {
     /// followers, and only as many unapplied entries as fit into memory. The default ignores the call.
     fn set_lacks_space(&mut self, _lacks_space: bool) {}
 
-    /// Names the voters that have lost their data. In a group of two voters, the other one then decides
-    /// alone. Repeat the call a few times a second. The default ignores the call.
+    /// Names the voters that have lost their data. In a group of two voters of which one is lost, the
+    /// survivor then decides alone. Repeat the call a few times a second. The default ignores the call.
     fn set_lost_voters(&mut self, _now: Instant, _lost: &[NodeId]) {}
 
     /// Transfers all leaderships to a node. With `None`, this node hands over to any other node, and refuses
@@ -67,11 +67,12 @@ pub enum Trust {
     /// No comparison has shown a difference.
     #[default]
     Full,
-    /// The state may be wrong. The node applies entries, and gives no snapshot to a peer. It keeps its last
-    /// snapshot and the log after that, unless the log or the disk is full.
+    /// The state may be wrong. The node applies entries, but sends no snapshot to a peer. It retains its last
+    /// snapshot and all later entries, unless the log or the disk is full.
     Doubted,
     /// The state is wrong. The node applies nothing and does not lead, until a snapshot from a leader has
-    /// replaced the state. If the trust rises before that, the node continues with the state that it has.
+    /// replaced the state. If the trust is raised before the snapshot arrives, the node continues with its
+    /// current state.
     Revoked,
 }
 
@@ -83,17 +84,17 @@ pub struct GroupStatus {
     pub group: GroupId,
     /// The latest term that this node knows.
     pub term: Term,
-    /// The leader of that term, if this node knows it.
+    /// The leader of `term`, if this node knows it.
     pub leader: Option<NodeId>,
-    /// The log of this node has had an entry.
+    /// At least one entry was ever appended to the log of this node.
     pub has_entries: bool,
-    /// The last committed entry of which this node has heard. Its own log may end before that.
+    /// The highest commit index that this node has learned. The log of this node may end before that index.
     pub commit: Index,
     /// The last entry that this node has applied.
     pub applied: Index,
     /// The members after the last applied entry. Empty while this node does not know them.
     pub members: Vec<Member>,
-    /// The members that a later entry of the log removes.
+    /// The members whose removal is in the log, but not applied yet.
     pub departing: Vec<NodeId>,
     /// On the leader: the followers that have acknowledged entries, and then lost them. Such followers must
     /// not vote.
@@ -102,9 +103,9 @@ pub struct GroupStatus {
     pub has_successor: bool,
     /// A leader has contradicted an entry that this node knows to be committed.
     pub has_diverged: bool,
-    /// The state is lost or wrong, and this node waits for a copy.
+    /// The application's state is lost or wrong, and this node waits for a snapshot.
     pub lacks_state: bool,
-    /// This node leads, and keeps its log on the disk for a follower that gets a copy of the state.
+    /// This node leads, and retains its log on the disk for a follower that catches up from a snapshot.
     pub is_follower_catching_up: bool,
     /// The reason why this node cannot commit in the group, as far as it knows.
     pub stall: Option<Stall>,
@@ -114,7 +115,7 @@ pub struct GroupStatus {
 
 #[cfg(feature = "alloc")]
 impl GroupStatus {
-    /// Returns true for a member that the rest of the log does not remove.
+    /// Returns true if `id` is a member, and no unapplied entry removes it.
     pub(crate) fn keeps(&self, id: NodeId) -> bool {
         self.role_of(id).is_member() && !self.departing.contains(&id)
     }
@@ -127,7 +128,7 @@ impl GroupStatus {
 /// A member of a cluster, and its role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Never used again after the node has left.
+    /// ID of the node. It is never reused after the node has left.
     pub id: NodeId,
     /// Whether it votes, and on which side of a joint configuration.
     pub role: MemberRole,
@@ -164,7 +165,7 @@ impl MemberRole {
 pub struct WantedMember {
     /// A member, or a new node whose ID is greater than all earlier ones.
     pub id: NodeId,
-    /// Its role once all changes are made.
+    /// The role of the node once all changes are made.
     pub role: WantedRole,
 }
 
@@ -186,12 +187,13 @@ pub enum Stall {
     Disk,
     /// This node leads, and no quorum acknowledges its entries.
     NoQuorum,
-    /// This node knows no leader. That is also the case during each election.
+    /// This node knows no leader, as happens during every election.
     NoLeader,
-    /// This node follows a leader, and gets none of the entries that it lacks. A long snapshot has that
-    /// effect too.
+    /// This node follows a leader, but receives none of the entries that it lacks. A long snapshot transfer
+    /// is also reported as this stall.
     NoEntries,
-    /// The application of this node does not keep up with the log. Only its host can know and report that.
+    /// The application of this node does not keep up with the log. Only the host of the application can
+    /// detect and report this stall.
     Application,
 }
 

@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 /// Identifies a snapshot: the state of a group after the entry at `last_included`, in one encoding.
 ///
-/// Two nodes may encode the same state to different bytes, as they do with a hash map. The digest keeps a
-/// follower from joining parts of both. A store keeps the whole ID with a snapshot.
+/// Two nodes may encode the same state to different bytes, as they do with a hash map. The digest prevents a
+/// follower from mixing chunks of two encodings. A store keeps the whole ID with a snapshot.
 ///
 /// ```
 /// use quorate::{Position, SnapshotId};
@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 /// ```
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct SnapshotId {
-    /// The group whose state it holds. Not encoded: records and messages belong to one group, which the layer
-    /// above them names.
+    /// The group whose state the snapshot holds. This field is not encoded, because each record and message
+    /// belongs to one group, and the enclosing layer names that group.
     #[serde(skip)]
     pub group: GroupId,
     /// The last entry that the snapshot covers.
@@ -31,19 +31,19 @@ pub struct SnapshotId {
 }
 
 impl SnapshotId {
-    /// The snapshot that is stored as these bytes, of a machine with a single group.
+    /// The ID of a snapshot with these stored bytes, for a machine with a single group.
     pub fn of(last_included: Position, bytes: &[u8]) -> Self {
         Self::new(last_included, 0).followed_by(bytes)
     }
 
-    /// A snapshot without a digest. Prefer [`of`](Self::of): a follower cannot check this one, and receives
-    /// it from its first byte again after a restart or a change of leader.
+    /// The ID of a snapshot without a digest. Prefer [`of`](Self::of). Without a digest, a follower cannot
+    /// verify the bytes, and the transfer starts again after a restart or a change of leader.
     pub const fn new(last_included: Position, size_bytes: u64) -> Self {
         Self { group: GroupId::new(0), last_included, size_bytes, digest: 0 }
     }
 
-    /// The snapshot that has `bytes` after those of this one. A store that writes in parts starts with an
-    /// empty snapshot, and calls this for each part.
+    /// Returns this ID with its size and digest extended by `bytes`. A store that writes a snapshot in parts
+    /// starts with the ID of an empty snapshot, and calls this method for each part.
     #[must_use]
     pub fn followed_by(self, bytes: &[u8]) -> Self {
         let size_bytes = self.size_bytes + bytes.len() as u64;
@@ -51,7 +51,7 @@ impl SnapshotId {
         Self { size_bytes, digest, ..self }
     }
 
-    /// Returns true if these are the stored bytes of this snapshot, as far as its ID can tell. A driver
+    /// Returns true if `bytes` have the size of this snapshot, and its digest if the ID has one. A driver
     /// checks this before it returns [`SnapshotResult::Loaded`].
     pub fn matches(&self, bytes: &[u8]) -> bool {
         bytes.len() as u64 == self.size_bytes
@@ -112,10 +112,10 @@ pub type FrozenSnapshot = alloc::boxed::Box<dyn Snapshot + Send>;
 #[derive(Clone, Copy)]
 pub enum SnapshotRequest<'e> {
     /// Write this snapshot, make it durable, and return [`SnapshotResult::Written`]. If the driver does not
-    /// complete the write, it returns [`SnapshotResult::Abandoned`]. The machine has no timeout for this:
-    /// until one of the two results arrives it keeps its log and requests no other snapshot of this group.
+    /// complete the write, it returns [`SnapshotResult::Abandoned`]. The request has no timeout. Until one of
+    /// the two results arrives, the machine keeps its log and requests no other snapshot of this group.
     Write {
-        /// The group whose state it holds.
+        /// The group whose state the snapshot holds.
         group: GroupId,
         /// The last entry that the snapshot covers.
         last_included: Position,
@@ -124,8 +124,8 @@ pub enum SnapshotRequest<'e> {
     },
     /// Read `len` bytes of a snapshot, and return [`SnapshotResult::Read`].
     Read {
-        /// The peer that receives the bytes, or this node: after a restart, it checks the part of a snapshot
-        /// that it had received.
+        /// The peer that receives the bytes. After a restart, a node names itself here, to verify the part of
+        /// a snapshot that it had already received.
         to: NodeId,
         /// The snapshot to read.
         snapshot: SnapshotId,
@@ -202,11 +202,12 @@ pub enum SnapshotResult<'d> {
     Loaded {
         /// The snapshot that was read.
         snapshot: SnapshotId,
-        /// Its complete contents, as the machine encoded them. A driver may store them in another form.
+        /// The complete contents of the snapshot, as the machine encoded them. A driver may store them in
+        /// another form.
         bytes: &'d [u8],
     },
-    /// A record with entries was read. The machine skips those that it does not wait for, or that a later
-    /// record has replaced.
+    /// A record with entries was read. The machine skips entries that it does not need, and entries that a
+    /// later record has replaced.
     Entries {
         /// The group of the record.
         group: GroupId,
@@ -217,7 +218,8 @@ pub enum SnapshotResult<'d> {
 
 #[cfg(feature = "alloc")]
 impl SnapshotResult<'_> {
-    /// The group of the result, and the result as the machine of that group expects it.
+    /// Returns the group of this result, and the result relabelled with group 0. The machine of a single
+    /// group uses group 0, whatever its real group is.
     pub(crate) const fn split_group(self) -> (GroupId, Self) {
         let single = GroupId::new(0);
         match self {

@@ -67,10 +67,10 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
     /// The result of a command.
     type Reply: Clone + Debug + Serialize + DeserializeOwned + 'static;
 
-    /// Executes a command. `entry` has its index, which only rises, and the time of the cluster.
+    /// Executes a command. `entry` holds the log index, which only increases, and the cluster time.
     fn apply(&mut self, entry: EntryMeta, command: &Self::Command) -> Self::Reply;
 
-    /// The first version that knows a command.
+    /// The first version of the application that supports this command.
     fn version_of(_command: &Self::Command) -> u8 {
         1
     }
@@ -81,7 +81,7 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
     }
 
     /// Executes what is due at `entry.time`. Called before each command, and when the deadline has passed.
-    /// Like a command, that needs a majority.
+    /// A tick is a log entry, so it needs a majority, as a command does.
     fn tick(&mut self, _entry: EntryMeta) {}
 
     /// Brings the state from the previous version to `entry.version`. All nodes call it once for each version
@@ -104,8 +104,8 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
         Some(codec::digest(self))
     }
 
-    /// Encodes the state so that the release of `version` can read it. That is the active version, so no
-    /// later migration has run. Only a release that changes the fields needs this function and the next one.
+    /// Encodes the state so that the release of `version` can read it. `version` is the active version, so no
+    /// later migration has run. Only a release that changes the fields has to override `encode` and `decode`.
     ///
     /// # Errors
     /// The sink is full.
@@ -145,8 +145,9 @@ impl<S: State> Application for S {
     }
 
     fn digest(&self, version: u8) -> Option<u64> {
-        // Before its migration, the value of a new field depends on when a node has loaded the old layout.
-        // Replicas agree only on the fields of the active version, so the state passes through that layout.
+        // Until the migration runs, replicas may differ in a new field, depending on when each has loaded the
+        // old layout. So the state is encoded and decoded in the layout of the active version before it is
+        // hashed.
         #[cfg(feature = "alloc")]
         if version < <S as State>::VERSION {
             let mut bytes = alloc::vec::Vec::new();

@@ -11,15 +11,15 @@ use core::fmt;
 pub enum RecordKind<'a> {
     /// Append the record to the log.
     Log,
-    /// Append the record to the log. It replaces the entries of its group from `first` on. So an entry is in
-    /// the last record whose `first` is at most the index of that entry. The entries of a checkpoint follow
-    /// its snapshot.
+    /// Append the record to the log. The record replaces the entries of its group from `first` on. So the
+    /// entry at an index is in the last record whose `first` is at most that index. In a checkpoint, the
+    /// entries begin after the snapshot.
     Entries {
-        /// Index of its first entry, or of the next one if it has none.
+        /// Index of the first entry in the record. For a record without entries, the index of the next entry.
         first: Index,
     },
     /// Append the record to the log. Once it is durable, a restart replays no earlier record of this group,
-    /// and the store may delete all but what is retained.
+    /// and the store may delete everything except the entries and snapshots that [`Retained`] names.
     PartialCheckpoint(Retained),
     /// Append the record to the log. Once it is durable, the store may delete all earlier records of this
     /// group, and all its snapshots except `snapshot`.
@@ -32,8 +32,8 @@ pub enum RecordKind<'a> {
     SnapshotChunk {
         /// The snapshot that is being received.
         snapshot: SnapshotId,
-        /// Position of the first byte. At most the number of bytes that were written before. A chunk at 0
-        /// starts an incomplete snapshot again: the store drops the bytes that it has of it.
+        /// Position of the first byte, at most the number of bytes written so far. A chunk at offset 0
+        /// restarts an incomplete snapshot: the store discards the earlier bytes of that snapshot.
         offset: u64,
         /// The contents of this chunk.
         bytes: &'a [u8],
@@ -43,11 +43,13 @@ pub enum RecordKind<'a> {
 /// What a [partial checkpoint](RecordKind::PartialCheckpoint) leaves in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Retained {
-    /// The first entry that stays in an earlier record.
+    /// The first entry that the store must retain in the records before the checkpoint.
     pub entries_from: Index,
-    /// The entry after the last one that stays. The entries of the checkpoint begin here.
+    /// The index after the last entry that is retained in earlier records. The entries of the checkpoint
+    /// begin here.
     pub entries_until: Index,
-    /// A snapshot stays if it includes this entry, even if it is still being written or received.
+    /// The store retains each snapshot that includes this entry, even one that is still being written or
+    /// received.
     pub snapshots_from: Index,
 }
 
@@ -158,7 +160,8 @@ impl From<Malformed> for RestoreError {
 impl fmt::Display for RestoreError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            // The data are intact, and all nodes have the same format. Replacing them would lose the cluster.
+            // This message omits the advice to replace the node. The data are intact, and all nodes have the
+            // same format, so following that advice on each node would destroy the cluster's data.
             Self::Malformed(malformed @ Malformed::Version(_)) => {
                 return write!(f, "a stored record cannot be decoded ({malformed})");
             }

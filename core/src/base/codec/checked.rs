@@ -157,7 +157,8 @@ pub fn encode_checked<T: Serialize + DeserializeOwned>(item: &T) -> Result<Vec<u
 }
 
 /// The sender's half of [`encode_checked`], for an item that only its receiver can decode, such as a `&str`.
-/// The receiver calls [`decode_checked`]. A skipped field is noticed only if it has a name.
+/// The receiver calls [`decode_checked`]. This function detects a named field that serde skips, but not a
+/// skipped field of a tuple struct or tuple variant.
 ///
 /// # Errors
 /// The item cannot be encoded, or lacks a field.
@@ -178,7 +179,8 @@ pub fn decode_checked<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, EncodingEr
     item.ok_or(EncodingError::Undecodable)
 }
 
-/// As [`decode_checked`], but leaves the item in `slot`, because each move of the item costs flash.
+/// Decodes an item from all of `bytes`, like [`decode_checked`]. The item is stored in `slot` and not
+/// returned by value, because each move of the item costs flash.
 fn decode_into<'s, T: DeserializeOwned>(
     bytes: &[u8],
     slot: &'s mut Option<T>,
@@ -201,23 +203,25 @@ pub fn check_type<T: DeserializeOwned>() -> Result<(), InvalidValue> {
     }
 }
 
-/// Fills `buffer` with the encoding of an item, and decodes it into `copy`.
+/// Encodes `item` into `buffer`, decodes the bytes into `copy`, and checks that the copy equals the item.
+/// `buffer` must have exactly the size of the encoding.
 fn round_trip_in<T: Serialize + DeserializeOwned>(
     buffer: &mut [u8],
     item: &T,
     copy: &mut Option<T>,
 ) -> Result<(), EncodingError> {
-    let unnamed_fields = encode_all_fields(buffer, item)?;
-    let copy = decode_into(buffer, copy)?;
+    let unnamed_field_count = encode_all_fields(buffer, item)?;
+    let decoded = decode_into(buffer, copy)?;
 
     // Rule encoding.unnamed: A value that skips a field of a tuple struct or tuple variant is refused.
-    if probe::count_unnamed_fields(copy) != Ok(unnamed_fields) {
+    if probe::count_unnamed_fields(decoded) != Ok(unnamed_field_count) {
         return Err(EncodingError::Altered);
     }
 
-    // Equal hash maps may encode their entries in different orders, which the digest ignores. Builds without
-    // `alloc` have no hash maps, and omit this comparison.
-    let is_same = encodes_as(copy, buffer) || cfg!(feature = "alloc") && digest(copy) == digest(item);
+    // Equal hash maps may encode their entries in different orders. So if the bytes differ, the digests are
+    // compared, which ignore that order. Builds without `alloc` have no hash maps, and compare only the
+    // bytes.
+    let is_same = encodes_as(decoded, buffer) || cfg!(feature = "alloc") && digest(decoded) == digest(item);
     // Rule encoding.altered: A value that decodes to another one is refused.
     if !is_same {
         return Err(EncodingError::Altered);
@@ -231,7 +235,7 @@ fn encode_all_fields<T: Serialize + ?Sized>(buffer: &mut [u8], item: &T) -> Resu
     // of later fields take the place of the skipped one.
     let unnamed_fields = probe::count_unnamed_fields(item)?;
 
-    // The specialised encoder costs flash, as in `encoded_bytes`.
+    // Postcard's slice encoder is faster but costs flash, so only builds with `alloc` use it.
     let is_filled = if cfg!(feature = "alloc") {
         let len = buffer.len();
         postcard::to_slice(item, buffer).is_ok_and(|filled| filled.len() == len)
@@ -243,7 +247,8 @@ fn encode_all_fields<T: Serialize + ?Sized>(buffer: &mut [u8], item: &T) -> Resu
 
 /// Returns true if `bytes` are the encoding of `item`. If they are not, they may have been overwritten.
 fn encodes_as<T: Serialize>(item: &T, bytes: &mut [u8]) -> bool {
-    // The specialised encoder costs flash, as in `encoded_bytes`.
+    // A specialised encoder is faster but costs flash. So builds without `alloc` encode the item over
+    // `bytes`, and check that no bit has changed.
     if cfg!(feature = "alloc") {
         postcard::serialize_with_flavor(item, Expected(bytes)).unwrap_or(false)
     } else {
@@ -251,8 +256,9 @@ fn encodes_as<T: Serialize>(item: &T, bytes: &mut [u8]) -> bool {
     }
 }
 
-/// Encodes an item into all of `buffer`. Returns the bits that have changed in any byte, or `None` if the
-/// encoding has another size.
+/// Encodes an item over the contents of `buffer`. Returns a mask of the bits that have changed in any byte,
+/// so 0 means that `buffer` already held this encoding. Returns `None` if encoding fails, or does not fill
+/// `buffer` exactly.
 fn overwrite<T: Serialize + ?Sized>(buffer: &mut [u8], item: &T) -> Option<u8> {
     let mut overwriter = Overwriter::new(buffer);
     encode(item, &mut overwriter).ok()?;
@@ -335,9 +341,9 @@ impl<'b> Overwriter<'b> {
 impl Sink for Overwriter<'_> {
     fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull> {
         let filled = self.rest.split_off_mut(..bytes.len()).ok_or(BufferFull)?;
-        for (to, from) in filled.iter_mut().zip(bytes) {
-            self.changed_bits |= *to ^ *from;
-            *to = *from;
+        for (stored, new) in filled.iter_mut().zip(bytes) {
+            self.changed_bits |= *stored ^ *new;
+            *stored = *new;
         }
         Ok(())
     }
@@ -346,7 +352,7 @@ impl Sink for Overwriter<'_> {
 type UseBuffer<'u> = &'u mut dyn FnMut(&mut [u8]) -> Result<(), EncodingError>;
 
 /// Calls `use_buffer` with a buffer of `len` bytes. A small buffer is on the stack, as is every buffer
-/// without `alloc`. Its stack space is rounded up to a power of two, of at least 128 bytes.
+/// without `alloc`. The stack space of the buffer is rounded up to a power of two, of at least 128 bytes.
 fn with_buffer(len: usize, use_buffer: UseBuffer<'_>) -> Result<(), EncodingError> {
     #[inline(never)]
     fn on_stack<const N: usize>(len: usize, use_buffer: UseBuffer<'_>) -> Result<(), EncodingError> {

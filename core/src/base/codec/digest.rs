@@ -136,9 +136,10 @@ impl<'h, const NAMES: bool> Serializer for &'h mut Hasher<NAMES> {
     }
 
     fn serialize_bytes(self, bytes: &[u8]) -> HashResult {
-        let (words, rest) = bytes.as_chunks();
+        // Hashes eight bytes at a time, then the remaining bytes as one number, then the length.
+        let (words, remainder) = bytes.as_chunks();
         words.iter().try_for_each(|word| self.add(u64::from_le_bytes(*word)))?;
-        self.add(rest.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)))?;
+        self.add(remainder.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)))?;
         self.add(bytes.len() as u64)
     }
 
@@ -185,7 +186,8 @@ impl<'h, const NAMES: bool> Serializer for &'h mut Hasher<NAMES> {
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> HashResult {
         use core::any::type_name;
 
-        // Serde passes a vector of bytes like any other sequence, so only the type name identifies it.
+        // The order of a `Vec<u8>` matters, so its bytes are hashed in order, followed by an end marker.
+        // Serde passes such a vector like any other sequence, so only the type name identifies it.
         if type_name::<I>() == type_name::<&alloc::vec::Vec<u8>>() {
             items.into_iter().try_for_each(|byte| byte.serialize(&mut *self))?;
             return self.add(u64::MAX);
@@ -258,10 +260,11 @@ impl<const NAMES: bool> ser::SerializeSeq for Unordered<'_, NAMES> {
     type Error = fmt::Error;
 
     fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> HashResult {
-        let mut item = Hasher::<NAMES>(self.key);
-        value.serialize(&mut item)?;
+        // In a map, the hash of the key seeds the hash of the value. In a sequence, the seed is 0.
+        let mut item_hasher = Hasher::<NAMES>(self.key);
+        value.serialize(&mut item_hasher)?;
         // Rule digest.unordered: Equal maps and sets have equal digests, whatever their order.
-        self.sum = self.sum.wrapping_add(item.0);
+        self.sum = self.sum.wrapping_add(item_hasher.0);
         Ok(())
     }
 

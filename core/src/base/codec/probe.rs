@@ -105,7 +105,8 @@ impl ser::Serializer for Probe {
         Ok(0)
     }
 
-    /// Returns the same as postcard, so that a type chooses the same representation.
+    /// Returns false, as postcard does, so that a type shows the probe the representation that postcard
+    /// encodes.
     #[inline]
     fn is_human_readable(&self) -> bool {
         false
