@@ -192,12 +192,12 @@ pub struct Raft<C: Command, S: Space> {
     withholds_snapshot: bool,
     /// This node refuses leadership transfers until this time.
     resigned_until: Instant,
-    /// This node neither votes nor campaigns until this time, because the lease of a leader may depend on
-    /// that.
+    /// This node has promised not to vote or campaign until this time. The lease of a leader may depend on
+    /// the promise.
     promised_until: S::HeapOnly<Instant>,
     /// The commit index in the latest heartbeat or rejected append. It may lie beyond the end of the log.
     leader_commit: S::HeapOnly<Index>,
-    /// When a leader sends its next heartbeats. In the other roles, the node repeats its requests then.
+    /// The time at which a leader sends its next heartbeats, or a follower or candidate repeats its requests.
     heartbeat_at: Instant,
     reads: Reads<S>,
     pending_load: Option<PendingLoad>,
@@ -218,8 +218,8 @@ pub struct Raft<C: Command, S: Space> {
     // Large fields.
     /// The nodes that this node knows. A *peer index*, as in a [`NodeSet`], is a position in this list.
     members: S::PeerList<Member>,
-    /// The members at the start of the log. Empty until the snapshot is loaded, and without
-    /// [`Space::MEMBERSHIP_CHANGES`].
+    /// The members at the start of the log. The list is empty until the snapshot is loaded, and always empty
+    /// without [`Space::MEMBERSHIP_CHANGES`].
     base_members: S::PeerList<Member>,
     incoming: Option<IncomingSnapshot<S>>,
     outgoing: Option<OutgoingChunk<S>>,
@@ -277,8 +277,8 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Number of entries after the snapshot and up to `index`, and their total size in bytes.
     pub(crate) fn log_usage_to(&self, index: Index) -> (usize, u64) {
-        let base = self.compacted().index;
-        (index.since(base) as usize, self.log.bytes_between(base, index))
+        let snapshot_index = self.compacted().index;
+        (index.since(snapshot_index) as usize, self.log.bytes_between(snapshot_index, index))
     }
 
     /// The number that identifies this run of the machine.
@@ -349,8 +349,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.log.contains(entry)
     }
 
-    /// On a leader, the index of the first entry of its term. Once that entry is applied, so are all entries
-    /// that earlier leaders committed.
+    /// On a leader, the index of the first entry of its term. All entries that earlier leaders committed
+    /// precede this index.
     pub(crate) const fn leader_first_index(&self) -> Option<Index> {
         match &self.state {
             RoleState::Leader(leader) => Some(leader.first_index),
@@ -420,6 +420,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.hard_state_epoch = self.ledger.stage();
     }
 
+    /// Dispatches a message from the peer with the index `from`, unless its term is stale or this node has
+    /// diverged.
     fn on_message(&mut self, from: usize, message: Message<'_, C>) {
         // Rule raft.diverged.apart: A node that has diverged accepts no entries from the other history, and
         // grants it no vote.
@@ -481,7 +483,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
-    /// Continues whatever was waiting for a write to become durable.
+    /// Runs when a write has become durable. Releases the messages that waited for it, and lets a follower
+    /// acknowledge entries, a candidate count its own vote, or a leader commit.
     fn on_saved(&mut self) {
         if S::ADAPTIVE_TIMING {
             self.timing.on_receipt(&self.ledger, self.now);
@@ -540,7 +543,8 @@ impl<C: Command, S: Space> Machine for Raft<C, S> {
             Request::Read if !S::READS => return Err(Refusal { request, reason: Reason::Unsupported }),
             Request::Read => Ticket::Read(self.request_read_index(now)),
             Request::Compact(snapshot) => {
-                self.compact(now, snapshot, self.last_applied, 0)
+                let trailing_bytes = 0;
+                self.compact(now, snapshot, self.last_applied, trailing_bytes)
                     .map_err(|reason| Refusal { request, reason })?;
                 Ticket::Compacted
             }

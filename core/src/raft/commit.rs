@@ -9,8 +9,8 @@ use super::{CommitPropagation, Raft};
 use crate::quorum::NodeSet;
 use crate::{Command, Index, Instant, NodeId, Space};
 
-/// How long a new commit index waits for an append to carry it. A nearby client sends its next command
-/// sooner.
+/// How long a leader waits for an append that can carry a new commit index, before it sends a commit notice.
+/// A nearby client usually sends its next command within this time.
 const NOTICE_DELAY_MICROS: u64 = 1_000;
 
 /// The time of a commit notice that is not scheduled.
@@ -29,7 +29,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         // Rule raft.commit.own-disk: The leader counts its own log only as far as it is durable
         // (thesis 10.2.1).
         let durable = self.log.durable();
-        let match_index = |peer: usize| {
+        let match_index_of = |peer: usize| {
             if peer == self.me {
                 Some(durable)
             } else {
@@ -37,22 +37,22 @@ impl<C: Command, S: Space> Raft<C, S> {
             }
         };
 
-        // Find the highest index that a quorum has. Usually it is either the old commit index or `matched`,
-        // and neither case needs a search.
-        let next = self.commit_index.next();
-        if !self.quorum.is_agreed(next, match_index) {
+        // Find the highest index that a quorum has stored. That index is usually either the old commit index
+        // or `matched`, and neither case needs a search.
+        let first_uncommitted = self.commit_index.next();
+        if !self.quorum.is_agreed(first_uncommitted, match_index_of) {
             return;
         }
-        let agreed = if matched == next || self.quorum.is_agreed(matched, match_index) {
+        let agreed = if matched == first_uncommitted || self.quorum.is_agreed(matched, match_index_of) {
             Some(matched)
         } else {
-            self.quorum.highest_agreed(match_index)
+            self.quorum.highest_agreed(match_index_of)
         };
         let Some(agreed) = agreed else { return };
 
         // An entry of an earlier term is not safe even on a majority. A node whose log ends in a later term
-        // can still be elected, and overwrite it (Raft, figure 8). Such an entry commits indirectly, together
-        // with the first entry of this term.
+        // can still be elected, and overwrite the entry (Raft, figure 8). Such an entry commits indirectly,
+        // together with the first entry of this term.
         // Rule raft.commit.own-term: Only entries of the current term are committed by counting replicas
         // (Raft 5.4.2).
         let is_of_this_term = self.log.term_at(agreed) == Some(self.term);
@@ -74,7 +74,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.complete_change();
     }
 
-    /// Schedules commit notices: at once for the followers that wait, and after a delay for the others.
+    /// Schedules the messages that announce a new commit index. A follower that waits for the commit is
+    /// notified at once, and the other followers after a short delay.
     fn schedule_commit_notices(&mut self) {
         let followers = self.other_peers();
         let RoleState::Leader(leader) = &mut self.state else { return };
@@ -105,8 +106,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.announce_commit(self.other_peers(), self.commit_index);
     }
 
-    /// On a leader, makes sure that `follower` gets a commit notice without a delay for each entry that is in
-    /// the log now.
+    /// On a leader, notifies `follower` without delay whenever an entry that is now in the log commits.
     pub(crate) fn announce_commit_to(&mut self, follower: NodeId) {
         let mut peers = NodeSet::EMPTY;
         if let Some(peer) = self.peer_index(follower) {
@@ -115,7 +115,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.announce_commit(peers.intersection(self.other_peers()), self.log.last().index);
     }
 
-    /// On a leader, sends these followers each commit up to `index` without a delay.
+    /// On a leader, notifies `peers` without delay whenever an entry up to `index` commits.
     pub(super) fn announce_commit(&mut self, peers: NodeSet, index: Index) {
         if !S::COMMIT_NOTICES {
             return;

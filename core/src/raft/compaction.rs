@@ -12,8 +12,8 @@ const HANGING_SYNC_MICROS: u32 = 2_000_000;
 impl<C: Command, S: Space> Raft<C, S> {
     /// Removes the entries that a durable snapshot covers.
     ///
-    /// A log on the disk keeps up to `trailing_bytes` of those entries. It may also evict later entries from
-    /// memory, up to the index that the application has `applied`.
+    /// A log on the disk retains up to `trailing_bytes` of the covered entries. It may also evict later
+    /// entries from memory, usually up to `applied`, the last entry that the application has applied.
     pub(crate) fn compact(
         &mut self,
         now: Instant,
@@ -23,7 +23,8 @@ impl<C: Command, S: Space> Raft<C, S> {
     ) -> Result<(), Reason> {
         self.advance_clock(now);
 
-        // A snapshot with the state may replace a withheld one that ends at the same entry.
+        // A snapshot must normally end after the current one. But if the current snapshot is withheld from
+        // followers, a new snapshot that ends at the same entry may replace it.
         let is_new = snapshot.last_included.index > self.compacted().index
             || (self.is_snapshot_withheld() && snapshot.last_included == self.compacted());
         let is_compactable = is_new
@@ -77,7 +78,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// Runs after compaction or eviction has removed entries from memory.
     pub(super) fn on_window_freed(&mut self) {
         // Followers can compact only entries that they know to be committed. Without the commit index, their
-        // logs would stay full, and reject the leader's next entries.
+        // logs would stay full, and they would reject the leader's next entries.
         // Rule raft.notice.compact: A leader that frees its log announces its commit index.
         self.announce_commit_to_all();
         self.follow_placeholder();
@@ -109,7 +110,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         S::IS_ON_HEAP && self.withholds_snapshot
     }
 
-    /// Returns true if this node is the leader, and a responsive member has to start from the next snapshot.
+    /// Returns true if this node is the leader, and a responsive member needs the next snapshot: the member
+    /// cannot catch up from the log, or has lost the state of its application.
     pub fn is_snapshot_needed(&self) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
         let is_member = |peer: usize| self.members.get(peer).is_some_and(|member| member.role.is_member());
@@ -123,8 +125,8 @@ impl<C: Command, S: Space> Raft<C, S> {
                 && (self.needs_snapshot(peer, progress) || progress.lacks_state::<S>())
         };
 
-        let active = self.other_peers().intersection(leader.active_peers());
-        active.iter().any(|peer| is_member(peer) && needs_next_snapshot(peer))
+        let responsive_peers = self.other_peers().intersection(leader.active_peers());
+        responsive_peers.iter().any(|peer| is_member(peer) && needs_next_snapshot(peer))
     }
 
     pub(super) fn stage_checkpoint(&mut self) {
@@ -139,8 +141,10 @@ impl<C: Command, S: Space> Raft<C, S> {
             return;
         }
 
-        // The store keeps a single snapshot, so the incoming transfer starts again.
+        // The checkpoint lets the store delete a partly received snapshot, so that transfer has to start
+        // again.
         self.incoming = None;
+        // If no entry after the snapshot is evicted, the checkpoint needs none of the older entries.
         if self.is_log_on_disk() && self.log.base() == self.compacted() {
             self.log.forget_older();
         }
@@ -167,28 +171,31 @@ impl<C: Command, S: Space> Raft<C, S> {
             is_behind && can_store
         };
 
-        let active = self.other_peers().intersection(leader.active_peers());
-        active.iter().any(|peer| leader.progress.get(peer).is_some_and(needs_log))
+        let responsive_peers = self.other_peers().intersection(leader.active_peers());
+        responsive_peers.iter().any(|peer| leader.progress.get(peer).is_some_and(needs_log))
     }
 
-    /// Returns true if the log, with `reserved` more entries, has grown slightly faster than a snapshot
-    /// transfer allows. The caller then delays commands, so that the transfer ends before the log is full.
+    /// Returns true if the log, with `reserved_entries` more entries, has grown slightly faster than a
+    /// snapshot transfer allows. The caller then delays commands, so that the transfer ends before the log is
+    /// full.
     ///
     /// As the transfer advances, the allowed length grows from 3/16 to 11/16 of the window. The rest of the
     /// window covers the time in which the follower installs the snapshot.
-    pub(crate) fn is_log_just_ahead_of_transfer(&self, reserved: usize) -> bool {
+    pub(crate) fn is_log_just_ahead_of_transfer(&self, reserved_entries: usize) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
         leader.progress.iter().enumerate().any(|(peer, progress)| {
             let ProgressState::Snapshot { snapshot, received_bytes } = progress.state else { return false };
             // The whole transfer adds half a window to the allowed length. The 1 avoids a division by zero.
             let bytes_per_entry = snapshot.size_bytes as usize / S::WINDOW.div_ceil(2) + 1;
-            let allowed = S::WINDOW * 3 / 16 + received_bytes as usize / bytes_per_entry;
+            let allowed_len = S::WINDOW * 3 / 16 + received_bytes as usize / bytes_per_entry;
 
             // Rule raft.pace.active: No command waits for a follower that is silent, or has stored nothing.
             let is_receiving = received_bytes > 0 && leader.active_peers().contains(peer);
-            // A log that is a quarter of the window too long has overtaken the transfer, and waits no more.
+            // Commands wait only while the log exceeds the allowed length by less than a quarter of the
+            // window. Beyond that, the log has overtaken the transfer, and commands continue.
             is_receiving
-                && (allowed.saturating_sub(reserved)..allowed + S::WINDOW / 4).contains(&self.log.len())
+                && (allowed_len.saturating_sub(reserved_entries)..allowed_len + S::WINDOW / 4)
+                    .contains(&self.log.len())
         })
     }
 }

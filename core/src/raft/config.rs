@@ -12,12 +12,15 @@ pub(super) const RESERVE_DIVISOR: usize = 8;
 /// The propagation of a new commit index to followers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommitPropagation {
-    /// At once, with a message of its own. Followers apply entries as early as possible.
+    /// The leader sends the commit index at once, in a separate message. Followers apply entries as early as
+    /// possible.
     Immediate,
-    /// At once to a follower that waits for the entry. Other followers get it with the next entries, or after
-    /// a millisecond. Saves two messages per entry in a busy cluster of three.
+    /// The leader sends the commit index at once to a follower that waits for the entry. Other followers
+    /// receive it with the next entries, or after a millisecond. Saves two messages per entry in a busy
+    /// cluster of three.
     OnDemand,
-    /// Only with the next entries or heartbeat. Saves those messages in an idle cluster as well.
+    /// The commit index travels only with the next entries or heartbeat. Even an idle cluster sends no extra
+    /// messages for it.
     Piggybacked,
 }
 
@@ -36,8 +39,8 @@ pub enum CommitPropagation {
 pub struct Config<S: Space> {
     /// ID of this node.
     pub id: NodeId,
-    /// IDs of the initial voters of the cluster, including this node. The list must be identical on all of
-    /// them.
+    /// IDs of the initial voters of the cluster, including this node. The list must be identical on all
+    /// initial voters.
     pub voters: S::NodeIds,
     /// This node joins a running cluster, and `voters` is empty. It waits until a leader adds it.
     pub joins: bool,
@@ -67,8 +70,8 @@ pub struct Config<S: Space> {
     pub commit_propagation: CommitPropagation,
     /// Pre-vote: a node asks if it could win an election before it raises its term (thesis 9.6).
     pub pre_vote: bool,
-    /// A leader steps down if no quorum answers it, or stores its entries (thesis 6.2). Followers with a live
-    /// leader ignore vote requests (thesis 4.2.3).
+    /// A leader steps down unless a quorum answers it and stores its entries (thesis 6.2). Followers with a
+    /// live leader ignore vote requests (thesis 4.2.3).
     pub check_quorum: bool,
     /// Saves the commit index in an extra record when the log becomes idle. The node can then [detect
     /// divergence](crate::Raft::has_diverged) in its last entries too. An idle leader with a silent voter
@@ -80,9 +83,9 @@ pub struct Config<S: Space> {
     /// not drift from real time by more than this percentage, plus
     /// [`MAX_CLOCK_ERROR`](super::MAX_CLOCK_ERROR) in any interval. **Otherwise reads can be stale.**
     ///
-    /// A leader has a lease only if a quorum has this setting. Before a node restarts without it, or with a
-    /// shorter `election_timeout`, it has to be down for the former timeout. The default is `None`. It has no
-    /// effect on `Fixed`.
+    /// A leader has a lease only if a quorum has this setting. To turn the setting off or to shorten
+    /// `election_timeout`, keep the node stopped for at least its former election timeout. The default is
+    /// `None`. The setting has no effect on `Fixed`.
     pub lease_drift_percent: Option<u8>,
 }
 
@@ -123,7 +126,8 @@ impl<S: Space> Config<S> {
     /// The first invalid setting.
     pub fn validate(&self) -> Result<(), RestoreError> {
         let voters: &[NodeId] = &self.voters;
-        let is_duplicate = |at: usize, id: &NodeId| voters.iter().skip(at + 1).any(|later| later == id);
+        let is_duplicate =
+            |position: usize, id: &NodeId| voters.iter().skip(position + 1).any(|later| later == id);
 
         // Each check is a condition that makes the settings invalid, and the error for it.
         let checks = [
@@ -132,7 +136,7 @@ impl<S: Space> Config<S> {
                 "`voters` does not contain `id`, or has more nodes than `Space::PEERS`",
             ),
             (
-                voters.iter().enumerate().any(|(at, id)| is_duplicate(at, id)),
+                voters.iter().enumerate().any(|(position, id)| is_duplicate(position, id)),
                 "`voters` contains a node twice",
             ),
             (S::PEERS > NodeSet::MAX_NODES, "`Space::PEERS` exceeds the bits of a machine word"),

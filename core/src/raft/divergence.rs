@@ -11,8 +11,8 @@
 use super::Raft;
 use crate::{Command, Index, Instant, Position, Space};
 
-/// The commit index in the records of this node. It serves to detect divergence, and tells a cluster that is
-/// recovered from this node which entries it can trust.
+/// The commit index in the records of this node. The node uses it to detect divergence after a restart.
+/// Disaster recovery uses it to tell which entries are certainly committed.
 #[derive(Debug, Default)]
 pub(super) struct StoredCommit {
     /// The highest commit index in the records that were replayed.
@@ -27,9 +27,9 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// Returns true if a leader has contradicted an entry that this node knows to be committed. That happens
     /// only if nodes have lost data.
     ///
-    /// From then on the node keeps its log, ignores all messages, and knows no leader, so it confirms no read
-    /// and no command. An [`Event::Status`](super::Event::Status) follows the change. After a restart, the
-    /// node compares the histories anew.
+    /// A node that has diverged keeps its log, ignores all messages, and knows no leader, so it confirms no
+    /// read and no command. An [`Event::Status`](super::Event::Status) follows the change. After a restart,
+    /// the node compares the histories anew.
     pub const fn has_diverged(&self) -> bool {
         self.has_diverged
     }
@@ -38,8 +38,8 @@ impl<C: Command, S: Space> Raft<C, S> {
     #[cfg_attr(target_pointer_width = "32", inline(never))]
     pub(super) fn known_commit(&self) -> Index {
         // Rule raft.diverged.restored: A node remembers across restarts how far its log is committed.
-        let known = self.commit_index.max(self.stored_commit.restored);
-        known.min(self.log.last().index)
+        let highest_commit = self.commit_index.max(self.stored_commit.restored);
+        highest_commit.min(self.log.last().index)
     }
 
     /// The last entry that this node knows to be committed, in this run or an earlier one.
@@ -48,8 +48,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.log.term_at(index).map_or(self.compacted(), |term| Position { term, index })
     }
 
-    /// Returns true if the log has this entry. By the Log Matching Property, it then also has the entries
-    /// that precede this one in any other log (Raft 5.3).
+    /// Returns true if the log has this entry. By the Log Matching Property, this log then equals any other
+    /// log with that entry, up to the entry (Raft 5.3).
     pub(crate) fn has_entry(&self, entry: Position) -> bool {
         self.log.contains(entry)
     }
@@ -57,10 +57,11 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// Returns true if no log can contain both `entry` and the entries that this node knows to be committed.
     #[cfg_attr(target_pointer_width = "32", inline(never))]
     pub(super) fn contradicts_commit(&self, entry: Position) -> bool {
-        let known = self.known_commit();
-        if entry.index > known {
-            // Terms never decrease along a log.
-            return self.log.term_at(known).is_some_and(|term| entry.term < term);
+        let commit_index = self.known_commit();
+        if entry.index > commit_index {
+            // Terms never decrease along a log, so an entry after the commit index cannot have an earlier
+            // term.
+            return self.log.term_at(commit_index).is_some_and(|term| entry.term < term);
         }
 
         match self.log.term_at(entry.index) {
@@ -93,6 +94,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    /// Schedules a record with the commit index, unless a saved record or the base of the log already covers
+    /// that index.
     fn stage_commit(&mut self) {
         if self.known_commit() > self.stored_commit.saved.max(self.log.base().index) {
             self.unsaved.commit = true;

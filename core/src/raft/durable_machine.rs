@@ -24,7 +24,8 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
     type Outcome = Infallible;
 
     fn unrestored(settings: &Config<S>, now: Instant) -> Self {
-        Self::unrestored(settings.clone(), 0, now)
+        let log_bytes = 0; // The log stays in memory.
+        Self::unrestored(settings.clone(), log_bytes, now)
     }
 
     fn restore_in_place(
@@ -34,13 +35,13 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
     ) -> Result<(), RestoreError> {
         self.config.validate()?;
 
-        let mut count = 0;
+        let mut record_count = 0;
         stored.records.try_for_each_record(|bytes| {
-            count += 1;
+            record_count += 1;
             self.replay(decode_record::<C, S>(bytes)?)
         })?;
 
-        self.start_incarnation(seed, count, stored.snapshots)
+        self.start_incarnation(seed, record_count, stored.snapshots)
     }
 
     fn checkpoint(&mut self, now: Instant) {
@@ -78,6 +79,7 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
         match *record {
             Record::Append { after, .. } if S::IS_ON_HEAP => RecordKind::Entries { first: after.next() },
             Record::PartialCheckpoint { snapshots_from, spans, .. } if S::IS_ON_HEAP => {
+                // The first span only marks the entry before the retained ones.
                 RecordKind::PartialCheckpoint(Retained {
                     entries_from: spans.first().map_or(Index::default(), |span| span.last.index).next(),
                     entries_until: record.entries().map_or(Index::default(), |(after, _)| after).next(),
@@ -116,13 +118,14 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
                 // A refused compaction means that a later snapshot exists.
                 let _ = crate::Machine::request(self, now, super::Request::Compact(snapshot));
             }
-            // Neither occurs with bare Raft: it never requests a snapshot, and its log is in memory.
+            // These results do not occur without `Replicated`: Raft never asks to write a snapshot, and its
+            // log is in memory.
             SnapshotResult::Abandoned(_) | SnapshotResult::Entries { .. } => {}
             SnapshotResult::Read { to, snapshot, offset, bytes } => {
                 self.handle_snapshot_chunk(now, to, snapshot, offset, bytes)
             }
-            // Raft cannot find the members in the application's bytes, so this fails if the members can
-            // change.
+            // Raft cannot extract the members from the application's bytes, so it passes an empty list. The
+            // call therefore fails if the members can change.
             SnapshotResult::Loaded { snapshot, .. } => {
                 self.handle_snapshot_loaded(now, snapshot, &[])?;
             }
@@ -131,6 +134,7 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
     }
 }
 
+/// Encodes a message as a numeric tag, the term, and the other fields. `decode_message` uses the same tags.
 fn encode_message<C: Serialize, S: Space>(
     message: &Message<'_, C>,
     sink: &mut dyn Sink,
@@ -196,16 +200,18 @@ fn encode_message<C: Serialize, S: Space>(
 /// The number of numeric fields at the front of each message, by tag.
 const NUMERIC_FIELDS: [u8; 14] = [4, 3, 6, 3, 5, 1, 2, 2, 2, 3, 2, 7, 5, 4];
 
+/// Decodes a message from all of `bytes`: a tag, the leading numbers, and any further fields.
 fn decode_message<C: DeserializeOwned, S: Space>(mut bytes: &[u8]) -> Result<Message<'_, C>, Malformed> {
     let input = &mut bytes;
     let tag = decode::<u8>(input)?;
 
-    // A single decoder reads the leading numbers of all messages. The tag determines what they mean.
+    // Each message starts with its term and up to six more numbers, here `a` to `f` in the order of their
+    // encoding. A single decoder reads them for all messages, and the tag determines what they mean.
     let mut fields = [0; 7];
-    let count = NUMERIC_FIELDS.get(usize::from(tag)).ok_or(Malformed::Content)?;
-    decode_into(fields.get_mut(..usize::from(*count)).unwrap_or_default(), input)?;
+    let field_count = NUMERIC_FIELDS.get(usize::from(tag)).ok_or(Malformed::Content)?;
+    decode_into(fields.get_mut(..usize::from(*field_count)).unwrap_or_default(), input)?;
     let [term, a, b, c, d, e, f] = fields;
-    let micros = |number| u32::try_from(number).map_err(|_| Malformed::Content);
+    let decode_micros = |number| u32::try_from(number).map_err(|_| Malformed::Content);
     let term = Term::new(term);
 
     let message = match tag {
@@ -251,15 +257,15 @@ fn decode_message<C: DeserializeOwned, S: Space>(mut bytes: &[u8]) -> Result<Mes
             matched: position(a, b),
             leader_commit: Index::new(c),
             round: Round(d),
-            sent_at: micros(e)?,
-            round_trip_micros: micros(f)?,
+            sent_at: decode_micros(e)?,
+            round_trip_micros: decode_micros(f)?,
         },
         12 => Message::HeartbeatReply {
             term,
             round: Round(a),
-            sent_at: micros(b)?,
-            sync_micros: micros(c)?,
-            promise_micros: micros(d)?,
+            sent_at: decode_micros(b)?,
+            sync_micros: decode_micros(c)?,
+            promise_micros: decode_micros(d)?,
         },
         13 => Message::RequestSnapshot { term, applied: position(a, b), round: Round(c) },
         _ => return Err(Malformed::Content),
@@ -282,6 +288,7 @@ fn decode_snapshot_id(input: &mut &[u8]) -> Result<SnapshotId, Malformed> {
     Ok(SnapshotId { digest, ..SnapshotId::new(position(term, index), size) })
 }
 
+/// Encodes a record as the format version, a numeric tag, and the fields. `decode_record` uses the same tags.
 fn encode_record<C: Command, S: Space>(
     record: &Record<'_, C>,
     sink: &mut dyn Sink,

@@ -14,14 +14,14 @@ use crate::{Command, Instant, Position, Space, Term};
 #[derive(Debug)]
 pub(super) struct ElectionTimer {
     pub(super) started_at: Instant,
-    /// The timeout runs from this time if it is later than `started_at`. Postponing delays this node's own
+    /// The timeout runs from the later of `postponed_at` and `started_at`. Postponing delays this node's own
     /// election, but does not count as contact with a leader.
     pub(super) postponed_at: Instant,
     pub(super) timeout_micros: u64,
 }
 
-/// A reply that has not been sent yet. A newer reply to the same peer replaces it, which the peer cannot tell
-/// from a lost message.
+/// A reply that has not been sent yet. A newer reply to the same peer replaces the older one. To the peer,
+/// that looks like a lost message.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum PendingReply {
     RequestVoteReply { term: Term, granted: bool, pre_vote: bool },
@@ -38,7 +38,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             // disruption that pre-votes exist to prevent.
             Message::RequestVote { campaign: Campaign::PreVote, .. }
             | Message::RequestVoteReply { pre_vote: true, granted: true, .. } => false,
-            // The common case comes early.
+            // Replication in the current term is the common case, so it is matched early.
             Message::AppendEntries { .. }
             | Message::AppendEntriesReply { .. }
             | Message::AppendEntriesConflict { .. }
@@ -47,7 +47,8 @@ impl<C: Command, S: Space> Raft<C, S> {
                 false
             }
             // Leader stickiness. A node that was removed, or that cannot reach the leader, keeps starting
-            // elections. If the others adopted its terms, it would depose a healthy leader again and again.
+            // elections. If the other nodes adopted its terms, that node would depose a healthy leader again
+            // and again.
             // Rule raft.vote.sticky: A node with a live leader ignores vote requests (thesis 4.2.3).
             Message::RequestVote { campaign, .. }
                 if self.has_live_leader()
@@ -128,9 +129,9 @@ impl<C: Command, S: Space> Raft<C, S> {
 
         if S::MEMBERSHIP_CHANGES && !up_to_date && !self.has_live_leader() {
             // Rule raft.members.blocks: A node that refuses an outdated candidate may campaign itself.
-            // This node votes in the candidate's configuration, and its longer log keeps the candidate from
-            // winning. But this node may be no voter in its own configuration. Without this rule it would
-            // never campaign either, and the cluster could stay without a leader.
+            // The candidate counts this node as a voter, and may be unable to win without its vote. But by
+            // its own, longer log this node may not be a voter, and so would never campaign. The cluster
+            // could then stay without a leader.
             self.blocks_candidate = true;
         }
         if S::MEMBERSHIP_CHANGES && matches!(self.state, RoleState::Leader(_)) {
@@ -139,8 +140,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             self.replicas.insert(from);
         }
 
-        let term = if granted { term } else { self.term };
-        self.queue_reply(from, PendingReply::RequestVoteReply { term, granted, pre_vote });
+        let reply_term = if granted { term } else { self.term };
+        self.queue_reply(from, PendingReply::RequestVoteReply { term: reply_term, granted, pre_vote });
     }
 
     /// Postpones this node's own election in favour of a pre-candidate. Of two pre-candidates with equal
@@ -165,11 +166,13 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.election_timer.postponed_at = self.now;
     }
 
+    /// Counts a vote or pre-vote that was granted for the current campaign, and advances the campaign if a
+    /// quorum is reached.
     #[cold]
     pub(super) fn on_request_vote_reply(&mut self, from: usize, term: Term, granted: bool, pre_vote: bool) {
         if !granted {
-            // A candidate ignores refusals. A leader gets one if the target of its leadership transfer
-            // declines.
+            // A candidate ignores refused votes. A leader receives a refused vote if the target of its
+            // leadership transfer declines.
             self.on_transfer_refused(from);
             return;
         }
@@ -213,7 +216,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
 
         self.stalls.abstentions = self.stalls.abstentions.saturating_sub(1);
-        // The node forgets its leader. Leader stickiness would otherwise apply again with the new timer.
+        // The node forgets its leader. Otherwise the restarted timer would make that leader look alive, and
+        // the node would ignore vote requests.
         // Rule raft.vote.silent: A node whose leader is silent votes for others, even if it cannot campaign
         // itself.
         if self.leader().is_some() || matches!(self.state, RoleState::Candidate(_)) {
@@ -260,7 +264,8 @@ impl<C: Command, S: Space> Raft<C, S> {
 
         candidate.votes.insert(self.me);
 
-        // The vote requests have waited for the same write, so the election only begins now.
+        // The vote requests could not be sent before the own vote was durable, so the election timer restarts
+        // now.
         self.election_timer.started_at = self.now;
         if candidate.campaign != Campaign::PreVote {
             self.timing.votes_requested_at = self.now;
@@ -271,6 +276,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.tally_votes();
     }
 
+    /// If a quorum has granted its votes, a pre-candidate starts the real election, and a candidate becomes
+    /// leader.
     fn tally_votes(&mut self) {
         let RoleState::Candidate(candidate) = &self.state else { return };
         if !self.quorum.is_met(candidate.votes) {
@@ -283,23 +290,25 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    /// Takes over as leader after a won election: resets the progress of all peers, and appends the first
+    /// entry of the term.
     fn become_leader(&mut self) {
         let first_entry = self.make_space_to_lead();
         self.timing.on_vote(self.now);
         self.stalls.on_disk_recovered();
         self.update_timeout();
 
-        let last = self.log.last().index;
+        let last_index = self.log.last().index;
         let mut progress = S::PeerList::<Progress>::default();
         for _ in 0..self.members.len() {
-            let fits = progress.push(Progress::new(last)).is_ok();
+            let fits = progress.push(Progress::new(last_index)).is_ok();
             assert!(fits, "the list has space for all peers");
         }
 
         self.reads.abort_batch();
         self.state = RoleState::Leader(Leader {
             progress,
-            first_index: last.next(),
+            first_index: last_index.next(),
             round: Round(1),
             round_due: self.reads.has_unconfirmed(),
             chunk_reads_due: NodeSet::EMPTY,
@@ -327,7 +336,8 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub(super) fn become_follower(&mut self, term: Term, leader: Option<usize>) {
         assert!(term >= self.term, "the term never decreases");
 
-        // A node also becomes a follower within its term. If that cleared its vote, it could vote twice.
+        // A node can also become a follower without a change of term. If it cleared its vote then, it could
+        // vote twice in one term.
         // Rule raft.vote.kept: A vote is forgotten only when the term advances.
         if term > self.term {
             self.term = term;
@@ -369,8 +379,9 @@ impl<C: Command, S: Space> Raft<C, S> {
 
         match &self.state {
             RoleState::Follower(follower) => {
-                let micros = self.timeout_micros_for(self.timing.round_trip_micros, 0);
-                follower.leader.is_some() && self.now < self.election_timer.started_at.after_micros(micros)
+                let timeout_micros = self.timeout_micros_for(self.timing.round_trip_micros, 0);
+                follower.leader.is_some()
+                    && self.now < self.election_timer.started_at.after_micros(timeout_micros)
             }
             RoleState::Candidate(_) => false,
             RoleState::Leader(_) => true,
@@ -389,9 +400,9 @@ impl<C: Command, S: Space> Raft<C, S> {
             return;
         }
 
-        let before_micros = self.timing.timeout_micros;
+        let previous_timeout_micros = self.timing.timeout_micros;
         self.update_timeout();
-        if self.timing.timeout_micros != before_micros {
+        if self.timing.timeout_micros != previous_timeout_micros {
             self.election_timer.timeout_micros = self.random_timeout_micros();
         }
     }
@@ -440,6 +451,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    /// Starts a pre-vote or an election, because the election timer of a follower or candidate has expired.
     fn on_election_timeout(&mut self) {
         // The timer restarts while this node's term and vote are being written. With a slow disk, the node
         // would otherwise abandon each election before it has sent a single request or vote.
@@ -465,12 +477,12 @@ impl<C: Command, S: Space> Raft<C, S> {
             return;
         }
 
-        let mut active = leader.recently_active;
-        active.insert(self.me);
+        let mut responsive_peers = leader.recently_active;
+        responsive_peers.insert(self.me);
         leader.previously_active = core::mem::take(&mut leader.recently_active);
 
         for (peer, progress) in leader.progress.iter_mut().enumerate() {
-            if !active.contains(peer) {
+            if !responsive_peers.contains(peer) {
                 progress.on_silence();
             }
             if S::IS_ON_HEAP {
@@ -480,7 +492,7 @@ impl<C: Command, S: Space> Raft<C, S> {
 
         leader.quorum_check_at = self.now.after_micros(self.timing.timeout_micros);
         leader.refusals = NodeSet::EMPTY;
-        leader.silent = self.quorum.all_voters().difference(active);
+        leader.silent = self.quorum.all_voters().difference(responsive_peers);
         self.release_former_members();
     }
 
@@ -489,6 +501,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         started_at.max(postponed_at).after_micros(timeout_micros)
     }
 
+    /// The earliest time at which one of the timers of the current role expires.
     pub(crate) fn next_deadline(&self) -> Instant {
         match &self.state {
             RoleState::Leader(leader) => {
@@ -508,7 +521,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
-    /// The vote request for a peer, if it has not been sent.
+    /// Returns the candidate's vote request for the peer `to`, if one is due and the candidate's term is
+    /// durable.
     #[cold]
     pub(super) fn plan_request_vote(&mut self, to: usize) -> Option<MessagePlan> {
         let RoleState::Candidate(candidate) = &mut self.state else { return None };
@@ -540,8 +554,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         *pending = None;
         Some(match reply {
             PendingReply::RequestVoteReply { term, granted, pre_vote } => {
-                // The vote has waited for a sync. From now on, the candidate gets a whole timeout to win
-                // before this node campaigns itself.
+                // The vote was delayed by a sync. This node postpones its own election, so that the candidate
+                // has a whole timeout to win.
                 if granted && !pre_vote {
                     self.election_timer.postponed_at = self.now;
                 }

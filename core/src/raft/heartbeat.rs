@@ -14,20 +14,22 @@ use crate::space::HeapOnly;
 use crate::{Command, Index, Position, Space};
 
 impl<C: Command, S: Space> Raft<C, S> {
-    /// Runs on a leader once per heartbeat interval.
+    /// Runs on a leader once per heartbeat interval. Schedules a heartbeat for each follower, and an append
+    /// for each responsive follower that is behind.
     pub(super) fn on_heartbeat_due(&mut self) {
         self.estimate_round_trip();
         self.renew_lease();
 
         let RoleState::Leader(leader) = &mut self.state else { return };
-        let active = leader.active_peers();
-        let last = self.log.last().index;
+        let responsive_peers = leader.active_peers();
+        let last_index = self.log.last().index;
         for (peer, progress) in leader.progress.iter_mut().enumerate() {
             progress.heartbeat_due = true;
-            let is_caught_up = progress.matched == last && matches!(progress.state, ProgressState::Replicate);
+            let is_caught_up =
+                progress.matched == last_index && matches!(progress.state, ProgressState::Replicate);
             // Rule raft.append.lost: An empty append follows the messages that a follower has not
             // acknowledged. The follower rejects it if they were lost.
-            progress.append_due |= !is_caught_up && active.contains(peer);
+            progress.append_due |= !is_caught_up && responsive_peers.contains(peer);
             if S::PACING && progress.append_due {
                 progress.assume_loss(self.log.base().index);
             }
@@ -61,16 +63,20 @@ impl<C: Command, S: Space> Raft<C, S> {
         progress.sent_commit = progress.sent_commit.max(self.commit_index.min(matched.index));
 
         let round = leader.round;
-        let follower_micros = progress.round_trip_micros;
+        let follower_round_trip_micros = progress.round_trip_micros;
         // Rule raft.timeout.far: A follower that is too far away for the shortest timeout gets its own round
         // trip.
-        let is_far = self.timeout_micros_for(follower_micros, 0) > self.timeout_micros_for(0, 0);
-        // The other followers all get the quorum's round trip, which keeps their heartbeats identical.
-        let round_trip_micros = self.timing.round_trip_micros.max(if is_far { follower_micros } else { 0 });
+        let is_far = self.timeout_micros_for(follower_round_trip_micros, 0) > self.timeout_micros_for(0, 0);
+        // All followers that are not far are sent the quorum's round trip, so that their heartbeats stay
+        // identical.
+        let round_trip_micros =
+            self.timing.round_trip_micros.max(if is_far { follower_round_trip_micros } else { 0 });
 
         Some(MessagePlan::Heartbeat { matched, round, round_trip_micros })
     }
 
+    /// Handles a heartbeat: restarts the election timer, advances the commit index, and schedules the reply.
+    /// `matched` is the last entry that the leader knows this follower to have.
     #[cold]
     pub(super) fn on_heartbeat(
         &mut self,
@@ -107,7 +113,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         follower.heartbeat_sent_at = Some(sent_at);
         follower.wake_due = false;
 
-        // The lag is timed from the first heartbeat that found the commit index at its current value.
+        // Record since when the commit index has been stuck behind the leader's, for `stall`. The time
+        // restarts whenever the commit index has advanced.
         let is_lagging = leader_commit > self.commit_index;
         let ongoing_lag = follower.lag.filter(|(commit, _)| *commit == self.commit_index);
         follower.lag = is_lagging.then(|| ongoing_lag.unwrap_or((self.commit_index, self.now)));
@@ -127,6 +134,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.leader_commit.get().map_or(self.commit_index, |noted| self.commit_index.max(*noted))
     }
 
+    /// Records that a follower is responsive, with its round trip and sync time, and confirms the reads that
+    /// waited for its reply.
     #[cold]
     pub(super) fn on_heartbeat_reply(&mut self, from: usize, round: Round, sent_at: u32, sync_micros: u32) {
         let RoleState::Leader(leader) = &mut self.state else { return };
@@ -134,6 +143,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         let Some(progress) = leader.progress.get_mut(from) else { return };
 
         if S::ADAPTIVE_TIMING {
+            // The round trip is at least 1, because 0 stands for no measurement.
             progress.round_trip_micros = timing::stamp(self.now).wrapping_sub(sent_at).max(1);
             progress.sync_micros = sync_micros;
         }

@@ -50,8 +50,8 @@ struct Renewal {
 impl Lease {
     /// Suspends the lease, because the election that `TimeoutNow` starts ignores all promises.
     ///
-    /// The message may be delayed for any time, so no timeout makes the lease safe again. But its recipient
-    /// can no longer win once the entry after `last` is committed.
+    /// `TimeoutNow` may be delayed for any time, so no timeout makes the lease safe again. The lease resumes
+    /// once the entry after `last` is committed, because the recipient can then no longer win.
     pub(super) const fn on_timeout_now(&mut self, last: Index) {
         self.awaited = last.next();
     }
@@ -76,8 +76,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             return;
         }
 
-        // The lease is measured from now. A delayed reply carries a promise that started earlier, and that
-        // would expire before the lease does.
+        // The lease is measured from now, so the renewal starts a new round. A delayed reply to an earlier
+        // round carries a promise that started earlier, and that would expire before the lease.
         // Rule raft.lease.round: Only replies to messages that were sent after the start of a renewal count.
         leader.round = Round(leader.round.0 + 1);
 
@@ -104,8 +104,8 @@ impl<C: Command, S: Space> Raft<C, S> {
 
         // Rule raft.lease.quorum: A lease needs the promises of a quorum.
         if self.quorum.is_met(renewal.promised) {
-            let micros = discount(renewal.shortest_micros.into(), self.config.lease_drift_percent);
-            lease.expires_at = renewal.started_at.after_micros(micros.into());
+            let lease_micros = discount(renewal.shortest_micros.into(), self.config.lease_drift_percent);
+            lease.expires_at = renewal.started_at.after_micros(lease_micros.into());
             lease.renewal = None;
         }
     }
@@ -120,8 +120,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
-    /// Starts a promise not to vote or campaign, if leases are on. The election timer runs at least as long,
-    /// so a promise delays no election.
+    /// Promises not to vote or campaign for the shortest election timeout, if leases are enabled. The
+    /// election timer runs at least as long, so a promise delays no election.
     pub(super) fn start_promise(&mut self) {
         if let Some(until) = self.promised_until.get_mut()
             && self.config.lease_drift_percent.is_some()
@@ -142,12 +142,13 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 }
 
-/// Converts an interval from a node's clock to real time or back, and errs on the short side. Returns 0
-/// without `drift_percent`, because leases are off then.
+/// Shortens an interval by the possible drift and error of a clock. The result is a lower bound, whether the
+/// interval is converted from a node's clock to real time or back. Returns 0 without `drift_percent`, because
+/// leases are then disabled.
 fn discount(micros: u64, drift_percent: Option<u8>) -> u32 {
     let Some(drift_percent) = drift_percent else { return 0 };
     // Rule raft.lease.drift: Each node allows for the drift of its own clock.
-    let percent = 100_u32.saturating_sub(drift_percent.into());
-    let micros = u32::try_from(micros).unwrap_or(u32::MAX) / 100 * percent;
-    micros.saturating_sub(MAX_CLOCK_ERROR.subsec_micros())
+    let remaining_percent = 100_u32.saturating_sub(drift_percent.into());
+    let without_drift = u32::try_from(micros).unwrap_or(u32::MAX) / 100 * remaining_percent;
+    without_drift.saturating_sub(MAX_CLOCK_ERROR.subsec_micros())
 }

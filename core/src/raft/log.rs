@@ -15,7 +15,7 @@ use crate::{Command, Index, Instant, Position, Space, Term};
 /// The last of those entries may stay in the window as *trailing* entries, for followers that are slightly
 /// behind.
 #[derive(Debug)]
-// The window comes last, since it is large: see `Raft`.
+// The large window comes last: a chip reaches only the first kilobytes of a struct with a single instruction.
 #[repr(C)]
 pub(super) struct Log<C: Command, S: Space> {
     base: Position,
@@ -71,11 +71,12 @@ impl<C: Command, S: Space> Log<C, S> {
         }
     }
 
-    /// Removes all entries and starts after those of `spans`.
+    /// Empties the log, and restores the summary of its evicted entries from `spans`. The end of the last
+    /// span becomes the base.
     pub(super) fn reset_to_spans(&mut self, spans: Batch<'_, Span>) -> Result<(), Malformed> {
-        let mut last = None;
-        spans.for_each(|span| last = Some((span.last, span.end_bytes)));
-        let (base, end_bytes) = last.ok_or(Malformed::Content)?;
+        let mut last_span_end = None;
+        spans.for_each(|span| last_span_end = Some((span.last, span.end_bytes)));
+        let (base, end_bytes) = last_span_end.ok_or(Malformed::Content)?;
 
         self.reset(base);
         self.base_end_bytes = end_bytes;
@@ -88,13 +89,15 @@ impl<C: Command, S: Space> Log<C, S> {
         self.older.get().map_or(&[], |older| &older.spans)
     }
 
-    /// Summarises the entries up to `to` in spans, as far as the spans fit. Returns the end of the last span,
-    /// which the caller has to make the new base.
+    /// Adds the entries up to `to` to the spans, which summarise the entries that are only on the disk. Stops
+    /// early if the list of spans is full. Returns the last summarised entry, which the caller must make the
+    /// new base.
     pub(super) fn summarize_in_spans(&mut self, to: Index) -> Position {
         let base = self.base;
         let end_offset = self.offset(to.next());
         let Some(older) = self.older.get_mut() else { return base };
         if older.spans.is_empty() {
+            // The first span only marks the entry that precedes the summarised ones.
             let marker = Span { last: base, end_bytes: self.base_end_bytes, change: Content::Noop };
             older.spans = List::from_items([marker]);
         }
@@ -115,7 +118,7 @@ impl<C: Command, S: Space> Log<C, S> {
 
     #[cfg(feature = "alloc")]
     pub(super) fn shrink_to_fit(&mut self) {
-        self.trim(0, 0);
+        self.trim(0, 0); // Drops all trailing entries.
         self.window.shrink_to_fit();
         if let Some(older) = self.older.get_mut() {
             older.drop_pages();
@@ -130,8 +133,13 @@ impl<C: Command, S: Space> Log<C, S> {
     /// The oldest index after which the log has all entries. A follower that has this entry needs no
     /// snapshot.
     pub(super) fn start(&self) -> Index {
-        let start = Index::new(self.base.index.get() - self.trailing.saturating_sub(1) as u64);
-        self.older.get().and_then(OlderEntries::start).map_or(start, |older| older.min(start))
+        // The oldest trailing entry is the start: it cannot be sent, but can precede the entries of an
+        // append.
+        let window_start = Index::new(self.base.index.get() - self.trailing.saturating_sub(1) as u64);
+        self.older
+            .get()
+            .and_then(OlderEntries::start)
+            .map_or(window_start, |disk_start| disk_start.min(window_start))
     }
 
     /// Returns true if the log is on the disk, and the window begins after this entry.
@@ -177,12 +185,13 @@ impl<C: Command, S: Space> Log<C, S> {
     }
 
     /// Returns true if the log contains this entry.
-    pub(super) fn contains(&self, at: Position) -> bool {
-        self.term_at(at.index) == Some(at.term)
+    pub(super) fn contains(&self, position: Position) -> bool {
+        self.term_at(position.index) == Some(position.term)
     }
 
-    /// The last entry whose index is at most `index` and whose term is at most `term`. No later entry can
-    /// match a log that has an entry with this index and term. Returns `None` if the entry was compacted.
+    /// The last entry whose index is at most `index` and whose term is at most `term`. This is the last entry
+    /// that can match another log whose entry at `index` has `term`. Returns `None` if the entry was
+    /// compacted.
     pub(super) fn find_conflict_by_term(&self, index: Index, term: Term) -> Option<Position> {
         let count = self.window.partition_point(0, self.offset(index.next()), &|slot| slot.item.term <= term);
         let found_index = Index::new(self.before_window() + count as u64);
@@ -262,12 +271,13 @@ impl<C: Command, S: Space> Log<C, S> {
         self.durable = self.durable.max(to.index);
     }
 
-    /// Removes the oldest trailing entries, until the others are within these limits.
+    /// Removes the oldest trailing entries, until the remaining ones are within `max_entries` and
+    /// `max_bytes`.
     #[cold]
-    fn trim(&mut self, entries: usize, bytes: u64) {
+    fn trim(&mut self, max_entries: usize, max_bytes: u64) {
         let is_within_limits = |log: &Self| {
-            let is_small = |first: &WindowSlot<_>| log.base_end_bytes - first.end_bytes <= bytes;
-            log.trailing <= entries && log.window.get(0).is_some_and(is_small)
+            let is_small = |first: &WindowSlot<_>| log.base_end_bytes - first.end_bytes <= max_bytes;
+            log.trailing <= max_entries && log.window.get(0).is_some_and(is_small)
         };
         while self.trailing > 0 && !is_within_limits(self) {
             self.window.pop_front();
@@ -285,17 +295,17 @@ impl<C: Command, S: Space> Log<C, S> {
     /// Each entry has its own epoch. So the receipt for an overwritten entry does not confirm the new entry
     /// at the same index.
     pub(super) fn advance_durable(&mut self, ledger: &Ledger) -> bool {
-        let before = self.durable;
+        let previous = self.durable;
         if self.saved == self.last.index && ledger.is_durable(self.last_epoch) {
             self.durable = self.saved;
-            return self.durable > before;
+            return self.durable > previous;
         }
 
-        let from = self.offset(before.next());
+        let from = self.offset(previous.next());
         let to = self.offset(self.saved.next());
-        let count = self.window.partition_point(from, to, &|slot| ledger.is_durable(slot.epoch));
-        self.durable = before.forward(count as u64);
-        self.durable > before
+        let newly_durable = self.window.partition_point(from, to, &|slot| ledger.is_durable(slot.epoch));
+        self.durable = previous.forward(newly_durable as u64);
+        self.durable > previous
     }
 
     /// The entries after `after`, up to `to`.
@@ -309,10 +319,10 @@ impl<C: Command, S: Space> Log<C, S> {
         Batch::from_window(self.window.range(self.offset(after.next()), self.offset(to.next())))
     }
 
-    /// The last entry of a batch that starts after `after` and has at most `bytes`. A batch has at least one
-    /// entry, unless the log ends.
-    pub(super) fn batch_end(&self, after: Index, bytes: u64) -> Index {
-        let limit_bytes = self.end_bytes(after).saturating_add(bytes);
+    /// The index of the last entry in a batch that starts after `after` and has at most `max_bytes`. The
+    /// batch includes its first entry even if that entry alone is larger.
+    pub(super) fn batch_end(&self, after: Index, max_bytes: u64) -> Index {
+        let limit_bytes = self.end_bytes(after).saturating_add(max_bytes);
         if self.last_end_bytes <= limit_bytes {
             return self.last.index;
         }
@@ -323,10 +333,10 @@ impl<C: Command, S: Space> Log<C, S> {
         after.forward(count.max(1) as u64).min(self.last.index)
     }
 
-    /// The last entry of the message that starts after `after`.
+    /// The index of the last entry in an append that starts after `after`.
     ///
-    /// If the next entry is not in memory, the message is empty, and the log requests a page from the disk
-    /// for `reader`.
+    /// If the next entry is not in memory, this returns `after`, so the append is empty. The log then
+    /// requests entries from the disk for the peer `reader`.
     #[inline(always)]
     pub(super) fn message_end(
         &mut self,
@@ -342,6 +352,8 @@ impl<C: Command, S: Space> Log<C, S> {
         }
     }
 
+    /// The index of the last entry in an append of evicted entries that starts after `after`. If the first of
+    /// those entries is not loaded, requests it from the disk and returns `after`.
     #[cold]
     fn older_message_end(&mut self, reader: usize, after: Index, config: &Config<S>, now: Instant) -> Index {
         let Some(older) = self.older.get_mut() else { return after };
@@ -383,6 +395,7 @@ impl<C: Command, S: Space> Log<C, S> {
         in_memory.or_else(|| self.older_end_bytes(self.older.get()?, index)).unwrap_or(self.base_end_bytes)
     }
 
+    /// Total size of all entries up to `index`, for an entry before the window of a log on the disk.
     #[cold]
     fn older_end_bytes(&self, older: &OlderEntries<C, S>, index: Index) -> Option<u64> {
         // Spans only estimate sizes. With an estimate, a message that starts at the first trailing entry

@@ -144,7 +144,7 @@ impl<C> Content<C> {
         matches!(self, Self::Membership(_) | Self::LeaveJoint)
     }
 
-    /// Applies a change to a list of members.
+    /// Applies this entry to `members`, if it is a membership change or ends a joint configuration.
     pub(super) fn apply_to(&self, members: &mut impl List<Member>) -> Result<(), TooManyMembers> {
         match *self {
             Self::Noop | Self::Placeholder | Self::Command(_) => {}

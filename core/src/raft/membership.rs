@@ -88,21 +88,24 @@ impl<C: Command, S: Space> Raft<C, S> {
 
         if let Some(older) = self.log.older.get() {
             // Rule raft.members.evicted: Changes that were evicted from memory count as well.
-            for (_, change) in older.changes(self.compacted().index).filter(|(at, _)| *at <= index) {
+            for (_, change) in
+                older.changes(self.compacted().index).filter(|(change_index, _)| *change_index <= index)
+            {
                 change.apply_to(&mut members)?;
             }
         }
 
         let base = self.log.base().index;
         let last_change = index.min(self.last_change);
-        let entries = (1..=last_change.since(base)).filter_map(|count| self.log.entry(base.forward(count)));
+        let entries = (1..=last_change.since(base)).filter_map(|offset| self.log.entry(base.forward(offset)));
         for entry in entries.filter(|entry| entry.content.changes_members()) {
             entry.content.apply_to(&mut members)?;
         }
         Ok(members)
     }
 
-    /// Takes the members at the start of the log from a loaded snapshot.
+    /// Sets the members at the start of the log to those of a loaded snapshot, and derives the current
+    /// members from them.
     pub(super) fn on_members_loaded(&mut self, members: &[Member]) -> Result<(), RestoreError> {
         if !S::MEMBERSHIP_CHANGES {
             // Rule raft.members.fixed: A node with fixed members refuses a snapshot with other members.
@@ -129,7 +132,7 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// The greatest ID of any member so far.
     fn greatest_id(&self) -> NodeId {
-        // The list of peers forgets a former member when another node needs its slot.
+        // `self.members` forgets a former member when another node needs its slot.
         // Rule raft.members.greatest: The log determines which IDs are used, not the list of peers.
         greatest_id(&self.members_at(self.last_change))
     }
@@ -152,7 +155,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.advance_clock(now);
 
         self.check_change(change)?;
-        if !self.accepts_command(0) {
+        let command_bytes = 0;
+        if !self.accepts_command(command_bytes) {
             return Err(self.refusal());
         }
         let id_fits = super::width::fits::<S>(change.node().get());
@@ -195,7 +199,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             let Some(change) = self.next_removal(member) else { continue };
             has_steps_left = true;
 
-            // A live voter stays until its replacement votes. A dead one leaves at once, since it adds no
+            // A live voter stays until its replacement votes. A dead voter leaves at once, since it adds no
             // fault tolerance.
             if awaits_new_voter && self.is_replicating_to(member.id) {
                 continue;
@@ -254,17 +258,18 @@ impl<C: Command, S: Space> Raft<C, S> {
     fn transfer_before_leaving(&mut self, now: Instant, wanted: &[WantedMember]) {
         self.resigned_until = self.resigned_until.max(now.after_micros(self.timing.timeout_micros));
 
-        // A successor that also stops voting would only pass the leadership back.
+        // Nodes that should stop voting are excluded as successors, because they would only pass the
+        // leadership on.
         let stops_voting =
             |id| wanted.iter().any(|member| member.id == id && member.role != WantedRole::Voter);
-        let mut staying = self.other_voters();
+        let mut remaining_voters = self.other_voters();
         for (peer, member) in self.members.iter().enumerate() {
             if stops_voting(member.id) {
-                staying.remove(peer);
+                remaining_voters.remove(peer);
             }
         }
 
-        self.transfer_to_any(now, staying);
+        self.transfer_to_any(now, remaining_voters);
     }
 
     /// Lets this node decide alone if there are exactly two voters, and the other one is among the `lost`.
@@ -298,9 +303,9 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Returns true if this node is a leader that may append an entry which changes the members.
     fn may_append_change(&self) -> bool {
-        // An earlier leader may have left an uncommitted change on a few nodes. If this leader changed the
-        // same configuration in another way, the two results could have disjoint quorums. Once an entry of
-        // this term is committed, no node with that other change can be elected (Ongaro 2015).
+        // An earlier leader may have left an uncommitted change on a few nodes. If this leader made a
+        // different change to the same configuration, the two results could have disjoint quorums. Once an
+        // entry of this term is committed, no node with that other change can be elected (Ongaro 2015).
         // Rule raft.members.own-term: A leader changes the members only after it commits an entry of its own
         // term.
         self.leader_first_index().is_some_and(|first| self.commit_index >= first)
@@ -318,9 +323,9 @@ impl<C: Command, S: Space> Raft<C, S> {
                 | MembershipChange::RemoveVoter(_)
                 | MembershipChange::DemoteVoter(_)
         );
-        // The quorums of consecutive configurations overlap. Those of configurations that are two changes
-        // apart may not, and could elect two leaders. Amending a joint configuration keeps its old voters, so
-        // the quorums still overlap.
+        // The quorums of consecutive configurations overlap. The quorums of configurations that are two
+        // changes apart may be disjoint, and could elect two leaders. Amending a joint configuration keeps
+        // its old voters, so the quorums still overlap.
         // Rule raft.members.one: A change waits until the previous one is committed, unless the old voters
         // stay the same (Raft 6).
         let may_follow_last_change =
@@ -364,6 +369,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         if has_quorum { Ok(()) } else { refuse(ChangeRefusal::QuorumUnreachable) }
     }
 
+    /// Checks that `id` was never used, and that the cluster has capacity for another member.
     fn check_new_learner(&self, id: NodeId) -> Result<(), Reason> {
         let greatest = self.greatest_id();
         // A new node under an old ID would have forgotten the votes and acknowledgements of that ID.
@@ -373,8 +379,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
 
         let member_count = select(&self.members, MemberRole::is_member).len();
-        // A lagging follower does not know a leader that joined in the entries it lacks. It needs a free peer
-        // slot to receive those entries, even if its log still ends with the initial voters.
+        // A leader may have joined in entries that a lagging follower lacks. That follower needs a free peer
+        // slot for the unknown leader, even if its configuration still consists of the initial voters.
         // Rule raft.members.place: Each node keeps a peer slot free for a leader that it does not know yet.
         if member_count + 1 >= S::PEERS || self.config.voters.len() >= S::PEERS {
             return refuse(ChangeRefusal::TooManyMembers);
@@ -389,7 +395,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         // (thesis 4.2.1).
         let is_behind = !matches!(progress.state, ProgressState::Replicate)
             || self.log.bytes_between(progress.matched, self.log.last().index) > self.config.inflight_bytes
-            // The next leader may have no snapshot to send, and could not write one without this node's vote.
+            // The next leader may have no snapshot to send, and could not write one without the vote of the
+            // promoted node.
             // Rule raft.members.promoted: A learner becomes a voter only after it has received its snapshot.
             || self.needs_snapshot(peer, progress);
         !is_behind
@@ -397,22 +404,24 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Returns true if the peers that answer this leader would form a quorum after `change`.
     fn has_quorum_after(&self, leader: &Leader<S>, change: MembershipChange) -> bool {
-        let mut members = S::PeerList::from_items(self.members.iter().copied());
-        for member in members.iter_mut().filter(|member| member.id == change.node()) {
+        let mut new_members = S::PeerList::from_items(self.members.iter().copied());
+        for member in new_members.iter_mut().filter(|member| member.id == change.node()) {
             member.role = member.role.after(change);
         }
 
-        let mut active = leader.active_peers();
-        active.insert(self.me);
+        let mut responsive = leader.active_peers();
+        responsive.insert(self.me);
         if cfg!(feature = "alloc") {
-            // If one of two voters is lost, it has to be removed before its successor is promoted. With three
-            // voters, the survivor could no longer decide alone. See `set_lost_voters`.
-            let lost = quorum_of(&self.members).all_voters().difference(self.quorum.all_voters());
+            // `set_lost_voters` lets the survivor of two voters decide alone, which would end with a third
+            // voter. So the lost voter has to be removed before its successor is promoted. To enforce that
+            // order, the lost voter counts as responsive for a removal, but not for a promotion.
+            let lost_voters = quorum_of(&self.members).all_voters().difference(self.quorum.all_voters());
             let is_promotion = matches!(change, MembershipChange::AddVoter(_));
-            active = if is_promotion { active.difference(lost) } else { active.union(lost) };
+            responsive =
+                if is_promotion { responsive.difference(lost_voters) } else { responsive.union(lost_voters) };
         }
 
-        quorum_of(&members).is_met(active)
+        quorum_of(&new_members).is_met(responsive)
     }
 
     /// Derives the peers and the quorum from the members at the end of the log. Called when the log gains or
@@ -420,19 +429,20 @@ impl<C: Command, S: Space> Raft<C, S> {
     #[cold]
     pub(super) fn refresh_members(&mut self) -> Result<(), TooManyMembers> {
         self.last_change = self.find_last_change();
-        let members = self.replay_changes(self.log.last().index)?;
-        if members.is_empty() {
+        let logged_members = self.replay_changes(self.log.last().index)?;
+        if logged_members.is_empty() {
             return Ok(());
         }
 
-        // Known peers get their roles first, so that a new peer cannot take the slot of a member.
-        for known in self.members.iter_mut() {
-            known.role = role_in(&members, known.id);
+        // Update the roles of the existing peers first. `add_peer` reuses the slot of a non-member, and must
+        // not evict a member because of an outdated role.
+        for peer in self.members.iter_mut() {
+            peer.role = role_in(&logged_members, peer.id);
         }
-        for &member in members.iter() {
+        for &member in logged_members.iter() {
             let peer = match self.peer_index(member.id) {
                 None => self.add_peer(member.id),
-                known => known,
+                existing => existing,
             };
             match peer.and_then(|peer| self.members.get_mut(peer)) {
                 Some(slot) => slot.role = member.role,
@@ -461,7 +471,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             Some(index)
         };
 
-        let mut newest_first = (0..last.since(base)).rev().map(|count| base.forward(count).next());
+        let mut newest_first = (0..last.since(base)).rev().map(|offset| base.forward(offset).next());
         newest_first.find(is_change).or_else(last_evicted_change).unwrap_or(self.compacted().index)
     }
 
@@ -548,7 +558,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
 
         // Until the joint configuration is committed, the old voters can still elect a leader on their own.
-        // If the new voters could decide on their own too, the cluster might split.
+        // If the new voters could decide on their own at the same time, there might be two leaders.
         // Rule raft.members.committed: A joint configuration is left only after it is committed (Raft 6).
         let is_committed = self.commit_index >= self.last_change;
         let may_complete = is_committed
@@ -621,8 +631,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         S::MEMBERSHIP_CHANGES && peer.role.is_member() && !role_in(&self.base_members, peer.id).is_member()
     }
 
-    /// Returns true if a peer has to start from a snapshot. Either its next entry was compacted, or it has an
-    /// empty log and does not know the initial voters.
+    /// Returns true if a peer has to start from a snapshot. Either the peer's next entry was compacted, or
+    /// the peer has an empty log and does not know the initial voters.
     pub(super) fn needs_snapshot(&self, peer: usize, progress: &Progress) -> bool {
         let is_initial_voter = || self.peer_id(peer).is_some_and(|id| self.config.voters.contains(&id));
         progress.next <= self.log.start()

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// An entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry<C> {
-    /// The term of the leader that created it.
+    /// The term of the leader that created the entry.
     pub term: Term,
     /// A command, or an entry that Raft needs itself.
     pub content: Content<C>,
@@ -24,9 +24,9 @@ pub enum Content<C> {
     Membership(LoggedChange),
     /// Ends the joint configuration of a membership change (Raft 6).
     LeaveJoint,
-    /// The first entry of a new leader whose log is full. It commits the entries before it, but only a later
-    /// entry commits the placeholder itself. The next leader may therefore replace a placeholder at the end
-    /// of its log.
+    /// The first entry of a new leader whose log is full. The placeholder commits the preceding entries, but
+    /// only a later entry commits the placeholder itself. The next leader may therefore replace a placeholder
+    /// at the end of its log.
     Placeholder,
 }
 
@@ -93,7 +93,7 @@ pub enum Message<'a, C> {
         /// The latest heartbeat round that the follower received.
         round: Round,
     },
-    /// Rejects an append, since the follower's log lacks the entry before it.
+    /// Rejects an append, because the follower's log lacks the entry `prev_log` of that append.
     AppendEntriesConflict {
         /// The follower's term.
         term: Term,
@@ -161,7 +161,8 @@ pub enum Message<'a, C> {
     Heartbeat {
         /// The leader's term.
         term: Term,
-        /// The last entry that the follower has acknowledged, or the origin if the leader has compacted it.
+        /// The last entry that the follower has acknowledged, or [`Position::ORIGIN`] if the leader has
+        /// compacted that entry.
         matched: Position,
         /// The leader's commit index.
         leader_commit: Index,
