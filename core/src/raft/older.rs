@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 
 /// Limits the size of a checkpoint, which contains all spans. A span takes up to 40 bytes.
 pub(super) const MAX_SPANS: usize = 1 << 16;
-/// A log at its limit has this many spans, and one more for each term, membership change and checkpoint.
+/// A log that has reached its size limit has this many spans, plus one for each term, membership change and
+/// checkpoint.
 const SPANS_AT_LIMIT: u64 = 1 << 13;
 
 type Slots<C> = [WindowSlot<Entry<C>>];
@@ -27,8 +28,8 @@ pub(super) struct IfOnDisk<T: Debug, S: Space>(S::HeapOnly<Option<T>>);
 impl<T: Debug, S: Space> IfOnDisk<T, S> {
     pub(super) fn new(mut create: impl FnMut() -> Option<T>) -> Self {
         let mut state = S::HeapOnly::default();
-        // The closure keeps the value out of this stack frame. With `if let`, an unoptimized build would
-        // reserve stack for the value even where it does not exist.
+        // The value is created in a closure, so that it stays out of this stack frame. With `if let`, an
+        // unoptimized build would reserve stack for the value even on a chip, which never creates it.
         state.get_mut().into_iter().for_each(|place| *place = create());
         Self(state)
     }
@@ -75,7 +76,7 @@ pub(super) struct OlderEntries<C: Command, S: Space> {
     /// The first span only marks the entry before the others. The last span ends at the base of the log. The
     /// list is empty if the latest checkpoint contains all entries after its snapshot.
     pub(super) spans: S::Items<Span, MAX_SPANS>,
-    /// At most one for each reader.
+    /// The entries that were read back from the disk, with at most one page for each reader.
     pages: S::PeerList<Page<C, S>>,
 }
 
@@ -91,12 +92,13 @@ impl<C: Command, S: Space> OlderEntries<C, S> {
     /// Restores the spans of a checkpoint, and checks that they ascend.
     pub(super) fn restore(&mut self, spans: Batch<'_, Span>) -> Result<(), Malformed> {
         spans.try_for_each_owned(|span| {
-            let follows = self.spans.last().is_none_or(|before| {
-                before.last.index < span.last.index
-                    && before.last.term <= span.last.term
-                    && before.end_bytes <= span.end_bytes
+            let is_ascending = self.spans.last().is_none_or(|previous| {
+                previous.last.index < span.last.index
+                    && previous.last.term <= span.last.term
+                    && previous.end_bytes <= span.end_bytes
             });
-            let is_valid = follows && span.end_bytes < u64::MAX / 2;
+            // The bound on `end_bytes` leaves space to add the sizes of later entries without overflow.
+            let is_valid = is_ascending && span.end_bytes < u64::MAX / 2;
             if !is_valid {
                 return Err(Malformed::Content);
             }
@@ -105,7 +107,8 @@ impl<C: Command, S: Space> OlderEntries<C, S> {
         })
     }
 
-    /// Adds the next entry. Returns false if there are too many spans.
+    /// Adds the next entry to the last span, or starts a new span with it. `begins_span` forces a new span.
+    /// Returns false if the list of spans is full.
     pub(super) fn push(&mut self, index: Index, slot: &WindowSlot<Entry<C>>, begins_span: bool) -> bool {
         let change = match slot.item.content {
             Content::Membership(change) => Content::Membership(change),
@@ -114,30 +117,35 @@ impl<C: Command, S: Space> OlderEntries<C, S> {
         };
         let span = Span { last: Position { term: slot.item.term, index }, end_bytes: slot.end_bytes, change };
 
-        // Extend the last span if possible.
-        if let [.., before, open] = &mut *self.spans
+        // Extend the current span, unless the term changes, the span ends with a membership change, or the
+        // span has reached its maximum size.
+        if let [.., previous, current] = &mut *self.spans
             && !begins_span
             // Rule raft.older.term: The entries of a span have one term.
-            && open.last.term == span.last.term
+            && current.last.term == span.last.term
             // Rule raft.older.change: A membership change ends its span, so that it stays in memory.
-            && !open.change.changes_members()
-            && open.end_bytes - before.end_bytes < self.limit_bytes / SPANS_AT_LIMIT
+            && !current.change.changes_members()
+            && current.end_bytes - previous.end_bytes < self.limit_bytes / SPANS_AT_LIMIT
         {
-            *open = span;
+            *current = span;
             return true;
         }
 
         self.spans.push(span).is_ok()
     }
 
-    /// Forgets the oldest spans, until the first one satisfies `is_kept` and at most `max_spans` are left.
-    /// The entries after `index` always stay.
+    /// Drops the oldest spans, until the first remaining span satisfies `is_kept` and at most `max_spans` are
+    /// left. The spans of the entries after `index` are never dropped.
     pub(super) fn release(&mut self, index: Index, is_kept: impl Fn(&Span) -> bool, max_spans: usize) {
-        let excess = self.spans.len().saturating_sub(max_spans);
-        let unwanted = self.spans.partition_point(|span| !is_kept(span)).max(excess);
-        let unneeded = self.spans.partition_point(|span| span.last.index <= index).saturating_sub(1);
+        let excess_spans = self.spans.len().saturating_sub(max_spans);
+        let wanted_start = self.spans.partition_point(|span| !is_kept(span)).max(excess_spans);
+        let latest_allowed_start =
+            self.spans.partition_point(|span| span.last.index <= index).saturating_sub(1);
 
-        let Some(start) = self.spans.get(unwanted.min(unneeded)).map(|span| span.last.index) else { return };
+        let Some(start) = self.spans.get(wanted_start.min(latest_allowed_start)).map(|span| span.last.index)
+        else {
+            return;
+        };
         retain(&mut self.spans, |span| span.last.index >= start);
     }
 
@@ -160,17 +168,18 @@ impl<C: Command, S: Space> OlderEntries<C, S> {
         Some(Position { term: self.term_at(index)?, index })
     }
 
-    /// Total size of all entries up to `index`. Within a span, it is an estimate.
+    /// Total size of all entries up to `index`. Inside a span, the result is interpolated from the mean size
+    /// of the span's entries.
     #[cold]
     #[inline(never)]
     pub(super) fn end_bytes(&self, index: Index) -> Option<u64> {
-        let at = self.position_of(index);
-        let before = self.spans.get(at.saturating_sub(1))?;
-        let span = self.spans.get(at)?;
+        let position = self.position_of(index);
+        let previous = self.spans.get(position.saturating_sub(1))?;
+        let span = self.spans.get(position)?;
 
-        let mean_bytes =
-            (span.end_bytes - before.end_bytes).checked_div(span.last.index.since(before.last.index));
-        Some(span.end_bytes - mean_bytes.unwrap_or(0) * span.last.index.since(index))
+        let mean_entry_bytes =
+            (span.end_bytes - previous.end_bytes).checked_div(span.last.index.since(previous.last.index));
+        Some(span.end_bytes - mean_entry_bytes.unwrap_or(0) * span.last.index.since(index))
     }
 
     /// The membership changes after `after`, each with its index.
@@ -179,21 +188,24 @@ impl<C: Command, S: Space> OlderEntries<C, S> {
         spans.filter(|span| span.change.changes_members()).map(|span| (span.last.index, &span.change))
     }
 
+    /// The position of the first span that ends at or after `index`.
     fn position_of(&self, index: Index) -> usize {
         self.spans.partition_point(|span| span.last.index < index)
     }
 
-    /// The entries after `after`, up to `to`, as far as one page has them. Empty if no page has the first.
+    /// The entries after `after`, up to `to`, that were read back from the disk. They come from a single
+    /// page, so the result may end early. It is empty if no page holds the first entry.
     #[cold]
     #[inline(never)]
     pub(super) fn loaded(&self, after: Index, to: Index) -> (&Slots<C>, &Slots<C>) {
-        let has_next = |page: &&Page<C, S>| page.after <= after && after < page.last();
-        let Some(page) = self.pages.iter().find(has_next) else { return (&[], &[]) };
+        let holds_first_entry = |page: &&Page<C, S>| page.after <= after && after < page.last();
+        let Some(page) = self.pages.iter().find(holds_first_entry) else { return (&[], &[]) };
         let offset = |index: Index| usize::try_from(index.since(page.after)).unwrap_or(usize::MAX);
         page.entries.range(offset(after), offset(to))
     }
 
-    /// Replaces the page of a reader by a request for the entries after `after`.
+    /// Schedules a disk read of the entries after `after`, which replaces the current page of `reader`. Does
+    /// nothing if the same read was requested within the last `retry_micros`.
     pub(super) fn request(&mut self, reader: usize, after: Index, now: Instant, retry_micros: u64) {
         let is_pending = |page: &Page<C, S>| page.after == after && now < page.retry_at;
         if self.pages.iter().any(is_pending) {
@@ -214,9 +226,9 @@ impl<C: Command, S: Space> OlderEntries<C, S> {
         Some(page.after.next())
     }
 
-    /// Adds an entry from the disk to each page that it continues, unless the page already exceeds
-    /// `page_bytes`.
-    pub(super) fn on_read(&mut self, index: Index, entry: &Entry<C>, page_bytes: u64) {
+    /// Adds an entry that was read from the disk to each page that ends just before it. A page that already
+    /// exceeds `max_page_bytes` is skipped.
+    pub(super) fn on_read(&mut self, index: Index, entry: &Entry<C>, max_page_bytes: u64) {
         // An old record may still hold an entry that a later record has overwritten.
         // Rule raft.older.replaced: An entry from the disk is used only if it has the term of its span.
         if self.term_at(index) != Some(entry.term) {
@@ -224,10 +236,10 @@ impl<C: Command, S: Space> OlderEntries<C, S> {
         }
 
         for page in self.pages.iter_mut().filter(|page| page.last().next() == index) {
-            let last = page.entries.len().checked_sub(1).and_then(|at| page.entries.get(at));
-            let size_bytes = last.map_or(0, |slot| slot.end_bytes);
-            if size_bytes <= page_bytes {
-                let end_bytes = size_bytes + entry_size_bytes(entry);
+            let last_slot = page.entries.len().checked_sub(1).and_then(|offset| page.entries.get(offset));
+            let filled_bytes = last_slot.map_or(0, |slot| slot.end_bytes);
+            if filled_bytes <= max_page_bytes {
+                let end_bytes = filled_bytes + entry_size_bytes(entry);
                 let slot = WindowSlot { item: entry.clone(), epoch: Epoch::default(), end_bytes };
                 // If the page is full, the reader requests the rest with its next page.
                 let _ = page.entries.push_back(slot);

@@ -21,17 +21,18 @@ pub enum Event<'a, C> {
     Committed {
         /// Index of the first entry.
         first_index: Index,
-        /// At least one. Not all of them are commands.
+        /// The entries, at least one. Not all of them are commands.
         entries: Batch<'a, Entry<C>>,
     },
     /// Reads up to `through` may be answered once the state includes the entry at `read_index`.
     Readable {
-        /// The last of these reads.
+        /// The latest read that this event confirms.
         through: ReadTicket,
         /// Minimum applied index for these reads.
         read_index: Index,
     },
-    /// The role, the term or the leader has changed. The event also follows a possible change of the members.
+    /// The role, the term or the leader has changed. The event is also emitted whenever the members may have
+    /// changed.
     Status(Status),
     /// The application must restore its state from this snapshot, which is complete and durable on this node,
     /// then call [`handle_snapshot_loaded`](Raft::handle_snapshot_loaded). No entries are delivered before
@@ -43,8 +44,8 @@ pub enum Event<'a, C> {
     /// Read a chunk of a snapshot, and pass it to [`handle_snapshot_chunk`](Raft::handle_snapshot_chunk).
     /// Repeated until it is answered.
     ReadSnapshot {
-        /// The peer that receives the chunk. It is this node itself if, after a restart, the node checks the
-        /// part of a snapshot that it had received.
+        /// The peer that receives the chunk. After a restart, a node names itself here, to verify the part of
+        /// a snapshot that it had already received.
         to: NodeId,
         /// The snapshot to read.
         snapshot: SnapshotId,
@@ -141,29 +142,31 @@ impl<C: Command, S: Space> SplitPoll for Raft<C, S> {
 }
 
 impl<C: Command, S: Space> Raft<C, S> {
-    /// Chooses the next record. The record that leaves nothing unsaved closes the epoch.
+    /// Chooses the next record to save, in this order: a checkpoint, the term and vote, entries, a snapshot
+    /// chunk. The record that leaves nothing unsaved closes the epoch, so its receipt releases the messages
+    /// that wait.
     fn plan_save(&mut self) -> Write<RecordPlan> {
         let has_unsaved_chunk = self.incoming.as_ref().is_some_and(|incoming| !incoming.is_chunk_saved);
-        let saved = self.log.saved();
-        let last = self.log.last().index;
+        let saved_index = self.log.saved();
+        let last_index = self.log.last().index;
 
         let record = if self.unsaved.checkpoint {
             self.unsaved.checkpoint = false;
             self.unsaved.hard_state = false;
-            self.log.set_saved(last);
+            self.log.set_saved(last_index);
             // A checkpoint has no commit index.
             self.stored_commit.saved = Index::default();
-            RecordPlan::Checkpoint { to: last }
+            RecordPlan::Checkpoint { to: last_index }
         } else if self.unsaved.hard_state {
             self.unsaved.hard_state = false;
             RecordPlan::HardState
-        } else if saved < last || self.unsaved.commit {
-            let to = self.log.batch_end(saved, self.config.record_bytes as u64);
+        } else if saved_index < last_index || self.unsaved.commit {
+            let to = self.log.batch_end(saved_index, self.config.record_bytes as u64);
             self.log.set_saved(to);
             self.unsaved.commit = false;
             self.stored_commit.saved = self.known_commit().min(to);
             self.stored_commit.saved_at = self.now;
-            RecordPlan::Append { after: saved, to }
+            RecordPlan::Append { after: saved_index, to }
         } else {
             if let Some(incoming) = &mut self.incoming {
                 incoming.is_chunk_saved = true;
@@ -171,7 +174,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             RecordPlan::SnapshotChunk
         };
 
-        let closes_epoch = self.log.saved() == last
+        let closes_epoch = self.log.saved() == last_index
             && !self.unsaved.commit
             && (matches!(record, RecordPlan::SnapshotChunk) || !has_unsaved_chunk);
         if S::ADAPTIVE_TIMING {
@@ -213,6 +216,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.status_due = true;
     }
 
+    /// Chooses the next event, in this order: a status, a snapshot to load, committed entries, confirmed
+    /// reads, a snapshot chunk to read. A pending snapshot load blocks the entries and the reads.
     fn plan_event(&mut self) -> Option<RaftPlan> {
         if self.status_due {
             self.status_due = false;
@@ -241,6 +246,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.plan_read_snapshot().map(RaftPlan::Event)
     }
 
+    /// Turns a planned record into a record that borrows its entries or bytes from this node.
     fn build_record(&self, record: RecordPlan) -> Record<'_, C> {
         let Self { term, vote, snapshot, .. } = *self;
         match record {
@@ -279,6 +285,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    /// Turns a planned message into a message with its term and its borrowed contents.
     fn build_message(&self, message: MessagePlan) -> Message<'_, C> {
         let term = self.term;
         match message {
@@ -315,8 +322,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             MessagePlan::Heartbeat { matched, round, round_trip_micros } => {
                 let leader_commit = self.commit_index;
                 let sent_at = if S::ADAPTIVE_TIMING { timing::stamp(self.now) } else { 0 };
-                // Without adaptive timing, the estimate never falls. Passing it on would lengthen the
-                // timeouts of all followers permanently.
+                // Without adaptive timing, the leader sends 0, because its estimate of the round trip never
+                // falls. Sending the estimate would lengthen the timeouts of all followers permanently.
                 let round_trip_micros = if S::ADAPTIVE_TIMING { round_trip_micros } else { 0 };
                 Message::Heartbeat { term, matched, leader_commit, round, sent_at, round_trip_micros }
             }

@@ -27,8 +27,8 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Returns true if this node could append the first entry of a leader.
     ///
-    /// That is impossible if the last entry is a committed placeholder, which must not be replaced. It is
-    /// also impossible if the log is full because it was written with a larger window.
+    /// The node cannot append that entry if its log ends with a committed placeholder, which must not be
+    /// replaced, or if the log is full because it was written with a larger window.
     pub(super) fn has_space_to_lead(&self) -> bool {
         if self.log.ends_with_placeholder() {
             self.known_commit() < self.log.last().index
@@ -51,7 +51,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         Content::Placeholder
     }
 
-    /// The new commit index when a quorum has the entry of this term at `agreed`.
+    /// The new commit index once a quorum has stored the entry of this term at `agreed`. The result is
+    /// `agreed`, or the index before it if that entry is the leader's placeholder.
     pub(super) fn committed_by(&self, agreed: Index) -> Index {
         let is_placeholder = |entry: &Entry<C>| matches!(entry.content, Content::Placeholder);
         // The next leader may replace a placeholder, even one that is on a majority.

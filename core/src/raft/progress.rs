@@ -46,7 +46,8 @@ pub(super) struct Progress {
     pub(super) backlog: Backlog,
     /// The latest commit index that was sent.
     pub(super) sent_commit: Index,
-    /// The follower waits for the entries up to this index, so it gets a commit notice for them at once.
+    /// The follower waits for the entries up to this index to commit, so the leader announces their commit
+    /// without delay.
     pub(super) awaited: Index,
     pub(super) heartbeat_due: bool,
     /// An append is due, even without entries. It requests a reply.
@@ -135,6 +136,7 @@ impl Progress {
             // Rule raft.stall.progress: A follower that acknowledges new entries counts as working, however
             // far it is behind.
             self.backlog.heartbeats = 0;
+            // The follower has acknowledged everything that was sent, so no large message is in flight.
             if matched.next() >= self.next {
                 self.backlog.largest_bytes = 0;
             }
@@ -150,7 +152,8 @@ impl Progress {
     /// Schedules all unacknowledged entries again (go-back-N), unless the first of them is compacted. `base`
     /// is the last compacted index.
     ///
-    /// Asking the follower first would take two more messages, which a lossy channel drops just as often.
+    /// The leader does not first ask whether the entries were lost. The question and its reply would be two
+    /// more messages that a lossy channel can drop.
     pub(super) fn assume_loss(&mut self, base: Index) {
         match &mut self.state {
             // The current chunk is sent again anyway.
@@ -196,8 +199,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         };
 
         let peers = self.members.iter().zip(progress.into_iter().flatten());
-        let others = peers.filter(|(member, _)| member.id != self.config.id && member.role.is_member());
-        others.map(|(member, progress)| FollowerStatus {
+        let followers = peers.filter(|(member, _)| member.id != self.config.id && member.role.is_member());
+        followers.map(|(member, progress)| FollowerStatus {
             id: member.id,
             matched: progress.matched,
             snapshot: progress.snapshot_transfer::<S>(),

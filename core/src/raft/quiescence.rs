@@ -28,8 +28,8 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// The state in which this node could quiesce, or `None` if it has work left. A leader does not wait for
-    /// `absent` nodes.
-    pub(crate) fn quiescent_state(&self, absent: &dyn Fn(NodeId) -> bool) -> Option<QuiescentState> {
+    /// the nodes for which `is_absent` returns true.
+    pub(crate) fn quiescent_state(&self, is_absent: &dyn Fn(NodeId) -> bool) -> Option<QuiescentState> {
         let last = self.log.last();
         // Rule quiesce.applied: A node quiesces only after it applies all entries.
         let has_applied_all = self.last_applied == last.index;
@@ -39,13 +39,13 @@ impl<C: Command, S: Space> Raft<C, S> {
             && self.peers_gated.is_empty()
             && !self.status_due
             && self.pending_load.is_none()
-            // A half-received snapshot is no work once the commit index has reached its end.
+            // A partly received snapshot is obsolete once the commit index has reached its last entry.
             && self.incoming.as_ref().is_none_or(|part| part.id.last_included.index <= self.commit_index)
             // Rule quiesce.reads: A node with pending reads does not quiesce.
             && self.reads.is_idle();
 
         let leader = self.leader()?;
-        if !is_idle || !self.is_caught_up(absent) {
+        if !is_idle || !self.is_caught_up(is_absent) {
             return None;
         }
         Some(QuiescentState { leader: self.peer_id(leader)?, term: self.term, last })
@@ -75,10 +75,11 @@ impl<C: Command, S: Space> Raft<C, S> {
             self.shorten_election_timer();
         }
 
-        let farthest = self.other_voters().iter().map(|peer| self.timeout_micros_with(peer)).max();
+        let farthest_voter_timeout_micros =
+            self.other_voters().iter().map(|peer| self.timeout_micros_with(peer)).max();
         // Rule quiesce.resume.far: A leader that wakes up waits for its farthest voter, since nearer ones may
         // have failed.
-        let timeout_micros = self.timing.timeout_micros.max(farthest.unwrap_or(0));
+        let timeout_micros = self.timing.timeout_micros.max(farthest_voter_timeout_micros.unwrap_or(0));
 
         // Rule quiesce.resume.reply: A follower that wakes up wakes its leader, whose heartbeats it now
         // needs.
@@ -102,6 +103,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// Makes the running timer expire as if the election timeout were the shortest one. The election itself
     /// keeps the longer timeout, because the network may still be slow.
     fn shorten_election_timer(&mut self) {
+        // The timer is backdated by the growth of the timeout, and its random part is drawn again.
         let shortest_micros = self.timeout_micros_for(0, 0);
         let timeout_micros = self.timing.timeout_micros;
         let growth_micros = timeout_micros.saturating_sub(shortest_micros);
@@ -132,42 +134,46 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Returns true if this node has nothing left to send. A follower only checks that it owes no reply,
     /// because only the leader knows whether their logs are equal.
-    fn is_caught_up(&self, absent: &dyn Fn(NodeId) -> bool) -> bool {
+    fn is_caught_up(&self, is_absent: &dyn Fn(NodeId) -> bool) -> bool {
         match &self.state {
             RoleState::Candidate(_) => false,
             RoleState::Follower(follower) => {
                 !follower.reply_due && !follower.snapshot_reply_due && follower.conflict.is_none()
             }
-            RoleState::Leader(leader) => self.is_leader_caught_up(leader, absent),
+            RoleState::Leader(leader) => self.is_leader_caught_up(leader, is_absent),
         }
     }
 
-    fn is_leader_caught_up(&self, leader: &Leader<S>, absent: &dyn Fn(NodeId) -> bool) -> bool {
-        let mut present = self.other_peers();
+    /// Returns true if the leader has no work left: each follower that is not absent has caught up, and those
+    /// followers form a quorum with the leader.
+    fn is_leader_caught_up(&self, leader: &Leader<S>, is_absent: &dyn Fn(NodeId) -> bool) -> bool {
+        let mut present_peers = self.other_peers();
         for peer in self.other_peers().iter() {
-            if self.peer_id(peer).is_some_and(absent) {
-                present.remove(peer);
+            if self.peer_id(peer).is_some_and(is_absent) {
+                present_peers.remove(peer);
             }
         }
-        let mut followers = present.iter().filter_map(|peer| leader.progress.get(peer));
+        let mut followers = present_peers.iter().filter_map(|peer| leader.progress.get(peer));
         let are_followers_caught_up = followers.all(|progress| self.is_follower_caught_up(progress));
-        present.insert(self.me);
+        present_peers.insert(self.me);
 
         !leader.round_due
             && leader.transfer == Transfer::Inactive
             && are_followers_caught_up
-            // A quiescent group takes no samples, so it would keep a timeout that a brief delay has raised.
+            // The leader stays awake while its timeout shrinks. A quiescent group measures no round trips, so
+            // it would keep a timeout that a brief delay has raised.
             && !self.timing.is_shrinking
-            // A leader with a slow disk has to stay awake to hand over.
+            // A leader with a slow disk has to stay awake to transfer its leadership.
             && !self.stalls.waits_for_disk
             // Rule quiesce.former: A leader quiesces only after removed nodes have learned of their removal,
             // or have stopped answering.
             && !self.has_former_replicas()
             // Rule quiesce.quorum: A leader without a quorum does not quiesce, so that it steps down
             // (thesis 6.2).
-            && self.quorum.is_met(present)
+            && self.quorum.is_met(present_peers)
     }
 
+    /// Returns true if the leader has nothing left to send to this follower.
     fn is_follower_caught_up(&self, progress: &Progress) -> bool {
         // Rule quiesce.followers: A leader quiesces once its followers hold all entries and know the commit
         // index.
@@ -175,7 +181,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             progress.matched == self.log.last().index && progress.sent_commit == self.commit_index;
 
         is_matched
-            // A refill needs heartbeats, because the follower repeats its request only in reply to them.
+            // A follower that has lost its state needs heartbeats, because it repeats its request for a
+            // snapshot only in reply to them.
             && !progress.lacks_state::<S>()
             && !progress.heartbeat_due
             && progress.pending_read.is_none()

@@ -41,6 +41,7 @@ impl<S: Space> Reads<S> {
     /// Numbers the reads from a start that depends on the incarnation. A delayed reply from before a restart
     /// then cannot confirm a new read.
     pub(super) const fn new(incarnation: u64) -> Self {
+        // Halving the start leaves 2⁶³ numbers before an overflow.
         let last_requested = incarnation >> 1;
         Self {
             last_requested,
@@ -93,6 +94,8 @@ impl<S: Space> Reads<S> {
         Some(MessagePlan::ReadIndex { id: batch.through })
     }
 
+    /// Marks all reads up to `through` as confirmed with the read index `index`, and ends the batch in
+    /// flight.
     fn confirm(&mut self, through: u64, index: Index) {
         self.in_flight = None;
         self.last_confirmed = through;
@@ -133,7 +136,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         ReadTicket(self.reads.last_requested)
     }
 
-    /// A follower requests a read index.
+    /// On a leader, handles a follower's request for a read index. With a lease, the reply is due at once.
+    /// Without a lease, the reply waits for a round of heartbeats.
     pub(super) fn on_read_index(&mut self, from: usize, id: u64) {
         let has_lease = self.has_lease();
         let RoleState::Leader(leader) = &mut self.state else { return };
@@ -154,7 +158,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         progress.awaited = progress.awaited.max(index);
     }
 
-    /// The leader confirms the follower's batch in flight.
+    /// On a follower, confirms the batch of reads in flight with the read index that the leader has sent.
     pub(super) fn on_read_index_reply(&mut self, from: usize, id: u64, index: Index) {
         let is_from_leader =
             matches!(&self.state, RoleState::Follower(follower) if follower.leader == Some(from));
@@ -204,7 +208,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.confirm_reads();
     }
 
-    /// A follower answered a heartbeat round.
+    /// On a leader, records that a follower has answered a heartbeat round, and confirms the reads that now
+    /// have a quorum.
     pub(super) fn on_round_reply(&mut self, from: usize, round: Round) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(from) else { return };
@@ -222,8 +227,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         if !S::READS || (!has_follower_reads && self.reads.in_flight.is_none()) {
             return;
         }
-        // Until the leader's first entry is committed, that entry is the read index. The log of the next
-        // leader might never grow as far, and the read would wait forever.
+        // Until the leader's first entry is committed, that entry is the read index. If this leader failed,
+        // the next leader's log might never reach that index, and the read would wait forever.
         // Rule raft.read.committed: Only a committed entry is confirmed as a read index.
         if self.commit_index < leader.first_index {
             return;
@@ -259,7 +264,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
-    /// The reply to a follower's request, once a quorum has confirmed it.
+    /// The reply to a follower's request for a read index, once a quorum or the lease has confirmed the read.
     pub(super) fn plan_read_index_reply(&mut self, to: usize) -> Option<MessagePlan> {
         if !S::READS {
             return None;

@@ -21,7 +21,7 @@ pub enum Record<'a, C> {
     Append {
         /// Index of the entry before the first one.
         after: Index,
-        /// The log is committed up to this index, which does not exceed that of the last of `entries`.
+        /// The log is committed up to this index. It never exceeds the index of the last entry in `entries`.
         commit: Index,
         /// The new entries.
         entries: Batch<'a, Entry<C>>,
@@ -53,8 +53,8 @@ pub enum Record<'a, C> {
         term: Term,
         /// The candidate that received this node's vote in this term.
         vote: Option<NodeId>,
-        /// The latest snapshot, if there is one. It ends within the spans. This is a batch of at most one
-        /// item because an `Option` would enlarge all records, also on a chip.
+        /// The latest snapshot, if there is one. Its last entry lies within `spans`. This is a batch of at
+        /// most one item because an `Option` would enlarge all records, also on a chip.
         snapshot: Batch<'a, SnapshotId>,
         /// The end of the oldest snapshot that the node still sends.
         snapshots_from: Index,

@@ -30,14 +30,15 @@ pub(super) struct Refill {
 }
 
 impl Progress {
-    /// Returns true if the follower has lost its state. It is always false on a chip, which saves the code
-    /// for refills.
+    /// Returns true if the follower has lost the state of its application. Without the heap this is always
+    /// false, so that firmware omits the code for refills.
     pub(super) const fn lacks_state<S: Space>(&self) -> bool {
         S::IS_ON_HEAP && self.refill.is_some()
     }
 
-    /// The snapshot that the follower is receiving, and the number of its durable bytes. The transfer may
-    /// serve a compacted log or a refill.
+    /// The snapshot that the follower is receiving, and the number of its durable bytes. The follower needs
+    /// the snapshot either because the leader has compacted its log, or because the follower has lost its
+    /// state.
     pub(super) const fn snapshot_transfer<S: Space>(&self) -> Option<(SnapshotId, u64)> {
         match (self.state, &self.refill) {
             (ProgressState::Snapshot { snapshot, received_bytes }, _) => Some((snapshot, received_bytes)),
@@ -46,8 +47,8 @@ impl Progress {
         }
     }
 
-    /// Returns true if the follower may be in the middle of a transfer. That includes a follower that is
-    /// being probed, whose refill may have expired while it was silent.
+    /// Returns true if the follower may be in the middle of a snapshot transfer. A follower that is being
+    /// probed also counts, because its request for a snapshot may have expired while it was silent.
     pub(super) const fn awaits_chunks<S: Space>(&self) -> bool {
         !matches!(self.state, ProgressState::Replicate) || self.lacks_state::<S>()
     }
@@ -57,7 +58,7 @@ impl Progress {
         self.refill.take_if(|refill| refill.expires_at <= now);
     }
 
-    /// Ends a transfer. The next one begins with the latest snapshot.
+    /// Ends the snapshot transfer to this follower. A later transfer begins with the latest snapshot.
     pub(super) fn end_snapshot_transfer(&mut self) {
         if matches!(self.state, ProgressState::Snapshot { .. }) {
             self.state = ProgressState::Probe { sent: false };
@@ -67,7 +68,7 @@ impl Progress {
         }
     }
 
-    /// The [transfer](Self::snapshot_transfer), to advance it.
+    /// Mutable access to the snapshot that the follower is receiving, and to the number of its durable bytes.
     pub(super) fn snapshot_transfer_mut<S: Space>(&mut self) -> Option<(&mut SnapshotId, &mut u64)> {
         match (&mut self.state, &mut self.refill) {
             (ProgressState::Snapshot { snapshot, received_bytes }, _) => Some((snapshot, received_bytes)),
@@ -78,8 +79,10 @@ impl Progress {
 }
 
 impl<S: Space> Leader<S> {
-    /// Starts a new round for a chunk. During a refill, entries flow alongside the chunks, so the rejections
-    /// of earlier appends stay valid.
+    /// Starts a new round for a snapshot chunk, so that the leader can later detect the loss of that chunk.
+    ///
+    /// Usually the new round also makes the follower's earlier rejections stale. But a follower that has only
+    /// lost its state receives entries alongside the chunks, so its rejections stay valid.
     pub(super) fn start_chunk_round(&mut self, to: usize) {
         match self.progress.get_mut(to) {
             Some(Progress { refill: Some(refill), state, .. })
@@ -99,14 +102,14 @@ impl<C: Command, S: Space> Raft<C, S> {
     pub(crate) fn lose_state(&mut self, applied: crate::Index) {
         self.last_applied = applied.max(self.compacted().index);
         match &mut self.pending_load {
-            // The node still needs the members in its own snapshot.
+            // The node still loads its stored snapshot first, because that snapshot names the members.
             Some(PendingLoad::Stored { lacks_state, .. }) => *lacks_state = true,
             Some(PendingLoad::Requested) | None => self.pending_load = Some(PendingLoad::Requested),
         }
         self.assert_invariants();
     }
 
-    /// Cancels the refill: the application continues with the state that it has.
+    /// Stops waiting for a snapshot from a leader, so that the application continues with its current state.
     #[cfg(feature = "alloc")]
     pub(crate) fn keep_state(&mut self) {
         match &mut self.pending_load {
@@ -131,8 +134,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         S::IS_ON_HEAP && matches!(self.pending_load, Some(Requested | Stored { lacks_state: true, .. }))
     }
 
-    /// Returns true if this snapshot can restore a lost state. The node then needs it even if its log has the
-    /// same entries.
+    /// Returns true if this node has lost the state of its application, and `snapshot` can restore that
+    /// state. The node then needs the snapshot even if its log has all entries that the snapshot covers.
     pub(super) fn is_refilled_by(&self, snapshot: SnapshotId) -> bool {
         self.lacks_state()
             // Rule raft.refill.applied: A refill undoes no entry that the node has applied.
@@ -150,7 +153,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
-    /// A follower has lost its state, and asks for a snapshot that includes the entry `applied`.
+    /// On a leader, handles the request of a follower that has lost the state of its application. Starts or
+    /// continues the transfer of a snapshot that includes the entry `applied`.
     #[cold]
     pub(super) fn on_request_snapshot(&mut self, from: usize, applied: Position, round: Round) {
         let is_member_in_snapshot =
@@ -170,10 +174,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         // Continue the current transfer, or else start one with the latest snapshot.
         let is_usable = |snapshot: &SnapshotId| snapshot.last_included.index >= applied.index;
         refill.transfer.take_if(|(snapshot, _)| !is_usable(snapshot));
-        let latest = if self.withholds_snapshot { None } else { self.snapshot.filter(is_usable) };
-        let Some(snapshot) = refill.transfer.map(|(snapshot, _)| snapshot).or(latest) else {
-            // Withholding the snapshot makes `awaits_snapshot` ask for a new one. The follower is waiting for
-            // this leader, so it does not count as stalled if its log fills up meanwhile.
+        let latest_snapshot = if self.withholds_snapshot { None } else { self.snapshot.filter(is_usable) };
+        let Some(snapshot) = refill.transfer.map(|(snapshot, _)| snapshot).or(latest_snapshot) else {
+            // No usable snapshot exists. Withholding the current one makes `awaits_snapshot` ask the
+            // application for a new one. The follower is waiting for this leader, so the follower does not
+            // count as stalled if its log fills up meanwhile.
             progress.backlog.heartbeats = 0;
             self.withholds_snapshot = true;
             return;
@@ -193,8 +198,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.peers_due.insert(from);
     }
 
-    /// Forgets expired requests, and hands over if the leader has lost its own state. Runs with each
-    /// heartbeat of a leader.
+    /// Runs with each heartbeat of a leader. Drops the snapshot requests that followers have not repeated,
+    /// and transfers the leadership if the leader has lost the state of its own application.
     pub(super) fn check_refills(&mut self) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         for progress in leader.progress.iter_mut() {
@@ -211,6 +216,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    /// Gives up the leadership, because this leader has lost the state of its application. The leader tries a
+    /// transfer, and steps down if its log is too full for one.
     fn hand_over_without_state(&mut self) {
         // Rule raft.refill.resign: A leader without the state hands over.
         self.resign(self.now);

@@ -36,7 +36,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
 
         // Followers apply what they decode. If encoding alters the command, a leader that applied the
-        // original would reach another state than they do.
+        // original would diverge from its followers.
         let decoded = if S::ENCODING_CHECKS { checked_copy(&command) } else { Ok(None) };
         // Rule raft.command.decodes: The log holds a command as other nodes decode it, or not at all.
         match decoded {
@@ -80,8 +80,9 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Returns true if the log has space for another entry.
     ///
-    /// A follower keeps half as much space in reserve as a leader does for proposals. It needs a reserve too:
-    /// it may compact later than the leader, win the next election, and have to append its first entry.
+    /// A follower keeps half as much space in reserve as a leader does for proposals. A follower needs a
+    /// reserve because it may compact later than the leader, win the next election, and have to append its
+    /// first entry.
     pub(super) fn has_space_for_entry(&self, entry: &Entry<C>) -> bool {
         // Rule raft.width.entry: No entry has an index beyond the width.
         if !self.has_indexes(1) {
@@ -91,7 +92,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         if S::IS_ON_HEAP {
             self.fits_after(self.log.len(), self.log.size_bytes(), entry)
         } else {
-            // This is slower, and saves flash.
+            // This call gives the same result more slowly, but shares code and so saves flash.
             self.has_space_after(self.log.last().index, entry)
         }
     }
@@ -103,7 +104,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.fits_after(len as usize, self.log.size_bytes_to(index), entry)
     }
 
-    /// Returns true if `entry` may follow `len` entries with a total size of `size_bytes`.
+    /// Returns true if a log of `len` entries with a total size of `size_bytes` has space for `entry`.
+    /// Commands and membership changes must leave a reserve, which the entries of new leaders may use.
     #[cfg_attr(target_pointer_width = "64", inline(always))]
     fn fits_after(&self, len: usize, size_bytes: u64, entry: &Entry<C>) -> bool {
         let used_bytes = size_bytes + log::entry_size_bytes(entry);
@@ -125,7 +127,7 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// Returns true if this leader can append a command of this size now.
     pub(crate) fn accepts_command(&self, command_bytes: usize) -> bool {
-        // The target might never catch up with a log that keeps growing (thesis 3.10).
+        // The target of a transfer might never catch up with a log that keeps growing (thesis 3.10).
         // Rule raft.transfer.propose: A leader accepts no commands while it transfers its leadership.
         if self.is_transferring() {
             return false;
@@ -206,7 +208,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         let last_before = self.log.last();
         let appended =
             if entries.is_empty() { Ok(prev_log.index) } else { self.append_entries(prev_log, entries) };
-        let verified = match appended {
+        let verified_index = match appended {
             Ok(last_matched) => last_matched.max(base.index),
             Err(Stop::Diverged) => {
                 self.diverge();
@@ -218,17 +220,18 @@ impl<C: Command, S: Space> Raft<C, S> {
             }
         };
 
-        // This message says nothing about the entries after `verified`. They may be left over from a deposed
-        // leader, so the follower must neither commit nor acknowledge them.
+        // This message says nothing about the entries after `verified_index`. They may be left over from a
+        // deposed leader, so the follower must neither commit nor acknowledge them.
         // Rule raft.commit.verified: A follower commits only entries that agree with the leader's log (Raft
         // figure 2).
-        self.commit_index = self.commit_index.max(leader_commit.min(verified));
+        self.commit_index = self.commit_index.max(leader_commit.min(verified_index));
 
         let is_log_unchanged = self.log.last() == last_before;
         let RoleState::Follower(follower) = &mut self.state else { return };
         // Rule raft.append.verified: A follower acknowledges only entries that agree with the leader's log.
-        follower.matched = follower.matched.max(verified);
-        // Entries that change nothing cause no write, so no receipt would trigger their acknowledgement.
+        follower.matched = follower.matched.max(verified_index);
+        // If the entries have not changed the log, the follower replies at once. No write follows, so no
+        // receipt would trigger the acknowledgement.
         follower.reply_due |= reply_now || (is_log_unchanged && !entries.is_empty());
         if follower.reply_due {
             if S::IS_ON_HEAP {
@@ -316,8 +319,9 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// round trip instead of a single entry, as described at the end of Raft 5.3.
     #[cold]
     pub(super) fn reject_append(&mut self, from: usize, prev_log: Position, round: Round) {
-        // During a snapshot transfer, a rejection makes the leader repeat its chunk. A refill is different:
-        // the follower also receives entries then, and still has to report their loss.
+        // During a snapshot transfer, a rejection makes the leader repeat its chunk, so the follower sends
+        // none while it writes that chunk. But a follower that has lost its state receives entries alongside
+        // the chunks, and still has to report the loss of those entries.
         let awaited_snapshot = self
             .incoming
             .as_ref()
@@ -327,16 +331,18 @@ impl<C: Command, S: Space> Raft<C, S> {
             return;
         }
 
-        let last = self.log.last().index;
-        let up_to = if prev_log.index > last { last } else { prev_log.index };
-        let hint = self.log.find_conflict_by_term(up_to, prev_log.term).unwrap_or_else(|| self.log.base());
+        let last_index = self.log.last().index;
+        let search_end = if prev_log.index > last_index { last_index } else { prev_log.index };
+        let hint =
+            self.log.find_conflict_by_term(search_end, prev_log.term).unwrap_or_else(|| self.log.base());
         if let RoleState::Follower(follower) = &mut self.state {
             follower.conflict = Some(Conflict { prev_index: prev_log.index, hint, round });
             self.peers_due.insert(from);
         }
     }
 
-    /// A follower acknowledges that its log is durable, and matches the leader's, up to `matched`.
+    /// On a leader, handles a follower's acknowledgement that its log is durable and matches up to `matched`.
+    /// Advances the follower's progress and the commit index.
     pub(super) fn on_append_entries_reply(&mut self, from: usize, matched: Index, round: Round) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         // Rule raft.acknowledge.range: An acknowledgement beyond the end of the leader's log is ignored.
@@ -367,7 +373,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
-    /// A follower rejects an append, because its log lacks the entry at `prev_index`.
+    /// On a leader, handles a follower's rejection of the append that followed `prev_index`. Depending on the
+    /// follower's progress, the leader checks for lost data, repeats a snapshot chunk, or probes from an
+    /// earlier entry.
     #[cold]
     pub(super) fn on_append_entries_conflict(
         &mut self,
@@ -390,7 +398,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         if rejects_acknowledged_entry {
             self.counters.match_regressions += 1;
             // The rejection may simply be older than the acknowledgement, even by a restart of the follower.
-            // In that case, a new round of heartbeats finds out.
+            // So the leader starts a new round of heartbeats, and checks whether the follower rejects the
+            // entry again.
             // Rule raft.acknowledge.lost: A follower has lost data if it rejects an entry in a round that
             // started after its acknowledgement.
             progress.has_lost_entries |= round > progress.matched_round;
@@ -424,7 +433,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             return Some(chunk);
         }
         let base = self.log.base().index;
-        let last = self.log.last().index;
+        let last_index = self.log.last().index;
         let commit = self.commit_index;
         let RoleState::Leader(leader) = &self.state else { return None };
         let progress = leader.progress.get(to)?;
@@ -439,15 +448,15 @@ impl<C: Command, S: Space> Raft<C, S> {
             && !self.has_joined_in_log(self.members.get(to)?)
             // Rule raft.snapshot.withheld: A snapshot without the state is never sent.
             && !self.is_snapshot_withheld()
-            // A log on the disk retains entries only for followers that reply. A silent follower could find
-            // that the entries after its snapshot are gone.
+            // A log on the disk retains entries only for followers that reply. So no transfer to a silent
+            // follower starts: the entries after the snapshot could be deleted before it needs them.
             && (!self.is_log_on_disk() || leader.active_peers().contains(to));
         let RoleState::Leader(leader) = &mut self.state else { return None };
         let progress = leader.progress.get_mut(to)?;
 
         // A target that lacks entries could lose the election after it has deposed this leader.
         // Rule raft.transfer.caught-up: The leader hands over only to a follower that holds its whole log.
-        let has_whole_log = progress.matched == last;
+        let has_whole_log = progress.matched == last_index;
         if S::LEADERSHIP_TRANSFER && has_whole_log && leader.transfer == (Transfer::CatchingUp { to }) {
             return self.plan_timeout_now(to);
         }
@@ -472,7 +481,7 @@ impl<C: Command, S: Space> Raft<C, S> {
                 progress.next.prev().unwrap_or_default()
             }
         };
-        let may_send_entries = prev_index < last
+        let may_send_entries = prev_index < last_index
             && !needs_snapshot
             && match progress.state {
                 ProgressState::Snapshot { .. } | ProgressState::Probe { sent: true } => false,
@@ -489,7 +498,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         };
         let is_empty = last_sent == prev_index;
 
-        // An append without entries needs a reason.
+        // An append without entries is sent only to announce a commit, to probe, or to request a reply.
         let commit_notice_due = S::COMMIT_NOTICES
             && matches!(progress.state, ProgressState::Replicate)
             && self.config.commit_propagation != CommitPropagation::Piggybacked
@@ -518,7 +527,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         if !matches!(progress.state, ProgressState::Snapshot { .. }) {
             progress.next = last_sent.next();
         }
-        if last_sent == last {
+        if last_sent == last_index {
             self.peers_due.remove(to);
         }
 
@@ -558,8 +567,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             return Some(MessagePlan::AppendEntriesConflict { prev_index, hint, round });
         }
 
-        // The leader commits on the strength of this reply. If a crash then erased the entries here, a
-        // majority without them could elect the next leader.
+        // The leader relies on this reply to commit entries. If a crash then erased those entries on this
+        // node, a majority without them could elect the next leader.
         // Rule raft.acknowledge.durable: A follower acknowledges only entries that are durable on this node.
         let matched = follower.matched.min(self.log.durable());
         if follower.reply_due || follower.wake_due || matched > follower.acknowledged {

@@ -43,14 +43,15 @@ impl<C: Command, S: Space> Raft<C, S> {
     ) -> Result<Self, RestoreError> {
         config.validate()?;
 
-        let mut raft = Self::unrestored(config, 0, now);
-        let mut count = 0;
+        let log_bytes = 0; // The log stays in memory.
+        let mut raft = Self::unrestored(config, log_bytes, now);
+        let mut record_count = 0;
         for record in records {
             raft.replay(record)?;
-            count += 1;
+            record_count += 1;
         }
 
-        raft.start_incarnation(seed, count, snapshots)?;
+        raft.start_incarnation(seed, record_count, snapshots)?;
         Ok(raft)
     }
 
@@ -118,7 +119,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
-    /// Applies the next record.
+    /// Applies the next stored record to the term, the vote and the log, during a restart.
     pub(crate) fn replay(&mut self, record: Record<'_, C>) -> Result<(), RestoreError> {
         match record {
             Record::HardState { term, vote } => self.replay_hard_state(term, vote),
@@ -165,6 +166,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         Ok(())
     }
 
+    /// Replaces the entries after `after` with those of a stored record, and marks them as durable.
     fn replay_entries(&mut self, after: Index, entries: Batch<'_, Entry<C>>) -> Result<(), RestoreError> {
         let base = self.log.base().index;
         let last = self.log.last().index;
@@ -200,8 +202,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         record_count: u64,
         snapshots: &[(SnapshotId, u64)],
     ) -> Result<(), RestoreError> {
-        // The number of records separates runs even if the seed repeats: a run that wrote anything leaves
-        // more records.
+        // The incarnation hashes more than the seed, so that it differs between runs even if the seed
+        // repeats. For example, a run that wrote anything leaves more records.
         let identity =
             [self.config.id.get(), record_count, self.log.last().index.get(), self.now.as_micros()];
         // Without the rotation, a seed and a node ID that are equal could cancel each other out.
@@ -253,27 +255,28 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// Checks that the snapshot before the log is complete. A later snapshot is installed if it is complete;
     /// otherwise its transfer resumes.
     fn restore_snapshots(&mut self, snapshots: &[(SnapshotId, u64)]) -> Result<(), RestoreError> {
-        if let Some(base) = self.snapshot {
+        if let Some(base_snapshot) = self.snapshot {
             // Rule raft.restore.snapshot: A log that begins after a snapshot cannot be restored without it.
-            if !snapshots.contains(&(base, base.size_bytes)) {
-                return Err(RestoreError::SnapshotMissing(base));
+            if !snapshots.contains(&(base_snapshot, base_snapshot.size_bytes)) {
+                return Err(RestoreError::SnapshotMissing(base_snapshot));
             }
-            self.request_snapshot_load(base);
+            self.request_snapshot_load(base_snapshot);
         }
 
-        // A snapshot is stored beside the log, so it may survive a crash that lost the record of its term.
-        // Such a snapshot is ignored.
+        // A snapshot with a later term than the node's is ignored. Snapshots are stored beside the log, so
+        // one may survive a crash that lost the record of its term.
         let candidates = snapshots.iter().filter(|(snapshot, _)| {
             let last_included = snapshot.last_included;
             last_included.term <= self.term && last_included.index > self.commit_index
         });
         // A complete snapshot is preferred even to a part of a later one, because this node may have
         // acknowledged the complete one.
-        let rank = |(snapshot, stored): &(SnapshotId, u64)| {
-            (*stored == snapshot.size_bytes, snapshot.last_included.index, *stored)
+        let preference = |(snapshot, stored_len): &(SnapshotId, u64)| {
+            (*stored_len == snapshot.size_bytes, snapshot.last_included.index, *stored_len)
         };
-        let latest = candidates.reduce(|best, next| if rank(next) < rank(best) { best } else { next });
-        let Some(&(snapshot, stored_bytes)) = latest else { return Ok(()) };
+        let preferred =
+            candidates.reduce(|best, next| if preference(next) < preference(best) { best } else { next });
+        let Some(&(snapshot, stored_bytes)) = preferred else { return Ok(()) };
 
         if stored_bytes == snapshot.size_bytes {
             self.install_snapshot(snapshot);

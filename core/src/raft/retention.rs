@@ -29,8 +29,8 @@ use core::fmt;
 
 /// A leader gives up a catch-up after this many election timeouts without progress.
 const CATCH_UP_TIMEOUTS: u8 = 200;
-/// The log retains at most this many spans, unless it needs more for a catch-up or for the entries after its
-/// snapshot.
+/// The log retains at most this many spans, unless it needs more for a follower's catch-up or for the entries
+/// after its snapshot.
 const TRAILING_SPANS: usize = 1 << 11;
 /// The *margin* is the limit of the log divided by this number. Trailing entries take at most one margin. The
 /// log may also exceed its limit by one margin while a snapshot is being written.
@@ -89,13 +89,14 @@ impl fmt::Display for AbandonedCatchUp {
 
 /// The state of a follower's catch-up: none, given up, or active with a number of election timeouts left.
 ///
-/// It is a single number because an enum would cost flash on a chip.
+/// The state is encoded in a single number, because an enum would cost flash on a chip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct CatchUp(u8);
 
 impl CatchUp {
     pub(super) const NONE: Self = Self(0);
-    /// The leader has given up. Sending another chunk does not start a new catch-up, but progress does.
+    /// The leader has given up. A new catch-up starts only when the follower makes progress, not when the
+    /// leader sends another chunk.
     const GIVEN_UP: Self = Self(1);
     /// The catch-up is active, and has all its timeouts left.
     pub(super) const RENEWED: Self = Self(Self::GIVEN_UP.0 + CATCH_UP_TIMEOUTS);
@@ -116,11 +117,11 @@ impl CatchUp {
         }
     }
 
-    /// The follower has acknowledged new entries. They renew the catch-up only while the follower `is_far`
-    /// behind.
+    /// Updates the catch-up after the follower has acknowledged new entries. An active catch-up gets all its
+    /// timeouts back if the follower `is_far` behind. A catch-up that was given up is cleared.
     ///
-    /// Once the follower is close, the remaining timeouts give it time to restore its state. The catch-up
-    /// then ends, even under a load that always keeps entries in flight.
+    /// For a follower that is close, the timeouts keep running out, which gives it time to restore its state.
+    /// The catch-up thus ends even under a load that always keeps entries in flight.
     pub(super) const fn on_acknowledged(&mut self, is_far: bool) {
         if !self.is_active() {
             *self = Self::NONE;
@@ -131,7 +132,7 @@ impl CatchUp {
 }
 
 impl Progress {
-    /// The entry after which the follower needs the log.
+    /// The follower needs all entries after this index: the end of its snapshot, or else its match index.
     const fn needs_log_after(&self) -> Index {
         match self.state {
             ProgressState::Snapshot { snapshot, .. } => snapshot.last_included.index,
@@ -166,9 +167,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.snapshot.map_or(Position::ORIGIN, |snapshot| snapshot.last_included)
     }
 
-    /// Returns true if the evicted entries after the snapshot exceed the limit by this many margins (see
-    /// `MARGIN_DIVISOR`), or if the spans run out. Without a margin, half of `MAX_SPANS` is too many; with
-    /// one, all of them.
+    /// Returns true if the evicted entries after the snapshot exceed the log's size limit by more than
+    /// `margins` eighths of that limit. Also returns true if there are too many spans: half of `MAX_SPANS` if
+    /// `margins` is 0, and `MAX_SPANS` if it is 1.
     pub(crate) fn exceeds_disk_limit(&self, margins: u8) -> bool {
         self.log.older.get().is_some_and(|older| {
             let margin_bytes = older.limit_bytes / MARGIN_DIVISOR * u64::from(margins);
@@ -178,20 +179,23 @@ impl<C: Command, S: Space> Raft<C, S> {
         })
     }
 
-    /// The index up to which a checkpoint evicts entries.
+    /// The index up to which a checkpoint evicts entries from memory.
     ///
-    /// That is usually the last `applied` entry. Committed entries that are not applied yet are evicted too
-    /// if the window `is_full`, or if there are many: reading them back costs less than copying them.
-    fn eviction_end(&self, applied: Index, is_full: bool) -> Index {
+    /// The result is usually `applied`. Committed entries that are not applied yet are also evicted if the
+    /// window is full, or if they exceed the size of a record. Reading them back later costs less than
+    /// copying them into the checkpoint.
+    fn eviction_end(&self, applied: Index, is_window_full: bool) -> Index {
         let unapplied_bytes = self.log.bytes_between(applied.max(self.log.base().index), self.evictable());
         // Rule raft.evict.behind: The checkpoints of a node that catches up do not copy its window.
         let is_behind = unapplied_bytes > self.config.record_bytes as u64;
         // Rule raft.evict.space: Entries that are not applied do not take the last space on the disk.
-        // Evicting them would let the node accept more entries, and no snapshot can free entries that are not
-        // applied.
+        // Evicting unapplied entries would let the node accept more entries, and no snapshot can free entries
+        // that are not applied.
         let lacks_space = self.retention.get().is_some_and(|retention| retention.lacks_space);
 
-        let evicts_unapplied = (is_full || is_behind) && !lacks_space && !self.exceeds_disk_limit(1);
+        let margins = 1;
+        let evicts_unapplied =
+            (is_window_full || is_behind) && !lacks_space && !self.exceeds_disk_limit(margins);
         if evicts_unapplied { self.evictable() } else { applied }
     }
 
@@ -201,29 +205,33 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.commit_index.min(self.log.durable())
     }
 
-    /// Evicts entries if that is worth a checkpoint. Returns whether it did.
-    pub(crate) fn evict_if_due(&mut self, applied: Index, is_full: bool) -> bool {
+    /// Evicts committed entries from memory, if the freed memory justifies the checkpoint that an eviction
+    /// needs. Returns whether entries were evicted.
+    pub(crate) fn evict_if_due(&mut self, applied: Index, is_window_full: bool) -> bool {
         let Some(retention) = self.retention.get() else { return false };
-        let to = self.eviction_end(applied, is_full);
+        let evict_to = self.eviction_end(applied, is_window_full);
         let base = self.log.base().index;
         let last = self.log.last().index;
 
-        // The checkpoint copies the rest of the window, so it should evict at least as much. But a full
-        // window may keep that rest from being committed, so it is evicted once per election timeout anyway.
-        let frees_enough = self.log.bytes_between(base, to) >= self.log.bytes_between(to, last);
-        let is_stuck = is_full
-            && to >= self.evictable()
+        // The checkpoint copies the entries that stay in memory, so an eviction should free at least as many
+        // bytes. But a full window may prevent the remaining entries from being committed. A full window is
+        // therefore evicted once per election timeout, however little that frees.
+        let frees_enough = self.log.bytes_between(base, evict_to) >= self.log.bytes_between(evict_to, last);
+        let is_stuck = is_window_full
+            && evict_to >= self.evictable()
             && self.now >= retention.evicted_at.after_micros(self.timing.timeout_micros);
         let is_worthwhile = frees_enough || is_stuck;
-        if to <= base || !is_worthwhile || self.is_checkpointing() || self.exceeds_disk_limit(1) {
+        let margins = 1;
+        if evict_to <= base || !is_worthwhile || self.is_checkpointing() || self.exceeds_disk_limit(margins) {
             return false;
         }
 
-        self.evict(to);
+        self.evict(evict_to);
         if let Some(retention) = self.retention.get_mut() {
             retention.evicted_at = self.now;
         }
-        self.release_entries(u64::MAX);
+        let trailing_bytes = u64::MAX;
+        self.release_entries(trailing_bytes);
         self.on_window_freed();
         true
     }
@@ -236,17 +244,19 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// Compacts the log for a new snapshot that ends at `to`. Up to `trailing_bytes` of the entries before
     /// `to` stay on the disk.
     pub(super) fn compact_on_disk(&mut self, to: Position, applied: Index, trailing_bytes: u64) {
-        // Without spans for all entries up to the snapshot, the older entries would not join the window.
+        // If the spans cannot cover all entries up to the snapshot, a gap would separate the older entries
+        // from the window. The older entries are then dropped.
         let spans_end = self.log.summarize_in_spans(to.index);
         if spans_end.index < to.index {
             self.log.forget_older();
         }
         self.log.compact(to.max(self.log.base()), self.trailing_limits());
 
-        // A short remainder is copied into the checkpoint instead of being evicted. An idle group can then
-        // free its earlier records without another snapshot.
+        // If the entries after the snapshot fit into one message, they are copied into the checkpoint instead
+        // of being evicted. An idle group can then free its earlier records without another snapshot.
         let is_long = self.log.size_bytes() > self.config.append_bytes as u64;
-        let evict_to = if is_long { self.eviction_end(applied, false) } else { to.index };
+        let is_window_full = false;
+        let evict_to = if is_long { self.eviction_end(applied, is_window_full) } else { to.index };
         self.evict(evict_to);
 
         // Rule raft.compact.incoming: A follower's own snapshot does not end the transfer of a later one.
@@ -261,11 +271,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
-    /// Releases the trailing entries. If the disk lacks space, also releases the entries that are retained
-    /// for followers.
+    /// Releases the entries on the disk that the snapshot already covers. If the disk lacks space, also
+    /// releases the entries that are retained for followers.
     ///
     /// Returns true if a full checkpoint is now possible and cheap: it would fit into an ordinary record, and
-    /// let the store free all earlier records. That is always the case for a log in memory.
+    /// let the store free all earlier records. For a log in memory, the result is always true.
     pub(crate) fn release_disk(&mut self, now: Instant) -> bool {
         self.advance_clock(now);
         if !self.is_log_on_disk() {
@@ -273,7 +283,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
 
         let spans_before = self.log.spans().len();
-        self.release_entries(0);
+        let trailing_bytes = 0;
+        self.release_entries(trailing_bytes);
         if self.log.spans().len() < spans_before {
             self.stage_checkpoint();
         }
@@ -286,34 +297,41 @@ impl<C: Command, S: Space> Raft<C, S> {
         has_nothing_to_retain && self.log.size_bytes() <= self.config.record_bytes as u64
     }
 
-    /// Forgets the entries before the snapshot, except for `trailing_bytes` and those that a catch-up needs.
+    /// Drops the entries on the disk that the snapshot covers. Retains the last `trailing_bytes` of them, up
+    /// to an eighth of the log's limit, and all entries that a catching-up follower needs.
     fn release_entries(&mut self, trailing_bytes: u64) {
         let Some((_, limit_bytes)) = self.disk_usage() else { return };
         let needed_after = self.retain_for_catch_ups(limit_bytes);
         let compacted = self.compacted().index;
-        let trailing_bytes = trailing_bytes.min(limit_bytes / MARGIN_DIVISOR);
+        let retained_bytes = trailing_bytes.min(limit_bytes / MARGIN_DIVISOR);
         let lacks_space = self.retention.get().is_some_and(|retention| retention.lacks_space);
 
         let Some(older) = self.log.older.get_mut() else { return };
-        let from_bytes = older.end_bytes(compacted).unwrap_or(0).saturating_sub(trailing_bytes);
-        older.release(needed_after, |span| span.end_bytes >= from_bytes && !lacks_space, TRAILING_SPANS);
+        let retained_start_bytes = older.end_bytes(compacted).unwrap_or(0).saturating_sub(retained_bytes);
+        older.release(
+            needed_after,
+            |span| span.end_bytes >= retained_start_bytes && !lacks_space,
+            TRAILING_SPANS,
+        );
         older.drop_pages();
     }
 
-    /// Returns the index after which the log is still needed. Abandons the catch-ups that need too much of
-    /// the log.
+    /// Returns the index after which the log must retain its entries, for this node and for followers that
+    /// are catching up. Abandons a catch-up that needs more than `limit_bytes` of entries, or any catch-up if
+    /// the disk is almost full.
     fn retain_for_catch_ups(&mut self, limit_bytes: u64) -> Index {
         let compacted = self.compacted().index;
-        let last = self.log.last().index;
+        let last_index = self.log.last().index;
         let RoleState::Leader(leader) = &mut self.state else { return compacted };
         let Some(retention) = self.retention.get_mut() else { return compacted };
 
         let mut needed_after = compacted;
         for (peer, (progress, member)) in leader.progress.iter_mut().zip(self.members.iter()).enumerate() {
-            let after = progress.needs_log_after();
-            let missing_bytes = self.log.bytes_between(after, last);
-            let is_catching_up =
-                progress.catch_up.is_active() && after >= self.log.start() && member.role.is_member();
+            let follower_needs_after = progress.needs_log_after();
+            let missing_bytes = self.log.bytes_between(follower_needs_after, last_index);
+            let is_catching_up = progress.catch_up.is_active()
+                && follower_needs_after >= self.log.start()
+                && member.role.is_member();
             // One slow follower must not fill the leader's disk.
             // Rule raft.catch-up.limit: A leader retains no more than the limit for a follower, and nothing
             // on a full disk.
@@ -321,11 +339,11 @@ impl<C: Command, S: Space> Raft<C, S> {
             // Rule raft.catch-up.kept: A leader retains the snapshot and the entries for a catch-up.
             // A transfer that takes longer than the interval between snapshots would otherwise never end.
             if is_catching_up && is_within_limit {
-                needed_after = needed_after.min(after);
+                needed_after = needed_after.min(follower_needs_after);
                 continue;
             }
 
-            if is_catching_up && after < compacted {
+            if is_catching_up && follower_needs_after < compacted {
                 // The list has space for one report per peer. Further ones are dropped.
                 let report = AbandonedCatchUp { node: member.id, missing_bytes, limit_bytes };
                 let _ = retention.abandoned.push(report);
@@ -341,11 +359,13 @@ impl<C: Command, S: Space> Raft<C, S> {
         needed_after
     }
 
-    /// The end of the oldest snapshot that this node needs.
+    /// The last included index of the oldest snapshot that this node needs: its current snapshot, or one that
+    /// it still sends to a follower.
     pub(super) fn oldest_snapshot(&self) -> Index {
-        let sent = self.followers().filter_map(|follower| follower.snapshot);
+        let transfers = self.followers().filter_map(|follower| follower.snapshot);
         // Rule raft.catch-up.snapshot: A checkpoint retains the snapshots that are being sent.
-        sent.fold(self.compacted().index, |oldest, (snapshot, _)| oldest.min(snapshot.last_included.index))
+        transfers
+            .fold(self.compacted().index, |oldest, (snapshot, _)| oldest.min(snapshot.last_included.index))
     }
 
     /// Ends the catch-ups that are complete. Runs with each heartbeat of a leader.

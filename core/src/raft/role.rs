@@ -85,7 +85,8 @@ pub(super) struct Follower {
     pub(super) conflict: Option<Conflict>,
     /// The timestamp of an unanswered heartbeat. The reply echoes it.
     pub(super) heartbeat_sent_at: Option<u32>,
-    /// Set while the commit index trails the leader's: the index at which it stands, and since when.
+    /// While this node's commit index is behind the leader's: that commit index, and the time since which it
+    /// has not advanced.
     pub(super) lag: Option<(Index, Instant)>,
 }
 
@@ -126,8 +127,8 @@ pub(super) struct Candidate {
     pub(super) votes: NodeSet,
     /// Peers that still need a vote request.
     pub(super) vote_requests_due: NodeSet,
-    /// Opens once the term, the log and the node's own vote are durable. Before that, the candidate requests
-    /// no votes and does not count its own.
+    /// Opens once the term, the log and the node's own vote are durable. Until the gate opens, the candidate
+    /// requests no votes and does not count its own.
     pub(super) gate: Gated<()>,
 }
 
@@ -146,9 +147,9 @@ pub(super) struct Leader<S: Space> {
     pub(super) chunk_reads_due: NodeSet,
     /// Peers that replied since the last quorum check.
     pub(super) recently_active: NodeSet,
-    /// Peers that replied in the period before that check.
+    /// Peers that replied between the last two quorum checks.
     pub(super) previously_active: NodeSet,
-    /// Voters that did not reply in that period.
+    /// Voters that did not reply between the last two quorum checks.
     pub(super) silent: NodeSet,
     pub(super) quorum_check_at: Instant,
     /// When the leader sends the commit index to the followers that have not received it with an append.
@@ -196,7 +197,7 @@ impl<S: Space> Leader<S> {
         self.silent.difference(self.recently_active)
     }
 
-    /// Peers that replied in this period or the one before the last quorum check.
+    /// Peers that replied since the last quorum check, or between the last two checks.
     pub(super) fn active_peers(&self) -> NodeSet {
         self.recently_active.union(self.previously_active)
     }

@@ -33,8 +33,8 @@ pub(super) struct IncomingSnapshot<S: Space> {
     pub(super) is_chunk_saved: bool,
     /// The chunk is durable once this epoch is.
     epoch: Epoch,
-    /// Size and digest of the bytes that were hashed so far. After a restart, these are fewer than the
-    /// received ones.
+    /// Size and digest of the bytes that were hashed so far. After a restart, the hashed bytes lag behind the
+    /// received bytes until the stored part has been read back.
     checked: SnapshotId,
     /// The driver has to read back stored bytes that are not hashed yet.
     is_read_due: bool,
@@ -45,7 +45,7 @@ pub(super) struct IncomingSnapshot<S: Space> {
 }
 
 impl<S: Space> IncomingSnapshot<S> {
-    /// A snapshot of which `durable_bytes` were stored before.
+    /// Starts or resumes receiving the snapshot `id`, of which `durable_bytes` are already stored.
     #[cfg_attr(target_pointer_width = "32", inline(never))]
     pub(super) fn new(id: SnapshotId, durable_bytes: u64, ledger: &Ledger) -> Self {
         Self {
@@ -61,7 +61,8 @@ impl<S: Space> IncomingSnapshot<S> {
         }
     }
 
-    /// Returns true if chunks of `snapshot` from the leader of `term` continue the received ones.
+    /// Returns true if chunks of `snapshot` from the leader of `term` can be appended to the bytes received
+    /// so far.
     fn is_continued_by(&self, snapshot: SnapshotId, term: Term) -> bool {
         let is_complete = self.received_bytes() == snapshot.size_bytes;
         self.id == snapshot
@@ -108,8 +109,8 @@ pub(super) struct OutgoingChunk<S: Space> {
 /// A snapshot that the application must load before it receives more entries.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum PendingLoad {
-    /// The snapshot is in this node's store. With `lacks_state`, the node afterwards still needs a snapshot
-    /// with the application's state from a leader.
+    /// The snapshot is in this node's store. If `lacks_state` is set, loading that snapshot does not restore
+    /// the application's state, and a leader has to send another one.
     Stored { snapshot: SnapshotId, is_due: bool, lacks_state: bool },
     /// The application has lost its state, and a leader has to send the snapshot.
     Requested,
@@ -134,7 +135,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             return;
         }
         let is_refill = self.is_refilled_by(snapshot);
-        // The store has these bytes already, and must not overwrite them.
+        // The leader offers the very snapshot that this node has stored. The node installs its stored copy,
+        // because receiving the chunks would overwrite that copy.
         if is_refill && self.snapshot == Some(snapshot) {
             self.install_snapshot(snapshot);
             return;
@@ -156,10 +158,10 @@ impl<C: Command, S: Space> Raft<C, S> {
 
         // Validate the chunk.
         follower.snapshot_reply_due = true;
-        let end = offset.checked_add(bytes.len() as u64);
+        let chunk_end = offset.checked_add(bytes.len() as u64);
         let is_well_formed = (!bytes.is_empty() || snapshot.matches(&[]))
             && bytes.len() <= S::CHUNK
-            && end.is_some_and(|end| end <= snapshot.size_bytes);
+            && chunk_end.is_some_and(|end| end <= snapshot.size_bytes);
         if !is_well_formed || snapshot.last_included.term > self.term {
             self.counters.invalid_messages += 1;
             return;
@@ -174,7 +176,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         // Continue the current transfer, or replace it with a new one. A leader's snapshots only advance, so
         // a chunk of an earlier snapshot is a delayed message.
         // Rule raft.snapshot.newer: A delayed chunk does not abort the transfer of a later snapshot.
-        let is_newer = |end: Position| end.term == self.term && end.index > snapshot.last_included.index;
+        let is_newer = |last: Position| last.term == self.term && last.index > snapshot.last_included.index;
         self.incoming.take_if(|incoming| {
             !incoming.is_continued_by(snapshot, self.term) && !is_newer(incoming.id.last_included)
         });
@@ -281,6 +283,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    /// Asks the application to load `snapshot`, and starts the timer that repeats the request.
     pub(super) fn request_snapshot_load(&mut self, snapshot: SnapshotId) {
         self.pending_load = Some(PendingLoad::Stored { snapshot, is_due: true, lacks_state: false });
         // The changes in the log now apply to the members in the new snapshot. Applied to the old base, they
@@ -319,7 +322,8 @@ impl<C: Command, S: Space> Raft<C, S> {
         Ok(true)
     }
 
-    /// A follower reports how much of a snapshot is durable.
+    /// On a leader, handles a follower's report that `offset` bytes of `snapshot` are durable, and schedules
+    /// the next chunk.
     #[cold]
     pub(super) fn on_install_snapshot_reply(
         &mut self,
@@ -332,16 +336,16 @@ impl<C: Command, S: Space> Raft<C, S> {
         leader.recently_active.insert(from);
         let Some(progress) = leader.progress.get_mut(from) else { return };
 
-        // Any report that differs from the last one counts as progress, even if it is for an earlier
-        // snapshot. Otherwise a slow follower could miss one snapshot after another.
+        // Any report that differs from the recorded transfer renews the follower's catch-up, even a report
+        // for an earlier snapshot. Otherwise a slow follower could miss one snapshot after another.
         if self.retention.get().is_some()
-            && progress.snapshot_transfer::<S>().is_some_and(|sent| sent != (snapshot, offset))
+            && progress.snapshot_transfer::<S>().is_some_and(|transfer| transfer != (snapshot, offset))
         {
             progress.catch_up = CatchUp::RENEWED;
         }
 
-        if let Some((current, received_bytes)) = progress.snapshot_transfer_mut::<S>()
-            && *current == snapshot
+        if let Some((current_snapshot, received_bytes)) = progress.snapshot_transfer_mut::<S>()
+            && *current_snapshot == snapshot
             && offset < snapshot.size_bytes
             // The reply to a duplicate chunk must not request the next chunk a second time.
             && offset != *received_bytes
@@ -371,15 +375,15 @@ impl<C: Command, S: Space> Raft<C, S> {
             return;
         }
 
-        let Some(to) = self.peer_index(to) else { return };
+        let Some(peer) = self.peer_index(to) else { return };
         let RoleState::Leader(leader) = &mut self.state else { return };
-        let Some(progress) = leader.progress.get(to) else { return };
+        let Some(progress) = leader.progress.get(peer) else { return };
         let is_wanted = progress.snapshot_transfer::<S>() == Some((snapshot, offset));
 
         // All followers share one outgoing chunk. If it is in use, this chunk is read again later.
         let is_slot_free = self.outgoing.as_ref().is_none_or(|outgoing| {
             outgoing.is_sent
-                || outgoing.to == to
+                || outgoing.to == peer
                 // Rule raft.snapshot.former: A chunk for a former member does not block those for others.
                 || !self.peers_due.contains(outgoing.to)
         });
@@ -387,16 +391,18 @@ impl<C: Command, S: Space> Raft<C, S> {
             return;
         }
         if !is_slot_free {
-            leader.chunk_reads_due.insert(to);
+            leader.chunk_reads_due.insert(peer);
             return;
         }
 
         let bytes = S::Chunk::from_items(bytes.iter().copied());
-        self.outgoing = Some(OutgoingChunk { to, snapshot, offset, bytes, is_sent: false });
-        self.peers_due.insert(to);
+        self.outgoing = Some(OutgoingChunk { to: peer, snapshot, offset, bytes, is_sent: false });
+        self.peers_due.insert(peer);
     }
 
-    /// Hashes bytes that were received before a restart. The transfer resumes after the last of them.
+    /// Adds a chunk that was read back from this node's store to the digest of a partly received snapshot.
+    /// Once all bytes from before the restart are hashed, the follower asks its leader to resume the
+    /// transfer.
     fn on_stored_chunk(&mut self, snapshot: SnapshotId, offset: u64, bytes: &[u8]) {
         let Some(incoming) = &mut self.incoming else { return };
         if incoming.id != snapshot || incoming.unchecked_chunk() != Some((offset, bytes.len())) {
@@ -426,6 +432,7 @@ impl<C: Command, S: Space> Raft<C, S> {
 
         let is_current =
             progress.snapshot_transfer::<S>().is_some_and(|(snapshot, _)| snapshot == outgoing.snapshot);
+        // With a log on the disk, the first chunk starts a catch-up, during which the leader retains entries.
         if self.retention.get().is_some() && is_current && progress.catch_up == CatchUp::NONE {
             progress.catch_up = CatchUp::RENEWED;
         }
@@ -501,6 +508,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    /// The event that asks the application to load a stored snapshot, if that request is due.
     #[cold]
     pub(super) fn plan_load_snapshot(&mut self) -> Option<EventPlan> {
         match self.pending_load.as_mut()? {
@@ -508,7 +516,8 @@ impl<C: Command, S: Space> Raft<C, S> {
                 let was_due = core::mem::take(is_due);
                 was_due.then_some(EventPlan::LoadSnapshot { snapshot: *snapshot })
             }
-            // After a restart during a refill, the node reads back the part that it has received.
+            // The node waits for a snapshot from a leader. If it has restarted during the transfer, it first
+            // reads back the part that it had received.
             PendingLoad::Requested if S::IS_ON_HEAP => self.plan_read_snapshot(),
             PendingLoad::Requested => None,
         }

@@ -32,7 +32,8 @@ const DISK_TIMEOUTS: u64 = 2;
 /// After a stall, a former leader lets this many election timeouts pass before it campaigns again.
 const ABSTENTIONS: u8 = 3;
 
-/// Repeated stalls double the wait for an acknowledgement and the abstentions, at most this many times.
+/// Each repeated stall doubles both the wait for an acknowledgement and the number of elections that the node
+/// skips, at most this many times.
 const MAX_DOUBLINGS: u8 = 6;
 
 /// A node whose entries did not reach a quorum refuses leadership transfers for this many minimum election
@@ -59,7 +60,8 @@ impl Backlog {
 pub(super) struct Stalls {
     /// How long the leader has waited for its disk since that disk became much slower than those of a quorum.
     disk_lag_micros: u64,
-    /// At the last heartbeat, the leader was waiting for such a slow disk.
+    /// At the last heartbeat, the leader had a write pending on a disk that is much slower than those of a
+    /// quorum.
     pub(super) waits_for_disk: bool,
     /// The leader has tried to transfer its leadership because of its disk.
     has_tried_transfer: bool,
@@ -109,13 +111,14 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.stalls.abstentions > 0
     }
 
-    /// Adds one heartbeat interval to the waits of a leader.
+    /// Counts one more heartbeat for each follower that lacks entries, and resets the count of the other
+    /// followers. Also counts the leader's wait for its own disk.
     pub(super) fn count_waits(&mut self) {
         let RoleState::Leader(leader) = &mut self.state else { return };
-        let last = self.log.last().index;
+        let last_index = self.log.last().index;
         for progress in leader.progress.iter_mut() {
-            let waited = progress.backlog.heartbeats.saturating_add(1);
-            progress.backlog.heartbeats = if progress.matched < last { waited } else { 0 };
+            let heartbeats = progress.backlog.heartbeats.saturating_add(1);
+            progress.backlog.heartbeats = if progress.matched < last_index { heartbeats } else { 0 };
         }
 
         if S::ADAPTIVE_TIMING {
@@ -123,11 +126,13 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
     }
 
+    /// Adds one heartbeat interval to the time for which this leader has waited for its disk, if that disk is
+    /// much slower than those of a quorum. Also starts writes that measure the disks.
     fn count_disk_wait(&mut self) {
         let RoleState::Leader(leader) = &self.state else { return };
         let is_disk_slow = self.quorum.is_met(self.faster_disks());
-        let last = self.log.last().index;
-        let misses_voter = !self.other_voters().difference(leader.active_peers()).is_empty();
+        let last_index = self.log.last().index;
+        let has_silent_voter = !self.other_voters().difference(leader.active_peers()).is_empty();
 
         self.stalls.waits_for_disk = is_disk_slow && self.timing.is_writing();
         if !is_disk_slow {
@@ -135,7 +140,10 @@ impl<C: Command, S: Space> Raft<C, S> {
         } else if self.stalls.waits_for_disk {
             // The followers' measurements may be old, and their disks may be just as slow by now.
             // Rule raft.stall.compare: A leader with a slow disk gives its followers an entry to write.
-            if self.stalls.disk_lag_micros == 0 && self.log.durable() == last && self.has_space_for_noop() {
+            if self.stalls.disk_lag_micros == 0
+                && self.log.durable() == last_index
+                && self.has_space_for_noop()
+            {
                 self.append_entry(Content::Noop);
             }
             self.stalls.disk_lag_micros += self.config.heartbeat_interval_micros();
@@ -143,7 +151,7 @@ impl<C: Command, S: Space> Raft<C, S> {
 
         // With a voter missing, the next commit may need the leader's own disk.
         // Rule raft.stall.probe: An idle leader that misses a voter tests its disk.
-        if misses_voter && self.config.saves_idle_commit && self.timing.is_disk_idle(self.now) {
+        if has_silent_voter && self.config.saves_idle_commit && self.timing.is_disk_idle(self.now) {
             self.probe_disk();
         }
     }
@@ -166,42 +174,45 @@ impl<C: Command, S: Space> Raft<C, S> {
             !S::ADAPTIVE_TIMING || self.stalls.disk_lag_micros < timeout_micros.saturating_mul(DISK_TIMEOUTS);
         // Rule raft.leader.quorum: A leader does not continue without a quorum that stores its entries
         // (thesis 6.2).
-        let has_quorum =
+        let has_working_quorum =
             !self.config.check_quorum || self.has_working_quorum(&|peer| self.max_wait_micros(peer));
-        if is_disk_working && has_quorum {
+        if is_disk_working && has_working_quorum {
             return;
         }
-        let hears_quorum = self.quorum.is_met(self.quorum.all_voters().difference(leader.silent_voters()));
+        let is_quorum_reachable =
+            self.quorum.is_met(self.quorum.all_voters().difference(leader.silent_voters()));
 
         // If only the disk has failed, a transfer spares the followers their election timeout.
-        if S::LEADERSHIP_TRANSFER && has_quorum && !self.stalls.has_tried_transfer {
+        if S::LEADERSHIP_TRANSFER && has_working_quorum && !self.stalls.has_tried_transfer {
             self.stalls.has_tried_transfer = true;
             self.transfer_to_any(self.now, self.faster_disks());
         }
-        if has_quorum && self.is_transferring() {
+        if has_working_quorum && self.is_transferring() {
             return;
         }
 
         self.become_follower(self.term, None);
-        if !hears_quorum {
+        if !is_quorum_reachable {
             return;
         }
 
         self.abstain_after_stall();
-        // The next leader can see a slow disk in the heartbeat replies, but not a link that drops entries.
+        // The next leader might transfer the leadership back. It can detect a slow disk from the heartbeat
+        // replies, but not a link that drops entries.
         // Rule raft.stall.refuse: A node whose entries did not reach a quorum refuses to take over.
-        if S::LEADERSHIP_TRANSFER && !has_quorum {
+        if S::LEADERSHIP_TRANSFER && !has_working_quorum {
             self.resigned_until = self.now.after_micros(self.shortest_timeouts_micros(REFUSAL_TIMEOUTS));
         }
     }
 
-    /// Lets the other nodes win the next elections. This node has the longest log, and would often win again.
+    /// Makes a leader that has stalled skip the next elections, twice as many for each repeated stall. This
+    /// node has the longest log, and would otherwise often win again.
     fn abstain_after_stall(&mut self) {
-        let count = self.stalls.count_at(self.commit_index);
+        let earlier_stalls = self.stalls.count_at(self.commit_index);
         // Rule raft.stall.abstain: A leader that has stalled does not campaign in the next elections.
-        self.stalls.abstentions = ABSTENTIONS << count;
+        self.stalls.abstentions = ABSTENTIONS << earlier_stalls;
         self.stalls.commit = self.commit_index;
-        self.stalls.count = MAX_DOUBLINGS.min(count + 1);
+        self.stalls.count = MAX_DOUBLINGS.min(earlier_stalls + 1);
     }
 
     /// Returns true if a quorum answers this leader, and acknowledges entries in time. `max_wait_micros`
@@ -222,7 +233,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.quorum.is_met(working)
     }
 
-    /// The time for which this leader waits for the next acknowledgement of a follower.
+    /// The time for which this leader waits for the next acknowledgement of a follower. It adds up a fixed
+    /// number of election timeouts, the follower's own timeout, the time to send the largest message over a
+    /// narrow link, and two of the leader's syncs.
     fn max_wait_micros(&self, peer: usize) -> u64 {
         let RoleState::Leader(leader) = &self.state else { return 0 };
 
@@ -246,20 +259,20 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// The other voters whose disks are much faster than this leader's.
     fn faster_disks(&self) -> NodeSet {
         let RoleState::Leader(leader) = &self.state else { return NodeSet::EMPTY };
-        let own_micros = self.sync_micros();
+        let own_sync_micros = self.sync_micros();
 
-        let mut faster = self.other_voters();
+        let mut faster_voters = self.other_voters();
         for (peer, progress) in leader.progress.iter().enumerate() {
             // Rule raft.stall.silent: A silent voter counts as having a fast disk.
             // The voter may seem silent only because the leader's own disk hangs.
             let is_silent = leader.silent_voters().contains(peer);
             let sync_micros = if is_silent { 0 } else { progress.sync_micros };
             // Rule raft.disk.equal: A leader does not hand over to disks that are as slow as its own.
-            if !is_much_slower(own_micros, sync_micros) {
-                faster.remove(peer);
+            if !is_much_slower(own_sync_micros, sync_micros) {
+                faster_voters.remove(peer);
             }
         }
-        faster
+        faster_voters
     }
 
     fn shortest_timeouts_micros(&self, count: u64) -> u64 {

@@ -6,8 +6,8 @@
 //! round trip. Without a leader nobody measures the network, so a failed election doubles the timeout.
 //!
 //! A sample is *old* after the longest election timeout. An old sync does not count. A round trip becomes old
-//! only in a quiescent group. It then does not delay the election that follows when the leader's node goes
-//! silent.
+//! only in a quiescent group. If the leader's node then goes silent, the old round trip does not delay the
+//! election.
 //!
 //! All of this decides when a node acts, and never what it may do, so safety does not depend on it. Without
 //! [`Space::ADAPTIVE_TIMING`], only a node's own elections lengthen its timeout, and following a leader
@@ -72,7 +72,7 @@ impl Timing {
         self.last_sync_micros = micros_between(issued_at, now);
         self.synced_at = now;
 
-        // The disk is timed for as long as any write is pending.
+        // If a later write is still pending, that write is timed next, so that a hung disk is always noticed.
         let (latest_epoch, _) = self.latest_write;
         self.timed_write = if ledger.is_durable(latest_epoch) { None } else { Some(self.latest_write) };
     }
@@ -184,14 +184,15 @@ impl<C: Command, S: Space> Raft<C, S> {
         }
         let RoleState::Leader(leader) = &self.state else { return };
 
-        // With `Reverse`, the highest value that a quorum reaches is the round trip of the nearest quorum.
-        let round_trip = |peer: usize| {
+        // `Reverse` inverts the order, so `highest_agreed` returns the shortest round trip within which a
+        // quorum replies.
+        let round_trip_of = |peer: usize| {
             let micros = leader.progress.get(peer)?.round_trip_micros;
-            let is_known = peer == self.me || (micros > 0 && leader.active_peers().contains(peer));
-            is_known.then_some(Reverse(micros))
+            let is_measured = peer == self.me || (micros > 0 && leader.active_peers().contains(peer));
+            is_measured.then_some(Reverse(micros))
         };
         // Rule raft.timeout.quorum: The nearest quorum sets the round trip, and not the farthest voter.
-        let measured = self.quorum.highest_agreed(round_trip).map(|Reverse(micros)| micros);
+        let measured = self.quorum.highest_agreed(round_trip_of).map(|Reverse(micros)| micros);
 
         // The estimate stays unchanged until a quorum has answered a heartbeat.
         if let Some(measured) = measured {
@@ -207,6 +208,7 @@ impl<C: Command, S: Space> Raft<C, S> {
 
         let measured = measured.unwrap_or(0);
         let current_timeout = self.timeout_micros_for(self.timing.round_trip_micros, 0);
+        // The timeout counts as shrinking while it exceeds the timeout for 125% of the measured round trip.
         let ample_timeout = self.timeout_micros_for(measured.saturating_add(measured / 4), 0);
         self.timing.is_shrinking = current_timeout > ample_timeout;
         self.update_timeout();

@@ -39,16 +39,16 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// [`Space::LEADERSHIP_TRANSFER`].
     pub fn transfer_leadership(&mut self, now: Instant, to: NodeId) -> bool {
         self.advance_clock(now);
-        let Some(to) = self.peer_index(to) else { return false };
-        // If the transfer fails, the leader has to append an empty entry.
+        let Some(peer) = self.peer_index(to) else { return false };
+        // The log needs space for the empty entry that the leader appends if the transfer fails.
         if !self.has_space_for_noop() {
             return false;
         }
-        let is_stable_voter = self.quorum.has_voter(to)
+        let is_stable_voter = self.quorum.has_voter(peer)
             // Rule raft.transfer.members: Leadership is not transferred during a membership change.
             && !self.is_changing_members();
         let RoleState::Leader(leader) = &mut self.state else { return false };
-        let Some(target) = leader.progress.get(to) else { return false };
+        let Some(target) = leader.progress.get(peer) else { return false };
 
         let has_resigned = self.now < self.resigned_until;
         // Rule raft.disk.target: Unless it has resigned, a leader does not hand over to a node whose disk is
@@ -58,20 +58,20 @@ impl<C: Command, S: Space> Raft<C, S> {
         let is_ready = matches!(target.state, ProgressState::Replicate)
             && (!is_target_slow || target.matched == self.log.last().index);
         let can_start = S::LEADERSHIP_TRANSFER
-            && to != self.me
+            && peer != self.me
             && is_ready
             && is_stable_voter
             && leader.transfer == Transfer::Inactive;
 
         if can_start && is_target_slow {
-            // The target's disk may have recovered since its last write. An empty entry measures the disk
-            // again, for the next attempt.
-            leader.refusals.insert(to);
+            // The transfer does not start, but the target's disk may have recovered since its last write. An
+            // empty entry measures the disk again, for the next attempt.
+            leader.refusals.insert(peer);
             self.append_entry(Content::Noop);
         } else if can_start {
-            leader.transfer = Transfer::CatchingUp { to };
-            self.restart_transfer_timer(to);
-            self.peers_due.insert(to);
+            leader.transfer = Transfer::CatchingUp { to: peer };
+            self.restart_transfer_timer(peer);
+            self.peers_due.insert(peer);
             // Rule raft.notice.transfer: A leader that hands over announces its commits at once, instead of
             // leaving that to its successor.
             self.announce_commit(self.other_peers(), self.log.last().index);
@@ -112,10 +112,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         voters.intersection(self.other_voters()).difference(leader.refusals)
     }
 
-    /// Transfers the leadership to the most up-to-date of these voters. Silent voters are skipped.
-    pub(super) fn transfer_to_any(&mut self, now: Instant, among: NodeSet) {
+    /// Transfers the leadership to the most up-to-date voter among `candidates`. Skips voters that are
+    /// silent, have refused to take over, or do not accept entries.
+    pub(super) fn transfer_to_any(&mut self, now: Instant, candidates: NodeSet) {
         let RoleState::Leader(leader) = &self.state else { return };
-        let eligible = among.difference(leader.silent_voters()).intersection(self.successors());
+        let eligible = candidates.difference(leader.silent_voters()).intersection(self.successors());
 
         let mut target = None;
         let mut highest_matched = Index::default();

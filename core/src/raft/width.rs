@@ -8,7 +8,8 @@ use super::{Message, Raft};
 use crate::id::Word;
 use crate::{Command, NodeId, Position, Space};
 
-/// Returns true if a node may hold this ID, term or index.
+/// Returns true if this ID, term or index fits into `NUMBER_BITS` bits. With fewer than 64 bits, the maximum
+/// value is excluded, so that the next number can still be represented.
 #[inline(always)]
 pub(super) const fn fits<S: Space>(number: u64) -> bool {
     const { assert!(S::NUMBER_BITS >= 8, "`NUMBER_BITS` is less than 8") };
@@ -16,16 +17,17 @@ pub(super) const fn fits<S: Space>(number: u64) -> bool {
     S::NUMBER_BITS == u64::BITS || number < u64::MAX >> (u64::BITS - S::NUMBER_BITS)
 }
 
-/// Returns true if all numbers that a node would store from this message fit. The node only compares the
-/// other numbers, and computes the indexes of entries itself.
+/// Returns true if the numbers that a node would store from this message fit into `NUMBER_BITS` bits: the
+/// sender, the term, and the last index of a snapshot. The node only compares the other numbers, and computes
+/// the indexes of entries itself.
 #[inline(always)]
 pub(super) const fn message_fits<C, S: Space>(from: NodeId, message: &Message<'_, C>) -> bool {
-    let base = if let Message::InstallSnapshot { snapshot, .. } = message {
+    let snapshot_end = if let Message::InstallSnapshot { snapshot, .. } = message {
         snapshot.last_included
     } else {
         Position::ORIGIN
     };
-    fits::<S>(from.get()) && fits::<S>(message.term().get()) && fits::<S>(base.index.get())
+    fits::<S>(from.get()) && fits::<S>(message.term().get()) && fits::<S>(snapshot_end.index.get())
 }
 
 impl<C: Command, S: Space> Raft<C, S> {
@@ -36,7 +38,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         !self.has_indexes(S::WINDOW) || !fits::<S>(self.term.next().get())
     }
 
-    /// Returns true if this many further entries can have an index.
+    /// Returns true if the indexes of `count` more entries fit into `NUMBER_BITS` bits.
     #[inline(always)]
     pub(super) const fn has_indexes(&self, count: usize) -> bool {
         fits::<S>(self.log.last().index.get().saturating_add(count as u64))
