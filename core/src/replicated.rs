@@ -97,9 +97,9 @@ struct Route {
 /// A read index that Raft has confirmed (thesis 6.4).
 #[derive(Clone, Copy, Debug, Default)]
 struct ConfirmedRead {
-    /// The last read that the index serves.
+    /// The latest read that may be answered at `index`.
     through: ReadTicket,
-    /// The state must include this entry before it answers those reads.
+    /// The node must apply this entry before it answers the reads up to `through`.
     index: Index,
 }
 
@@ -110,7 +110,7 @@ enum Pace {
     Free,
     /// One more entry.
     One,
-    /// None, until the driver allows the next one.
+    /// No entry, until the driver allows the next one.
     Paused,
 }
 
@@ -178,7 +178,7 @@ enum Pace {
 /// # Ok::<(), quorate::RestoreError>(())
 /// ```
 #[derive(Debug)]
-// Small fields come first: see `Raft`.
+// Small fields come first: a chip reaches only the first kilobytes of a struct with a single instruction.
 #[repr(C)]
 pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, const REPLIES: usize = 64> {
     rng: Rng,
@@ -204,7 +204,7 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     // Requests of this node.
     last_ticket: u64,
     own_session: OwnSession,
-    /// The number of the latest command in that session.
+    /// The sequence number of the latest command in this node's own session.
     own_sequence: Sequence,
     /// This node has the replies to its commands up to this number.
     own_acknowledged: Sequence,
@@ -224,8 +224,8 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     pending_flush: Option<(NodeId, u64)>,
     /// The latest time that this node has assigned as leader.
     last_stamp: Timestamp,
-    /// The last entry that this node appended is no tick. That entry may have set a deadline that is due at
-    /// once.
+    /// The last entry that this node appended is not a tick. Such an entry may have set a deadline that has
+    /// already passed, and that needs another tick.
     ends_with_command: bool,
     /// The driver is writing a snapshot: it has reported neither success nor failure.
     is_writing_snapshot: bool,
@@ -311,7 +311,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.outdated_followers()
     }
 
-    /// Returns true if this node has met a history that contradicts its own: see [`Raft::has_diverged`].
+    /// Returns true if a leader has contradicted a committed entry of this node: see [`Raft::has_diverged`].
     pub const fn has_diverged(&self) -> bool {
         self.raft.has_diverged()
     }
@@ -385,7 +385,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.own_sequence.get() - self.own_acknowledged.get()
     }
 
-    /// Checks what holds between any two calls, whatever peers and disks contain. Takes constant time.
+    /// Asserts the invariants that hold between any two calls, whatever peers send and disks contain. Takes
+    /// constant time.
     fn assert_invariants(&self) {
         assert!(self.applied.index <= self.commit_index, "only committed entries are applied");
         assert!(self.commit_index <= self.raft.last_applied(), "Raft delivers an entry before it is applied");
@@ -480,8 +481,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
             Input::Message { .. } => {}
             Input::Saved(receipt) => self.raft.handle(now, Input::Saved(receipt)),
             Input::Wake => {
-                // A leader whose full log waits for a snapshot saves no records. It needs a probe to notice
-                // that its disk hangs.
+                // A leader whose log is full saves no records until its snapshot is written. So it writes a
+                // small record, to notice if its disk hangs.
                 let is_blocked_leader = S::ADAPTIVE_TIMING
                     && self.is_writing_snapshot
                     && self.is_leader()
@@ -505,12 +506,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
     fn deadline(&self) -> Option<Instant> {
         let mut earliest = self.raft.next_deadline();
         if Self::DEFERS
-            && let Some(until) = self.deferral_deadline()
+            && let Some(deferral_end) = self.deferral_deadline()
         {
-            earliest = earliest.min(until);
+            earliest = earliest.min(deferral_end);
         }
 
-        let tick = self.next_tick().map(|time| self.clock.instant_at(time));
+        let next_tick_at = self.next_tick().map(|time| self.clock.instant_at(time));
         let command_timeout = self
             .pending_commands
             .oldest_awaited()
@@ -521,7 +522,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Mach
         let change_timeout =
             pending_change.map(|change| change.requested_at.after(self.limits.request_timeout));
 
-        let deadlines = [tick, command_timeout, query_timeout, change_timeout, self.delivery_deadline()];
+        let deadlines =
+            [next_tick_at, command_timeout, query_timeout, change_timeout, self.delivery_deadline()];
         for deadline in &deadlines {
             earliest = deadline.map_or(earliest, |deadline| deadline.min(earliest));
         }

@@ -22,6 +22,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
     }
 
+    /// Checks that this node has capacity for a command, and that the command's version, size and encoding
+    /// are acceptable. If encodings are checked, replaces the command by its decoded copy.
     fn admit_command(&self, command: &mut A::Command) -> Result<(), Reason> {
         if !S::FORWARDING {
             return Err(Reason::Unsupported);
@@ -42,6 +44,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if command_bytes > limit_bytes {
             return Err(Reason::TooLarge { limit_bytes });
         }
+        // The log is full, and stays full because the state cannot be written as a snapshot.
         if let Some((_, refused)) = self.last_refused_snapshot()
             && !self.raft.accepts_command(command_bytes + ENVELOPE_BYTES)
         {
@@ -71,14 +74,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// Returns true if more than a quarter of the capacity for this kind of request is free.
     #[cfg(feature = "alloc")]
     pub(crate) fn has_spare_capacity(&self, request: &Request<A>) -> bool {
-        let is_spare = |in_use: u64, capacity: u64| in_use < capacity - capacity / 4;
+        let has_free_quarter = |in_use: u64, capacity: u64| in_use < capacity - capacity / 4;
         if let Request::Query(_) = request {
-            return is_spare(self.pending_queries.len() as u64, S::REQUESTS as u64);
+            return has_free_quarter(self.pending_queries.len() as u64, S::REQUESTS as u64);
         }
 
-        is_spare(self.own_in_flight(), REPLIES as u64)
-            && is_spare(self.pending_commands.len() as u64, S::REQUESTS as u64)
-            && is_spare(self.pending_commands.size_bytes(), self.raft.config().window_bytes)
+        has_free_quarter(self.own_in_flight(), REPLIES as u64)
+            && has_free_quarter(self.pending_commands.len() as u64, S::REQUESTS as u64)
+            && has_free_quarter(self.pending_commands.size_bytes(), self.raft.config().window_bytes)
     }
 
     pub(super) fn next_ticket(&mut self) -> Ticket {
@@ -125,12 +128,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         ticket
     }
 
+    /// Queues the operation that opens a new session for this node, under a random client ID.
     fn open_session(&mut self) {
         let client_id = self.rng.next();
         self.own_session = OwnSession::Opening(client_id);
         self.own_sequence = Sequence::default();
         self.own_acknowledged = Sequence::default();
-        self.pending_commands.push(self.now, None, LogOperation::OpenSession { client_id });
+        let ticket = None; // No caller waits for this operation.
+        self.pending_commands.push(self.now, ticket, LogOperation::OpenSession { client_id });
     }
 
     /// Expires the oldest request that has exceeded its timeout, and returns its ticket.
@@ -139,10 +144,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         let timeout_micros = crate::time::duration_to_micros(self.limits.request_timeout);
         let expired_before = Instant::from_micros(self.now.as_micros().checked_sub(timeout_micros)?);
 
-        if let Some((at, requested_at)) = self.pending_commands.oldest_awaited()
+        if let Some((position, requested_at)) = self.pending_commands.oldest_awaited()
             && requested_at <= expired_before
         {
-            return self.pending_commands.expire(at);
+            return self.pending_commands.expire(position);
         }
         if S::READS && self.pending_queries.get(0)?.requested_at <= expired_before {
             return self.pending_queries.pop_front().map(|query| query.ticket);

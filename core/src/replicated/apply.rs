@@ -19,11 +19,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if S::IS_ON_HEAP && self.pace == Pace::Paused {
             return false;
         }
-        let Some((position, content)) = self.next_entry() else { return false };
+        let Some((position, stamped_operation)) = self.next_entry() else { return false };
 
-        let new_version = match content {
+        let new_version = match stamped_operation {
             Some(StampedOperation { operation: LogOperation::Upgrade { version }, .. }) => version,
-            Some(_) | None => 0,
+            Some(_) | None => 0, // The entry is not an upgrade.
         };
         // Rule replicated.upgrade.outdated: A release applies nothing under a version that it does not know.
         if new_version > A::VERSION {
@@ -35,20 +35,20 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             self.pace = Pace::Paused;
         }
         self.applied = position;
-        let stamp = content.as_ref().map(|stamped| stamped.time);
+        let stamp = stamped_operation.as_ref().map(|stamped| stamped.time);
         let time = self.clock.on_applied(position.term, stamp, self.now);
 
-        if let Some(StampedOperation { wall_time, operation, .. }) = &content {
+        if let Some(StampedOperation { wall_time, operation, .. }) = &stamped_operation {
             let wall_time = S::Profile::from_logged(*wall_time);
-            let mut entry = EntryMeta { wall_time, ..EntryMeta::new(position.index, time) };
-            self.migrate(entry, new_version);
-            entry.version = self.version();
+            let mut meta = EntryMeta { wall_time, ..EntryMeta::new(position.index, time) };
+            self.migrate(meta, new_version);
+            meta.version = self.version();
 
-            self.application.tick(entry);
-            self.apply(entry, operation);
+            self.application.tick(meta);
+            self.apply(meta, operation);
 
-            // The events are dropped, because nobody watches this application. Only a `Replica` has watchers,
-            // and a `Replica` applies its commands outside this machine.
+            // The application's events are dropped, because this machine has no watchers. Only a `Replica`
+            // has watchers, and it applies its commands outside this machine.
             #[cfg(feature = "alloc")]
             drop(self.application.take_events());
         }
@@ -57,7 +57,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         true
     }
 
-    /// The next committed entry that is not applied: its position, and its operation unless it is empty.
+    /// The position of the next committed entry to apply, and its operation. An entry that Raft has appended
+    /// for its own purposes has no operation.
     fn next_entry(&self) -> Option<(Position, Option<Stamped<A, S>>)> {
         if self.applied.index >= self.commit_index {
             return None;
@@ -72,6 +73,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         Some((Position { term: entry.term, index }, content))
     }
 
+    /// Executes the operation of a committed entry: opens a session, or executes a command unless it is a
+    /// duplicate.
     fn apply(&mut self, entry: EntryMeta, operation: &LogOperation<A::Command>) {
         match operation {
             LogOperation::OpenSession { client_id } if S::FORWARDING => {
@@ -100,7 +103,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             }
             // The tick and the migrations have run already.
             LogOperation::Tick | LogOperation::Upgrade { .. } => {}
-            // These belong to the other profile, so no leader of this cluster appends them.
+            // These operations belong to a profile that this cluster does not use, so no leader appends them.
             LogOperation::OpenSession { .. } | LogOperation::Apply { .. } | LogOperation::Call { .. } => {}
         }
     }
@@ -110,6 +113,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         matches!(self.sessions.deduplicate(operation), Dedup::Executed(_))
     }
 
+    /// Adopts a newly opened session if this node has requested it, so that the pending commands can be sent.
     fn on_session_opened(&mut self, client_id: u64, session: SessionId) {
         if self.own_session != OwnSession::Opening(client_id) {
             return;
@@ -132,7 +136,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
     }
 
-    /// Completes the oldest command in flight, unless the reply belongs to a late copy of an earlier one.
+    /// Completes the oldest command in flight with the `cached` reply. Does nothing if `sequence` belongs to
+    /// another command, such as a late duplicate of a completed one.
     fn complete_command(&mut self, sequence: Sequence, cached: CachedReply<A::Reply>) {
         let is_oldest = self.own_in_flight() > 0 && sequence == self.own_acknowledged.next();
         if !is_oldest {
@@ -141,8 +146,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
         let outcome = match cached.reply {
             Some(reply) => CommandOutcome::Applied { reply, index: cached.index, time: cached.time },
-            // The entry has no command. Either the request has expired, and then no caller waits any more, or
-            // the leader found the command too large.
+            // The entry has no command, because the leader found the command too large, or because the
+            // request has expired. After an expiry, no caller waits for this outcome.
             None => CommandOutcome::Failed(Failure::TooLarge),
         };
         self.pending_commands.complete_oldest(Some(outcome));
@@ -151,19 +156,20 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// Forgets the node's own session if it was evicted while idle, so that the next command opens a new one.
-    /// In the evicted session, that command would fail with an unknown outcome.
+    /// A command that was sent in the evicted session would fail with an unknown outcome.
     fn forget_evicted_session(&mut self) {
         // Rule session.evicted: Restarts of other nodes leave no command of an idle node in doubt.
-        if let OwnSession::Open(own) = self.own_session
+        if let OwnSession::Open(session) = self.own_session
             && self.own_in_flight() == 0
-            && !self.sessions.contains(own)
+            && !self.sessions.contains(session)
         {
             self.own_session = OwnSession::Absent;
         }
     }
 
-    /// The node's own session was evicted, and its cached replies with it. So the node cannot tell whether
-    /// its commands in flight were executed, and must not send them again in a new session.
+    /// Fails all commands in flight, because this node's session was evicted together with its cached
+    /// replies. The node cannot tell whether those commands were executed, so it must not send them again in
+    /// a new session.
     fn on_own_session_expired(&mut self) {
         for _ in 0..self.own_in_flight() {
             self.pending_commands.complete_oldest(Some(CommandOutcome::Failed(Failure::SessionExpired)));
@@ -209,8 +215,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.applied.index
     }
 
-    /// The commands that this node has in memory and has not applied, the latest first. They may never
-    /// commit. After a restart, these are all commands after the snapshot until a leader is known.
+    /// The unapplied commands that this node has in memory, newest first. They may never commit. After a
+    /// restart, these are all commands after the snapshot until a leader is known.
     pub fn unapplied(&self) -> impl Iterator<Item = &A::Command> {
         self.raft.unapplied().filter_map(|entry| entry.operation.command())
     }

@@ -4,14 +4,16 @@ use super::{LogOperation, Reason, Replicated};
 use crate::{Application, EntryMeta, Index, Instant, Space, codec};
 use serde::{Deserialize, Serialize};
 
-/// Identifies a command of a client that has one in flight at a time, and repeats it until it has the reply.
+/// Identifies a command of a client. The client has one command in flight at a time, and repeats that command
+/// until it receives the reply.
 ///
-/// A call takes effect at most once, and never after a later call of its client. That holds for ever,
-/// although only the last `SESSIONS` clients have a session. The first call of a client opens one.
+/// A call takes effect at most once, and never after a later call of its client. This guarantee never
+/// expires, although only the last `SESSIONS` clients have a session. The first call of a client opens its
+/// session.
 ///
-/// The index `since` makes that possible. If the call was applied, its session was used after that index.
-/// Sessions are evicted in the order of their last use. So a call without a session is new, provided that no
-/// evicted session was used after `since`.
+/// The index `since` lets a node detect duplicates without a session. If the call was applied, its session
+/// was used after `since`. Sessions are evicted in the order of their last use. So a call without a session
+/// is new, provided that no evicted session was used after `since`.
 ///
 /// Calls replace [`Request`](super::Request)s for commands in the [`Compact`](crate::space::Compact) profile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,8 +23,8 @@ pub struct Call {
     /// Greater than 0, and greater than the numbers of the client's earlier calls. A client that has lost
     /// count starts at a random number.
     pub number: u64,
-    /// An index up to which the call is known to have had no effect: one that a node had applied before the
-    /// client first sent the call, or one at which the call was [new](CallStatus::New).
+    /// An index up to which the call is known to have had no effect. Use an index that a node had applied
+    /// before the client first sent the call, or an index at which the call was [new](CallStatus::New).
     pub since: Index,
 }
 
@@ -50,8 +52,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.is_waiting_for_snapshot_transfer() || (self.is_log_nearly_full() && !self.is_exhausted())
     }
 
-    /// Appends a call to the log. No event follows: its [status](Self::call_status) changes, unless this node
-    /// loses its leadership. The caller checks that the command [decodes](codec::round_trip).
+    /// Appends a call to the log. No event reports the outcome. Instead, the [status](Self::call_status) of
+    /// the call changes when it is applied, which may never happen if this node loses its leadership. The
+    /// caller checks that the command [decodes](codec::round_trip).
     ///
     /// # Errors
     /// The command is too large, the indexes are exhausted, or this node is busy: it

@@ -13,17 +13,21 @@ use crate::{Application, Space};
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Replicated<A, S, SESSIONS, REPLIES>
 {
-    /// Returns true if the next command has to wait. The next chunk or heartbeat repeats the check.
+    /// Returns true if the next command has to wait, so that a follower's snapshot transfer can keep up with
+    /// the log. The next chunk or heartbeat repeats the check.
     pub(super) fn is_waiting_for_snapshot_transfer(&self) -> bool {
         self.is_paced(0)
     }
 
-    /// Returns true if the next tick has to wait. A tick leaves one slot to commands, which advance the time
-    /// as well.
+    /// Returns true if the next tick has to wait for a follower's snapshot transfer. Ticks stop one entry
+    /// earlier than commands, because a command also advances cluster time.
     pub(super) fn is_tick_waiting_for_snapshot_transfer(&self) -> bool {
         self.is_paced(1)
     }
 
+    /// Returns true if the leader delays new entries, because its log, with `reserved_entries` more, is
+    /// growing faster than a follower receives a snapshot. A pause lasts at most a quarter of the request
+    /// timeout.
     fn is_paced(&self, reserved_entries: usize) -> bool {
         if !S::PACING {
             return false;

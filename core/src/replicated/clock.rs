@@ -26,9 +26,11 @@ pub(super) struct ClusterClock {
     /// The time of the last applied entry.
     applied: Timestamp,
     anchor: Anchor,
-    /// The term in which this node leads and keeps its anchor.
+    /// The current term, if this node leads and has applied its first entry. Applied entries then do not move
+    /// the anchor back.
     leading_term: Option<Term>,
-    /// The local time of the last message from a leader. A leader counts the replies of its followers.
+    /// The local time at which this node last saw that a leader was alive. On a leader, that is the last
+    /// heartbeat reply.
     heard_at: Instant,
 }
 
@@ -69,26 +71,27 @@ impl ClusterClock {
         self.heard_at = now;
     }
 
-    /// The cluster time at the last sign of a leader. `None` if the last applied entry has reached that time.
+    /// The estimated cluster time at which a leader was last known to be alive. `None` if the last applied
+    /// entry has already reached that time.
     pub(super) fn unlogged_time(&self) -> Option<Timestamp> {
         Some(self.estimate(self.heard_at)).filter(|time| *time > self.applied)
     }
 
     /// Processes the timestamp of an applied entry. Returns the time at which the entry is applied.
     pub(super) fn on_applied(&mut self, term: Term, stamp: Option<Timestamp>, now: Instant) -> Timestamp {
-        let before = self.applied;
+        let previous = self.applied;
         // Rule clock.monotonic: Replicated time never goes back.
         self.applied = self.applied.max(stamp.unwrap_or_default());
-        assert!(self.applied >= before, "replicated time never goes back");
+        assert!(self.applied >= previous, "replicated time never goes back");
 
-        if self.leading_term.is_some_and(|leading| leading != term) {
+        if self.leading_term.is_some_and(|leading_term| leading_term != term) {
             self.leading_term = None;
         }
 
         // Rule clock.leader: The entries of a leader do not slow its own clock.
         let is_follower = self.leading_term.is_none();
-        // An entry can be ahead of this leader's clock: the first tick adds the time that passed under the
-        // previous leader.
+        // An entry can be ahead of this leader's estimate, because the leader's first tick adds the time that
+        // passed under the previous leader.
         let is_ahead = self.applied > self.anchor.time.after(now.since(self.anchor.at));
         // Rule clock.unstamped: An entry without a timestamp does not discard the time since the last one.
         if stamp.is_some() && (is_follower || is_ahead) {
@@ -98,15 +101,22 @@ impl ClusterClock {
         self.applied
     }
 
-    /// Updates the role of this node. `first` is the index of its first entry as leader.
-    pub(super) fn on_role(&mut self, term: Term, first: Option<Index>, applied: Index, now: Instant) {
+    /// Starts cluster time once this node leads and has applied its first entry, and stops it otherwise.
+    /// `first_index` is the index of that entry, or `None` if this node does not lead.
+    pub(super) fn on_role(
+        &mut self,
+        term: Term,
+        first_index: Option<Index>,
+        applied_index: Index,
+        now: Instant,
+    ) {
         // Rule clock.new-leader: A new leader advances the clock only after it applies its first entry.
-        let leads = first.is_some_and(|first| first <= applied);
+        let is_established_leader = first_index.is_some_and(|first| first <= applied_index);
         // Rule clock.start: The clock of a new leader starts at the time of the last applied entry.
-        if leads && self.leading_term != Some(term) {
+        if is_established_leader && self.leading_term != Some(term) {
             self.anchor = Anchor { time: self.applied, at: now };
         }
-        self.leading_term = leads.then_some(term);
+        self.leading_term = is_established_leader.then_some(term);
     }
 }
 

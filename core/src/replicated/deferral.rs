@@ -9,7 +9,7 @@ use crate::space::{HeapOnly, Window};
 use crate::{Application, Instant, Space};
 use core::fmt::Debug;
 
-/// The maximum number of deferred commands. That many are worth a sync of their own.
+/// The maximum number of deferred commands. A batch of this size justifies a sync of its own.
 const MAX_DEFERRED: usize = 16;
 
 /// The commands that a leader has deferred.
@@ -17,7 +17,8 @@ const MAX_DEFERRED: usize = 16;
 pub(super) struct Deferred<C: Debug, S: Space> {
     /// Oldest first.
     queue: S::Queue<LogOperation<C>, MAX_DEFERRED>,
-    /// The end of the wait. `None` if the commands only wait for space in the log.
+    /// The time at which the leader appends the deferred commands at the latest. `None` if the commands only
+    /// wait for space in the log.
     until: Option<Instant>,
 }
 
@@ -30,7 +31,7 @@ impl<C: Debug, S: Space> Default for Deferred<C, S> {
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Replicated<A, S, SESSIONS, REPLIES>
 {
-    /// True if the application defers commands. For any other, the compiler omits this module.
+    /// True if the application defers commands. If false, the compiler omits the code of this module.
     pub(super) const DEFERS: bool = S::IS_ON_HEAP && !A::MAX_DEFERRAL.is_zero();
 
     /// Appends an operation of a session to the leader's log, now or soon. Returns whether there was space.
@@ -80,8 +81,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// Appends the deferred commands if an applied entry has made one of them urgent.
     pub(super) fn propose_urgent(&mut self) {
-        let can_all_wait =
-            (0..MAX_DEFERRED).map_while(|at| self.deferred(at)).all(|operation| self.can_wait(operation));
+        let can_all_wait = (0..MAX_DEFERRED)
+            .map_while(|position| self.deferred(position))
+            .all(|operation| self.can_wait(operation));
         if !can_all_wait {
             self.propose_deferred();
         }
@@ -91,11 +93,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.deferred.get()?.until
     }
 
-    pub(super) fn deferred(&self, at: usize) -> Option<&LogOperation<A::Command>> {
+    pub(super) fn deferred(&self, position: usize) -> Option<&LogOperation<A::Command>> {
         if !Self::DEFERS {
             return None;
         }
-        self.deferred.get()?.queue.get(at)
+        self.deferred.get()?.queue.get(position)
     }
 
     fn can_wait(&self, operation: &LogOperation<A::Command>) -> bool {

@@ -33,9 +33,9 @@ const LATEST: u64 = (1 << 53) / ENTRIES_PER_SECOND;
 
 /// The time of day at which a new cluster is bootstrapped from old data. Both times count from 1970.
 ///
-/// Several clusters may be restored from the same data, and the data do not show that. So only the clock
-/// orders these clusters. A clock that is behind the data is refused. A clock that is ahead of the data, but
-/// behind an earlier restore, goes unnoticed.
+/// Several clusters may be restored from the same data, and the data do not show that. So only the clock can
+/// tell which of those clusters is the later one. A clock that is behind the data is refused. A clock that is
+/// ahead of the data, but behind an earlier restore, goes unnoticed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WallClock {
     /// The reading of this machine's clock.
@@ -57,25 +57,26 @@ impl WallClock {
             return Err(WrongClock::NotSet);
         }
 
-        let fraction = u64::from(self.now.subsec_nanos()) * ENTRIES_PER_SECOND / 1_000_000_000;
+        let subsec_entries = u64::from(self.now.subsec_nanos()) * ENTRIES_PER_SECOND / 1_000_000_000;
         // Rule recover.indexes: The clock alone gives the index, so that no log gets ahead of a later
         // restore.
-        let index = Index::new(self.now.as_secs() * ENTRIES_PER_SECOND + fraction);
+        let index = Index::new(self.now.as_secs() * ENTRIES_PER_SECOND + subsec_entries);
 
         // Rule recover.clock: A clock that is behind the data bootstraps no cluster.
         if index <= last || self.now < self.written_at {
-            let written = self.written_at.as_secs().max(last.get() / ENTRIES_PER_SECOND);
+            let data_time_seconds = self.written_at.as_secs().max(last.get() / ENTRIES_PER_SECOND);
             return Err(WrongClock::Behind {
-                seconds: written.saturating_sub(self.now.as_secs()).saturating_add(1),
+                seconds: data_time_seconds.saturating_sub(self.now.as_secs()).saturating_add(1),
             });
         }
         Ok(index)
     }
 }
 
-/// Bits of the ID of a successor that hold its first index.
+/// The number of low bits of a restored cluster's ID that hold the first index of its log.
 const INDEX_BITS: u32 = 44;
-/// Bits of that index that the ID lacks. They stand for half a millisecond.
+/// The number of low bits of the first index that a cluster ID omits. The index is derived from the clock,
+/// and these bits correspond to half a millisecond.
 const DROPPED_BITS: u32 = 53 - INDEX_BITS;
 
 /// A cluster that starts from the data of another one is its *successor*. Their IDs show that:
@@ -101,8 +102,8 @@ impl ClusterId {
         Self::new(self.family() << INDEX_BITS | first.get() >> DROPPED_BITS)
     }
 
-    /// The number that a cluster shares with its successors. One pair of unrelated clusters in a million
-    /// shares it too.
+    /// The upper bits of the ID, which a cluster shares with all clusters that are restored from its data.
+    /// Two unrelated clusters share them with a probability of one in a million.
     pub const fn family(self) -> u64 {
         self.get() >> INDEX_BITS
     }
@@ -111,8 +112,8 @@ impl ClusterId {
     /// those of its predecessors. It is zero for a cluster that started empty.
     pub const fn first_index(self, committed: Index) -> Index {
         let is_successor = committed.get() >= WallClock::MIN_INDEX.get();
-        let bits = self.get() & ((1 << INDEX_BITS) - 1);
-        Index::new(if is_successor { bits << DROPPED_BITS } else { 0 })
+        let index_bits = self.get() & ((1 << INDEX_BITS) - 1);
+        Index::new(if is_successor { index_bits << DROPPED_BITS } else { 0 })
     }
 }
 
@@ -179,7 +180,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         Ok(Self(node))
     }
 
-    /// Applies the log of a restored node as far as it is in memory. Returns the entry that the node then has
+    /// Applies the log of a restored node as far as it is in memory. Returns the next entry that the node has
     /// to [read from the disk](crate::SnapshotRequest::ReadEntries), or `None` once the whole log is applied.
     /// The node must not run afterwards.
     pub fn apply_log(
@@ -200,19 +201,19 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         Some(node.applied.index.next())
     }
 
-    /// The index up to which the log of a restored node is known to be committed. `claims` has the
-    /// [last committed entry](Replicated::last_known_committed) of each other survivor.
+    /// The index up to which the log of a restored node is known to be committed. `claims` contains the [last
+    /// committed entry](Replicated::last_known_committed) of each other survivor.
     ///
-    /// The number of logs that have an entry proves nothing: a leader may replace one that a majority has
-    /// stored (Raft 5.4.2).
+    /// The number of logs that contain an entry does not prove its commit: a leader may replace an entry that
+    /// a majority has stored (Raft 5.4.2).
     pub fn known_commit(
         node: &Replicated<A, S, SESSIONS, REPLIES>,
         claims: impl IntoIterator<Item = Position>,
     ) -> Index {
         // Rule recover.commit.same-entry: The most up-to-date log may have another entry at an index that a
         // survivor knows to be committed (Raft, figure 8).
-        let shared = claims.into_iter().filter(|claim| node.raft.has_entry(*claim));
-        shared.map(|claim| claim.index).fold(node.last_known_committed().index, Index::max)
+        let claims_in_log = claims.into_iter().filter(|claim| node.raft.has_entry(*claim));
+        claims_in_log.map(|claim| claim.index).fold(node.last_known_committed().index, Index::max)
     }
 
     /// The state after the whole log, and after the commands since.
@@ -241,7 +242,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         snapshot
     }
 
-    /// The last entry that this snapshot covers.
+    /// The last entry that the first snapshot of the new cluster covers.
     pub const fn last_included(&self) -> Position {
         self.0.applied
     }

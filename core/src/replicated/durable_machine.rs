@@ -28,9 +28,10 @@ pub struct Settings<S: Space> {
     /// Maximum duration of a request. After that, its outcome is
     /// [`Failure::TimedOut`](super::Failure::TimedOut).
     pub request_timeout: Duration,
-    /// Time after which a follower asks whether its forwarded commands were lost, and asks again. Set it to a
-    /// round trip on a network that loses many messages. By default, the follower first asks after the
-    /// election timeout, and repeats that at the heartbeat interval.
+    /// Time after which a follower asks the leader whether its forwarded commands were lost, and the interval
+    /// at which it repeats the question. Set it to a round trip on a network that loses many messages. By
+    /// default, the follower first asks after the election timeout, and repeats that at the heartbeat
+    /// interval.
     pub forward_timeout: Option<Duration>,
     /// Maximum interval between log entries while the application has a deadline. If all nodes restart,
     /// cluster time continues from the last entry, so a deadline is late by up to this interval.
@@ -39,16 +40,18 @@ pub struct Settings<S: Space> {
     /// the last snapshot may grow by another half, so that a large state is written less often. And a leader
     /// keeps its log for a follower that catches up, until the log is nearly full.
     pub snapshot_entries: usize,
-    /// Total size of log entries that triggers a snapshot, with the same exceptions.
+    /// Total size of log entries that triggers a snapshot. The exceptions of `snapshot_entries` apply to this
+    /// limit too.
     pub snapshot_bytes: u64,
     /// The total size of the entries that a leader keeps on the disk for a follower, from the first chunk of
     /// a snapshot until that follower has caught up. On any node, the entries may exceed this by a quarter,
     /// plus two windows. The overhead of the store, such as padding, does not count.
     ///
-    /// With this setting, memory holds only the tail of the log. Entries are evicted at `snapshot_entries` or
-    /// `snapshot_bytes`, and the driver has to [read them](SnapshotRequest::ReadEntries) on request. A few
-    /// large entries cause a snapshot only when they reach a 32nd of this size. The snapshot of a large state
-    /// waits until the log is as large as that state.
+    /// If `log_bytes` is not 0, memory holds only the tail of the log. Entries are evicted at
+    /// `snapshot_entries` or `snapshot_bytes`, and the driver has to [read
+    /// them](SnapshotRequest::ReadEntries) on request. A few large entries cause a snapshot only when they
+    /// reach a 32nd of `log_bytes`. The snapshot of a large state waits until the log is as large as that
+    /// state.
     ///
     /// The default is 0: the whole log is in memory. Has an effect only on the heap.
     pub log_bytes: u64,
@@ -107,7 +110,8 @@ impl Limits {
             return Err(RestoreError::InvalidSettings("`forward_timeout` is 0"));
         }
 
-        // If the log refused proposals before a snapshot is due, it would stay full for ever.
+        // A snapshot must become due before the log refuses proposals. Otherwise the log would stay full for
+        // ever.
         let (max_entries, max_bytes) = raft.proposal_limits();
         let largest_entry_bytes = raft.append_bytes as u64;
         let fits = (1..=max_entries).contains(&self.snapshot_entries)
@@ -201,8 +205,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
 
         let is_checkpoint_cheap = self.raft.release_disk(now);
         if !is_checkpoint_cheap {
-            // A snapshot frees the log instead. If a follower is catching up, the log is freed afterwards.
-            if self.can_compact() && !self.raft.is_follower_catching_up(false) && !self.is_state_doubted() {
+            // A checkpoint would copy too much, so a snapshot frees the log instead. No snapshot is requested
+            // while a follower is catching up, or while the state may be wrong.
+            let only_with_snapshot = false;
+            if self.can_compact()
+                && !self.raft.is_follower_catching_up(only_with_snapshot)
+                && !self.is_state_doubted()
+            {
                 self.is_snapshot_requested = true;
             }
             return;
@@ -230,8 +239,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             self.raft.release_disk(now);
             self.is_snapshot_requested = true;
         } else {
-            // Space matters more than a snapshot transfer. This call forgets the progress of a transfer,
-            // which would prevent the checkpoint.
+            // Free space matters more than an incoming snapshot. `checkpoint` does nothing while a transfer
+            // advances, so the progress of the transfer is discarded first.
             self.raft.take_transfer_progress();
             self.checkpoint(now);
         }
@@ -373,8 +382,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
                 self.raft.handle_snapshot_chunk(now, to, snapshot, offset, bytes);
             }
             SnapshotResult::Loaded { snapshot, bytes } => self.load_snapshot(now, snapshot, bytes)?,
-            // A `DetachedState` reads entries too, and has applied more than Raft has delivered. So this arm
-            // skips the invariants.
+            // This arm returns before the invariants are checked. A `DetachedState` also reads entries, and
+            // violates the invariants by applying more entries than Raft has delivered.
             SnapshotResult::Entries { record, .. } => {
                 return Ok(self.raft.handle_stored_record(now, record)?);
             }
@@ -396,10 +405,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// Replaces the log by a snapshot that has become durable.
     #[inline(always)]
     fn on_snapshot_written(&mut self, now: Instant, snapshot: SnapshotId) {
-        // The log keeps trailing entries for slow followers, as long as they are smaller than a copy of the
-        // state. The snapshot of a durable state does not show the size of such a copy.
-        let copy_bytes = if self.is_state_durable() { u64::MAX } else { snapshot.size_bytes };
-        let trailing_bytes = if self.is_snapshot_requested { 0 } else { copy_bytes };
+        // The log retains compacted entries for slow followers, as long as sending them is cheaper than
+        // sending the state. If the application stores its own state, the snapshot may omit that state, so
+        // its size sets no limit.
+        let state_bytes = if self.is_state_durable() { u64::MAX } else { snapshot.size_bytes };
+        let trailing_bytes = if self.is_snapshot_requested { 0 } else { state_bytes };
         self.is_writing_snapshot = false;
         self.is_snapshot_requested = false;
 
@@ -415,7 +425,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
     }
 
-    /// Restores the state from a snapshot, if Raft waits for this one.
+    /// Restores the version, members, sessions, application and clock from the bytes of `snapshot`. Does
+    /// nothing unless Raft waits for that snapshot.
     fn load_snapshot(
         &mut self,
         now: Instant,

@@ -19,7 +19,8 @@ pub(super) enum Delivery {
     Progressing { since: Instant },
     /// The follower repeats a `Flush` with this ID until the leader answers.
     Flushing { id: u64, sent_at: Instant },
-    /// The commands that the leader has accepted are in its log up to here.
+    /// The leader has answered the `Flush`. All commands that it has accepted are in its log at or before
+    /// `last`.
     Flushed { last: Index },
 }
 
@@ -49,8 +50,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
 
         let until = self.pending_commands.batch_end(sendable_end, self.raft.config().append_bytes as u64);
-        for at in from..until {
-            self.pending_commands.prepare(at, self.own_acknowledged);
+        for position in from..until {
+            self.pending_commands.prepare(position, self.own_acknowledged);
         }
         self.pending_commands.mark_sent(until);
 
@@ -75,7 +76,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         // entry.
         self.update_route();
 
-        // An error only ends the loop.
+        // The error only stops the iteration at the first operation that the log cannot accept.
         let _ = operations.try_for_each_owned(|operation| {
             let is_accepted = self.accept_forwarded(operation);
             if is_accepted { Ok(()) } else { Err(()) }
@@ -111,8 +112,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
     }
 
-    /// The time at which to check on the commands that were sent. A leader repeats only commands that arrived
-    /// out of order, since its own log loses none.
+    /// The time at which this node suspects that the commands it has sent were lost. A leader has this
+    /// deadline only if commands have reached the log out of order, because it appends its own commands
+    /// directly.
     pub(super) fn delivery_deadline(&self) -> Option<Instant> {
         let may_be_lost = !self.is_leader() || self.is_out_of_order;
         if !S::FORWARDING || !self.pending_commands.awaits_leader() || !may_be_lost {
@@ -169,6 +171,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
         let id = match self.delivery {
             Delivery::Flushing { id, .. } => id,
+            // A new `Flush` uses the current time as its ID.
             Delivery::Progressing { .. } | Delivery::Flushed { .. } => self.now.as_micros(),
         };
         self.delivery = Delivery::Flushing { id, sent_at: self.now };
@@ -176,7 +179,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// Schedules the reply to a `Flush`. The leader remembers one request only. If a later request replaces
-    /// it, its sender asks again, as after a lost message.
+    /// an earlier one, the earlier sender asks again, as after a lost message.
     pub(super) fn on_flush(&mut self, from: NodeId, id: u64) {
         if !self.is_leader() || !self.raft.is_peer(from) {
             return;
@@ -189,8 +192,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
     }
 
-    pub(super) fn on_flush_reply(&mut self, from: NodeId, answered: u64, last: Index) {
-        let is_awaited = matches!(self.delivery, Delivery::Flushing { id, .. } if id == answered);
+    /// Records the end of the leader's log, if the reply answers the pending `Flush` and comes from the
+    /// current leader.
+    pub(super) fn on_flush_reply(&mut self, from: NodeId, reply_id: u64, last: Index) {
+        let is_awaited = matches!(self.delivery, Delivery::Flushing { id, .. } if id == reply_id);
         if is_awaited && self.leader_route.leader == Some(from) {
             self.delivery = Delivery::Flushed { last };
         }

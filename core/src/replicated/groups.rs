@@ -23,12 +23,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     pub(crate) fn group_status(&self) -> GroupStatus {
         let status = self.status();
 
-        // One leader after the other may fail before it has waited long enough to report a stall. So a leader
+        // In a series of short leaderships, no leader may last long enough to report a stall. So a leader
         // counts as stalled until it commits its first entry.
         let is_unproven_leader = self.raft.leader_first_index().is_some_and(|first| status.commit < first);
 
         let members = self.applied_members();
-        let stays = |id| self.raft.members().iter().any(|member| member.id == id && member.role.is_member());
+        let is_still_member =
+            |id| self.raft.members().iter().any(|member| member.id == id && member.role.is_member());
+        let only_with_snapshot = false;
         let member_ids = members.iter().filter(|member| member.role.is_member()).map(|member| member.id);
 
         GroupStatus {
@@ -39,12 +41,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             commit: self.raft.announced_commit(),
             applied: status.applied,
             members: members.to_vec(),
-            departing: member_ids.filter(|id| !stays(*id)).collect(),
+            departing: member_ids.filter(|id| !is_still_member(*id)).collect(),
             outdated_followers: self.outdated_followers().collect(),
             has_successor: self.has_successor(),
             has_diverged: self.has_diverged(),
             lacks_state: self.raft.lacks_state(),
-            is_follower_catching_up: self.raft.is_follower_catching_up(false),
+            is_follower_catching_up: self.raft.is_follower_catching_up(only_with_snapshot),
             stall: self.stall().or(is_unproven_leader.then_some(Stall::NoQuorum)),
             election_timeout: self.election_timeout(),
         }

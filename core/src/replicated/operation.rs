@@ -30,7 +30,8 @@ pub enum LogOperation<C> {
     Tick,
     /// Opens the session of a node. Only in the standard profile.
     OpenSession {
-        /// A random number that the node has chosen. A repeated entry with it opens no second session.
+        /// A random number that the node has chosen. A repeated entry with the same number opens no second
+        /// session.
         client_id: u64,
     },
     /// Executes a command if it is the next one of its session. Only in the standard profile.
@@ -54,7 +55,7 @@ pub enum LogOperation<C> {
     },
     /// Activates a version of the application: see [`Replicated::upgrade`](super::Replicated::upgrade).
     Upgrade {
-        /// The new version. An earlier one has no effect.
+        /// The version to activate. The entry has no effect if this or a later version is already active.
         version: u8,
     },
 }
@@ -89,8 +90,8 @@ impl<C> LogOperation<C> {
 }
 
 impl<C: Serialize> LogOperation<C> {
-    /// The size of the command, plus a fixed allowance for the numbers. Those change while the operation is
-    /// pending, and its size must not.
+    /// The size of the command, plus a fixed allowance for the other fields. The allowance is fixed because
+    /// those fields change while the operation is pending, and the size must stay constant.
     pub(super) fn size_bytes(&self) -> usize {
         match self {
             Self::Tick => 1,

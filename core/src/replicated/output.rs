@@ -20,7 +20,8 @@ pub enum Message<'a, C, P: Profile = Standard> {
     Raft(raft::Message<'a, StampedOperation<C, P>>),
     /// Operations that were requested on the sender, for the leader's log.
     Forward {
-        /// The version of the application that has to be active before them. 0 if the sender requires none.
+        /// The version of the application that has to be active before the operations are applied. 0 if the
+        /// sender requires none.
         version: u8,
         /// The operations, in the order of the sender's session.
         operations: Batch<'a, LogOperation<C>>,
@@ -34,7 +35,8 @@ pub enum Message<'a, C, P: Profile = Standard> {
     FlushReply {
         /// The ID of the request.
         id: u64,
-        /// The leader's last entry. An operation that was sent before the request is not appended after it.
+        /// The leader's last entry. An operation that was sent before the `Flush` is either at or before this
+        /// index, or was not appended.
         last: Index,
     },
 }
@@ -140,7 +142,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
         self.update_route();
         self.propose_due();
 
-        // Each round applies one entry, and only after all outputs of the previous entry were returned.
+        // Each iteration applies one entry, and only after all outputs of the previous entry were returned.
         loop {
             if let Some(plan) = self.plan_raft() {
                 return Some(plan);
@@ -212,8 +214,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
             ReplicatedPlan::CatchUpAbandoned(abandoned) if S::IS_ON_HEAP => {
                 Output::Event(Event::CatchUpAbandoned(abandoned))
             }
-            // Only the first of these occurs here. The others belong to features that the profile lacks, and
-            // are never planned. They share this arm so that firmware has no code for them.
+            // Only `SnapshotLoaded` reaches this arm. The other plans belong to features that the profile
+            // lacks, and are never planned. They share this arm so that firmware has no code for them.
             ReplicatedPlan::SnapshotLoaded
             | ReplicatedPlan::Forward { .. }
             | ReplicatedPlan::Flush { .. }
@@ -307,6 +309,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         Some(ReplicatedPlan::RequestCompleted { ticket, outcome })
     }
 
+    /// Converts an event of Raft. `Committed` and `Readable` never get here, because `plan_raft` consumes
+    /// them.
     fn build_event(
         &self,
         event: raft::Event<'_, StampedOperation<A::Command, S::Profile>>,

@@ -66,7 +66,8 @@ impl<A: Application> From<CommandOutcome<A::Reply>> for Outcome<A> {
 #[derive(Debug)]
 pub(super) struct PendingCommands<A: Application, S: Space> {
     commands: S::Requests<PendingCommand<A>>,
-    /// The operation of each command. They have a queue of their own, so that a message can borrow them.
+    /// The operation of each command. The operations have a separate queue, so that a message can borrow
+    /// them.
     operations: S::Requests<WindowSlot<LogOperation<A::Command>>>,
     /// The number of operations at the front that have completed.
     completed_count: usize,
@@ -101,8 +102,8 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
 
     /// Assigns a session that has just been opened to the commands that have waited for it.
     pub(super) fn set_session(&mut self, opened: SessionId) {
-        for at in self.completed_count..self.len() {
-            if let Some(LogOperation::Apply { session, .. }) = self.operation_mut(at) {
+        for position in self.completed_count..self.len() {
+            if let Some(LogOperation::Apply { session, .. }) = self.operation_mut(position) {
                 *session = opened;
             }
         }
@@ -123,26 +124,30 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
         self.sent_count > self.completed_count
     }
 
-    /// Writes the `latest` acknowledgement into the operation at `at`, so that the session can drop old
-    /// replies. Returns that operation.
-    pub(super) fn prepare(&mut self, at: usize, latest: Sequence) -> Option<&LogOperation<A::Command>> {
-        let operation = self.operation_mut(at)?;
+    /// Prepares the operation at `position` for sending, and returns it. The operation gets the latest
+    /// acknowledged sequence number, so that the session can drop the replies up to that number.
+    pub(super) fn prepare(
+        &mut self,
+        position: usize,
+        latest_acknowledged: Sequence,
+    ) -> Option<&LogOperation<A::Command>> {
+        let operation = self.operation_mut(position)?;
         if let LogOperation::Apply { acknowledged, .. } = operation {
-            *acknowledged = latest;
+            *acknowledged = latest_acknowledged;
         }
 
         Some(operation)
     }
 
     /// The position after the next batch of unsent operations. The batch stops at `end`, and has at most
-    /// `bytes`, unless its first operation alone is larger.
-    pub(super) fn batch_end(&self, end: usize, bytes: u64) -> usize {
+    /// `max_bytes`, unless its first operation alone is larger.
+    pub(super) fn batch_end(&self, end: usize, max_bytes: u64) -> usize {
         let start_bytes = match self.sent_count.checked_sub(1) {
-            Some(before) => self.operations.get(before).map_or(0, |slot| slot.end_bytes),
+            Some(last_sent) => self.operations.get(last_sent).map_or(0, |slot| slot.end_bytes),
             None => self.operations.get(0).map_or(0, |slot| slot.end_bytes - slot.item.size_bytes() as u64),
         };
 
-        let fits = |slot: &WindowSlot<_>| slot.end_bytes - start_bytes <= bytes;
+        let fits = |slot: &WindowSlot<_>| slot.end_bytes - start_bytes <= max_bytes;
         let count = self.operations.partition_point(self.sent_count, end, &fits);
         (self.sent_count + count.max(1)).min(end)
     }
@@ -194,22 +199,22 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
 
     /// The position of the oldest command in flight that a caller waits for, and the time of its request.
     pub(super) fn oldest_awaited(&self) -> Option<(usize, Instant)> {
-        (self.completed_count..self.len()).find_map(|at| {
-            let command = self.commands.get(at)?;
-            command.ticket.and(Some((at, command.requested_at)))
+        (self.completed_count..self.len()).find_map(|position| {
+            let command = self.commands.get(position)?;
+            command.ticket.and(Some((position, command.requested_at)))
         })
     }
 
-    /// Expires the request at `at`, and returns its ticket.
+    /// Expires the request at `position`, and returns its ticket.
     ///
     /// The operation stays in flight without its command. Otherwise the session would wait for its number for
     /// ever, and execute none of the later commands.
-    pub(super) fn expire(&mut self, at: usize) -> Option<Ticket> {
-        if let Some(LogOperation::Apply { command, .. }) = self.operation_mut(at) {
+    pub(super) fn expire(&mut self, position: usize) -> Option<Ticket> {
+        if let Some(LogOperation::Apply { command, .. }) = self.operation_mut(position) {
             *command = None;
         }
 
-        self.commands.get_mut(at)?.ticket.take()
+        self.commands.get_mut(position)?.ticket.take()
     }
 
     pub(super) fn len(&self) -> usize {
@@ -229,14 +234,14 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
         self.operations.shrink_to_fit();
     }
 
-    /// Checks what holds between any two calls. Takes constant time.
+    /// Asserts the invariants that hold between any two calls. Takes constant time.
     pub(super) fn assert_invariants(&self) {
         assert!(self.commands.len() == self.operations.len(), "each pending command has its operation");
         assert!(self.completed_count <= self.sent_count, "a completed command is not sent again");
         assert!(self.sent_count <= self.commands.len(), "only pending commands are sent");
     }
 
-    fn operation_mut(&mut self, at: usize) -> Option<&mut LogOperation<A::Command>> {
-        self.operations.get_mut(at).map(|slot| &mut slot.item)
+    fn operation_mut(&mut self, position: usize) -> Option<&mut LogOperation<A::Command>> {
+        self.operations.get_mut(position).map(|slot| &mut slot.item)
     }
 }

@@ -7,8 +7,8 @@ use crate::{Application, Space, Timestamp};
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Replicated<A, S, SESSIONS, REPLIES>
 {
-    /// Follows a change of the leader or the term: pending commands are sent again, and a new leader sets its
-    /// clock.
+    /// Reacts to a change of the leader or the term: pending commands are sent again, and a new leader sets
+    /// its clock.
     pub(super) fn update_route(&mut self) {
         let status = self.raft.status();
         let route = Route { leader: status.leader, term: status.term };
@@ -52,15 +52,17 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return;
         }
 
-        for at in self.pending_commands.sent_count()..self.sendable_end() {
-            let Some(operation) = self.pending_commands.prepare(at, self.own_acknowledged) else { return };
+        for position in self.pending_commands.sent_count()..self.sendable_end() {
+            let Some(operation) = self.pending_commands.prepare(position, self.own_acknowledged) else {
+                return;
+            };
             let operation = operation.clone();
 
             let is_proposed = !self.is_waiting_for_snapshot_transfer() && self.propose_or_defer(operation);
             if !is_proposed {
                 return;
             }
-            self.pending_commands.mark_sent(at + 1);
+            self.pending_commands.mark_sent(position + 1);
         }
     }
 
@@ -96,16 +98,16 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// cluster time would stand still while leaders change more often than ticks are due.
     #[cold]
     fn propose_unlogged_time(&mut self) {
-        let Some(first) = self.raft.leader_first_index() else { return };
+        let Some(first_index) = self.raft.leader_first_index() else { return };
         let may_have_timestamp = |offset| {
             let entry = self.raft.entry(self.applied.index.forward(offset));
             entry.is_none_or(|entry| matches!(entry.content, Content::Command(_)))
         };
 
-        // The estimate of this node counts from the last applied timestamp, and is known to be safe only
-        // against that one. A later entry may have renewed a lease, which the added time would shorten.
+        // This node's estimate counts from the last applied timestamp, so it is safe only if the log has no
+        // later timestamp. A later entry may have renewed a lease, which the added time would shorten.
         // Rule clock.unlogged: A new leader adds time only if it has applied all timestamps in its log.
-        let has_applied_all_timestamps = !(1..first.since(self.applied.index)).any(may_have_timestamp);
+        let has_applied_all_timestamps = !(1..first_index.since(self.applied.index)).any(may_have_timestamp);
         if let Some(time) = self.clock.unlogged_time()
             && has_applied_all_timestamps
             && self.has_deadline()

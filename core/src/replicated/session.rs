@@ -19,8 +19,8 @@ name! {
     Sequence, "#"
 }
 
-/// The greatest distance at which the numbers of two [`Call`]s show their order. A client that restarts
-/// continues at a random number, so a more distant number may belong to an earlier run.
+/// Two [`Call`]s of a client are ordered by their numbers only if the numbers differ by at most this much. A
+/// client that restarts continues at a random number, so a more distant number may belong to an earlier run.
 const MAX_CALL_GAP: u64 = 256;
 
 /// The reply to a command, kept until the client acknowledges it.
@@ -36,7 +36,8 @@ pub(super) struct CachedReply<R> {
 struct Session<R: Debug, S: Space, const REPLIES: usize> {
     /// The ID of the session. The session of a [`Call`] has none, and stores the index `since` here.
     id: SessionId,
-    /// A random number chosen by the client. Opening a session again with the same number returns this one.
+    /// A random number chosen by the client. A repeated request with the same number returns this session
+    /// instead of opening another.
     client_id: u64,
     /// The last entry that used this session. The least recently used session is removed when a new one needs
     /// space.
@@ -97,8 +98,8 @@ where
 
         if self.list.len() == SESSIONS {
             let oldest = self.list.iter().enumerate().min_by_key(|(_, session)| session.last_used);
-            let oldest = oldest.map_or(0, |(at, _)| at);
-            self.list.remove(oldest);
+            let oldest_position = oldest.map_or(0, |(position, _)| position);
+            self.list.remove(oldest_position);
         }
 
         let id = SessionId(index.get());
@@ -132,25 +133,29 @@ where
         self.list.iter().find(|session| session.client_id == client_id).map(|session| session.id)
     }
 
-    /// Compares a command with the earlier ones of its session. Any other operation counts as new.
+    /// Classifies a command by its sequence number: as the next one of its session, as already executed, or
+    /// as one that must not be executed now. Operations other than `Apply` count as new.
     pub(super) fn deduplicate<C>(&self, operation: &LogOperation<C>) -> Dedup<R> {
-        let &LogOperation::Apply { session, sequence, acknowledged, .. } = operation else {
+        let &LogOperation::Apply { session: id, sequence, acknowledged: acknowledged_by_sender, .. } =
+            operation
+        else {
             return Dedup::New;
         };
 
         // The replies of an evicted session are gone, so its commands cannot be told from repeated ones.
         // Rule session.expired: A command of an expired session is rejected.
-        let Some(session) = self.list.iter().find(|other| other.id == session) else {
+        let Some(session) = self.list.iter().find(|session| session.id == id) else {
             return Dedup::SessionExpired;
         };
 
-        let acknowledged = session.acknowledged.max(acknowledged);
+        let acknowledged = session.acknowledged.max(acknowledged_by_sender);
         let last_executed = Sequence(session.acknowledged.0 + session.replies.len() as u64).max(acknowledged);
         // Rule session.acknowledged: A command whose reply was acknowledged is not executed again.
         if sequence <= acknowledged || sequence.0 - acknowledged.0 > REPLIES as u64 {
             return Dedup::OutOfRange;
         }
 
+        // The cache starts with the reply after `session.acknowledged`.
         let offset = usize::try_from(sequence.0 - session.acknowledged.0 - 1).unwrap_or(usize::MAX);
         match session.replies.get(offset) {
             Some(cached) => Dedup::Executed(cached.clone()),
@@ -161,8 +166,8 @@ where
     }
 
     /// Records that a session was used, and deletes the replies that its client has received.
-    pub(super) fn record_use(&mut self, session: SessionId, acknowledged: Sequence, index: Index) {
-        let Some(session) = self.list.iter_mut().find(|other| other.id == session) else { return };
+    pub(super) fn record_use(&mut self, id: SessionId, acknowledged: Sequence, index: Index) {
+        let Some(session) = self.list.iter_mut().find(|session| session.id == id) else { return };
         session.last_used = index;
 
         while session.acknowledged < acknowledged && !session.replies.is_empty() {
@@ -173,14 +178,16 @@ where
     }
 
     /// Caches the reply to the next command of a session.
-    pub(super) fn cache_reply(&mut self, session: SessionId, cached: CachedReply<R>) {
-        let Some(session) = self.list.iter_mut().find(|other| other.id == session) else { return };
+    pub(super) fn cache_reply(&mut self, id: SessionId, cached: CachedReply<R>) {
+        let Some(session) = self.list.iter_mut().find(|session| session.id == id) else { return };
         let fits = session.replies.push_back(cached).is_ok();
         assert!(fits, "a command beyond the cache of its session is not executed");
     }
 
-    /// Compares a call with the last one of its client. The sessions of calls are in the order of their last
-    /// use.
+    /// Decides whether a call is new, applied or stale, by comparing it with the last call of its client.
+    ///
+    /// The session of a client stores its last call: `acknowledged + 1` is the number of that call, and `id`
+    /// is its index `since`. The list of sessions is ordered by last use.
     pub(super) fn call_status(&self, call: &Call) -> CallStatus<'_, R> {
         let session = self.list.iter().find(|session| session.client_id == call.client);
         let is_new = if let Some(session) = session {
@@ -192,17 +199,17 @@ where
             }
 
             // Rule call.gap: Only numbers that are close show the order of two calls.
-            let follows = call.number > last_number && call.number - last_number <= MAX_CALL_GAP;
+            let is_number_just_ahead = call.number > last_number && call.number - last_number <= MAX_CALL_GAP;
             // Rule call.later: A call follows one that its client had given up only if both its number and
             // its index `since` are later.
-            let is_later = follows && call.since.get() >= session.id.0;
+            let is_later = is_number_just_ahead && call.since.get() >= session.id.0;
 
             // The call is also new if `since` covers the last use of the session, since applying it would
             // have used the session again.
             is_later || call.since >= session.last_used
         } else {
-            // Only a full list has evicted sessions. Each of those was last used before the oldest session
-            // that is left.
+            // Sessions are evicted only from a full list. Each evicted session was last used before the
+            // oldest remaining session.
             let oldest = if self.list.len() == SESSIONS { self.list.first() } else { None };
             // Rule call.floor: A call without a session is refused if a removed session may have applied it.
             oldest.is_none_or(|oldest| call.since >= oldest.last_used)
@@ -211,14 +218,15 @@ where
         if is_new && call.number > 0 { CallStatus::New } else { CallStatus::Stale }
     }
 
-    /// Records an applied call in a new session. That replaces the client's previous session, or else the
-    /// least recently used one if the list is full.
+    /// Records an applied call in a new session. The new session replaces the client's previous session, or
+    /// else the least recently used one if the list is full.
     pub(super) fn record_call(&mut self, call: &Call, reply: Option<R>, entry: EntryMeta) {
         let previous = self.list.iter().position(|session| session.client_id == call.client);
         if previous.is_some() || self.list.len() == SESSIONS {
             self.list.remove(previous.unwrap_or(0));
         }
 
+        // `call_status` reads the call's `since` from `id`, and its number from `acknowledged + 1`.
         let mut session = Session::<R, S, REPLIES> {
             id: SessionId(call.since.get()),
             client_id: call.client,
@@ -264,7 +272,7 @@ where
 
         for _ in 0..decode::<u64>(input)? {
             let [id, client_id, last_used, acknowledged, reply_count] = decode_numbers(input)?;
-            // `deduplicate` adds these two numbers.
+            // `deduplicate` adds these two numbers, so a snapshot in which their sum overflows is rejected.
             acknowledged.checked_add(reply_count).ok_or(Malformed::Content)?;
 
             let session = Session {

@@ -11,8 +11,8 @@ use crate::codec::{BufferFull, Sink, encode};
 use crate::raft::Member;
 use crate::{Index, Snapshot, Space};
 
-/// A few large entries suffice to reach `snapshot_bytes`. They cause at most this many snapshots while a log
-/// on the disk grows by its limit.
+/// Limits how often a few large entries cause a snapshot by reaching `snapshot_bytes`: at most this many
+/// times while a log on the disk grows by `log_bytes`.
 const SNAPSHOTS_PER_LIMIT: u64 = 32;
 
 /// The size of a part of the log, or a threshold for it.
@@ -138,8 +138,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return None;
         }
 
-        // A checkpoint in progress would delete the new snapshot. A partial checkpoint does not, and it may
-        // be waiting for the very space that a requested snapshot frees.
+        // The snapshot waits for a checkpoint in progress, which would delete it. The exception is a snapshot
+        // that was requested to free space during a partial checkpoint. A partial checkpoint does not delete
+        // the snapshot, and may be waiting for that space.
         if self.raft.is_checkpointing() && !(self.raft.has_spans() && self.is_snapshot_requested) {
             return None;
         }
@@ -180,7 +181,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return false;
         }
 
-        // A snapshot that is being written or postponed soon frees the window, without a second checkpoint.
+        // The eviction waits if a snapshot is being written, or is postponed for a follower. That snapshot
+        // will soon free the window, which saves the checkpoint of an eviction.
         let is_full = self.is_log_nearly_full();
         let can_wait = window.is_below(threshold.one_and_a_half()) && !is_full;
         if can_wait && (self.is_writing_snapshot || self.raft.is_log_needed(self.applied.index)) {
@@ -192,15 +194,16 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// Returns true if a snapshot should replace the log now.
     pub(super) fn is_snapshot_due(&self) -> bool {
-        let log = self.uncompacted_size();
+        let log_size = self.uncompacted_size();
         let is_awaited = self.is_snapshot_requested || self.raft.awaits_snapshot();
 
-        // The last snapshot and the log after it let a corrected program rebuild the state.
+        // If the state may be wrong, the node retains the last snapshot and the log, from which a corrected
+        // program can rebuild the state.
         // Rule replicated.doubted.log: A state that may be wrong replaces the log only for lack of space.
         if self.is_state_doubted() && !self.is_snapshot_requested && !self.needs_space() {
             return false;
         }
-        if log.is_below(self.snapshot_threshold()) && !is_awaited {
+        if log_size.is_below(self.snapshot_threshold()) && !is_awaited {
             return false;
         }
         if self.is_snapshot_postponed(is_awaited) || !self.has_state_to_write() {
@@ -209,7 +212,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
         // A node with a nearly full log rejects entries, and the leader may need that node for a quorum. So
         // lack of space overrides all reasons to wait.
-        is_awaited || self.is_snapshot_worthwhile(log) || self.needs_space()
+        is_awaited || self.is_snapshot_worthwhile(log_size) || self.needs_space()
     }
 
     /// Returns true if this node has its state, and a new snapshot would cover more entries or replace a
@@ -229,21 +232,22 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             || (must_write_again && self.applied.index == compacted && compacted > Index::default())
     }
 
-    /// Returns true if a snapshot is worth its cost, although nobody waits for it and the `log` has space.
-    fn is_snapshot_worthwhile(&self, log: LogSize) -> bool {
+    /// Returns true if a snapshot is worth its cost, although no follower waits for it and the log still has
+    /// space. `log_size` is the size of the log after the last snapshot.
+    fn is_snapshot_worthwhile(&self, log_size: LogSize) -> bool {
         let threshold = self.snapshot_threshold();
         let state_bytes = self.raft.snapshot().map_or(0, |last| last.size_bytes);
-        let freed = LogSize::new(self.raft.log_usage_to(self.applied.index));
+        let freed_size = LogSize::new(self.raft.log_usage_to(self.applied.index));
 
         // A snapshot must free at least half of the threshold. Otherwise each applied entry could cause
         // another snapshot while many commands are in flight.
-        if freed.is_below(threshold.half()) {
+        if freed_size.is_below(threshold.half()) {
             return false;
         }
 
         // Each snapshot writes the whole state again. So a log that is smaller than the state may exceed the
         // threshold by half.
-        let is_log_cheaper = log.bytes < state_bytes && log.is_below(threshold.one_and_a_half());
+        let is_log_cheaper = log_size.bytes < state_bytes && log_size.is_below(threshold.one_and_a_half());
         // Rule replicated.snapshot.needed: A leader keeps its log for a follower that catches up, while there
         // is space.
         let is_log_needed = self.raft.is_log_needed(self.applied.index);
@@ -258,13 +262,16 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
 
         let window = LogSize { entries: S::WINDOW, bytes: self.raft.config().window_bytes };
-        let stays_in_memory = prefers_log && log.is_below(window);
-        // Thesis 5.1.2: a large state is written when that frees as many bytes of the log.
-        let is_state_too_large = freed.bytes < state_bytes && threshold.bytes < state_bytes;
-        let is_sending_snapshot = self.raft.is_follower_catching_up(true);
+        let stays_in_memory = prefers_log && log_size.is_below(window);
+        // A large state is written only if the snapshot frees at least as many bytes of the log as the state
+        // has (thesis 5.1.2).
+        let is_state_too_large = freed_size.bytes < state_bytes && threshold.bytes < state_bytes;
+        let only_with_snapshot = true;
+        let is_sending_snapshot = self.raft.is_follower_catching_up(only_with_snapshot);
         let min_freed_bytes =
             self.raft.disk_usage().map_or(0, |(_, limit_bytes)| limit_bytes / SNAPSHOTS_PER_LIMIT);
-        let has_few_large_entries = log.entries < threshold.entries && freed.bytes < min_freed_bytes;
+        let has_few_large_entries =
+            log_size.entries < threshold.entries && freed_size.bytes < min_freed_bytes;
 
         !(stays_in_memory || is_state_too_large || is_sending_snapshot || has_few_large_entries)
     }
@@ -284,10 +291,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         LogSize { entries: self.limits.snapshot_entries, bytes: self.limits.snapshot_bytes }
     }
 
-    /// Returns true if only a snapshot lets the log grow. A log on the disk evicts entries instead, until it
-    /// exceeds its limit there.
+    /// Returns true if the log is nearly full, and only a snapshot can free space. A log on the disk can
+    /// evict entries from memory instead, until it exceeds its size limit on the disk.
     fn needs_space(&self) -> bool {
-        self.is_log_nearly_full() && (!self.raft.is_log_on_disk() || self.raft.exceeds_disk_limit(1))
+        let margins = 1;
+        self.is_log_nearly_full() && (!self.raft.is_log_on_disk() || self.raft.exceeds_disk_limit(margins))
     }
 
     /// Returns true if the log has no space for the largest command.

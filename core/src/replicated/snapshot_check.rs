@@ -15,7 +15,7 @@ const RETRIES_PER_THRESHOLD: usize = 8;
 /// The part of the replicated state that could not be read back from a snapshot, and why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RefusedSnapshot {
-    /// What [`Application::write_snapshot`] writes.
+    /// The state of the application, as [`Application::write_snapshot`] encodes it.
     State(EncodingError),
     /// An [`Application::Reply`] that a session has cached.
     Reply(EncodingError),
@@ -47,6 +47,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         result
     }
 
+    /// Checks that the cached replies and the state of the application can be decoded from their encodings.
     fn check_encodings(&self) -> Result<(), RefusedSnapshot> {
         self.sessions.check_replies().map_err(RefusedSnapshot::Reply)?;
 
@@ -56,12 +57,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         .map_err(RefusedSnapshot::State)
     }
 
-    /// Returns true if the last check failed, and the state has changed too little for another.
+    /// Returns true if the last snapshot failed its encoding check, and too few entries were applied since
+    /// then to check again.
     pub(super) fn is_snapshot_postponed(&self, is_awaited: bool) -> bool {
         let Some((checked_at, _)) = self.last_refused_snapshot() else { return false };
 
-        // The check usually waits for several entries, but those may never come: the log may be full, or the
-        // cluster may be idle while a new node waits for the snapshot. Then any change of the state counts.
+        // The next check usually waits for several entries. But no entries may come if the log is full, or if
+        // the cluster is idle while a new node waits for the snapshot. In those cases, a single applied entry
+        // is enough.
         let can_wait = !self.is_log_nearly_full() && !is_awaited;
         let pause_entries = if can_wait { self.limits.snapshot_entries / RETRIES_PER_THRESHOLD } else { 0 };
         self.applied.index.since(checked_at) <= pause_entries as u64

@@ -37,7 +37,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
     }
 
-    /// Records the time up to which the log serves the deadline of the host.
+    /// Records the time of this leader's latest tick. The log has a tick for each deadline of the host up to
+    /// that time.
     pub(super) fn record_tick(&mut self, time: Timestamp) {
         if let Some(timer) = self.host_timer.get_mut() {
             timer.last_tick = time;
@@ -46,7 +47,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// The cluster time at which this node appends the next tick.
     pub(super) fn next_tick(&self) -> Option<Timestamp> {
-        // A full log accepts no tick. The next poll or deadline checks again.
+        // No tick is scheduled while the log cannot accept it. The next call of `poll` or `deadline` checks
+        // again.
         let may_tick = self.clock.is_running()
             && self.raft.accepts_command(ENVELOPE_BYTES)
             && !self.is_tick_waiting_for_snapshot_transfer();
@@ -54,32 +56,34 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return None;
         }
 
-        let for_application = self.application.deadline().map(|due| self.tick_for(due, self.last_stamp));
-        let Some(&HostTimer { deadline: Some(due), last_tick }) = self.host_timer.get() else {
-            return for_application;
+        let application_tick =
+            self.application.deadline().map(|deadline_at| self.tick_for(deadline_at, self.last_stamp));
+        let Some(&HostTimer { deadline: Some(deadline_at), last_tick }) = self.host_timer.get() else {
+            return application_tick;
         };
 
         // Rule replicated.tick.host: Only a tick serves the deadline of the host.
-        let mut for_host = self.tick_for(due, last_tick);
+        let mut host_tick = self.tick_for(deadline_at, last_tick);
         // Rule replicated.tick.overdue: Other entries do not postpone the ticks for a deadline that remains.
-        if due <= last_tick {
-            for_host = for_host.min(last_tick.after(self.limits.tick_interval));
+        if deadline_at <= last_tick {
+            host_tick = host_tick.min(last_tick.after(self.limits.tick_interval));
         }
 
-        Some(for_application.map_or(for_host, |time| time.min(for_host)))
+        Some(application_tick.map_or(host_tick, |time| time.min(host_tick)))
     }
 
-    /// The time of the next tick for the deadline `due`. The log already has an entry for each deadline up to
-    /// `logged`.
-    fn tick_for(&self, due: Timestamp, logged: Timestamp) -> Timestamp {
-        let periodic = self.last_stamp.max(self.clock.applied()).after(self.limits.tick_interval);
+    /// The time of the next tick for `deadline`: the deadline itself, or the next periodic tick if that is
+    /// earlier. The log already has an entry for each deadline up to `logged_until`, so such a deadline needs
+    /// only the periodic tick.
+    fn tick_for(&self, deadline: Timestamp, logged_until: Timestamp) -> Timestamp {
+        let next_periodic_tick = self.last_stamp.max(self.clock.applied()).after(self.limits.tick_interval);
 
-        // The state ticks before a command. So a deadline that the last command has set needs another entry,
-        // even if it is not later than that command.
+        // An entry runs the application's tick before its command. So a deadline that the last command has
+        // set needs another entry, even if it is not later than that command.
         // Rule replicated.tick.due: A command does not serve the deadline that it has set itself.
         let may_be_set_by_last_command =
             self.ends_with_command && self.applied.index == self.raft.last_entry().index;
-        let is_covered_by_log = due <= logged && !may_be_set_by_last_command;
-        if is_covered_by_log { periodic } else { due.min(periodic) }
+        let is_covered_by_log = deadline <= logged_until && !may_be_set_by_last_command;
+        if is_covered_by_log { next_periodic_tick } else { deadline.min(next_periodic_tick) }
     }
 }

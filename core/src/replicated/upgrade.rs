@@ -59,7 +59,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// The active version after the last applied entry. A [`Status`](super::Event::Status) event follows an
     /// upgrade before any snapshot has the new version.
     pub const fn version(&self) -> u8 {
-        // The constant lets the compiler omit upgrades from a first release.
+        // In a first release, the result is a constant, so the compiler omits the code for upgrades.
         if A::VERSION == 1 { 1 } else { self.version }
     }
 
@@ -110,8 +110,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if is_appended { Ok(()) } else { Err(UpgradeError::Busy) }
     }
 
-    /// Makes `version` precede all later commands of this node, as far as this release knows it. Returns true
-    /// if the required version has risen.
+    /// Requires that `version` is activated before any later command of this node. The version is capped at
+    /// the latest one that this release supports. Returns true if the required version has risen.
     pub(crate) fn require_version(&mut self, version: u8) -> bool {
         let version = version.min(A::VERSION);
         let has_risen = version > self.required_version.latest.max(1);
