@@ -12,14 +12,14 @@ const MAX_RETAINED_BYTES: usize = 1 << 20;
 
 /// Destination of a frame.
 pub(crate) enum FrameTarget {
-    /// After the previous frame.
+    /// The newest segment, directly after the previous frame.
     CurrentSegment,
     /// The start of a new segment, in this preallocated file.
     NewSegment { preallocated: PreallocatedSegment },
 }
 
-/// A record whose location [`Retention`](crate::retention::Retention) has to learn: either the first record
-/// that its group needs, or a record with entries.
+/// A record whose location in the log is reported to [`Retention`](crate::retention::Retention). This is
+/// either the oldest record that a group needs, or a record that contains Raft entries.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RetentionStart {
     pub(crate) header: RecordHeader,
@@ -32,7 +32,8 @@ pub(crate) struct RetentionStart {
 pub(crate) struct BatchFrame {
     pub(crate) target: FrameTarget,
     bytes: Vec<u8>,
-    /// End of the last complete record. An encoder that panics leaves bytes after it.
+    /// End of the last complete record. If an encoder panics, `bytes` may continue beyond this offset with a
+    /// partial record.
     end: usize,
     records: u32,
     pub(crate) retention_starts: Vec<RetentionStart>,
@@ -93,13 +94,14 @@ impl Batch {
         (&mut frame.bytes, start)
     }
 
-    /// Ends the record that begins at `start`.
+    /// Ends the record that begins at `start`, and fills in the length field in front of the record.
     pub(crate) fn end_record(&mut self, start: usize) {
         let frame = self.frames.last_mut().expect("the record began in it");
-        let body = start + LENGTH_BYTES as usize;
-        let length = frame.bytes.len() - body;
-        // A longer record exceeds `max_record_bytes`, and is dropped by the caller.
-        frame.bytes[start..body].copy_from_slice(&(length as u32).to_le_bytes());
+        let body_start = start + LENGTH_BYTES as usize;
+        let length = frame.bytes.len() - body_start;
+        // The cast may truncate the length, but only for a record that exceeds `max_record_bytes`. The caller
+        // drops such a record.
+        frame.bytes[start..body_start].copy_from_slice(&(length as u32).to_le_bytes());
         frame.end = frame.bytes.len();
         frame.records += 1;
     }
@@ -118,6 +120,8 @@ impl Batch {
     /// Returns `true` if the record at `start` fits into a new frame in the same segment.
     pub(crate) fn fits_in_next_frame(&self, start: usize) -> bool {
         let frame = self.frames.last().expect("the record began in it");
+        // A new frame helps only if other records precede this record. The segment must then have space for
+        // two padded frames: one with the earlier records, and one with this record.
         start > FIRST_RECORD_OFFSET as usize
             && padded(start as u64) + self.single_frame_bytes(start) <= frame.free_bytes
     }
@@ -173,13 +177,14 @@ impl Batch {
         self.frames.iter().all(|frame| frame.records == 0)
     }
 
-    /// Keeps the buffer of a written frame for the next one.
+    /// Saves the buffer of a written frame for reuse by the next frame, unless the buffer is too large.
     pub(crate) fn recycle(&mut self, frame: BatchFrame) {
         if frame.bytes.capacity() <= MAX_RETAINED_BYTES {
             self.buffer = frame.bytes;
         }
     }
 
+    /// Appends an empty frame, which reuses the recycled buffer. `free_bytes` is the free space at `target`.
     fn push(&mut self, target: FrameTarget, free_bytes: u64) {
         let mut bytes = std::mem::take(&mut self.buffer);
         bytes.clear();

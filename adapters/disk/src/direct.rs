@@ -34,6 +34,8 @@ impl DirectFile {
         self.attempt(|file| system::read_at(file, sectors, offset))
     }
 
+    /// Runs `call` on the file. Returns `None` if the file system refuses direct access, now or in an earlier
+    /// call.
     fn attempt<T>(&self, call: impl FnOnce(&File) -> io::Result<T>) -> io::Result<Option<T>> {
         if self.is_refused.load(Ordering::Relaxed) {
             return Ok(None);
@@ -53,6 +55,7 @@ pub(crate) fn align(buffer: &mut Vec<u8>) -> &mut [u8] {
 
     // The extra sector leaves space to shift the bytes to an aligned address.
     buffer.resize(padded_length + sector, 0);
+    // The distance from the buffer's address to the next multiple of the sector size.
     let start = buffer.as_ptr().addr().wrapping_neg() % sector;
     buffer.copy_within(..length, start);
     &mut buffer[start..start + padded_length]
@@ -68,12 +71,14 @@ fn direct_options() -> Option<OpenOptions> {
     Some(options)
 }
 
-/// Direct writes of macOS and Windows may end in the volatile cache of the disk, which only a sync flushes.
+/// Returns `None`, because direct writes are used only on Linux. On macOS and Windows, a direct write may
+/// stay in the volatile cache of the disk until a sync.
 #[cfg(not(target_os = "linux"))]
 fn direct_options() -> Option<OpenOptions> {
     None
 }
 
+/// Turns the errors with which a file system refuses direct access into `Ok(None)`.
 fn unless_refused<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => {

@@ -12,9 +12,9 @@ use crate::options::{Identity, Options};
 use crate::system::open_directory;
 use crate::{DiskSpace, RecordLog, Recovered};
 
-/// Bytes to read in order to decode the header of a segment, which is shorter.
+/// Number of bytes that are read to decode a segment header. The header itself is shorter.
 const HEADER_BYTES: u64 = 512;
-/// Limits the number of subdirectories that hold earlier logs under one name.
+/// Limit on the number that is appended to the name of a subdirectory when a log is set aside.
 const MAX_SET_ASIDE: usize = 1000;
 
 /// A data directory: a path, or a simulated disk.
@@ -30,9 +30,9 @@ pub trait DataDirectory: Send + 'static {
     /// Moves the file `first`, if it exists, and then the log to the subdirectory `name`. Returns the
     /// subdirectory, or `None` if there was no log. The log must not be open.
     ///
-    /// Nothing is overwritten: if an earlier log occupies the name, a number is appended to it. If a crash
-    /// interrupts the move, the remaining log is either complete or counts as damaged, and another call moves
-    /// it.
+    /// Nothing is overwritten: if an earlier log occupies the subdirectory, a number is appended to `name`.
+    /// If a crash interrupts the move, the remaining log is either complete or is reported as damaged.
+    /// Another call moves the remaining files.
     fn set_aside(&self, name: &str, first: Option<&str>) -> io::Result<Option<PathBuf>>;
     /// Reads what `replace_file` has written.
     fn read_file(&self, name: &str) -> io::Result<Vec<u8>>;
@@ -109,6 +109,8 @@ pub fn owner(directory: &Path) -> Result<Option<Identity>, Error> {
     })
 }
 
+/// Returns the identity in the first valid segment header among `files`, or `None` if there are neither
+/// segments nor snapshots. Fails if there are such files but no valid header.
 pub(crate) fn find_owner(
     directory: &Path,
     files: Vec<(String, FileName)>,
@@ -132,13 +134,19 @@ pub(crate) fn find_owner(
     if has_data { Err(Error::Corrupt { file: directory.into(), offset: 0, evidence }) } else { Ok(None) }
 }
 
+/// Moves the file `first` and then the log to a subdirectory, whose path is returned. Temporary and
+/// preallocated files are deleted. If there are neither segments nor snapshots, the files are deleted instead
+/// of moved, and the result is `None`.
 fn set_aside(directory: &Path, name: &str, first: Option<&str>) -> io::Result<Option<PathBuf>> {
-    let mut moved = Vec::from_iter(first.filter(|first| directory.join(first).exists()).map(str::to_owned));
+    let mut files_to_move =
+        Vec::from_iter(first.filter(|first| directory.join(first).exists()).map(str::to_owned));
     let mut has_data = false;
     for (file, kind) in log_files(directory)? {
         has_data |= matches!(kind, FileName::Segment(_) | FileName::Snapshot(_));
         match kind {
-            FileName::Segment(_) | FileName::Snapshot(_) | FileName::HighWaterMark => moved.push(file),
+            FileName::Segment(_) | FileName::Snapshot(_) | FileName::HighWaterMark => {
+                files_to_move.push(file)
+            }
             FileName::Preallocated(_)
             | FileName::PartialSnapshot(_)
             | FileName::Unfinished
@@ -148,11 +156,11 @@ fn set_aside(directory: &Path, name: &str, first: Option<&str>) -> io::Result<Op
             FileName::Lock | FileName::Other => {}
         }
     }
-    let target = free_subdirectory(directory, name, &moved)?;
+    let target = free_subdirectory(directory, name, &files_to_move)?;
 
-    // Both directories are opened before anything is moved, so that a lack of descriptors leaves the log
-    // whole.
-    let handle = open_directory(directory)?;
+    // Both directories are opened before anything is moved, so that running out of file descriptors cannot
+    // interrupt the move.
+    let source_handle = open_directory(directory)?;
     let target_handle = if has_data {
         create_directory(&target)?;
         Some(open_directory(&target)?)
@@ -160,7 +168,7 @@ fn set_aside(directory: &Path, name: &str, first: Option<&str>) -> io::Result<Op
         None
     };
 
-    for file in moved {
+    for file in files_to_move {
         let from = directory.join(&file);
         if let Some(target_handle) = &target_handle {
             fs::rename(from, target.join(file))?;
@@ -168,9 +176,9 @@ fn set_aside(directory: &Path, name: &str, first: Option<&str>) -> io::Result<Op
         } else {
             fs::remove_file(from)?;
         }
-        // Each move is synced, so that a power failure cannot reorder them. `in_order` explains why that
-        // matters.
-        handle.sync_all()?;
+        // Each move is synced, so that a power failure cannot reorder the moves. If the newest segments were
+        // moved first, the remaining ones could look like a shorter, intact log.
+        source_handle.sync_all()?;
     }
     Ok(has_data.then_some(target))
 }
@@ -188,7 +196,7 @@ fn free_subdirectory(directory: &Path, name: &str, files: &[String]) -> io::Resu
 /// Checks that a new log would overwrite no file of another program.
 ///
 /// Only `mark` and `reserve` have names that another program may use. If the directory has a segment, these
-/// two files belong to the log, however damaged they are.
+/// two files are assumed to belong to the log, whatever they contain.
 pub(crate) fn check_no_foreign_file(directory: &Path) -> Result<(), Error> {
     let files = log_files(directory).map_err(|source| Error::io(directory, source))?;
     if files.iter().any(|(_, kind)| matches!(kind, FileName::Segment(_))) {
@@ -206,8 +214,8 @@ pub(crate) fn check_no_foreign_file(directory: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// Returns `true` if a log without segments may have left this file, after a crash or after losing them. Such
-/// a file contains only zeros, or begins like a high-water mark.
+/// Returns `true` if the file may be a leftover of a log whose segments were lost or never created. A
+/// leftover contains only zeros, or begins with the magic bytes of a high-water mark.
 fn is_left_by_log(file: &Path) -> io::Result<bool> {
     if !file.is_file() {
         return Ok(false);
@@ -228,7 +236,7 @@ fn log_files(directory: &Path) -> io::Result<Vec<(String, FileName)>> {
 
 /// Sorts the files of a log: the segments from the oldest to the newest, and then all other files.
 ///
-/// Files are moved away in this order. An interrupted move that had taken the newest segments first could
+/// Files are moved away in this order. If the newest segments were moved first, a crash during the move could
 /// leave a shorter log that looks intact.
 pub(crate) fn in_order(names: Vec<String>) -> Vec<(String, FileName)> {
     let mut files = Vec::from_iter(names.into_iter().map(|name| (name.clone(), FileName::parse(&name))));

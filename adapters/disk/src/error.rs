@@ -30,7 +30,7 @@ pub enum Error {
     },
     /// The file belongs to another cluster or node.
     IdentityMismatch {
-        /// The first such file that was read.
+        /// The first file that was found to have another owner.
         file: PathBuf,
         /// Owner of the file.
         found: Identity,
@@ -39,7 +39,7 @@ pub enum Error {
     },
     /// This release does not support the format of the file.
     Version {
-        /// The first such file that was read.
+        /// The first file that was found to have an unsupported format.
         file: PathBuf,
         /// Format version of the file.
         found: u32,
@@ -84,7 +84,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns `true` if the call failed for lack of file descriptors. It had no effect, the log is not
+    /// Returns `true` if the call failed for lack of file descriptors. The call had no effect, the log is not
     /// poisoned, and the same call can be repeated later.
     ///
     /// [`RecordLog::sync`](crate::RecordLog::sync) and a [`SnapshotWriter`](crate::SnapshotWriter) open no
@@ -93,7 +93,7 @@ impl Error {
         matches!(self, Self::Io { source, .. } if is_out_of_descriptors(source))
     }
 
-    /// Distinguishes a full disk from other errors, so that the caller can free space.
+    /// Wraps an I/O error. A full disk becomes [`Error::DiskFull`], so that the caller can free space.
     pub(crate) fn io(file: &Path, source: io::Error) -> Self {
         if is_full(&source) {
             Self::DiskFull { file: file.into() }

@@ -12,8 +12,8 @@ use crate::error::{Error, is_out_of_descriptors};
 use crate::names;
 use crate::system::{self, open_directory, private_directory, private_file};
 
-/// [`replace_file`] makes the spare file this much longer than the content, so that the content can grow on a
-/// full disk.
+/// [`replace_file`] leaves a spare file for its next call. The spare file is this many bytes longer than the
+/// current content, so that the content can grow even on a full disk.
 const SPARE_BYTES: usize = 1 << 10;
 
 /// Bytes of a large file to write between two syncs. The disk writes all queued bytes before the next record
@@ -69,9 +69,9 @@ pub(crate) trait DataFile: Send + Sync {
 pub(crate) struct RealDirectory {
     path: PathBuf,
     usage: Arc<Usage>,
-    /// Stays open for syncs. `None` if the files are only read.
+    /// The open directory, which is needed to sync it. `None` if the files are only read.
     handle: Option<File>,
-    /// Unlocked when the directory is dropped.
+    /// The lock file, which is unlocked when this value is dropped.
     lock: Option<File>,
 }
 
@@ -94,6 +94,8 @@ fn locked(bytes: &Mutex<u64>) -> MutexGuard<'_, u64> {
 }
 
 impl RealDirectory {
+    /// Creates the directory if necessary, locks it, and adds up the sizes of its files. Writes fail once the
+    /// total size would exceed `max_bytes`.
     pub(crate) fn open(path: &Path, max_bytes: u64) -> Result<Self, Error> {
         let io = |source| Error::io(path, source);
         create_directory(path).map_err(io)?;
@@ -151,8 +153,8 @@ fn try_lock(lock: &File, directory: &Path) -> Result<(), Error> {
 
 impl Drop for RealDirectory {
     fn drop(&mut self) {
-        // Closing the file does not release the lock if a child process that is being started has inherited
-        // the descriptor. An error can be ignored, because the file is also closed now.
+        // Unlocks explicitly. Merely closing the file would not release the lock while a starting child
+        // process holds an inherited descriptor. An error is ignored, because the file is closed next anyway.
         if let Some(lock) = &self.lock {
             let _ = lock.unlock();
         }
@@ -243,8 +245,8 @@ pub fn sync_directory(path: &Path) -> io::Result<()> {
 /// Makes the name of a directory durable, in a parent that may belong to another user.
 fn sync_name(directory: &Path) -> io::Result<()> {
     match directory.canonicalize()?.parent().map_or(Ok(()), sync_directory) {
-        // The parent is not readable. On journaling file systems, syncing a new directory also syncs its
-        // name.
+        // The parent is not readable, so sync the directory itself instead. On journaling file systems,
+        // syncing a new directory also makes its name durable.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => sync_directory(directory),
         synced => synced,
     }
@@ -255,13 +257,14 @@ fn sync_name(directory: &Path) -> io::Result<()> {
 /// Each call leaves a spare file for the next one, so that a node can start on a full disk.
 ///
 /// # Errors
-/// A call to the operating system failed. The file may have the old or the new content. It has the old one if
-/// the process was [out of descriptors](is_out_of_descriptors).
+/// A call to the operating system failed. The file may have the old or the new content. The content is
+/// unchanged if the process was [out of descriptors](is_out_of_descriptors).
 pub fn replace_file(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let handle = open_directory(directory)?;
     let temporary = directory.join(format!("{name}.new"));
 
-    // Overwrites the blocks of the spare file. Truncating it first would free them for others.
+    // Overwrites the blocks of the spare file. Truncating the file first would free its blocks, and on a full
+    // disk another writer could take them.
     let mut file = private_file().create(true).write(true).truncate(false).open(&temporary)?;
     file.write_all(bytes)?;
     file.set_len(bytes.len() as u64)?;
@@ -271,8 +274,8 @@ pub fn replace_file(directory: &Path, name: &str, bytes: &[u8]) -> io::Result<()
     fs::rename(&temporary, directory.join(name))?;
     handle.sync_all()?;
 
-    // The replaced file has just freed its blocks, so a spare should fit. A failure is ignored, and only
-    // means that the next call needs free space.
+    // Creates the spare file for the next call, in the space that the replaced file has just freed. A failure
+    // is ignored, and only means that the next call needs free space.
     if let Ok(mut spare) = private_file().create(true).write(true).truncate(true).open(&temporary) {
         let _ = spare.write_all(&vec![0; bytes.len() + SPARE_BYTES]);
     }
@@ -287,7 +290,8 @@ struct RealFile {
 }
 
 impl RealFile {
-    /// Counts the growth of a file before a write. Fails if it exceeds the limit.
+    /// Before a write that ends at offset `end`, adds the file's growth to the directory's usage. Fails if
+    /// the usage would exceed `max_bytes`.
     fn reserve_growth(&self, end: u64) -> io::Result<()> {
         let mut length = locked(&self.length_bytes);
         if end <= *length {
@@ -295,17 +299,19 @@ impl RealFile {
         }
 
         let mut used = locked(&self.usage.bytes);
-        let grown = used.checked_add(end - *length).filter(|total| *total <= self.usage.max_bytes);
-        *used = grown.ok_or_else(|| io::Error::new(io::ErrorKind::StorageFull, "`max_bytes` is reached"))?;
+        let new_total = used.checked_add(end - *length).filter(|total| *total <= self.usage.max_bytes);
+        *used =
+            new_total.ok_or_else(|| io::Error::new(io::ErrorKind::StorageFull, "`max_bytes` is reached"))?;
         *length = end;
         Ok(())
     }
 
-    /// Corrects the count after a failed write.
+    /// After a failed write, subtracts from the directory's usage the bytes that were reserved but not
+    /// written.
     fn release_unused_growth(&self) {
         if let Ok(metadata) = self.file.metadata() {
-            let counted = std::mem::replace(&mut *locked(&self.length_bytes), metadata.len());
-            self.usage.release(counted.saturating_sub(metadata.len()));
+            let reserved_length = std::mem::replace(&mut *locked(&self.length_bytes), metadata.len());
+            self.usage.release(reserved_length.saturating_sub(metadata.len()));
         }
     }
 }

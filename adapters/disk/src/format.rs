@@ -24,7 +24,7 @@ pub(crate) const BASE_BYTES: u64 = 8;
 pub(crate) const FIRST_RECORD_OFFSET: u64 = FRAME_HEADER_BYTES + BASE_BYTES;
 /// Length of the longest record header.
 pub(crate) const MAX_RECORD_HEADER_BYTES: u64 = 30;
-/// Size of the length before each record. It counts the record header and the record.
+/// Size of the length before each record. The length covers the record header and the record.
 pub(crate) const LENGTH_BYTES: u64 = 4;
 
 /// Rounds a length up to whole sectors.
@@ -39,7 +39,8 @@ pub(crate) enum HeaderError {
     Version(u32),
 }
 
-/// Encodes a file header: magic, version, their checksum, identity, `fields`, and the checksum of all of it.
+/// Encodes a file header: magic, version, their checksum, identity, `fields`, and a checksum of all these
+/// bytes.
 pub(crate) fn encode_header<const N: usize>(magic: [u8; 8], identity: Identity, fields: [u64; N]) -> Vec<u8> {
     let mut bytes = magic.to_vec();
     bytes.extend(VERSION.to_le_bytes());
@@ -54,6 +55,7 @@ pub(crate) fn encode_header<const N: usize>(magic: [u8; 8], identity: Identity, 
 
 /// Length of a file header with `fields` fields.
 pub(crate) const fn header_bytes(fields: usize) -> usize {
+    // Magic, version, their checksum, identity, fields, and the final checksum.
     8 + 4 + 4 + 16 + 8 * fields + 4
 }
 
@@ -62,6 +64,7 @@ pub(crate) fn decode_header<const N: usize>(
     magic: [u8; 8],
     bytes: &[u8],
 ) -> Result<(Identity, [u64; N]), HeaderError> {
+    // Bytes 0 to 7 are the magic, 8 to 11 the version, and 12 to 15 the checksum of both.
     if bytes.len() < 16 || bytes[..8] != magic || u32_at(bytes, 12) != crc32fast::hash(&bytes[..12]) {
         return Err(HeaderError::Damaged);
     }
@@ -71,8 +74,10 @@ pub(crate) fn decode_header<const N: usize>(
         return Err(HeaderError::Version(version));
     }
 
-    let end = header_bytes(N) - 4;
-    if bytes.len() < end + 4 || u32_at(bytes, end) != crc32fast::hash(&bytes[..end]) {
+    let checksum_offset = header_bytes(N) - 4;
+    if bytes.len() < checksum_offset + 4
+        || u32_at(bytes, checksum_offset) != crc32fast::hash(&bytes[..checksum_offset])
+    {
         return Err(HeaderError::Damaged);
     }
 
@@ -90,8 +95,8 @@ pub(crate) struct SegmentHeader {
     pub(crate) base: u64,
     /// Number of the first batch.
     pub(crate) first_batch: u64,
-    /// A random number. It prevents old content of a reused file, or bytes inside a record, from passing as a
-    /// batch.
+    /// A random number that enters the checksum of each batch header. The salt prevents old content of a
+    /// reused file, or bytes inside a record, from being mistaken for a batch.
     pub(crate) salt: u64,
 }
 
@@ -188,11 +193,12 @@ impl RecordHeader {
         self.retained.is_some()
     }
 
-    /// Encodes the header as LEB128 integers. The lowest bit of the first one is set for a checkpoint, and
-    /// its other bits are the group.
+    /// Encodes the header as LEB128 integers. The first integer is the group shifted left by one bit, with
+    /// the lowest bit set for a checkpoint. `first` follows, and then `retained` if present.
     pub(crate) fn encode(self, buffer: &mut Vec<u8>) {
-        let kind = u128::from(self.group) << 1 | u128::from(self.is_checkpoint());
-        for mut number in [kind, self.first.into()].into_iter().chain(self.retained.map(u128::from)) {
+        let group_and_flag = u128::from(self.group) << 1 | u128::from(self.is_checkpoint());
+        for mut number in [group_and_flag, self.first.into()].into_iter().chain(self.retained.map(u128::from))
+        {
             while number >= 0x80 {
                 buffer.push(number as u8 | 0x80);
                 number >>= 7;
@@ -201,24 +207,28 @@ impl RecordHeader {
         }
     }
 
+    /// Decodes the header at the start of `bytes`, and returns it with the bytes that follow. The lowest bit
+    /// of the first integer marks a checkpoint.
     fn decode(mut bytes: &[u8]) -> Option<(Self, &[u8])> {
-        let kind = take_number(&mut bytes)?;
-        let group = (kind >> 1).try_into().ok()?;
+        let group_and_flag = take_number(&mut bytes)?;
+        let group = (group_and_flag >> 1).try_into().ok()?;
         let first = take_number(&mut bytes)?.try_into().ok()?;
-        let retained = if kind & 1 == 1 { Some(take_number(&mut bytes)?.try_into().ok()?) } else { None };
+        let retained =
+            if group_and_flag & 1 == 1 { Some(take_number(&mut bytes)?.try_into().ok()?) } else { None };
         Some((Self { group, first, retained }, bytes))
     }
 }
 
 /// Decodes a LEB128 integer of up to ten bytes. Rejects encodings that are longer than necessary.
 fn take_number(bytes: &mut &[u8]) -> Option<u128> {
-    let last = bytes.iter().take(10).position(|byte| byte & 0x80 == 0)?;
-    let digits = bytes.split_off(..=last)?;
+    let last_index = bytes.iter().take(10).position(|byte| byte & 0x80 == 0)?;
+    let digits = bytes.split_off(..=last_index)?;
     let number = digits.iter().rfold(0, |number, byte| number << 7 | u128::from(byte & 0x7F));
-    (last == 0 || digits[last] != 0).then_some(number)
+    (last_index == 0 || digits[last_index] != 0).then_some(number)
 }
 
-/// Splits the base from the body of a batch.
+/// Splits the body of a batch into its base, which is the number of the oldest needed segment, and its
+/// records.
 pub(crate) fn split_base(body: &[u8]) -> Option<(u64, &[u8])> {
     let (base, rest) = body.split_first_chunk()?;
     Some((u64::from_le_bytes(*base), rest))
@@ -232,10 +242,10 @@ pub(crate) fn split_record(body: &[u8]) -> Option<(DecodedRecord<'_>, &[u8])> {
     Some((DecodedRecord { header, bytes: record }, rest))
 }
 
-pub(crate) fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(std::array::from_fn(|i| bytes[at + i]))
+pub(crate) fn u32_at(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_le_bytes(std::array::from_fn(|i| bytes[offset + i]))
 }
 
-pub(crate) fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(std::array::from_fn(|i| bytes[at + i]))
+pub(crate) fn u64_at(bytes: &[u8], offset: usize) -> u64 {
+    u64::from_le_bytes(std::array::from_fn(|i| bytes[offset + i]))
 }

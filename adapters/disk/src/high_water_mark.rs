@@ -1,8 +1,8 @@
 //! A small file with the number of the last batch known to be durable.
 //!
 //! The log writes the mark after each sync, but does not sync the mark itself. So the mark is exact after the
-//! process has died, and may be some seconds old after a power failure. It never names a batch that is not
-//! durable.
+//! process has died, and may be some seconds old after a power failure. The mark never refers to a batch that
+//! is not durable.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,8 +22,8 @@ pub(crate) struct HighWaterMark {
 }
 
 impl HighWaterMark {
-    /// Opens the file and returns the batch that it names. A damaged file is no error, and names no batch:
-    /// the file is overwritten in place, so a crash may tear it.
+    /// Opens the file and returns the batch number that it contains. A damaged file yields `None` instead of
+    /// an error, because the file is overwritten in place and a crash may tear it.
     pub(crate) fn open(directory: &dyn Directory, identity: Identity) -> Result<(Self, Option<u64>), Error> {
         let path = directory.path().join(names::HIGH_WATER_MARK);
         let io = |source| Error::io(&path, source);
@@ -42,7 +42,7 @@ impl HighWaterMark {
         Ok((Self { identity, path, file }, batch))
     }
 
-    /// Creates a file that names no batch.
+    /// Creates the file and fills it with zeros, so that it contains no batch number yet.
     pub(crate) fn create(directory: &dyn Directory, identity: Identity) -> Result<Self, Error> {
         let path = directory.path().join(names::HIGH_WATER_MARK);
         let io = |source| Error::io(&path, source);

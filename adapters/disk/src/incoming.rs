@@ -12,8 +12,8 @@ use crate::sectors::{self, Sectors};
 use crate::snapshot::retry_with_reserve;
 use crate::snapshot_index::SnapshotIndex;
 
-/// Maximum number of files that stay open until the next sync. Before one more is opened, these are synced
-/// and closed.
+/// Maximum number of files that stay open until the next sync. At this limit, the open files are synced and
+/// closed before another is opened.
 const MAX_OPEN_FILES: usize = 64;
 
 /// The incomplete snapshots, at most one for each group.
@@ -47,6 +47,8 @@ impl IncomingSnapshots {
         Self { directory, identity, complete, partials, open_groups: BTreeSet::new() }
     }
 
+    /// Writes a chunk of the snapshot `id`, and skips bytes that were written before. Fails if the chunk
+    /// would leave a gap or exceed the snapshot's size.
     pub(crate) fn write(
         &mut self,
         id: SnapshotId,
@@ -68,8 +70,7 @@ impl IncomingSnapshots {
             return Ok(());
         }
 
-        // A chunk at offset 0 starts the snapshot, or restarts it. Any other chunk continues it, as checked
-        // above.
+        // A chunk at offset 0 starts or restarts the snapshot. Any other chunk continues a partial snapshot.
         if offset == 0 {
             self.begin(id, preallocated)?;
         }
@@ -105,8 +106,8 @@ impl IncomingSnapshots {
             if let Some(file) = partial.file.take()
                 && let Err(source) = file.sync()
             {
-                // The operating system may now treat the file's pages as clean although they are not on disk.
-                // Delete the file, so that the transfer is not resumed from it.
+                // After a failed sync, the operating system may treat the file's pages as clean although they
+                // are not on disk. Delete the file, so that the transfer is not resumed from it.
                 let _ = self.directory.remove(&name);
                 return Err(io(source));
             }
@@ -184,7 +185,7 @@ impl IncomingSnapshots {
         Ok(())
     }
 
-    /// Creates the file of a snapshot. Deletes the incomplete snapshot of its group.
+    /// Creates the file of a snapshot. Deletes any earlier incomplete snapshot of the same group.
     fn begin(&mut self, id: SnapshotId, preallocated: &Preallocation) -> Result<(), Error> {
         // The new file is created first, so that a lack of descriptors deletes nothing.
         let unfinished = names::unfinished("chunk", self.directory.random());
@@ -193,12 +194,14 @@ impl IncomingSnapshots {
 
         let begun = self.begin_in(&unfinished, file, id, preallocated);
         if begun.is_err() {
-            // If this fails, the file is deleted when the log is opened.
+            // If the removal fails, recovery deletes the file when the log is next opened.
             let _ = self.directory.remove(&unfinished);
         }
         begun
     }
 
+    /// Starts the snapshot `id` in the new, empty file named `unfinished`. Deletes the group's earlier
+    /// incomplete snapshot, writes the header, and gives the file the name of a partial snapshot.
     fn begin_in(
         &mut self,
         unfinished: &str,
@@ -206,8 +209,8 @@ impl IncomingSnapshots {
         id: SnapshotId,
         preallocated: &Preallocation,
     ) -> Result<(), Error> {
-        if let Some(other) = self.in_group(id.group) {
-            self.remove(other)?;
+        if let Some(earlier_id) = self.in_group(id.group) {
+            self.remove(earlier_id)?;
         }
         preallocated.make_space(id.size)?;
 

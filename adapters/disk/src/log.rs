@@ -60,7 +60,7 @@ pub struct RecordLog {
     pub(crate) directory: Arc<dyn Directory>,
     pub(crate) preallocated: Arc<Preallocation>,
     pub(crate) high_water_mark: HighWaterMark,
-    /// The oldest segment file.
+    /// Number of the oldest segment file.
     pub(crate) base: u64,
     pub(crate) retention: Retention,
     pub(crate) snapshots: Arc<SnapshotIndex>,
@@ -118,11 +118,12 @@ impl RecordLog {
     }
 
     /// Appends a checkpoint, which replaces all earlier records of its group, and all its snapshots except
-    /// `keep`. Any entries in the checkpoint follow that snapshot.
+    /// `keep`. Any Raft entries in the checkpoint begin directly after the index of `keep`.
     ///
-    /// The next [`sync`](Self::sync) makes the checkpoint durable. Then it deletes these snapshots, and the
-    /// segments that no group needs. After a crash at any point, the group has either its old records or the
-    /// checkpoint. The log keeps one preallocated segment for checkpoints, so they succeed on a full disk.
+    /// The next [`sync`](Self::sync) makes the checkpoint durable. The sync then deletes the replaced
+    /// snapshots, and the segments that no group needs. After a crash at any point, the group has either its
+    /// old records or the checkpoint. The log keeps one preallocated segment for checkpoints, so that a
+    /// checkpoint succeeds even on a full disk.
     pub fn checkpoint(&mut self, group: u64, record: &[u8], keep: Option<SnapshotId>) -> Result<(), Error> {
         self.check_not_poisoned()?;
         if let Some(id) = keep
@@ -131,8 +132,12 @@ impl RecordLog {
             return Err(Error::SnapshotNotFound(id));
         }
 
-        let first = keep.map_or(0, |id| id.index).saturating_add(1);
-        self.partial_checkpoint(group, record, Retained { entries: first..first, snapshots_from: 0 })?;
+        let first_index = keep.map_or(0, |id| id.index).saturating_add(1);
+        self.partial_checkpoint(
+            group,
+            record,
+            Retained { entries: first_index..first_index, snapshots_from: 0 },
+        )?;
 
         let snapshots = self.snapshots.in_group(group).into_iter().chain(self.incoming.in_group(group));
         self.obsolete_snapshots.extend(snapshots);
@@ -178,8 +183,8 @@ impl RecordLog {
     /// returned once the log is longer than four segments, plus twice the size of all needed records, plus
     /// the largest snapshot.
     ///
-    /// Returns up to 64 groups at a time. The next groups follow only after these have written a checkpoint,
-    /// or after the log has grown by a segment.
+    /// Returns up to 64 groups at a time. Further groups are returned only after the previous ones have
+    /// written a checkpoint, or after the log has grown by a segment.
     pub fn checkpoint_candidates(&mut self) -> Vec<u64> {
         let segment_capacity = self.options.usual_segment_bytes() - SEGMENT_HEADER_BYTES;
         self.retention.checkpoint_candidates(
@@ -233,8 +238,8 @@ impl RecordLog {
         self.check_not_poisoned()?;
 
         if self.incoming.needs_sync(id.group) {
-            // After a failed sync, earlier chunks may be lost, and the caller does not write them again. So
-            // even a full disk poisons the log here.
+            // After a failed sync, earlier chunks may be lost, and the caller does not write them again. Any
+            // failure of this sync therefore poisons the log, even a full disk.
             let synced = self.incoming.sync();
             if synced.is_err() {
                 self.poisoned = true;
@@ -282,6 +287,8 @@ impl RecordLog {
         SnapshotWriter::create(directory, preallocated, Arc::clone(&self.snapshots), self.identity, id)
     }
 
+    /// Encodes a record into the current batch. Removes the record again and fails if it is too long, or if
+    /// no segment has space for it.
     fn append_record(
         &mut self,
         header: RecordHeader,
@@ -328,6 +335,8 @@ impl RecordLog {
         Ok(())
     }
 
+    /// Makes the snapshot chunks and then the batch durable, and deletes the files that became obsolete.
+    /// Returns the bytes written to the log.
     fn sync_all(&mut self) -> Result<u64, Error> {
         // Snapshots are synced first, because a record may refer to one.
         self.incoming.sync()?;
@@ -356,15 +365,16 @@ impl RecordLog {
         let target = std::mem::replace(&mut frame.target, FrameTarget::CurrentSegment);
         let retention_starts = std::mem::take(&mut frame.retention_starts);
         let batch = self.next_batch;
-        let newest = self.tail.header.number;
-        let (number, offset) = match target {
-            FrameTarget::CurrentSegment => (newest, self.tail_end),
-            FrameTarget::NewSegment { .. } => (newest + 1, SEGMENT_HEADER_BYTES),
+        let tail_number = self.tail.header.number;
+        let (segment_number, offset) = match target {
+            FrameTarget::CurrentSegment => (tail_number, self.tail_end),
+            FrameTarget::NewSegment { .. } => (tail_number + 1, SEGMENT_HEADER_BYTES),
         };
 
-        self.retention.on_write(&retention_starts, Location { segment: number, offset, batch });
-        // The frame itself tells recovery which segments are obsolete once it is durable.
-        let base = self.retention.oldest_segment().unwrap_or(number);
+        self.retention.on_write(&retention_starts, Location { segment: segment_number, offset, batch });
+        // The frame stores the number of the oldest needed segment. Once the frame is durable, recovery
+        // treats all older segments as obsolete.
+        let base = self.retention.oldest_segment().unwrap_or(segment_number);
 
         let written = match target {
             FrameTarget::CurrentSegment => {
@@ -375,7 +385,7 @@ impl RecordLog {
                 written
             }
             FrameTarget::NewSegment { preallocated } => {
-                self.write_first_frame(frame, preallocated, number, base)?
+                self.write_first_frame(frame, preallocated, segment_number, base)?
             }
         };
 
@@ -385,6 +395,8 @@ impl RecordLog {
         Ok(written)
     }
 
+    /// Turns `preallocated` into the segment `number`, which begins with `frame` and becomes the tail.
+    /// Returns the bytes written. `base` is the oldest needed segment.
     fn write_first_frame(
         &mut self,
         frame: &mut BatchFrame,
@@ -402,8 +414,7 @@ impl RecordLog {
         Ok(self.tail_end)
     }
 
-    /// Deletes the segments that a durable frame has made obsolete. A crash may leave some, and recovery
-    /// deletes them.
+    /// Deletes or recycles the segments older than `base`. Recovery deletes any that remain after a crash.
     fn delete_obsolete_segments(&mut self, base: u64) -> Result<(), Error> {
         let obsolete = self.base..base;
         // The base advances first, so that records can still be read if the deletion fails halfway.

@@ -56,7 +56,8 @@ struct FileContents {
     dirty: BTreeSet<usize>,
     /// Physical sectors that were written to since the last successful sync.
     touched: BTreeSet<usize>,
-    /// Each open handle has a clone. A file without a name lives as long as its handles.
+    /// Counts the open handles, each of which holds a clone. A deleted file keeps its contents while a handle
+    /// is open.
     handles: Arc<()>,
 }
 
@@ -173,8 +174,8 @@ impl MemoryDisk {
         }
 
         let mut names = state.durable_names.clone();
-        let kept = choose(state.unsynced.len() + 1);
-        for change in state.unsynced.drain(..).take(kept) {
+        let surviving_changes = choose(state.unsynced.len() + 1);
+        for change in state.unsynced.drain(..).take(surviving_changes) {
             apply(&mut names, change);
         }
         state.names = names.clone();
@@ -213,11 +214,14 @@ pub fn out_of_descriptors() -> io::Error {
 /// Returns a deterministic random choice function.
 pub fn chooser(mut seed: u64) -> impl FnMut(usize) -> usize {
     move |choices| {
+        // A linear congruential generator, whose high bits are the most random.
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (seed >> 33) as usize % choices
     }
 }
 
+/// Simulates a power failure for one file: `choose` decides which unsynced sectors become durable, and which
+/// are garbled.
 fn lose_sectors(file: &mut FileContents, choose: &mut dyn FnMut(usize) -> usize) {
     if file.written == file.durable && file.touched.is_empty() {
         return;
@@ -259,6 +263,7 @@ impl DiskState {
         self.failing_opens = 0..0;
     }
 
+    /// Counts an operation, and fails if the injected fault applies to it.
     fn count_operation(&mut self) -> io::Result<()> {
         self.operations += 1;
         match self.injected_fault {
@@ -272,6 +277,7 @@ impl DiskState {
         }
     }
 
+    /// Counts a call that needs a file descriptor, and fails if its number is in `failing_opens`.
     fn count_open(&mut self) -> io::Result<()> {
         let fails = self.failing_opens.contains(&self.opens);
         self.opens += 1;
@@ -287,7 +293,8 @@ impl DiskState {
         self.unsynced.push(change);
     }
 
-    /// Keeps the memory of a long run bounded. Call it only while all names are durable.
+    /// Frees the contents of files that have neither a name nor an open handle, so that the memory of a long
+    /// run stays bounded. Call this only while all names are durable.
     fn free_deleted_files(&mut self) {
         let named = BTreeSet::from_iter(self.names.values().copied());
         for (number, file) in self.files.iter_mut().enumerate() {
@@ -407,8 +414,9 @@ impl crate::DataDirectory for Arc<MemoryDisk> {
 
     fn set_aside(&self, _: &str, first: Option<&str>) -> io::Result<Option<PathBuf>> {
         let files = in_order(self.list()?);
-        let first = files.iter().filter(|(name, _)| Some(&**name) == first);
-        for (name, _) in first.chain(files.iter().filter(|(_, kind)| !matches!(kind, FileName::Other))) {
+        let first_file = files.iter().filter(|(name, _)| Some(&**name) == first);
+        let log_files = files.iter().filter(|(_, kind)| !matches!(kind, FileName::Other));
+        for (name, _) in first_file.chain(log_files) {
             self.remove(name)?;
             self.sync()?;
         }
@@ -433,8 +441,8 @@ impl crate::DataDirectory for Arc<MemoryDisk> {
     }
 
     fn space(&self) -> io::Result<DiskSpace> {
-        let file = |name: String| Ok((FileName::parse(&name), self.file_bytes(&name)?));
-        let files = self.list()?.into_iter().map(file).collect::<io::Result<_>>()?;
+        let kind_and_size = |name: String| Ok((FileName::parse(&name), self.file_bytes(&name)?));
+        let files = self.list()?.into_iter().map(kind_and_size).collect::<io::Result<_>>()?;
         let total = MemoryDisk::lock(self).capacity.unwrap_or(u64::MAX);
         Ok(DiskSpace::of_files(FileSystemBytes { total, free: self.free_bytes()? }, files))
     }
@@ -463,7 +471,7 @@ impl DataFile for MemoryFile {
             return Err(io::ErrorKind::StorageFull.into());
         }
 
-        let allowed = state.count_operation();
+        let fault_result = state.count_operation();
         // A failed write may still have taken effect.
         let contents = &mut state.files[self.file];
         write(&mut contents.written, bytes, offset as usize);
@@ -472,21 +480,21 @@ impl DataFile for MemoryFile {
 
         let unsynced_bytes = contents.dirty.len() * SECTOR;
         state.max_unsynced_bytes = state.max_unsynced_bytes.max(unsynced_bytes);
-        allowed
+        fault_result
     }
 
     fn sync(&self) -> io::Result<()> {
         let mut state = self.disk.lock();
-        let allowed = state.count_operation();
+        let fault_result = state.count_operation();
         let contents = &mut state.files[self.file];
         let dirty = std::mem::take(&mut contents.dirty);
-        if allowed.is_ok() {
+        if fault_result.is_ok() {
             for sector in dirty {
                 contents.sync_sector(sector);
             }
             contents.touched.clear();
         }
-        allowed
+        fault_result
     }
 
     fn write_durably(&self, sectors: &[u8], offset: u64) -> io::Result<()> {
@@ -501,6 +509,7 @@ impl DataFile for MemoryFile {
     }
 }
 
+/// Writes `bytes` into `contents` at `offset`, like a write to a file. A gap is filled with zeros.
 fn write(contents: &mut Vec<u8>, bytes: &[u8], offset: usize) {
     if contents.len() < offset {
         contents.resize(offset, 0);
@@ -511,8 +520,8 @@ fn write(contents: &mut Vec<u8>, bytes: &[u8], offset: usize) {
 }
 
 fn read(contents: &[u8], buffer: &mut [u8], offset: u64) -> usize {
-    let from = contents.get(offset as usize..).unwrap_or_default();
-    let read = from.len().min(buffer.len());
-    buffer[..read].copy_from_slice(&from[..read]);
+    let available = contents.get(offset as usize..).unwrap_or_default();
+    let read = available.len().min(buffer.len());
+    buffer[..read].copy_from_slice(&available[..read]);
     read
 }

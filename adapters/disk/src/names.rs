@@ -84,6 +84,7 @@ fn snapshot_id(stem: &str) -> Option<SnapshotId> {
     }
 }
 
+/// Parses exactly 16 lowercase hexadecimal digits.
 fn number(digits: &str) -> Option<u64> {
     let number = u64::from_str_radix(digits, 16).ok()?;
     // `from_str_radix` also accepts `+1` and `1`, which the log does not write.

@@ -7,7 +7,7 @@ use crate::format::{
 
 /// Batches up to this size take one write and one sync.
 const USUAL_BATCH_BYTES: u64 = 1 << 20;
-/// The usual segment is this many times as long as the first one.
+/// Segments grow until they are this many times as long as the first segment.
 const MAX_GROWTH: u64 = 8;
 
 /// Sizes and limits of a log.
@@ -22,7 +22,8 @@ pub struct Options {
     /// Size of the first segment in bytes. Each further segment is twice as long, up to eight times this
     /// size. A segment is longer than that only if a record needs it.
     ///
-    /// So a new log occupies seven times this size, and a busy log seldom begins a new segment.
+    /// With its preallocated segments, a new log occupies seven times this size. The growth ensures that a
+    /// busy log seldom begins a new segment.
     pub first_segment_bytes: u64,
     /// Maximum length of a record in bytes. A record must fit into a segment.
     pub max_record_bytes: u32,
@@ -58,8 +59,8 @@ impl Options {
         self.first_segment_bytes.max(SEGMENT_HEADER_BYTES + SECTOR_BYTES).min(self.segment_bytes)
     }
 
-    /// Size at which segments stop growing. Filling a new segment with zeros competes with the log for the
-    /// disk, and shorter segments are reused sooner.
+    /// Size at which segments stop growing. The size is limited because zeroing a new segment competes with
+    /// log writes for the disk, and because shorter segments can be reused sooner.
     pub(crate) fn usual_segment_bytes(&self) -> u64 {
         self.first_segment_bytes().saturating_mul(MAX_GROWTH).min(self.segment_bytes)
     }
@@ -85,7 +86,7 @@ impl Options {
     }
 }
 
-/// Owner of a log. Every file contains it, and a log does not open for another owner.
+/// Owner of a log. The files of the log record their owner, and a log does not open for another owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     /// Any number that all nodes of the cluster share.
@@ -99,7 +100,7 @@ pub struct Identity {
 pub struct Retained {
     /// Indexes of the entries that stay in earlier records. The entries of the checkpoint follow them.
     pub entries: std::ops::Range<u64>,
-    /// Snapshots stay if they include the entry with this index.
+    /// Snapshots whose last index is at least this index are retained.
     pub snapshots_from: u64,
 }
 
@@ -114,6 +115,7 @@ pub struct SnapshotId {
     pub index: u64,
     /// Size of the snapshot in bytes.
     pub size: u64,
-    /// Digest of the contents, which the caller computes. Snapshots that differ only in it are kept apart.
+    /// Digest of the contents, which the caller computes. Snapshots with different digests are stored
+    /// separately.
     pub digest: u64,
 }

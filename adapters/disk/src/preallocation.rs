@@ -34,7 +34,8 @@ struct ReadySegment {
     bytes: u64,
 }
 
-/// A file that the next sync turns into a segment. It is open, so that the sync needs no descriptor.
+/// A file that the next sync turns into a segment. The file is already open, so that the sync needs no
+/// descriptor.
 pub(crate) struct PreallocatedSegment {
     pub(crate) name: String,
     pub(crate) bytes: u64,
@@ -56,8 +57,9 @@ pub(crate) struct Preallocation {
     progress: Arc<AllocationProgress>,
 }
 
-/// Progress of a background allocation. It is shared separately, so that the thread can drop the directory,
-/// and with it the directory's lock, before it reports here that it has finished.
+/// Progress of a background allocation. This state has its own `Arc`, so that the thread can drop the
+/// directory before it reports completion. The thread therefore no longer holds the directory's lock when
+/// `close` returns.
 struct AllocationProgress {
     state: Mutex<AllocationState>,
     changed: Condvar,
@@ -72,7 +74,8 @@ enum Reserve {
 }
 
 struct AllocationState {
-    /// The preallocated segments. A background allocation may exceed their limit.
+    /// The preallocated segments. A background allocation may push their total size above the limit that
+    /// `MAX_READY_SEGMENTS` sets.
     ready: VecDeque<ReadySegment>,
     /// The segments to delete in the background. Recovery deletes any that remain.
     obsolete: Vec<u64>,
@@ -91,18 +94,20 @@ struct AllocationState {
 }
 
 impl Preallocation {
-    /// Takes over the preallocated segments and the reserve of an earlier run.
+    /// Takes over the preallocated segments and the reserve of an earlier run. `preallocated_numbers` has the
+    /// numbers of the preallocated files in the directory. Files beyond the limit for ready segments are
+    /// deleted.
     pub(crate) fn new(
         directory: Arc<dyn Directory>,
         snapshots: Arc<SnapshotIndex>,
         options: &Options,
-        found: &[u64],
+        preallocated_numbers: &[u64],
         has_reserve: bool,
     ) -> Result<Arc<Self>, Error> {
         let Options { segment_bytes, reserve_bytes, .. } = *options;
         let mut ready = VecDeque::new();
         let mut next_bytes = options.first_segment_bytes();
-        for number in found {
+        for number in preallocated_numbers {
             let name = names::preallocated(*number);
             let io = |source| Error::io(&directory.path().join(&name), source);
             let bytes = directory.file_bytes(&name).map_err(io)?;
@@ -114,7 +119,7 @@ impl Preallocation {
             }
         }
 
-        let next_number = found.iter().max().map_or(0, |last| last + 1);
+        let next_number = preallocated_numbers.iter().max().map_or(0, |last| last + 1);
         let reserve = if has_reserve || reserve_bytes == 0 { Reserve::Available } else { Reserve::Missing };
         let state = AllocationState {
             ready,
@@ -150,14 +155,15 @@ impl Preallocation {
         min_bytes: u64,
     ) -> Result<PreallocatedSegment, Error> {
         let mut state = self.lock();
-        // Bounded by the reserved segments: each iteration waits for an allocation, or creates a segment.
+        // Each iteration waits for an allocation or creates a segment. The loop ends once a large enough
+        // segment is ready. An append may not take the segments that are reserved for a checkpoint.
         let allocated = loop {
-            let fitting = state.ready.iter().position(|segment| segment.bytes >= min_bytes);
+            let fitting_position = state.ready.iter().position(|segment| segment.bytes >= min_bytes);
             let may_take = purpose == Purpose::Checkpoint || self.has_spare(&state);
-            if may_take && let Some(at) = fitting {
-                let file = self.directory.open_direct(&state.ready[at].name);
+            if may_take && let Some(position) = fitting_position {
+                let file = self.directory.open_direct(&state.ready[position].name);
                 let file = file.map_err(|source| Error::io(self.directory.path(), source))?;
-                let ReadySegment { name, bytes } = state.ready.remove(at).expect("it was just found");
+                let ReadySegment { name, bytes } = state.ready.remove(position).expect("it was just found");
                 break PreallocatedSegment { name, bytes, file };
             }
 
@@ -175,16 +181,17 @@ impl Preallocation {
             state.is_allocating = true;
             drop(state);
 
-            let allocated = self.allocate_segment_now(purpose, min_bytes);
+            let created = self.allocate_segment_now(purpose, min_bytes);
 
             state = self.lock();
             state.is_allocating = false;
             self.progress.changed.notify_all();
-            allocated.map_err(|source| Error::io(self.directory.path(), source))?;
+            created.map_err(|source| Error::io(self.directory.path(), source))?;
         };
         drop(state);
 
-        // No refill follows a checkpoint, because it soon frees segments, and reusing those is cheaper.
+        // Only an append triggers a refill. A checkpoint soon makes old segments obsolete, and reusing them
+        // is cheaper than creating new ones.
         if purpose == Purpose::Append {
             self.refill();
         }
@@ -204,8 +211,8 @@ impl Preallocation {
         if has_released { self.allocate_segment(purpose, min_bytes) } else { allocated }
     }
 
-    /// Reuses or deletes a few obsolete segments. The others are deleted in the background after the sync,
-    /// because each takes milliseconds.
+    /// Reuses or deletes the first few of the obsolete segments `numbers`. The remaining segments are deleted
+    /// in the background after the sync, because each deletion takes milliseconds.
     pub(crate) fn recycle(&self, mut numbers: Range<u64>) -> io::Result<()> {
         let max_recycled = MAX_READY_SEGMENTS * (self.segment_bytes / self.usual_segment_bytes);
         for number in numbers.by_ref().take(max_recycled as usize) {
@@ -216,6 +223,8 @@ impl Preallocation {
         Ok(())
     }
 
+    /// Renames an obsolete segment for reuse, or deletes it. A segment shorter than the usual size is reused
+    /// only if no spare segment is ready.
     fn recycle_segment(&self, name: &str) -> io::Result<()> {
         let mut state = self.lock();
         let bytes = self.directory.file_bytes(name)?;
@@ -281,8 +290,8 @@ impl Preallocation {
         }
     }
 
-    /// Releases the reserve and surplus segments for a snapshot on a full disk. Returns `false` if there are
-    /// none.
+    /// Deletes the reserve file and surplus ready segments, to make space for a snapshot on a full disk.
+    /// Returns `false` if nothing was deleted.
     pub(crate) fn release_reserve(&self) -> bool {
         let mut state = self.lock();
         let was_available = state.reserve == Reserve::Available;
@@ -295,6 +304,7 @@ impl Preallocation {
         if was_available && self.reserve_bytes > 0 {
             released = self.directory.remove(names::RESERVE).is_ok();
         }
+        // Keeps the segments that are reserved for a checkpoint, and one more for appends.
         while state.ready.len() > self.reserved_segments(&state) + 1
             && let Some(surplus) = state.ready.pop_front()
         {
@@ -337,7 +347,7 @@ impl Preallocation {
     /// Releases the reserve and surplus segments if a snapshot of this size needs their space. Fails if that
     /// is not enough.
     pub(crate) fn make_space(&self, snapshot_bytes: u64) -> Result<(), Error> {
-        // A sector of the file holds 504 bytes, and the header takes another one.
+        // Each 512-byte sector of a snapshot file holds 504 bytes of data. The header takes one more sector.
         let needed_bytes = snapshot_bytes.div_ceil(504).saturating_add(1).saturating_mul(512);
         let io = |source| Error::io(self.directory.path(), source);
         let fits = || Ok(self.directory.free_bytes().map_err(io)? >= needed_bytes);
@@ -363,10 +373,12 @@ impl Preallocation {
     }
 
     /// The number of ready segments that are reserved for a checkpoint, which frees space on a full disk.
-    /// While segments still grow, one is enough, because it is longer than the whole log.
+    /// While the segment size is still doubling, one segment is enough, because the next segment is longer
+    /// than the whole log.
     fn reserved_segments(&self, state: &AllocationState) -> usize {
-        let grown = state.ready.iter().filter(|segment| segment.bytes >= self.usual_segment_bytes);
-        grown.count().min(self.checkpoint_segments).max(1)
+        let full_size_segments =
+            state.ready.iter().filter(|segment| segment.bytes >= self.usual_segment_bytes);
+        full_size_segments.count().min(self.checkpoint_segments).max(1)
     }
 
     /// Returns `true` if a segment is ready in addition to those reserved for a checkpoint.
@@ -391,8 +403,11 @@ impl Preallocation {
         }
     }
 
+    /// Creates segments until a spare one is ready, and then the reserve file if it is missing. Stops at the
+    /// first error.
     fn allocate_missing(&self) {
-        // Bounded by the reserved segments and those that are used meanwhile.
+        // The loop creates at most the reserved segments, one spare, and a replacement for each segment that
+        // the log takes meanwhile.
         while !self.has_spare(&self.lock()) {
             let allocated = self.allocate_segment(Purpose::Append, 0);
             if allocated.is_err() {
@@ -412,7 +427,7 @@ impl Preallocation {
     /// Creates a segment of `min_bytes` or more.
     fn allocate_segment(&self, purpose: Purpose, min_bytes: u64) -> io::Result<()> {
         let snapshot_bytes = match purpose {
-            // Leaves space for the next snapshot, which allows the log to be truncated.
+            // Leaves space for the next snapshot, because the log cannot be truncated without a snapshot.
             Purpose::Append => self.snapshots.max_bytes(),
             Purpose::Checkpoint => 0,
         };
@@ -452,21 +467,24 @@ impl Preallocation {
             if is_out_of_descriptors(error) {
                 self.lock().is_interrupted = true;
             }
-            // If this fails, the file is deleted when the log is opened.
+            // If the removal fails, recovery deletes the file when the log is next opened.
             let _ = self.directory.remove(&unfinished);
         }
         result
     }
 
+    /// Creates the file `name` and durably fills it with `bytes` zeros, in chunks. Fails early if the log is
+    /// closing.
     fn write_zeros(&self, name: &str, bytes: u64) -> io::Result<()> {
-        // A file that does not fit would fill the disk before it is deleted, and other writes would fail
-        // meanwhile.
+        // Checks the free space first. Writing a file that does not fit would fill the disk, and other writes
+        // would fail until the file is deleted.
         if self.directory.free_bytes()? < bytes {
             return Err(io::ErrorKind::StorageFull.into());
         }
 
         drop(self.directory.create(name)?);
-        // Nobody reads these zeros, so caching them would only cost time and evict other pages.
+        // Reopens the file for direct writes. The zeros are never read, so caching them would only cost time
+        // and evict other pages.
         let file = self.directory.open_direct(name)?;
 
         let mut buffer = vec![0; SYNC_INTERVAL_BYTES.min(bytes) as usize];
@@ -491,7 +509,8 @@ impl Preallocation {
     }
 }
 
-/// Returns `true` if a further segment of `bytes` may be kept for reuse.
+/// Returns `true` if a further segment of `bytes` may be kept for reuse. One segment may have at most
+/// `segment_bytes`, and all ready segments together `MAX_READY_SEGMENTS` times as much.
 fn fits_among_ready(ready: &VecDeque<ReadySegment>, bytes: u64, segment_bytes: u64) -> bool {
     let ready_bytes: u64 = ready.iter().map(|segment| segment.bytes).sum();
     bytes <= segment_bytes && (ready_bytes + bytes).div_ceil(MAX_READY_SEGMENTS) <= segment_bytes

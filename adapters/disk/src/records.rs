@@ -9,10 +9,11 @@ use crate::options::Identity;
 use crate::retention::Retention;
 use crate::segment::{BatchRead, Segment};
 
-/// A read of entries ends once it has this many bytes, which is what a leader has in flight to one follower.
+/// A read of entries stops once it has collected this many bytes. A leader has the same amount in flight to
+/// one follower.
 const READ_BYTES: usize = 4 << 20;
-/// A read also ends after this many runs, because writes wait for it. The runs may consist mostly of the
-/// records of other groups.
+/// A read of entries scans at most this many runs of batches, because writes wait for the read. The limit on
+/// bytes is not enough, since a run may consist mostly of the records of other groups.
 const MAX_READ_RUNS: usize = 16;
 
 /// The parts of a log that say where its records are.
@@ -60,7 +61,8 @@ impl<'a> Records<'a> {
         }
     }
 
-    /// Reads only the run that contains the entry at `index`, and some later runs, instead of all records.
+    /// Reads the records with entries of `group`, beginning with the run of batches that contains the entry
+    /// at `index`. Stops after `MAX_READ_RUNS` runs, or after the run in which `READ_BYTES` is reached.
     pub(crate) fn read_entries(mut self, group: u64, index: u64) -> Result<Vec<Vec<u8>>, Error> {
         let mut records: Vec<Vec<u8>> = Vec::new();
         for run in self.log.retention.runs_from(group, index).take(MAX_READ_RUNS) {
@@ -76,12 +78,12 @@ impl<'a> Records<'a> {
                     return Err(self.changed_since_open());
                 }
 
-                let mut rest = &self.body[self.body_offset..];
-                while let Some((record, left)) = split_record(rest) {
+                let mut unread = &self.body[self.body_offset..];
+                while let Some((record, after_record)) = split_record(unread) {
                     if record.header.group == group && record.header.first > 0 {
                         records.push(record.bytes.to_vec());
                     }
-                    rest = left;
+                    unread = after_record;
                 }
             }
 
@@ -92,6 +94,8 @@ impl<'a> Records<'a> {
         Ok(records)
     }
 
+    /// Returns the next record that its group still needs, with the group's number. Returns `None` at the end
+    /// of the log.
     fn read_next(&mut self) -> Result<Option<(u64, Vec<u8>)>, Error> {
         // Bounded by the records of the log.
         loop {
@@ -106,13 +110,13 @@ impl<'a> Records<'a> {
                 }
             }
 
-            let Some((record, left)) = split_record(&self.body[self.body_offset..]) else {
+            let Some((record, after_record)) = split_record(&self.body[self.body_offset..]) else {
                 return Err(self.changed_since_open());
             };
             let ordinal = self.ordinal;
             let group = record.header.group;
             self.ordinal += 1;
-            self.body_offset = self.body.len() - left.len();
+            self.body_offset = self.body.len() - after_record.len();
 
             // `read_batch` has already advanced `batch`.
             if self.log.retention.needs(group, self.batch - 1, ordinal) {
@@ -121,6 +125,8 @@ impl<'a> Records<'a> {
         }
     }
 
+    /// Opens the next segment and moves to its first batch. Fails if the segment does not continue the batch
+    /// numbers of the previous segment.
     fn open_segment(&mut self) -> Result<(), Error> {
         let segment = Segment::open(self.log.directory, self.next_segment, self.log.identity)?;
         self.next_segment += 1;
@@ -151,7 +157,8 @@ impl<'a> Records<'a> {
                 self.batch += 1;
                 Ok(true)
             }
-            // The end of a segment may be torn. `open_segment` checks that the next one continues here.
+            // A segment other than the newest may end in a torn batch. `open_segment` checks that the next
+            // segment begins with the expected batch number.
             BatchRead::Torn { .. } | BatchRead::Missing
                 if segment.header.number < self.log.tail.header.number =>
             {

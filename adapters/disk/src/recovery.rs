@@ -1,7 +1,7 @@
 //! Opens a data directory, and distinguishes an incomplete write from damage.
 //!
 //! A batch is written only after the previous one was synced. So an invalid batch must once have been durable
-//! if a newer batch follows it, or if the high-water mark names it or a newer one. Such a batch is damaged.
+//! if a newer batch follows it, or if its number is not above the high-water mark. Such a batch is damaged.
 //! Any other invalid batch is a write that a crash interrupted. It was never acknowledged, and is truncated.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,9 +31,10 @@ use crate::snapshot_index::SnapshotIndex;
 pub struct Recovered {
     /// Number of records, counted for each group from its last checkpoint.
     pub records: u64,
-    /// The snapshots, each with its number of durable bytes. An incomplete snapshot can be resumed there.
+    /// The snapshots, each with its number of durable bytes. The transfer of an incomplete snapshot can
+    /// resume at that offset.
     pub snapshots: Vec<(SnapshotId, u64)>,
-    /// Length of the incomplete batch that was truncated, if its header was written. It was never
+    /// Length of the incomplete batch that was truncated, if its header was written. The batch was never
     /// acknowledged.
     pub truncated_bytes: Option<u64>,
 }
@@ -62,7 +63,7 @@ pub(crate) struct LogExtent {
     last_batch_offset: Option<u64>,
 }
 
-/// All snapshots with their number of durable bytes, and those that are incomplete.
+/// The snapshots in a directory. `durable` lists all of them, and `partials` only the incomplete ones.
 struct Snapshots {
     durable: DurableSnapshots,
     partials: Vec<PartialSnapshot>,
@@ -89,19 +90,20 @@ pub(crate) fn open(
     let contents = read_contents(&*directory)?;
     let (high_water_mark, marked_batch) = open_high_water_mark(&*directory, identity, &contents)?;
     // Reads everything before it changes anything, so that a damaged directory is left as it is.
-    let mut found = find_log(&*directory, identity, &contents, marked_batch)?;
+    let mut existing_log = find_log(&*directory, identity, &contents, marked_batch)?;
     let Snapshots { durable: snapshots, partials } = read_snapshots(&*directory, identity, &contents)?;
 
-    if let Some(extent) = &mut found {
+    if let Some(extent) = &mut existing_log {
         let name = names::segment(extent.tail.header.number);
         extent.tail.file = directory.open_direct(&name).map_err(|source| extent.tail.io(source))?;
-        // The last batch names the oldest needed segment, so it must be durable before older segments are
-        // deleted. Otherwise a power failure could bring back a log that needs them.
+        // The last batch records the oldest needed segment, so the batch must be durable before older
+        // segments are deleted. If a power failure lost the batch, the remaining log could need the deleted
+        // segments.
         if marked_batch.is_none_or(|batch| batch < extent.next_batch - 1) {
             sync_last_batch(extent).map_err(|source| extent.tail.io(source))?;
         }
     }
-    remove_leftovers(&*directory, &contents, found.as_ref(), &partials)?;
+    remove_leftovers(&*directory, &contents, existing_log.as_ref(), &partials)?;
 
     let index = Arc::new(SnapshotIndex::default());
     for (id, _) in snapshots.iter().filter(|(id, bytes)| id.size == *bytes) {
@@ -115,7 +117,7 @@ pub(crate) fn open(
         contents.has_reserve,
     )?;
 
-    let extent = match found {
+    let extent = match existing_log {
         Some(extent) => extent,
         None => begin_log(&*directory, identity, &preallocated)?,
     };
@@ -162,8 +164,9 @@ pub(crate) fn read(directory: &dyn Directory, identity: Identity) -> Result<Read
         Err(damage @ Error::Corrupt { .. }) => {
             // Segments after the damage do not continue the log. Try each segment as the last one, from the
             // newest to the oldest, until the log up to that segment is readable.
-            let end_in = |last: &u64| read_log(directory, identity, *last, &contents.segments, None);
-            let mut attempts = contents.segments.iter().rev().map(end_in);
+            let read_up_to = |last: &u64| read_log(directory, identity, *last, &contents.segments, None);
+            let mut attempts = contents.segments.iter().rev().map(read_up_to);
+            // The search also stops at a transient error, which is returned.
             match attempts.find(|read| read.as_ref().err().is_none_or(Error::is_transient)) {
                 Some(intact) => (Some(intact?), Some(damage)),
                 None => return Err(damage),
@@ -195,7 +198,8 @@ fn read_contents(directory: &dyn Directory) -> Result<DirectoryContents, Error> 
     Ok(contents)
 }
 
-/// The log, or `None` in a new directory.
+/// Reads the log, or returns `None` in a new directory. `marked_batch` is the high-water mark, if there is a
+/// valid one.
 fn find_log(
     directory: &dyn Directory,
     identity: Identity,
@@ -226,18 +230,18 @@ fn open_high_water_mark(
     }
 }
 
-/// Reads all needed segments up to the one with the number `last`. Fails if a durable batch is damaged. A
-/// batch was durable if a newer one follows, or if its number is at most `last_durable`. If `last_durable` is
-/// `None`, the log may end with a damaged batch.
+/// Reads all needed segments up to the one with the number `last_segment`. Fails if a durable batch is
+/// damaged. A batch was durable if a newer one follows, or if its number is at most `last_durable`. If
+/// `last_durable` is `None`, the log may end with a damaged batch.
 fn read_log(
     directory: &dyn Directory,
     identity: Identity,
-    last: u64,
+    last_segment: u64,
     segments: &[u64],
     last_durable: Option<u64>,
 ) -> Result<LogExtent, Error> {
-    let base = read_base(&Segment::open(directory, last, identity)?, last_durable)?;
-    if (base..=last).any(|number| segments.binary_search(&number).is_err()) {
+    let base = read_base(&Segment::open(directory, last_segment, identity)?, last_durable)?;
+    if (base..=last_segment).any(|number| segments.binary_search(&number).is_err()) {
         return Err(missing_file(
             directory,
             "a segment between the oldest needed one and the newest is missing",
@@ -248,7 +252,7 @@ fn read_log(
     let mut retention = Retention::default();
     // The next batch number and the base of the previous segment.
     let mut previous = None;
-    for number in base..=last {
+    for number in base..=last_segment {
         let tail = Segment::open(directory, number, identity)?;
         let SegmentHeader { first_batch, base: header_base, .. } = tail.header;
         if let Some((next_batch, previous_base)) = previous
@@ -267,30 +271,32 @@ fn read_log(
             last_batch_offset: None,
         };
         let truncated_bytes = read_segment(&mut extent, &mut body)?;
-        if number == last {
+        if number == last_segment {
             extent.truncated_bytes = truncated_bytes;
             return Ok(extent);
         }
 
-        let next_first = first_batch_of(directory, number + 1, identity)?;
-        check_log_end(&extent.tail, extent.end, extent.next_batch, Some(next_first), last_durable)?;
+        let next_segment_batch = first_batch_of(directory, number + 1, identity)?;
+        check_log_end(&extent.tail, extent.end, extent.next_batch, Some(next_segment_batch), last_durable)?;
         retention = extent.retention;
         previous = Some((extent.next_batch, header_base));
     }
     Err(missing_file(directory, "the newest segment names a later one as the oldest"))
 }
 
-/// Returns the oldest needed segment, as the last batch names it.
+/// Returns the number of the oldest needed segment, as recorded by the last valid batch of the segment
+/// `newest`. Fails if a durable batch of `newest` is damaged.
 fn read_base(newest: &Segment, last_durable: Option<u64>) -> Result<u64, Error> {
     let SegmentHeader { mut base, first_batch: mut batch, .. } = newest.header;
     let mut position = SEGMENT_HEADER_BYTES;
     let mut body = Vec::new();
-    while let BatchRead::Batch { end, base: needed } = newest.read_batch(position, batch, &mut body)? {
-        base = needed;
+    while let BatchRead::Batch { end, base: batch_base } = newest.read_batch(position, batch, &mut body)? {
+        base = batch_base;
         batch += 1;
         position = end;
     }
 
+    // No segment follows the newest one.
     check_log_end(newest, position, batch, None, last_durable)?;
     Ok(base)
 }
@@ -315,18 +321,18 @@ fn read_segment(extent: &mut LogExtent, body: &mut Vec<u8>) -> Result<Option<u64
     }
 }
 
-/// Updates which records each group needs.
+/// Replays the records of one batch into `extent.retention`, which tracks the records that each group needs.
 fn retain_records(extent: &mut LogExtent, body: &[u8]) {
-    let mut rest = split_base(body).map_or(body, |(_, rest)| rest);
+    let mut unread = split_base(body).map_or(body, |(_, unread)| unread);
     let mut retention_starts = Vec::new();
     let mut ordinal = 0;
-    while let Some((record, left)) = split_record(rest) {
+    while let Some((record, after_record)) = split_record(unread) {
         let bytes = record.bytes.len() as u64;
         let needs_location = extent.retention.on_append(record.header, bytes);
         if needs_location {
             retention_starts.push(RetentionStart { header: record.header, ordinal, bytes });
         }
-        rest = left;
+        unread = after_record;
         ordinal += 1;
     }
 
@@ -337,15 +343,15 @@ fn retain_records(extent: &mut LogExtent, body: &[u8]) {
 }
 
 /// Fails if the invalid batch at `end` was once durable, which makes it damaged rather than incomplete.
-/// `next_first` is the first batch of the next segment, if there is one.
+/// `next_segment_batch` is the first batch of the next segment, if there is one.
 fn check_log_end(
     tail: &Segment,
     end: u64,
     next_batch: u64,
-    next_first: Option<u64>,
+    next_segment_batch: Option<u64>,
     last_durable: Option<u64>,
 ) -> Result<(), Error> {
-    match next_first {
+    match next_segment_batch {
         Some(first) if first == next_batch => return Ok(()),
         Some(_) => {
             return Err(tail.corrupt(end, "a batch is invalid, but the next segment continues after it"));
@@ -359,7 +365,7 @@ fn check_log_end(
             tail.corrupt(end, "a batch is invalid, but the high-water mark shows that it was durable")
         );
     }
-    // Only the first segment of a log is created without a batch.
+    // Every segment except segment 1 is created atomically with its first batch, so that batch was durable.
     if end == SEGMENT_HEADER_BYTES && tail.header.number > 1 {
         return Err(tail.corrupt(end, "the first batch of a segment is invalid, but it was durable"));
     }
@@ -395,7 +401,7 @@ fn read_snapshots(
     }
 
     for id in newest.into_values().filter(|id| !contents.snapshots.contains(id)) {
-        // No chunk of a snapshot without a valid header was ever acknowledged.
+        // Skips a file without a valid header, because none of its chunks can have been acknowledged.
         let Some((sectors, file)) = resume(directory, &names::partial_snapshot(id), identity, id)? else {
             continue;
         };
@@ -408,6 +414,7 @@ fn read_snapshots(
 
 type Resumed = (Sectors, Arc<dyn DataFile>);
 
+/// Opens a snapshot file and finds the end of its valid sectors. Returns `None` if the header is invalid.
 fn resume(
     directory: &dyn Directory,
     name: &str,
@@ -495,21 +502,21 @@ fn begin_log(
 
 /// Makes the last batch durable.
 ///
-/// The sync of that batch may have failed. Then the operating system treats its pages as clean although they
-/// are not on disk, and the batch must be written again. A batch that is already on the disk is left alone:
-/// it may have been acknowledged, and a power failure during the rewrite could garble it.
+/// The batch's original sync may have failed. The operating system then treats the pages as clean although
+/// they are not on disk, and the batch must be written again. A batch that is already on the disk is left
+/// alone: it may have been acknowledged, and a power failure during the rewrite could garble it.
 fn sync_last_batch(extent: &LogExtent) -> io::Result<()> {
     let file = &extent.tail.file;
     file.sync()?;
     let Some(offset) = extent.last_batch_offset else { return Ok(()) };
 
     let mut cached = vec![0; (extent.end - offset) as usize];
-    let mut stored = cached.clone();
+    let mut on_disk = cached.clone();
     let cached = align(&mut cached);
-    let stored = align(&mut stored);
+    let on_disk = align(&mut on_disk);
     file.read_at(cached, offset)?;
-    let stored_bytes = file.read_uncached(stored, offset)?;
-    if stored_bytes == Some(cached.len()) && stored == cached {
+    let on_disk_bytes = file.read_uncached(on_disk, offset)?;
+    if on_disk_bytes == Some(cached.len()) && on_disk == cached {
         return Ok(());
     }
 

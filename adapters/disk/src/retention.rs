@@ -6,23 +6,25 @@ use crate::batch::RetentionStart;
 use crate::format::RecordHeader;
 use crate::runs::{Location, Run, Runs};
 
-/// Groups that get a checkpoint request at the same time.
+/// Maximum number of groups that are asked for a checkpoint at the same time.
 const MAX_CANDIDATES: usize = 64;
-/// Segments that a log may have, in addition to twice the size of all needed records.
+/// Checkpoints are requested once the log exceeds twice the size of all needed records by this many segments.
 const MIN_LOG_SEGMENTS: u64 = 4;
 
-/// Checkpoints are cheap if the groups need at most this fraction of a segment in total. Such groups are
-/// asked for checkpoints as soon as that frees two segments.
+/// Checkpoints count as cheap if the groups in the oldest segment together need at most a segment's capacity
+/// divided by this number. Cheap checkpoints are requested as soon as they would free two segments.
 const CHEAP_DIVISOR: u64 = 1024;
 /// About the size of a record header with its length.
 const HEADER_BYTES: u64 = 14;
 
-/// The needed records of each group. Bounded by the groups of the caller.
+/// Tracks the records that each group still needs. There is one item for each group that has written to the
+/// log.
 #[derive(Debug, Default)]
 pub(crate) struct Retention {
     positions: HashMap<u64, usize>,
     groups: Vec<GroupRetention>,
-    /// Position of the last group that was looked up, because its next record often follows.
+    /// Cached position in `groups` of the last group that was looked up. Consecutive records often belong to
+    /// the same group.
     last_found: usize,
     /// Groups by the oldest segment that they need.
     groups_by_segment: BTreeMap<u64, BTreeSet<u64>>,
@@ -50,17 +52,17 @@ struct GroupRetention {
 #[derive(Debug)]
 struct CheckpointRequest {
     groups: Vec<u64>,
-    /// The oldest segment at that time.
+    /// The oldest needed segment at the time of the request.
     oldest: u64,
-    /// The newest segment at that time.
+    /// The newest segment at the time of the request.
     newest: u64,
 }
 
 impl Retention {
     /// Counts an appended record. Returns `true` if its location has to be reported as a [`RetentionStart`].
     pub(crate) fn on_append(&mut self, header: RecordHeader, record_bytes: u64) -> bool {
-        let at = self.position_of(header.group);
-        let group_retention = &mut self.groups[at];
+        let position = self.position_of(header.group);
+        let group_retention = &mut self.groups[position];
         if header.is_checkpoint() {
             self.bytes -= group_retention.bytes;
             group_retention.records = 0;
@@ -78,16 +80,17 @@ impl Retention {
     /// Updates the oldest segment of each group before a batch is written.
     pub(crate) fn on_write(&mut self, retention_starts: &[RetentionStart], location: Location) {
         for start in retention_starts {
-            let at = self.position_of(start.header.group);
-            let group_retention = &mut self.groups[at];
+            let position = self.position_of(start.header.group);
+            let group_retention = &mut self.groups[position];
             if start.header.first > 0 {
                 group_retention.runs.add(start.header.first, start.bytes, location);
             }
 
             let mut segment = location.segment;
-            if let Some(retained) = start.header.retained {
-                group_retention.runs.retain_from(retained);
-                // Rule disk.retained: A segment stays while it has an entry that a checkpoint retains.
+            if let Some(first_retained) = start.header.retained {
+                group_retention.runs.retain_from(first_retained);
+                // Rule disk.retained: A segment is not deleted while it contains an entry that a checkpoint
+                // retains.
                 segment = group_retention.runs.oldest_segment().unwrap_or(segment);
                 self.bytes -= group_retention.retained_bytes;
                 group_retention.retained_bytes = group_retention.runs.older_bytes();
@@ -96,9 +99,9 @@ impl Retention {
                 continue;
             }
 
-            let older = group_retention.segment.replace(segment);
-            if let Some(older) = older {
-                self.release_segment(older, start.header.group);
+            let previous_segment = group_retention.segment.replace(segment);
+            if let Some(previous_segment) = previous_segment {
+                self.release_segment(previous_segment, start.header.group);
             }
             self.groups_by_segment.entry(segment).or_default().insert(start.header.group);
         }
@@ -116,10 +119,10 @@ impl Retention {
     /// Updates the first needed record of each group after a batch became durable.
     pub(crate) fn on_durable(&mut self, retention_starts: &[RetentionStart], batch: u64) {
         for start in retention_starts {
-            let at = self.position_of(start.header.group);
-            let from = &mut self.groups[at].first_record;
-            if start.header.is_checkpoint() || from.is_none() {
-                *from = Some((batch, start.ordinal));
+            let position = self.position_of(start.header.group);
+            let first_record = &mut self.groups[position].first_record;
+            if start.header.is_checkpoint() || first_record.is_none() {
+                *first_record = Some((batch, start.ordinal));
             }
         }
     }
@@ -131,22 +134,22 @@ impl Retention {
 
     /// Returns `true` if the group of a durable record still needs it.
     pub(crate) fn needs(&self, group: u64, batch: u64, ordinal: u32) -> bool {
-        let group_retention = self.positions.get(&group).and_then(|at| self.groups.get(*at));
+        let group_retention = self.positions.get(&group).and_then(|position| self.groups.get(*position));
         group_retention
             .and_then(|retention| retention.first_record)
-            .is_some_and(|from| from <= (batch, ordinal))
+            .is_some_and(|first_needed| first_needed <= (batch, ordinal))
     }
 
     /// The batches with the entries of a group from `index` on.
     pub(crate) fn runs_from(&self, group: u64, index: u64) -> impl Iterator<Item = &Run> {
-        let group_retention = self.positions.get(&group).and_then(|at| self.groups.get(*at));
+        let group_retention = self.positions.get(&group).and_then(|position| self.groups.get(*position));
         group_retention.into_iter().flat_map(move |retention| retention.runs.starting_at(index))
     }
 
     /// Returns `true` if the entries of a group from `index` on begin after the oldest segment that the group
-    /// needs. The group can then give that segment up.
+    /// needs. A checkpoint that retains only these entries then releases the oldest segment.
     pub(crate) fn leaves_segment(&self, group: u64, index: u64) -> bool {
-        let oldest = self.positions.get(&group).and_then(|at| self.groups.get(*at)?.segment);
+        let oldest = self.positions.get(&group).and_then(|position| self.groups.get(*position)?.segment);
         self.runs_from(group, index).next().map(|run| run.start.segment) > oldest
     }
 
@@ -155,10 +158,12 @@ impl Retention {
         self.groups.iter().map(|group_retention| group_retention.records).sum()
     }
 
-    /// Returns groups that need the oldest segment of a log that is too long, or that is cheap to free.
+    /// Returns the groups that should write a checkpoint to free the oldest segment. Groups are returned only
+    /// if the log is too long, or if their checkpoints are cheap.
     ///
-    /// Returns no groups while those of the last request still need that segment, unless the log has grown
-    /// since. A checkpoint may cost a snapshot of up to `snapshot_bytes`, which raises both thresholds.
+    /// Returns no groups while a group of the previous request still needs the oldest segment, unless the log
+    /// has grown since. A checkpoint may cost a snapshot of up to `snapshot_bytes`, which raises both
+    /// thresholds.
     pub(crate) fn checkpoint_candidates(
         &mut self,
         newest: u64,
@@ -171,13 +176,15 @@ impl Retention {
             MIN_LOG_SEGMENTS + 2 * self.bytes.div_ceil(segment_capacity) + snapshot_segments;
         let is_too_long = newest.saturating_sub(oldest) >= allowed_segments;
 
-        // Segments that are freed a few at a time are reused, which saves writing zeros.
-        let is_cheap = self.groups_by_segment.keys().nth(1).is_some_and(|next| {
-            let held = holders.iter().filter_map(|group| self.groups.get(*self.positions.get(group)?));
-            let held_bytes = held.map(|group| group.bytes + group.retained_bytes);
-            next - oldest >= 2 + snapshot_segments
+        // Cheap checkpoints are requested early, so that segments become obsolete a few at a time. Those few
+        // can be reused, which saves filling new segments with zeros.
+        let is_cheap = self.groups_by_segment.keys().nth(1).is_some_and(|second_oldest| {
+            let holder_retentions =
+                holders.iter().filter_map(|group| self.groups.get(*self.positions.get(group)?));
+            let needed_bytes = holder_retentions.map(|group| group.bytes + group.retained_bytes);
+            second_oldest - oldest >= 2 + snapshot_segments
                 && holders.len() <= MAX_CANDIDATES
-                && held_bytes.sum::<u64>() <= segment_capacity / CHEAP_DIVISOR
+                && needed_bytes.sum::<u64>() <= segment_capacity / CHEAP_DIVISOR
         });
         if !is_too_long && !is_cheap {
             return Vec::new();
@@ -200,9 +207,9 @@ impl Retention {
     /// The position of a group in `groups`. Adds the group if it is new.
     fn position_of(&mut self, group: u64) -> usize {
         if self.groups.get(self.last_found).is_none_or(|group_retention| group_retention.group != group) {
-            let next = self.groups.len();
-            self.last_found = *self.positions.entry(group).or_insert(next);
-            if self.last_found == next {
+            let new_position = self.groups.len();
+            self.last_found = *self.positions.entry(group).or_insert(new_position);
+            if self.last_found == new_position {
                 self.groups.push(GroupRetention { group, ..GroupRetention::default() });
             }
         }

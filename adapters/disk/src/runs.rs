@@ -1,8 +1,8 @@
 //! Finds the records with the entries of a Raft log.
 //!
-//! A record replaces all entries from its first index on. So an entry is in the last record whose first index
-//! is not greater than the entry's. The index is sparse, with one item for each *run* of batches. It is not
-//! stored: recovery rebuilds it.
+//! A record replaces all entries from its first index on. An entry is therefore in the last record whose
+//! first index is at most the entry's index. The lookup table is sparse, with one item for each *run* of
+//! consecutive batches. The table is not stored on disk: recovery rebuilds it.
 
 use std::collections::VecDeque;
 
@@ -34,25 +34,30 @@ pub(crate) struct Runs(VecDeque<Run>);
 
 impl Runs {
     /// Adds a record that replaces the entries from `first` on.
-    pub(crate) fn add(&mut self, first: u64, bytes: u64, at: Location) {
+    pub(crate) fn add(&mut self, first: u64, bytes: u64, location: Location) {
         // Rule disk.runs.replaced: No entry is looked up in a run whose entries a later record has replaced.
         self.0.truncate(self.0.partition_point(|run| run.first < first));
 
         match self.0.back_mut() {
-            Some(run) if run.start.segment == at.segment && at.offset < run.start.offset + RUN_BYTES => {
-                run.last_batch = at.batch;
+            Some(run)
+                if run.start.segment == location.segment
+                    && location.offset < run.start.offset + RUN_BYTES =>
+            {
+                run.last_batch = location.batch;
                 run.bytes += bytes;
             }
-            Some(_) | None => self.0.push_back(Run { first, start: at, last_batch: at.batch, bytes }),
+            Some(_) | None => {
+                self.0.push_back(Run { first, start: location, last_batch: location.batch, bytes })
+            }
         }
     }
 
-    /// Removes the runs before the one with this entry.
+    /// Removes the runs before the run that contains the entry at `index`.
     pub(crate) fn retain_from(&mut self, index: u64) {
         self.0.drain(..self.position_of(index).unwrap_or(0));
     }
 
-    /// The run with this entry, and the later ones.
+    /// The run that contains the entry at `index`, and all later runs.
     pub(crate) fn starting_at(&self, index: u64) -> impl Iterator<Item = &Run> {
         self.0.range(self.position_of(index).unwrap_or(self.0.len())..)
     }

@@ -1,7 +1,7 @@
 //! Snapshot files: a header, then sectors with a checksum each.
 //!
-//! Each chunk rewrites the incomplete last sector. A power failure may garble that physical sector. This only
-//! shortens an incomplete snapshot, whose transfer then resumes at an earlier offset.
+//! Each chunk rewrites the incomplete last sector. A power failure may garble that physical sector. Such
+//! damage only shortens an incomplete snapshot, whose transfer then resumes at an earlier offset.
 
 use std::io;
 
@@ -37,10 +37,11 @@ impl Sectors {
     /// Continues after the last valid sector of a file.
     pub(crate) fn resume(file: &dyn DataFile, identity: Identity, id: SnapshotId) -> io::Result<Self> {
         let mut resumed = Self::new(identity, id.group, id.term, id.index);
-        let mut first = 0;
-        while let Some(sectors) = read_sectors(file, first)? {
-            for (at, sector) in sectors.chunks(SECTOR_BYTES).enumerate() {
-                let Some(data) = decode_sector(resumed.seed, first + at as u64, sector) else {
+        let mut first_sector = 0;
+        while let Some(sectors) = read_sectors(file, first_sector)? {
+            for (sector_in_chunk, sector) in sectors.chunks(SECTOR_BYTES).enumerate() {
+                let Some(data) = decode_sector(resumed.seed, first_sector + sector_in_chunk as u64, sector)
+                else {
                     return Ok(resumed);
                 };
                 resumed.bytes += data.len() as u64;
@@ -49,7 +50,7 @@ impl Sectors {
                     return Ok(resumed);
                 }
             }
-            first += CHUNK_SECTORS as u64;
+            first_sector += CHUNK_SECTORS as u64;
         }
         Ok(resumed)
     }
@@ -61,15 +62,15 @@ impl Sectors {
     pub(crate) fn rewrite(&self, file: &dyn DataFile, identity: Identity, id: SnapshotId) -> io::Result<()> {
         write_header(file, identity, id)?;
 
-        let end = self.bytes.div_ceil(DATA_BYTES as u64);
-        let mut first = 0;
-        while let Some(mut sectors) = read_sectors(file, first)?
-            && first < end
+        let sector_count = self.bytes.div_ceil(DATA_BYTES as u64);
+        let mut first_sector = 0;
+        while let Some(mut sectors) = read_sectors(file, first_sector)?
+            && first_sector < sector_count
         {
-            let count = (end - first).min(CHUNK_SECTORS as u64) as usize;
-            sectors.truncate(count * SECTOR_BYTES);
-            file.write_at(&sectors, position(first))?;
-            first += CHUNK_SECTORS as u64;
+            let chunk_sectors = (sector_count - first_sector).min(CHUNK_SECTORS as u64) as usize;
+            sectors.truncate(chunk_sectors * SECTOR_BYTES);
+            file.write_at(&sectors, position(first_sector))?;
+            first_sector += CHUNK_SECTORS as u64;
         }
 
         file.sync()
@@ -81,15 +82,16 @@ impl Sectors {
             return Ok(());
         }
 
-        let first = self.bytes / DATA_BYTES as u64;
+        let first_sector = self.bytes / DATA_BYTES as u64;
         let mut data = self.last.clone();
         data.extend_from_slice(bytes);
-        let sectors = data.chunks(DATA_BYTES).zip(first..);
+        let sectors = data.chunks(DATA_BYTES).zip(first_sector..);
         let encoded: Vec<u8> =
             sectors.flat_map(|(data, sector)| encode_sector(self.seed, sector, data)).collect();
-        file.write_at(&encoded, position(first))?;
+        file.write_at(&encoded, position(first_sector))?;
 
         self.bytes += bytes.len() as u64;
+        // Remembers the data of an incomplete last sector, which the next append writes again.
         self.last = data.split_off(data.len() - data.len() % DATA_BYTES);
         Ok(())
     }
@@ -122,28 +124,28 @@ pub(crate) fn read(
     bytes: usize,
 ) -> io::Result<Result<Vec<u8>, u64>> {
     let seed = seed(identity, id.group, id.term, id.index);
-    let mut first = offset / DATA_BYTES as u64;
-    let mut skip = (offset % DATA_BYTES as u64) as usize;
+    let mut first_sector = offset / DATA_BYTES as u64;
+    let mut bytes_to_skip = (offset % DATA_BYTES as u64) as usize;
 
-    let mut found = Vec::new();
-    while found.len() < bytes {
-        let Some(sectors) = read_sectors(file, first)? else { return Ok(Err(position(first))) };
-        for (sector, number) in sectors.chunks(SECTOR_BYTES).zip(first..) {
-            let data = decode_sector(seed, number, sector).and_then(|data| data.get(skip..));
+    let mut contents = Vec::new();
+    while contents.len() < bytes {
+        let Some(sectors) = read_sectors(file, first_sector)? else { return Ok(Err(position(first_sector))) };
+        for (sector, number) in sectors.chunks(SECTOR_BYTES).zip(first_sector..) {
+            let data = decode_sector(seed, number, sector).and_then(|data| data.get(bytes_to_skip..));
             match data {
                 Some(data) if !data.is_empty() => {
-                    found.extend_from_slice(&data[..data.len().min(bytes - found.len())])
+                    contents.extend_from_slice(&data[..data.len().min(bytes - contents.len())])
                 }
                 Some(_) | None => return Ok(Err(position(number))),
             }
-            skip = 0;
-            if found.len() == bytes {
+            bytes_to_skip = 0;
+            if contents.len() == bytes {
                 break;
             }
         }
-        first += CHUNK_SECTORS as u64;
+        first_sector += CHUNK_SECTORS as u64;
     }
-    Ok(Ok(found))
+    Ok(Ok(contents))
 }
 
 /// Reads up to [`CHUNK_SECTORS`] sectors. The last one may be incomplete. Returns `None` at the end of the
@@ -155,6 +157,7 @@ fn read_sectors(file: &dyn DataFile, first: u64) -> io::Result<Option<Vec<u8>>> 
     Ok((read > 0).then_some(sectors))
 }
 
+/// Offset of a data sector in the file. The header occupies the first sector.
 fn position(sector: u64) -> u64 {
     (1 + sector) * SECTOR_BYTES as u64
 }
@@ -175,6 +178,7 @@ fn checksum(seed: u32, sector: u64, bytes: &[u8]) -> u32 {
     hasher.finalize()
 }
 
+/// Encodes a sector: the data padded with zeros, four bytes of length, and four bytes of checksum.
 fn encode_sector(seed: u32, sector: u64, data: &[u8]) -> [u8; SECTOR_BYTES] {
     let mut bytes = [0; SECTOR_BYTES];
     bytes[..data.len()].copy_from_slice(data);
@@ -184,6 +188,7 @@ fn encode_sector(seed: u32, sector: u64, data: &[u8]) -> [u8; SECTOR_BYTES] {
     bytes
 }
 
+/// Returns the data in a sector, or `None` if the sector is incomplete or its checksum or length is wrong.
 fn decode_sector(seed: u32, sector: u64, bytes: &[u8]) -> Option<&[u8]> {
     let is_valid = bytes.len() == SECTOR_BYTES
         && u32_at(bytes, DATA_BYTES + 4) == checksum(seed, sector, &bytes[..DATA_BYTES + 4]);

@@ -82,7 +82,8 @@ impl Segment {
         };
         let end = position + header.frame_bytes();
 
-        // The checksum of the header is valid, so this log wrote the length, and its options limited it.
+        // The length is safe to allocate. The header's checksum is valid, so this log wrote the length,
+        // within the limits of its options.
         body.resize(header.body_bytes as usize, 0);
         let read =
             self.file.read_at(body, position + FRAME_HEADER_BYTES).map_err(|source| self.io(source))?;
@@ -91,8 +92,8 @@ impl Segment {
             return Ok(BatchRead::Torn { bytes: header.frame_bytes() });
         }
 
-        // Valid checksums show that the batch was written completely, so it must not be truncated like a torn
-        // one.
+        // Valid checksums show that the batch was written completely. A body that cannot be parsed is
+        // therefore reported as corruption, and not truncated like a torn write.
         let base = check_body(body, header.records)
             .ok_or_else(|| self.corrupt(position, "a batch has valid checksums, but another format"))?;
         Ok(BatchRead::Batch { end, base })
@@ -154,7 +155,8 @@ pub(crate) fn create_segment(
     Ok(Segment { seed: header.seed(), header, path, file, length_bytes })
 }
 
-/// Returns the base of a body, or `None` if the body does not consist of `records` complete records.
+/// Checks that the body of a batch consists of exactly `records` complete records. If so, returns the number
+/// of the oldest needed segment, which the body begins with.
 fn check_body(body: &[u8], records: u32) -> Option<u64> {
     let (base, mut rest) = split_base(body)?;
     for _ in 0..records {

@@ -72,10 +72,10 @@ impl SnapshotReader {
     /// Reads up to `bytes` bytes at `offset`, and verifies their checksums. Stops at the end of the part that
     /// was durable when the snapshot was opened.
     pub fn read(&self, offset: u64, bytes: usize) -> Result<Vec<u8>, Error> {
-        let bytes = self.durable_bytes.saturating_sub(offset).min(bytes as u64) as usize;
-        let found = sectors::read(&*self.file, self.identity, self.id, offset, bytes);
+        let length = self.durable_bytes.saturating_sub(offset).min(bytes as u64) as usize;
+        let result = sectors::read(&*self.file, self.identity, self.id, offset, length);
         let evidence = "a sector of the snapshot is damaged";
-        found.map_err(|source| Error::io(&self.path, source))?.map_err(|offset| Error::Corrupt {
+        result.map_err(|source| Error::io(&self.path, source))?.map_err(|offset| Error::Corrupt {
             file: self.path.clone(),
             offset,
             evidence,
@@ -89,7 +89,7 @@ impl fmt::Debug for SnapshotReader {
     }
 }
 
-/// Runs `write`. If the disk is full, releases the reserve and runs it again.
+/// Runs `write`. If the disk is full, deletes the reserve file and runs `write` once more.
 pub(crate) fn retry_with_reserve<T>(
     preallocated: &Preallocation,
     mut write: impl FnMut() -> io::Result<T>,
@@ -144,6 +144,7 @@ impl SnapshotWriter {
         finished.map_err(|source| Error::io(&self.directory.path().join(&self.name), source))
     }
 
+    /// Writes the buffered bytes and the header, syncs the file, and gives it its final name.
     fn finish_file(&mut self) -> io::Result<SnapshotId> {
         self.flush()?;
         let id = SnapshotId { size: self.sectors.bytes, ..self.id };
@@ -151,7 +152,7 @@ impl SnapshotWriter {
         self.file.sync()?;
 
         let name = names::snapshot(id);
-        // Keeps an existing snapshot of the same state, which may be in use.
+        // If a snapshot with this ID exists already, it is not replaced, because it may be in use.
         if self.directory.file_bytes(&name).is_err() {
             self.directory.rename(&self.name, &name)?;
         }
@@ -168,10 +169,11 @@ impl Write for SnapshotWriter {
             self.flush()?;
         }
 
-        // Bounds the buffer. The caller writes the rest with another call.
-        let taken = &bytes[..bytes.len().min(BUFFER_BYTES)];
-        self.buffer.extend_from_slice(taken);
-        Ok(taken.len())
+        // Accepts at most `BUFFER_BYTES` per call, so that the buffer stays bounded. The caller writes the
+        // remaining bytes with another call.
+        let accepted = &bytes[..bytes.len().min(BUFFER_BYTES)];
+        self.buffer.extend_from_slice(accepted);
+        Ok(accepted.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -179,6 +181,8 @@ impl Write for SnapshotWriter {
         retry_with_reserve(&self.preallocated, || self.sectors.append(&*self.file, &self.buffer))?;
         self.buffer.clear();
 
+        // Syncs whenever the size crosses a multiple of `SYNC_INTERVAL_BYTES`. A single large sync at the end
+        // would delay the writes of the log.
         if self.sectors.bytes / SYNC_INTERVAL_BYTES > synced_intervals {
             self.file.sync()?;
         }

@@ -18,7 +18,8 @@ pub struct DiskSpace {
     pub snapshot_bytes: u64,
     /// Size of the largest complete snapshot.
     pub largest_snapshot_bytes: u64,
-    /// Size of all segments but the newest. They are deleted when each group has written a new snapshot.
+    /// Size of all segments but the newest. These segments are deleted when each group has written a new
+    /// snapshot.
     pub old_log_bytes: u64,
 }
 
@@ -28,17 +29,18 @@ impl DiskSpace {
     /// # Errors
     /// The directory cannot be read.
     pub fn of(directory: &Path) -> io::Result<Self> {
-        let file = |entry: DirEntry| {
+        let kind_and_size = |entry: DirEntry| {
             // The file may have been deleted since it was listed.
             let len = entry.metadata().map_or(0, |metadata| metadata.len());
             (entry.file_name().to_str().map_or(FileName::Other, FileName::parse), len)
         };
 
         let disk = file_system_bytes(directory)?;
-        let files = std::fs::read_dir(directory)?.map(|entry| entry.map(file));
+        let files = std::fs::read_dir(directory)?.map(|entry| entry.map(kind_and_size));
         Ok(Self::of_files(disk, files.collect::<io::Result<_>>()?))
     }
 
+    /// Computes the space from the size of the file system, and from the kind and the size of each file.
     pub(crate) fn of_files(
         FileSystemBytes { total, mut free }: FileSystemBytes,
         files: Vec<(FileName, u64)>,
@@ -77,6 +79,6 @@ impl DiskSpace {
 
 pub(crate) struct FileSystemBytes {
     pub(crate) total: u64,
-    /// Free for this process.
+    /// Free bytes that this process may use.
     pub(crate) free: u64,
 }

@@ -12,8 +12,8 @@ use crate::space::FileSystemBytes;
 /// Error codes for too many open files, in this process and in the whole system.
 pub(crate) const OUT_OF_DESCRIPTORS: &[i32] = &[Errno::MFILE.raw_os_error(), Errno::NFILE.raw_os_error()];
 
-/// A larger file is freed in steps. Freeing 2 GB at once blocked all syncs for two seconds, on ext4 with
-/// `discard`.
+/// The blocks of a file above this size are freed in steps. Freeing 2 GB at once blocked all syncs for two
+/// seconds, on ext4 with `discard`.
 const LARGE_FILE_BYTES: u64 = 128 << 20;
 const FREE_STEP_BYTES: u64 = 16 << 20;
 
@@ -37,22 +37,27 @@ pub(crate) fn open_directory(path: &Path) -> io::Result<File> {
 
 /// Preserves the contents of a file while it is open, even if it is [removed](remove_file).
 pub(crate) fn keep_contents(file: &File) {
-    // If the file system has no locks, `shrink` cannot lock the file either, and leaves it whole.
+    // The shared lock makes `shrink` wait until the file is closed. An error is ignored: on a file system
+    // without locks, `shrink` fails to lock too, and does not truncate the file.
     let _ = file.try_lock_shared();
 }
 
-/// Removes a file of this size. Another thread frees the blocks of a large one, once nobody reads it.
+/// Removes a file whose size is `bytes`. The blocks of a large file are freed gradually by another thread,
+/// once no reader has the file open.
 pub(crate) fn remove_file(path: &Path, bytes: u64) -> io::Result<()> {
-    let large = if bytes > LARGE_FILE_BYTES { OpenOptions::new().write(true).open(path).ok() } else { None };
+    let large_file =
+        if bytes > LARGE_FILE_BYTES { OpenOptions::new().write(true).open(path).ok() } else { None };
     std::fs::remove_file(path)?;
 
-    if let Some(file) = large {
-        // After any failure, closing the file frees the rest.
+    if let Some(file) = large_file {
+        // Errors are ignored, because closing the file frees all its remaining blocks.
         let _ = std::thread::Builder::new().name("quorate-disk".into()).spawn(move || shrink(&file));
     }
     Ok(())
 }
 
+/// Frees the blocks of a deleted file in steps, with a sync after each step. First waits until all readers
+/// have released their locks.
 fn shrink(file: &File) -> io::Result<()> {
     file.lock()?;
 
@@ -78,14 +83,14 @@ pub(crate) fn write_all_at(file: &File, bytes: &[u8], offset: u64) -> io::Result
 }
 
 pub(crate) fn file_system_bytes(path: &Path) -> io::Result<FileSystemBytes> {
-    let found = rustix::fs::statvfs(path)?;
+    let statistics = rustix::fs::statvfs(path)?;
     // Some virtual file systems do not know their size.
-    if found.f_blocks == 0 {
+    if statistics.f_blocks == 0 {
         return Ok(FileSystemBytes { total: u64::MAX, free: u64::MAX });
     }
 
-    let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-    Ok(FileSystemBytes { total: bytes(found.f_blocks), free: bytes(found.f_bavail) })
+    let bytes = |blocks: u64| blocks.saturating_mul(statistics.f_frsize);
+    Ok(FileSystemBytes { total: bytes(statistics.f_blocks), free: bytes(statistics.f_bavail) })
 }
 
 #[cfg(test)]

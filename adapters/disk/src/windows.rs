@@ -9,7 +9,7 @@ use crate::space::FileSystemBytes;
 
 /// `ERROR_TOO_MANY_OPEN_FILES`.
 pub(crate) const OUT_OF_DESCRIPTORS: &[i32] = &[4];
-/// A directory cannot be opened without this flag.
+/// Windows cannot open a directory without this flag.
 const FILE_FLAG_BACKUP_SEMANTICS: u32 = 0x0200_0000;
 
 /// A file inherits the permissions of its directory.
@@ -50,6 +50,6 @@ pub(crate) fn write_all_at(file: &File, bytes: &[u8], offset: u64) -> io::Result
 }
 
 pub(crate) fn file_system_bytes(path: &Path) -> io::Result<FileSystemBytes> {
-    let found = fs4::statvfs(path)?;
-    Ok(FileSystemBytes { total: found.total_space(), free: found.available_space() })
+    let statistics = fs4::statvfs(path)?;
+    Ok(FileSystemBytes { total: statistics.total_space(), free: statistics.available_space() })
 }
