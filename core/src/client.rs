@@ -1,9 +1,10 @@
-//! A client outside a cluster: it finds a node, and repeats its requests on others until one answers.
+//! A client outside a cluster: the client finds a node, and retries its requests on other nodes until a node
+//! answers.
 //!
 //! **Guarantees.** A command takes effect at most once, however often it is repeated. Each request has one
 //! outcome within the timeout. A failure says whether the request may have had an effect. All
-//! requests go to one cluster, until that cluster is restored from its data. A failure then informs the
-//! caller.
+//! requests go to one cluster, until that cluster is restored from its data. The caller learns of a restore
+//! through a failed request.
 //!
 //! **Assumes.** Clients choose random IDs. A connection keeps its messages in order.
 //!
@@ -15,12 +16,13 @@
 //!
 //! **How it works.** [`Session`] numbers its commands, and acknowledges those that have completed, as in RIFL
 //! (Lee et al., SOSP 2015, section 4). [`Executions`] is part of the replicated state, and remembers the
-//! entry of each command that a client may repeat. A [`Feed`](feed::Feed) consults it for each entry.
+//! entry of each command that a client may repeat. A [`Feed`](feed::Feed) consults `Executions` for each
+//! entry.
 //!
-//! A session is never opened or closed. Instead, a command names an index that was committed before its first
-//! attempt. When `Executions` has to forget a session, it remembers the index of that session's last use. A
-//! command that names a later index cannot have been executed before, so an idle client can continue after
-//! its session was forgotten.
+//! A session is never opened or closed. Instead, each command carries a log index that was committed before
+//! the command's first attempt. When `Executions` evicts a session, it remembers the index of that session's
+//! last use. A command that carries a later index cannot be among the evicted commands, so it is safe to
+//! execute. An idle client can therefore continue after its session was evicted.
 //!
 //! **Leaves out** the order of commands that are in flight together, and the replies: the node that runs the
 //! application stores them by the index of their entries.

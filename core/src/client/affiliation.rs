@@ -1,29 +1,31 @@
 //! The cluster that a client belongs to.
 //!
-//! An address does not identify a cluster: it may pass to another cluster of the same program. So a client
-//! stays with the first cluster that has served it. It leaves only for a successor, which was restored from
-//! the data of that cluster. A successor may also be a copy for tests, while the original still runs. So the
-//! client first tries all its addresses, for longer than an election takes.
+//! An address does not identify a cluster, because another cluster of the same program may take the address
+//! over. So a client stays with the first cluster that has served it. The client switches only to a
+//! *successor*: a cluster that was restored from the data of the first one. A successor may be a mere test
+//! copy while the original still runs. Before it switches, the client therefore looks for the original at all
+//! its addresses, for longer than an election takes.
 
 use super::Heartbeat;
 use crate::{Index, Instant};
 use core::time::Duration;
 
-/// The time for which a client looks for its own cluster after it has met a successor.
+/// How long a client keeps looking for its cluster after it has connected to a restored copy of that cluster.
 const SEARCH_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Affiliation {
-    /// The own cluster, with the greatest version and index that it has shown.
+    /// The client's cluster, with the greatest version and index that its nodes have reported.
     own: Option<Heartbeat>,
     search: Option<Search>,
     /// The number of consecutive addresses before the present one that have led to an unrelated cluster.
-    strangers: usize,
+    unrelated_addresses: usize,
     /// The present address leads to an unrelated cluster.
-    is_at_stranger: bool,
+    is_at_unrelated_cluster: bool,
 }
 
-/// A search for the own cluster, which began with the first heartbeat of a successor.
+/// A search for the client's original cluster. The search begins with the first heartbeat from a restored
+/// copy.
 #[derive(Debug)]
 struct Search {
     ends_at: Instant,
@@ -46,39 +48,45 @@ impl Affiliation {
         self.own
     }
 
-    pub(super) const fn strangers(&self) -> usize {
-        self.strangers
+    pub(super) const fn unrelated_addresses(&self) -> usize {
+        self.unrelated_addresses
     }
 
-    /// Judges a node by its heartbeat. `addresses` is the number of addresses that the client knows.
-    pub(super) fn on_heartbeat(&mut self, now: Instant, theirs: Heartbeat, addresses: usize) -> Verdict {
-        let own = self.own.get_or_insert(theirs);
-        if own.cluster == theirs.cluster {
-            own.version = own.version.max(theirs.version);
-            own.index = own.index.max(theirs.index);
+    /// Decides from a node's heartbeat whether the client uses the node. The first heartbeat determines the
+    /// client's cluster. `address_count` is the number of addresses that the client knows.
+    pub(super) fn on_heartbeat(
+        &mut self,
+        now: Instant,
+        heartbeat: Heartbeat,
+        address_count: usize,
+    ) -> Verdict {
+        let own = self.own.get_or_insert(heartbeat);
+        if own.cluster == heartbeat.cluster {
+            own.version = own.version.max(heartbeat.version);
+            own.index = own.index.max(heartbeat.index);
             self.search = None;
-            self.strangers = 0;
+            self.unrelated_addresses = 0;
             return Verdict::Use;
         }
 
         // Rule client.cluster.unrelated: A client never continues in an unrelated cluster, or an earlier one.
-        if !is_successor(theirs, *own) {
-            self.is_at_stranger = true;
+        if !is_successor(heartbeat, *own) {
+            self.is_at_unrelated_cluster = true;
             return Verdict::Leave;
         }
 
-        let new_search = Search { ends_at: now.after(SEARCH_TIME), addresses_left: addresses };
+        let new_search = Search { ends_at: now.after(SEARCH_TIME), addresses_left: address_count };
         let search = self.search.get_or_insert(new_search);
         // Rule client.cluster.search: A client follows a successor only if its own cluster does not serve it.
         if now < search.ends_at || search.addresses_left > 0 {
             return Verdict::Leave;
         }
 
-        *self = Self { own: Some(theirs), ..Self::default() };
+        *self = Self { own: Some(heartbeat), ..Self::default() };
         Verdict::Follow
     }
 
-    /// Records the active version that a node of the own cluster has reported.
+    /// Records the active version that a node of the client's cluster has reported.
     pub(super) fn on_version(&mut self, version: u8) {
         if let Some(own) = &mut self.own {
             own.version = own.version.max(version);
@@ -87,8 +95,9 @@ impl Affiliation {
 
     /// Records that the client moves to its next address.
     pub(super) const fn on_next_address(&mut self) {
-        self.strangers = if self.is_at_stranger { self.strangers.saturating_add(1) } else { 0 };
-        self.is_at_stranger = false;
+        self.unrelated_addresses =
+            if self.is_at_unrelated_cluster { self.unrelated_addresses.saturating_add(1) } else { 0 };
+        self.is_at_unrelated_cluster = false;
 
         if let Some(search) = &mut self.search {
             search.addresses_left = search.addresses_left.saturating_sub(1);
@@ -96,9 +105,9 @@ impl Affiliation {
     }
 }
 
-/// Returns true if the cluster of `theirs` was restored from data of the same family as `own`, and later. A
-/// successor starts beyond all indexes of the clusters before it.
-fn is_successor(theirs: Heartbeat, own: Heartbeat) -> bool {
-    let is_restored = theirs.cluster.first_index(theirs.index) > Index::default();
-    is_restored && theirs.cluster.family() == own.cluster.family() && theirs.index > own.index
+/// Returns true if the cluster of `candidate` is a later restore of the same original cluster as `current`. A
+/// restored cluster starts above all log indexes of its predecessors, so the indexes show which is later.
+fn is_successor(candidate: Heartbeat, current: Heartbeat) -> bool {
+    let is_restored = candidate.cluster.first_index(candidate.index) > Index::default();
+    is_restored && candidate.cluster.family() == current.cluster.family() && candidate.index > current.index
 }

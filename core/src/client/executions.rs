@@ -13,8 +13,9 @@ pub const MAX_KEYS: usize = 1 << 16;
 /// The longest idempotency key.
 pub const MAX_KEY_BYTES: usize = 128;
 
-/// The entries of the latest `KEYS` commands with a key, and of the commands that sessions have not
-/// acknowledged. Sessions and their commands together are at most `ROWS`.
+/// A table for detecting repeated commands. The table remembers the log index of the latest `KEYS` commands
+/// with an idempotency key, and of the commands that sessions have not acknowledged. It holds at most `ROWS`
+/// sessions and session commands in total.
 ///
 /// ```
 /// use quorate::Index;
@@ -30,24 +31,26 @@ pub const MAX_KEY_BYTES: usize = 128;
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Executions<const ROWS: usize = { 1 << 17 }, const KEYS: usize = MAX_KEYS> {
     sessions: BTreeMap<u64, Row>,
-    /// The client of each session, by the last entry that has used it.
+    /// Maps the log index of each session's last use to the session's client, for evicting the least recently
+    /// used session.
     by_use: BTreeMap<Index, u64>,
     /// The index and the hash of each command, by client and sequence number.
     commands: BTreeMap<(u64, u64), (Index, u64)>,
-    /// No forgotten session was used after this entry.
+    /// The latest log index at which an evicted session was used.
     sessions_floor: Index,
     /// The index and the hash of each command with a key.
     keys: BTreeMap<String, (Index, u64)>,
     /// The keys, oldest first.
     key_order: VecDeque<String>,
-    /// No forgotten key was used after this entry.
+    /// The latest log index at which an evicted key was used.
     keys_floor: Index,
 }
 
 /// What the table remembers of one client's session.
 #[derive(Debug, Serialize, Deserialize)]
 struct Row {
-    /// An earlier session of this client may have been used up to this entry.
+    /// The value of `sessions_floor` when this session was created. An evicted session of the same client may
+    /// have executed commands up to this index.
     floor: Index,
     last_used: Index,
     acknowledged: u64,
@@ -60,7 +63,7 @@ pub enum Precedent {
     None,
     /// The command was executed in this entry.
     Executed(Index),
-    /// Another command was executed under its key or its number.
+    /// A different command was executed with the same key or sequence number.
     Conflict,
     /// The command is too old: the table would have forgotten its execution by now.
     Unknown,
@@ -69,7 +72,7 @@ pub enum Precedent {
 impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
     /// Looks for an earlier execution of a command, given its encoding.
     pub fn find(&self, id: &CommandId, command: &[u8]) -> Precedent {
-        let floor = match id.name {
+        let evicted_through = match id.name {
             CommandName::Key(ref key) => match self.keys.get(key) {
                 Some((_, hash)) if *hash != hash_of(command) => return Precedent::Conflict,
                 Some((index, _)) => return Precedent::Executed(*index),
@@ -77,7 +80,8 @@ impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
             },
             CommandName::Numbered { client, sequence, .. } => {
                 match (self.commands.get(&(client, sequence)), self.sessions.get(&client)) {
-                    // Rule client.conflict: A command is no repetition of another one with its number.
+                    // Rule client.conflict: A different command with the same sequence number is not a
+                    // repetition.
                     (Some((_, hash)), _) if *hash != hash_of(command) => return Precedent::Conflict,
                     (Some((index, _)), _) => return Precedent::Executed(*index),
                     // Rule client.acknowledged: A late attempt at a command that has ended has no effect.
@@ -88,11 +92,11 @@ impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
         };
 
         // Rule client.forgotten: A command is not executed if the table may have forgotten it.
-        if id.since < floor { Precedent::Unknown } else { Precedent::None }
+        if id.since < evicted_through { Precedent::Unknown } else { Precedent::None }
     }
 
-    /// Records the execution of a command without a precedent. Returns the entries whose replies no client
-    /// can ask for any more.
+    /// Records that a new command was executed in the entry at `index`. Returns the entries whose replies no
+    /// client can ask for any more.
     pub fn record(&mut self, id: &CommandId, command: &[u8], index: Index) -> Vec<Index> {
         let mut forgotten = Vec::new();
         match id.name {
@@ -155,7 +159,7 @@ impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
 }
 
 fn hash_of(command: &[u8]) -> u64 {
-    /// Serde would pass a slice byte by byte.
+    /// Serializes the bytes in one call. Serde would pass a plain slice byte by byte.
     struct Whole<'b>(&'b [u8]);
 
     impl Serialize for Whole<'_> {

@@ -32,12 +32,14 @@ use crate::lock_service::{self, Command, LockOptions, LockTable, SessionId, Toke
 use crate::space::Heap;
 use crate::{Application, EntryMeta, Index, Timestamp};
 
-/// Guards and waiting requests of all nodes and clients together.
+/// Maximum number of lock sessions of all nodes and clients together. Each lock guard and each waiting
+/// request uses one session.
 const MAX_LOCK_SESSIONS: usize = 4096;
 
-/// The sessions that all clients together may have. The rest is reserved for the nodes.
+/// The sessions that all clients together may have. The remaining sessions are reserved for the nodes.
 const MAX_CLIENT_SESSIONS: usize = MAX_LOCK_SESSIONS / 4 * 3;
-/// The application gets at least one entry in this many, so that a longer gap always means a restore.
+/// At least one entry in this many is delivered to the application. A longer gap between the indexes of
+/// delivered entries therefore always means that the cluster was restored.
 const MAX_WITHHELD_ENTRIES: u64 = 4096;
 
 type Locks = LockTable<
@@ -67,13 +69,15 @@ pub struct Feed {
 pub enum Delivery {
     /// The next entry.
     Entry(Entry),
-    /// A snapshot was loaded. A state that lacks this entry has to be replaced by its body.
+    /// A snapshot was loaded. If the application has not yet applied this entry, the host has to replace the
+    /// application's state with the body of the snapshot.
     Snapshot(EntryMeta),
     /// The wait of a session for its lock has ended.
     WaitEnded(SessionId, lock_service::Reply),
 }
 
-/// An entry for the application: migrations run, time passes, and then there may be a command.
+/// An entry for the application. The host runs any migrations, advances the time, and then applies the
+/// command, if there is one.
 #[derive(Debug)]
 pub struct Entry {
     /// The position, time and active version of the entry.
@@ -93,9 +97,10 @@ pub struct Entry {
 /// What a replica computes digests of, after an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Comparison {
-    /// Its state, and its replies since the last comparison.
+    /// The replica's state, and its replies since the last comparison.
     All,
-    /// Only those replies, because a later comparison is waiting, or the last one has just ended.
+    /// Only the replies since the last comparison. The state is skipped because a later comparison is
+    /// waiting, or because the previous comparison has just ended.
     Replies,
 }
 
@@ -124,6 +129,8 @@ impl Feed {
         }
     }
 
+    /// Adds a command to `entry`, unless the command is a duplicate, is too old, or has lost the lock that
+    /// fences it.
     fn admit(&mut self, command: &Encoded, entry: &mut Entry) -> Verdict {
         // Rule replica.command.once: A command that a client repeats is not applied again.
         match command.id.as_ref().map_or(Precedent::None, |id| self.executions.find(id, &command.bytes)) {
@@ -146,14 +153,18 @@ impl Feed {
         Verdict::Accepted
     }
 
+    /// Returns true if `holder` holds the lock `name` with this fencing token.
     fn is_held(&self, holder: u64, name: &LockName, token: Token) -> bool {
         let mut grants = self.locks.holders(name).iter();
         grants.any(|grant| grant.token == token && self.locks.client(grant.session) == Some(holder))
     }
 
+    /// Applies the call of a lease holder to the lock table. A holder can use only its own session, and the
+    /// share of sessions of each client is limited.
     fn apply_lock_call(&mut self, entry: EntryMeta, call: &LockCall) -> lock_service::Reply {
-        let is_own = |session| self.locks.client(session) == Some(call.holder);
-        // Rule replica.renewal.grant: A renewal proves the grant, and not only the session.
+        let is_callers_session = |session| self.locks.client(session) == Some(call.holder);
+        // Rule replica.renewal.grant: A renewal with a token succeeds only while the holder still has that
+        // grant.
         let has_grant = call.token.is_none_or(|token| self.is_held(call.holder, &call.name, token));
 
         let command = match call.action {
@@ -162,18 +173,19 @@ impl Feed {
                 return lock_service::Reply::Full(lock_service::Limit::Sessions);
             }
             Action::Open(_, ttl) => Command::Open { client: call.holder, ttl },
-            // Rule replica.locks.single: A session has one lock, so that a share of sessions bounds locks.
+            // Rule replica.locks.single: A session has at most one lock, so the limit on a client's sessions
+            // also limits its locks.
             Action::Acquire(session) if self.has_other_lock(session, &call.name) => {
                 return lock_service::Reply::Full(lock_service::Limit::Locks);
             }
-            Action::Acquire(session) if is_own(session) => Command::AcquireWith {
+            Action::Acquire(session) if is_callers_session(session) => Command::AcquireWith {
                 options: Box::new(LockOptions { max_holders: call.max_holders, ..LockOptions::default() }),
                 session,
                 name: call.name.clone(),
                 wait: call.timeout.map_or(Wait::No, |_| Wait::Unlimited),
             },
-            Action::Renew(session) if is_own(session) && has_grant => Command::Renew { session },
-            Action::Close(session) if is_own(session) => Command::Close { session },
+            Action::Renew(session) if is_callers_session(session) && has_grant => Command::Renew { session },
+            Action::Close(session) if is_callers_session(session) => Command::Close { session },
             Action::Close(_) => return lock_service::Reply::Closed,
             Action::Acquire(_) | Action::Renew(_) => return lock_service::Reply::SessionExpired,
         };
@@ -184,18 +196,19 @@ impl Feed {
     /// has fewer sessions than are free. So one client takes at most half of the free sessions (dynamic
     /// thresholds: Choudhury and Hahne, IEEE/ACM Transactions on Networking, 1998).
     fn has_share_for(&self, holder: u64) -> bool {
-        let open = self.locks.totals().sessions as usize;
-        let free = MAX_CLIENT_SESSIONS.saturating_sub(open);
-        // A shortcut that spares the count below: no client has more than all open sessions.
-        let is_surely_within_share = free > open;
+        let open_sessions = self.locks.totals().sessions as usize;
+        let free_sessions = MAX_CLIENT_SESSIONS.saturating_sub(open_sessions);
+        // If more sessions are free than open, every client is within its share, and its sessions need not be
+        // counted.
+        let is_surely_within_share = free_sessions > open_sessions;
         if is_surely_within_share || self.locks.session(holder).is_some() {
             return true;
         }
 
         let sessions = self.locks.leases(self.last.time).map(|(session, _)| session);
         let holders = sessions.filter_map(|session| self.locks.client(session));
-        let own = holders.filter(|other| owner_of(*other) == owner_of(holder)).count();
-        free > own
+        let owner_sessions = holders.filter(|other| owner_of(*other) == owner_of(holder)).count();
+        free_sessions > owner_sessions
     }
 
     fn has_other_lock(&self, session: SessionId, name: &LockName) -> bool {
@@ -204,9 +217,9 @@ impl Feed {
             || waiters.iter().any(|waiter| waiter.session == session && waiter.name != *name)
     }
 
-    /// Keeps the present entry from the application, unless `MAX_WITHHELD_ENTRIES` have passed since the last
-    /// delivery. The entry of a lock call would only cost the application a commit, and fill its backlog
-    /// while it is slow.
+    /// Cancels the delivery of the current entry, unless `MAX_WITHHELD_ENTRIES` entries have passed since the
+    /// last delivery. The application does not need the entries of lock calls. Delivering them would cost the
+    /// application a commit each, and fill its backlog while it is slow.
     fn withhold_entry(&mut self) {
         let gap = self.last.index.get().saturating_sub(self.previous.index.get());
         if gap < MAX_WITHHELD_ENTRIES {
@@ -221,7 +234,8 @@ impl Application for Feed {
     /// The host has checked the command of the application when it encoded it.
     const CHECKS_COMMANDS: bool = false;
     const NOTIFIES_CLIENTS: bool = false;
-    /// Commands pass as bytes, so any version will do. The host refuses one that its release lacks.
+    /// The feed passes commands on as bytes, so it supports every version. The host rejects a version that
+    /// its release does not support.
     const VERSION: u8 = u8::MAX;
 
     type Command = Operation;
@@ -262,6 +276,8 @@ impl Application for Feed {
         Application::deadline(&self.locks)
     }
 
+    /// Returns the pending delivery, or else the next lock notification that ends a wait. Other lock
+    /// notifications are discarded.
     fn next_notification(&mut self) -> Option<Delivery> {
         let wait_ended = |notification| match Input::from_notification(&notification)? {
             (session, Input::Notified(reply)) => Some(Delivery::WaitEnded(session, reply)),

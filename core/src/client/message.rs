@@ -19,7 +19,7 @@ pub struct Request<C> {
 /// Identifies a command in all its attempts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandId {
-    /// Up to this entry, the log has no attempt with this ID.
+    /// An index that was committed before the first attempt. No entry up to this index contains the command.
     pub since: Index,
     /// The name that all attempts share.
     pub name: CommandName,
@@ -61,7 +61,8 @@ pub enum Response<A, E> {
     /// The application of the node is stalled, so the node serves only [urgent](super::Kind::Urgent)
     /// requests.
     Stalled(Heartbeat, E),
-    /// The request with this number keeps the application busy. It would do the same on another node.
+    /// The request with this number keeps the application busy. The request would keep any other node busy as
+    /// well.
     Slow(u64),
 }
 
@@ -77,7 +78,7 @@ pub struct Heartbeat {
     pub index: Index,
 }
 
-/// An attempt that has no answer.
+/// A node's report that an attempt has failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal<E> {
     /// The error that the caller gets if this attempt is the last one.
@@ -91,7 +92,8 @@ pub struct Refusal<E> {
 /// What the client does after a [`Refusal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Remedy {
-    /// Give up: the log has refused this attempt, and refuses all others in the same way.
+    /// Give up: the log has refused this attempt, and would refuse every other attempt at the command in the
+    /// same way.
     Final,
     /// Give up: the request is not valid.
     None,
@@ -99,7 +101,7 @@ pub enum Remedy {
     Later,
     /// Retry on another node.
     Elsewhere,
-    /// Retry on another node, unless all have refused the request in this way.
+    /// Retry on another node, unless all nodes have refused the request in this way.
     AnyOther,
     /// Retry with a later [`CommandId::since`], unless an earlier attempt is in doubt.
     NewId,

@@ -8,21 +8,22 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-/// The maximum number of requests of a session. It also limits the distance between the sequence numbers of
-/// its commands in flight.
+/// The maximum number of requests of a session. The same number limits the distance between the sequence
+/// numbers of its commands in flight.
 pub const MAX_REQUESTS: usize = 4096;
 /// A session sends no further request while this many bytes are in flight.
 pub const WINDOW_BYTES: usize = 4 << 20;
 const MAX_QUEUED_BYTES: usize = 64 << 20;
 /// The number of urgent requests that a full session still accepts.
 const RESERVED_REQUESTS: usize = MAX_REQUESTS / 4;
-/// The number of further nodes that get a request after [`Remedy::AnyOther`].
-const MAX_OTHERS: usize = 5;
+/// The maximum number of further nodes on which a request is retried after [`Remedy::AnyOther`].
+const MAX_OTHER_NODES: usize = 5;
 /// The maximum number of addresses that a session learns from a node.
 const MAX_NODES: usize = 64;
-/// The time for which a node may be silent or not ready. It doubles up to twice while no node answers.
+/// The session leaves a node that is silent or not ready for this long. While no node answers, the timeout
+/// for connecting doubles, up to four times this value.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause before an attempt. It doubles up to five times while none is answered.
+/// The initial backoff before a retry. The backoff doubles, at most five times, while no request is answered.
 const MIN_PAUSE_MICROS: u64 = 16_000;
 
 /// The requests of one client, as a machine without I/O. It has one connection at a time.
@@ -57,12 +58,13 @@ pub struct Session<C, A, E> {
     client: u64,
     rng: Rng,
     timeout: Duration,
-    /// The latest version of the application that the caller knows.
+    /// The latest version of the application that the caller supports.
     release: u8,
     affiliation: Affiliation,
-    /// The session has followed a successor, and no request has failed for that reason yet.
+    /// The session has switched to a restored cluster, and has yet to report the restore by failing a
+    /// foreground request.
     is_restore_unreported: bool,
-    /// The addresses that the session was given, then those of the other members.
+    /// The seed addresses from the caller, followed by the addresses that nodes have reported.
     nodes: Vec<String>,
     seed_count: usize,
     /// The index of the present node in `nodes`.
@@ -76,9 +78,10 @@ pub struct Session<C, A, E> {
     /// The numbers of the requests that wait to be sent, in the order of sending.
     unsent: BTreeSet<(Priority, u64)>,
     /// The number of requests that wait for another node.
-    held_count: usize,
-    /// While requests are held, the other requests may use the present node until this time.
-    held_until: Instant,
+    deferred_count: usize,
+    /// While some requests wait for another node, the session stays on the current node at most until this
+    /// time.
+    deferred_until: Instant,
     /// The sequence numbers of the commands among the requests.
     sequences: BTreeSet<u64>,
     last_number: u64,
@@ -97,7 +100,8 @@ enum Link {
     Connecting {
         until: Instant,
     },
-    /// `index` is `None` while the node is not ready. Nothing is sent before `send_at`.
+    /// `index` is the committed index that the node last reported, or `None` while the node is not ready.
+    /// Nothing is sent before `send_at`.
     Open {
         until: Instant,
         index: Option<Index>,
@@ -126,7 +130,7 @@ struct Pending<C, E> {
     size_bytes: usize,
     expires_at: Instant,
     name: Option<CommandName>,
-    /// The index of its [`CommandId`], which the first attempt sets.
+    /// The log index for the command's [`CommandId`]. The first attempt sets this index.
     since: Option<Index>,
     /// The number of refusals with [`Remedy::AnyOther`].
     refusals: usize,
@@ -142,7 +146,7 @@ enum Stage {
     /// The request was sent, and keeps the application of its node busy.
     Slow,
     /// The request waits for another node.
-    Held,
+    Deferred,
 }
 
 /// How the cluster recognises a repeated request.
@@ -152,8 +156,8 @@ pub enum Kind {
     Idempotent,
     /// A small idempotent request that must not wait for others, such as the renewal of a lease.
     Urgent,
-    /// An idempotent request that is always in flight, such as that of a watch. Its failure does not count
-    /// as the report of a restore.
+    /// An idempotent request that is always in flight, such as that of a watch. The program may never see
+    /// this request fail, so a restore of the cluster is also reported to the next ordinary request.
     LongPoll,
     /// A command that the session numbers.
     Command,
@@ -203,9 +207,10 @@ pub enum Cause {
     Refused,
     /// No node has answered the request in time.
     TimedOut,
-    /// As `TimedOut`, while the session has met only nodes of an unrelated cluster.
+    /// The request has timed out, and all addresses lead to nodes of an unrelated cluster.
     OtherCluster,
-    /// The request has kept its node busy until the session had to leave. It is not retried on another node.
+    /// The application was still busy with the request when the attempt ended. The request is not retried,
+    /// because it would keep another node busy too.
     Slow,
     /// The cluster was restored from old data, and may lack commands that were answered. Later requests go to
     /// the new cluster.
@@ -216,7 +221,7 @@ pub enum Cause {
 
 impl<C: Clone, A, E> Session<C, A, E> {
     /// A session that begins with any one of `nodes`. `seed` is a random number that no other session has.
-    /// `release` is the latest version of the application that the caller knows.
+    /// `release` is the latest version of the application that the caller supports.
     pub fn new(now: Instant, seed: u64, release: u8, nodes: Vec<String>, timeout: Duration) -> Self {
         let mut rng = Rng::new(seed);
         Self {
@@ -234,8 +239,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
             timeout_count: 0,
             requests: BTreeMap::new(),
             unsent: BTreeSet::new(),
-            held_count: 0,
-            held_until: now,
+            deferred_count: 0,
+            deferred_until: now,
             sequences: BTreeSet::new(),
             last_number: 0,
             last_sequence: 0,
@@ -293,7 +298,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
         self.requests.insert(self.last_number, request);
         self.unsent.insert((priority, self.last_number));
 
-        // Rule client.restore.reported: A caller that was idle during a restore learns of it too.
+        // Rule client.restore.reported: If the caller was idle during a restore, its next request reports the
+        // restore.
         if self.is_restore_unreported && !is_background {
             self.is_restore_unreported = false;
             self.fail(self.last_number, Cause::Restored);
@@ -329,7 +335,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
 
     /// Returns the next action. Call it until it returns `None`.
     pub fn poll(&mut self, now: Instant) -> Option<Action<C, A, E>> {
-        self.fail_hopeless(now);
+        self.fail_expired_or_outdated(now);
         if let Some((number, result)) = self.completed.pop_front() {
             return Some(Action::Complete(number, result));
         }
@@ -350,15 +356,15 @@ impl<C: Clone, A, E> Session<C, A, E> {
             }
             // Rule client.stalled: A node whose application is stalled still gets the urgent requests.
             Link::Stalled { .. } => self.poll_request(None).map(Action::Send),
-            // Rule client.held: A request that only this node refuses does not take the connection from the
-            // others.
+            // Rule client.held: The session does not leave a node at once for a request that only this node
+            // refuses, because other requests still use the connection.
             Link::Open { .. }
-                if self.held_count > 0
-                    && (self.held_count == self.requests.len() || self.held_until <= now) =>
+                if self.deferred_count > 0
+                    && (self.deferred_count == self.requests.len() || self.deferred_until <= now) =>
             {
                 Some(self.become_paused(now))
             }
-            Link::Open { until, index, send_at } if send_at.is_none_or(|at| at <= now) => {
+            Link::Open { until, index, send_at } if send_at.is_none_or(|send_time| send_time <= now) => {
                 self.link = Link::Open { until, index, send_at: None };
                 self.poll_request(Some(index?)).map(Action::Send)
             }
@@ -370,12 +376,12 @@ impl<C: Clone, A, E> Session<C, A, E> {
     pub fn deadline(&self) -> Instant {
         let mut deadline = match self.link {
             Link::Paused { until } | Link::Connecting { until } | Link::Stalled { until } => until,
-            Link::Open { until, send_at, .. } => send_at.map_or(until, |at| at.min(until)),
+            Link::Open { until, send_at, .. } => send_at.map_or(until, |send_time| send_time.min(until)),
             Link::Closing => Instant::default(),
         };
 
-        if self.held_count > 0 && matches!(self.link, Link::Open { .. }) {
-            deadline = deadline.min(self.held_until);
+        if self.deferred_count > 0 && matches!(self.link, Link::Open { .. }) {
+            deadline = deadline.min(self.deferred_until);
         }
         if let Some((_, oldest)) = self.requests.first_key_value() {
             deadline = deadline.min(oldest.expires_at);
@@ -437,22 +443,28 @@ impl<C: Clone, A, E> Session<C, A, E> {
         verdict != Verdict::Leave
     }
 
+    /// Opens the link to a node that has reported that it is ready, and replaces the learned addresses with
+    /// `members`. `index` is a committed log index.
     fn on_ready(&mut self, now: Instant, index: Index, members: Vec<String>) {
         let send_at = if let Link::Open { send_at, .. } = self.link { send_at } else { None };
         self.link = Link::Open { until: now.after(SILENCE_TIMEOUT), index: Some(index), send_at };
 
-        // The seeds stay, because they may be names that always lead to some member. So does the present
-        // address: a node that has just started may not list itself, and the seeds may be long gone.
-        let present = self.nodes.get(self.node).cloned();
+        // The seed addresses stay in the list, because they may be names that always resolve to some member.
+        // The current address also stays: a node that has just started may not list itself, and the seeds may
+        // no longer exist.
+        let current_address = self.nodes.get(self.node).cloned();
         self.nodes.truncate(self.seed_count);
-        for address in members.into_iter().take(MAX_NODES).chain(present.clone()) {
+        for address in members.into_iter().take(MAX_NODES).chain(current_address.clone()) {
             if !self.nodes.contains(&address) {
                 self.nodes.push(address);
             }
         }
-        self.node = self.nodes.iter().position(|node| Some(node) == present.as_ref()).unwrap_or_default();
+        self.node =
+            self.nodes.iter().position(|node| Some(node) == current_address.as_ref()).unwrap_or_default();
     }
 
+    /// Completes, fails or retries the request `number`, according to the node's reply. Ignores a reply to a
+    /// request that is not in flight.
     fn on_reply(&mut self, now: Instant, number: u64, result: Result<A, Refusal<E>>) {
         let Some(request) = self.requests.get_mut(&number).filter(|request| request.is_sent()) else {
             return;
@@ -475,16 +487,18 @@ impl<C: Clone, A, E> Session<C, A, E> {
             request.refusals += 1;
         }
 
-        let is_hopeless = match remedy {
+        let must_fail = match remedy {
             Remedy::Final | Remedy::None => true,
             Remedy::Later | Remedy::Elsewhere => false,
-            // One node is asked twice: it may have skipped the first attempt in a snapshot.
-            Remedy::AnyOther => request.refusals > self.nodes.len().min(MAX_OTHERS),
+            // The limit allows one attempt more than there are nodes, so that one node is asked twice. That
+            // node may have missed the result of the first attempt, because it skipped the entry by loading a
+            // snapshot.
+            Remedy::AnyOther => request.refusals > self.nodes.len().min(MAX_OTHER_NODES),
             // Rule client.since: A command keeps its ID once an attempt may have taken effect.
             Remedy::NewId => request.is_in_doubt,
         };
 
-        if is_hopeless {
+        if must_fail {
             self.fail(number, Cause::Refused);
         } else if request.stage == Stage::Slow {
             self.fail(number, Cause::Slow);
@@ -502,11 +516,11 @@ impl<C: Clone, A, E> Session<C, A, E> {
         }
 
         if remedy == Remedy::AnyOther {
-            request.stage = Stage::Held;
-            if self.held_count == 0 {
-                self.held_until = now.after(SILENCE_TIMEOUT);
+            request.stage = Stage::Deferred;
+            if self.deferred_count == 0 {
+                self.deferred_until = now.after(SILENCE_TIMEOUT);
             }
-            self.held_count += 1;
+            self.deferred_count += 1;
             return;
         }
 
@@ -540,12 +554,12 @@ impl<C: Clone, A, E> Session<C, A, E> {
         self.node = if self.node + 1 < self.nodes.len() { self.node + 1 } else { 0 };
         self.link = Link::Paused { until: self.end_of_pause(now) };
         self.sent_bytes = 0;
-        self.held_count = 0;
+        self.deferred_count = 0;
         Action::Disconnect
     }
 
-    /// The end of a backoff. It is random, so that the clients of a failed node do not all reach the next
-    /// node at once.
+    /// Returns the end of the next backoff, and lengthens the backoff after it. The backoff is randomized, so
+    /// that the clients of a failed node do not all reach the next node at once.
     fn end_of_pause(&mut self, now: Instant) -> Instant {
         let longest = MIN_PAUSE_MICROS << self.pause_count.min(5);
         self.pause_count = self.pause_count.saturating_add(1);
@@ -557,11 +571,11 @@ impl<C: Clone, A, E> Session<C, A, E> {
     fn needs_stalled_node(&self) -> bool {
         let should_stay =
             |request: &Pending<C, E>| request.priority == Priority::Urgent || request.stage == Stage::Slow;
-        self.requests.values().any(|request| request.stage != Stage::Held && should_stay(request))
+        self.requests.values().any(|request| request.stage != Stage::Deferred && should_stay(request))
     }
 
-    /// The next request for a node that has committed `index`. Without an index, only urgent requests are
-    /// sent.
+    /// Marks the next unsent request as sent, and returns it. `index` is the committed index that the node
+    /// has reported. Only urgent requests are sent if `index` is `None` or the send window is full.
     fn poll_request(&mut self, index: Option<Index>) -> Option<Request<C>> {
         let &(priority, number) = self.unsent.first()?;
         let has_capacity = index.is_some() && self.sent_bytes < WINDOW_BYTES;
@@ -588,14 +602,14 @@ impl<C: Clone, A, E> Session<C, A, E> {
     }
 
     /// Fails the requests that have expired, or that the cluster cannot serve.
-    fn fail_hopeless(&mut self, now: Instant) {
+    fn fail_expired_or_outdated(&mut self, now: Instant) {
         // Rule client.version: A client sends nothing to a cluster whose version it does not know.
-        if let Some(own) = self.affiliation.own().filter(|own| own.version > self.release) {
-            self.fail_all(Cause::Outdated(own.version));
+        if let Some(cluster) = self.affiliation.own().filter(|cluster| cluster.version > self.release) {
+            self.fail_all(Cause::Outdated(cluster.version));
         }
 
-        let has_met_only_strangers = self.affiliation.strangers() >= self.nodes.len().max(1);
-        let cause = if has_met_only_strangers { Cause::OtherCluster } else { Cause::TimedOut };
+        let are_all_addresses_unrelated = self.affiliation.unrelated_addresses() >= self.nodes.len().max(1);
+        let cause = if are_all_addresses_unrelated { Cause::OtherCluster } else { Cause::TimedOut };
         while let Some((&number, oldest)) = self.requests.first_key_value()
             && oldest.expires_at <= now
         {
@@ -609,6 +623,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
         }
     }
 
+    /// Completes a request with a failure. The outcome is in doubt if an earlier attempt is in doubt, or if
+    /// the current attempt was sent and not refused.
     fn fail(&mut self, number: u64, cause: Cause) {
         let Some(request) = self.remove(number) else { return };
         let is_unanswered = request.is_sent() && cause != Cause::Refused;
@@ -625,7 +641,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
                 self.unsent.remove(&(request.priority, number));
             }
             Stage::Sent | Stage::Slow => self.sent_bytes -= request.size_bytes,
-            Stage::Held => self.held_count -= 1,
+            Stage::Deferred => self.deferred_count -= 1,
         }
         if let Some(CommandName::Numbered { sequence, .. }) = request.name {
             self.sequences.remove(&sequence);

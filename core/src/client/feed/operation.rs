@@ -15,7 +15,7 @@ use crate::{ClusterId, Index};
 /// The longest name of a lock, in bytes.
 pub const MAX_NAME_BYTES: usize = 128;
 
-/// The name of a lock beside the application.
+/// The name of a lock in the lock table of a [`Feed`](super::Feed).
 pub type LockName = Name<MAX_NAME_BYTES>;
 
 /// A command of the log.
@@ -63,7 +63,8 @@ pub struct Encoded {
 /// A call of a lease holder.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct LockCall {
-    /// The random number of the holder, which names its [owner](owner_of). Nobody else can use its session.
+    /// The random ID of the holder, whose upper half identifies its [owner](owner_of). Only calls with this
+    /// ID can use the holder's session.
     pub holder: u64,
     /// The next step of the holder's [`LeaseHolder`](crate::lock_service::lease_holder::LeaseHolder).
     pub action: Action,
@@ -75,7 +76,8 @@ pub struct LockCall {
     pub cluster: Option<ClusterId>,
     /// The fencing token of the grant, once the holder has one.
     pub token: Option<Token>,
-    /// The time for which the node may withhold the reply while the holder waits. `None` if it does not wait.
+    /// The time for which the node may withhold the reply while the holder waits. `None` if the holder does
+    /// not wait.
     pub timeout: Option<Duration>,
     /// The call came over the connection of a client. The node that receives the call sets this.
     pub is_of_client: bool,
@@ -103,7 +105,7 @@ impl LockCall {
     }
 }
 
-/// The client or node to which a holder belongs. That is the upper half of the holder's number.
+/// The client or node to which a holder belongs, taken from the upper 32 bits of the holder's ID.
 #[must_use]
 pub const fn owner_of(holder: u64) -> u32 {
     (holder >> 32) as u32
