@@ -22,9 +22,10 @@
 //! # Actors
 //!
 //! Each change belongs to an [`Actor`], which numbers its changes. After a restart, an actor may continue
-//! only if it still has all of its changes that other nodes know. So [`Replica`] stores a change before it
-//! sends it, and starts as a new actor if its store is empty. The replica then [retires](Totals::retire) the
-//! earlier actors of its node in the counters that the document [lists](Document::for_each_counter).
+//! only if its store still contains every change that it has sent to other nodes. So [`Replica`] stores a
+//! change before it sends it, and starts as a new actor if its store is empty. The replica then
+//! [retires](Totals::retire) the earlier actors of its node in the counters that the document
+//! [lists](Document::for_each_counter).
 //!
 //! `S::PEERS` limits the number of actors that are not retired. `docs/protocols/reference/counters.md` lists
 //! the assumptions.
@@ -52,11 +53,12 @@ use core::fmt;
 pub struct Actor {
     /// A node has a new actor after each loss of its store.
     pub node: NodeId,
-    /// Distinguishes the actors of one node. They are retired in the order of their incarnations.
+    /// Distinguishes the actors of one node. The actors of a node are retired in the order of their
+    /// incarnations.
     pub incarnation: u32,
 }
 
-/// The table for changes or actors is full. Use a larger one, on all nodes.
+/// The table for changes or actors is full. Use a larger table on all nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Full;
 

@@ -180,25 +180,25 @@ impl<S: Space, const TOTALS: usize> BoundedCounter<S, TOTALS> {
     }
 
     /// Gives `heir` the remaining permissions of the [retired](Self::retire) actors of its node, and returns
-    /// their number. If a retired actor spent permissions that no other node heard of, they can be spent
-    /// again.
+    /// their number. If a retired actor's spending never reached another node, those permissions can be spent
+    /// a second time.
     ///
     /// # Errors
     /// There is no space for another transfer.
     pub fn inherit(&mut self, heir: Actor) -> Result<u64, Full> {
         let Some(retired) = self.last_retired(heir.node).filter(|&last| last < heir) else { return Ok(0) };
-        let left = self.balance(retired);
-        self.add(retired, Permissions::GivenTo(heir), left)?;
-        Ok(left)
+        let remaining = self.balance(retired);
+        self.add(retired, Permissions::GivenTo(heir), remaining)?;
+        Ok(remaining)
     }
 
-    fn spend(&mut self, actor: Actor, on: Permissions, amount: u64) -> Result<(), SpendError> {
+    fn spend(&mut self, actor: Actor, purpose: Permissions, amount: u64) -> Result<(), SpendError> {
         let available = self.permissions(actor);
         // Rule crdt.permissions: An actor spends only permissions that it has.
         if amount > available {
             return Err(SpendError::InsufficientPermissions { available });
         }
-        Ok(self.add(actor, on, amount)?)
+        Ok(self.add(actor, purpose, amount)?)
     }
 
     /// The permissions that an actor can spend. For the actor of another node, the number may be outdated.
@@ -211,6 +211,7 @@ impl<S: Space, const TOTALS: usize> BoundedCounter<S, TOTALS> {
         self.balance(actor)
     }
 
+    /// The permissions that an actor has created or received, minus those that it has spent or transferred.
     fn balance(&self, actor: Actor) -> u64 {
         let gained = self.sum(|owner, key| {
             key == Permissions::GivenTo(actor) || (owner == actor && key == Permissions::Created)
@@ -219,9 +220,9 @@ impl<S: Space, const TOTALS: usize> BoundedCounter<S, TOTALS> {
         gained.saturating_sub(used)
     }
 
-    /// The sum of all permissions that are known to be left.
+    /// The permissions that all actors together have left, according to the changes that this state contains.
     pub fn value(&self) -> u64 {
-        let total = |wanted| self.sum(|_, on| on == wanted);
+        let total = |wanted| self.sum(|_, key| key == wanted);
         total(Permissions::Created).saturating_sub(total(Permissions::Spent))
     }
 }

@@ -66,8 +66,8 @@ impl<S: Space, const TOTALS: usize> Quota<S, TOTALS> {
     /// The latest known actor of a node.
     pub fn recipient(&self, node: NodeId) -> Option<Actor> {
         let ranks = self.ranks.versions();
-        let of_node = ranks.iter().filter(|(actor, _)| actor.node == node);
-        of_node.max_by_key(|&(actor, rank)| (rank, actor)).map(|(actor, _)| actor)
+        let actors_of_node = ranks.iter().filter(|(actor, _)| actor.node == node);
+        actors_of_node.max_by_key(|&(actor, rank)| (rank, actor)).map(|(actor, _)| actor)
     }
 }
 
@@ -109,7 +109,7 @@ impl<S: Space, const TOTALS: usize> Document for Quota<S, TOTALS> {
     }
 
     fn merge(&mut self, delta: &Self) -> Result<(), Full> {
-        // The second part is merged even if the first one does not fit.
+        // `parts` is merged even if merging `ranks` fails.
         let ranks = self.ranks.merge(&delta.ranks);
         let parts = self.parts.merge(&delta.parts);
         ranks.and(parts)

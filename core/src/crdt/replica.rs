@@ -78,7 +78,7 @@ pub trait Document: Default + Debug + 'static {
     /// Executes a command for the actor of this node.
     fn apply(&mut self, actor: Actor, command: Self::Command) -> Self::Reply;
 
-    /// The versions that this state contains. They differ after each change.
+    /// The versions that this state contains. Every change to the state changes the versions.
     fn versions(&self) -> Self::Versions;
 
     /// The changes that a state with these versions lacks.
@@ -139,8 +139,8 @@ pub enum Message<D: Document> {
     Report {
         /// Copied from the `Survey`.
         round: u64,
-        /// The incarnation of the sender's actor. While the sender resumes, it reports a permanent
-        /// incarnation instead.
+        /// The incarnation of the sender's actor. A sender that is still recovering from a distrusted store
+        /// reports an incarnation from the permanent range instead.
         incarnation: u32,
         /// The durable document of the sender. The counts of a private actor are omitted.
         document: D,
@@ -242,6 +242,8 @@ impl<D: Document, S: Space> Replica<D, S> {
         self.document.merge(&record.delta).map_err(|Full| too_small)
     }
 
+    /// Finishes the restore after all records were replayed. Chooses a new actor if the store was empty, and
+    /// begins a survey of the peers if one is needed.
     fn start(&mut self, seed: u64) -> Result<(), RestoreError> {
         self.config.check()?;
 
@@ -252,7 +254,8 @@ impl<D: Document, S: Space> Replica<D, S> {
         self.document.for_each_counter(|counter| self.has_quota |= counter.is_quota());
 
         // Peers may know changes of the previous actor that this node has lost. If the node reused that
-        // actor, it would number new changes like those, and merges would drop them.
+        // actor, new changes would get the same numbers as the lost changes, and merges would drop the new
+        // ones.
         // Rule crdt.actor: A node whose store is empty starts as a new actor.
         if self.actor.incarnation == 0 {
             self.become_new_actor();
@@ -327,21 +330,22 @@ impl<D: Document, S: Space> Replica<D, S> {
             return false;
         }
 
-        let before = self.document.versions();
-        for at in 0..self.pending.len() {
-            let Some(pending) = self.pending.get_mut(at) else { break };
+        let versions_before = self.document.versions();
+        for position in 0..self.pending.len() {
+            let Some(pending) = self.pending.get_mut(position) else { break };
             if let Some(command) = pending.command.take() {
                 pending.reply = Some(self.document.apply(self.actor, command));
             }
         }
 
-        if self.document.versions() != before {
+        if self.document.versions() != versions_before {
             self.ledger.stage();
         }
         true
     }
 
-    /// The changes since the last record.
+    /// Builds the record with the changes since the last record, or with the whole state if a checkpoint is
+    /// due.
     fn next_record(&mut self) -> Write<Record<D>> {
         let is_checkpoint = core::mem::take(&mut self.is_checkpoint_due);
         if is_checkpoint {
@@ -354,20 +358,25 @@ impl<D: Document, S: Space> Replica<D, S> {
         self.ledger.write(record, true)
     }
 
+    /// The next anti-entropy message: the changes that a peer has asked for, or else a digest for the next
+    /// peer if an exchange is due.
     fn poll_exchange(&mut self) -> Option<(NodeId, Message<D>)> {
-        // A private actor is renamed when it joins. If peers had received its changes under the old name,
-        // those changes would count twice.
+        // The actor of a new store is private, and is renamed once the peers have reported. If peers had
+        // received the actor's changes under the old name, those changes would be counted twice.
         // Rule crdt.private: A private actor sends no changes.
         if Standing::of(self.actor) == Standing::Private {
             return None;
         }
 
         while let Some(peer) = self.peers.iter_mut().find(|peer| peer.owed_changes.is_some()) {
-            let OwedChanges { versions: theirs, answers_digest } = peer.owed_changes.take()?;
-            let ours = self.document.versions();
-            if theirs != ours {
-                let delta = self.document.delta_since(&theirs);
-                return Some((peer.id, Message::Changes { delta, versions: answers_digest.then_some(ours) }));
+            let OwedChanges { versions: peer_versions, answers_digest } = peer.owed_changes.take()?;
+            let local_versions = self.document.versions();
+            if peer_versions != local_versions {
+                let delta = self.document.delta_since(&peer_versions);
+                return Some((
+                    peer.id,
+                    Message::Changes { delta, versions: answers_digest.then_some(local_versions) },
+                ));
             }
         }
 

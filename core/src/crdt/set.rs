@@ -31,8 +31,8 @@ type Dot = (Actor, u64);
 pub struct OrSet<E: Debug, S: Space, const ELEMENTS: usize> {
     #[serde(with = "crate::space::sequence")]
     elements: S::Items<(Dot, E), ELEMENTS>,
-    /// All dots up to these versions are known, except those in `unknown`. A known dot without an element was
-    /// removed.
+    /// This state has seen every change (dot) up to these versions, except the dots in `unknown`. If a dot
+    /// was seen but is not in `elements`, its element was removed.
     versions: Versions<S>,
     /// Dots about which this state says nothing. A delta lists here the elements that its recipient already
     /// has, so that their absence does not count as a removal.
@@ -95,6 +95,7 @@ where
     pub fn versions(&self) -> Versions<S> {
         let mut versions = self.versions.clone();
         for &(actor, number) in self.unknown.iter() {
+            // A version covers all dots up to its number, so it has to stay below each unknown dot.
             let lowered = versions.change(actor, |version| version.min(number - 1));
             assert!(lowered.is_ok(), "the actor of a dot has a version");
         }
@@ -129,16 +130,17 @@ where
     pub fn merge(&mut self, delta: &Self) -> Result<(), Full> {
         let mut versions = self.versions.clone();
         for (actor, version) in delta.versions.iter() {
-            versions.change(actor, |known| known.max(version))?;
+            versions.change(actor, |local_version| local_version.max(version))?;
         }
         let unknown = self.unknown_after_merge(delta)?;
 
         // Rule crdt.set.removed: An element is removed if the other state knows its dot but no longer has it.
-        let stays =
+        let is_retained =
             |(dot, _): &&(Dot, E)| !delta.knows(dot) || delta.elements.iter().any(|(other, _)| other == dot);
         // Rule crdt.set.added: An element is added unless it was removed here.
         let is_added = |(dot, _): &&(Dot, E)| !self.knows(dot);
-        let merged = || self.elements.iter().filter(stays).chain(delta.elements.iter().filter(is_added));
+        let merged =
+            || self.elements.iter().filter(is_retained).chain(delta.elements.iter().filter(is_added));
         if merged().count() > ELEMENTS {
             return Err(Full);
         }
@@ -151,19 +153,20 @@ where
 
     /// The dots that neither this state nor `delta` knows.
     fn unknown_after_merge(&self, delta: &Self) -> Result<S::Items<Dot, ELEMENTS>, Full> {
-        let ours = self.unknown.iter().filter(|dot| !delta.knows(dot));
+        let unknown_here = self.unknown.iter().filter(|dot| !delta.knows(dot));
         // A dot above the versions of its own delta is malformed, and is ignored.
-        let theirs = delta.unknown.iter().filter(|dot| {
+        let unknown_in_delta = delta.unknown.iter().filter(|dot| {
             dot.1 <= delta.versions.get(dot.0) && !self.knows(dot) && !self.unknown.contains(dot)
         });
 
         let mut unknown = S::Items::default();
-        for dot in ours.chain(theirs) {
+        for dot in unknown_here.chain(unknown_in_delta) {
             unknown.push(*dot).map_err(|_| Full)?;
         }
         Ok(unknown)
     }
 
+    /// Returns true if this state has seen the change that `dot` identifies.
     fn knows(&self, dot: &Dot) -> bool {
         dot.1 <= self.versions.get(dot.0) && !self.unknown.contains(dot)
     }

@@ -1,7 +1,7 @@
 //! Totals that only grow. Both kinds of counter consist of them.
 //!
-//! The last retired actor of a node stands for itself and all earlier actors of that node: its totals are the
-//! sums of theirs. Such a sum is formed within one state or delta, which contains no change twice. So no
+//! The last retired actor of a node represents all retired actors of that node: their totals are added up
+//! under its name. The addition happens within one state or delta, which contains no change twice. So no
 //! total exceeds the true sum, and a merge can still keep the greater of two totals.
 
 use super::{Actor, Full, Versions};
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 /// Totals that only grow: a [`PnCounter`](super::PnCounter) or a [`BoundedCounter`](super::BoundedCounter).
 ///
-/// Each total has one writer, so the greater of two is the later one.
+/// Only one actor writes each total, so the greater of two values of a total is the more recent.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(bound(serialize = "K: Serialize", deserialize = "K: Deserialize<'de>"))]
 pub struct Totals<K: Debug, S: Space, const TOTALS: usize> {
@@ -45,10 +45,11 @@ struct Total<K> {
 }
 
 impl<K: Key> Total<K> {
-    fn renamed(mut self, name: impl Fn(Actor) -> Actor) -> Self {
-        self.actor = name(self.actor);
+    /// Applies `new_name` to the total's actor and, for a transfer, to its recipient.
+    fn renamed(mut self, new_name: impl Fn(Actor) -> Actor) -> Self {
+        self.actor = new_name(self.actor);
         if let Some(recipient) = self.key.recipient() {
-            *recipient = name(*recipient);
+            *recipient = new_name(*recipient);
         }
         self
     }
@@ -57,7 +58,7 @@ impl<K: Key> Total<K> {
         self.key.recipient().copied()
     }
 
-    fn has_name_of(&self, other: &Self) -> bool {
+    fn has_same_actor_and_key(&self, other: &Self) -> bool {
         self.actor == other.actor && self.key == other.key
     }
 
@@ -100,15 +101,16 @@ impl<K: Key, S: Space, const TOTALS: usize> Totals<K, S, TOTALS> {
 
     /// The changes that a state with these versions lacks.
     pub fn delta_since(&self, versions: &Versions<S>) -> Self {
-        let ours = self.versions();
-        let changed = ours.iter().filter(|&(actor, version)| version > versions.get(actor));
+        let local_versions = self.versions();
+        let changed = local_versions.iter().filter(|&(actor, version)| version > versions.get(actor));
         let changed = S::PeerList::from_items(changed.map(|(actor, _)| actor));
 
         let is_needed = |total: &&Total<K>| {
-            // Rule crdt.retire.delta: The totals of all actors of a node are sent together, since the
-            // recipient may have retired these actors and add their totals up.
+            // Rule crdt.retire.delta: If one actor has changed, the totals of all actors of its node are
+            // sent. The recipient may have retired these actors, and then needs all their totals to form the
+            // sum.
             let has_changed = changed.iter().any(|actor| actor.node == total.actor.node);
-            has_changed || (ours.retired != versions.retired && self.is_retired(total.actor))
+            has_changed || (local_versions.retired != versions.retired && self.is_retired(total.actor))
         };
 
         Self {
@@ -200,13 +202,14 @@ impl<K: Key, S: Space, const TOTALS: usize> Totals<K, S, TOTALS> {
         self.last_retired(actor.node).map_or(actor, |last| last.max(actor))
     }
 
-    /// Returns the totals with each actor replaced by `name(actor)`. Totals that then have the same name are
-    /// added up.
-    fn renamed(&self, name: impl Fn(Actor) -> Actor) -> S::Items<Total<K>, TOTALS> {
+    /// Returns the totals with each actor replaced by `new_name(actor)`. Totals that then have the same actor
+    /// and key are added up.
+    fn renamed(&self, new_name: impl Fn(Actor) -> Actor) -> S::Items<Total<K>, TOTALS> {
         let mut totals = S::Items::<Total<K>, TOTALS>::default();
-        for total in self.totals.iter().map(|total| total.renamed(&name)) {
-            if let Some(known) = totals.iter_mut().find(|known| known.has_name_of(&total)) {
-                known.sum = known.sum.saturating_add(total.sum);
+        for total in self.totals.iter().map(|total| total.renamed(&new_name)) {
+            if let Some(existing) = totals.iter_mut().find(|existing| existing.has_same_actor_and_key(&total))
+            {
+                existing.sum = existing.sum.saturating_add(total.sum);
             } else {
                 let added = totals.push(total);
                 assert!(added.is_ok(), "there are no more totals than before");
@@ -220,19 +223,23 @@ impl<K: Key, S: Space, const TOTALS: usize> Totals<K, S, TOTALS> {
         totals.fold(0, |sum, total| sum.saturating_add(total.sum))
     }
 
+    /// Increases the total of `actor` and `key` by `amount`. A retired actor is replaced by the last retired
+    /// actor of its node.
     pub(super) fn add(&mut self, actor: Actor, key: K, amount: u64) -> Result<(), Full> {
         let change = Total { actor, key, sum: amount }.renamed(|actor| self.name_of(actor));
         let before = self.sum(|actor, key| actor == change.actor && key == change.key);
         self.raise(Total { sum: before.saturating_add(amount), ..change })
     }
 
+    /// Merges one total: keeps the greater of the stored sum and the new sum, or inserts the total if it is
+    /// new.
     fn raise(&mut self, total: Total<K>) -> Result<(), Full> {
-        match self.totals.iter_mut().find(|known| known.has_name_of(&total)) {
-            // Rule crdt.maximum: Of two totals the greater one is the later one.
-            Some(known) => known.sum = known.sum.max(total.sum),
+        match self.totals.iter_mut().find(|stored| stored.has_same_actor_and_key(&total)) {
+            // Rule crdt.maximum: The greater of two values of a total is the more recent.
+            Some(stored) => stored.sum = stored.sum.max(total.sum),
             None if total.sum == 0 => {}
             None => {
-                // Check that the version vector has space for the actor, because `versions` relies on that.
+                // Check that the version vector has space for the actor, because `versions` panics otherwise.
                 if !self.is_retired(total.actor) {
                     self.versions().change(total.actor, |version| version)?;
                 }
@@ -254,10 +261,12 @@ pub trait Actors {
     /// Returns true if the actors have permissions.
     fn is_quota(&self) -> bool;
 
-    /// Visits each actor that the counter names, at least once. The flag is true for a retired one.
+    /// Visits each actor that the counter names, at least once. The second argument of `visit` is true for a
+    /// retired actor.
     fn for_each_actor(&self, visit: &mut dyn FnMut(Actor, bool));
 
-    /// Hash of the totals that the retirement of this actor adds up.
+    /// Hash of the totals of `last` and of the earlier actors of its node. Retiring `last` adds up these
+    /// totals.
     fn hash_through(&self, last: Actor) -> u64;
 
     /// See [`Totals::retire`].

@@ -19,7 +19,7 @@ pub struct Versions<S: Space> {
 impl<S: Space> Versions<S> {
     /// The number of known changes of an actor.
     pub fn get(&self, actor: Actor) -> u64 {
-        self.iter().find(|(known, _)| *known == actor).map_or(0, |(_, version)| version)
+        self.iter().find(|(listed, _)| *listed == actor).map_or(0, |(_, version)| version)
     }
 
     /// All actors with at least one change, except for retired ones.
@@ -27,9 +27,9 @@ impl<S: Space> Versions<S> {
         self.actors.iter().copied()
     }
 
-    /// Changes the version of an actor. An unknown one has version 0.
+    /// Changes the version of an actor. An actor that is not yet listed starts at version 0.
     pub(super) fn change(&mut self, actor: Actor, change: impl Fn(u64) -> u64) -> Result<(), Full> {
-        match self.actors.iter_mut().find(|(known, _)| *known == actor) {
+        match self.actors.iter_mut().find(|(listed, _)| *listed == actor) {
             Some((_, version)) => *version = change(*version),
             None => self.actors.push((actor, change(0))).map_err(|_| Full)?,
         }

@@ -1,4 +1,5 @@
-//! Succession: a node with a new store orders its actor after its earlier actors, and retires those.
+//! Succession: a node with a new store gives its actor a higher incarnation than its earlier actors, and then
+//! retires the earlier actors.
 //!
 //! ```text
 //!   (empty store) --> Private
@@ -9,8 +10,8 @@
 //! ```
 //!
 //! A *survey* asks all peers for their documents, until the same stores have answered two consecutive rounds.
-//! Those stores all existed at one moment. So no change can have escaped the survey by moving from a store
-//! that had not reported yet to one that had.
+//! The second round proves that these stores all existed at the same time. With a single round, the survey
+//! could miss a change that moves from a store that has not reported yet to a store that already has.
 //!
 //! An actor is retired after a survey shows that all peers know it. Every store that becomes ordered later
 //! has merged either the document of an ordered peer or the documents of all peers. So that store knows the
@@ -29,16 +30,17 @@ use crate::space::Window;
 use crate::{NodeId, Space};
 use core::ops::Range;
 
-/// The incarnations of each standing. 0 means that the store has no record.
+/// Each standing has its own range of incarnations. Incarnation 0 means that the store is empty.
 const ORDERED: Range<u32> = 1..0xC000_0000;
 const PERMANENT: Range<u32> = ORDERED.end..0xE000_0000;
 const PRIVATE: Range<u32> = PERMANENT.end..u32::MAX;
-/// An ordered incarnation exceeds the last known one by a random step from this range. That makes a collision
-/// with an unknown incarnation unlikely.
+/// A new ordered actor adds a random step from this range to the highest known incarnation of its node. The
+/// randomness makes a collision with an unknown incarnation unlikely.
 const STEP: Range<u32> = 1..1 << 16;
-/// Timeouts for which a private actor waits for the other peers, once one has reported.
+/// Number of timeouts for which a private actor waits for the remaining peers, after the first peer has
+/// reported.
 const JOIN_TIMEOUTS: u8 = 10;
-/// Timeouts after a start for which commands wait until the actor has resumed.
+/// Number of timeouts after a start for which commands wait while a distrusted store recovers from its peers.
 const RESUME_TIMEOUTS: u8 = 10;
 
 /// The kind of actor that a [`Replica`] has. A replica gets another actor whenever its standing changes.
@@ -46,7 +48,8 @@ const RESUME_TIMEOUTS: u8 = 10;
 pub enum Standing {
     /// The store is new. The actor counts locally, but sends no changes. Give no permissions to this actor.
     Private,
-    /// The actor follows the earlier ones of its node, and a later one will retire it.
+    /// The actor has a higher incarnation than the earlier actors of its node. A later actor can retire this
+    /// actor.
     Ordered,
     /// The actor is never retired.
     Permanent,
@@ -94,7 +97,8 @@ pub(super) struct Survey {
 #[derive(Debug, Default)]
 pub(super) struct Respondent {
     is_asked: bool,
-    /// The actor that has reported in this round, and in the one before.
+    /// The peer's actor, if the peer has reported in this round. `reported_before` is the same for the
+    /// previous round.
     reported: Option<Actor>,
     reported_before: Option<Actor>,
 }
@@ -108,6 +112,7 @@ struct Lineage {
 }
 
 impl Lineage {
+    /// Finds the ordered actors of `node` in all counters of a document.
     fn of(node: NodeId, document: &mut impl Document) -> Self {
         let mut lineage = Self::default();
         let mut add = |actor: Actor, is_retired| {
@@ -127,6 +132,7 @@ impl Lineage {
     }
 }
 
+/// Hashes the totals of `last` and of the earlier actors of its node, over all counters of a document.
 fn hash_through(last: Actor, document: &mut impl Document) -> u64 {
     let mut hash = 0;
     document.for_each_counter(|counter| hash = mix(hash ^ counter.hash_through(last)));
@@ -141,12 +147,16 @@ impl<D: Document, S: Space> Replica<D, S> {
         has_counter
     }
 
+    /// Switches to a new actor with a random incarnation. The actor is private if this replica retires
+    /// actors, and permanent otherwise.
     pub(super) fn become_new_actor(&mut self) {
         let incarnations = if self.retires_actors() { PRIVATE } else { PERMANENT };
         self.actor.incarnation = self.draw(incarnations);
         self.survey = None;
     }
 
+    /// Marks a restored store as a possibly outdated copy, and begins a survey to recover its changes from
+    /// the peers.
     pub(super) fn begin_resuming(&mut self) {
         if self.origin == Origin::Restored {
             self.origin = Origin::Distrusted;
@@ -232,8 +242,8 @@ impl<D: Document, S: Space> Replica<D, S> {
         }
     }
 
-    /// Counts the report of a peer. The caller has already merged the reported document.
-    pub(super) fn on_report(&mut self, from: Actor, round: u64, mut theirs: D) {
+    /// Handles a peer's answer to a survey. The caller has already merged the reported document.
+    pub(super) fn on_report(&mut self, from: Actor, round: u64, mut reported_document: D) {
         let Some(survey) = &mut self.survey else { return };
         // Rule crdt.survey.round: Only a report for the current round counts.
         if round != survey.round {
@@ -242,18 +252,18 @@ impl<D: Document, S: Space> Replica<D, S> {
 
         survey.timeouts.get_or_insert(0);
 
-        let last = Lineage::of(self.actor.node, &mut theirs).last;
+        let last_reported_actor = Lineage::of(self.actor.node, &mut reported_document).last;
         match survey.goal {
             Goal::Join => {
-                // Rule crdt.quota.join: Any peer may be the only one to know what an earlier store has
-                // inherited.
+                // Rule crdt.quota.join: With a quota, a joining store waits for all peers. Any single peer
+                // may be the only one to know what an earlier store has inherited.
                 if self.has_quota {
                     self.count_report(from);
                     return;
                 }
                 // Rule crdt.join: One report is enough only if the peer knows all retired actors.
                 if Standing::of(from) == Standing::Ordered {
-                    self.become_ordered(last);
+                    self.become_ordered(last_reported_actor);
                     return;
                 }
             }
@@ -261,8 +271,8 @@ impl<D: Document, S: Space> Replica<D, S> {
             Goal::Retire(actor) => {
                 // Rule crdt.retire.agreed: An actor is retired when all nodes know it, and have the same
                 // totals for it.
-                if last < Some(actor)
-                    || hash_through(actor, &mut theirs) != hash_through(actor, &mut self.document)
+                if last_reported_actor < Some(actor)
+                    || hash_through(actor, &mut reported_document) != hash_through(actor, &mut self.document)
                 {
                     return;
                 }
@@ -277,6 +287,8 @@ impl<D: Document, S: Space> Replica<D, S> {
         }
     }
 
+    /// Repeats the survey's request to silent peers. Without a quota, also gives up on a join or a resume
+    /// that has waited too long.
     pub(super) fn on_survey_timeout(&mut self) {
         // Ask the silent peers again.
         for peer in self.peers.iter_mut() {
@@ -294,10 +306,10 @@ impl<D: Document, S: Space> Replica<D, S> {
         *timeouts = timeouts.saturating_add(1);
         match goal {
             Goal::Join if *timeouts > JOIN_TIMEOUTS => match self.origin {
-                // A distrusted store can get here after each restart while a peer is down. Permanent actors
-                // would then fill the tables, so the store takes an ordered actor, which can be retired. That
-                // actor follows all earlier ones, unless this store and all peers that have reported have
-                // lost data.
+                // While a peer is down, the join of a distrusted store can time out after each restart. A
+                // permanent actor for each restart would fill the tables, so the store takes an ordered
+                // actor, which can be retired. The new incarnation is above all earlier ones, unless this
+                // store and all peers that have reported have lost data.
                 Origin::Distrusted => self.become_ordered(None),
                 Origin::Empty | Origin::Restored => self.become_permanent(),
             },
@@ -308,8 +320,9 @@ impl<D: Document, S: Space> Replica<D, S> {
         }
     }
 
-    /// Joins with an incarnation above all known actors of this node. `reported` is the last such actor in a
-    /// report. It is passed separately, because the document may have had no space to merge it.
+    /// Joins with an incarnation above all known actors of this node. `reported` is this node's latest actor
+    /// in a peer's report. The caller passes that actor separately, because the document may have had no
+    /// space to merge the report.
     fn become_ordered(&mut self, reported: Option<Actor>) {
         let last = Lineage::of(self.actor.node, &mut self.document).last.max(reported);
         let incarnation = last.map_or(0, |last| last.incarnation) + self.draw(STEP);
@@ -321,12 +334,13 @@ impl<D: Document, S: Space> Replica<D, S> {
         self.join_as(incarnation);
     }
 
+    /// Renames this node's private actor to `incarnation` in all counters, and ends the survey.
     fn join_as(&mut self, incarnation: u32) {
-        let private = self.actor;
-        let actor = Actor { incarnation, ..private };
-        assert!(Standing::of(private) == Standing::Private, "no peer knows the actor that is renamed");
+        let private_actor = self.actor;
+        let actor = Actor { incarnation, ..private_actor };
+        assert!(Standing::of(private_actor) == Standing::Private, "no peer knows the actor that is renamed");
 
-        self.document.for_each_counter(|counter| counter.rename(private, actor));
+        self.document.for_each_counter(|counter| counter.rename(private_actor, actor));
         self.actor = actor;
         self.survey = None;
 
@@ -336,10 +350,12 @@ impl<D: Document, S: Space> Replica<D, S> {
         self.ledger.stage();
     }
 
+    /// Retires `actor` in all counters, ends the survey, and schedules a record. A counter without space for
+    /// the retirement is left unchanged, and the failure is counted in the replica's statistics.
     fn retire(&mut self, actor: Actor) {
         self.document.for_each_counter(|counter| {
-            let retired = counter.retire(actor);
-            if retired.is_err() {
+            let result = counter.retire(actor);
+            if result.is_err() {
                 self.counters.full += 1;
             }
         });
@@ -362,14 +378,16 @@ impl<D: Document, S: Space> Replica<D, S> {
         Some((peer.id, Message::Survey { round }))
     }
 
+    /// Builds the answer to a peer's survey: the whole document, without the changes of a private actor.
     fn report(&self, round: u64) -> Message<D> {
         let mut document = self.document.delta_since(&D::Versions::default());
         if Standing::of(self.actor) == Standing::Private {
             document.for_each_counter(|counter| counter.remove(self.actor));
         }
 
-        // An old copy may not know all retired actors. So a resuming node reports a permanent incarnation in
-        // place of its own, because a joining peer relies on a single report from an ordered actor.
+        // A joining peer trusts a single report from an ordered actor to list all retired actors. A resuming
+        // store may be an old copy that lacks some of them. The resuming node therefore maps its incarnation
+        // into the permanent range, so that the peer waits for further reports.
         let stand_in = PERMANENT.start + self.actor.incarnation % (PERMANENT.end - PERMANENT.start);
         let incarnation = if self.is_resuming() { stand_in } else { self.actor.incarnation };
         Message::Report { round, incarnation, document }
