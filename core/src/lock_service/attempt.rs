@@ -3,7 +3,7 @@
 //! A client repeats its request at another node if the first node hangs. The first node may wake up at any
 //! time, find that its attempt has failed, and clean up. That cleanup must not cancel the wait of the second
 //! attempt, or release a lock whose token the client got from the second attempt. So each wait and each grant
-//! names the one attempt that may still abandon it, if any.
+//! records which attempt, if any, may still abandon it.
 
 use super::options::{LockOptions, OptionsStorage};
 use serde::{Deserialize, Serialize};
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 pub struct Attempt {
     /// A random number that no other attempt of the session has.
     pub id: u64,
-    /// Whether the attempt can give the lock back.
+    /// Determines whether abandoning the attempt releases the lock.
     pub grant: Grant,
 }
 
@@ -21,12 +21,14 @@ pub struct Attempt {
 /// confirms the grants once it has them all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Grant {
-    /// The client does not get the token. The latest attempt takes the grant over, so that it can clean up
-    /// after an attempt that crashed.
+    /// The token is not returned to the client yet. A later attempt takes the grant over, so that it can
+    /// clean up after an attempt that crashed.
     Tentative,
-    /// The client gets the token unless this attempt abandons the grant. No other attempt can do that.
+    /// The token is returned to the client unless this attempt abandons the grant. No other attempt can
+    /// abandon the grant.
     Confirmed,
-    /// The client may get the token at any time. Only the wait can be abandoned.
+    /// The token may reach the client at any time. The attempt can therefore abandon its wait, but not its
+    /// grant.
     Final,
 }
 
@@ -53,7 +55,8 @@ pub(super) fn repeat_wait<T: OptionsStorage>(options: &mut Option<T>, new: Optio
     }
 }
 
-/// Handles a holder that gets its token again. `new` is the attempt of the repeated request, if it has one.
+/// Updates which attempt may abandon a grant when its holder requests the lock again. `new` is the attempt of
+/// the repeated request, if any. A tentative grant passes to the new attempt.
 pub(super) fn repeat_grant<T: OptionsStorage>(options: &mut Option<T>, new: Option<Attempt>) {
     let Some(old) = attempt_mut(options) else { return };
     let is_tentative =
@@ -65,7 +68,7 @@ pub(super) fn repeat_grant<T: OptionsStorage>(options: &mut Option<T>, new: Opti
     }
 
     // A late cleanup must not release the lock while the client uses it.
-    // Rule lock.attempt.grant: No attempt gives back a lock whose token another one may have returned.
+    // Rule lock.attempt.grant: No attempt releases a lock whose token another attempt may have returned.
     if !is_tentative(new) && *old != new {
         *old = None;
     }

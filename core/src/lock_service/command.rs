@@ -68,8 +68,8 @@ pub enum Command<const NAME: usize = 64, T = NoOptions> {
         wait: Wait,
     },
     /// Changes the options of a grant: [`Reply::Updated`]. The session tolerates at least as many holders as
-    /// before, so the update can admit waiters. The value and the delay stay unless the options have new
-    /// ones. The token stays valid.
+    /// before, so the update can admit waiters. The value and the delay are unchanged unless the new options
+    /// set them. The token stays valid.
     Update {
         /// The new options.
         options: T,
@@ -81,7 +81,7 @@ pub enum Command<const NAME: usize = 64, T = NoOptions> {
         token: Token,
     },
     /// Undoes an [`Attempt`](super::Attempt), unless another request relies on it. The command ends the
-    /// attempt's wait, and releases its grant unless that is final.
+    /// attempt's wait, and releases the attempt's grant unless the grant is final.
     ///
     /// Returns [`Reply::Released`] or [`Reply::Cancelled`]. Returns [`Reply::Granted`] if the lock was
     /// granted in this very entry; the caller then has to repeat the command.
@@ -122,8 +122,8 @@ impl<const NAME: usize, T> Command<NAME, T> {
 
 impl<const NAME: usize, T: OptionsStorage> crate::Command for Command<NAME, T> {
     fn size_bytes(&self) -> usize {
-        /// Upper bound without the name: variant, session (10 bytes), kind of wait (1) and its duration (10 +
-        /// 5).
+        /// Upper bound on the encoded bytes of a command without its name: variant (1), session (10), kind of
+        /// wait (1), and the duration of the wait (10 + 5).
         const NUMBERS: usize = 27;
         /// Upper bound for options without the value: holders (5), delay (11), attempt (12), flags and the
         /// length of the value.
@@ -187,8 +187,9 @@ pub enum Reply {
     SessionExpired,
     /// A limit is reached. The command had no effect.
     Full(Limit),
-    /// The wait would never end, because the request waits for sessions that wait for this one. The command
-    /// had no effect. [`LockTable::cycle`](super::LockTable::cycle) returns the waits of those sessions.
+    /// The wait would never end, because the request would wait for sessions that are themselves waiting for
+    /// the requesting session. The command had no effect. [`LockTable::cycle`](super::LockTable::cycle)
+    /// returns the waits of those sessions.
     Deadlock,
     /// The session holds the lock with the new options.
     Updated,
@@ -249,7 +250,8 @@ pub enum Notification<const NAME: usize = 64> {
         /// The session that [`Command::Close`] has named.
         session: SessionId,
     },
-    /// The holders of a lock or their values changed. Only tables whose requests have options report this.
+    /// The holders of a lock or their values changed. Only a table that supports lock options sends this
+    /// notification.
     Changed {
         /// Name of the lock; `None` if the entry changed several.
         name: Option<Name<NAME>>,

@@ -13,9 +13,9 @@ pub const MAX_CYCLE: usize = 16;
 /// A wait that the search has reached from the new request.
 struct Visited {
     /// Position of the waiter in `waiters`.
-    at: usize,
-    /// Position in the list of visited waits of the wait that depends on this one; `None` if the new request
-    /// does.
+    waiter_position: usize,
+    /// The wait from which the search reached this wait, as a position in the list of visited waits. `None`
+    /// if the search came directly from the new request.
     dependent: Option<usize>,
 }
 
@@ -35,8 +35,8 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
     /// request, and the last one waits for a lock of the session. The result is empty if there is no cycle of
     /// up to [`MAX_CYCLE`] waits.
     ///
-    /// The search is breadth-first. A request depends on the waiter ahead of it. It also depends on each
-    /// holder that has to leave, if that holder is itself waiting and does nothing else meanwhile. A request
+    /// The search is breadth-first. A request depends on the waiter ahead of it. A request also depends on
+    /// each holder that must release the lock first, if that holder is itself blocked in a wait. A request
     /// for a semaphore with several permits depends on no particular holder.
     pub(super) fn cycle(
         &self,
@@ -44,9 +44,9 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         name: &Name<NAME>,
         max_holders: u32,
     ) -> Vec<&Waiter<NAME, T>, MAX_CYCLE> {
-        let (first, queue) = self.waiters_of(name);
+        let (queue_start, queue) = self.waiters_of(name);
         let is_upgrade = self.holders.find(name, session).is_some();
-        let position = if is_upgrade { first } else { first + queue.len() };
+        let position = if is_upgrade { queue_start } else { queue_start + queue.len() };
 
         let mut visited: Vec<Visited, MAX_CYCLE> = Vec::new();
         let mut request = Examined { session, name, max_holders, position };
@@ -56,25 +56,26 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         // Terminates: each turn examines another visited wait.
         loop {
             let (_, holders) = self.holders.of(request.name);
-            let must_leave = holders
+            let blocking_holders = holders
                 .iter()
                 .filter(|holder| {
                     holder.session != request.session && request.max_holders.min(holder.max_holders()) == 1
                 })
                 .take(MAX_CYCLE);
             // Rule lock.deadlock: A request does not wait for its own session.
-            if dependent.is_some() && must_leave.clone().any(|holder| holder.session == session) {
+            if dependent.is_some() && blocking_holders.clone().any(|holder| holder.session == session) {
                 return self.path(&visited, dependent);
             }
 
-            for (at, waiter) in self.waiters.iter().enumerate() {
+            for (waiter_position, waiter) in self.waiters.iter().enumerate() {
                 let is_same_lock = waiter.name == *request.name;
-                let is_ahead = at + 1 == request.position && is_same_lock;
+                let is_ahead = waiter_position + 1 == request.position && is_same_lock;
                 let keeps_its_locks = waiter.blocks_session() || (waiter.is_upgrade() && is_same_lock);
                 let is_dependency = is_ahead
-                    || (keeps_its_locks && must_leave.clone().any(|holder| holder.session == waiter.session));
-                if is_dependency && !visited.iter().any(|wait| wait.at == at) {
-                    let pushed = visited.push(Visited { at, dependent });
+                    || (keeps_its_locks
+                        && blocking_holders.clone().any(|holder| holder.session == waiter.session));
+                if is_dependency && !visited.iter().any(|wait| wait.waiter_position == waiter_position) {
+                    let pushed = visited.push(Visited { waiter_position, dependent });
                     if pushed.is_err() {
                         return Vec::new();
                     }
@@ -82,13 +83,13 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
             }
 
             let next = dependent.map_or(0, |last| last + 1);
-            let Some(&Visited { at, .. }) = visited.get(next) else { return Vec::new() };
-            let Some(waiter) = self.waiters.get(at) else { return Vec::new() };
+            let Some(&Visited { waiter_position, .. }) = visited.get(next) else { return Vec::new() };
+            let Some(waiter) = self.waiters.get(waiter_position) else { return Vec::new() };
             request = Examined {
                 session: waiter.session,
                 name: &waiter.name,
                 max_holders: waiter.max_holders(),
-                position: at,
+                position: waiter_position,
             };
             dependent = Some(next);
         }
@@ -96,8 +97,8 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
 
     /// Returns the chain of visited waits that leads from the new request to `last`.
     fn path(&self, visited: &[Visited], last: Option<usize>) -> Vec<&Waiter<NAME, T>, MAX_CYCLE> {
-        let dependents = core::iter::successors(last, |&at| visited.get(at)?.dependent);
-        let waits = dependents.filter_map(|at| self.waiters.get(visited.get(at)?.at));
+        let dependents = core::iter::successors(last, |&step| visited.get(step)?.dependent);
+        let waits = dependents.filter_map(|step| self.waiters.get(visited.get(step)?.waiter_position));
         let mut path: Vec<_, MAX_CYCLE> = waits.collect();
         path.reverse();
         path

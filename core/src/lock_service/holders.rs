@@ -23,8 +23,8 @@ pub struct Holder<const NAME: usize = 64, T = NoOptions> {
     pub since: Timestamp,
     /// Options of the request; `None` for a plain exclusive lock.
     pub options: Option<T>,
-    /// An entry that changed the holders of the lock. The maximum over all its holders is the latest such
-    /// entry.
+    /// Index of an entry that changed the holders of the lock. The maximum of this field over all holders of
+    /// a lock is the index of the lock's latest change.
     pub(super) changed_by: Index,
 }
 
@@ -82,32 +82,33 @@ impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, 
     /// Holders of a lock, and the position of the first one.
     pub(super) fn of(&self, name: &Name<NAME>) -> (usize, &[Holder<NAME, T>]) {
         let first = self.holders.partition_point(|holder| holder.name < *name);
-        let rest = self.holders.get(first..).unwrap_or_default();
-        let count = rest.iter().take_while(|holder| holder.name == *name).count();
-        (first, rest.get(..count).unwrap_or_default())
+        let from_first = self.holders.get(first..).unwrap_or_default();
+        let count = from_first.iter().take_while(|holder| holder.name == *name).count();
+        (first, from_first.get(..count).unwrap_or_default())
     }
 
     /// Finds the grant of a lock to a session, with its position.
     pub(super) fn find(&self, name: &Name<NAME>, session: SessionId) -> Option<(usize, &Holder<NAME, T>)> {
         let (first, holders) = self.of(name);
-        let is_held = |holder: &Holder<NAME, T>| holder.session == session && !holder.is_delayed();
-        let found = holders.iter().enumerate().find(|(_, holder)| is_held(holder));
-        found.map(|(at, holder)| (first + at, holder))
+        let belongs_to_session = |holder: &Holder<NAME, T>| holder.session == session && !holder.is_delayed();
+        let found = holders.iter().enumerate().find(|(_, holder)| belongs_to_session(holder));
+        found.map(|(offset, holder)| (first + offset, holder))
     }
 
-    /// Returns true if the session can hold the lock together with the others.
+    /// Returns true if the session can hold the lock together with the current holders. The resulting number
+    /// of holders must not exceed `max_holders`, nor the limit of any other holder.
     pub(super) fn admits(&self, name: &Name<NAME>, session: SessionId, max_holders: u32) -> bool {
         let (_, holders) = self.of(name);
-        let mut count = 0;
+        let mut other_holders = 0;
         let mut limit = max_holders;
         for holder in holders {
             if holder.session != session {
-                count += 1;
+                other_holders += 1;
                 // Rule lock.holders: Each holder tolerates the number of holders.
                 limit = limit.min(holder.max_holders());
             }
         }
-        count < limit
+        other_holders < limit
     }
 
     /// Grants a lock to a session, replacing an earlier grant to that session. All grants go through here.
@@ -120,41 +121,41 @@ impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, 
         mut options: Option<T>,
     ) -> Option<Token> {
         if has_options::<T>()
-            && let Some((at, _)) = self.find(&name, session)
+            && let Some((position, _)) = self.find(&name, session)
         {
-            let _ = self.holders.remove(at);
-            // Rule lock.attempt.upgrade: No attempt gives back a lock that the session held before.
+            let _ = self.holders.remove(position);
+            // Rule lock.attempt.upgrade: No attempt releases a lock that the session held before.
             repeat_grant(&mut options, None);
         }
 
         let token = Token::granted_by(now.index);
         let (first, others) = self.of(&name);
-        let at = first + others.len();
+        let position = first + others.len();
         let holder = Holder { name, session, token, since: now.time, options, changed_by: now.index };
-        self.holders.insert(at, holder).ok().map(|()| token)
+        self.holders.insert(position, holder).ok().map(|()| token)
     }
 
     /// Notes that a request may return the token of the session's grant again. Does nothing unless the
     /// session holds the lock.
     pub(super) fn repeat_grant(&mut self, name: &Name<NAME>, session: SessionId, attempt: Option<Attempt>) {
         if has_options::<T>()
-            && let Some((at, _)) = self.find(name, session)
-            && let Some(holder) = self.holders.get_mut(at)
+            && let Some((position, _)) = self.find(name, session)
+            && let Some(holder) = self.holders.get_mut(position)
         {
             repeat_grant(&mut holder.options, attempt);
         }
     }
 
     /// Removes a holder.
-    pub(super) fn remove(&mut self, now: EntryMeta, at: usize) {
-        let removed = self.holders.remove(at);
+    pub(super) fn remove(&mut self, now: EntryMeta, position: usize) {
+        let removed = self.holders.remove(position);
         // Only a lock with options can have other holders.
         if has_options::<T>()
             && let Some(Holder { name, .. }) = removed
         {
             let (first, others) = self.of(&name);
             let end = first + others.len();
-            // Rule lock.observe: Observers notice that a holder has left the others.
+            // Rule lock.observe: Observers of a shared lock notice that one of its holders has left.
             for remaining in self.holders.get_mut(first..end).unwrap_or_default() {
                 remaining.changed_by = now.index;
             }
@@ -162,18 +163,19 @@ impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, 
     }
 
     /// Changes the options of a holder. The number of holders that it tolerates never shrinks.
-    pub(super) fn update(&mut self, now: EntryMeta, at: usize, new: &T) {
-        let Some(holder) = self.holders.get_mut(at) else { return };
+    pub(super) fn update(&mut self, now: EntryMeta, position: usize, new: &T) {
+        let Some(holder) = self.holders.get_mut(position) else { return };
         holder.changed_by = now.index;
         if holder.options.is_none() {
             holder.since = now.time;
         }
 
-        let limit = holder.max_holders();
+        let old_max_holders = holder.max_holders();
         let options: &mut LockOptions = holder.options.get_or_insert_with(|| new.clone()).borrow_mut();
         let new: &LockOptions = new.borrow();
-        // Rule lock.update: A holder cannot exclude others that have the lock already.
-        if limit < new.max_holders.get() {
+        // Rule lock.update: A holder cannot lower its limit, because other sessions may already share the
+        // lock.
+        if old_max_holders < new.max_holders.get() {
             options.max_holders = new.max_holders;
         }
         if new.value.is_some() {
@@ -207,8 +209,8 @@ impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, 
                 }
             }
 
-            // The revision of a lock is computed from its holders. So the holders that stay record this entry
-            // if another one leaves.
+            // The revision of a lock is the greatest `changed_by` of its holders. When a holder is removed,
+            // the remaining holders therefore have to record this entry.
             for lock in self.holders.chunk_by_mut(|left, right| left.name == right.name) {
                 if lock.iter().any(must_leave) {
                     for holder in lock {
@@ -245,7 +247,7 @@ impl<S: Space, const N: usize, const NAME: usize, T: OptionsStorage> Holders<S, 
             if let Some(options) = &mut holder.options {
                 let options: &mut LockOptions = options.borrow_mut();
                 // The invariants require a delay for a holder without a session. Such a holder gets the
-                // shortest delay, counted from time zero.
+                // shortest delay, counted from time zero, so that the delay is in effect over.
                 options.delay = (holder.session == SessionId::NONE).then_some(Ttl::MIN);
                 holder.since = Timestamp::default();
             }

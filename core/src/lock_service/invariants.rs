@@ -25,8 +25,8 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
             return Err("waiters for a shared lock have the capacity to hold it");
         }
 
-        for (at, holder) in self.holders.holders.iter().enumerate() {
-            self.check_holder(at, holder, &is_open)?;
+        for (position, holder) in self.holders.holders.iter().enumerate() {
+            self.check_holder(position, holder, &is_open)?;
         }
         for waiter in self.waiters.iter() {
             self.check_waiter(waiter, &is_open)?;
@@ -34,9 +34,10 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         Ok(())
     }
 
+    /// Checks the invariants of the holder at `position`. The error states the invariant that is violated.
     fn check_holder(
         &self,
-        at: usize,
+        position: usize,
         holder: &Holder<NAME, T>,
         is_open: &impl Fn(SessionId) -> bool,
     ) -> Result<(), &'static str> {
@@ -55,13 +56,14 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         }
         if !holder.is_delayed() {
             let first_grant = self.holders.find(&holder.name, holder.session).map(|(first, _)| first);
-            if first_grant != Some(at) {
+            if first_grant != Some(position) {
                 return Err("a session holds a lock once");
             }
         }
         Ok(())
     }
 
+    /// Checks the invariants of one waiter and its queue. The error states the invariant that is violated.
     fn check_waiter(
         &self,
         waiter: &Waiter<NAME, T>,

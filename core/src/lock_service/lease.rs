@@ -40,8 +40,8 @@ impl<S: Space, const N: usize> Sessions<S, N> {
     pub(super) fn open(&mut self, now: EntryMeta, client: u64, ttl: Ttl) -> Option<(SessionId, Timestamp)> {
         let expires_at = now.time.after(ttl.duration());
         if let Some(session) = self.sessions.iter_mut().find(|session| session.client == client) {
-            // A repeated command may have changed the duration. The client may rely on either, so the later
-            // expiry counts.
+            // A repeated `Open` may have a different duration. The client may rely on the old or the new
+            // duration, so the session keeps the later expiry.
             session.ttl = ttl;
             session.expires_at = session.expires_at.max(expires_at);
             return Some((session.id, session.expires_at));
@@ -54,22 +54,24 @@ impl<S: Space, const N: usize> Sessions<S, N> {
 
     /// Renews a lease. Returns whether the session exists.
     pub(super) fn renew(&mut self, now: EntryMeta, id: SessionId) -> bool {
-        let Some(session) = self.find(id).and_then(|at| self.sessions.get_mut(at)) else { return false };
+        let Some(session) = self.find(id).and_then(|position| self.sessions.get_mut(position)) else {
+            return false;
+        };
         session.expires_at = session.expires_at.max(now.time.after(session.ttl.duration()));
         true
     }
 
     /// Makes the lease of a session expire now. The session stays until the next call of `expire`.
     pub(super) fn expire_now(&mut self, now: EntryMeta, id: SessionId) {
-        if let Some(session) = self.find(id).and_then(|at| self.sessions.get_mut(at)) {
+        if let Some(session) = self.find(id).and_then(|position| self.sessions.get_mut(position)) {
             session.expires_at = session.expires_at.min(now.time);
         }
     }
 
     /// Removes a session.
     pub(super) fn close(&mut self, id: SessionId) {
-        if let Some(at) = self.find(id) {
-            let _ = self.sessions.remove(at);
+        if let Some(position) = self.find(id) {
+            let _ = self.sessions.remove(position);
         }
     }
 
@@ -131,10 +133,11 @@ impl<S: Space, const N: usize> Sessions<S, N> {
             return Err("no session has the ID that stands for none");
         }
 
-        // Each restored snapshot is checked, so this has to be fast. A bitmap of the 11 low bits of each
-        // client avoids most searches for a duplicate.
+        // The search for duplicate clients runs on each restored snapshot, so it has to be fast. A bitmap,
+        // indexed by the 11 low bits of the client's number, filters out most sessions. A session is compared
+        // with the earlier ones only if its bit is already set.
         let mut seen = [0_u8; 256];
-        for (at, session) in self.sessions.iter().enumerate() {
+        for (position, session) in self.sessions.iter().enumerate() {
             let [low, high, ..] = session.client.to_le_bytes();
             let bit = 1 << (high % 8);
             let Some(bits) = seen.get_mut(usize::from(low)) else { continue };
@@ -142,7 +145,7 @@ impl<S: Space, const N: usize> Sessions<S, N> {
             *bits |= bit;
 
             if may_be_duplicate
-                && self.sessions.iter().take(at).any(|earlier| earlier.client == session.client)
+                && self.sessions.iter().take(position).any(|earlier| earlier.client == session.client)
             {
                 return Err("a client has one session");
             }

@@ -5,16 +5,16 @@
 //!
 //! - While [`Status::remaining`] is not zero, the lock table has not passed the lock on, unless somebody else
 //!   has closed the session. A lease that has expired on the holder's clock stays lost.
-//! - The owner may [release](LeaseHolder::release) in any state. The holder then closes its session, even one
-//!   whose ID it has not learned yet.
+//! - The owner may [release](LeaseHolder::release) in any state. The holder then closes its session, even if
+//!   it has not learned the session's ID yet.
 //! - Each state times out unless the cluster renews the lease, so all retries are bounded.
 //!
 //! # Assumptions
 //!
 //! - `now` is from a clock that **also runs while the machine is suspended**, and that is at most 1 % slower
 //!   than the cluster's. Timers may be late.
-//! - A command that is in doubt takes effect before the later ones, or never. Otherwise a late `Open` can
-//!   leave a session without locks behind, until its lease expires.
+//! - A command whose outcome is unknown takes effect before the holder's later commands, or never. If this
+//!   does not hold, a late `Open` can leave an empty session behind until its lease expires.
 //!
 //! # States
 //!
@@ -74,7 +74,7 @@ pub struct LeaseHolder {
     client: u64,
     ttl: Ttl,
     state: State,
-    /// When the next `Open`, `Renew` or `Close` is due. `None` while one is in flight.
+    /// When the next `Open`, `Renew` or `Close` is due. `None` while such a call is in flight.
     send_at: Option<Instant>,
     /// When the state times out. While the session is in use, this is the expiry of its lease.
     expires_at: Instant,
@@ -91,7 +91,8 @@ enum State {
     Waiting { session: SessionId, acquire_at: Option<Instant> },
     /// The lock was granted, and the holder renews its lease.
     Holding { session: SessionId, token: Token },
-    /// The holder has to close a session that may exist. It repeats `Open` to learn the session's ID.
+    /// The holder has to close a session that may exist, but whose ID is unknown. The holder repeats `Open`
+    /// to learn the ID.
     Finding { is_in_doubt: bool, reason: Reason },
     /// The holder closes its session.
     Closing { session: SessionId, reason: Reason },
@@ -135,7 +136,8 @@ pub enum Input {
     NotificationsMissed,
 }
 
-/// What the owner of a holder sees. A guard on another thread needs only a copy of this, and the clock.
+/// The state of a holder, as its owner sees it. A lock guard on another thread needs only a copy of the
+/// status and a clock to tell whether the lock is still held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
     /// The holder opens its session, or waits for the lock.
@@ -187,8 +189,8 @@ impl LeaseHolder {
         }
     }
 
-    /// Makes the holder renew less often, to spare a log in flash. It renews after a third of the lease
-    /// instead of a quarter, and after three quarters while it waits for the lock.
+    /// Makes the holder renew less often, to reduce the wear of a log in flash. The holder then renews after
+    /// a third of the lease instead of a quarter, and after three quarters while it waits for the lock.
     ///
     /// A shorter outage may then cost the holder its position in the queue, and a grant may come with only a
     /// quarter of the lease left.
@@ -232,7 +234,7 @@ impl LeaseHolder {
     pub fn poll(&mut self, now: Instant) -> Option<Call> {
         self.check_timeout(now);
 
-        let take_if_due = |at: &mut Option<Instant>| at.take_if(|at| *at <= now).is_some();
+        let take_if_due = |timer: &mut Option<Instant>| timer.take_if(|due_at| *due_at <= now).is_some();
         let is_send_due = take_if_due(&mut self.send_at);
         let action = match (&mut self.state, is_send_due) {
             (State::Opening { .. } | State::Finding { .. }, true) => Action::Open(self.client, self.ttl),
@@ -254,12 +256,14 @@ impl LeaseHolder {
 
     /// The time of the next [`poll`](Self::poll). `None` once the holder has finished, and can be dropped.
     pub fn deadline(&self) -> Option<Instant> {
-        let next = self.send_at.map_or(self.expires_at, |at| at.min(self.expires_at));
+        let send_or_expiry = self.send_at.map_or(self.expires_at, |due_at| due_at.min(self.expires_at));
         match self.state {
             State::Ended { .. } => None,
-            State::Waiting { acquire_at, .. } => Some(acquire_at.map_or(next, |at| at.min(next))),
+            State::Waiting { acquire_at, .. } => {
+                Some(acquire_at.map_or(send_or_expiry, |due_at| due_at.min(send_or_expiry)))
+            }
             State::Opening { .. } | State::Holding { .. } | State::Finding { .. } | State::Closing { .. } => {
-                Some(next)
+                Some(send_or_expiry)
             }
         }
     }
@@ -286,6 +290,8 @@ impl LeaseHolder {
         }
     }
 
+    /// Acts once the current state has timed out. A holder that requests or holds the lock starts to close
+    /// its session, and a holder that is already closing gives up.
     fn check_timeout(&mut self, now: Instant) {
         if now < self.expires_at {
             return;
@@ -297,6 +303,8 @@ impl LeaseHolder {
         }
     }
 
+    /// Handles the reply to `Open`. The holder then requests the lock, or closes the session if it was only
+    /// looking for the session's ID.
     fn on_opened(&mut self, now: Instant, call: Call, session: SessionId) {
         if let State::Opening { .. } = self.state {
             self.state = State::Waiting { session, acquire_at: Some(now) };
@@ -307,6 +315,7 @@ impl LeaseHolder {
         }
     }
 
+    /// Extends the local lease after the table has confirmed `call`, and schedules the next renewal.
     fn on_renewed(&mut self, call: Call) {
         // Rule holder.closing: A late renewal does not postpone the `Close`.
         if self.session().is_none() {
@@ -316,8 +325,9 @@ impl LeaseHolder {
         let ttl = u64::from(self.ttl);
         // Rule holder.drift: The holder's clock may be slower than the cluster's.
         let margin = ttl / CLOCK_DRIFT_DIVISOR;
-        // The lease is counted from the time when the call was sent. The cluster's lease begins later, so the
-        // holder's expires first. Counting from the reply would let the holder outlast the cluster's lease.
+        // The lease is counted from the time when the call was sent. The cluster starts the lease later, so
+        // the lease expires on the holder first. Counting from the reply would let the holder outlast the
+        // cluster's lease.
         self.expires_at = call.sent_at.after_micros(ttl - margin);
         self.send_at = Some(call.sent_at.after_micros(self.renewal_micros() - margin));
     }
@@ -342,9 +352,10 @@ impl LeaseHolder {
                 // then due earlier by the difference.
                 let waiting_interval = self.renewal_micros();
                 self.state = State::Holding { session, token };
-                let advance = waiting_interval - self.renewal_micros();
-                self.send_at =
-                    self.send_at.map(|at| Instant::from_micros(at.as_micros().saturating_sub(advance)));
+                let earlier_by_micros = waiting_interval - self.renewal_micros();
+                self.send_at = self.send_at.map(|renew_at| {
+                    Instant::from_micros(renew_at.as_micros().saturating_sub(earlier_by_micros))
+                });
             }
             (State::Waiting { .. }, Reply::Held | Reply::Deadlock) => {
                 self.become_closing(now, Reason::Denied)
@@ -354,8 +365,8 @@ impl LeaseHolder {
                 self.on_no_session();
             }
             (State::Finding { .. }, Reply::Full(_)) => self.on_no_session(),
-            // On a server, a session spans several groups, and may have expired in only one of them. So the
-            // holder still closes it.
+            // The holder closes even an expired session. On a server, a session spans several groups, and may
+            // have expired in only one of them.
             (_, Reply::SessionExpired) => self.become_closing(now, Reason::SessionEnded),
             (State::Closing { reason, .. }, Reply::Closed) => {
                 self.state = State::Ended { is_closed: true, reason };
@@ -365,6 +376,8 @@ impl LeaseHolder {
         }
     }
 
+    /// Schedules the retry of a failed call. `may_have_effect` is true if the call may have been executed
+    /// despite the failure.
     fn on_failed(&mut self, now: Instant, call: Call, may_have_effect: bool) {
         let delay = (u64::from(self.ttl) / RETRY_DIVISOR).clamp(MIN_RETRY_MICROS, MAX_RETRY_MICROS);
         let retry_at = Some(now.after_micros(delay));
@@ -393,6 +406,8 @@ impl LeaseHolder {
         }
     }
 
+    /// Stops using the lock and begins to close the session, if one may exist. Does nothing if the holder is
+    /// already closing or has finished.
     fn become_closing(&mut self, now: Instant, reason: Reason) {
         self.state = match self.state {
             State::Opening { is_in_doubt } => {
@@ -457,7 +472,7 @@ impl Status {
         if let Self::Held { valid_until, .. } = self { valid_until.since(now) } else { Duration::ZERO }
     }
 
-    /// Why the lock is neither held nor awaited; `None` while it is.
+    /// Why the lock is neither held nor awaited; `None` while the holder has the lock or waits for it.
     pub const fn reason(self) -> Option<Reason> {
         match self {
             Self::Pending | Self::Held { .. } => None,

@@ -8,7 +8,7 @@ use core::fmt::Debug;
 
 /// Notifications of one entry. Unread notifications of earlier entries are dropped.
 ///
-/// Their number is bounded: each session and each wait ends once.
+/// The number of notifications is bounded, because each session and each wait ends only once.
 #[derive(Debug)]
 pub(super) struct Notifications<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize> {
     entry: Index,
@@ -71,11 +71,13 @@ impl<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize>
         self.begin_entry(entry);
         match &self.changes {
             Changes::None => self.changes = Changes::One(name.clone()),
-            Changes::One(same) if same == name => {}
+            Changes::One(changed_name) if changed_name == name => {}
             Changes::One(_) | Changes::Several => self.changes = Changes::Several,
         }
     }
 
+    /// Returns the next notification: first the ended sessions, then the ended waits, and last the change of
+    /// holders.
     pub(super) fn next<T>(&mut self) -> Option<Notification<NAME>> {
         let ended = self.session_ends.next().map(|ended| match ended {
             SessionEnd::Expired(session) => Notification::Expired { session },
@@ -99,6 +101,7 @@ impl<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize>
         self.begin_entry(Index::default());
     }
 
+    /// Drops the unread notifications if they belong to an entry other than `entry`.
     fn begin_entry(&mut self, entry: Index) {
         if self.entry != entry {
             self.entry = entry;
@@ -131,8 +134,8 @@ struct NotificationQueue<S: Space, T: Debug, const N: usize> {
 
 impl<S: Space, T: Debug + Clone, const N: usize> NotificationQueue<S, T, N> {
     fn push(&mut self, item: T) {
-        let kept = self.items.push(item).is_ok();
-        assert!(kept, "each session and each wait ends once");
+        let fits = self.items.push(item).is_ok();
+        assert!(fits, "each session and each wait ends once");
     }
 
     fn next(&mut self) -> Option<T> {

@@ -1,4 +1,4 @@
-//! Options of a request for a lock, beyond those of an exclusive one.
+//! Options of a request for a lock, for anything other than a plain exclusive lock.
 
 use super::{Attempt, Name, Ttl};
 use core::borrow::{Borrow, BorrowMut};
@@ -33,11 +33,11 @@ pub struct LockOptions {
     /// Value that others can read while the session holds the lock or waits for it.
     pub value: Option<Value>,
     /// Time for which nobody gets the lock after the lease of its holder has expired (Chubby's lock-delay).
-    /// The delay is for resources that cannot check tokens. It gives late requests of the former holder time
-    /// to arrive before the next grant.
+    /// The delay is for resources that cannot check tokens. The delay gives late requests of the former
+    /// holder time to arrive before the next grant.
     pub delay: Option<Ttl>,
-    /// True promises that the session neither requests nor releases another lock while it waits. The request
-    /// is refused if it would close a cycle of such waits.
+    /// Enables deadlock detection. The session promises that it neither requests nor releases another lock
+    /// while it waits. The request is refused if it would close a cycle of waits that have this option.
     pub detect_deadlock: bool,
     /// The attempt that may abandon the wait or the grant.
     pub attempt: Option<Attempt>,
@@ -60,8 +60,8 @@ impl<T: BorrowMut<LockOptions> + Clone + Debug + PartialEq + Eq + Serialize + De
 {
 }
 
-/// Storage for a table without options; it has no values. All locks are then exclusive, and firmware contains
-/// no code for the other kinds.
+/// The options type of a table that supports no options. The type is uninhabited. All locks of such a table
+/// are exclusive, and firmware contains no code for shared locks or semaphores.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub enum NoOptions {}
 
@@ -85,6 +85,7 @@ impl BorrowMut<LockOptions> for NoOptions {
 
 /// Returns false for [`NoOptions`], with which a lock has at most one holder.
 pub(super) const fn has_options<T>() -> bool {
+    // An `Option` of an uninhabited type has size zero.
     size_of::<Option<T>>() > 0
 }
 

@@ -51,7 +51,8 @@ pub enum QueryReply<const NAME: usize = 64> {
     Totals(Totals),
 }
 
-/// Version of the holders of a lock, as an observer has seen them. [`Default`] is older than all others.
+/// Version of the holders of a lock, as an observer has seen them. The [`Default`] revision is older than all
+/// other revisions.
 ///
 /// Revisions only rise. An observer that passes its last revision to
 /// [`LockTable::observe`](super::LockTable::observe) may miss intermediate states, but never the current one.
@@ -70,13 +71,15 @@ impl Revision {
         self.0
     }
 
-    /// The revision of a held lock whose holders last changed in this entry. It is even.
+    /// The revision of a held lock whose holders last changed in the entry `changed_by`. Held locks have even
+    /// revisions, and free locks odd ones.
     pub(super) const fn held(changed_by: Index) -> Self {
         Self(changed_by.get().saturating_mul(2))
     }
 
-    /// The revision of a free lock, for an observer that has last seen `self`. It is odd, and follows from
-    /// the observer's revision, so the table does not have to remember free locks.
+    /// The revision of a free lock, for an observer that has last seen `self`. The result is the first odd
+    /// number that is not below `self`. Deriving it from the observer's revision spares the table from
+    /// remembering free locks.
     pub(super) const fn free_after(self) -> Self {
         Self(self.0 | 1)
     }

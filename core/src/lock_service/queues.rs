@@ -28,8 +28,8 @@ pub struct Waiter<const NAME: usize = 64, T = NoOptions> {
     deadline: Option<Timestamp>,
 }
 
-/// Queue position of an upgrade: a holder that waits to exclude other holders. It goes ahead of all other
-/// waiters, which have to wait for its release anyway.
+/// Queue position of an upgrade: a holder that waits to exclude other holders. An upgrade goes ahead of all
+/// other waiters, which have to wait until that holder releases the lock anyway.
 const UPGRADE: Index = Index::new(0);
 
 impl<const NAME: usize, T: OptionsStorage> Waiter<NAME, T> {
@@ -71,8 +71,9 @@ impl<const NAME: usize, T: OptionsStorage> SnapshotRow for Waiter<NAME, T> {
 
 /// Locks that are held, and the sessions that wait for them, both sorted by name.
 ///
-/// All sessions here are open. A lock with waiters is held, and its first waiter and its holders cannot share
-/// it. A session waits for a lock at most once. It waits for a lock that it holds only as an upgrade.
+/// Invariants: All sessions in the table are open. A lock with waiters is held, and its first waiter
+/// conflicts with its holders. A session waits for a lock at most once. A holder waits for its own lock only
+/// to upgrade it.
 #[derive(Debug)]
 pub(super) struct LockQueues<
     S: Space,
@@ -101,21 +102,21 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         let limit = max_holders(options);
         self.holders.repeat_grant(name, session, attempt_of(options));
 
-        let (first, queue) = self.waiters_of(name);
+        let (queue_start, queue) = self.waiters_of(name);
         if let Some(ahead) = queue.iter().position(|waiter| waiter.session == session) {
-            if let Some(waiter) = self.waiters.get_mut(first + ahead) {
+            if let Some(waiter) = self.waiters.get_mut(queue_start + ahead) {
                 repeat_wait(&mut waiter.options, attempt_of(options));
             }
             return Reply::Queued { ahead: saturating_u32(ahead) };
         }
 
-        let held = self.holders.find(name, session).map(|(_, holder)| holder);
+        let existing_grant = self.holders.find(name, session).map(|(_, holder)| holder);
         // Rule lock.repeat: A repeated request, also a late one, never weakens the lock.
-        if let Some(holder) = held.filter(|holder| holder.max_holders() <= limit) {
+        if let Some(holder) = existing_grant.filter(|holder| holder.max_holders() <= limit) {
             return Reply::Granted { token: holder.token };
         }
 
-        let is_upgrade = held.is_some();
+        let is_upgrade = existing_grant.is_some();
         // If shared requests could overtake an exclusive one, a stream of them would starve it.
         // Rule lock.fifo: A request waits behind earlier ones, even if the holders tolerate it.
         let is_next = queue.is_empty() || is_upgrade;
@@ -132,7 +133,8 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
             Wait::AtMost(timeout) => Some(now.time.after(timeout)),
             Wait::Unlimited => None,
         };
-        // Rule lock.upgrade: Two holders that wait for each other to leave would wait forever.
+        // Rule lock.upgrade: A second upgrade is refused, because the two holders would wait for each other's
+        // release forever.
         if is_upgrade && queue.first().is_some_and(Waiter::is_upgrade) {
             return Reply::Deadlock;
         }
@@ -154,7 +156,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
             queued_by: if is_upgrade { UPGRADE } else { now.index },
             deadline,
         };
-        let queued = self.waiters.insert(first + ahead, waiter);
+        let queued = self.waiters.insert(queue_start + ahead, waiter);
         queued.map_or(Reply::Full(Limit::Waiters), |()| Reply::Queued { ahead: saturating_u32(ahead) })
     }
 
@@ -167,8 +169,8 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         token: Token,
         notifications: &mut Notifications<S, SESSIONS, WAITERS, NAME>,
     ) -> Reply {
-        let Some(at) = self.find_grant(now, session, name, token) else { return Reply::NotHeld };
-        self.holders.remove(now, at);
+        let Some(position) = self.find_grant(now, session, name, token) else { return Reply::NotHeld };
+        self.holders.remove(now, position);
         self.grant_next(now, name, notifications);
         Reply::Released
     }
@@ -183,8 +185,8 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         options: &T,
         notifications: &mut Notifications<S, SESSIONS, WAITERS, NAME>,
     ) -> Reply {
-        let Some(at) = self.find_grant(now, session, name, token) else { return Reply::NotHeld };
-        self.holders.update(now, at, options);
+        let Some(position) = self.find_grant(now, session, name, token) else { return Reply::NotHeld };
+        self.holders.update(now, position, options);
         self.grant_next(now, name, notifications);
         Reply::Updated
     }
@@ -197,12 +199,12 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         name: &Name<NAME>,
         token: Token,
     ) -> Option<usize> {
-        // No client can know a token of this entry yet, so such a token is a guess. Releasing that grant
-        // would pass the lock on with the same token.
+        // No client can have received a token that was issued in the current entry, so such a token can only
+        // be a guess. Releasing that grant now would give the next holder the same token.
         // Rule lock.release: A grant is not released in the entry that made it.
-        let is_known = token.entry() < now.index;
-        let (at, holder) = self.holders.find(name, session)?;
-        (holder.token == token && is_known).then_some(at)
+        let is_from_earlier_entry = token.entry() < now.index;
+        let (position, holder) = self.holders.find(name, session)?;
+        (holder.token == token && is_from_earlier_entry).then_some(position)
     }
 
     /// Cancels a request that waits for a lock.
@@ -213,17 +215,20 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         name: &Name<NAME>,
         notifications: &mut Notifications<S, SESSIONS, WAITERS, NAME>,
     ) -> Reply {
-        let (first, queue) = self.waiters_of(name);
+        let (queue_start, queue) = self.waiters_of(name);
         if let Some(ahead) = queue.iter().position(|waiter| waiter.session == session) {
-            let _ = self.waiters.remove(first + ahead);
+            let _ = self.waiters.remove(queue_start + ahead);
             notifications.on_wait_ended(now.index, Notification::Cancelled { session, name: name.clone() });
-            // Rule lock.cancel: The waiters behind a cancelled one may tolerate the holders.
+            // Rule lock.cancel: The waiters behind a cancelled request are granted the lock if they can share
+            // it with the holders.
             self.grant_next(now, name, notifications);
         }
 
+        // If the session holds the lock, the reply returns its token. No attempt may abandon the grant after
+        // that.
         self.holders.repeat_grant(name, session, None);
-        let held = self.holders.find(name, session);
-        held.map_or(Reply::Cancelled, |(_, holder)| Reply::Granted { token: holder.token })
+        let existing_grant = self.holders.find(name, session);
+        existing_grant.map_or(Reply::Cancelled, |(_, holder)| Reply::Granted { token: holder.token })
     }
 
     /// Ends the wait and releases the grant that belong to an attempt.
@@ -236,21 +241,24 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         notifications: &mut Notifications<S, SESSIONS, WAITERS, NAME>,
     ) -> Reply {
         // Rule lock.attempt: An attempt abandons only a wait or a grant that still belongs to it.
-        let own_attempt =
+        let matching_attempt =
             |options: &Option<T>| attempt_of(options.as_ref()).filter(|attempt| attempt.id == id);
 
-        let (first, queue) = self.waiters_of(name);
-        let is_own =
-            |waiter: &Waiter<NAME, T>| waiter.session == session && own_attempt(&waiter.options).is_some();
-        if let Some(ahead) = queue.iter().position(is_own) {
-            let _ = self.waiters.remove(first + ahead);
+        let (queue_start, queue) = self.waiters_of(name);
+        let is_wait_of_attempt = |waiter: &Waiter<NAME, T>| {
+            waiter.session == session && matching_attempt(&waiter.options).is_some()
+        };
+        if let Some(ahead) = queue.iter().position(is_wait_of_attempt) {
+            let _ = self.waiters.remove(queue_start + ahead);
             notifications.on_wait_ended(now.index, Notification::TimedOut { session, name: name.clone() });
             self.grant_next(now, name, notifications);
         }
 
-        let held =
-            self.holders.find(name, session).map(|(_, holder)| (holder.token, own_attempt(&holder.options)));
-        match held {
+        let existing_grant = self
+            .holders
+            .find(name, session)
+            .map(|(_, holder)| (holder.token, matching_attempt(&holder.options)));
+        match existing_grant {
             Some((token, Some(attempt))) if attempt.grant != Grant::Final => {
                 let reply = self.release(now, session, name, token, notifications);
                 // The release fails if this entry has granted the lock.
@@ -260,7 +268,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         }
     }
 
-    /// Grants a lock to its first waiters, as far as they and the holders tolerate each other.
+    /// Grants a lock to the waiters at the front of its queue, until a waiter conflicts with the holders.
     fn grant_next<const SESSIONS: usize>(
         &mut self,
         now: EntryMeta,
@@ -268,10 +276,10 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         notifications: &mut Notifications<S, SESSIONS, WAITERS, NAME>,
     ) {
         // Terminates: each turn removes a waiter.
-        while let (first, [next, ..]) = self.waiters_of(name)
+        while let (queue_start, [next, ..]) = self.waiters_of(name)
             && self.holders.admits(name, next.session, next.max_holders())
         {
-            let Some(Waiter { name, session, options, .. }) = self.waiters.remove(first) else { break };
+            let Some(Waiter { name, session, options, .. }) = self.waiters.remove(queue_start) else { break };
             let token = self.holders.grant(now, name.clone(), session, options);
             notifications.on_granted::<T>(now.index, name, session, token);
         }
@@ -288,9 +296,9 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         let Self { holders, waiters } = self;
         holders.expire(now, is_open, |name| notifications.on_changed::<T>(now.index, name));
 
-        // The last lock whose first waiter has to keep waiting. The waiters behind that one must not overtake
-        // it.
-        let mut blocked = None;
+        // The most recent lock for which a waiter could not be admitted. The later waiters for that lock stay
+        // queued, so that they do not overtake the blocked waiter.
+        let mut blocked_lock = None;
         retain(waiters, |waiter| {
             let name = &waiter.name;
             let session = waiter.session;
@@ -303,11 +311,11 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
                 return false;
             }
 
-            if blocked.as_ref() == Some(name) {
+            if blocked_lock.as_ref() == Some(name) {
                 return true;
             }
             if !holders.admits(name, session, waiter.max_holders()) {
-                blocked = Some(name.clone());
+                blocked_lock = Some(name.clone());
                 return true;
             }
 
@@ -392,6 +400,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         Ok(())
     }
 
+    /// Decodes what `encode_options` has written into the holders and waiters, which must be decoded already.
     pub(super) fn decode_options(&mut self, input: &mut &[u8]) -> Result<(), Malformed> {
         let any_options: bool = decode(input)?;
         if !any_options {
@@ -420,8 +429,9 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
     /// Wait queue of a lock, and the position of its first request.
     pub(super) fn waiters_of(&self, name: &Name<NAME>) -> (usize, &[Waiter<NAME, T>]) {
         let first = self.waiters.partition_point(|waiter| waiter.name < *name);
-        let rest = self.waiters.get(first..).unwrap_or_default();
-        let queue = rest.get(..rest.partition_point(|waiter| waiter.name == *name)).unwrap_or_default();
+        let from_first = self.waiters.get(first..).unwrap_or_default();
+        let queue =
+            from_first.get(..from_first.partition_point(|waiter| waiter.name == *name)).unwrap_or_default();
         (first, queue)
     }
 

@@ -35,10 +35,12 @@ pub(crate) fn decode_rows<R: SnapshotRow>(
 impl<S: Space, const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize, const NAME: usize> Bounded
     for LockTable<S, SESSIONS, LOCKS, WAITERS, NAME>
 {
-    /// `Acquire` with a time limit: two tags, a session, a name, seconds and nanoseconds.
+    /// The largest command is an `Acquire` with a time limit. It consists of two tags, a session, a name, and
+    /// the limit's seconds and nanoseconds.
     const COMMAND_BYTES: usize = 2 + NUMBER_BYTES + (2 + NAME) + NUMBER_BYTES + 5;
     const REPLY_BYTES: usize = 1 + NUMBER_BYTES;
-    /// The header with the three counts, and then the largest sessions, holders and waiters.
+    /// The snapshot's header and its three counts, plus full tables of sessions, holders and waiters with
+    /// rows of the largest size.
     const STATE_BYTES: usize = (3 + 4 * NUMBER_BYTES)
         + SESSIONS * 4 * NUMBER_BYTES
         + LOCKS * (2 + NAME + 2 * NUMBER_BYTES)

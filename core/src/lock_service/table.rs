@@ -69,9 +69,9 @@ pub struct LockTable<
 > {
     sessions: Sessions<S, SESSIONS>,
     queues: LockQueues<S, LOCKS, WAITERS, NAME, T>,
-    /// No lease and no request expires before this time. A renewal leaves it unchanged, which saves a search,
-    /// and `tick` recomputes it once it has passed. The value is part of the snapshot, so that all replicas
-    /// tick alike.
+    /// No lease and no request expires before this time. The value is only a lower bound: a renewal does not
+    /// update it, which saves a search. `tick` recomputes the value once that time has passed. The value is
+    /// part of the snapshot, so that all replicas tick alike.
     next_deadline: Option<Timestamp>,
     notifications: Notifications<S, SESSIONS, WAITERS, NAME>,
 }
@@ -110,7 +110,7 @@ impl<
         self.sessions.leases(now)
     }
 
-    /// Takes a lock from its holders, for an operator. Returns false if the lock is free.
+    /// Revokes a lock from its holders, at the request of an operator. Returns false if the lock is free.
     ///
     /// The next entry is due at once, and passes the lock on without a delay. The sessions of the holders
     /// expire in that entry, so their clients learn of the loss. The other locks of those sessions keep their
@@ -185,8 +185,9 @@ impl<
         self.sessions.check_invariants()?;
         self.queues.check_invariants(|session| self.sessions.contains(session))?;
 
-        let is_late =
-            self.earliest_deadline().is_some_and(|first| self.next_deadline.is_none_or(|due| due > first));
+        let is_late = self
+            .earliest_deadline()
+            .is_some_and(|earliest| self.next_deadline.is_none_or(|scheduled| scheduled > earliest));
         if is_late {
             return Err("the next deadline is not after the first expiry");
         }
@@ -201,6 +202,7 @@ impl<
         Reply::Opened { session }
     }
 
+    /// Ends a session, and passes its locks to the next waiters.
     fn close(&mut self, now: EntryMeta, session: SessionId) -> Reply {
         if !self.sessions.contains(session) {
             return Reply::Closed;
@@ -244,7 +246,7 @@ impl<
     }
 
     fn schedule_tick(&mut self, time: Timestamp) {
-        self.next_deadline = Some(self.next_deadline.map_or(time, |due| due.min(time)));
+        self.next_deadline = Some(self.next_deadline.map_or(time, |scheduled| scheduled.min(time)));
     }
 
     fn earliest_deadline(&self) -> Option<Timestamp> {
@@ -261,7 +263,8 @@ impl<
     T: OptionsStorage,
 > Application for LockTable<S, SESSIONS, LOCKS, WAITERS, NAME, T>
 {
-    /// Tests cover the encoding, and a chip has no memory for a second table.
+    /// Snapshots are not checked by decoding them again, because a microcontroller has no memory for a second
+    /// table. Tests cover the encoding instead.
     const CHECKS_SNAPSHOTS: bool = false;
 
     type Command = Command<NAME, T>;
@@ -271,7 +274,7 @@ impl<
     type Notification = Notification<NAME>;
 
     fn tick(&mut self, now: EntryMeta) {
-        if self.next_deadline.is_none_or(|due| due > now.time) {
+        if self.next_deadline.is_none_or(|deadline| deadline > now.time) {
             return;
         }
 
