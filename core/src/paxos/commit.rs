@@ -44,7 +44,7 @@
 use super::Change;
 use serde::{Deserialize, Serialize};
 
-/// The transactions of one coordinator: all but the last are decided.
+/// The state of one coordinator's transactions. Only the latest transaction is undecided.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transactions {
     /// Number of the last decided transaction. The next one is undecided.
@@ -59,8 +59,8 @@ impl Transactions {
     /// The decision on a transaction, true for commit. `None` if it is undecided, or if a later one has
     /// committed.
     ///
-    /// A participant that waits for the decision never sees the second case, because no later transaction
-    /// commits without its vote.
+    /// A participant that still waits for a decision cannot miss it, because no later transaction commits
+    /// without that participant's vote.
     pub const fn decision(&self, transaction: u64) -> Option<bool> {
         // Rule paxos.commit.known: Decisions before the last commit are forgotten, and must not be mistaken
         // for aborts.

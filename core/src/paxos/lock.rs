@@ -111,7 +111,7 @@ impl Change for LockChange {
 
     fn apply(&self, lock: &Lock) -> Option<Lock> {
         match *self {
-            // The first attempt has taken effect, although its answer was lost.
+            // A repeated `Acquire` succeeds if the first attempt has already taken effect.
             Self::Acquire { lease, .. } if lock.lease == Some(lease) => Some(*lock),
             Self::Acquire { lease, expired } => {
                 // Rule paxos.lock.held: A held lock is taken over only from a lease that has expired, and was
@@ -145,7 +145,8 @@ pub struct Observer {
 
 impl Observer {
     /// Returns the lease if it has expired, which means that this observer has seen no other lease for the
-    /// lease's duration plus 3 %. The margin covers clocks that run within 1.5 % of real time.
+    /// lease's duration plus 3 %. The margin, 1/32 of the duration, covers clocks that run within 1.5 % of
+    /// real time.
     ///
     /// `now` is a time after `lock` was read.
     pub fn expired(&mut self, now: Instant, lock: &Lock) -> Option<Lease> {

@@ -79,7 +79,8 @@ pub struct MultiPaxos<C: Command, S: Space> {
     /// second.
     unsaved: (Index, Index),
     peers: S::PeerList<Peer>,
-    /// Pending answers, each with the index of its recipient in `config.nodes`. That may be this node.
+    /// Pending answers, each with the index of its recipient in `config.nodes`. The recipient may be this
+    /// node.
     answers: S::Requests<(usize, Gated<Answer>)>,
     deadline: Instant,
     is_checkpoint_due: bool,
@@ -90,7 +91,7 @@ enum Role {
     Follower {
         leader: Option<NodeId>,
     },
-    /// Counts the promises of its ballot.
+    /// A candidate, which collects the promises for its ballot.
     Candidate(Proposer<()>),
     Leader,
 }
@@ -103,7 +104,7 @@ struct Peer {
     /// The node has durably accepted all entries of this leader up to this index.
     accepted: Index,
     /// True if a message has to be sent to the node.
-    is_due: bool,
+    needs_message: bool,
 }
 
 /// An answer that waits until the state which it reports is durable.
@@ -119,7 +120,7 @@ enum Answer {
 pub struct Chosen<'a, C> {
     /// Its index in the log.
     pub index: Index,
-    /// Delivered again after each restart.
+    /// The command, which is delivered again after each restart.
     pub command: &'a C,
 }
 
@@ -188,8 +189,8 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         self.rng = Rng::new(mix(seed) ^ self.config.id.get());
         self.ledger = Ledger::new(self.rng.next());
 
-        // Restores `matched`. The leader relies on every entry that this node had accepted at the promised
-        // ballot before the crash.
+        // Restores `matched`. It has to cover every entry that this node accepted at the promised ballot
+        // before the crash, because the leader may have counted those acceptances.
         let is_accepted = |slot: &WindowSlot<Entry<C>>| slot.item.ballot == self.promised;
         self.matched = self.chosen;
         while self.log.get(self.matched.get() as usize).is_some_and(is_accepted) {
@@ -245,17 +246,20 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         Ok(())
     }
 
+    /// Starts an election (phase 1) with a ballot above all that this node has promised. The candidate asks
+    /// its peers for their entries after the last chosen entry.
     fn become_candidate(&mut self) {
         let ballot = self.promised.next(self.config.id.get() as u16);
-        let is_higher = self.promise(ballot).is_ok();
-        assert!(is_higher, "a candidate takes a ballot above its promise");
+        let is_promised = self.promise(ballot).is_ok();
+        assert!(is_promised, "a candidate takes a ballot above its promise");
 
         self.role = Role::Candidate(Proposer::new(ballot, self.quorum));
         let after = self.chosen;
         self.reset_peers(after);
 
-        // The candidate sends its ballot only once its own promise is durable. Otherwise it could forget the
-        // ballot in a crash, and use it for a second election.
+        // The candidate queues a promise to itself, and sends its `Prepare` messages only once that promise
+        // is durable. If it sent them earlier, it could forget the ballot in a crash, and reuse the ballot in
+        // a second election.
         self.answer(self.config.own_index(), Answer::Promise { ballot, after });
     }
 
@@ -266,19 +270,23 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         }
     }
 
-    fn mark_all_due(&mut self) {
+    fn schedule_messages_to_all(&mut self) {
         for peer in self.peers.iter_mut() {
-            peer.is_due = true;
+            peer.needs_message = true;
         }
     }
 
     fn on_message(&mut self, from: NodeId, message: Message<'_, C>) {
         let Some(peer) = self.config.index_of(from) else { return };
-        let is_own = |ballot: Ballot| u64::from(ballot.proposer()) == from.get();
+        let belongs_to_sender = |ballot: Ballot| u64::from(ballot.proposer()) == from.get();
 
         let answer = match message {
             // Rule multi-paxos.proposer: A node uses its own ballots only.
-            Message::Prepare { ballot, .. } | Message::Accept { ballot, .. } if !is_own(ballot) => return,
+            Message::Prepare { ballot, .. } | Message::Accept { ballot, .. }
+                if !belongs_to_sender(ballot) =>
+            {
+                return;
+            }
             Message::Prepare { ballot, after } => {
                 self.promise(ballot).map(|()| Answer::Promise { ballot, after })
             }
@@ -327,12 +335,12 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
 
     /// Accepts those entries of a leader that directly follow the matched ones.
     fn accept(&mut self, ballot: Ballot, after: Index, entries: Batch<'_, Entry<C>>) {
-        let first = self.matched;
+        let previously_matched = self.matched;
         let mut index = after;
         entries.for_each(|entry| {
             index = index.next();
-            // An answer names only the last accepted entry, so the leader would count a gap before it as
-            // accepted.
+            // An answer reports only the index of the last accepted entry. If the log had a gap before that
+            // index, the leader would count the missing entries as accepted.
             // Rule multi-paxos.order: Entries are accepted in order.
             let is_next = index == self.matched.next();
             if !is_next {
@@ -345,15 +353,20 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
             }
         });
 
-        self.save_after(first);
+        self.save_after(previously_matched);
     }
 
-    /// Adds the matched entries after `first` to the next record.
-    fn save_after(&mut self, first: Index) {
-        if self.matched > first {
-            let (after, through) = self.unsaved;
-            let start = if after < through { after.min(first) } else { first };
-            self.unsaved = (start, through.max(self.matched));
+    /// Adds the matched entries after `previously_matched` to the next record.
+    fn save_after(&mut self, previously_matched: Index) {
+        if self.matched > previously_matched {
+            let (unsaved_after, unsaved_through) = self.unsaved;
+            // Extends the range of unsaved entries, or starts a new range if the old one is empty.
+            let start = if unsaved_after < unsaved_through {
+                unsaved_after.min(previously_matched)
+            } else {
+                previously_matched
+            };
+            self.unsaved = (start, unsaved_through.max(self.matched));
             self.ledger.stage();
         }
     }
@@ -377,6 +390,8 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         Batch::from_window(self.log.range(after.get() as usize, through.get() as usize))
     }
 
+    /// Merges a batch of a peer's accepted entries into this candidate's log. The peer's promise counts once
+    /// all its entries up to `last` are merged. Until then, the candidate asks for the next batch.
     fn on_promise(
         &mut self,
         peer: usize,
@@ -386,17 +401,17 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         last: Index,
     ) {
         let is_candidate = matches!(self.role, Role::Candidate(_)) && ballot == self.promised;
-        if !is_candidate || self.peers.get(peer).is_none_or(|peer| peer.next != after) {
+        if !is_candidate || self.peers.get(peer).is_none_or(|progress| progress.next != after) {
             return;
         }
 
         let mut index = after;
         let merged = entries.try_for_each(|entry| {
             index = index.next();
-            let own = self.log.get((index.get() as usize).wrapping_sub(1));
+            let local_slot = self.log.get((index.get() as usize).wrapping_sub(1));
             // Rule multi-paxos.value: A candidate adopts the entry with the highest ballot, because that
             // entry may already be chosen.
-            let is_higher = own.is_none_or(|own| entry.ballot > own.item.ballot);
+            let is_higher = local_slot.is_none_or(|local_slot| entry.ballot > local_slot.item.ballot);
             if !is_higher {
                 return Ok(());
             }
@@ -405,12 +420,13 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
             if is_stored { Ok(()) } else { Err(()) }
         });
 
-        if let Some(peer) = self.peers.get_mut(peer) {
-            peer.next = index;
-            peer.is_due = index < last;
+        if let Some(progress) = self.peers.get_mut(peer) {
+            progress.next = index;
+            progress.needs_message = index < last;
         }
         if index > after {
-            // Fetching the entries that a candidate lacks can take longer than one election timeout.
+            // Each batch of entries restarts the timer, because fetching all the entries that a candidate
+            // lacks can take longer than one election timeout.
             self.reset_election_timer();
         }
         if merged.is_ok() && index >= last {
@@ -420,6 +436,8 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
 
     fn count_promise(&mut self, peer: usize) {
         if let Role::Candidate(election) = &mut self.role {
+            // The proposer only counts promises here, so it gets no accepted value. The entries are merged
+            // into the log separately.
             election.on_promise(peer, Ballot::ZERO, ());
             if election.has_quorum() {
                 self.become_leader();
@@ -431,23 +449,24 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
     fn become_leader(&mut self) {
         self.role = Role::Leader;
 
-        let first = self.matched;
-        for at in first.get() as usize..self.log.len() {
-            if let Some(slot) = self.log.get_mut(at) {
+        let previously_matched = self.matched;
+        for position in previously_matched.get() as usize..self.log.len() {
+            if let Some(slot) = self.log.get_mut(position) {
                 slot.item.ballot = self.promised;
             }
         }
         self.matched = self.last();
-        self.save_after(first);
+        self.save_after(previously_matched);
 
-        self.reset_peers(first);
+        self.reset_peers(previously_matched);
         self.send_to_all();
         self.deadline = self.now.after(self.config.timeout / HEARTBEATS);
     }
 
-    /// Sends new entries or a heartbeat, and lets this node accept them as well.
+    /// Schedules new entries or a heartbeat for all peers, and queues this leader's own acceptance of its
+    /// entries.
     fn send_to_all(&mut self) {
-        self.mark_all_due();
+        self.schedule_messages_to_all();
         let answer = Answer::Accepted { ballot: self.promised, through: self.matched };
         self.answer(self.config.own_index(), answer);
     }
@@ -458,10 +477,10 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         }
 
         let last = self.last();
-        if let Some(peer) = self.peers.get_mut(peer) {
-            peer.accepted = peer.accepted.max(through.min(last));
-            peer.next = peer.next.max(peer.accepted);
-            peer.is_due |= peer.next < last;
+        if let Some(progress) = self.peers.get_mut(peer) {
+            progress.accepted = progress.accepted.max(through.min(last));
+            progress.next = progress.next.max(progress.accepted);
+            progress.needs_message |= progress.next < last;
         }
 
         // Rule multi-paxos.chosen: An entry is chosen when a majority has accepted it at the ballot of the
@@ -469,7 +488,7 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         let chosen = self.quorum.highest_agreed(|peer| Some(self.peers.get(peer)?.accepted));
         if chosen > Some(self.chosen) {
             self.chosen = chosen.unwrap_or_default();
-            self.mark_all_due();
+            self.schedule_messages_to_all();
         }
     }
 
@@ -488,19 +507,21 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
 
     /// The next node to which this candidate or leader has to send a message.
     fn next_recipient(&mut self) -> Option<usize> {
-        let own = self.config.own_index();
-        self.peers.get_mut(own)?.is_due = false;
+        let own_index = self.config.own_index();
+        self.peers.get_mut(own_index)?.needs_message = false;
 
         if matches!(self.role, Role::Follower { .. }) {
             return None;
         }
 
-        self.peers.iter().position(|peer| peer.is_due)
+        self.peers.iter().position(|peer| peer.needs_message)
     }
 
-    fn message_to(&mut self, at: usize) -> Option<Message<'_, C>> {
-        let peer = self.peers.get_mut(at)?;
-        peer.is_due = false;
+    /// Builds the next message for a peer: a candidate's `Prepare`, or a leader's `Accept` with the next
+    /// batch of entries.
+    fn message_to(&mut self, peer_index: usize) -> Option<Message<'_, C>> {
+        let peer = self.peers.get_mut(peer_index)?;
+        peer.needs_message = false;
 
         let ballot = self.promised;
         let after = peer.next;
@@ -513,6 +534,8 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         Some(Message::Accept { ballot, after, entries: self.entries(after, through), chosen: self.chosen })
     }
 
+    /// Removes and returns the oldest queued answer with its recipient, once the state that the answer
+    /// reports is durable.
     fn next_answer(&mut self) -> Option<(usize, Answer)> {
         let (peer, answer) = self.answers.get(0)?;
         let answer = (*peer, *self.ledger.open(answer)?);
@@ -520,13 +543,15 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         Some(answer)
     }
 
-    fn on_own_answer(&mut self, own: usize, answer: Answer) {
+    /// Handles this node's own promise or acceptance, which has become durable. After its own promise, a
+    /// candidate sends `Prepare` to its peers.
+    fn on_own_answer(&mut self, own_index: usize, answer: Answer) {
         match answer {
             Answer::Promise { ballot, .. } if ballot == self.promised => {
-                self.mark_all_due();
-                self.count_promise(own);
+                self.schedule_messages_to_all();
+                self.count_promise(own_index);
             }
-            Answer::Accepted { ballot, through } => self.on_accepted(own, ballot, through),
+            Answer::Accepted { ballot, through } => self.on_accepted(own_index, ballot, through),
             Answer::Promise { .. } | Answer::Conflict(_) => {}
         }
     }
@@ -545,6 +570,8 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         }
     }
 
+    /// Builds the record with the entries accepted since the last record, or with the whole log if a
+    /// checkpoint is due.
     fn next_write(&mut self) -> Write<Record<'_, C>> {
         let is_checkpoint = core::mem::take(&mut self.is_checkpoint_due);
         let unsaved = core::mem::take(&mut self.unsaved);
@@ -561,8 +588,8 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         let is_put = self.put(index, Entry { ballot: self.promised, command });
         assert!(is_put, "another entry fits");
 
-        let before = core::mem::replace(&mut self.matched, index);
-        self.save_after(before);
+        let previously_matched = core::mem::replace(&mut self.matched, index);
+        self.save_after(previously_matched);
         self.send_to_all();
         index
     }
@@ -576,8 +603,8 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
 
 impl<C: Command, S: Space> Machine for MultiPaxos<C, S> {
     type Request = C;
-    /// The index at which the command was proposed. If another command is chosen there, this one may still be
-    /// chosen later.
+    /// The index at which the command was proposed. If another command is chosen at that index, the proposed
+    /// command may still be chosen later.
     type Ticket = Index;
     type Refusal = Refusal<C>;
     type Message<'a> = Message<'a, C>;
@@ -615,7 +642,7 @@ impl<C: Command, S: Space> Machine for MultiPaxos<C, S> {
     }
 
     fn poll(&mut self) -> Option<OutputOf<'_, Self>> {
-        let own = self.config.own_index();
+        let own_index = self.config.own_index();
         loop {
             if let Some(peer) = self.next_recipient() {
                 let to = *self.config.nodes.get(peer)?;
@@ -627,11 +654,11 @@ impl<C: Command, S: Space> Machine for MultiPaxos<C, S> {
             }
 
             let Some((peer, answer)) = self.next_answer() else { break };
-            if peer != own {
+            if peer != own_index {
                 let to = *self.config.nodes.get(peer)?;
                 return Some(Output::Send { to, message: self.answer_message(answer) });
             }
-            self.on_own_answer(own, answer);
+            self.on_own_answer(own_index, answer);
         }
 
         if self.applied == self.chosen {

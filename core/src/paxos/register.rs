@@ -52,8 +52,8 @@ use operation::{Operation, Phase};
 
 /// `N` registers on each of up to `S::PEERS` nodes, with up to `S::REQUESTS` requests at a time.
 ///
-/// Up to `S::WINDOW` answers to other nodes wait for the disk. Further ones are dropped, so `S::PEERS` times
-/// `S::REQUESTS` is a good choice.
+/// Up to `S::WINDOW` answers to other nodes wait for the disk. Further answers are dropped, so `S::PEERS`
+/// times `S::REQUESTS` is a good value for `S::WINDOW`.
 ///
 /// ```
 /// use quorate::paxos::register::{Config, Outcome, Registers, Request};
@@ -137,8 +137,9 @@ impl<S: Space> Config<S> {
     }
 
     fn check(&self) -> Result<(), RestoreError> {
-        let is_duplicate =
-            |(at, node): (usize, &NodeId)| self.nodes.iter().skip(at + 1).any(|other| other == node);
+        let is_duplicate = |(position, node): (usize, &NodeId)| {
+            self.nodes.iter().skip(position + 1).any(|other| other == node)
+        };
 
         let why = if !self.nodes.contains(&self.id) {
             "`nodes` does not contain `id`, or has more nodes than `Space::PEERS`"
@@ -236,6 +237,7 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         self.operation_awaiting(id).is_some()
     }
 
+    /// The position of the operation whose latest request has this ID.
     fn operation_awaiting(&self, id: u64) -> Option<usize> {
         // An earlier request may have had the same ballot, before a crash. So the ballot cannot identify the
         // request to which an answer belongs, and a random ID does that instead.
@@ -252,8 +254,9 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         match message {
             Message::Request { id, register, request } => {
                 // Rule register.proposer: A node uses its own ballots only.
-                let is_own = request.ballot().is_none_or(|ballot| u64::from(ballot.proposer()) == from.get());
-                let answer = if is_own { self.answer(register.into(), request) } else { None };
+                let is_senders_ballot =
+                    request.ballot().is_none_or(|ballot| u64::from(ballot.proposer()) == from.get());
+                let answer = if is_senders_ballot { self.answer(register.into(), request) } else { None };
                 let Some(answer) = answer else {
                     self.counters.invalid_messages += 1;
                     return;
@@ -277,7 +280,7 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         request: AcceptorRequest<C::Value, S>,
     ) -> Option<Answer<C::Value, S>> {
         let Register { acceptor, is_unsaved, is_reserved } = self.registers.get_mut(register)?;
-        let before = acceptor.promised();
+        let promised_before = acceptor.promised();
         let is_accept = matches!(request, AcceptorRequest::Accept(..));
 
         let result = match request {
@@ -285,7 +288,7 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
             AcceptorRequest::Prepare(ballot) => acceptor.prepare(ballot),
             AcceptorRequest::Accept(ballot, contents) => acceptor.accept(ballot, contents),
         };
-        if acceptor.promised() > before {
+        if acceptor.promised() > promised_before {
             *is_unsaved = true;
             *is_reserved = false;
             self.ledger.stage();
@@ -299,8 +302,8 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
     }
 
     fn on_answer(&mut self, peer: usize, id: u64, answer: Answer<C::Value, S>) {
-        let Some(at) = self.operation_awaiting(id) else { return };
-        let Some(operation) = self.operations.get_mut(at) else { return };
+        let Some(slot) = self.operation_awaiting(id) else { return };
+        let Some(operation) = self.operations.get_mut(slot) else { return };
 
         match (&mut operation.phase, answer) {
             (Phase::Reading(reader), Answer::Contents(accepted, contents)) => {
@@ -316,25 +319,25 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
             }
         }
 
-        self.advance(at);
+        self.advance(slot);
     }
 
     /// Continues an operation after an answer.
-    fn advance(&mut self, at: usize) {
-        let Some(operation) = self.operations.get_mut(at) else { return };
+    fn advance(&mut self, slot: usize) {
+        let Some(operation) = self.operations.get_mut(slot) else { return };
         match &operation.phase {
             Phase::Reading(reader) => {
                 if let Some(contents) = reader.chosen() {
                     let value = contents.value.clone();
-                    self.finish(at, Outcome::Current(value));
+                    self.finish(slot, Outcome::Current(value));
                 } else if reader.is_lost() {
-                    self.retry(at);
+                    self.retry(slot);
                 }
             }
             Phase::Proposing(proposer) if proposer.has_quorum() && proposer.is_proposing() => {
-                self.on_chosen(at);
+                self.on_chosen(slot);
             }
-            Phase::Proposing(proposer) if proposer.has_quorum() => self.send_proposal(at),
+            Phase::Proposing(proposer) if proposer.has_quorum() => self.send_proposal(slot),
             Phase::Proposing(proposer) if proposer.is_lost() => {
                 // After a conflict each proposer waits for a random time, so that one of them succeeds.
                 let delay_micros = self.rng.below(operation.retry_micros(&self.config));
@@ -344,8 +347,10 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         }
     }
 
-    fn on_chosen(&mut self, at: usize) {
-        let Some(operation) = self.operations.get_mut(at) else { return };
+    /// Continues the operation in `slot` after a majority has accepted its proposal. Finishes the operation,
+    /// unless the chosen value lacks the operation's change.
+    fn on_chosen(&mut self, slot: usize) {
+        let Some(operation) = self.operations.get_mut(slot) else { return };
         let Phase::Proposing(proposer) = &operation.phase else { return };
 
         if let Some(register) = self.registers.get_mut(usize::from(operation.register)) {
@@ -356,36 +361,42 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
             // The operation is a read, or a change that the value does not allow.
             None => {
                 let value = proposer.value().value.clone();
-                self.finish(at, Outcome::Current(value));
+                self.finish(slot, Outcome::Current(value));
             }
             Some((ballot, value)) if proposer.value().contains(ballot) => {
-                self.finish(at, Outcome::Applied(value));
+                self.finish(slot, Outcome::Applied(value));
             }
-            // The chosen value does not contain the earlier attempt, so no later value will. Try again.
-            Some(_) => self.propose(at),
+            // The chosen value does not contain this operation's attempt, so no later value can contain it.
+            // The change can therefore be proposed again without being applied twice.
+            Some(_) => self.propose(slot),
         }
     }
 
     /// Starts a read, or repeats it.
-    fn read(&mut self, at: usize) {
-        if let Some(operation) = self.operations.get_mut(at) {
+    fn read(&mut self, slot: usize) {
+        if let Some(operation) = self.operations.get_mut(slot) {
             operation.phase = Phase::Reading(Reader::new(self.quorum));
-            self.send(at);
+            self.send(slot);
         }
     }
 
     /// Starts the next ballot of an operation. If another operation of this node is proposing for the same
     /// register, this one is queued instead.
-    fn propose(&mut self, at: usize) {
-        let Some(number) = self.operations.get(at).map(|operation| operation.register) else { return };
-        let is_competing = |(other, operation): (usize, &Operation<C, S>)| {
-            other != at && operation.register == number && matches!(operation.phase, Phase::Proposing(_))
+    fn propose(&mut self, slot: usize) {
+        let Some(register_number) = self.operations.get(slot).map(|operation| operation.register) else {
+            return;
         };
-        // The constant is only a shortcut: it removes the search from a node with one request at a time.
+        let is_competing = |(other_slot, operation): (usize, &Operation<C, S>)| {
+            other_slot != slot
+                && operation.register == register_number
+                && matches!(operation.phase, Phase::Proposing(_))
+        };
+        // The test of `S::REQUESTS` lets the compiler drop the search if only one request can exist at a
+        // time.
         let must_queue = S::REQUESTS > 1 && self.operations.iter().enumerate().any(is_competing);
 
-        let Some(register) = self.registers.get_mut(usize::from(number)) else { return };
-        let Some(operation) = self.operations.get_mut(at) else { return };
+        let Some(register) = self.registers.get_mut(usize::from(register_number)) else { return };
+        let Some(operation) = self.operations.get_mut(slot) else { return };
         if must_queue {
             operation.phase = Phase::Queued;
             return;
@@ -403,20 +414,20 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
             Proposer::new(ballot, self.quorum)
         });
 
-        self.send_proposal(at);
+        self.send_proposal(slot);
     }
 
     /// Sends the request of a proposer's next phase, unless the value that it would propose cannot be stored.
-    fn send_proposal(&mut self, at: usize) {
-        match self.operations.get_mut(at).map(Operation::propose) {
-            Some(Err(error)) => self.finish(at, Outcome::Refused(error)),
-            Some(Ok(())) | None => self.send(at),
+    fn send_proposal(&mut self, slot: usize) {
+        match self.operations.get_mut(slot).map(Operation::propose) {
+            Some(Err(error)) => self.finish(slot, Outcome::Refused(error)),
+            Some(Ok(())) | None => self.send(slot),
         }
     }
 
     /// Sends the request of an operation's phase to all acceptors, including that of this node.
-    fn send(&mut self, at: usize) {
-        let Some(operation) = self.operations.get_mut(at) else { return };
+    fn send(&mut self, slot: usize) {
+        let Some(operation) = self.operations.get_mut(slot) else { return };
         let micros = operation.retry_micros(&self.config);
         operation.request_id = Some(self.rng.next());
         operation.retry_at = self.now.after_micros(micros);
@@ -424,31 +435,32 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
     }
 
     /// Repeats an attempt that has not succeeded in time.
-    fn retry(&mut self, at: usize) {
-        let Some(operation) = self.operations.get_mut(at) else { return };
-        let is_first = operation.retries == 0;
+    fn retry(&mut self, slot: usize) {
+        let Some(operation) = self.operations.get_mut(slot) else { return };
+        let is_first_retry = operation.retries == 0;
         operation.retries += 1;
 
         match &operation.phase {
             // A read is repeated while no majority answers. It is also repeated once if the acceptors
-            // disagreed, because the change that was in progress has probably completed by now. After that,
-            // the reader completes the change itself by proposing.
-            Phase::Reading(reader) if is_first || !reader.is_answered() => self.read(at),
-            Phase::Reading(_) | Phase::Proposing(_) => self.propose(at),
+            // disagreed, because the change that was in progress has probably completed by now. If they
+            // disagree again, the reader completes the change itself by proposing.
+            Phase::Reading(reader) if is_first_retry || !reader.is_answered() => self.read(slot),
+            Phase::Reading(_) | Phase::Proposing(_) => self.propose(slot),
             Phase::Queued | Phase::Done(_) => {}
         }
     }
 
     /// Ends an operation, and starts the next one that is queued for the same register.
-    fn finish(&mut self, at: usize, outcome: Outcome<C::Value>) {
-        let Some(operation) = self.operations.get_mut(at) else { return };
+    fn finish(&mut self, slot: usize, outcome: Outcome<C::Value>) {
+        let Some(operation) = self.operations.get_mut(slot) else { return };
         operation.finish(outcome);
 
         let register = operation.register;
         let is_next = |operation: &Operation<C, S>| {
             operation.register == register && matches!(operation.phase, Phase::Queued)
         };
-        // The constant is only a shortcut, as in `propose`.
+        // The test of `S::REQUESTS` lets the compiler drop the search if only one request can exist at a
+        // time.
         if S::REQUESTS > 1
             && let Some(next) = self.operations.iter().position(is_next)
         {
@@ -456,9 +468,10 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         }
     }
 
+    /// Fails the operations that have expired, and retries those whose retry timer has passed.
     fn on_wake(&mut self) {
-        for at in 0..self.operations.len() {
-            let Some(operation) = self.operations.get(at) else { return };
+        for slot in 0..self.operations.len() {
+            let Some(operation) = self.operations.get(slot) else { return };
             if operation.is_done() {
                 continue;
             }
@@ -466,9 +479,9 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
             if operation.expires_at <= self.now {
                 // Rule register.unknown: A change that was sent to an acceptor may still take effect.
                 let is_sent = operation.attempt.is_some();
-                self.finish(at, if is_sent { Outcome::Unknown } else { Outcome::TimedOut });
+                self.finish(slot, if is_sent { Outcome::Unknown } else { Outcome::TimedOut });
             } else if operation.retry_at <= self.now {
-                self.retry(at);
+                self.retry(slot);
             }
         }
     }
@@ -480,6 +493,8 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         Some((*self.config.nodes.get(peer)?, operation.message()?))
     }
 
+    /// Removes and returns the oldest queued answer with its recipient, once the state that the answer
+    /// reports is durable.
     fn next_answer(&mut self) -> Option<(NodeId, Message<C::Value, S>)> {
         let (to, answer) = self.answers.get(0)?;
         let answer = (*to, self.ledger.open(answer)?.clone());
@@ -490,8 +505,9 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
     /// The record of one changed register, or of all registers for a checkpoint.
     fn next_write(&mut self) -> Write<Record<'_, C::Value, S>> {
         let is_checkpoint = core::mem::take(&mut self.is_checkpoint_due);
-        let first = self.registers.iter().position(|register| register.is_unsaved).unwrap_or_default();
-        let range = if is_checkpoint { 0..N } else { first..first + 1 };
+        let first_unsaved =
+            self.registers.iter().position(|register| register.is_unsaved).unwrap_or_default();
+        let range = if is_checkpoint { 0..N } else { first_unsaved..first_unsaved + 1 };
         let saved = self.registers.get_mut(range.clone()).unwrap_or_default();
         for register in saved {
             register.is_unsaved = false;
@@ -502,18 +518,19 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
         self.ledger.write(Record { first: range.start, registers, is_checkpoint }, is_last)
     }
 
-    /// Runs after each call from outside. Release builds check on each timer only.
+    /// Debug builds check the invariants after each request and input. Release builds check them only when a
+    /// timer fires.
     fn assert_invariants(&self) {
         let is_unsaved = self.registers.iter().any(|register| register.is_unsaved);
         assert!(!is_unsaved || self.ledger.has_unsaved(), "a changed register is saved next");
 
-        for (at, operation) in self.operations.iter().enumerate() {
+        for (slot, operation) in self.operations.iter().enumerate() {
             let is_competitor = |other: &Operation<C, S>| {
                 other.register == operation.register && matches!(other.phase, Phase::Proposing(_))
             };
             assert!(
                 !matches!(operation.phase, Phase::Proposing(_))
-                    || !self.operations.iter().skip(at + 1).any(is_competitor),
+                    || !self.operations.iter().skip(slot + 1).any(is_competitor),
                 "operations of this node take turns on a register"
             );
         }
@@ -541,7 +558,7 @@ impl<C: Change, S: Space, const N: usize> Machine for Registers<C, S, N> {
 
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
-        let at = self.operations.len();
+        let slot = self.operations.len();
         let change = match request {
             Request::Get { .. } => None,
             Request::Change { change, .. } => Some(change),
@@ -552,9 +569,9 @@ impl<C: Change, S: Space, const N: usize> Machine for Registers<C, S, N> {
         assert!(pushed.is_ok(), "another operation fits");
 
         if is_read {
-            self.read(at);
+            self.read(slot);
         } else {
-            self.propose(at);
+            self.propose(slot);
         }
 
         if cfg!(debug_assertions) {
@@ -593,8 +610,8 @@ impl<C: Change, S: Space, const N: usize> Machine for Registers<C, S, N> {
             self.on_message(to, message);
         }
 
-        let at = self.operations.iter().position(Operation::is_done)?;
-        self.operations.remove(at)?.into_event().map(Output::Event)
+        let slot = self.operations.iter().position(Operation::is_done)?;
+        self.operations.remove(slot)?.into_event().map(Output::Event)
     }
 
     fn deadline(&self) -> Option<Instant> {

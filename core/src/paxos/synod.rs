@@ -2,7 +2,8 @@
 //! ACM TOCS 16(2), 1998; *Paxos Made Simple*, 2001).
 //!
 //! An [`Acceptor`] is the state of one node, or one cell of a store with compare-and-set. A [`Proposer`]
-//! counts the answers to one ballot, a [`Reader`] those to a read. None of them sends, waits or stores.
+//! counts the answers to one ballot, and a [`Reader`] counts the answers to a read. None of these types sends
+//! messages, waits, or writes to disk.
 //!
 //! ```text
 //! proposer   prepare ballot --> a majority promises --> accept value --> a majority accepts: chosen
@@ -85,7 +86,8 @@ impl Ballot {
         self.0 as u16
     }
 
-    /// The ballot that an acceptance at this one reserves for the same proposer.
+    /// The next ballot of the same proposer. An acceptor that accepts this ballot also promises the returned
+    /// one, so that the proposer can skip phase 1.
     #[must_use]
     pub const fn reserved(self) -> Self {
         self.next(self.proposer())
@@ -200,15 +202,16 @@ impl Tally {
 /// One ballot of a proposer. Start with [`new`](Self::new). When a majority has promised, call
 /// [`propose`](Self::propose); when a majority has accepted, the value is chosen.
 ///
-/// Acceptors are numbered from 0. Only answers to the requests of this proposer and phase count. A late
-/// answer to an earlier attempt may have the same ballot, if a crash made the node forget that attempt.
+/// Acceptors are numbered from 0. Pass in only the answers to this proposer's requests of the current phase.
+/// The ballot is not enough to identify them: a late answer to an earlier attempt may have the same ballot,
+/// if a crash made the node forget that attempt.
 #[derive(Clone, Debug)]
 pub struct Proposer<V> {
     ballot: Ballot,
     is_proposing: bool,
     /// Highest ballot at which an acceptor has accepted a value.
     accepted: Ballot,
-    /// The value accepted at that ballot, then the proposed one.
+    /// In phase 1, the value that was accepted at the ballot `accepted`. In phase 2, the proposed value.
     value: V,
     tally: Tally,
     /// Highest ballot that an acceptor has promised.
@@ -232,10 +235,11 @@ impl<V> Proposer<V> {
         }
     }
 
-    /// Continues after `chosen`, whose acceptance has [reserved](Ballot::reserved) the next ballot. Phase 1
-    /// is complete.
+    /// Creates a proposer that skips phase 1. A majority must have accepted `chosen` at the ballot
+    /// `accepted`, which has [reserved](Ballot::reserved) the next ballot for this proposer.
     pub const fn reserved(accepted: Ballot, quorum: Quorum, chosen: V) -> Self {
         let ballot = accepted.reserved();
+        // All acceptors count as having promised, so that `has_quorum` is true.
         let yes = NodeSet::first(NodeSet::MAX_NODES);
         let tally = Tally { quorum, yes, no: NodeSet::EMPTY };
         Self { ballot, is_proposing: false, accepted, value: chosen, tally, highest: ballot }
@@ -310,7 +314,8 @@ impl<V> Proposer<V> {
     /// Counts a refusal.
     pub fn on_conflict(&mut self, acceptor: usize, conflict: Conflict) {
         self.highest = self.highest.max(conflict.promised);
-        // A duplicated `Prepare` conflicts with the promise made to its first copy. That is no refusal.
+        // A duplicated `Prepare` conflicts with the promise that the acceptor made for the first copy. A
+        // conflict with this proposer's own ballot therefore does not count as a refusal.
         if conflict.promised != self.ballot {
             self.tally.no.insert(acceptor);
         }
@@ -334,6 +339,7 @@ impl<V: Default> Reader<V> {
     /// Counts the state of an acceptor, which must be durable and not older than the read.
     pub fn on_answer(&mut self, acceptor: usize, accepted: Ballot, value: V) {
         if accepted > self.accepted {
+            // The acceptors that reported the previous highest ballot now count as disagreeing.
             self.tally.no = self.tally.no.union(self.tally.yes);
             self.tally.yes = NodeSet::EMPTY;
             self.accepted = accepted;

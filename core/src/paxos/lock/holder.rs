@@ -40,7 +40,7 @@ use crate::Instant;
 pub struct Holder {
     /// The lease of the latest acquisition or renewal.
     lease: Lease,
-    /// A time before that request was sent.
+    /// A time before the latest acquisition or renewal was sent.
     requested_at: Instant,
     state: State,
 }
@@ -88,18 +88,21 @@ impl Holder {
     ///
     /// The `observer` may outlive this holder, so that several short waits add up to a lease.
     pub fn acquire(&mut self, now: Instant, lock: &Lock, observer: &mut Observer) -> Option<LockChange> {
-        // A release that is still under way names only the holder, and would remove a new lease too.
+        // A `Release` identifies only the holder, not the lease. A delayed `Release` would therefore also
+        // remove a lease that this holder acquired later.
         // Rule paxos.holder.once: A holder does not acquire the lock again after a grant or a release.
         let may_acquire = matches!(self.state, State::Waiting | State::Acquiring);
         if !may_acquire {
             return None;
         }
 
-        // Nobody relies on the lease of an attempt that was answered late, or not at all.
+        // The lock may contain this holder's lease from an attempt that was answered late, or not at all. The
+        // holder never relied on that lease, and may replace it at once.
         // Rule paxos.holder.abandoned: A holder does not wait for its own abandoned lease to expire.
         let abandoned = lock.lease.filter(|lease| lease.holder == self.lease.holder);
         let expired = observer.expired(now, lock).or(abandoned);
-        // The two are equal if the lock is free, or if its lease has expired or is abandoned.
+        // `lock.lease` equals `expired` if the lock is free, or if its lease has expired or is abandoned. In
+        // any other case another client holds the lock.
         if lock.lease != expired {
             return None;
         }
@@ -132,11 +135,12 @@ impl Holder {
         Some(LockChange::Release { holder: self.lease.holder })
     }
 
-    /// Takes the answer to the latest change: the lock as a majority has chosen it, whether or not it allowed
-    /// the change. A plain read is no answer, because a change may still take effect after it.
+    /// Handles the answer to the latest change. `lock` is the value that a majority has chosen, whether the
+    /// change was applied or rejected. Do not pass the result of a plain read, because the change may still
+    /// take effect after the read.
     pub fn on_answer(&mut self, now: Instant, lock: &Lock) {
-        let is_own = lock.lease.is_some_and(|lease| lease.holder == self.lease.holder);
-        if !is_own {
+        let is_leased_to_self = lock.lease.is_some_and(|lease| lease.holder == self.lease.holder);
+        if !is_leased_to_self {
             // Rule paxos.holder.overtaken: A holder loses its grant when it learns of a takeover.
             self.state = match self.state {
                 State::Waiting | State::Acquiring => State::Waiting,
@@ -145,7 +149,8 @@ impl Holder {
             return;
         }
 
-        // Other clients may have watched the lease since the request arrived, long before its answer.
+        // Other clients may have started timing the lease as soon as the request arrived, long before the
+        // answer.
         // Rule paxos.holder.request: A lease counts from its request.
         let expires_at = self.lease.expires_at(self.requested_at);
         let is_in_time = match self.state {
@@ -155,7 +160,8 @@ impl Holder {
             State::Holding { expires_at, .. } => now < expires_at,
             State::Waiting | State::Releasing { .. } | State::Done => false,
         };
-        // An earlier attempt may have made the lock refuse this one, and the earlier lease expires sooner.
+        // The lock may still contain the lease of an earlier attempt of this holder. That lease expires
+        // before `expires_at`, so the holder must not rely on it.
         // Rule paxos.holder.latest: Only the lease of the latest request grants the lock.
         let is_accepted = lock.lease == Some(self.lease);
         if is_accepted && is_in_time {
@@ -176,8 +182,8 @@ impl Holder {
         Some(Grant { token, renew_at, expires_at })
     }
 
-    /// Returns true if the lock may have a lease of this holder. After an answer, a claim without a
-    /// [grant](Self::grant) means that the answer came too late.
+    /// Returns true if the lock may have a lease of this holder. If this returns true after an answer but
+    /// there is no [grant](Self::grant), the answer came too late.
     pub const fn has_claim(&self) -> bool {
         match self.state {
             State::Acquiring | State::Holding { .. } | State::Releasing { .. } => true,

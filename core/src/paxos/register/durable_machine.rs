@@ -50,6 +50,8 @@ where
     }
 
     fn encode_message(message: &Message<C::Value, S>, sink: &mut impl Sink) -> Result<(), BufferFull> {
+        // Every message has a tag, an ID, a register and a ballot, with zero for an unused field. Tags 0 to 2
+        // are requests, and tags 3 to 5 are answers.
         let (id, register, (tag, ballot, contents)) = match message {
             Message::Request { id, register, request } => (
                 *id,
@@ -79,6 +81,7 @@ where
         let [tag, id, register, ballot] = decode_numbers(&mut bytes)?;
         let register = u16::try_from(register).map_err(|_| Malformed::Content)?;
         let ballot = Ballot::from_number(ballot);
+        // Only `Accept` (tag 2) and `Contents` (tag 3) carry a value.
         let contents = if matches!(tag, 2 | 3) { Some(decode_contents(&mut bytes)?) } else { None };
         if !bytes.is_empty() {
             return Err(Malformed::Trailing);
@@ -102,7 +105,8 @@ where
 
         let mut result = Ok(());
         record.for_each(|number, acceptor| {
-            // Registers that were never used are omitted. In a checkpoint, they may be the majority.
+            // Registers that were never used are omitted, because they could otherwise make up most of a
+            // checkpoint.
             if result.is_ok() && acceptor.promised() > Ballot::ZERO {
                 let numbers = [number.into(), acceptor.promised().get(), acceptor.accepted().get()];
                 result =

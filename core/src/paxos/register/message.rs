@@ -61,8 +61,8 @@ pub enum Answer<V, S: Space> {
 /// The value of a register, and the latest change of each node that the value includes.
 pub struct Contents<V, S: Space> {
     pub(super) value: V,
-    /// The ballots at which those changes were proposed. A proposer that missed the answers looks for its
-    /// ballot here, to learn whether its change took effect.
+    /// For each node, the ballot of its latest change that `value` includes. A proposer that missed the
+    /// answers looks for its ballot here, to learn whether its change took effect.
     pub(super) changes: S::PeerList<Ballot>,
 }
 
@@ -78,7 +78,7 @@ impl<V, S: Space> Contents<V, S> {
         self.changes.contains(&ballot)
     }
 
-    /// Replaces the value with the one that was proposed at this ballot.
+    /// Replaces the value, and records `ballot` as the latest change of its proposer.
     pub(super) fn update(&mut self, ballot: Ballot, value: V) {
         self.value = value;
 
@@ -88,7 +88,8 @@ impl<V, S: Space> Contents<V, S> {
             return;
         }
 
-        // The list can be full only if it still has the ballot of a node that has left the cluster.
+        // The list can be full only if it still has the ballot of a node that has left the cluster. The new
+        // ballot then replaces the oldest one.
         let is_full = self.changes.push(ballot).is_err();
         if is_full && let Some(oldest) = self.changes.iter_mut().min() {
             *oldest = ballot;
@@ -126,8 +127,8 @@ pub struct Record<'a, V, S: Space> {
 impl<V, S: Space> Record<'_, V, S> {
     /// Calls `visit` with the number of each register, and what its acceptor has promised and accepted.
     pub fn for_each(&self, mut visit: impl FnMut(u16, &Acceptor<Contents<V, S>>)) {
-        for (at, register) in self.registers.iter().enumerate() {
-            visit((self.first + at) as u16, &register.acceptor);
+        for (offset, register) in self.registers.iter().enumerate() {
+            visit((self.first + offset) as u16, &register.acceptor);
         }
     }
 }

@@ -17,12 +17,12 @@ pub(super) struct Operation<C: Change, S: Space> {
     pub(super) register: u16,
     /// `None` for a read.
     change: Option<C>,
-    /// The ballot at which the change was proposed, and the value after it.
+    /// The ballot at which the change was proposed, and the value that the change produced.
     pub(super) attempt: Option<(Ballot, C::Value)>,
     pub(super) phase: Phase<C::Value, S>,
     /// ID of the latest request to the acceptors, which their answers repeat.
     pub(super) request_id: Option<u64>,
-    /// Nodes to which that request has yet to be sent.
+    /// Nodes to which the latest request has yet to be sent.
     pub(super) unsent: NodeSet,
     pub(super) retries: u32,
     pub(super) retry_at: Instant,
@@ -89,7 +89,8 @@ impl<C: Change, S: Space> Operation<C, S> {
         let mut contents = proposer.value().clone();
 
         // The value that phase 1 found may already include an earlier attempt, and applying the change again
-        // would apply it twice. Once the unchanged value is chosen, it shows whether the attempt took effect.
+        // would apply it twice. So the proposer first gets that value chosen unchanged, and then checks
+        // whether the chosen value includes the attempt.
         // Rule register.settle: While an earlier attempt may still take effect, a proposer only proposes the
         // value that it has found.
         let may_apply = self.attempt.is_none();
@@ -97,7 +98,8 @@ impl<C: Change, S: Space> Operation<C, S> {
             && let Some(change) = &self.change
             && let Some(value) = change.apply(&contents.value)
         {
-            // Rule register.decodes: A register holds a value as other nodes decode it, or not at all.
+            // Rule register.decodes: A register stores a value in the form in which other nodes decode it. A
+            // value that does not decode is refused.
             let value = if S::ENCODING_CHECKS { codec::round_trip(&value)? } else { value };
             contents.update(ballot, value.clone());
             self.attempt = Some((ballot, value));
@@ -107,7 +109,7 @@ impl<C: Change, S: Space> Operation<C, S> {
         Ok(())
     }
 
-    /// Waits until `retry_at` before the next attempt, and ignores further answers to this one.
+    /// Waits until `retry_at` before the next attempt, and ignores further answers to the current attempt.
     pub(super) const fn pause(&mut self, retry_at: Instant) {
         self.request_id = None;
         self.unsent = NodeSet::EMPTY;

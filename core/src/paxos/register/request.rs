@@ -12,7 +12,7 @@ pub enum Request<C> {
     Change {
         /// Number of the register, from 0.
         register: u16,
-        /// May run several times, and takes effect at most once.
+        /// The change, which may run several times, and takes effect at most once.
         change: C,
     },
 }
@@ -48,7 +48,7 @@ pub struct Event<V> {
 /// The outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome<V> {
-    /// The change took effect once. This is the value directly after it.
+    /// The change took effect once. The variant carries the value directly after the change.
     Applied(V),
     /// The current value: the reply to a read, or to a change that this value does not allow.
     Current(V),
