@@ -11,11 +11,11 @@ use core::time::Duration;
 use ejection::Health;
 use latency::PeakEwma;
 
-/// The credit of smooth weighted round robin that a request costs. It does not depend on the weights, so
-/// credits keep their meaning when nodes or weights change.
+/// In smooth weighted round robin, the chosen node pays this much credit for a request. The cost does not
+/// depend on the weights, so accumulated credits stay valid when nodes or weights change.
 const REQUEST_CREDIT: i64 = 1 << 48;
-/// A new balancer starts smooth weighted round robin at a random turn below this number, or below the number
-/// of nodes if that is greater.
+/// A new balancer skips a random number of turns of smooth weighted round robin. This constant limits the
+/// number of skipped turns. With more nodes than this, the number of nodes is the limit.
 const MAX_FIRST_TURNS: usize = 1_024;
 
 /// Policy by which a [`Balancer`] chooses a node.
@@ -31,8 +31,9 @@ pub enum Policy {
     /// Draws two different nodes at random, in proportion to their weights, and chooses the less loaded
     /// (Mitzenmacher, 2001). The first one drawn wins a tie.
     TwoChoices,
-    /// Draws two nodes in the same way, and chooses the one with the lower latency times requests, including
-    /// the new one (Finagle). While the latency of one of them is unknown, only the requests count.
+    /// Draws two nodes like `TwoChoices`, and chooses the node with the lower product of latency and load, as
+    /// Finagle does. The load includes the new request. While either latency is unknown, only the loads are
+    /// compared.
     PeakEwma,
     /// Chooses the least loaded node. Nodes with equal load take turns.
     LeastLoaded,
@@ -44,13 +45,13 @@ pub enum Policy {
 /// [reported](Self::report). Comparisons divide the load by the weight. The same seed and the same calls
 /// choose the same nodes, regardless of the order in which the nodes were added.
 ///
-/// A node whose requests fail immediately looks idle and fast. So a lower load or latency never wins a
-/// request from a node with fewer recent failures.
+/// A node whose requests fail immediately looks idle and fast. A node is therefore never preferred for its
+/// lower load or latency over a node with fewer recent failures.
 ///
 /// A node is *ejected* after five [failures](Self::failed) in a row: it gets no requests for 30 s, and for
 /// longer if it fails again soon. At most [10 % of the nodes](Self::set_max_ejected) are ejected, but one
-/// node always may be. While at least half of the nodes are failing, all are used, since the cause is then
-/// elsewhere.
+/// node always may be. While at least half of the nodes are failing, ejections are ignored, since the fault
+/// then probably lies outside the nodes.
 ///
 /// ```
 /// use quorate::placement::{Balancer, Refusal, Policy};
@@ -91,7 +92,7 @@ struct BalancedTarget<N> {
     health: Health,
 }
 
-/// Number of the node that was chosen last. Unlike an index, it stays valid when nodes join or leave.
+/// Number of the node that was chosen last. Unlike an index, the number stays valid when nodes join or leave.
 type LastPicked = Option<u64>;
 
 impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
@@ -114,13 +115,13 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
     /// # Errors
     /// Fails if the node exists, the weight is 0, or the balancer is full.
     pub fn add(&mut self, node: N, weight: u32) -> Result<(), Refusal<N>> {
-        let Err(at) = self.search(node) else { return Err(Refusal::AlreadyPresent(node)) };
+        let Err(position) = self.search(node) else { return Err(Refusal::AlreadyPresent(node)) };
         if weight == 0 {
             return Err(Refusal::ZeroWeight(node));
         }
 
-        // A node that joins after the first request gets a random position in the round. So it has a chance
-        // to be chosen, however briefly it stays.
+        // A node that joins after the first request gets a random position in the round. The node then has a
+        // chance to be chosen even if it is removed again soon.
         let credit = match self.last_picked {
             Some(_) => self.rng.below(REQUEST_CREDIT as u64) as i64 - REQUEST_CREDIT / 2,
             None => 0,
@@ -128,7 +129,7 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
 
         let target =
             BalancedTarget { node, weight, load: 0, credit, latency: None, health: Health::default() };
-        let fits = self.targets.insert(at, target);
+        let fits = self.targets.insert(position, target);
         fits.map_err(|target| Refusal::TooManyNodes(target.node))
     }
 
@@ -137,8 +138,8 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
     /// # Errors
     /// Fails if the node does not exist.
     pub fn remove(&mut self, node: N) -> Result<(), Refusal<N>> {
-        let at = self.search(node).map_err(|_| Refusal::NotFound(node))?;
-        self.targets.remove(at);
+        let position = self.search(node).map_err(|_| Refusal::NotFound(node))?;
+        self.targets.remove(position);
         if self.targets.is_empty() {
             self.last_picked = None;
         }
@@ -175,20 +176,20 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
         let targets = &mut *self.targets;
         let rng = &mut self.rng;
         let is_usable = |target: &BalancedTarget<N>| !(skips_ejected && target.health.is_ejected(now));
-        let at = match self.policy {
+        let position = match self.policy {
             Policy::Random => pick_weighted_random(rng, targets, |_, target| is_usable(target)),
             Policy::RoundRobin => round_robin_order(targets, self.last_picked)
                 .find(|(_, target)| is_usable(target))
-                .map(|(at, _)| at),
+                .map(|(position, _)| position),
             Policy::SmoothWeighted => smooth_weighted(targets, is_usable),
             Policy::TwoChoices => two_choices(rng, targets, is_usable, cmp_load),
             Policy::PeakEwma => {
-                two_choices(rng, targets, is_usable, |one, other| cmp_latency(one, other, now))
+                two_choices(rng, targets, is_usable, |left, right| cmp_latency(left, right, now))
             }
             Policy::LeastLoaded => least_loaded(rng, targets, self.last_picked, is_usable),
         };
 
-        let target = targets.get_mut(at?)?;
+        let target = targets.get_mut(position?)?;
         target.load = target.load.saturating_add(1);
         self.last_picked = Some(target.node.number());
         Some(target.node)
@@ -257,8 +258,8 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
         self.targets.iter().map(|target| (target.node, target.weight))
     }
 
-    /// Returns true if ejected nodes are skipped. They are used anyway if half of all nodes are bad, or if so
-    /// many nodes have left that the ejected ones exceed the allowed share.
+    /// Returns true if ejected nodes are skipped. Ejected nodes are used anyway if at least half of all nodes
+    /// keep failing, or if so many nodes were removed that the ejected nodes exceed the allowed share.
     fn skips_ejected(&self, now: Instant) -> bool {
         now < self.ejected_until
             && self.allows_ejected(self.count_ejected(now))
@@ -280,19 +281,19 @@ impl<N: PlacementTarget, S: Space, const NODES: usize> Balancer<N, S, NODES> {
     }
 
     fn target_mut(&mut self, node: N) -> Option<&mut BalancedTarget<N>> {
-        let at = self.search(node).ok()?;
-        self.targets.get_mut(at)
+        let position = self.search(node).ok()?;
+        self.targets.get_mut(position)
     }
 
     /// Moves to a random turn of the round, so that clients do not move in step.
     fn begin_at_random(&mut self) {
         let count = self.targets.len();
-        let before = self.targets.get(self.rng.below(count as u64) as usize);
-        self.last_picked = before.map(|target| target.node.number());
+        let previous_target = self.targets.get(self.rng.below(count as u64) as usize);
+        self.last_picked = previous_target.map(|target| target.node.number());
 
         if self.policy == Policy::SmoothWeighted {
-            let round: u64 = self.targets.iter().map(|target| u64::from(target.weight)).sum();
-            for _ in 0..self.rng.below(round.min(MAX_FIRST_TURNS.max(count) as u64)) {
+            let total_weight: u64 = self.targets.iter().map(|target| u64::from(target.weight)).sum();
+            for _ in 0..self.rng.below(total_weight.min(MAX_FIRST_TURNS.max(count) as u64)) {
                 smooth_weighted(&mut self.targets, |_| true);
             }
         }
@@ -306,15 +307,15 @@ fn pick_weighted_random<N>(
     accepts: impl Fn(usize, &BalancedTarget<N>) -> bool,
 ) -> Option<usize> {
     let weights = || {
-        let accepted = targets.iter().enumerate().filter(|(at, target)| accepts(*at, target));
-        accepted.map(|(at, target)| (at, u64::from(target.weight)))
+        let accepted = targets.iter().enumerate().filter(|(position, target)| accepts(*position, target));
+        accepted.map(|(position, target)| (position, u64::from(target.weight)))
     };
 
-    let mut left = rng.below(weights().map(|(_, weight)| weight).sum());
-    for (at, weight) in weights() {
-        match left.checked_sub(weight) {
-            Some(rest) => left = rest,
-            None => return Some(at),
+    let mut remaining_weight = rng.below(weights().map(|(_, weight)| weight).sum());
+    for (position, weight) in weights() {
+        match remaining_weight.checked_sub(weight) {
+            Some(after_target) => remaining_weight = after_target,
+            None => return Some(position),
         }
     }
     None
@@ -345,13 +346,13 @@ fn smooth_weighted<N>(
 
     // The order is reversed because `max_by_key` returns the last of equal items.
     let usable = targets.iter_mut().enumerate().rev().filter(|(_, target)| is_usable(target));
-    let (at, chosen) = usable.max_by_key(|(_, target)| target.credit)?;
+    let (position, chosen) = usable.max_by_key(|(_, target)| target.credit)?;
     chosen.credit = chosen.credit.saturating_sub(per_weight * total);
-    Some(at)
+    Some(position)
 }
 
-/// Draws two usable targets by weight. Chooses the second only if `cmp` orders it before the first, and it
-/// fails no more often.
+/// Draws two different usable targets by weight. Chooses the second target only if `cmp` orders it before the
+/// first, and it has no more recent failures than the first.
 fn two_choices<N>(
     rng: &mut Rng,
     targets: &[BalancedTarget<N>],
@@ -359,7 +360,8 @@ fn two_choices<N>(
     cmp: impl Fn(&BalancedTarget<N>, &BalancedTarget<N>) -> Ordering,
 ) -> Option<usize> {
     let first = pick_weighted_random(rng, targets, |_, target| is_usable(target))?;
-    let second = pick_weighted_random(rng, targets, |at, target| at != first && is_usable(target));
+    let second =
+        pick_weighted_random(rng, targets, |position, target| position != first && is_usable(target));
     let Some(second) = second else { return Some(first) };
 
     let first_target = targets.get(first)?;
@@ -378,37 +380,39 @@ fn least_loaded<N: PlacementTarget>(
     is_usable: impl Fn(&BalancedTarget<N>) -> bool,
 ) -> Option<usize> {
     let usable = || round_robin_order(targets, last_picked).filter(|(_, target)| is_usable(target));
-    let (at, least) = usable().min_by(|(_, one), (_, other)| cmp_load(one, other))?;
+    let (position, least) = usable().min_by(|(_, left), (_, right)| cmp_load(left, right))?;
     if least.health.recent_failures() == 0 {
-        return Some(at);
+        return Some(position);
     }
 
     let drawn = targets.get(pick_weighted_random(rng, targets, |_, target| is_usable(target))?)?;
     let reliable = usable().filter(|(_, target)| is_as_reliable(target, drawn));
-    reliable.min_by(|(_, one), (_, other)| cmp_load(one, other)).map(|(at, _)| at)
+    reliable.min_by(|(_, left), (_, right)| cmp_load(left, right)).map(|(position, _)| position)
 }
 
-const fn is_as_reliable<N>(one: &BalancedTarget<N>, other: &BalancedTarget<N>) -> bool {
-    one.health.recent_failures() <= other.health.recent_failures()
+const fn is_as_reliable<N>(target: &BalancedTarget<N>, reference: &BalancedTarget<N>) -> bool {
+    target.health.recent_failures() <= reference.health.recent_failures()
 }
 
-/// Compares the latency, multiplied by the requests that a node would have, per weight.
-fn cmp_latency<N>(one: &BalancedTarget<N>, other: &BalancedTarget<N>, now: Instant) -> Ordering {
-    let Some((one_latency, other_latency)) = one.latency.zip(other.latency) else {
-        return cmp_load(one, other);
+/// Compares two targets by `latency * (load + 1) / weight`, or by load per weight if either latency is
+/// unknown. Each side is multiplied by the other side's weight, which avoids the division.
+fn cmp_latency<N>(left: &BalancedTarget<N>, right: &BalancedTarget<N>, now: Instant) -> Ordering {
+    let Some((left_latency, right_latency)) = left.latency.zip(right.latency) else {
+        return cmp_load(left, right);
     };
-    let one_latency = one_latency.micros(now);
-    let other_latency = other_latency.micros(now);
+    let left_latency = left_latency.micros(now);
+    let right_latency = right_latency.micros(now);
 
     // The product is at most 2^45 * 2^32 * 2^32, so it cannot overflow.
     let weighed = |latency: u64, load: u32, weight: u32| {
         u128::from(latency) * (u128::from(load) + 1) * u128::from(weight)
     };
-    weighed(one_latency, one.load, other.weight).cmp(&weighed(other_latency, other.load, one.weight))
+    weighed(left_latency, left.load, right.weight).cmp(&weighed(right_latency, right.load, left.weight))
 }
 
-/// Compares load per weight.
-fn cmp_load<N>(one: &BalancedTarget<N>, other: &BalancedTarget<N>) -> Ordering {
+/// Compares two targets by load per weight. Each side is multiplied by the other side's weight, which avoids
+/// the division.
+fn cmp_load<N>(left: &BalancedTarget<N>, right: &BalancedTarget<N>) -> Ordering {
     let weighed = |load: u32, weight: u32| u64::from(load) * u64::from(weight);
-    weighed(one.load, other.weight).cmp(&weighed(other.load, one.weight))
+    weighed(left.load, right.weight).cmp(&weighed(right.load, left.weight))
 }

@@ -61,16 +61,16 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Boun
         };
         let found = self.ring.targets_from(hash).find(has_capacity);
         // The sum of the limits is at least `total`, and fewer keys are assigned, so some node has capacity.
-        let Some((rank, member)) = found else { return self.ring.owner_at(hash) };
+        let Some((rank, target)) = found else { return self.ring.owner_at(hash) };
 
         if let Some(load) = self.loads.get_mut(rank) {
             *load += 1;
             self.total = total;
         }
-        member.node
+        target.node
     }
 
-    /// Releases a key from its node. Returns whether the node had any.
+    /// Releases a key from its node. Returns false if the node had no keys.
     pub fn release(&mut self, node: N) -> bool {
         let Some(rank) = self.ring.rank_of(node) else { return false };
         let Some(load) = self.loads.get_mut(rank) else { return false };
@@ -133,7 +133,8 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Boun
         self.ring.set_weight(node, weight)
     }
 
-    /// `ceil(percent / 100 * total * weight / all weights)`.
+    /// The maximum load of a node with `weight` when `total` keys are assigned: `ceil(percent / 100 * total *
+    /// weight / sum of all weights)`.
     fn limit(&self, total: u64, weight: u32) -> u64 {
         let numerator = u128::from(self.percent) * u128::from(weight) * u128::from(total);
         let limit = numerator.div_ceil(100 * self.ring.points() as u128);

@@ -57,11 +57,11 @@ fn digest_of(stripes: &[[u8; 32]]) -> u64 {
         }
     }
 
-    let turned = lanes.iter().zip([1, 7, 12, 18]).map(|(lane, by)| lane.rotate_left(by));
-    let joined = turned.fold(0, u64::wrapping_add);
+    let rotated_lanes = lanes.iter().zip([1, 7, 12, 18]).map(|(lane, bits)| lane.rotate_left(bits));
+    let lane_sum = rotated_lanes.fold(0, u64::wrapping_add);
     lanes
         .iter()
-        .fold(joined, |state, lane| (state ^ round(0, *lane)).wrapping_mul(PRIME_1).wrapping_add(PRIME_4))
+        .fold(lane_sum, |state, lane| (state ^ round(0, *lane)).wrapping_mul(PRIME_1).wrapping_add(PRIME_4))
 }
 
 const fn round(lane: u64, word: u64) -> u64 {

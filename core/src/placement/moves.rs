@@ -37,8 +37,8 @@ impl<N> Move<N> {
 
 /// Iterator over all ranges that move, in ascending order and without overlap.
 ///
-/// Adjacent ranges with the same owners are merged. A range that wraps around is returned in two parts, the
-/// first and the last.
+/// Adjacent ranges with the same owners are merged. A range that wraps around the ring is returned in two
+/// parts, as the first and the last item.
 #[derive(Debug)]
 pub struct Moves<'a, N: PlacementTarget> {
     ranges: Peekable<Ranges<'a, N>>,
@@ -123,6 +123,7 @@ struct Ranges<'a, N> {
 impl<N: PlacementTarget> Iterator for Ranges<'_, N> {
     type Item = Move<N>;
 
+    /// Returns the range up to the nearest point of either ring, with its owner in each ring.
     fn next(&mut self) -> Option<Move<N>> {
         let first = self.start?;
         let before = self.before.peek();
@@ -140,6 +141,6 @@ impl<N: PlacementTarget> Iterator for Ranges<'_, N> {
     }
 }
 
-fn is_same_target<N: PlacementTarget>(one: N, other: N) -> bool {
-    one.number() == other.number()
+fn is_same_target<N: PlacementTarget>(left: N, right: N) -> bool {
+    left.number() == right.number()
 }

@@ -37,21 +37,21 @@ impl Partition {
     /// Returns the partition of a key with this hash.
     #[must_use]
     pub fn at(self, hash: u64) -> u32 {
-        let parts = i64::from(self.count.get());
+        let partition_count = i64::from(self.count.get());
         let mut state = hash;
-        let mut part = 0;
+        let mut partition = 0;
         let mut next = 0;
 
-        // `next` grows in each iteration. So there are at most `parts` iterations, and about ln(`parts`) on
-        // average.
-        while next < parts {
-            part = next;
+        // `next` grows in each iteration. So there are at most `partition_count` iterations, and about
+        // ln(`partition_count`) on average.
+        while next < partition_count {
+            partition = next;
             state = state.wrapping_mul(2_862_933_555_777_941_757).wrapping_add(1);
             // Floating point as in the paper: IEEE 754 defines the rounding of each step, so the result is
             // the same everywhere.
             let jump_factor = (1_u64 << 31) as f64 / ((state >> 33) + 1) as f64;
-            next = ((part + 1) as f64 * jump_factor) as i64;
+            next = ((partition + 1) as f64 * jump_factor) as i64;
         }
-        part as u32 // below `parts`
+        partition as u32 // below `partition_count`
     }
 }

@@ -62,13 +62,14 @@ impl<'a, N: PlacementTarget> Rendezvous<'a, N> {
             let number = hash_pair(node.number(), key_hash);
             let is_excluded = || excluded.iter().any(|other| other.number() == node.number());
 
-            // 1 - x is a lower bound of the cost -log2(x), so most nodes lose without computing a logarithm.
-            let at_least = Draw { node, weight, number, cost: !number >> 32 };
-            if weight == 0 || best.is_some_and(|best| best.cmp(&at_least).is_lt()) || is_excluded() {
+            // With x = `number` / 2^64, the cost is -log2(x), which is at least 1 - x. A node that loses even
+            // with this lower bound is skipped, which saves computing the logarithm for most nodes.
+            let best_case = Draw { node, weight, number, cost: !number >> 32 };
+            if weight == 0 || best.is_some_and(|best| best.cmp(&best_case).is_lt()) || is_excluded() {
                 continue;
             }
 
-            let draw = Draw { cost: negative_log2(number), ..at_least };
+            let draw = Draw { cost: negative_log2(number), ..best_case };
             if best.is_none_or(|best| draw.cmp(&best).is_lt()) {
                 best = Some(draw);
             }
@@ -77,8 +78,9 @@ impl<'a, N: PlacementTarget> Rendezvous<'a, N> {
     }
 }
 
-/// The draw of a node for a key. The lowest `cost / weight` wins: it has an exponential distribution with the
-/// weight as its rate (Schindelhauer, Schomaker, 2005).
+/// The draw of a node for a key. The lowest `cost / weight` wins. That quotient is exponentially distributed
+/// with a rate proportional to the weight, so each node wins in proportion to its weight (Schindelhauer,
+/// Schomaker, 2005).
 #[derive(Clone, Copy, Debug)]
 struct Draw<N> {
     node: N,

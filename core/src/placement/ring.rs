@@ -6,7 +6,8 @@ use super::{Moves, PlacementTarget, Refusal, hash};
 use crate::space::{List, Space, retain};
 use core::fmt::Debug;
 
-/// Bits of a point with the rank of its node. The other bits are its position.
+/// Selects the bits of a point that contain its node's rank, which is the node's index in the sorted list of
+/// nodes. The other bits are the point's position on the ring.
 pub(super) const RANK_MASK: u64 = 0xFFFF;
 
 /// Consistent hashing with virtual nodes. A key belongs to the node of the first point at or after its hash.
@@ -105,7 +106,7 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Ring
 
         retain(&mut self.points, |point| *point & RANK_MASK != rank as u64);
         self.targets.remove(rank);
-        self.renumber_ranks(|other| if other > rank as u64 { other - 1 } else { other });
+        self.renumber_ranks(|old_rank| if old_rank > rank as u64 { old_rank - 1 } else { old_rank });
         self.sort_points();
         Ok(())
     }
@@ -243,7 +244,7 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Ring
         let fits = self.targets.insert(rank, WeightedTarget { node, weight });
         fits.map_err(|target| Refusal::TooManyNodes(target.node))?;
 
-        self.renumber_ranks(|other| if other >= rank as u64 { other + 1 } else { other });
+        self.renumber_ranks(|old_rank| if old_rank >= rank as u64 { old_rank + 1 } else { old_rank });
         self.insert_points(node, rank, weight);
         Ok(())
     }

@@ -49,8 +49,9 @@ impl Health {
         self.history = self.history << 1 | 1;
     }
 
-    /// Ejects the node, and returns the end of the ejection. The factor is reset if the node has since been
-    /// in use for as long as its last ejection lasted.
+    /// Ejects the node, and returns the end of the ejection. Each ejection lasts longer than the previous
+    /// one, up to a limit. The duration is reset if the node has been back in use for as long as its last
+    /// ejection lasted.
     pub(super) fn eject(&mut self, now: Instant) -> Instant {
         let has_recovered = now.since(self.ejected_until) >= DURATION * self.factor;
         self.factor = if has_recovered { 1 } else { (self.factor + 1).min(MAX_FACTOR) };

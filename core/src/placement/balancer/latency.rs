@@ -20,20 +20,22 @@ impl PeakEwma {
         Self { average: scaled(latency), updated_at: now }
     }
 
-    /// Adds a sample. A higher one replaces the average; the distance to a lower one decays with time.
+    /// Adds a sample. A sample above the average replaces the average. With a lower sample, the average moves
+    /// towards the sample, the further the more time has passed.
     pub(super) fn record(&mut self, now: Instant, latency: Duration) {
         let sample = scaled(latency);
-        let above = decay(self.average.saturating_sub(sample), now.since(self.updated_at));
-        *self = Self { average: sample.saturating_add(above), updated_at: self.updated_at.max(now) };
+        let excess = decay(self.average.saturating_sub(sample), now.since(self.updated_at));
+        *self = Self { average: sample.saturating_add(excess), updated_at: self.updated_at.max(now) };
     }
 
-    /// The average in microseconds, at least 1. It decays without samples, so that a node that was slow gets
-    /// requests again.
+    /// The average in microseconds, at least 1. The average decays even without samples, so that a node that
+    /// was slow gets requests again.
     pub(super) fn micros(self, now: Instant) -> u64 {
         (decay(self.average, now.since(self.updated_at)) >> 20) + 1
     }
 }
 
+/// Converts a latency to units of 2^-20 µs.
 fn scaled(latency: Duration) -> u64 {
     u64::try_from(latency.as_micros() << 20).unwrap_or(u64::MAX)
 }
@@ -42,13 +44,15 @@ fn scaled(latency: Duration) -> u64 {
 fn decay(value: u64, elapsed: Duration) -> u64 {
     let elapsed = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
     let halvings = elapsed / HALF_LIFE_MICROS;
-    let rest = elapsed % HALF_LIFE_MICROS;
+    let remainder_micros = elapsed % HALF_LIFE_MICROS;
     let Some(value) = u32::try_from(halvings).ok().and_then(|halvings| value.checked_shr(halvings)) else {
         return 0;
     };
 
+    // The remaining fraction x of a half-life scales the value by 2^-x, computed with 32 fractional bits.
     // 2^-x is about (3 - x) / (3 + x) for x from 0 to 1: exactly at both ends, and within 1.1 % between them.
-    let factor = ((3 * HALF_LIFE_MICROS - rest) << 32) / (3 * HALF_LIFE_MICROS + rest);
+    let factor =
+        ((3 * HALF_LIFE_MICROS - remainder_micros) << 32) / (3 * HALF_LIFE_MICROS + remainder_micros);
     ((u128::from(value) * u128::from(factor)) >> 32) as u64
 }
 
