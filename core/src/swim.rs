@@ -56,9 +56,10 @@ use core::cmp::Ordering;
 use core::convert::Infallible;
 use core::time::Duration;
 
-/// Members that are asked to repeat a failed probe, and recipients of each round of gossip.
+/// The number of members that are asked to repeat a failed probe. Each round of gossip goes to the same
+/// number of members.
 const FANOUT: usize = 3;
-/// Highest health score. The timeouts are then 8 times as long.
+/// The highest, and worst, local health score. At this score, the probe timeouts are 8 times as long.
 const MAX_HEALTH_SCORE: u8 = 7;
 
 /// A member of a fleet. It knows up to `MEMBERS` members, this one included.
@@ -71,9 +72,10 @@ pub struct Swim<S: Space, const MEMBERS: usize> {
     ledger: Ledger,
     rng: Rng,
     now: Instant,
-    /// Total time for which this node was not called although a timer had expired. The timers exclude it.
+    /// Total time for which this node was not called although a timer had expired. The protocol's timers do
+    /// not count this time.
     paused_micros: u64,
-    /// This member comes first. The dead members are in the order of their deaths.
+    /// The known members, beginning with this node. The dead members are in the order of their deaths.
     members: S::Items<Member, MEMBERS>,
     /// True if an unknown member may be a forgotten one.
     has_forgotten: bool,
@@ -90,7 +92,7 @@ pub struct Swim<S: Space, const MEMBERS: usize> {
     health_score: u8,
     has_left: bool,
     outbox: S::Requests<(NodeId, MessageKind)>,
-    /// Contents of the last message, and its number.
+    /// The claims in the last message. `last_message` is that message's number.
     updates: S::RequestSlots<Update>,
     last_message: u32,
     counters: Counters,
@@ -111,7 +113,7 @@ enum ProbeStage {
     Done,
     /// The target has not answered yet.
     Direct,
-    /// Other members were asked to probe the target. `silent` of them have not confirmed that.
+    /// `asked` other members were asked to probe the target. `silent` of them have not confirmed the request.
     Indirect { asked: u8, silent: u8 },
 }
 
@@ -123,7 +125,7 @@ pub struct Leave;
 /// The status of a member changed, or it has restarted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Event {
-    /// Never this node itself.
+    /// The member that changed, which is never this node itself.
     pub member: NodeId,
     /// The member's incarnation, in which `starts` rises with each restart.
     pub incarnation: Incarnation,
@@ -247,15 +249,16 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         let timeout = self.scaled(self.config.probe_timeout);
 
         if let Some(deadline) = self.deadline() {
-            let due = deadline.max(self.now);
-            let late = now.since(due);
-            // The answers of healthy members may be waiting unread, while their timeouts appear to have
-            // expired.
+            let due_at = deadline.max(self.now);
+            let lateness = now.since(due_at);
+            // A timer that fires this late shows that this node was paused. The answers of healthy members
+            // may be waiting unread, although their timeouts appear to have expired.
             // Rule swim.pause: After a pause, a node first reads its messages, and accuses nobody meanwhile.
-            if late > timeout {
-                // The timers also go back by up to one probe timeout, which leaves time to read.
-                let grace = timeout.min(due.since(self.now));
-                self.paused_micros += duration_to_micros(late + grace);
+            if lateness > timeout {
+                // The timers also go back by up to one probe timeout, which leaves time to read the waiting
+                // messages.
+                let grace = timeout.min(due_at.since(self.now));
+                self.paused_micros += duration_to_micros(lateness + grace);
                 self.change_health_score(1);
             }
         }
@@ -270,14 +273,15 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         }
     }
 
-    /// Sends a message to up to `FANOUT` other running members, from a random position on. Returns their
-    /// number.
+    /// Sends a message to up to `FANOUT` other running members, starting at a random position in the member
+    /// list, and skipping `except`. Returns the number of recipients.
     fn send_to_some(&mut self, kind: MessageKind, except: NodeId) -> u8 {
         let count = self.members.len();
-        let own = self.config.id;
+        let own_id = self.config.id;
         let first = self.rng.below(count as u64) as usize;
         let others = self.members.iter().cycle().skip(first).take(count);
-        let others = others.filter(|member| member.is_running() && member.id != own && member.id != except);
+        let others =
+            others.filter(|member| member.is_running() && member.id != own_id && member.id != except);
         let recipients: heapless::Vec<NodeId, FANOUT> = others.take(FANOUT).map(|member| member.id).collect();
 
         for &to in &recipients {
@@ -294,8 +298,9 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             return;
         }
 
-        // One disputed claim of each message is verified. It is chosen at random, so that stale claims cannot
-        // hide a true one.
+        // A claim is disputed if it calls a member alive that this node considers dead or has forgotten. This
+        // node verifies one disputed claim per message with a ping. The claim is chosen at random, so that
+        // stale claims cannot keep a true claim from being verified.
         let mut disputed = None;
         message.updates.for_each(|update| {
             self.on_update(from, update);
@@ -310,6 +315,8 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         }
     }
 
+    /// Performs the step of a probe that a message asks for: answers a ping, relays an indirect probe, or
+    /// records an answer to this node's current probe.
     fn on_probe_message(&mut self, from: NodeId, kind: MessageKind) {
         match kind {
             MessageKind::Ping(probe) => self.send(from, MessageKind::Ack(probe)),
@@ -357,8 +364,8 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         }
 
         let time = self.time();
-        let known = self.members.iter_mut().enumerate().find(|(_, member)| member.id == update.member);
-        let Some((at, member)) = known else {
+        let found = self.members.iter_mut().enumerate().find(|(_, member)| member.id == update.member);
+        let Some((position, member)) = found else {
             self.add(from, update);
             return;
         };
@@ -379,8 +386,8 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         }
 
         // Move the member to the end, to keep the dead in the order of their deaths.
-        if is_new_death && let Some(rest) = self.members.get_mut(at..) {
-            rest.rotate_left(1);
+        if is_new_death && let Some(from_member) = self.members.get_mut(position..) {
+            from_member.rotate_left(1);
         }
     }
 
@@ -408,16 +415,18 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         self.spare_contacts.retain(|&contact| contact != update.member);
     }
 
-    /// Contradicts a claim that this member is not running, or was started more often than it knows.
+    /// Refutes a claim about this node that outranks the node's own state, by moving to a higher incarnation.
+    /// Such a claim says that this node is suspected or dead, or has an incarnation that this node has
+    /// forgotten.
     fn refute(&mut self, update: &Update) {
         let time = self.time();
-        let own = self.own().rank();
-        if update.rank() <= own {
+        let own_rank = self.own().rank();
+        if update.rank() <= own_rank {
             return;
         }
 
         let Incarnation { starts, refutations } = update.incarnation;
-        let incarnation = if starts > own.0.starts {
+        let incarnation = if starts > own_rank.0.starts {
             // Rule swim.start.forgotten: A member that has lost its record continues from the number of
             // starts that others remember, and stores the new number.
             self.ledger.stage();
@@ -432,9 +441,11 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
     }
 
     /// The time at which a suspected member counts as dead: after 4 to 24 probe intervals, times log10 of the
-    /// number of members. Independent accusers shorten it.
+    /// number of members. Each independent accuser shortens the time. Returns `None` if the member is not
+    /// suspected.
     fn suspicion_deadline(&self, member: &Member, running: u32) -> Option<Instant> {
-        /// 6 - 5 ln(confirmations + 1) / ln(3).
+        /// Lifeguard's factor for the timeout, indexed by the number of confirmations: 6 - 5 ln(confirmations
+        /// + 1) / ln(3).
         const FACTORS_THOUSANDTHS: [u64; Member::MAX_ACCUSERS] = [6_000, 2_845, 1_000];
 
         let confirmations = member.accusers.len().checked_sub(1)?;
@@ -442,7 +453,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         // applies.
         let factor =
             if running > 3 { FACTORS_THOUSANDTHS.get(confirmations).unwrap_or(&1_000) } else { &1_000 };
-        // log10(2) is 0.301. The logarithm is rounded up to the next power of two.
+        // Approximates log10(`running`) as 0.301 times the number of bits in `running`, but at least 1.
         let scale_thousandths = u64::from(301 * (running.ilog2() + 1)).max(1_000);
 
         let interval = duration_to_micros(self.config.probe_interval);
@@ -468,9 +479,10 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
 
     /// Declares dead each suspect whose time for a refutation is over.
     fn expire_suspicions(&mut self, time: Instant, running: u32) {
-        // Iterate backwards, because a death moves the later members.
-        for at in (0..self.members.len()).rev() {
-            if let Some(member) = self.members.get(at)
+        // Iterate backwards, because a member that dies moves to the end of the list, which shifts the later
+        // members.
+        for position in (0..self.members.len()).rev() {
+            if let Some(member) = self.members.get(position)
                 && self.suspicion_deadline(member, running).is_some_and(|deadline| deadline <= time)
             {
                 let death = Update { status: Status::Dead, ..member.to_update() };
@@ -479,6 +491,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         }
     }
 
+    /// Returns true if some change still has to be gossiped, and another running member can receive it.
     fn has_news(&self) -> bool {
         let limit = self.transmission_limit();
         self.running_count() > 1 && self.members.iter().any(|member| member.transmissions < limit)
@@ -492,6 +505,9 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         self.probe.started_at.after(self.scaled(wait))
     }
 
+    /// Advances the current probe when its timer expires. An unanswered direct probe is repeated through
+    /// other members, and an unanswered indirect probe usually makes the target a suspect. Once the probe is
+    /// over, the next one begins.
     fn on_probe_timeout(&mut self) {
         let ActiveProbe { target, number, stage, .. } = self.probe;
         match stage {
@@ -504,7 +520,8 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             }
             ProbeStage::Indirect { asked, silent } => {
                 // If none of the members that were asked has confirmed, the likely cause is that this node is
-                // cut off. It then accuses the target only once its health score is at the maximum.
+                // cut off. In that case this node accuses the target only if its own health score has already
+                // reached the maximum.
                 // Rule swim.accuse: A node that gets no answer from anybody first raises its own health
                 // score.
                 if asked == 0 || silent < asked || self.health_score == MAX_HEALTH_SCORE {
@@ -530,14 +547,15 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
 
     /// Probes the next running member of the round.
     fn begin_probe(&mut self) {
-        let own = self.config.id;
+        let own_id = self.config.id;
         let random = self.rng.next() as u32;
         let number = self.probe.number.checked_add(1).unwrap_or(Probe::OF_ABSENT + 1);
-        self.probe = ActiveProbe { target: own, number, started_at: self.time(), stage: ProbeStage::Done };
+        self.probe = ActiveProbe { target: own_id, number, started_at: self.time(), stage: ProbeStage::Done };
 
-        let targets = self.members.iter_mut().filter(|member| member.id != own && member.is_running());
+        let targets = self.members.iter_mut().filter(|member| member.id != own_id && member.is_running());
         let Some(member) = targets.min_by_key(|member| member.probe_order) else {
-            // A lone member can accuse nobody, and long intervals would only delay its search.
+            // Without other running members, the health score is reset. This node cannot accuse anybody, and
+            // longer intervals would only delay its search for absent members.
             self.health_score = 0;
             return;
         };
@@ -547,7 +565,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
 
         self.probe.target = member.id;
         self.probe.stage = ProbeStage::Direct;
-        self.send(self.probe.target, MessageKind::Ping(Probe { prober: own, number }));
+        self.send(self.probe.target, MessageKind::Ping(Probe { prober: own_id, number }));
     }
 
     /// Selects the members that the next message reports, until the message is full. In order of priority:
@@ -558,7 +576,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
     /// 4. the latest changes;
     /// 5. the running members that were reported longest ago.
     fn select_updates(&mut self, to: NodeId) {
-        let own = self.config.id;
+        let own_id = self.config.id;
         let limit = self.transmission_limit();
         let disputed = self.dispute.take_if(|(claimant, _)| *claimant == to).map(|(_, member)| member);
 
@@ -577,7 +595,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             let next = candidates.min_by_key(|member| {
                 let is_accused = member.id == to && member.status != Status::Alive;
                 let age = (member.transmissions.min(limit), member.last_message);
-                (member.id != own, !is_accused, Some(member.id) != disputed, age)
+                (member.id != own_id, !is_accused, Some(member.id) != disputed, age)
             });
             let Some(member) = next else { return };
 
@@ -587,18 +605,18 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             if member.is_long_dead() && member.id != to {
                 update.status = Status::Suspect;
             }
-            if self.has_left && member.id == own {
+            if self.has_left && member.id == own_id {
                 update.status = Status::Dead;
             }
 
             // Rule swim.message: A message does not exceed its limit.
-            let Some(left) = free_bytes.checked_sub(update.encoded_bytes()) else { return };
+            let Some(remaining_bytes) = free_bytes.checked_sub(update.encoded_bytes()) else { return };
             let added = self.updates.push(update);
             if added.is_err() {
                 return;
             }
 
-            free_bytes = left;
+            free_bytes = remaining_bytes;
             member.last_message = self.last_message;
             member.transmissions = member.transmissions.saturating_add(1);
         }

@@ -1,7 +1,8 @@
 //! Dead members: how a node looks for them, and when it forgets them.
 //!
 //! A node cannot tell a member that has stopped from one behind a partition. So in addition to its probes, it
-//! pings its contacts and its dead members. Such a ping has no timeout, and silence has no consequence.
+//! pings its contacts and its dead members. A ping to an absent member has no timeout, and silence has no
+//! consequence.
 
 use super::{Member, MessageKind, Probe, Status, Swim, Update};
 use crate::space::List;
@@ -24,14 +25,14 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
 
         let random = self.rng.next() as u32 as usize;
         let contacts = || self.contacts().filter(|&id| !self.member(id).is_some_and(Member::is_running));
-        let contact = random.checked_rem(contacts().count()).and_then(|at| contacts().nth(at));
+        let contact = random.checked_rem(contacts().count()).and_then(|position| contacts().nth(position));
 
-        let count = self.dead().count() as u64;
-        let magnitude = self.rng.below(u64::from(count.next_power_of_two().ilog2()) + 1);
+        let dead_count = self.dead().count() as u64;
+        let window_log2 = self.rng.below(u64::from(dead_count.next_power_of_two().ilog2()) + 1);
         // Rule swim.search.latest: The ping goes to one of the 1, 2, 4, ... members that died last. So a long
         // list of earlier deaths hardly delays the search for a recent one.
-        let rank = self.rng.below(count.min(1 << magnitude));
-        let dead = self.dead().nth_back(rank as usize).map(|member| member.id);
+        let deaths_ago = self.rng.below(dead_count.min(1 << window_log2));
+        let dead = self.dead().nth_back(deaths_ago as usize).map(|member| member.id);
 
         if let Some(id) = contact {
             self.ping_absent(id);
@@ -44,18 +45,20 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
     }
 
     /// Returns true if the claim says that a member is alive, although this node considers it dead or may
-    /// have forgotten it. An unknown member counts only if the table could take it.
+    /// have forgotten it. A claim about an unknown member is disputed only if the table has space for that
+    /// member.
     pub(super) fn is_disputed(&self, update: &Update) -> bool {
         let has_space = || self.members.len() < MEMBERS || self.dead().next().is_some();
         update.status == Status::Alive
             && self.member(update.member).map_or_else(has_space, |member| !member.is_running())
     }
 
-    /// Pings a member to check the claim of `claimant` that it is alive.
+    /// Pings `member` to check the claim of `claimant` that the member is alive. Only `MAX_VERIFICATIONS`
+    /// such pings are sent in each probe interval.
     pub(super) fn verify(&mut self, claimant: NodeId, member: NodeId) {
         self.dispute = Some((claimant, member));
-        if let Some(left) = self.verifications_left.checked_sub(1) {
-            self.verifications_left = left;
+        if let Some(remaining) = self.verifications_left.checked_sub(1) {
+            self.verifications_left = remaining;
             self.ping_absent(member);
         }
     }

@@ -8,7 +8,8 @@ use core::time::Duration;
 /// Settings of a member. All members should have the same, except for `id` and `contacts`.
 #[derive(Clone, Debug)]
 pub struct Config<S: Space> {
-    /// ID of this member. An IPv4 address and a port fit into it, for drivers without an address book.
+    /// ID of this member. An IPv4 address and a port fit into the ID, so a driver can do without an address
+    /// book.
     pub id: NodeId,
     /// Name of the fleet. Fleets whose members may inherit each other's addresses need different names.
     pub fleet: ClusterId,
@@ -70,7 +71,7 @@ pub struct Counters {
     pub invalid_messages: u64,
     /// Messages of other fleets.
     pub foreign_messages: u64,
-    /// The sender and the fleet of the last such message.
+    /// The sender and the fleet of the last message from another fleet.
     pub last_foreign_sender: Option<(NodeId, ClusterId)>,
     /// Messages that did not fit into the queue for the driver.
     pub dropped_messages: u64,

@@ -123,7 +123,8 @@ impl<const SAMPLES: usize> FailureDetector<SAMPLES> {
             last_heartbeat: now,
         };
 
-        // The first two samples deviate from the configured interval by a quarter.
+        // Seeds the history with two artificial samples, a quarter below and a quarter above the configured
+        // interval.
         let interval = duration_to_micros(config.heartbeat_interval);
         detector.add_sample(interval - interval / 4);
         detector.add_sample(interval.saturating_add(interval / 4));
@@ -146,8 +147,8 @@ impl<const SAMPLES: usize> FailureDetector<SAMPLES> {
         // Limiting each duration to about 2 years keeps the shifted difference within 64 bits.
         let limited = |micros: u64| micros.min(1 << 46) as Fixed16;
         let silence = duration_to_micros(now.since(self.last_heartbeat));
-        let late = limited(silence) - limited(self.expected_micros());
-        let deviations = (late << 16) / limited(self.deviation_micros);
+        let lateness = limited(silence) - limited(self.expected_micros());
+        let deviations = (lateness << 16) / limited(self.deviation_micros);
         phi_of(deviations.clamp(-MAX_DEVIATIONS, MAX_DEVIATIONS))
     }
 
@@ -166,6 +167,8 @@ impl<const SAMPLES: usize> FailureDetector<SAMPLES> {
         self.mean_micros.saturating_add(duration_to_micros(self.config.acceptable_pause))
     }
 
+    /// Adds an interval between heartbeats, evicting the oldest if necessary, and recomputes the mean and the
+    /// standard deviation.
     fn add_sample(&mut self, micros: u64) {
         if self.intervals_micros.is_full() {
             self.intervals_micros.pop_front();
@@ -198,17 +201,18 @@ fn phi_of(deviations: Fixed16) -> Phi {
     Phi(u32::try_from((phi * 1_000 + ONE / 2) >> 16).unwrap_or(u32::MAX))
 }
 
-/// log10(1 + e^-x), interpolated between quarters.
+/// Computes log10(1 + e^-x) by linear interpolation in a table with steps of 1/4. `x` has 16 fractional bits,
+/// so its low 14 bits are the position within a step.
 fn log10_one_plus_exp(x: u64) -> Fixed16 {
     const QUARTERS: [u16; 34] = [
         19728, 16392, 13493, 11011, 8916, 7170, 5733, 4560, 3613, 2852, 2245, 1764, 1383, 1083, 847, 662,
         517, 403, 314, 245, 191, 149, 116, 90, 70, 55, 43, 33, 26, 20, 16, 12, 10, 0,
     ];
 
-    let at = (x >> 14) as usize;
-    let part = (x & 0x3FFF) as Fixed16;
-    let value = |at: usize| Fixed16::from(QUARTERS.get(at).copied().unwrap_or(0));
-    value(at) + (((value(at + 1) - value(at)) * part) >> 14)
+    let quarter = (x >> 14) as usize;
+    let fraction = (x & 0x3FFF) as Fixed16;
+    let value = |quarter: usize| Fixed16::from(QUARTERS.get(quarter).copied().unwrap_or(0));
+    value(quarter) + (((value(quarter + 1) - value(quarter)) * fraction) >> 14)
 }
 
 /// The least number of deviations at which this φ is reached, but at least 0.

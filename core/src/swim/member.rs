@@ -4,7 +4,7 @@ use super::message::Update;
 use crate::{Instant, NodeId};
 use serde::{Deserialize, Serialize};
 
-/// Orders the claims about a member. Only the member itself raises it.
+/// Orders the claims about a member. Only the member itself raises its incarnation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Incarnation {
     /// Number of starts of the node.
@@ -74,8 +74,8 @@ impl Member {
         !self.is_running() && self.transmissions == u8::MAX
     }
 
-    /// Ends the gossip about a death once it has reached the limit. The gossip does not resume if the fleet
-    /// grows and the limit rises.
+    /// Stops gossiping a member's death once it has been sent `transmission_limit` times. The count is set to
+    /// its maximum, so that the gossip does not resume if the fleet grows and the limit rises.
     pub(super) const fn age_death(&mut self, transmission_limit: u8) {
         if !self.is_running() && self.transmissions >= transmission_limit {
             self.transmissions = u8::MAX;
@@ -86,6 +86,8 @@ impl Member {
         (self.incarnation, self.status)
     }
 
+    /// Adopts a new claim about the member, and restarts the gossip about it. A new status or a restart is
+    /// also reported to the application.
     pub(super) fn change(&mut self, incarnation: Incarnation, status: Status, now: Instant) {
         let has_restarted = incarnation.starts != self.incarnation.starts;
         if status != self.status || has_restarted {
@@ -99,7 +101,7 @@ impl Member {
         self.accusers.clear();
     }
 
-    /// Adds an accuser, unless it is known or there are enough.
+    /// Adds an accuser, unless it is already listed or the list is full. A new accuser restarts the gossip.
     pub(super) fn accuse(&mut self, accuser: NodeId) {
         if self.accusers.contains(&accuser) {
             return;
@@ -113,8 +115,8 @@ impl Member {
 
     /// The claim about this member in the next message. Consecutive messages name the accusers in turn.
     pub(super) fn to_update(&self) -> Update {
-        let at = usize::from(self.transmissions).checked_rem(self.accusers.len());
-        let accuser = at.and_then(|at| self.accusers.get(at)).copied();
+        let position = usize::from(self.transmissions).checked_rem(self.accusers.len());
+        let accuser = position.and_then(|position| self.accusers.get(position)).copied();
         Update { member: self.id, incarnation: self.incarnation, status: self.status, accuser }
     }
 }

@@ -53,7 +53,8 @@ pub enum MessageKind {
 }
 
 impl MessageKind {
-    /// Largest encoding, with the fleet before it and the number of updates after it.
+    /// Largest encoded size of a message without its updates: the fleet (10), the tag (1), a probe (10 + 5),
+    /// a target (10), and the number of updates (3).
     pub(super) const MAX_BYTES: usize = 10 + 1 + 10 + 5 + 10 + 3;
 }
 
@@ -71,7 +72,7 @@ pub struct Update {
 }
 
 impl Update {
-    /// Largest encoding.
+    /// Largest encoded size: the member (10), the incarnation (5 + 5), the status (1), and the accuser (11).
     pub(super) const MAX_BYTES: usize = 10 + 5 + 5 + 1 + 11;
 
     pub(super) const fn rank(&self) -> (Incarnation, Status) {
@@ -80,6 +81,7 @@ impl Update {
 
     /// Length of the encoding. A number takes one byte for each seven bits.
     pub(super) fn encoded_bytes(&self) -> usize {
+        // Divides the number of significant bits, at least 1, by 7 and rounds up: 70 is 64 + 6.
         let number_bytes = |number: u64| (70 - (number | 1).leading_zeros() as usize) / 7;
         let Incarnation { starts, refutations } = self.incarnation;
         let numbers = [self.member.get(), starts.into(), refutations.into()].into_iter();
