@@ -37,15 +37,15 @@ use serde::{Deserialize, Serialize};
 /// A command on one collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CollectionCommand {
-    /// On a hash.
+    /// A command on a hash.
     Hash(HashCommand),
-    /// On a list.
+    /// A command on a list.
     List(ListCommand),
-    /// On a set.
+    /// A command on a set.
     Set(SetCommand),
-    /// On a sorted set.
+    /// A command on a sorted set.
     SortedSet(SortedSetCommand),
-    /// On a stream.
+    /// A command on a stream.
     Stream(StreamCommand),
 }
 
@@ -118,7 +118,8 @@ impl CollectionCommand {
         }
     }
 
-    /// Returns true if clients may wait for the elements that the command adds.
+    /// Returns true if the command adds elements to a list, sorted set or stream, and so may wake clients
+    /// that are blocked on the key.
     pub(super) const fn ends_waits(self) -> bool {
         match self {
             Self::List(_) | Self::SortedSet(_) | Self::Stream(_) => self.adds_data(),
@@ -162,7 +163,8 @@ pub(super) fn searched_bytes(command: CollectionCommand, arguments: &[Blob], val
     if command.searches(arguments) { value.len() } else { 0 }
 }
 
-/// The cost of the removals that a reply reports, as the bytes that could be searched in the same time.
+/// Estimates the work of a command that has removed elements, from the number of elements in its reply. The
+/// result is the number of bytes that a search covers in the same time.
 pub(super) fn removal_bytes(command: CollectionCommand, reply: &OperationReply) -> usize {
     /// Searching this many bytes takes as long as removing one element.
     const BYTES_PER_REMOVAL: usize = 1024;
@@ -246,7 +248,8 @@ fn is_keyword(text: &[u8], word: &str) -> bool {
     text.eq_ignore_ascii_case(word.as_bytes())
 }
 
-/// The positions from `first` to `last`, both inclusive. Negative ones count from the end.
+/// Converts the inclusive indices `first` and `last` to a range of positions in a collection of `len`
+/// elements. A negative index counts from the end.
 fn positions(first: i64, last: i64, len: usize) -> Range<usize> {
     let len = saturating_i64(len);
     let position = |index: i64| if index < 0 { index.saturating_add(len) } else { index };
@@ -267,8 +270,8 @@ fn values<'p>(parts: impl Iterator<Item = &'p [u8]>) -> Result<OperationReply, O
     optional_values(parts.map(Some))
 }
 
-/// Fails as soon as the reply is too large, because a client can ask for the same large part thousands of
-/// times.
+/// Copies the parts into a reply. Fails as soon as the reply exceeds the size limit, and not only at the end,
+/// because a client can request the same large part thousands of times.
 fn optional_values<'p>(
     parts: impl Iterator<Item = Option<&'p [u8]>>,
 ) -> Result<OperationReply, OperationError> {
@@ -303,28 +306,28 @@ fn is_ascending<const PARTS: usize>(records: &Records<PARTS>) -> bool {
     records.iter().zip(records.iter().skip(1)).all(|(record, next)| name(&record) < name(&next))
 }
 
-/// The record with this name. The records must be sorted by name.
+/// The record whose first part equals `key`. The records must be sorted by their first parts.
 fn find<'r, const PARTS: usize>(records: &'r Records<PARTS>, key: &[u8]) -> Option<Record<'r, PARTS>> {
-    let at = records.partition_point(|record| name(&record) < key);
-    records.get(at).filter(|record| name(record) == key)
+    let position = records.partition_point(|record| name(&record) < key);
+    records.get(position).filter(|record| name(record) == key)
 }
 
 /// Inserts a record, or replaces the record with the same name. Returns true if the name is new.
 fn put<const PARTS: usize>(records: &mut Records<PARTS>, record: Record<'_, PARTS>) -> bool {
-    let at = records.partition_point(|other| name(&other) < name(&record));
-    let is_new = records.get(at).is_none_or(|other| name(&other) != name(&record));
+    let position = records.partition_point(|stored| name(&stored) < name(&record));
+    let is_new = records.get(position).is_none_or(|stored| name(&stored) != name(&record));
 
-    let replaced = if is_new { at..at } else { at..at + 1 };
+    let replaced = if is_new { position..position } else { position..position + 1 };
     records.splice(replaced, [record]);
     is_new
 }
 
-/// Removes the record with this name. Returns true if there was one.
+/// Removes the record whose first part equals `key`. Returns true if that record existed.
 fn remove_record<const PARTS: usize>(records: &mut Records<PARTS>, key: &[u8]) -> bool {
-    let at = records.partition_point(|record| name(&record) < key);
-    let is_found = records.get(at).is_some_and(|record| name(&record) == key);
+    let position = records.partition_point(|record| name(&record) < key);
+    let is_found = records.get(position).is_some_and(|record| name(&record) == key);
     if is_found {
-        records.remove(at..at + 1);
+        records.remove(position..position + 1);
     }
     is_found
 }
@@ -348,16 +351,16 @@ fn scan<'r, const PARTS: usize>(
     let hashes_per_page = HASHES * PAGE_BYTES / PAGE_BYTES.max(records.bytes() as u64);
     let mut end = start.saturating_add(hashes_per_page).min(HASHES);
     let name_hash = |record: &Record<'_, PARTS>| u64::from(hash(name(record)));
-    let mut found: Vec<_> =
+    let mut page_records: Vec<_> =
         records.iter().filter(|record| (start..end).contains(&name_hash(record))).collect();
 
     // Halve the range of hashes until its records fit into a reply. A single record always fits.
-    let bytes = |page: &[Record<'_, PARTS>]| page.iter().flatten().map(|part| part.len()).sum::<usize>();
-    while bytes(&found) > REPLY_BYTES / 2 && end - start > 1 {
+    let size_bytes = |page: &[Record<'_, PARTS>]| page.iter().flatten().map(|part| part.len()).sum::<usize>();
+    while size_bytes(&page_records) > REPLY_BYTES / 2 && end - start > 1 {
         end = start + (end - start) / 2;
-        found.retain(|record| name_hash(record) < end);
+        page_records.retain(|record| name_hash(record) < end);
     }
 
-    let next = if end >= HASHES { 0 } else { end };
-    Ok((format!("{next}").as_str().into(), found))
+    let next_cursor = if end >= HASHES { 0 } else { end };
+    Ok((format!("{next_cursor}").as_str().into(), page_records))
 }

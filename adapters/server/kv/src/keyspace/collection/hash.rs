@@ -11,19 +11,19 @@ use serde::{Deserialize, Serialize};
 /// A command on a hash, with its arguments in the Redis protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HashCommand {
-    /// `field value [field value ...]`: sets fields. Returns the number of new ones.
+    /// `field value [field value ...]`: sets fields. Returns the number of new fields.
     Set,
-    /// `field value`: sets a field that does not exist. Returns 1 if it did so.
+    /// `field value`: sets a field that does not exist. Returns 1 if the field was set.
     SetIfAbsent,
-    /// `field [field ...]`: deletes fields. Returns their number.
+    /// `field [field ...]`: deletes fields. Returns the number of deleted fields.
     Delete,
     /// `field integer`: adds to a field. Returns the sum.
     Add,
-    /// `field`: returns its value.
+    /// `field`: returns the value of the field.
     Get,
-    /// `field [field ...]`: returns the value of each.
+    /// `field [field ...]`: returns the value of each field.
     GetEach,
-    /// `field`: returns 1 if it exists.
+    /// `field`: returns 1 if the field exists.
     Contains,
     /// Returns the number of fields.
     Length,
@@ -31,11 +31,12 @@ pub enum HashCommand {
     Fields,
     /// Returns the values of all fields.
     Values,
-    /// Returns all fields, each before its value.
+    /// Returns all fields, each followed by its value.
     Items,
     /// `field number`: adds to a field. Returns the sum.
     AddFloat,
-    /// `cursor`: returns the next cursor, or 0 at the end, and some fields, each before its value.
+    /// `cursor`: returns the next cursor (0 at the end), and then one page of fields, each followed by its
+    /// value.
     Scan,
 }
 

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 /// A command on a list, with its arguments in the Redis protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ListCommand {
-    /// `element [element ...]`: adds elements, one after the other, before the first. Returns the length.
+    /// `element [element ...]`: adds each element in turn at the front. Returns the new length.
     PushFront,
-    /// `element [element ...]`: adds elements after the last. Returns the length.
+    /// `element [element ...]`: adds elements at the back. Returns the new length.
     PushBack,
     /// `[count]`: removes and returns the first element or elements.
     PopFront,
@@ -24,17 +24,18 @@ pub enum ListCommand {
     Get,
     /// `index element`: replaces an element.
     Set,
-    /// `count element`: removes equal elements from the front, from the back if the count is negative, or all
-    /// of them if it is 0. Returns their number.
+    /// `count element`: removes the first `count` occurrences of the element. A negative count removes the
+    /// last occurrences, and 0 removes all. Returns the number of removed elements.
     Remove,
-    /// `first last`: removes the elements at other positions.
+    /// `first last`: removes all elements outside this range of positions.
     Trim,
     /// `BEFORE|AFTER pivot element`: inserts an element. Returns the length, or -1 if the pivot is not found.
     Insert,
     /// `element`: returns the index of the first equal element.
     Find,
-    /// `element`: removes the first equal element. Returns 1, or 0 if there is none, which aborts a
-    /// transaction that [requires all](crate::keyspace::WriteSet).
+    /// `element`: removes the first occurrence of the element. Returns 1, or 0 if the element is not in the
+    /// list. The reply 0 aborts a transaction that [requires all](crate::keyspace::WriteSet) its operations
+    /// to succeed.
     TakeFirst,
     /// Like [`TakeFirst`](Self::TakeFirst), for the last equal element.
     TakeLast,
@@ -68,7 +69,7 @@ impl ListEnd {
         }
     }
 
-    /// The command that removes the equal element nearest to this end.
+    /// The command that removes the occurrence of a given element that is nearest to this end.
     #[must_use]
     pub const fn take(self) -> ListCommand {
         match self {
@@ -140,9 +141,9 @@ impl List {
                 count(elements.len())
             }
             (ListCommand::PopFront | ListCommand::PopBack, []) => {
-                let at = if command == ListCommand::PopFront { 0 } else { len.saturating_sub(1) };
-                let element = value(elements.get(at).map(|[element]| element));
-                elements.remove(at..len.min(at + 1));
+                let position = if command == ListCommand::PopFront { 0 } else { len.saturating_sub(1) };
+                let element = value(elements.get(position).map(|[element]| element));
+                elements.remove(position..len.min(position + 1));
                 element
             }
             (ListCommand::PopFront, [number]) => pop(elements, ListEnd::Front, parse_count(number)?)?,
@@ -153,16 +154,18 @@ impl List {
                 values(elements.range(range).flatten())?
             }
             (ListCommand::Get, [_]) if len == 0 => value(None),
-            (ListCommand::Get, [at]) => value(elements.get(find_index(len, at)?).map(|[element]| element)),
-            (ListCommand::Set, [at, element]) => {
+            (ListCommand::Get, [index]) => {
+                value(elements.get(find_index(len, index)?).map(|[element]| element))
+            }
+            (ListCommand::Set, [index, element]) => {
                 if len == 0 {
                     return Err(OperationError::NoSuchKey);
                 }
-                let at = find_index(len, at)?;
-                if at >= len {
+                let position = find_index(len, index)?;
+                if position >= len {
                     return Err(OperationError::IndexOutOfRange);
                 }
-                elements.splice(at..at + 1, [[&**element]]);
+                elements.splice(position..position + 1, [[&**element]]);
                 OperationReply::Done
             }
             (ListCommand::Remove, [number, element]) => {
@@ -177,8 +180,9 @@ impl List {
                 OperationReply::Done
             }
             (ListCommand::Insert, [place, pivot, element]) => insert(elements, place, pivot, element)?,
-            (ListCommand::Find, [element]) => match elements.iter().position(|[other]| *other == **element) {
-                Some(at) => count(at),
+            (ListCommand::Find, [element]) => match elements.iter().position(|[stored]| *stored == **element)
+            {
+                Some(position) => count(position),
                 None => value(None),
             },
             (
@@ -232,12 +236,12 @@ fn insert(
     if !is_after && !is_keyword(place, "before") {
         return Err(OperationError::Syntax);
     }
-    let Some(pivot_at) = elements.iter().position(|[stored]| stored == pivot) else {
+    let Some(pivot_position) = elements.iter().position(|[stored]| stored == pivot) else {
         return Ok(OperationReply::Integer(if elements.len() == 0 { 0 } else { -1 }));
     };
 
-    let at = if is_after { pivot_at + 1 } else { pivot_at };
-    elements.splice(at..at, [[element]]);
+    let position = if is_after { pivot_position + 1 } else { pivot_position };
+    elements.splice(position..position, [[element]]);
     Ok(count(elements.len()))
 }
 
@@ -249,17 +253,20 @@ fn find_index(len: usize, index: &[u8]) -> Result<usize, OperationError> {
     Ok(usize::try_from(index).unwrap_or(usize::MAX))
 }
 
-/// Removes up to `|limit|` equal elements, from the back if `limit` is negative. A limit of 0 removes all.
+/// Removes the first `limit` occurrences of `element`. A negative limit removes the last occurrences, and 0
+/// removes all. Returns the number of removed elements.
 fn remove(elements: &mut Records<1>, limit: i64, element: &[u8]) -> usize {
-    let number = if limit == 0 { u64::MAX } else { limit.unsigned_abs() };
-    let number = usize::try_from(number).unwrap_or(usize::MAX);
+    let max_removed = if limit == 0 { u64::MAX } else { limit.unsigned_abs() };
+    let max_removed = usize::try_from(max_removed).unwrap_or(usize::MAX);
 
-    let equal = elements.iter().enumerate().filter(|(_, [other])| *other == element).map(|(at, _)| at);
+    let occurrences =
+        elements.iter().enumerate().filter(|(_, [stored])| *stored == element).map(|(position, _)| position);
     let removed: Vec<_> = if limit < 0 {
-        let equal: Vec<_> = equal.collect();
-        equal.get(equal.len().saturating_sub(number)..).unwrap_or_default().into()
+        let all_positions: Vec<_> = occurrences.collect();
+        let first_removed = all_positions.len().saturating_sub(max_removed);
+        all_positions.get(first_removed..).unwrap_or_default().into()
     } else {
-        equal.take(number).collect()
+        occurrences.take(max_removed).collect()
     };
 
     elements.remove_all(&removed);

@@ -11,7 +11,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::ops::Range;
 
-/// Target size of a block, when records that exceed [`MAX_BLOCK_BYTES`] together are split into blocks.
+/// Target size of the new blocks when a run of records exceeds [`MAX_BLOCK_BYTES`] and has to be split.
 const BLOCK_BYTES: usize = MAX_BLOCK_BYTES / 2;
 /// Maximum size of a block with several records.
 const MAX_BLOCK_BYTES: usize = 2048;
@@ -68,14 +68,14 @@ impl<const PARTS: usize> Records<PARTS> {
 
     /// Encoded records, in blocks.
     pub(in crate::keyspace) fn blocks(&self) -> impl Iterator<Item = &[u8]> {
-        let mut next: Vec<_> = self.0.iter().collect();
+        let mut unvisited: Vec<_> = self.0.iter().collect();
         core::iter::from_fn(move || {
-            let mut node = next.pop()?;
+            let mut node = unvisited.pop()?;
             loop {
                 match &node.content {
                     Content::Block(block) => return Some(&**block),
                     Content::Pair(left, right) => {
-                        next.push(right);
+                        unvisited.push(right);
                         node = left;
                     }
                 }
@@ -96,8 +96,8 @@ impl<const PARTS: usize> Records<PARTS> {
         records
     }
 
-    pub(super) fn get(&self, at: usize) -> Option<Record<'_, PARTS>> {
-        self.range(at..at.saturating_add(1)).next()
+    pub(super) fn get(&self, position: usize) -> Option<Record<'_, PARTS>> {
+        self.range(position..position.saturating_add(1)).next()
     }
 
     pub(super) fn first(&self) -> Option<Record<'_, PARTS>> {
@@ -108,19 +108,20 @@ impl<const PARTS: usize> Records<PARTS> {
         self.get(self.len().checked_sub(1)?)
     }
 
-    /// The number of leading records for which `is_before` holds. It must not hold for any later record.
+    /// Binary search: returns the number of leading records for which `is_before` is true. `is_before` must
+    /// be false for all later records.
     pub(super) fn partition_point(&self, is_before: impl Fn(Record<'_, PARTS>) -> bool) -> usize {
         let Some(mut node) = self.0.as_deref() else { return 0 };
-        let mut before = 0;
+        let mut skipped_parts = 0;
         loop {
             match &node.content {
                 Content::Block(block) => {
                     let mut parts = Parts(block);
                     let records = core::iter::from_fn(|| parts.record());
-                    return before / PARTS + records.take_while(|record| is_before(*record)).count();
+                    return skipped_parts / PARTS + records.take_while(|record| is_before(*record)).count();
                 }
                 Content::Pair(left, right) if right.first().is_some_and(&is_before) => {
-                    before += left.parts;
+                    skipped_parts += left.parts;
                     node = right;
                 }
                 Content::Pair(left, _) => node = left,
@@ -128,7 +129,7 @@ impl<const PARTS: usize> Records<PARTS> {
         }
     }
 
-    /// Replaces the records at these positions by others.
+    /// Replaces the records at the positions in `range` with `records`.
     pub(super) fn splice<'r>(
         &mut self,
         range: Range<usize>,
@@ -158,19 +159,22 @@ impl<const PARTS: usize> Records<PARTS> {
         /// Copying this many records takes as long as removing one.
         const COPIES_PER_REMOVAL: usize = 256;
 
-        if positions.len() <= COPIES_PER_REMOVAL.max(self.len() / COPIES_PER_REMOVAL) {
-            for &at in positions.iter().rev() {
-                self.remove(at..at + 1);
+        // Beyond this number of removals, it is cheaper to rebuild the tree from the remaining records.
+        let max_single_removals = COPIES_PER_REMOVAL.max(self.len() / COPIES_PER_REMOVAL);
+        if positions.len() <= max_single_removals {
+            for &position in positions.iter().rev() {
+                self.remove(position..position + 1);
             }
         } else {
-            let mut next = positions.iter().copied().peekable();
-            let kept = self.iter().enumerate().filter(|(at, _)| next.next_if_eq(at).is_none());
-            *self = kept.map(|(_, record)| record).collect();
+            let mut to_remove = positions.iter().copied().peekable();
+            let remaining =
+                self.iter().enumerate().filter(|(position, _)| to_remove.next_if_eq(position).is_none());
+            *self = remaining.map(|(_, record)| record).collect();
         }
     }
 
-    /// Returns true if both have the same records. Takes logarithmic time if one is a copy of the other with
-    /// one change.
+    /// Returns true if `self` and `other` contain the same records. Takes logarithmic time if one sequence is
+    /// a copy of the other with a single change.
     pub(in crate::keyspace) fn is_same(&self, other: &Self) -> bool {
         match (&self.0, &other.0) {
             (Some(tree), Some(other)) => is_same(tree, other),
@@ -198,21 +202,21 @@ pub(in crate::keyspace) struct RecordIter<'r, const PARTS: usize> {
 }
 
 impl<'r, const PARTS: usize> RecordIter<'r, PARTS> {
-    /// Descends into `node`, and skips its first `skip` parts.
-    fn enter(&mut self, mut node: &'r Subtree, mut skip: usize) {
+    /// Descends into `node`, and skips its first `parts_to_skip` parts.
+    fn enter(&mut self, mut node: &'r Subtree, mut parts_to_skip: usize) {
         loop {
             match &node.content {
                 Content::Block(block) => {
                     self.block = Parts(block);
-                    self.block.advance(skip);
+                    self.block.advance(parts_to_skip);
                     return;
                 }
-                Content::Pair(left, right) if skip < left.parts => {
+                Content::Pair(left, right) if parts_to_skip < left.parts => {
                     self.next.push(right);
                     node = left;
                 }
                 Content::Pair(left, right) => {
-                    skip -= left.parts;
+                    parts_to_skip -= left.parts;
                     node = right;
                 }
             }
@@ -271,15 +275,16 @@ fn build<const PARTS: usize>(mut bytes: &[u8]) -> Option<Tree> {
     while !bytes.is_empty() {
         let target_bytes = if bytes.len() <= MAX_BLOCK_BYTES { bytes.len() } else { BLOCK_BYTES };
         let mut parts = Parts(bytes);
-        let mut count = 0;
+        let mut part_count = 0;
+        // Consume whole records until the block has the target size. `parts.0` holds the unread bytes.
         while bytes.len() - parts.0.len() < target_bytes {
             let Some(_) = parts.record::<PARTS>() else { break };
-            count += PARTS;
+            part_count += PARTS;
         }
-        assert!(count > 0, "the bytes are whole records");
+        assert!(part_count > 0, "the bytes are whole records");
 
         let (block, rest) = bytes.split_at(bytes.len() - parts.0.len());
-        let block = Subtree::block(block, count);
+        let block = Subtree::block(block, part_count);
         tree = Some(match tree {
             Some(tree) => join(&tree, &block),
             None => block,
@@ -301,7 +306,8 @@ fn splice<const PARTS: usize>(tree: &Tree, range: Range<usize>, records: &[u8]) 
             parts.advance(range.start);
             let (before, _) = block.split_at(block.len() - parts.0.len());
             parts.advance(range.len());
-            build::<PARTS>(&[before, records, parts.0].concat())
+            let after = parts.0;
+            build::<PARTS>(&[before, records, after].concat())
         }
         Content::Pair(left, right) => {
             let middle = left.parts;
@@ -323,7 +329,8 @@ fn splice<const PARTS: usize>(tree: &Tree, range: Range<usize>, records: &[u8]) 
     }
 }
 
-/// Concatenates two trees of any heights into a balanced tree.
+/// Concatenates two trees of any heights into a balanced tree. A small block at the seam is merged with the
+/// adjacent block, if both fit into one block.
 fn join(left: &Tree, right: &Tree) -> Tree {
     match (&left.content, &right.content) {
         (Content::Block(first), Content::Block(second))
@@ -360,6 +367,7 @@ fn balance(left: &Tree, right: &Tree) -> Tree {
     }
 }
 
+/// Returns true if two trees contain the same parts. Subtrees that both trees share are not visited.
 fn is_same(one: &Tree, other: &Tree) -> bool {
     if Arc::ptr_eq(one, other) {
         return true;

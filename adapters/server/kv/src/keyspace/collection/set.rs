@@ -12,11 +12,11 @@ use serde::{Deserialize, Serialize};
 /// A command on a set, with its arguments in the Redis protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SetCommand {
-    /// `member [member ...]`: adds members. Returns the number of new ones.
+    /// `member [member ...]`: adds members. Returns the number of new members.
     Add,
-    /// `member [member ...]`: removes members. Returns their number.
+    /// `member [member ...]`: removes members. Returns the number of removed members.
     Remove,
-    /// `member`: returns 1 if it is in the set.
+    /// `member`: returns 1 if the member is in the set.
     Contains,
     /// Returns the number of members.
     Length,
@@ -24,11 +24,11 @@ pub enum SetCommand {
     Members,
     /// `[count] seed`: removes and returns random members.
     Pop,
-    /// `cursor`: returns the next cursor, or 0 at the end, and some members.
+    /// `cursor`: returns the next cursor (0 at the end), and then one page of members.
     Scan,
 }
 
-/// The members of a set, in their order.
+/// The members of a set, sorted by their bytes.
 #[derive(Clone, Debug, Default)]
 pub(in crate::keyspace) struct Set(Records<1>);
 
@@ -107,24 +107,26 @@ fn remove(members: &mut Records<1>, mut positions: Vec<usize>) {
 
 /// Chooses `number` distinct positions below `len`. The same seed gives the same choice on all nodes.
 fn choose(mut len: usize, number: usize, seed: &[u8]) -> Result<Vec<usize>, OperationError> {
-    let mut state = parse_integer(seed)? as u64;
+    let mut random_state = parse_integer(seed)? as u64;
     if number.min(len) > REPLY_BYTES / REPLY_VALUE_BYTES {
         return Err(OperationError::ReplyTooLarge);
     }
 
-    // A sparse Fisher-Yates shuffle: the last position takes the place of each chosen one. `replaced` stores
-    // only the places whose content has changed.
+    // A Fisher-Yates shuffle of the array `0..len`: each chosen slot is refilled from the last slot, and the
+    // array shrinks by one. The array is not allocated. `replaced` stores only the slots that no longer
+    // contain their own index.
     let mut chosen = Vec::new();
     let mut replaced = BTreeMap::new();
     for _ in 0..number.min(len) {
         // Knuth's constants for a linear congruential generator.
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        let Some(at) = ((state >> 33) as usize).checked_rem(len) else { break };
-        chosen.push(replaced.get(&at).copied().unwrap_or(at));
+        random_state =
+            random_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        let Some(slot) = ((random_state >> 33) as usize).checked_rem(len) else { break };
+        chosen.push(replaced.get(&slot).copied().unwrap_or(slot));
 
         len -= 1;
-        let last = replaced.get(&len).copied().unwrap_or(len);
-        replaced.insert(at, last);
+        let last_slot_content = replaced.get(&len).copied().unwrap_or(len);
+        replaced.insert(slot, last_slot_content);
     }
     Ok(chosen)
 }

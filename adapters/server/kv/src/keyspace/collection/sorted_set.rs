@@ -19,34 +19,35 @@ pub enum SortedSetCommand {
     /// `[NX|XX] [GT|LT] [CH] [INCR] score member [score member ...]`: sets scores. Returns the number of new
     /// members. With `CH`, returns the number of new or changed members, and with `INCR` the new score.
     Add,
-    /// `increment member`: adds to a score, and returns it.
+    /// `increment member`: adds to the score of a member. Returns the new score.
     Increment,
-    /// `member [member ...]`: removes members. Returns their number.
+    /// `member [member ...]`: removes members. Returns the number of removed members.
     Remove,
     /// Returns the number of members.
     Length,
-    /// `member`: returns its score.
+    /// `member`: returns the score of the member.
     Score,
-    /// `member`: returns the number of members before it.
+    /// `member`: returns the position of the member in the order of scores.
     Rank,
-    /// Returns the members in a range, each before its score if that is requested.
+    /// Returns the members in a range, each followed by its score if `WITHSCORES` is given.
     Range,
     /// Returns the number of members in a range.
     Count,
-    /// Removes the members in a range. Returns their number.
+    /// Removes the members in a range. Returns the number of removed members.
     RemoveRange,
-    /// `[count]`: removes and returns the members with the lowest scores, each before its score.
+    /// `[count]`: removes and returns the members with the lowest scores, each followed by its score.
     PopMin,
-    /// `cursor`: returns the next cursor, or 0 at the end, and some members, each before its score.
+    /// `cursor`: returns the next cursor (0 at the end), and then one page of members, each followed by its
+    /// score.
     Scan,
 }
 
-/// The members of a sorted set, each with its score as a little-endian `f64`. The members are stored twice,
-/// once in each order.
+/// The members of a sorted set, each with its score as a little-endian `f64`. The members are stored twice:
+/// sorted by name, and sorted by score.
 #[derive(Clone, Debug, Default)]
 pub(in crate::keyspace) struct SortedSet {
     by_name: Records<2>,
-    /// By score, and those with equal scores by name.
+    /// Sorted by score. Members with equal scores are sorted by name.
     by_score: Records<2>,
 }
 
@@ -156,33 +157,33 @@ impl SortedSet {
         find(&self.by_name, member).map(|record| element(record).1)
     }
 
-    /// The number of elements before this one.
-    fn rank(&self, found: Element<'_>) -> usize {
-        self.by_score.partition_point(|record| is_before(element(record), found))
+    /// The number of elements that precede `target` in the order of scores.
+    fn rank(&self, target: Element<'_>) -> usize {
+        self.by_score.partition_point(|record| is_before(element(record), target))
     }
 
     fn insert(&mut self, member: &[u8], score: f64) {
         if let Some(old_score) = self.score(member) {
-            let at = self.rank((member, old_score));
-            self.by_score.remove(at..at + 1);
+            let old_rank = self.rank((member, old_score));
+            self.by_score.remove(old_rank..old_rank + 1);
         }
 
         let encoded = score.to_le_bytes();
         let record = [member, &encoded];
-        let at = self.rank((member, score));
-        self.by_score.splice(at..at, [record]);
+        let new_rank = self.rank((member, score));
+        self.by_score.splice(new_rank..new_rank, [record]);
         put(&mut self.by_name, record);
     }
 
-    /// Returns whether there was such a member.
+    /// Removes a member. Returns true if the member existed.
     fn remove(&mut self, member: &[u8]) -> bool {
         let Some(score) = self.score(member) else { return false };
-        let at = self.rank((member, score));
-        self.by_score.remove(at..at + 1);
+        let rank = self.rank((member, score));
+        self.by_score.remove(rank..rank + 1);
         remove_record(&mut self.by_name, member)
     }
 
-    /// Returns the number of members that existed.
+    /// Removes members. Returns how many of them existed.
     fn remove_members<'m>(&mut self, members: impl Iterator<Item = &'m [u8]>) -> usize {
         let mut removed = 0;
         for member in members {
@@ -198,15 +199,17 @@ impl SortedSet {
         /// Comparing this many members takes as long as removing one.
         const COMPARISONS_PER_REMOVAL: usize = 256;
 
-        let element_at = |at| self.by_score.get(at).map(element);
+        let element_at = |position| self.by_score.get(position).map(element);
         let Some(first) = element_at(range.start) else { return };
         let Some(last) = element_at(range.end.saturating_sub(1)) else { return };
 
-        if range.len() > COMPARISONS_PER_REMOVAL.max(self.by_name.len() / COMPARISONS_PER_REMOVAL) {
-            let is_kept = |record: &Record<'_, 2>| {
+        // Beyond this number of removals, it is cheaper to rebuild `by_name` from the remaining members.
+        let max_single_removals = COMPARISONS_PER_REMOVAL.max(self.by_name.len() / COMPARISONS_PER_REMOVAL);
+        if range.len() > max_single_removals {
+            let is_outside_range = |record: &Record<'_, 2>| {
                 is_before(element(*record), first) || is_before(last, element(*record))
             };
-            self.by_name = self.by_name.iter().filter(is_kept).collect();
+            self.by_name = self.by_name.iter().filter(is_outside_range).collect();
         } else {
             for [member, _] in self.by_score.range(range.clone()) {
                 remove_record(&mut self.by_name, member);
@@ -215,7 +218,7 @@ impl SortedSet {
         self.by_score.remove(range);
     }
 
-    /// Returns the number of removed elements.
+    /// Removes the elements that `options` selects. Returns the number of removed elements.
     fn remove_range(&mut self, options: &RangeOptions<'_>) -> Result<usize, OperationError> {
         Ok(match options.find(&self.by_score)? {
             Selection::Positions(range) => {
@@ -231,6 +234,7 @@ impl SortedSet {
         })
     }
 
+    /// Executes `ZADD`. `arguments` are pairs of a score and a member.
     fn add(&mut self, options: AddOptions, arguments: &[Blob]) -> Result<OperationReply, OperationError> {
         let (pairs @ [_, ..], []) = arguments.as_chunks() else { return Err(OperationError::Syntax) };
         if options.is_contradictory() || (options.increments && pairs.len() > 1) {
@@ -239,32 +243,32 @@ impl SortedSet {
 
         let mut added = 0;
         let mut changed = 0;
-        let mut result = None;
+        let mut last_score = None;
         for [score, member] in pairs {
-            let present = self.score(member);
+            let old_score = self.score(member);
             let mut score = parse_float(score)?;
             if options.increments {
-                score += present.unwrap_or_default();
+                score += old_score.unwrap_or_default();
             }
             if score.is_nan() {
                 return Err(OperationError::NotAFloat);
             }
-            if !options.allow(present, score) {
+            if !options.allow(old_score, score) {
                 continue;
             }
 
             self.insert(member, score);
-            if present.is_none() {
+            if old_score.is_none() {
                 added += 1;
             }
-            if present != Some(score) {
+            if old_score != Some(score) {
                 changed += 1;
             }
-            result = Some(format_float(score));
+            last_score = Some(format_float(score));
         }
 
         Ok(match options {
-            AddOptions { increments: true, .. } => OperationReply::Value(result),
+            AddOptions { increments: true, .. } => OperationReply::Value(last_score),
             AddOptions { counts_changes: true, .. } => count(changed),
             AddOptions { .. } => count(added),
         })
@@ -279,6 +283,7 @@ fn elements(by_score: &Records<2>, range: Range<usize>) -> Result<Vec<Element<'_
     Ok(by_score.range(range).map(element).collect())
 }
 
+/// A reply in which each member is followed by its score. Fails if the members are too large for a reply.
 fn with_scores(elements: &[Element<'_>]) -> Result<OperationReply, OperationError> {
     if elements.iter().map(|(member, _)| member.len()).sum::<usize>() > REPLY_BYTES {
         return Err(OperationError::ReplyTooLarge);
@@ -325,12 +330,15 @@ impl AddOptions {
         (self.if_absent && has_other_condition) || (self.if_greater && self.if_less)
     }
 
-    /// Returns true if a member whose score is `present` may be given `score`.
-    fn allow(self, present: Option<f64>, score: f64) -> bool {
-        match present {
+    /// Returns true if the conditions allow setting the score of a member to `score`. `old_score` is `None`
+    /// for a new member.
+    fn allow(self, old_score: Option<f64>, score: f64) -> bool {
+        match old_score {
             None => !self.if_present,
-            Some(present) => {
-                !self.if_absent && (!self.if_greater || score > present) && (!self.if_less || score < present)
+            Some(old_score) => {
+                let satisfies_gt = !self.if_greater || score > old_score;
+                let satisfies_lt = !self.if_less || score < old_score;
+                !self.if_absent && satisfies_gt && satisfies_lt
             }
         }
     }
@@ -420,9 +428,12 @@ impl<'a> RangeOptions<'a> {
         }
     }
 
+    /// Locates the requested range by binary search, and returns its positions. A range of names is
+    /// contiguous only if all scores are equal. If the scores differ, returns the bounds on the names
+    /// instead.
     fn find(&self, by_score: &Records<2>) -> Result<Selection<'a>, OperationError> {
         let (low, high) = if self.is_reversed { (self.last, self.first) } else { (self.first, self.last) };
-        let found = match self.by {
+        let matching = match self.by {
             Order::Rank => 0..by_score.len(),
             Order::Score => {
                 let low = parse_score_bound(low)?;
@@ -451,15 +462,17 @@ impl<'a> RangeOptions<'a> {
             }
         };
 
-        let range = self.window(found.len())?;
+        let window = self.window(matching.len())?;
+        // In a reversed range, the offsets of the window count backwards from the last matching element.
         Ok(Selection::Positions(if self.is_reversed {
-            found.end - range.end..found.end - range.start
+            matching.end - window.end..matching.end - window.start
         } else {
-            found.start + range.start..found.start + range.end
+            matching.start + window.start..matching.start + window.end
         }))
     }
 
-    /// Applies the ranks or the `LIMIT` to `len` matching elements. Positions count in the requested order.
+    /// Returns the offsets, among `len` matching elements, that the rank bounds or the `LIMIT` option select.
+    /// With `REV`, offset 0 is the last matching element. A negative `LIMIT` offset selects nothing.
     fn window(&self, len: usize) -> Result<Range<usize>, OperationError> {
         Ok(match (self.by, self.limit) {
             (Order::Rank, _) => positions(parse_integer(self.first)?, parse_integer(self.last)?, len),
@@ -482,7 +495,7 @@ enum Selection<'a> {
     Names((Bound<&'a [u8]>, Bound<&'a [u8]>)),
 }
 
-/// `(` excludes a score.
+/// Parses a bound on scores. The prefix `(` makes the bound exclusive.
 fn parse_score_bound(text: &[u8]) -> Result<Bound<f64>, OperationError> {
     match text {
         [b'(', score @ ..] => parse_float(score).map(Bound::Excluded),
@@ -494,7 +507,8 @@ fn is_between(bounds: (Bound<&[u8]>, Bound<&[u8]>), name: &[u8]) -> bool {
     RangeBounds::<[u8]>::contains(&bounds, name)
 }
 
-/// `[` includes a name, `(` excludes it, and `-` and `+` stand for the ends.
+/// Parses a bound on names. The prefix `[` makes the bound inclusive, and `(` exclusive. `-` and `+` are
+/// unbounded.
 fn parse_name_bound(text: &[u8]) -> Result<Bound<&[u8]>, OperationError> {
     match text {
         [b'[', name @ ..] => Ok(Bound::Included(name)),

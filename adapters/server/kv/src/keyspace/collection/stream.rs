@@ -29,9 +29,9 @@ pub enum StreamCommand {
     Range,
     /// `last first [COUNT count]`: returns entries, the latest first.
     ReverseRange,
-    /// `id [id ...]`: deletes entries. Returns their number.
+    /// `id [id ...]`: deletes entries. Returns the number of deleted entries.
     Delete,
-    /// A limit: removes the oldest entries. Returns their number.
+    /// `limit`: removes the oldest entries beyond the limit. Returns the number of removed entries.
     Trim,
     /// `id|$ count`: returns the entries after this ID. A count of 0 means no maximum.
     ReadAfter,
@@ -44,7 +44,8 @@ type EntryId = (u64, u64);
 
 #[derive(Clone, Debug, Default)]
 pub(in crate::keyspace) struct Stream {
-    /// The ID of the last entry that was ever added, as a part. Empty if the stream does not exist.
+    /// The ID of the last entry that was ever added, with a length prefix. Empty if the stream does not
+    /// exist.
     head: Blob,
     entries: Entries,
 }
@@ -60,7 +61,7 @@ impl Stream {
         decode_id(Parts(&self.head).next()?)
     }
 
-    /// The part before the entries.
+    /// The bytes that precede the entries in the encoded stream. They contain the last ID.
     pub(in crate::keyspace) fn head(&self) -> &[u8] {
         &self.head
     }
@@ -126,6 +127,7 @@ impl Stream {
         })
     }
 
+    /// Executes `XADD`. `now` is the time in milliseconds, from which an automatic ID is generated.
     fn add(&mut self, mut arguments: &[Blob], now: &Blob) -> Result<OperationReply, OperationError> {
         if let [option, rest @ ..] = arguments
             && is_keyword(option, "nomkstream")
@@ -151,19 +153,22 @@ impl Stream {
         Ok(value(Some(&format_id(id))))
     }
 
-    /// The ID of a new entry. Fails unless that ID is higher than the last one.
+    /// Parses the ID of a new entry, and generates the parts that are given as `*`. Fails unless the ID is
+    /// higher than the last ID of the stream.
     fn next_id(&self, text: &[u8], now: &[u8]) -> Result<EntryId, OperationError> {
-        let last = self.last().unwrap_or_default();
-        let next_at =
-            |millis| if millis == last.0 { (millis, last.1.saturating_add(1)) } else { (millis, 0) };
+        let (last_millis, last_sequence) = self.last().unwrap_or_default();
+        let next_at = |millis| {
+            if millis == last_millis { (millis, last_sequence.saturating_add(1)) } else { (millis, 0) }
+        };
         let id = match text {
-            b"*" => next_at(parse_number(now)?.max(last.0)),
+            b"*" => next_at(parse_number(now)?.max(last_millis)),
             [millis @ .., b'-', b'*'] => next_at(parse_number(millis)?),
             id => parse_id(id, 0)?,
         };
-        if id > last { Ok(id) } else { Err(OperationError::IdTooLow) }
+        if id > (last_millis, last_sequence) { Ok(id) } else { Err(OperationError::IdTooLow) }
     }
 
+    /// Executes `XRANGE` or `XREVRANGE`. A bound without a sequence number includes its whole millisecond.
     fn range(
         &self,
         (first, last): (&[u8], &[u8]),
@@ -202,7 +207,7 @@ impl Stream {
         Ok(OperationReply::Values(parts.into_iter().flatten().collect()))
     }
 
-    /// Returns as many entries as fit into a reply.
+    /// Returns the entries after `id`: at most `limit`, and only as many as fit into a reply.
     fn read_after(&self, id: &[u8], limit: usize) -> Result<OperationReply, OperationError> {
         // `$` stands for the last ID, so the reply is empty.
         let after = if *id == *b"$" { self.last().unwrap_or_default() } else { parse_id(id, 0)? };
@@ -221,15 +226,15 @@ impl Stream {
         Ok(OperationReply::Values(values))
     }
 
-    /// Removes the oldest entries. Returns their number.
+    /// Removes the oldest entries until the stream is within `limit`. Returns the number of removed entries.
     fn trim(&mut self, limit: Limit) -> usize {
         let len = self.entries.len();
-        let kept = match limit {
+        let retained_len = match limit {
             Limit::Length(length) => length.min(len),
             Limit::Id(lowest) => len - self.entries.position(lowest),
         };
 
-        self.entries.remove_first(len - kept);
+        self.entries.remove_first(len - retained_len);
         // While the stream is still too large, remove the oldest eighth of its entries.
         while self.entries.bytes() > TRIMMED_BYTES {
             self.entries.remove_first(self.entries.len().div_ceil(8));
@@ -291,20 +296,21 @@ fn parse_number(text: &[u8]) -> Result<u64, OperationError> {
     number.and_then(|text| text.parse().ok()).ok_or(OperationError::Syntax)
 }
 
-/// Parses an ID. `default` is used if the sequence number is missing.
-fn parse_id(text: &[u8], default: u64) -> Result<EntryId, OperationError> {
+/// Parses an ID. `default_sequence` is used if the sequence number is missing.
+fn parse_id(text: &[u8], default_sequence: u64) -> Result<EntryId, OperationError> {
     let mut numbers = text.splitn(2, |byte| *byte == b'-');
     let millis = parse_number(numbers.next().unwrap_or_default())?;
-    Ok((millis, numbers.next().map_or(Ok(default), parse_number)?))
+    Ok((millis, numbers.next().map_or(Ok(default_sequence), parse_number)?))
 }
 
-/// `(` excludes an ID, and `-` and `+` stand for the ends.
-fn parse_bound(text: &[u8], default: u64) -> Result<Bound<EntryId>, OperationError> {
+/// Parses a bound on IDs. The prefix `(` makes the bound exclusive. `-` is the lowest ID, and `+` the
+/// highest.
+fn parse_bound(text: &[u8], default_sequence: u64) -> Result<Bound<EntryId>, OperationError> {
     match text {
         b"-" => Ok(Bound::Included((0, 0))),
         b"+" => Ok(Bound::Included((u64::MAX, u64::MAX))),
-        [b'(', id @ ..] => parse_id(id, default).map(Bound::Excluded),
-        id => parse_id(id, default).map(Bound::Included),
+        [b'(', id @ ..] => parse_id(id, default_sequence).map(Bound::Excluded),
+        id => parse_id(id, default_sequence).map(Bound::Included),
     }
 }
 

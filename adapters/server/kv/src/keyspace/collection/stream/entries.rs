@@ -17,6 +17,8 @@ fn entry([id, fields]: Record<'_, 2>) -> Entry<'_> {
 }
 
 impl Entries {
+    /// Returns `None` unless each entry has an ID of the right length, and fields that consist of complete
+    /// parts.
     pub(super) fn decode(encoded: &[u8]) -> Option<Self> {
         let is_valid = |[id, fields]: Record<'_, 2>| {
             let mut parts = Parts(fields);
@@ -47,7 +49,7 @@ impl Entries {
         self.0.partition_point(|record| entry(record).0 < id)
     }
 
-    /// The positions of the entries with these IDs.
+    /// The positions of the entries whose IDs lie between the two bounds.
     pub(super) fn find_range(&self, (first, last): (Bound<EntryId>, Bound<EntryId>)) -> Range<usize> {
         let position_after = |id| self.0.partition_point(|record| entry(record).0 <= id);
 
@@ -72,7 +74,7 @@ impl Entries {
         self.0.splice(self.len()..self.len(), [[&encode_id(id)[..], &encoded]]);
     }
 
-    /// Returns whether there was such an entry.
+    /// Removes the entry with this ID. Returns true if the entry existed.
     pub(super) fn remove(&mut self, id: EntryId) -> bool {
         let range = self.find_range((Bound::Included(id), Bound::Included(id)));
         let is_found = !range.is_empty();
