@@ -1,9 +1,9 @@
 //! The shares of tenants in the tables that all users have in common.
 //!
-//! A tenant gets at most a quarter of a table. The last eighth is reserved for administrators. In the rest, a
-//! tenant must leave as much space free as it uses, so that the next tenant still finds space (Choudhury and
-//! Hahne, *Dynamic queue length thresholds*, 1998). This rule matters only in a table that is more than five
-//! eighths full.
+//! A tenant may use at most a quarter of a table. The last eighth of the table is reserved for
+//! administrators. In the other seven eighths, a tenant must leave as much space free as it uses, so that the
+//! next tenant still finds space (Choudhury and Hahne, *Dynamic queue length thresholds*, 1998). The rule
+//! about free space matters only in a table that is more than five eighths full.
 
 use alloc::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
@@ -31,14 +31,16 @@ pub const fn share(capacity: u64) -> u64 {
     capacity / 4
 }
 
-/// Returns true if a tenant may add `added` to a table. The tenant already uses `own`, and all users together
-/// use `total`.
-pub(crate) const fn is_within_share(added: u64, own: u64, total: u64, capacity: u64) -> bool {
-    let own = own + added;
-    let total = total + added;
+/// Returns true if a tenant may add `added` units to a table. The tenant already uses `tenant_usage`, and all
+/// users together use `total_usage`. Afterwards, the tenant must be within its share, and must leave as much
+/// space free for other tenants as it uses itself.
+pub(crate) const fn is_within_share(added: u64, tenant_usage: u64, total_usage: u64, capacity: u64) -> bool {
+    let new_tenant_usage = tenant_usage + added;
+    let new_total_usage = total_usage + added;
     let capacity_for_tenants = capacity - capacity / 8;
 
-    added == 0 || (own <= share(capacity) && total + own <= capacity_for_tenants)
+    added == 0
+        || (new_tenant_usage <= share(capacity) && new_total_usage + new_tenant_usage <= capacity_for_tenants)
 }
 
 /// How much of a table each tenant uses. Snapshots omit the usage, because it is recomputed from the entries.
@@ -65,7 +67,7 @@ impl Usage {
 
     pub(crate) fn subtract(&mut self, account: Account, amount: u64) {
         match self.0.get_mut(&account) {
-            Some(own) if *own > amount => *own -= amount,
+            Some(usage) if *usage > amount => *usage -= amount,
             Some(_) | None => {
                 self.0.remove(&account);
             }

@@ -11,7 +11,8 @@ use quorate::codec::{BufferFull, Sink};
 /// Number of log entries between two digests.
 pub const INTERVAL: u64 = 4096;
 
-/// Increases when the digest of the same state changes.
+/// Version of the digest algorithm. It is increased whenever a release computes a different digest for the
+/// same state.
 pub const VERSION: u8 = 2;
 
 /// The digest of a part of the state before an entry.
@@ -37,10 +38,11 @@ impl Digester {
     }
 
     pub(crate) fn bytes(self, bytes: &[u8]) -> Self {
-        let (words, rest) = bytes.as_chunks();
+        let (words, tail) = bytes.as_chunks();
         let digester = words.iter().fold(self, |digester, word| digester.number(u64::from_le_bytes(*word)));
-        let rest = rest.iter().fold(1, |number, byte| number << 8 | u64::from(*byte));
-        digester.number(rest)
+        // The leading 1 distinguishes tails that differ only in their number of leading zero bytes.
+        let last_word = tail.iter().fold(1, |number, byte| number << 8 | u64::from(*byte));
+        digester.number(last_word)
     }
 
     pub(crate) const fn digest(self) -> u64 {

@@ -1,8 +1,8 @@
 //! A keyspace: keys with values, expiry, revisions and fencing tokens.
 //!
-//! Replicas that applied the same entries hold the same keys. A key with a deadline does not exist for any
-//! entry at or after the deadline. The fencing token of a key is the index of the entry that created it, so
-//! each creation gets a higher one.
+//! Replicas that applied the same entries hold the same keys. A key with a deadline is absent for every log
+//! entry whose time is at or after the deadline. The fencing token of a key is the index of the entry that
+//! created the key, so each creation yields a higher token.
 //!
 //! The keyspace participates in transactions across groups by preparing a [`WriteSet`], and then committing
 //! or aborting it. Like any [`Application`], the keyspace assumes that entries arrive in order, each after a
@@ -150,8 +150,8 @@ impl<const BYTES: u64> Application for Keyspace<BYTES> {
 }
 
 impl<const BYTES: u64> Keyspace<BYTES> {
-    /// Like [`query`](Application::query), for a read that may be stale. A key that an undecided transaction
-    /// locks has the value that it had before that transaction.
+    /// Like [`query`](Application::query), for a read that may be stale. If an undecided transaction locks a
+    /// key, the read returns the value from before that transaction.
     pub fn query_committed(&self, now: Timestamp, query: &Query) -> OperationReply {
         match query.check_limits() {
             Ok(()) => query_within_limits(&self.store, now, query),
@@ -163,20 +163,22 @@ impl<const BYTES: u64> Keyspace<BYTES> {
     /// Returns no replies if even the first reply is too large.
     pub(crate) fn query_batch(&self, now: Timestamp, queries: &[Query]) -> Vec<OperationReply> {
         let mut replies = Vec::with_capacity(queries.len());
-        let mut searched = 0;
-        let mut copied = 0;
+        let mut total_searched_bytes = 0;
+        let mut copied_bytes = 0;
 
         for query in queries {
-            searched += searched_bytes(&self.store, query);
-            if searched > BATCH_SEARCHED_BYTES && !replies.is_empty() {
+            total_searched_bytes += searched_bytes(&self.store, query);
+            if total_searched_bytes > BATCH_SEARCHED_BYTES && !replies.is_empty() {
                 break;
             }
 
             let reply = self.query(now, query);
             if !query.shares_values() {
-                copied += memory_bytes(&reply);
+                copied_bytes += memory_bytes(&reply);
             }
-            if copied > BATCH_REPLY_BYTES || reply == OperationReply::Error(OperationError::ReplyTooLarge) {
+            if copied_bytes > BATCH_REPLY_BYTES
+                || reply == OperationReply::Error(OperationError::ReplyTooLarge)
+            {
                 break;
             }
 
@@ -191,7 +193,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         KeyspaceCopy { values: self.store.values().clone(), now }
     }
 
-    /// The earliest deadline that is a time of day, in milliseconds since 1970.
+    /// The earliest of the deadlines that clients have given as Unix times, in milliseconds since 1970.
     #[must_use]
     pub fn first_time_of_day(&self) -> Option<u64> {
         self.store.first_time_of_day()
@@ -202,16 +204,16 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         self.store.get(key).is_some() || self.prepared.puts(key)
     }
 
-    /// The locks that have a deadline, among the first `max_keys` keys. Each comes with its fencing token and
-    /// its deadline.
+    /// Lists the keys that serve as locks with a lease: keys that have both a fencing token and a deadline.
+    /// Examines only the first `max_keys` keys, and yields each lock as its key, token and deadline.
     pub fn leases(&self, max_keys: usize) -> impl Iterator<Item = (&Blob, quorate::Index, Timestamp)> {
         let first_keys = self.store.values().iter().take(max_keys);
         let locks = first_keys.filter(|(key, stored)| stored.is_fenced() && self.store.get(key).is_some());
         locks.filter_map(|(key, stored)| Some((key, stored.created, stored.deadline?.time)))
     }
 
-    /// Like [`apply`](Application::apply), but bills `account`, and creates no key for which `is_held` is
-    /// true.
+    /// Like [`apply`](Application::apply), but bills the written keys to `account`. `is_held` returns true
+    /// for the name of a lock that a session holds; no key with such a name is created.
     pub(crate) fn apply_beside(
         &mut self,
         now: EntryMeta,
@@ -228,8 +230,8 @@ impl<const BYTES: u64> Keyspace<BYTES> {
             command.keys(&mut |key, mode| self.assert_unlocked(key, mode));
         }
 
-        // A prepared transaction must be able to commit. If commands used the space that it has reserved, the
-        // commit would push the keyspace beyond its limit.
+        // A prepared transaction must be able to commit. If commands used the space that is reserved for the
+        // transaction, its commit would push the keyspace beyond the size limit.
         // Rule keyspace.reserved: Commands leave the space that prepared transactions have reserved.
         let limit_bytes = BYTES - self.prepared.reserved_bytes();
         let reply = match command {
@@ -277,6 +279,8 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         reply
     }
 
+    /// Executes a transaction in a write buffer, and then applies the buffered writes. Changes nothing if a
+    /// watched key has changed, or if a write exceeds a limit.
     fn apply_transaction(
         &mut self,
         now: EntryMeta,
@@ -331,6 +335,8 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         }
     }
 
+    /// Queues the notification for a write that publishes a message, or that may add elements for which
+    /// blocked clients wait.
     fn notify(&mut self, write: &WriteOperation) {
         let notification = match write {
             WriteOperation::Publish(message) => Notification::Published(message.clone()),
@@ -366,9 +372,9 @@ impl<const BYTES: u64> Keyspace<BYTES> {
 /// The replies of a transaction that count towards [`REPLY_BYTES`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReplyLimit {
-    /// Every reply counts. This suits a transaction that aborts if a reply is refused.
+    /// Every reply counts towards the limit. Used for a transaction that aborts if a reply is too large.
     All,
-    /// A write that returns what it has removed, such as a pop, is exempt.
+    /// A reply that contains removed values, such as the reply to a pop, does not count towards the limit.
     ExceptRemoved,
 }
 
@@ -393,9 +399,9 @@ impl<I: StoreView> Executor<'_, I> {
             let rebuilt_bytes = self.rebuilt_bytes(operation);
             total_searched_bytes += searched_bytes;
 
-            // A rate limiter removes its old entries and then adds one. The removal may use up the budget, so
-            // operations that search nothing still run. If they did not, the transaction of the rate limiter
-            // would always fail.
+            // Operations that search nothing still run after the search budget is used up. For example, a
+            // rate limiter removes its old entries, which may use up the budget, and then adds a new entry.
+            // If the addition were refused, that transaction would always fail.
             let searches_too_much = total_searched_bytes > max_bytes && searched_bytes + rebuilt_bytes > 0;
             let is_refused = searches_too_much || total_removed_bytes > max_bytes;
             let reply = match operation {
@@ -408,7 +414,8 @@ impl<I: StoreView> Executor<'_, I> {
                 Operation::Query(query) => execute_query(self.store, now.time, query),
             };
             if let Operation::Write(WriteOperation::Collection { command, .. }) = operation {
-                // Many removals are replaced by one rebuild, which takes as long as two searches.
+                // Charge for the removed elements, but at most for a rebuild: a command that removes many
+                // elements rebuilds the collection instead. A rebuild takes as long as two searches.
                 let rebuild_cost = 2 * rebuilt_bytes;
                 total_searched_bytes += collection::removal_bytes(*command, &reply).min(rebuild_cost);
             }
@@ -464,8 +471,9 @@ fn searched_bytes(store: &impl StoreView, query: &Query) -> usize {
     store.get(key).map_or(0, |item| collection::searched_bytes(*command, arguments, &item.value))
 }
 
-/// The error of a write that a limit or a session's lock has refused. Unlike an error such as a wrong type,
-/// this error fails the whole transaction, because the client could not foresee it.
+/// Returns the error in `reply` if the operation is a write that exceeded a limit, or that would create a key
+/// whose name a session has locked. Such an error fails the whole transaction, because the client could not
+/// foresee it. Other errors, such as a wrong type, fail only their operation.
 const fn exceeded_limit(operation: &Operation, reply: &OperationReply) -> Option<OperationError> {
     use OperationError::{CollectionTooLarge, Full, HeldBySession, TooMuchWork, ValueTooLong};
     match (operation, reply) {
@@ -479,7 +487,7 @@ const fn exceeded_limit(operation: &Operation, reply: &OperationReply) -> Option
     }
 }
 
-/// Returns true for a write that returns what it has removed.
+/// Returns true if the reply to a write contains values that the write has removed or overwritten.
 fn returns_removed(write: &WriteOperation, reply: &OperationReply) -> bool {
     match write {
         WriteOperation::Set { return_previous, .. } => *return_previous && is_condition_met(write, reply),
@@ -497,7 +505,7 @@ fn returns_removed(write: &WriteOperation, reply: &OperationReply) -> bool {
 fn query_within_limits(store: &impl StoreView, now: Timestamp, query: &Query) -> OperationReply {
     let reply = execute_query(store, now, query);
     match reply {
-        // An item shares its value with the keyspace, so it takes no memory.
+        // An `Item` shares its value with the keyspace, so the reply needs no additional memory.
         OperationReply::Item(_) => reply,
         reply => {
             let mut remaining_bytes = REPLY_BYTES;
@@ -514,6 +522,7 @@ impl Query {
     }
 }
 
+/// Executes a query on a store. The caller limits the size of the reply.
 fn execute_query(store: &impl StoreView, now: Timestamp, query: &Query) -> OperationReply {
     let get = |key: &Blob| store.get(key);
     let remaining = |item: Option<&StoredValue>| item.map_or(Remaining::Absent, |item| item.remaining(now));
@@ -562,12 +571,12 @@ fn execute_query(store: &impl StoreView, now: Timestamp, query: &Query) -> Opera
     }
 }
 
-/// Subtracts the size of the values from `remaining_bytes`, or replaces the reply by
-/// [`OperationError::ReplyTooLarge`] if they do not fit.
+/// Returns the reply, and subtracts the size of its values from `remaining_bytes`. Returns
+/// [`OperationError::ReplyTooLarge`] instead if the values exceed `remaining_bytes`.
 fn cap_reply_bytes(reply: OperationReply, remaining_bytes: &mut usize) -> OperationReply {
     match remaining_bytes.checked_sub(reply_bytes(&reply)) {
-        Some(left) => {
-            *remaining_bytes = left;
+        Some(bytes_after_reply) => {
+            *remaining_bytes = bytes_after_reply;
             reply
         }
         None => OperationReply::Error(OperationError::ReplyTooLarge),
@@ -580,7 +589,7 @@ fn memory_bytes(reply: &OperationReply) -> usize {
     let elements = match reply {
         OperationReply::Values(values) => values.len(),
         OperationReply::Keys { keys, .. } => keys.len(),
-        // An item shares its value with the keyspace, so it takes no memory.
+        // An `Item` shares its value with the keyspace, so the reply needs no additional memory.
         OperationReply::Item(_) => return 0,
         OperationReply::Value(_)
         | OperationReply::NoValues
@@ -597,7 +606,7 @@ fn memory_bytes(reply: &OperationReply) -> usize {
     reply_bytes(reply) + elements * ELEMENT_BYTES
 }
 
-/// Size of the values in a reply.
+/// Size of the values in a reply. Each value of a list counts as at least `REPLY_VALUE_BYTES`.
 fn reply_bytes(reply: &OperationReply) -> usize {
     let sum = |values: &mut dyn Iterator<Item = &Blob>| -> usize {
         values.map(|value| value.len().max(REPLY_VALUE_BYTES)).sum()

@@ -1,10 +1,11 @@
 //! Lock sessions that span groups.
 //!
 //! Each group has a lock table of its own, and only a session of that table can hold its locks. A client's
-//! session is therefore a session in one *primary* group, and a *subsession* in each other group where the
-//! client has acquired a lock. A renewal renews them all. If one of them has expired, the whole session has
-//! expired: every renewal fails, and the other subsessions expire when the client stops renewing them. They
-//! are not closed, because closing would waive the delays of their locks.
+//! session therefore consists of a session in one *primary* group, and a *subsession* in each other group
+//! where the client has acquired a lock. A renewal renews the primary session and all subsessions. If any of
+//! them has expired, the whole session has expired: every renewal fails, and the other subsessions expire
+//! when the client stops renewing them. The other subsessions are not closed, because closing would free
+//! their locks at once, without the lock delay.
 //!
 //! The client's session number is the primary session's ID times the number of groups, plus the number of the
 //! primary group. The frontend adds the [offset of the cluster](crate::numbering).
@@ -17,14 +18,15 @@
 //! 3. It is *registered* with this ID. If several are registered for one group, the first one counts.
 //! 4. It acquires locks.
 //!
-//! A renewal that was sent before the announcement is older than the subsession's own lease. So no subsession
-//! expires while the client renews the session in time.
+//! A renewal can miss a subsession only if the renewal was sent before the announcement. The lease of the
+//! subsession then starts later than the lease of that renewal. So no subsession expires while the client
+//! renews the session in time.
 //!
 //! An acquire that is in progress while its session is closed can keep the lock for one more lease.
 //!
-//! Operations are async functions over [`LockGroups`]. As state machines they would be longer, since most
-//! steps depend on the reply to the step before, and some send several commands at once. They need no
-//! runtime: the server awaits them, and the simulator polls them whenever a reply arrives.
+//! Operations are async functions over [`LockGroups`]. Explicit state machines would be longer, since most
+//! steps depend on the reply to the step before, and some steps send several commands at once. The functions
+//! need no runtime: the server awaits them, and the simulator polls them whenever a reply arrives.
 
 use crate::service::LockCommand as Command;
 use alloc::boxed::Box;
@@ -45,7 +47,7 @@ const MAX_CACHED_SUBSESSIONS: usize = 65_536;
 const MAX_ROUNDS: usize = 3;
 /// Prefix of the reserved lock names that register subsessions.
 const REGISTRATION_PREFIX: &[u8] = b"\0quorate:branch:";
-/// Set in the client numbers of subsessions; numbers chosen by clients have 63 bits.
+/// Bit that is set in the client number of a subsession. The numbers that clients choose have only 63 bits.
 const SUBSESSION_CLIENT_BIT: u64 = 1 << 63;
 /// Placeholder ID of a subsession that is announced but not registered. No session has this ID.
 const ANNOUNCED: SessionId = SessionId::new(0);
@@ -72,8 +74,8 @@ pub trait LockGroups {
     fn cache<T>(&self, access: impl FnOnce(&mut SubsessionCache) -> T) -> T;
 }
 
-/// The subsessions that a node has used. Entries never become wrong, since a session has at most one
-/// subsession in a group.
+/// Cache of the IDs of the subsessions that a node has used. Entries never become stale, since a session has
+/// at most one subsession in a group.
 #[derive(Debug, Default)]
 pub struct SubsessionCache {
     cached: BTreeMap<(Session, GroupId), SessionId>,
@@ -87,6 +89,7 @@ impl SubsessionCache {
         self.cached.insert((session, group), subsession);
     }
 
+    /// Removes all cached subsessions of a session, and returns them with their groups.
     fn remove(&mut self, session: Session) -> Vec<(GroupId, SessionId)> {
         let all = (session, GroupId::new(0))..=(session, GroupId::new(u64::MAX));
         let removed: Vec<_> = self.cached.range(all).map(|((_, group), id)| (*group, *id)).collect();
@@ -124,8 +127,8 @@ pub const fn is_subsession(client: u64) -> bool {
     client & SUBSESSION_CLIENT_BIT != 0
 }
 
-/// Makes a request for a lock part of an attempt, which [`LockSessions::abandon`] can undo. Other commands
-/// stay as they are.
+/// Tags an acquire command with an attempt, so that [`LockSessions::abandon`] can undo the command. Other
+/// commands are returned unchanged.
 #[must_use]
 pub fn with_attempt(command: Command, attempt: Attempt) -> Command {
     let (mut options, session, name, wait) = match command {
@@ -137,8 +140,9 @@ pub fn with_attempt(command: Command, attempt: Attempt) -> Command {
     Command::AcquireWith { options, session, name, wait }
 }
 
-/// The number by which a client knows `session`, which is a primary session or a subsession in `group`. The
-/// cluster has `count` groups. `client` is the number with which `session` was opened.
+/// Converts the ID of a primary session or subsession in `group` to the session number that the client uses.
+/// The cluster has `count` groups. `client` is the client number with which `session` was opened. The client
+/// number of a subsession contains the session number.
 #[must_use]
 pub const fn client_session((group, count): (GroupId, u64), session: SessionId, client: u64) -> SessionId {
     if count == 1 {
@@ -162,8 +166,8 @@ impl<G: LockGroups> LockSessions<G> {
         Self { groups }
     }
 
-    /// Executes a command of a client. Its session, and the one in the reply, may span groups. An acquire
-    /// completes when its wait ends, and never returns [`Reply::Queued`].
+    /// Executes a command of a client. The session IDs in the command and in the reply denote sessions that
+    /// may span groups. An acquire completes when its wait ends, and never returns [`Reply::Queued`].
     ///
     /// # Errors
     /// A group did not reply. The command may have taken partial effect, and can be retried.
@@ -241,8 +245,8 @@ impl<G: LockGroups> LockSessions<G> {
         Ok(Err(Reply::Held))
     }
 
-    /// Undoes an attempt to acquire these locks, whose tokens the client will not get. This is safe however
-    /// late it happens.
+    /// Undoes an attempt to acquire these locks, when the client will not receive their tokens. The call is
+    /// safe no matter how late it takes effect.
     pub async fn abandon(&self, session: SessionId, names: &[Name], attempt: u64) -> Result<(), G::Error> {
         let abandon = |name: &Name| {
             let command = Command::Abandon { session, name: name.clone(), attempt };
@@ -299,16 +303,19 @@ impl<G: LockGroups> LockSessions<G> {
         Session { primary_group: GroupId::new(primary_group), id: SessionId::new(id) }
     }
 
-    /// The number that the client uses.
+    /// Encodes a session as the number that its client uses.
     fn number(&self, session: Session) -> SessionId {
-        client_session((session.primary_group, self.groups.count()), session.id, 0)
+        // The client number matters only for a subsession.
+        let client = 0;
+        client_session((session.primary_group, self.groups.count()), session.id, client)
     }
 
-    /// Opens a session, or renews the one that `client` has already opened.
+    /// Opens a session. If `client` already has a session, renews that session instead.
     async fn open(&self, client: u64, ttl: Ttl) -> Result<Reply, G::Error> {
         let primary_group = self.groups.group_of(&client.to_be_bytes());
 
-        // If a subsession has expired, this closes the session, and the second attempt opens a new one.
+        // If a subsession has expired, the first iteration closes the whole session, and the second iteration
+        // opens a new session.
         for _ in 0..2 {
             let reply = self.groups.command(primary_group, Command::Open { client, ttl }).await?;
             let Reply::Opened { session: id } = reply else { return Ok(reply) };
@@ -316,12 +323,12 @@ impl<G: LockGroups> LockSessions<G> {
 
             let registrations = self.registrations(session).await?;
             let renewals = self.renew_subsessions(session, registrations, ttl);
-            let (current_ttl, is_whole) = try_join(self.ttl(session), renewals).await?;
-            // Another node may have closed the session before the registrations were read. They were then
-            // empty, and their renewal proves nothing.
+            let (current_ttl, are_subsessions_alive) = try_join(self.ttl(session), renewals).await?;
+            // Another node may have closed the session before the registrations were read. The list of
+            // registrations was then empty, so the successful renewal of all subsessions proves nothing.
             // Rule lock-session.open: The session exists after its registrations were read, as in a renewal.
             let is_still_open = current_ttl.is_some();
-            if is_still_open && is_whole {
+            if is_still_open && are_subsessions_alive {
                 return Ok(Reply::Opened { session: self.number(session) });
             }
 
@@ -341,8 +348,8 @@ impl<G: LockGroups> LockSessions<G> {
         // Rule lock-session.renew: The primary session is renewed after its registrations were read.
         let renewal = self.groups.command(session.primary_group, Command::Renew { session: session.id });
         let renewals = self.renew_subsessions(session, registrations, ttl);
-        let (renewed, is_whole) = try_join(renewal, renewals).await?;
-        Ok(if is_whole { renewed } else { Reply::SessionExpired })
+        let (renewed, are_subsessions_alive) = try_join(renewal, renewals).await?;
+        Ok(if are_subsessions_alive { renewed } else { Reply::SessionExpired })
     }
 
     /// The duration of a full lease; `None` if the session has ended.
@@ -353,7 +360,7 @@ impl<G: LockGroups> LockSessions<G> {
         }
     }
 
-    /// Renews the subsessions of a session. Returns false if one had expired.
+    /// Renews the subsessions of a session. Returns false if any subsession had expired.
     async fn renew_subsessions(
         &self,
         session: Session,
@@ -365,11 +372,11 @@ impl<G: LockGroups> LockSessions<G> {
             .map(|(group, registration)| self.renew_subsession(session, group, registration, ttl));
         let replies = try_join_all(renewals).await?;
 
-        // The locks of an expired subsession may have new holders. The client must learn that it has lost
-        // them.
+        // The locks of an expired subsession may have new holders, so the client must learn that it has lost
+        // these locks.
         // Rule lock-session.whole: If a subsession has expired, the whole session expires.
-        let is_whole = !replies.contains(&Reply::SessionExpired);
-        Ok(is_whole)
+        let are_subsessions_alive = !replies.contains(&Reply::SessionExpired);
+        Ok(are_subsessions_alive)
     }
 
     /// Renews a subsession, or opens and registers a subsession that is only announced. Returns
@@ -382,11 +389,13 @@ impl<G: LockGroups> LockSessions<G> {
         registration: Registration,
         ttl: Ttl,
     ) -> Result<Reply, G::Error> {
-        // This client number makes opening idempotent, also through different nodes.
+        // The client number derives from the session, so every node opens the same subsession, however often
+        // it tries.
         let client = SUBSESSION_CLIENT_BIT | self.number(session).get();
         let mut registered = registration.subsession;
 
-        // The second attempt renews a subsession that another node has registered before this one.
+        // Another node may register a different subsession first. The second iteration then renews that
+        // subsession.
         for _ in 0..2 {
             let reply = self.groups.command(group, Command::Open { client, ttl }).await?;
             let Reply::Opened { session: opened } = reply else {
@@ -422,12 +431,13 @@ impl<G: LockGroups> LockSessions<G> {
     async fn close(&self, session: Session) -> Result<Reply, G::Error> {
         let registrations = self.registrations(session).await?;
         let mut subsessions = self.groups.cache(|cache| cache.remove(session));
-        subsessions.extend(registrations.into_iter().map(|(group, first)| (group, first.subsession)));
+        subsessions
+            .extend(registrations.into_iter().map(|(group, registration)| (group, registration.subsession)));
 
-        let closed = subsessions
+        let closings = subsessions
             .into_iter()
             .map(|(group, session)| self.groups.command(group, Command::Close { session }));
-        try_join_all(closed).await?;
+        try_join_all(closings).await?;
         self.groups.command(session.primary_group, Command::Close { session: session.id }).await
     }
 
@@ -441,11 +451,11 @@ impl<G: LockGroups> LockSessions<G> {
         }
 
         let registration = self.registrations(session).await?.remove(&group);
-        let found = registration.map(|first| first.subsession).filter(|id| *id != ANNOUNCED);
-        if let Some(id) = found {
+        let subsession = registration.map(|entry| entry.subsession).filter(|id| *id != ANNOUNCED);
+        if let Some(id) = subsession {
             self.groups.cache(|cache| cache.insert(session, group, id));
         }
-        Ok(found)
+        Ok(subsession)
     }
 
     /// Opens a subsession if the session has none in a group. Returns [`Reply::Opened`] with its ID,
@@ -470,7 +480,8 @@ impl<G: LockGroups> LockSessions<G> {
         Ok(reply)
     }
 
-    /// Announces or registers a subsession.
+    /// Records a subsession by acquiring a lock with a reserved name in the primary group. With the ID
+    /// `ANNOUNCED`, this announces the subsession. With a real ID, it registers the subsession.
     async fn acquire_reserved(
         &self,
         session: Session,
@@ -482,12 +493,13 @@ impl<G: LockGroups> LockSessions<G> {
         self.groups.command(session.primary_group, acquire).await
     }
 
-    /// The subsessions of a session, by group; none if the session has ended.
+    /// Reads the subsessions of a session from the reserved lock names in its primary group. The result is
+    /// empty if the session has ended.
     async fn registrations(&self, session: Session) -> Result<BTreeMap<GroupId, Registration>, G::Error> {
-        let mut found = BTreeMap::new();
+        let mut by_group = BTreeMap::new();
         let mut after = Some(registration_prefix(session));
 
-        // Each page continues after the last name of the one before.
+        // Each page of locks starts after the last name of the previous page.
         while after.is_some() {
             let query = self.groups.query(session.primary_group, Query::Locks { after });
             let QueryReply::Locks(page) = query.await? else { break };
@@ -495,9 +507,11 @@ impl<G: LockGroups> LockSessions<G> {
             after = if is_page_full { page.last().map(|last| last.name.clone()) } else { None };
 
             for HeldLock { name, owner, .. } in page {
-                let Some((group, subsession)) = parse_registration(session, &name) else { return Ok(found) };
+                let Some((group, subsession)) = parse_registration(session, &name) else {
+                    return Ok(by_group);
+                };
                 let registration = Registration { subsession, token: owner.token };
-                let first = found.entry(group).or_insert(registration);
+                let first = by_group.entry(group).or_insert(registration);
                 // Rule lock-session.first: The first registration counts, since its subsession may have
                 // locks.
                 if first.subsession == ANNOUNCED || registration.token < first.token {
@@ -505,7 +519,7 @@ impl<G: LockGroups> LockSessions<G> {
                 }
             }
         }
-        Ok(found)
+        Ok(by_group)
     }
 }
 
@@ -518,6 +532,8 @@ fn registration_name(session: Session, group: GroupId, subsession: SessionId) ->
     reserved_name(&[session.id.get(), group.get(), subsession.get()])
 }
 
+/// Extracts the group and the subsession ID from a reserved lock name. Returns `None` if the name is not a
+/// registration of `session`.
 fn parse_registration(session: Session, name: &Name) -> Option<(GroupId, SessionId)> {
     let numbers = name.strip_prefix(&*registration_prefix(session))?;
     let (group, id) = numbers.split_first_chunk::<8>()?;
@@ -526,7 +542,7 @@ fn parse_registration(session: Session, name: &Name) -> Option<(GroupId, Session
     Some((group, id))
 }
 
-/// The reserved name with at most three numbers.
+/// Builds a lock name from the reserved prefix and `numbers`, of which there may be at most three.
 fn reserved_name(numbers: &[u64]) -> Name {
     let mut bytes = REGISTRATION_PREFIX.to_vec();
     bytes.extend(numbers.iter().flat_map(|number| number.to_be_bytes()));

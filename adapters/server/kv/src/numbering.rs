@@ -1,9 +1,10 @@
 //! Client-visible numbers of sessions and of claims of saga steps, which differ between clusters.
 //!
-//! Each number is a log index, and two clusters that get the same commands have the same indexes. A client
-//! that reaches the wrong cluster would renew or close the session of another client there. So a cluster adds
-//! an offset that it derives from its ID. The sum rises with the index. Lua and JavaScript represent the sum
-//! exactly, except in a restored cluster with more than four groups.
+//! Each number is a log index, and two clusters that receive the same commands have the same indexes. A
+//! client that reaches the wrong cluster would renew or close the session of another client there. So each
+//! cluster adds an offset, derived from its cluster ID, to the index. The resulting number still rises with
+//! the index. It is small enough for the floating-point numbers of Lua and JavaScript, except in a restored
+//! cluster with more than four groups.
 //!
 //! A cluster that is bootstrapped from the data of another cluster keeps the offset of that cluster. So the
 //! sessions in the data keep their numbers, and tokens continue to rise. The two clusters differ in their
@@ -12,9 +13,10 @@
 
 use quorate::{ClusterId, Index};
 
-/// Offsets are multiples of this.
+/// The offset of each cluster is a multiple of this number.
 const SPACING: u64 = 1 << 26;
-/// The index to which client numbers below the offset are mapped. No log reaches this index.
+/// The index that stands for a number of another cluster, when that number is below the offset of this
+/// cluster. No log reaches this index.
 const FOREIGN: u64 = i64::MAX as u64;
 
 /// The cluster that issued an index.

@@ -1,12 +1,13 @@
 //! The state that each group of the server replicates: a keyspace, with a lock table and a saga table beside
 //! it.
 //!
-//! All three share one log, so their commands have one order and they see the same cluster time. Transactions
-//! across groups access only the keyspace. Each command of the other tables is atomic by itself and changes
-//! no key.
+//! The keyspace and the two tables share one log, so their commands have one order and see the same cluster
+//! time. Transactions across groups access only the keyspace. Each command of the lock table or the saga
+//! table is atomic by itself and changes no key.
 //!
-//! A name has one holder. Redis clients take a lock by creating a key, with any command. Other clients take a
-//! lock with a session. So a name is never both a key and the lock of a session.
+//! Redis clients acquire a lock by creating a key, with any command. Other clients acquire a lock with a
+//! session. To keep the two kinds of clients from holding the same lock, a name is never both a key and the
+//! lock of a session.
 
 mod shares;
 
@@ -104,18 +105,19 @@ pub struct Service<
     /// The users. Only the first group has any.
     pub users: UserRecord,
     owners: Owners,
-    /// This field and the next hold notifications of the last entry. They are not part of the replicated
-    /// state.
+    /// The digest that the last entry has computed, until it is reported. Not part of the replicated state.
     digest: Option<StateDigest>,
+    /// Notifications of the sagas that the last entry has removed unfinished. Not part of the replicated
+    /// state.
     dropped_sagas: Vec<Notification>,
 }
 
 /// Commands that a node sends to a group without waiting for replies, and that have to take effect in order.
 ///
 /// A command waits while a transaction locks its keys, and later commands on other keys overtake it. Only
-/// conflicting commands of one node keep their order. So each command of a pipeline also locks a key that
-/// represents the pipeline. The number is random. If two pipelines draw the same number, they merely wait for
-/// each other.
+/// conflicting commands of one node keep their order. So each command of a pipeline also locks a key that is
+/// derived from the number of the pipeline, which makes all its commands conflict. The number is random. If
+/// two pipelines draw the same number, they merely wait for each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pipeline(pub u32);
 
@@ -141,7 +143,8 @@ pub enum Command {
     /// Removes the keys whose [deadline](keyspace::TimeOfDay) is at or before this Unix time, in
     /// milliseconds.
     TimeOfDay(u64),
-    /// Replaces the users, if the record has the next revision. Returns [`Reply::Changed`].
+    /// Replaces the users, if the revision of the record is exactly one above the current revision. Returns
+    /// [`Reply::Changed`].
     SetUsers(UserRecord),
     /// [Revokes a lock](lock_service::LockTable::revoke) from its holders. Returns [`Reply::Changed`].
     BreakLock(Name),
@@ -158,7 +161,8 @@ pub enum Reply {
     Lock(lock_service::Reply),
     /// Reply of the saga table.
     Saga(Box<saga::Reply<Blob>>),
-    /// A session did not get a lock, and was not queued, because a client holds the name as a key.
+    /// The lock was not granted and the session was not queued, because a key with the name of the lock
+    /// exists.
     HeldAsKey,
     /// Reply to a command of the server itself.
     Done,
@@ -171,12 +175,12 @@ pub enum Reply {
 pub enum Notification {
     /// Notification of the lock table.
     Lock(lock_service::Notification),
-    /// The digest of this replica, for the comparison with the others.
+    /// The digest of this replica's state, to be compared with the digests of the other replicas.
     Digest(StateDigest),
     /// Notification of the saga table.
     Saga(saga::Notification<Blob>),
-    /// This saga was removed before its end. Its steps in these queues may have taken effect, and are not
-    /// compensated.
+    /// A saga was removed before it finished. Contains the name of the saga, and the queues of its steps that
+    /// may have taken effect. These steps are not compensated.
     SagaDropped(Blob, Vec<Blob>),
     /// Notification of the keyspace.
     Keyspace(keyspace::Notification),
@@ -251,7 +255,8 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         digester.number(self.keyspace.prepared_count() as u64).number(rows).digest()
     }
 
-    /// Writes all parts but the keyspace, and the length of the lock table.
+    /// Writes the users, the accounts, the lock table and the saga table, followed by the length of the lock
+    /// table.
     fn write_tables(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         encode(&(&self.users, &self.owners), sink)?;
         let length = count_bytes(sink, |sink| self.locks.write_snapshot(sink))?;
@@ -260,8 +265,8 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     }
 }
 
-/// Returns true if no key with this name can be created, because a session holds the lock or the lock's delay
-/// has not passed.
+/// Returns true if no key with this name can be created. That is the case while a session holds the lock with
+/// this name, and during the lock delay that follows the expiry of the holder.
 #[must_use]
 pub fn is_held<const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize>(
     locks: &LockTable<SESSIONS, LOCKS, WAITERS>,
@@ -270,8 +275,8 @@ pub fn is_held<const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize>(
     Name::new(name).is_some_and(|name| !locks.holders(&name).is_empty()) && !is_reserved(name)
 }
 
-/// Returns true for the names of the server's own keys and locks. These are exempt from the exclusion between
-/// keys and locks, so that no client can block the server by taking such a name.
+/// Returns true for the names of the server's own keys and locks. Such a name may be a key and a lock at the
+/// same time, so that no client can block the server by using the name.
 fn is_reserved(name: &[u8]) -> bool {
     name.strip_prefix(b"\0").unwrap_or(name).starts_with(b"quorate:")
 }
@@ -286,7 +291,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     const VERSION: u8 = crate::VERSION;
     /// The state can take hundreds of megabytes, too much to check at run time. Tests cover the encoding.
     const CHECKS_SNAPSHOTS: bool = false;
-    /// Longer than a lock takes to pass to the next waiter, also with slow disks.
+    /// This delay is longer than the handover of a lock to the next waiter, even with slow disks.
     const MAX_DEFERRAL: Duration = Duration::from_millis(50);
 
     type Command = Command;
@@ -341,8 +346,9 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         }
     }
 
-    /// A session that queues behind others gets nothing before the next release. So its entry can wait for
-    /// the entry of that release, and both share one sync.
+    /// Returns true for an acquire that will queue behind other waiters. Such a request cannot be granted
+    /// before the next release. So its log entry can be deferred until the entry of that release, and both
+    /// entries share one disk sync.
     fn can_wait(&self, command: &Command) -> bool {
         let Command::Lock(
             LockCommand::Acquire { session, name, wait }
@@ -353,13 +359,15 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
             return false;
         };
 
-        // The timeout of a wait starts with its entry, so a short wait would time out noticeably late.
+        // The timeout of a wait starts at the time of its log entry. Deferring the entry would make a short
+        // wait time out noticeably late.
         let is_short = matches!(wait, Wait::AtMost(time) if *time < 20 * Self::MAX_DEFERRAL);
         if *wait == Wait::No || is_short {
             return false;
         }
 
-        self.locks.waiters(name).len() > 1
+        let has_several_waiters = self.locks.waiters(name).len() > 1;
+        has_several_waiters
             && self.locks.holders(name).first().is_some_and(|holder| holder.session != *session)
     }
 
@@ -399,7 +407,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 
     fn freeze(&self, version: u8) -> Option<FrozenSnapshot> {
         let keyspace = self.keyspace.freeze(version)?;
-        // The tables are small.
+        // The tables are small, so they are encoded at once instead of being copied.
         let mut tables = Vec::new();
         self.write_tables(&mut tables).ok()?;
         Some(Box::new(FrozenService { keyspace, tables }))
@@ -490,7 +498,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 /// A copy of the service, for another thread.
 struct FrozenService {
     keyspace: FrozenSnapshot,
-    /// The other parts, encoded.
+    /// The encoded users, accounts, lock table and saga table.
     tables: Vec<u8>,
 }
 
@@ -502,7 +510,8 @@ impl Snapshot for FrozenService {
     }
 }
 
-/// Splits two parts that are followed by the length of the first.
+/// Splits bytes of the form `first, second, length of first` into `first` and `second`. The length is a
+/// little-endian `u64`.
 fn split_parts(bytes: &[u8]) -> Result<(&[u8], &[u8]), Malformed> {
     let (parts, length) = bytes.split_last_chunk().ok_or(Malformed::Content)?;
     let length = usize::try_from(u64::from_le_bytes(*length)).map_err(|_| Malformed::Content)?;
@@ -519,7 +528,7 @@ fn count_bytes(
     Ok(counting.written_bytes)
 }
 
-/// Counts the bytes that pass through it.
+/// A sink that forwards bytes to another sink, and counts them.
 struct CountingSink<'s> {
     sink: &'s mut dyn Sink,
     written_bytes: u64,

@@ -1,8 +1,9 @@
 //! Versions of the commands in the log, which let nodes of several releases run together.
 //!
-//! A release reads the commands up to its [`VERSION`]. A command that earlier releases cannot read gets a new
-//! version here, and is used once all nodes can read it. The same holds for the data that such a command
-//! leaves in a snapshot. The matches name every variant, so a new variant does not compile without a version.
+//! A release can decode the commands up to its [`VERSION`]. A command that earlier releases cannot decode is
+//! assigned a new version here, and is used only once all nodes support that version. The same rule applies
+//! to the data that such a command leaves in a snapshot. The `match` expressions in this module list every
+//! variant, so a new variant does not compile without a version.
 
 use crate::keyspace::{self, Operation, Query, Transaction, WriteOperation};
 use crate::service::{Command, LockCommand};

@@ -28,7 +28,8 @@ enum Storage {
     Shared(Arc<[u8]>),
 }
 
-/// These bytes, the length and the enum's tag fill three words.
+/// Maximum length of an inline blob. With the length byte and the enum's tag, an inline blob fills three
+/// words.
 const INLINE_BYTES: usize = 22;
 
 impl Default for Blob {
@@ -90,9 +91,11 @@ impl AsRef<[u8]> for Blob {
 impl From<&[u8]> for Blob {
     fn from(bytes: &[u8]) -> Self {
         let mut inline = [0; INLINE_BYTES];
-        let Some(used) = inline.get_mut(..bytes.len()) else { return Self(Storage::Shared(bytes.into())) };
+        let Some(inline_prefix) = inline.get_mut(..bytes.len()) else {
+            return Self(Storage::Shared(bytes.into()));
+        };
 
-        used.copy_from_slice(bytes);
+        inline_prefix.copy_from_slice(bytes);
         Self(Storage::Inline { len: bytes.len() as u8, bytes: inline })
     }
 }

@@ -18,13 +18,13 @@ pub enum Command {
 
 /// Operations that take effect together, if no watched key has changed.
 ///
-/// A failed operation usually does not undo the others. But the transaction changes nothing if a write
-/// exceeds a limit, or would create a key whose name a session holds.
+/// A failed operation usually does not undo the other operations. But the transaction changes nothing if a
+/// write exceeds a limit, or would create a key with the name of a lock that a session holds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
     /// Keys, each with the revision at which it was last modified, or `None` if it was absent.
     pub watched: Vec<(Blob, Option<Index>)>,
-    /// Operations to apply if each watched key is still at that revision.
+    /// Operations that are applied only if each key in `watched` still has the listed revision.
     pub operations: Vec<Operation>,
 }
 
@@ -49,11 +49,11 @@ pub enum Operation {
 /// Changes one or more keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WriteOperation {
-    /// Sets the value of a key. Returns [`OperationReply::Done`] or [`OperationReply::ConditionFailed`], or
-    /// with `return_previous` [`OperationReply::Value`].
+    /// Sets the value of a key. Returns [`OperationReply::Done`] or [`OperationReply::ConditionFailed`]. If
+    /// `return_previous` is set, returns the previous value as [`OperationReply::Value`] instead.
     ///
-    /// With [`Condition::IfAbsent`] the index of the entry becomes the fencing token of the key. That
-    /// condition also fails while a session holds the lock with this name.
+    /// With [`Condition::IfAbsent`], the index of the log entry becomes the fencing token of the key.
+    /// `IfAbsent` also fails while a session holds a lock with the same name as the key.
     Set {
         /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
@@ -85,7 +85,7 @@ pub enum WriteOperation {
         /// Time to live from now; 0 deletes the key.
         millis: u64,
     },
-    /// Removes the deadline of a key. Returns 1, or 0 if there is none.
+    /// Removes the deadline of a key. Returns 1, or 0 if the key has no deadline.
     Persist {
         /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
@@ -97,19 +97,21 @@ pub enum WriteOperation {
         /// Value that the lock holder wrote.
         value: Blob,
     },
-    /// Extends locks: changes the deadlines of the keys if all of them have this value. Returns the number of
-    /// keys, or 0.
+    /// Extends locks: changes the deadlines of the keys if all keys have the given value. Returns the number
+    /// of keys, or 0 if nothing was changed.
     CompareExpire {
         /// At most [`KEYS`](super::limits::KEYS) keys.
         keys: Vec<Blob>,
         /// Value that the lock holder wrote.
         value: Blob,
-        /// Time to live or extension; a time to live of 0 deletes the keys.
+        /// The new time to live, or with [`Extension::Add`] the time to add. A time to live of 0 deletes the
+        /// keys.
         millis: u64,
-        /// The effect of `millis` on the deadline.
+        /// Whether `millis` replaces the remaining time or is added to it.
         extension: Extension,
     },
-    /// Acquires locks: creates the keys if none of them exists. Returns the number of keys, or 0.
+    /// Acquires locks: creates the keys if none of them exists. Returns the number of keys, or 0 if a key
+    /// exists.
     ///
     /// The index of the entry becomes the fencing token of each key.
     CreateAll {
@@ -130,8 +132,8 @@ pub enum WriteOperation {
         /// Time to live from now.
         millis: u64,
     },
-    /// Sets the values of several keys, without deadlines. The last value of a repeated key counts. Returns
-    /// [`OperationReply::Done`]. Sets no key unless the keyspace has space for all.
+    /// Sets the values of several keys, and removes their deadlines. If a key is repeated, its last value is
+    /// stored. Returns [`OperationReply::Done`]. Sets no key unless the keyspace has space for all.
     SetAll {
         /// Keys with their values.
         items: Vec<(Blob, Blob)>,
@@ -145,7 +147,8 @@ pub enum WriteOperation {
         /// Condition on the current deadline.
         condition: DeadlineCondition,
     },
-    /// Sends a message to the subscribers of all nodes, if the command takes effect. Changes no key.
+    /// Publishes a message to the subscribers on all nodes. In a transaction, the message is published only
+    /// if the transaction commits. Changes no key.
     Publish(Message),
     /// Changes a hash, list, set, sorted set or stream.
     Collection {
@@ -156,7 +159,7 @@ pub enum WriteOperation {
         /// The words that follow the key in the Redis protocol.
         arguments: Vec<Blob>,
     },
-    /// Sets a value of any kind, as [`Query::Item`] returns it.
+    /// Sets a key to a string or a collection, given in encoded form. [`Query::Item`] reads such a value.
     Restore {
         /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
@@ -167,8 +170,8 @@ pub enum WriteOperation {
         /// Time to live of the new value.
         expiry: Expiry,
     },
-    /// Moves an element between lists. Returns it as [`OperationReply::Value`], or `None` if the first list
-    /// does not exist.
+    /// Moves an element between lists. Returns the element as [`OperationReply::Value`], which is `None` if
+    /// the source list does not exist.
     Move(ListMove),
     /// Copies the value and the deadline of a key. Returns 1, or 0 if `from` does not exist.
     Copy {
@@ -177,7 +180,7 @@ pub enum WriteOperation {
         /// Destination key. Any previous value is replaced.
         to: Blob,
     },
-    /// [`ExpireIf`](Self::ExpireIf) for a time of day.
+    /// Like [`ExpireIf`](Self::ExpireIf), but the deadline is a Unix time, and the condition is optional.
     ExpireAt {
         /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
@@ -206,10 +209,11 @@ pub struct ListMove {
 pub enum Notification {
     /// A message to the subscribers of a channel.
     Published(Message),
-    /// A transaction that [requires all](super::WriteSet) was aborted because other clients had changed these
-    /// keys. The client of the transaction retries.
+    /// A transaction that [requires all](super::WriteSet) its operations to succeed was aborted, because
+    /// other clients had changed these keys. The client of the transaction retries.
     Conflicted(Vec<Blob>),
-    /// A transaction that requires all has committed, with these keys.
+    /// A transaction that requires all its operations to succeed has committed. Contains the keys of the
+    /// transaction.
     Committed(Vec<Blob>),
     /// A list, sorted set or stream may have elements for which clients wait.
     ElementsAdded {
@@ -289,9 +293,9 @@ pub enum Expiry {
 
 /// A deadline that a client has given as a time of day.
 ///
-/// Cluster time stops while a group has no leader, and the time of day does not. So the key expires after the
-/// time to live, or when [the time of day](crate::service::Command::TimeOfDay) is reported, whichever is
-/// first.
+/// Cluster time stops while a group has no leader, but the time of day continues. So the deadline is stored
+/// in both forms. The key expires when its time to live has passed in cluster time, or when a log entry
+/// [reports](crate::service::Command::TimeOfDay) that the time of day is reached, whichever is first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TimeOfDay {
     /// Milliseconds since 1970.
@@ -363,12 +367,13 @@ pub enum Query {
     Scan {
         /// The first hash partition (*part*) of the keyspace to list; 0 starts a scan.
         part: u32,
-        /// The reply ends after the part in which the number of keys reaches this count.
+        /// Desired number of keys. A reply contains whole partitions, so it may have more keys.
         count: u32,
-        /// Leaves out keys whose value has another [name](ValueKind::name).
+        /// If set, only keys whose type has the same [name](ValueKind::name) as this type are listed.
         kind: Option<ValueKind>,
     },
-    /// Returns the [name](ValueKind::name) of the kind of a value as [`OperationReply::Value`].
+    /// Returns the [name](ValueKind::name) of the type of a key, such as `hash`, as
+    /// [`OperationReply::Value`].
     Kind {
         /// At most [`KEY_BYTES`](super::limits::KEY_BYTES) bytes.
         key: Blob,
@@ -421,7 +426,7 @@ pub enum OperationReply {
     Keys {
         /// The keys, in no order.
         keys: Vec<Blob>,
-        /// Part at which the next [`Query::Scan`] continues, or `None` at the end.
+        /// Hash partition at which the next [`Query::Scan`] continues, or `None` at the end.
         next: Option<u32>,
     },
     /// A null list of values, which differs from an empty list.
@@ -431,7 +436,7 @@ pub enum OperationReply {
 /// A copy of a key for an [`OptimisticTransaction`](super::OptimisticTransaction).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Item {
-    /// Shares its memory with the keyspace.
+    /// The value, which shares its memory with the keyspace.
     pub value: Value,
     /// Entry that last changed the value or the deadline.
     pub modified: Index,

@@ -13,7 +13,8 @@ use alloc::string::ToString;
 use core::slice;
 use quorate::{EntryMeta, Index, Timestamp};
 
-/// The placeholder that `SET NX GET` returns as the previous value while a session holds the name.
+/// The placeholder that `SET NX GET` returns as the previous value while a session holds a lock with the name
+/// of the key.
 const HELD_BY_SESSION: &str = "held by a session";
 
 /// Deadline of a key with this time to live, or `None` if the key would expire at once.
@@ -103,6 +104,8 @@ impl<I: StoreView> Executor<'_, I> {
         result.unwrap_or_else(OperationReply::Error)
     }
 
+    /// Executes `SET`. A deadline that has already passed deletes the key. A key that is created with
+    /// `IfAbsent` receives a fencing token.
     fn set(
         &mut self,
         now: EntryMeta,
@@ -112,12 +115,12 @@ impl<I: StoreView> Executor<'_, I> {
         expiry: Expiry,
     ) -> Result<OperationReply, OperationError> {
         let previous = self.previous_value(key, value);
-        let is_met = match condition {
+        let is_condition_met = match condition {
             Condition::Always => true,
             Condition::IfAbsent => self.is_free(key),
             Condition::IfPresent => previous.is_some(),
         };
-        if !is_met {
+        if !is_condition_met {
             return Ok(OperationReply::ConditionFailed);
         }
 
@@ -151,8 +154,9 @@ impl<I: StoreView> Executor<'_, I> {
         let previous = self.string(key)?;
         let reply = self.set(now, key, value, condition, expiry)?;
 
-        // If the key is absent and still cannot be created, a session holds its name. A client would take the
-        // reply "no previous value" to mean that it has acquired the lock, so it gets a placeholder.
+        // If the key is absent and still cannot be created, a session holds the lock with that name. The
+        // reply "no previous value" would tell the client that it has acquired the lock, so the reply is a
+        // placeholder instead.
         let is_held_by_session = condition == Condition::IfAbsent
             && previous.is_none()
             && reply == OperationReply::ConditionFailed;
@@ -172,6 +176,7 @@ impl<I: StoreView> Executor<'_, I> {
         OperationReply::Integer(deleted)
     }
 
+    /// Adds `delta` to the decimal integer in a key, and returns the sum. An absent key counts as 0.
     fn add(&mut self, now: EntryMeta, key: &Blob, delta: i64) -> Result<OperationReply, OperationError> {
         let number = match self.string(key)? {
             Some(value) => parse_canonical_integer(&value).ok_or(OperationError::NotAnInteger)?,
@@ -186,19 +191,20 @@ impl<I: StoreView> Executor<'_, I> {
         Ok(OperationReply::Integer(sum))
     }
 
+    /// Sets the deadline of a key. Returns 1, or 0 if the key is absent or the condition does not hold.
     fn expire(
         &mut self,
         now: EntryMeta,
         key: &Blob,
-        new: Deadline,
+        new_deadline: Deadline,
         condition: Option<DeadlineCondition>,
     ) -> OperationReply {
         let Some(item) = self.store.get(key) else { return OperationReply::Integer(0) };
-        if condition.is_some_and(|condition| !condition.is_met(item.deadline, new)) {
+        if condition.is_some_and(|condition| !condition.is_met(item.deadline, new_deadline)) {
             return OperationReply::Integer(0);
         }
 
-        self.set_deadline_or_remove(now, key, new);
+        self.set_deadline_or_remove(now, key, new_deadline);
         OperationReply::Integer(1)
     }
 
@@ -212,6 +218,7 @@ impl<I: StoreView> Executor<'_, I> {
         }
     }
 
+    /// Deletes each key that has `value`. Returns the numbers of deleted and of absent keys.
     fn compare_delete(&mut self, keys: &[Blob], value: &Blob) -> Result<OperationReply, OperationError> {
         // Check all types first, so that an error leaves every key in place.
         for key in keys {
@@ -233,6 +240,8 @@ impl<I: StoreView> Executor<'_, I> {
         Ok(OperationReply::Compared { equal, absent })
     }
 
+    /// Changes the deadlines of the keys if all keys have `value`. Returns the number of keys, or 0 if
+    /// nothing was changed.
     fn compare_expire(
         &mut self,
         now: EntryMeta,
@@ -250,15 +259,17 @@ impl<I: StoreView> Executor<'_, I> {
         }
 
         for key in keys {
-            let from = match extension {
+            let base_time = match extension {
                 Extension::Replace | Extension::ReplaceExpiring => now.time,
                 Extension::Add => self.deadline(key).map_or(now.time, |deadline| deadline.time),
             };
-            self.set_deadline_or_remove(now, key, Deadline::after(from, millis));
+            self.set_deadline_or_remove(now, key, Deadline::after(base_time, millis));
         }
         Ok(OperationReply::Integer(saturating_i64(keys.len())))
     }
 
+    /// Creates all keys with a fencing token and a time to live. Returns the number of keys, or 0 if a key
+    /// exists or a session holds the lock with its name.
     fn create_all(
         &mut self,
         now: EntryMeta,
@@ -275,21 +286,22 @@ impl<I: StoreView> Executor<'_, I> {
         if let Some(deadline) = expires_at(now.time, millis) {
             for key in keys {
                 let previous = self.previous_value(key, value);
-                self.put_within_limit(now, key, value, previous, Some(deadline), true)?;
+                let is_fenced = true;
+                self.put_within_limit(now, key, value, previous, Some(deadline), is_fenced)?;
             }
         }
         Ok(OperationReply::Integer(saturating_i64(keys.len())))
     }
 
     fn set_all(&mut self, now: EntryMeta, items: &[(Blob, Blob)]) -> Result<OperationReply, OperationError> {
-        // The last value of a repeated key counts.
+        // If a key is repeated, the map keeps its last value.
         let last_values: BTreeMap<_, _> = items.iter().map(|(key, value)| (key, value)).collect();
 
         // Check all keys first, so that an error leaves every key unchanged.
         let mut old_bytes: u64 = 0;
         let mut new_bytes: u64 = 0;
         for (key, value) in &last_values {
-            self.check_name(key)?;
+            self.check_not_held_by_session(key)?;
             old_bytes += self.store.get(key).map_or(0, |item| entry_bytes(key, item.value.len()));
             new_bytes += entry_bytes(key, value.len());
         }
@@ -297,19 +309,20 @@ impl<I: StoreView> Executor<'_, I> {
 
         for (key, value) in last_values {
             let previous = self.previous_value(key, value);
-            self.put(now, key, value, previous, None, keeps_fencing_token(previous));
+            let deadline = None;
+            self.put(now, key, value, previous, deadline, keeps_fencing_token(previous));
         }
         Ok(OperationReply::Done)
     }
 
     /// Returns true if a client can take the lock with this name by creating its key.
     fn is_free(&self, key: &Blob) -> bool {
-        self.store.get(key).is_none() && self.check_name(key).is_ok()
+        self.store.get(key).is_none() && self.check_not_held_by_session(key).is_ok()
     }
 
     /// Fails if a session holds the lock with this name. Redis clients take a lock by creating a key with any
     /// command, so a write that created this key would give the lock a second holder.
-    fn check_name(&self, key: &Blob) -> Result<(), OperationError> {
+    fn check_not_held_by_session(&self, key: &Blob) -> Result<(), OperationError> {
         // Rule service.name.key: No key is created while a session holds its name.
         if (self.is_held)(key) {
             return Err(OperationError::HeldBySession);
@@ -327,6 +340,8 @@ impl<I: StoreView> Executor<'_, I> {
         item.value.string().cloned().map(Some).ok_or(OperationError::WrongType)
     }
 
+    /// Executes a command on a collection, and stores the changed collection if it is within the limits. A
+    /// collection that becomes empty is deleted.
     fn change_collection(
         &mut self,
         now: EntryMeta,
@@ -353,7 +368,7 @@ impl<I: StoreView> Executor<'_, I> {
             return Err(OperationError::CollectionTooLarge);
         }
         if old.is_none() {
-            self.check_name(key)?;
+            self.check_not_held_by_session(key)?;
         }
         let old_bytes = old.map_or(0, |item| entry_bytes(key, item.value.len()));
         self.check_space(entry_bytes(key, value.len()).saturating_sub(old_bytes))?;
@@ -364,6 +379,7 @@ impl<I: StoreView> Executor<'_, I> {
         Ok(reply)
     }
 
+    /// Moves an element from one end of the list `from` to one end of the list `to`, and returns the element.
     fn move_element(
         &mut self,
         now: EntryMeta,
@@ -385,6 +401,7 @@ impl<I: StoreView> Executor<'_, I> {
         Ok(reply)
     }
 
+    /// Sets a key to a string or a collection that is given in encoded form.
     fn restore(
         &mut self,
         now: EntryMeta,
@@ -400,8 +417,8 @@ impl<I: StoreView> Executor<'_, I> {
             return Err(OperationError::Malformed);
         }
 
-        // Setting the encoded bytes checks the limits and the expiry. The decoded value then replaces the
-        // bytes.
+        // Store the encoded bytes as a string first, because `set` checks the limits and applies the expiry.
+        // Then replace the string with the decoded value.
         self.set(now, key, value, Condition::Always, expiry)?;
         if let Some(item) = self.store.get(key) {
             let item = StoredValue { value: restored, ..item.clone() };
@@ -416,7 +433,7 @@ impl<I: StoreView> Executor<'_, I> {
         let value = item.value.string().map_or_else(|| item.value.clone(), |bytes| bytes.clone().into());
         let deadline = item.deadline;
 
-        self.check_name(to)?;
+        self.check_not_held_by_session(to)?;
         let old = self.store.get(to);
         let old_bytes = old.map_or(0, |old| entry_bytes(to, old.value.len()));
         self.check_space(entry_bytes(to, value.len()).saturating_sub(old_bytes))?;
@@ -442,6 +459,7 @@ impl<I: StoreView> Executor<'_, I> {
         }
     }
 
+    /// Metadata of the current value of `key`, which a write is about to replace with `value`.
     fn previous_value(&self, key: &Blob, value: &Blob) -> Option<PreviousValue> {
         self.store.get(key).map(|item| PreviousValue {
             bytes: entry_bytes(key, item.value.len()),
@@ -451,6 +469,8 @@ impl<I: StoreView> Executor<'_, I> {
         })
     }
 
+    /// Stores a string. Fails if the keyspace is full, or if the key is new and a session holds the lock with
+    /// its name.
     fn put_within_limit(
         &mut self,
         now: EntryMeta,
@@ -461,7 +481,7 @@ impl<I: StoreView> Executor<'_, I> {
         is_fenced: bool,
     ) -> Result<(), OperationError> {
         if previous.is_none() {
-            self.check_name(key)?;
+            self.check_not_held_by_session(key)?;
         }
         // A full keyspace accepts writes that do not grow it.
         let old_bytes = previous.map_or(0, |previous| previous.bytes);
@@ -471,6 +491,7 @@ impl<I: StoreView> Executor<'_, I> {
         Ok(())
     }
 
+    /// Stores a string without checking any limit. An existing key keeps the index of its creation.
     fn put(
         &mut self,
         now: EntryMeta,

@@ -13,8 +13,8 @@ impl Command {
         }
     }
 
-    /// Checks the limits on the size of a command. The keyspace rejects a command that exceeds one, so a
-    /// check before it enters the log saves a round trip.
+    /// Checks the limits on the size of a command. The keyspace rejects a command that exceeds a limit, so
+    /// checking the command before it is proposed saves a round trip.
     ///
     /// # Errors
     /// Returns the first limit that the command exceeds.
@@ -69,7 +69,8 @@ impl WriteOperation {
             | Self::CompareDelete { .. }
             | Self::CompareExpire { .. }
             | Self::Publish(_)
-            // This operation can create a key, but clients use it to renew their locks.
+            // `CompareOrCreate` can create a key, but counts as adding no data because clients renew their
+            // locks with it.
             | Self::CompareOrCreate { .. } => false,
         }
     }
@@ -80,7 +81,7 @@ impl quorate::Command for Command {
         match self {
             Self::Write(write) => {
                 let mut sizes = SizeCheck::default();
-                // The count stops at the first exceeded limit. `check_limits` refuses such a command.
+                // An error only cuts the count short, and `check_limits` rejects such a command anyway.
                 let _ = write.count_sizes(&mut sizes);
                 sizes.bytes()
             }
@@ -145,7 +146,7 @@ impl Query {
         }
     }
 
-    /// Changes the keys that the query reads.
+    /// Calls `change` on each key name in the query, so that the caller can rename the keys.
     pub fn map_keys(&mut self, change: &mut dyn FnMut(&mut Blob)) {
         match self {
             Self::Get { key }
@@ -167,7 +168,7 @@ impl Query {
 }
 
 impl WriteOperation {
-    /// Changes the keys that the operation may write.
+    /// Calls `change` on each key name in the operation, so that the caller can rename the keys.
     pub fn map_keys(&mut self, change: &mut dyn FnMut(&mut Blob)) {
         match self {
             Self::Set { key, .. }
@@ -260,7 +261,7 @@ impl WriteOperation {
 }
 
 impl Transaction {
-    /// Visits the keys with the lock mode that each needs. Watched keys are read.
+    /// Visits the keys with the lock mode that each needs. A watched key needs a shared lock.
     pub(super) fn keys<'t>(&'t self, visit: &mut dyn FnMut(&'t Blob, Mode)) {
         for (key, _) in &self.watched {
             visit(key, Mode::Shared);
@@ -270,7 +271,7 @@ impl Transaction {
         }
     }
 
-    /// As [`Command::check_limits`].
+    /// Checks the limits on the size of a transaction, like [`Command::check_limits`].
     ///
     /// # Errors
     /// Returns the first limit that the transaction exceeds.
@@ -282,7 +283,7 @@ impl Transaction {
 
     pub(super) fn size_bytes(&self) -> usize {
         let mut sizes = SizeCheck::default();
-        // The count stops at the first exceeded limit. `check_limits` refuses such a command.
+        // An error only cuts the count short, and `check_limits` rejects such a command anyway.
         let _ = self.count_sizes(&mut sizes);
         sizes.bytes()
     }

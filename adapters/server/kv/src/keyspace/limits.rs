@@ -11,7 +11,7 @@ pub const KEY_BYTES: usize = 1024;
 pub const VALUE_BYTES: usize = 512 * 1024;
 /// Maximum size of a hash, list, set, sorted set or stream.
 pub const COLLECTION_BYTES: usize = 64 * 1024 * 1024;
-/// Maximum size to which a tenant can grow a collection. One command may search all of it.
+/// Maximum size to which a tenant can grow a collection. A single command may search the whole collection.
 pub const TENANT_COLLECTION_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum number of keys in one write or query, and of watched keys in a transaction.
 pub const KEYS: usize = 4096;
@@ -19,7 +19,8 @@ pub const KEYS: usize = 4096;
 pub const OPERATIONS: usize = 4096;
 /// Maximum size of a command, with all its keys and values.
 pub const COMMAND_BYTES: usize = 1024 * 1024;
-/// Maximum total size of the values that a query returns, or all queries of a transaction in a group.
+/// Maximum total size of the values that a query returns. The queries of a transaction in one group share
+/// this limit.
 pub const REPLY_BYTES: usize = 1024 * 1024;
 /// Maximum total size of the collections that the commands of a transaction search. A collection counts once
 /// for each command. The group does nothing else during these searches.
@@ -28,7 +29,8 @@ pub const SEARCHED_BYTES: usize = 64 * 1024 * 1024;
 pub(super) const BATCH_SEARCHED_BYTES: usize = 1024 * 1024;
 /// Maximum memory of the replies to a batch of queries, apart from values that they share with the keyspace.
 pub const BATCH_REPLY_BYTES: usize = 128 * 1024;
-/// Minimum size with which a value counts in a reply, because even an empty value takes memory.
+/// Minimum number of bytes that each value adds to the size of a reply, because even an empty value takes
+/// memory.
 pub(super) const REPLY_VALUE_BYTES: usize = 4;
 /// Default limit of a keyspace, as counted by [`Stats::bytes`](super::Stats::bytes).
 pub const STATE_BYTES: u64 = 512 * 1024 * 1024;

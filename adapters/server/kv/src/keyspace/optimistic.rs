@@ -37,8 +37,8 @@ impl KeyspaceCopy {
     }
 }
 
-/// Executes operations on copies of keys, so that each one sees the replies to the earlier ones (Kung and
-/// Robinson, *On optimistic methods for concurrency control*, 1981).
+/// Executes operations on local copies of keys, so that the caller can choose each operation from the replies
+/// to earlier operations (Kung and Robinson, *On optimistic methods for concurrency control*, 1981).
 ///
 /// ```
 /// use quorate_kv::keyspace::{Item, OptimisticTransaction, OperationReply, Query, Remaining, WriteOperation};
@@ -64,7 +64,7 @@ pub struct OptimisticTransaction {
     copies: ValueStore,
     /// The loaded keys, each with the entry that last changed it.
     watched: BTreeMap<Blob, Option<Index>>,
-    /// Names whose locks sessions hold.
+    /// Names of the locks that sessions hold. No key with such a name can be created.
     held: BTreeSet<Blob>,
     writes: Vec<Operation>,
     /// Size of `writes` as commands.
@@ -177,11 +177,12 @@ impl OptimisticTransaction {
             return writes;
         };
 
-        // The replies to a commit are limited in size, though nobody reads them. A pop whose reply no longer
-        // fits is replaced by a write that has the same effect and returns no elements.
-        let bytes = self.reply_bytes + reply_bytes(reply);
-        if bytes <= REPLY_BYTES {
-            self.reply_bytes = bytes;
+        // The replies to the committing transaction are subject to the size limit, although no client reads
+        // them. If the reply to this write would exceed the limit, replace the write with an equivalent write
+        // that returns no elements.
+        let total_reply_bytes = self.reply_bytes + reply_bytes(reply);
+        if total_reply_bytes <= REPLY_BYTES {
+            self.reply_bytes = total_reply_bytes;
         } else if let Some((silent_command, silent_arguments)) = silent_removal(*command, arguments) {
             *command = silent_command;
             *arguments = silent_arguments;
@@ -193,7 +194,7 @@ impl OptimisticTransaction {
         writes
     }
 
-    /// The operation that gives a key the value of its copy.
+    /// The write that sets a key to the value of its local copy, or deletes the key if no copy exists.
     fn restore(&self, key: Blob) -> WriteOperation {
         match self.copies.get(&key) {
             Some(StoredValue { value, .. }) => WriteOperation::Restore {
@@ -214,14 +215,16 @@ fn silent_removal(command: CollectionCommand, arguments: &[Blob]) -> Option<(Col
     let trim = CollectionCommand::List(ListCommand::Trim);
     let remove = CollectionCommand::SortedSet(SortedSetCommand::RemoveRange);
 
-    let (command, first, last) = match command {
+    // `first` and `last` are inclusive indices: of the elements that a trim retains, or of the members to
+    // remove. The index -1 is the last element.
+    let (silent_command, first, last) = match command {
         CollectionCommand::List(ListCommand::PopFront) => (trim, number, -1),
         CollectionCommand::List(ListCommand::PopBack) => (trim, 0, -1 - number),
         CollectionCommand::SortedSet(SortedSetCommand::PopMin) => (remove, 0, number - 1),
         _ => return None,
     };
 
-    Some((command, [first, last].map(|position| position.to_string().as_str().into()).into()))
+    Some((silent_command, [first, last].map(|position| position.to_string().as_str().into()).into()))
 }
 
 /// Returns writes with the same effect that are easier to commit. Most writes stay as they are. A move

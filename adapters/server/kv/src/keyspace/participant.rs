@@ -1,9 +1,9 @@
 //! Participation of a keyspace in transactions across groups.
 //!
-//! Prepare executes the write set in a write buffer and keeps the resulting write intents. Commit applies the
-//! intents, and abort drops them. The replies of the prepared operations are therefore final, fencing tokens,
-//! revisions and deadlines included: they belong to the entry that *prepared* the transaction. Fencing tokens
-//! still increase, because no other command can write a locked key in between.
+//! Prepare executes the write set in a write buffer and stores the resulting write intents. Commit applies
+//! the intents, and abort drops them. The replies of the prepared operations are therefore final. Fencing
+//! tokens, revisions and deadlines derive from the log entry that *prepared* the transaction. Fencing tokens
+//! still increase, because no other command can write a locked key between prepare and commit.
 //!
 //! Locked keys do not expire until the transaction ends, so a key may expire late but never early. No new
 //! transaction is prepared on a key whose deadline has passed, so that overlapping readers cannot keep the
@@ -31,8 +31,8 @@ use serde::{Deserialize, Serialize};
 pub struct WriteSet {
     /// Watched keys and operations.
     pub transaction: Transaction,
-    /// True if any failed operation or condition aborts the transaction. Otherwise only a write that
-    /// exceeds a limit does, and other failed operations do not undo the rest.
+    /// If true, any failed operation or condition aborts the transaction. If false, only a write that exceeds
+    /// a limit aborts the transaction, and the other operations take effect despite a failed operation.
     pub requires_all: bool,
     /// The account that is billed for the writes.
     pub account: Account,
@@ -129,7 +129,9 @@ impl<const BYTES: u64> Transactional for Keyspace<BYTES> {
 }
 
 impl<const BYTES: u64> Keyspace<BYTES> {
-    /// Like [`prepare`](Transactional::prepare), but creates no key for which `is_held` is true.
+    /// Like [`prepare`](Transactional::prepare), but creates no key with the name of a lock that a session
+    /// holds (`is_held`). If a conflict or a failed condition aborts a write set with `requires_all`, emits a
+    /// notification with the contended keys.
     pub(crate) fn prepare_beside(
         &mut self,
         now: EntryMeta,
@@ -142,13 +144,15 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         if write_set.requires_all
             && let Err(AbortReason::Conflict | AbortReason::ConditionFailed(_)) = prepared
         {
-            let taken = write_set.transaction.operations.iter().filter_map(taken_from);
-            let keys = self.changed_keys(&write_set.transaction).chain(taken).cloned().collect();
+            let contended_lists = write_set.transaction.operations.iter().filter_map(taken_from);
+            let keys = self.changed_keys(&write_set.transaction).chain(contended_lists).cloned().collect();
             self.notifications.push_back(Notification::Conflicted(keys));
         }
         prepared
     }
 
+    /// Executes a write set in a write buffer. If the write set can commit, locks its keys, stores its write
+    /// intents, and returns the replies to its operations.
     fn try_prepare(
         &mut self,
         now: EntryMeta,
@@ -228,7 +232,8 @@ impl<const BYTES: u64> Keyspace<BYTES> {
     }
 }
 
-/// Returns the write intent for each key.
+/// Returns a write intent for each locked key. `changed` contains the new values of the keys that the
+/// transaction has written.
 fn write_intents(keys: BTreeMap<Blob, Mode>, mut changed: Writes) -> Vec<(Blob, WriteIntent)> {
     let mut intents = Vec::with_capacity(keys.len());
     for (key, mode) in keys {
@@ -246,7 +251,8 @@ fn write_intents(keys: BTreeMap<Blob, Mode>, mut changed: Writes) -> Vec<(Blob, 
     intents
 }
 
-/// The list from which this operation takes a specific element, for which other clients may compete.
+/// Returns the key of the list if the operation removes a given element from a list. Other clients may
+/// compete for that element.
 const fn taken_from(operation: &Operation) -> Option<&Blob> {
     match operation {
         Operation::Write(WriteOperation::Collection {
@@ -291,8 +297,9 @@ pub(super) fn is_condition_met(write: &WriteOperation, reply: &OperationReply) -
             keys.is_empty() || *reply != OperationReply::Integer(0)
         }
         WriteOperation::CompareOrCreate { .. } => *reply != OperationReply::Integer(0),
-        // A move between groups is a take in one group and a push in the other. If the push committed after a
-        // failed take, two clients would get the same element.
+        // A move between lists in different groups removes the element in one group and pushes it in the
+        // other. If the push committed although the removal found nothing, two clients would receive the same
+        // element.
         // Rule keyspace.take: An element moves to another list only if nobody else has taken it.
         WriteOperation::Collection {
             command: CollectionCommand::List(ListCommand::TakeFirst | ListCommand::TakeLast),

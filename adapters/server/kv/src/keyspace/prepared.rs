@@ -49,26 +49,27 @@ pub(super) struct PreparedTransaction {
 }
 
 impl PreparedTransaction {
-    /// Measures the write intents against the current values.
+    /// Creates a prepared transaction, and computes how much its commit will add to `store` and to the usage
+    /// of `account`.
     pub(super) fn of(intents: Vec<(Blob, WriteIntent)>, account: Account, store: &ValueStore) -> Self {
-        let mut before: u64 = 0;
-        let mut after: u64 = 0;
+        let mut replaced_bytes: u64 = 0;
+        let mut written_bytes: u64 = 0;
         let mut bytes = ITEM_BYTES as u64;
         for (key, intent) in &intents {
-            let old = store.get(key).map_or(0, |item| entry_bytes(key, item.value.len()));
-            let new = match intent {
+            let old_bytes = store.get(key).map_or(0, |item| entry_bytes(key, item.value.len()));
+            let new_bytes = match intent {
                 WriteIntent::Put(item) => entry_bytes(key, item.value.len()),
                 WriteIntent::Read | WriteIntent::Unchanged | WriteIntent::Delete => 0,
             };
-            // The size is capped, because a large collection shares most of its memory with the stored
-            // version.
-            bytes += new.clamp(entry_bytes(key, 0), entry_bytes(key, VALUE_BYTES));
+            // An intent counts with at most the maximum size of a string, because a large collection shares
+            // most of its memory with the stored version.
+            bytes += new_bytes.clamp(entry_bytes(key, 0), entry_bytes(key, VALUE_BYTES));
             if matches!(intent, WriteIntent::Put(_) | WriteIntent::Delete) {
-                before += old;
-                after += new;
+                replaced_bytes += old_bytes;
+                written_bytes += new_bytes;
             }
         }
-        let growth_bytes = after.saturating_sub(before);
+        let growth_bytes = written_bytes.saturating_sub(replaced_bytes);
 
         let writes = intents.iter().filter_map(|(key, intent)| match intent {
             WriteIntent::Put(item) => Some((key, Some(item))),
@@ -110,8 +111,8 @@ pub(super) struct PreparedTransactions {
     key_locks: BTreeMap<Blob, KeyLock>,
     reserved_bytes: u64,
     bytes: u64,
-    /// Bytes that commits will add to the usage of each tenant. They already count towards the tenant's
-    /// share.
+    /// Bytes that the commits of prepared transactions will add to the usage of each tenant. These bytes
+    /// already count towards the tenant's share.
     pub(super) reserved: Usage,
     /// How much of `bytes` each tenant uses.
     pub(super) usage: Usage,
@@ -209,6 +210,7 @@ impl PreparedTransactions {
         let transaction = self.transactions.remove(&tx)?;
 
         for (key, _) in &transaction.intents {
+            // A key that other transactions also read stays locked.
             if let Some(KeyLock::Shared(count @ 2..)) = self.key_locks.get_mut(key) {
                 *count -= 1;
             } else {
@@ -271,7 +273,7 @@ impl PreparedTransactions {
 
         for _ in 0..count {
             let (key, intent): (Blob, WriteIntent) = codec::decode(input)?;
-            // This bounds the memory that a corrupt count can take.
+            // Charge each key against a budget, so that a corrupt count cannot exhaust the memory.
             remaining_bytes = remaining_bytes.checked_sub(entry_bytes(&key, 0)).ok_or(Malformed::Content)?;
 
             let is_well_formed = match &intent {

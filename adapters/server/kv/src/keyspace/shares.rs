@@ -1,7 +1,8 @@
 //! Bills keys to [accounts](crate::account).
 //!
-//! A whole key is billed to the account that created it or last made it larger. So a consumer is not billed
-//! for the list of its producer. The writes of a tenant are buffered, and only their net growth has to fit.
+//! A whole key is billed to the account that created the key or last made it larger. For example, a consumer
+//! that pops from a list is not billed for the list. The writes of a tenant are buffered, and only their net
+//! growth has to fit into the tenant's share.
 
 use super::limits::TENANT_COLLECTION_BYTES;
 use super::store::{StoreView, StoredValue, ValueStore, entry_bytes};
@@ -27,16 +28,16 @@ impl<const BYTES: u64> Keyspace<BYTES> {
 
         let written = || writes.iter().map(|(key, item)| (key, item.as_ref()));
         let is_too_large = |key: &Blob, item: &StoredValue| {
-            item.value.len() > TENANT_COLLECTION_BYTES && self.store.kept_account(key, item).is_none()
+            item.value.len() > TENANT_COLLECTION_BYTES && self.store.unchanged_owner(key, item).is_none()
         };
         if written().any(|(key, item)| item.is_some_and(|item| is_too_large(key, item))) {
             return Err(OperationError::TenantCollectionTooLarge);
         }
 
-        let own = self.store.usage.of(account) + self.prepared.reserved.of(account);
-        let total = self.store.stats().bytes + self.prepared.reserved_bytes();
+        let tenant_usage = self.store.usage.of(account) + self.prepared.reserved.of(account);
+        let total_usage = self.store.stats().bytes + self.prepared.reserved_bytes();
         let growth = self.store.billed_growth(account, written());
-        if !is_within_share(growth, own, total, BYTES) {
+        if !is_within_share(growth, tenant_usage, total_usage, BYTES) {
             return Err(OperationError::ShareFull);
         }
         Ok(writes)
@@ -44,9 +45,9 @@ impl<const BYTES: u64> Keyspace<BYTES> {
 }
 
 impl ValueStore {
-    /// The account that stays billed for a key after a write of `new`. `None` if the write creates the key or
-    /// makes it larger, so that the writer is billed.
-    pub(super) fn kept_account(&self, key: &[u8], new: &StoredValue) -> Option<Account> {
+    /// The account that is billed for a key now, if a write of `new` leaves the key with that account.
+    /// Returns `None` if the write creates the key or makes it larger, because the writer is then billed.
+    pub(super) fn unchanged_owner(&self, key: &[u8], new: &StoredValue) -> Option<Account> {
         self.get(key).filter(|old| new.value.len() <= old.value.len()).map(|old| old.account)
     }
 
@@ -56,16 +57,16 @@ impl ValueStore {
         account: Account,
         writes: impl Iterator<Item = (&'w Blob, Option<&'w StoredValue>)>,
     ) -> u64 {
-        let mut before = 0;
-        let mut after = 0;
+        let mut billed_before = 0;
+        let mut billed_after = 0;
         for (key, new) in writes {
             let bytes = |item: &StoredValue| entry_bytes(key, item.value.len());
             let is_billed =
-                |new: &&StoredValue| self.kept_account(key, new).is_none_or(|kept| kept == account);
-            before += self.get(key).filter(|old| old.account == account).map_or(0, bytes);
-            after += new.filter(is_billed).map_or(0, bytes);
+                |new: &&StoredValue| self.unchanged_owner(key, new).is_none_or(|owner| owner == account);
+            billed_before += self.get(key).filter(|old| old.account == account).map_or(0, bytes);
+            billed_after += new.filter(is_billed).map_or(0, bytes);
         }
-        after.saturating_sub(before)
+        billed_after.saturating_sub(billed_before)
     }
 
     pub(super) fn write_all(&mut self, writes: Writes) {

@@ -47,22 +47,22 @@ pub(super) fn decode(
     mut bytes: &[u8],
     limit_bytes: u64,
 ) -> Result<(ValueStore, PreparedTransactions), Malformed> {
-    let (format, len): (u8, u64) = codec::decode(&mut bytes)?;
+    let (format, key_count): (u8, u64) = codec::decode(&mut bytes)?;
     if format != FORMAT {
         return Err(Malformed::Version(format));
     }
 
     let mut store = ValueStore::default();
-    let mut last: Option<Blob> = None;
+    let mut previous_key: Option<Blob> = None;
     // Each key consumes input, so a corrupt count cannot make this loop run for long.
-    for _ in 0..len {
+    for _ in 0..key_count {
         let (key, item): (Blob, StoredValue) = codec::decode(&mut bytes)?;
-        let is_ascending = last.is_none_or(|last| last < key);
+        let is_ascending = previous_key.is_none_or(|previous_key| previous_key < key);
         if !is_ascending || !is_valid(&key, Some(&item)) {
             return Err(Malformed::Content);
         }
 
-        last = Some(key.clone());
+        previous_key = Some(key.clone());
         store.put(key, item);
         if store.stats().bytes > limit_bytes {
             return Err(Malformed::Content);
@@ -74,7 +74,8 @@ pub(super) fn decode(
     if bytes.is_empty() { Ok((store, prepared)) } else { Err(Malformed::Trailing) }
 }
 
-/// Returns whether the key and its value are within the limits and consistent.
+/// Returns true if the key is within the length limit, and the metadata of its value is consistent: the
+/// creation is not after the last change, and a fencing token is not 0.
 pub(super) fn is_valid(key: &Blob, item: Option<&StoredValue>) -> bool {
     let is_consistent =
         |item: &StoredValue| item.created <= item.modified && (!item.is_fenced() || item.created.get() > 0);

@@ -1,7 +1,8 @@
 //! Splits commands and queries whose keys are in several groups, and merges the replies.
 //!
-//! The merged reply is the same as if all keys were in one group, with two exceptions. Each group has its own
-//! limits. And if the replies together are too large, a different reply may be the first to be refused.
+//! The merged reply is the same as if all keys were in one group, with two exceptions. First, the limits
+//! apply to each group separately. Second, if the replies together exceed the size limit, the error may
+//! replace the reply to a different operation.
 
 use super::limits::{OperationError, REPLY_BYTES};
 use super::{
@@ -35,7 +36,8 @@ use quorate::GroupId;
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Split<T> {
-    /// All keys are in this group. Commands without keys, and all messages, go to the default group.
+    /// All keys are in this group. Commands without keys, including published messages, go to the default
+    /// group.
     SingleGroup(GroupId, T),
     /// The write set of each group that has some of the keys, and the way to merge their replies.
     MultiGroup(Vec<(GroupId, WriteSet)>, ReplyMerge),
@@ -52,11 +54,12 @@ pub struct ReplyMerge {
 /// The pieces into which one operation was split, one for each group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct OperationPieces {
-    /// For each piece, the index of its write set and its index among the operations there.
+    /// For each piece, the index of its write set, and the index of the piece among the operations of that
+    /// write set.
     positions: Vec<(usize, usize)>,
     /// For each key of the operation, the index of its piece.
     piece_of_key: Vec<usize>,
-    /// True if the operation changes nothing, so that its reply can be refused.
+    /// True if the operation changes nothing, so that an error may replace a reply that is too large.
     is_query: bool,
 }
 
@@ -109,8 +112,8 @@ impl Command {
             }
             Self::Transaction(Transaction { watched, operations }) => {
                 for (key, revision) in watched {
-                    let write_set = splitter.write_set_of(&key);
-                    if let Some((_, write_set)) = splitter.write_sets.get_mut(write_set) {
+                    let index = splitter.write_set_of(&key);
+                    if let Some((_, write_set)) = splitter.write_sets.get_mut(index) {
                         write_set.transaction.watched.push((key, revision));
                     }
                 }
@@ -186,12 +189,14 @@ enum KeyGroups {
     },
 }
 
+/// Determines whether a command or query has keys in no group, one group or several groups. `visit_keys`
+/// calls its argument for each key.
 fn key_groups<'k>(
-    keys: impl FnOnce(&mut dyn FnMut(&'k Blob)),
+    visit_keys: impl FnOnce(&mut dyn FnMut(&'k Blob)),
     group_of: &impl Fn(&[u8]) -> GroupId,
 ) -> KeyGroups {
     let mut groups = KeyGroups::None;
-    keys(&mut |key| {
+    visit_keys(&mut |key| {
         let group = group_of(key);
         match groups {
             KeyGroups::None => groups = KeyGroups::One(group),
@@ -211,6 +216,8 @@ struct Splitter<P> {
 }
 
 impl<P: Fn(&[u8]) -> GroupId> Splitter<P> {
+    /// Adds one operation of a transaction to the write sets of the groups that own its keys. Fails if the
+    /// operation spans groups and cannot be split.
     fn split_operation(&mut self, operation: Operation) -> Result<OperationPieces, OperationError> {
         match key_groups(|visit| operation.keys(&mut |key, _| visit(key)), &self.group_of) {
             KeyGroups::None if matches!(operation, Operation::Write(WriteOperation::Publish(_))) => {
@@ -232,6 +239,7 @@ impl<P: Fn(&[u8]) -> GroupId> Splitter<P> {
         }
     }
 
+    /// Adds a whole operation to the write set of `group`.
     fn unsplit(&mut self, group: GroupId, operation: Operation) -> OperationPieces {
         let write_set = self.write_set_in(group);
         let is_query = matches!(operation, Operation::Query(_));
@@ -239,6 +247,7 @@ impl<P: Fn(&[u8]) -> GroupId> Splitter<P> {
         OperationPieces { positions, piece_of_key: Vec::new(), is_query }
     }
 
+    /// Splits a write of several keys into one write for each group, and adds these writes to the write sets.
     fn split_write(&mut self, write: WriteOperation) -> OperationPieces {
         match write {
             WriteOperation::Delete { keys } => {
@@ -269,6 +278,8 @@ impl<P: Fn(&[u8]) -> GroupId> Splitter<P> {
         }
     }
 
+    /// Splits a query of several keys into one query for each group, and adds these queries to the write
+    /// sets.
     fn split_query(&mut self, query: Query) -> OperationPieces {
         let pieces = match query {
             Query::GetAll { keys } => {
@@ -291,27 +302,30 @@ impl<P: Fn(&[u8]) -> GroupId> Splitter<P> {
         OperationPieces { is_query: true, ..pieces }
     }
 
-    /// Adds one operation for each group that has some of the items.
+    /// Partitions `items` by the group of their keys. For each group, builds an operation from the items of
+    /// that group, and appends the operation to the write set of the group.
     fn split_by_group<T>(
         &mut self,
         items: Vec<T>,
-        key: impl Fn(&T) -> &Blob,
-        operation: impl Fn(Vec<T>) -> Operation,
+        key_of: impl Fn(&T) -> &Blob,
+        build_operation: impl Fn(Vec<T>) -> Operation,
     ) -> OperationPieces {
         // Each piece is the index of a write set, and the items for that write set.
         let mut pieces: Vec<(usize, Vec<T>)> = Vec::new();
         let mut piece_of_key = Vec::with_capacity(items.len());
         for item in items {
-            let write_set = self.write_set_of(key(&item));
-            let known = pieces.iter().position(|(index, _)| *index == write_set);
-            piece_of_key.push(known.unwrap_or(pieces.len()));
-            match known.and_then(|piece| pieces.get_mut(piece)) {
-                Some((_, items)) => items.push(item),
-                None => pieces.push((write_set, alloc::vec![item])),
+            let write_set_index = self.write_set_of(key_of(&item));
+            let existing_piece = pieces.iter().position(|(index, _)| *index == write_set_index);
+            piece_of_key.push(existing_piece.unwrap_or(pieces.len()));
+            match existing_piece.and_then(|piece| pieces.get_mut(piece)) {
+                Some((_, piece_items)) => piece_items.push(item),
+                None => pieces.push((write_set_index, alloc::vec![item])),
             }
         }
 
-        let positions = pieces.into_iter().map(|(write_set, items)| self.push(write_set, operation(items)));
+        let positions = pieces
+            .into_iter()
+            .map(|(write_set_index, items)| self.push(write_set_index, build_operation(items)));
         OperationPieces { positions: positions.collect(), piece_of_key, is_query: false }
     }
 
@@ -322,15 +336,17 @@ impl<P: Fn(&[u8]) -> GroupId> Splitter<P> {
 
     /// Index of the write set of a group. Adds an empty write set if the group has none.
     fn write_set_in(&mut self, group: GroupId) -> usize {
-        if let Some(index) = self.write_sets.iter().position(|(known, _)| *known == group) {
+        if let Some(index) = self.write_sets.iter().position(|(existing, _)| *existing == group) {
             return index;
         }
 
-        self.write_sets.push((group, WriteSet::new(Transaction::default(), false)));
+        let requires_all = false;
+        self.write_sets.push((group, WriteSet::new(Transaction::default(), requires_all)));
         self.write_sets.len() - 1
     }
 
-    /// Appends an operation to a write set. Returns the indices of both.
+    /// Appends an operation to the write set at `index`. Returns `index` and the position of the operation in
+    /// that write set.
     fn push(&mut self, index: usize, operation: Operation) -> (usize, usize) {
         let Some((_, write_set)) = self.write_sets.get_mut(index) else { return (index, 0) };
 
@@ -344,15 +360,17 @@ const fn identity(key: &Blob) -> &Blob {
     key
 }
 
-/// Merges the replies to the pieces of one operation.
-fn merge_replies(replies: Vec<OperationReply>, order: &[usize]) -> Option<OperationReply> {
+/// Merges the replies that several groups gave to the pieces of one operation. An error overrides all other
+/// replies, integers are summed, and values are put into the order of their keys. Returns `None` if the
+/// replies are of different kinds.
+fn merge_replies(replies: Vec<OperationReply>, piece_of_key: &[usize]) -> Option<OperationReply> {
     if let Some(OperationReply::Error(error)) =
         replies.iter().find(|reply| matches!(reply, OperationReply::Error(_)))
     {
         return Some(OperationReply::Error(*error));
     }
     if let [OperationReply::Values(_), _, ..] = &replies[..] {
-        return merge_values(replies, order);
+        return merge_values(replies, piece_of_key);
     }
 
     let mut replies = replies.into_iter();
@@ -366,12 +384,13 @@ fn merge_replies(replies: Vec<OperationReply>, order: &[usize]) -> Option<Operat
     })
 }
 
-/// Restores the order of the keys from the values of each group.
-fn merge_values(replies: Vec<OperationReply>, order: &[usize]) -> Option<OperationReply> {
+/// Merges the lists of values from several groups into the order of the requested keys. For each key,
+/// `piece_of_key` has the index of the reply that contains its value.
+fn merge_values(replies: Vec<OperationReply>, piece_of_key: &[usize]) -> Option<OperationReply> {
     let values =
         |reply| if let OperationReply::Values(values) = reply { Some(values.into_iter()) } else { None };
     let mut pieces: Vec<vec::IntoIter<_>> = replies.into_iter().map(values).collect::<Option<_>>()?;
-    let merged = order.iter().map(|&piece| pieces.get_mut(piece)?.next());
+    let merged = piece_of_key.iter().map(|&piece| pieces.get_mut(piece)?.next());
     merged.collect::<Option<_>>().map(OperationReply::Values)
 }
 

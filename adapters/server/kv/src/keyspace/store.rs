@@ -29,7 +29,7 @@ pub(super) struct StoredValue {
 /// The time at which a key expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Deadline {
-    /// The key does not exist for any entry at or after this time.
+    /// The key is absent for every log entry whose time is at or after this cluster time.
     pub(super) time: Timestamp,
     /// The key also expires once an entry reports this time of day.
     pub(super) unix_millis: Option<u64>,
@@ -44,7 +44,8 @@ impl Deadline {
         Self { unix_millis: Some(unix_millis), ..Self::after(now, millis) }
     }
 
-    /// Compares two times of day directly, because their conversions to cluster time are not exact.
+    /// Returns true if this deadline is earlier than `other`. If both deadlines are Unix times, those are
+    /// compared, because their conversions to cluster time are not exact.
     pub(super) fn is_before(self, other: Self) -> bool {
         match (self.unix_millis, other.unix_millis) {
             (Some(millis), Some(other_millis)) => millis < other_millis,
@@ -116,7 +117,7 @@ impl StoredValue {
         Self { value, created, modified, deadline, account: Account::ADMIN }
     }
 
-    /// A copy for a transaction.
+    /// A copy of the value with its revision and time to live, for an optimistic transaction.
     pub(super) fn item(&self, now: Timestamp) -> Item {
         Item { value: self.value.clone(), modified: self.modified, remaining: self.remaining(now) }
     }
@@ -129,12 +130,14 @@ impl StoredValue {
         self.value.kind() == ValueKind::FencedString
     }
 
+    /// The digest of a key, its value and its metadata. `round` selects a range of a large collection.
     fn digest(&self, key: &[u8], round: u64) -> u64 {
         let Self { value, created, modified, deadline, account } = self;
         let digester = value.digest(Digester::default().bytes(key), round);
-        let deadline =
+        // Adding 1 distinguishes a deadline at time 0 from no deadline.
+        let deadline_word =
             deadline.map_or(0, |end| end.time.as_micros().wrapping_add(1) ^ end.unix_millis.unwrap_or(0));
-        let digester = digester.number(created.get()).number(modified.get()).number(deadline);
+        let digester = digester.number(created.get()).number(modified.get()).number(deadline_word);
         digester.number(value.kind() as u64).number(account.0.into()).digest()
     }
 }
@@ -146,13 +149,14 @@ const DIGEST_BYTES: u64 = 128 << 10;
 /// Maximum number of expired keys that one entry removes. A client can give a million keys the same deadline,
 /// and removing them all at once would stall the group.
 const EXPIRIES: usize = 64;
-/// Time after which the removal continues, if expired keys are left.
+/// Delay before the next batch of expired keys is removed, if one log entry could not remove them all.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(1);
-/// Maximum number of keys that a report of the time of day removes. The others exist until the next report.
+/// Maximum number of expired keys that are removed by one log entry that reports the time of day. Further
+/// keys remain until the next report.
 const REPORTED_EXPIRIES: usize = 16_384;
 
-/// Number of hash partitions (*parts*) of the keys. A write clones its part if a copy of the keyspace shares
-/// that part. This takes well below a millisecond in the largest keyspace.
+/// Number of hash partitions (*parts*) of the keys. A write clones the partition of its key if a copy of the
+/// keyspace shares that partition. The clone takes well below a millisecond in the largest keyspace.
 const PARTS: usize = 1024;
 
 /// Number of keys up to which a keyspace has a single part. This saves memory on a node that hosts thousands
@@ -162,11 +166,11 @@ const SINGLE_PART_LEN: u64 = 64;
 /// All keys and their values. Copies share the parts, so a copy takes constant time.
 #[derive(Clone, Debug)]
 pub(super) struct Values {
-    /// Indexed by a hash of the key. There is either a single part, or there are [`PARTS`].
+    /// The hash partitions, indexed by a hash of the key. Their number is either 1 or [`PARTS`].
     parts: Arc<[Arc<BTreeMap<Blob, StoredValue>>]>,
     len: u64,
-    /// The time of the last entry, if more keys had expired than that entry could remove. Those keys still
-    /// take space, but no command sees them.
+    /// The time of the last log entry, if more keys had expired than that entry could remove. The remaining
+    /// expired keys still take space, but are invisible to commands.
     pub(super) overdue_at: Option<Timestamp>,
 }
 
@@ -211,8 +215,8 @@ impl Values {
             self.split();
         }
 
-        let at = self.part_of(&key);
-        let Some(part) = Arc::make_mut(&mut self.parts).get_mut(at) else {
+        let part_index = self.part_of(&key);
+        let Some(part) = Arc::make_mut(&mut self.parts).get_mut(part_index) else {
             unreachable!("the hash of a key is that of a part")
         };
         let old = Arc::make_mut(part).insert(key, value);
@@ -223,8 +227,8 @@ impl Values {
     }
 
     fn remove_entry(&mut self, key: &[u8]) -> Option<(Blob, StoredValue)> {
-        let at = self.part_of(key);
-        let part = Arc::make_mut(&mut self.parts).get_mut(at)?;
+        let part_index = self.part_of(key);
+        let part = Arc::make_mut(&mut self.parts).get_mut(part_index)?;
         // Check first, so that a shared part is not cloned for an absent key.
         if !part.contains_key(key) {
             return None;
@@ -248,43 +252,49 @@ impl Values {
         self.len
     }
 
-    /// The digest of about [`DIGEST_BYTES`] of the values. `round` selects the parts, in rotation.
+    /// The digest of about [`DIGEST_BYTES`] of the values. Successive values of `round` select successive
+    /// hash partitions. `size_bytes` is the size of all values.
     ///
-    /// The digest does not depend on whether the values are split, because a replica that has loaded a
-    /// snapshot may have a single part where another replica has many.
+    /// The digest does not depend on the number of partitions, because a replica that has loaded a snapshot
+    /// may have a single partition where another replica has many.
     fn digest(&self, round: u64, size_bytes: u64) -> u64 {
         // The number of parts that hold about `DIGEST_BYTES` together.
-        let count = (DIGEST_BYTES.saturating_mul(PARTS as u64) / size_bytes.max(1)).clamp(1, PARTS as u64);
-        let first = round.wrapping_mul(count) as usize;
-        // The selected parts begin at `first`, and wrap around after the last part.
-        let is_selected = |part: usize| (part.wrapping_sub(first) & (PARTS - 1)) < count as usize;
+        let selected_count =
+            (DIGEST_BYTES.saturating_mul(PARTS as u64) / size_bytes.max(1)).clamp(1, PARTS as u64);
+        let first_selected = round.wrapping_mul(selected_count) as usize;
+        // The selected parts begin at `first_selected`, and wrap around after the last part.
+        let is_selected =
+            |part: usize| (part.wrapping_sub(first_selected) & (PARTS - 1)) < selected_count as usize;
 
         let is_split = self.parts.len() == PARTS;
-        let parts = self.parts.iter().enumerate().filter(|(at, _)| !is_split || is_selected(*at));
+        let parts =
+            self.parts.iter().enumerate().filter(|(part_index, _)| !is_split || is_selected(*part_index));
         let values = parts.flat_map(|(_, part)| part.iter());
         let selected = values.filter(|(key, _)| is_split || is_selected(part_of(key, PARTS)));
         // Addition is commutative, so the order of the keys does not matter.
         selected.fold(0, |sum, (key, value)| value.digest(key, round).wrapping_add(sum))
     }
 
-    /// Lists the keys of whole parts, from `part` on, until there are at least `count` keys. Also returns the
-    /// next part, unless the scan is complete.
-    fn scan(&self, part: u32, count: u32) -> (Vec<Blob>, Option<u32>) {
+    /// Lists the keys of whole hash partitions, starting with `first_part`, until there are at least `count`
+    /// keys. Also returns the next partition, unless the scan is complete.
+    fn scan(&self, first_part: u32, count: u32) -> (Vec<Blob>, Option<u32>) {
+        // A small keyspace is listed in one page. `first_part` still refers to the full number of partitions.
         if self.parts.len() == 1 {
             let keys = self.parts.iter().flat_map(|part| part.keys());
-            return (keys.filter(|key| part_of(key, PARTS) >= part as usize).cloned().collect(), None);
+            return (keys.filter(|key| part_of(key, PARTS) >= first_part as usize).cloned().collect(), None);
         }
 
         let mut keys = Vec::new();
         let mut bytes = 0;
-        for (at, values) in self.parts.iter().enumerate().skip(part as usize) {
+        for (part_index, values) in self.parts.iter().enumerate().skip(first_part as usize) {
             bytes += values.keys().map(|key| key.len()).sum::<usize>();
             keys.extend(values.keys().cloned());
 
-            // Stop well below the size of a reply, because the next part would have to fit as a whole.
+            // Stop well below the size limit of a reply. Partitions are added whole, so the next partition
+            // could otherwise exceed the limit.
             let is_page_full = keys.len() >= count as usize || bytes > REPLY_BYTES / 4;
-            if is_page_full && at + 1 < PARTS {
-                return (keys, Some(at as u32 + 1));
+            if is_page_full && part_index + 1 < PARTS {
+                return (keys, Some(part_index as u32 + 1));
             }
         }
         (keys, None)
@@ -292,13 +302,13 @@ impl Values {
 
     /// All keys in ascending order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Blob, &StoredValue)> {
-        // A k-way merge: `next` maps the smallest remaining key of each part to its value and to the rest of
+        // A k-way merge: `heads` maps the smallest remaining key of each part to its value and to the rest of
         // that part.
-        let mut next: BTreeMap<_, _> =
+        let mut heads: BTreeMap<_, _> =
             self.parts.iter().filter_map(|part| split_first(part.iter())).collect();
         core::iter::from_fn(move || {
-            let (key, (value, rest)) = next.pop_first()?;
-            next.extend(split_first(rest));
+            let (key, (value, rest)) = heads.pop_first()?;
+            heads.extend(split_first(rest));
             Some((key, value))
         })
     }
@@ -353,20 +363,21 @@ impl ValueStore {
     /// Expires all keys whose deadline has passed. At most [`EXPIRIES`] are removed now, and the others are
     /// hidden.
     pub(super) fn expire(&mut self, now: Timestamp) {
-        self.remove_due(EXPIRIES, |store| first_due(&store.deadlines, now));
+        self.remove_expired(EXPIRIES, |store| first_expired(&store.deadlines, now));
 
-        let has_overdue_keys = first_due(&self.deadlines, now).is_some();
+        let has_overdue_keys = first_expired(&self.deadlines, now).is_some();
         self.set_overdue_at(has_overdue_keys.then_some(now));
     }
 
     /// Removes keys whose deadline has passed at this Unix time.
     pub(super) fn expire_at_time_of_day(&mut self, unix_millis: u64) {
-        self.remove_due(REPORTED_EXPIRIES, |store| first_due(&store.times_of_day, unix_millis));
+        self.remove_expired(REPORTED_EXPIRIES, |store| first_expired(&store.times_of_day, unix_millis));
     }
 
-    fn remove_due(&mut self, limit: usize, next: impl Fn(&Self) -> Option<Blob>) {
+    /// Removes at most `limit` keys. `next_expired` returns the next expired key.
+    fn remove_expired(&mut self, limit: usize, next_expired: impl Fn(&Self) -> Option<Blob>) {
         for _ in 0..limit {
-            let Some(key) = next(self) else { return };
+            let Some(key) = next_expired(self) else { return };
             self.remove(&key);
         }
     }
@@ -385,6 +396,7 @@ impl ValueStore {
         self.times_of_day.first().map(|(unix_millis, _)| *unix_millis)
     }
 
+    /// The next time at which keys have to be removed.
     pub(super) fn deadline(&self) -> Option<Timestamp> {
         let next_removal = self.by_key.overdue_at.map(|time| time.after(EXPIRY_INTERVAL));
         next_removal.or(self.deadlines.first().map(|(deadline, _)| *deadline))
@@ -394,7 +406,8 @@ impl ValueStore {
     pub(super) fn suspend_expiry(&mut self, key: &Blob) {
         match self.get(key) {
             Some(item) => self.remove_deadline(key.clone(), item.deadline),
-            // The key may be overdue. It is removed now, because a locked key must not be in the index.
+            // The key may have expired without being removed yet. Remove it now, because a locked key must
+            // not be in the index of deadlines.
             None => {
                 self.remove(key);
             }
@@ -426,7 +439,8 @@ impl ValueStore {
     }
 }
 
-fn first_due<T: Ord>(index: &BTreeSet<(T, Blob)>, now: T) -> Option<Blob> {
+/// The key with the earliest deadline in `index`, if that deadline is at or before `now`.
+fn first_expired<T: Ord>(index: &BTreeSet<(T, Blob)>, now: T) -> Option<Blob> {
     index.first().filter(|(deadline, _)| *deadline <= now).map(|(_, key)| key.clone())
 }
 
@@ -437,9 +451,10 @@ impl StoreView for ValueStore {
     }
 
     fn put(&mut self, key: Blob, mut item: StoredValue) {
-        // A store without tenants skips this lookup.
+        // A write that does not enlarge a key leaves the key billed to its current account. A store without
+        // tenants skips the lookup of that account.
         if item.account.is_tenant() || self.usage.tenants().next().is_some() {
-            item.account = self.kept_account(&key, &item).unwrap_or(item.account);
+            item.account = self.unchanged_owner(&key, &item).unwrap_or(item.account);
         }
 
         let bytes = entry_bytes(&key, item.value.len());
@@ -448,9 +463,9 @@ impl StoreView for ValueStore {
 
         let deadline = item.deadline;
         if let Some(old) = self.by_key.insert(key.clone(), item) {
-            let bytes = entry_bytes(&key, old.value.len());
-            self.bytes -= bytes;
-            self.usage.subtract(old.account, bytes);
+            let old_bytes = entry_bytes(&key, old.value.len());
+            self.bytes -= old_bytes;
+            self.usage.subtract(old.account, old_bytes);
             self.remove_deadline(key.clone(), old.deadline);
         }
         self.add_deadline(&key, deadline);
@@ -463,9 +478,9 @@ impl StoreView for ValueStore {
         self.bytes -= bytes;
         self.usage.subtract(item.account, bytes);
 
-        let has_existed = !self.has_expired(&key, &item);
+        let was_visible = !self.has_expired(&key, &item);
         self.remove_deadline(key, item.deadline);
-        has_existed
+        was_visible
     }
 
     fn stats(&self) -> Stats {

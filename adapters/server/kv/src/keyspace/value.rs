@@ -13,7 +13,7 @@ pub enum ValueKind {
     /// Bytes.
     #[default]
     String,
-    /// Bytes with a fencing token: a conditional creation wrote them.
+    /// A string with a fencing token. The key was created on the condition that it did not exist.
     FencedString,
     /// Fields with values.
     Hash,
@@ -120,19 +120,19 @@ impl Value {
         /// Maximum size of a chunk, unless the chunk has only one element.
         const BYTES: usize = VALUE_BYTES / 2;
 
-        // Position 0 is the head, and position `n` is the element with index `n - 1`.
-        let parts_of_element = if let Content::List(_) | Content::Set(_) = self.0 { 1 } else { 2 };
-        let start = position.saturating_sub(1) * parts_of_element;
+        // Position 0 is the head, which only a stream has. Position `n` is the element with index `n - 1`.
+        let parts_per_element = if let Content::List(_) | Content::Set(_) = self.0 { 1 } else { 2 };
+        let first_part = position.saturating_sub(1) * parts_per_element;
         let all_parts = self.parts();
-        let mut parts = all_parts.range(start..usize::MAX).flatten();
+        let mut parts = all_parts.range(first_part..usize::MAX).flatten();
 
         let head_bytes = if position == 0 { self.head().len() } else { 0 };
         let mut remaining_bytes = BYTES.saturating_sub(head_bytes);
         let mut elements = Vec::new();
-        let mut count = 0;
+        let mut element_count = 0;
         let is_complete = loop {
             let mut element = Vec::new();
-            for part in parts.by_ref().take(parts_of_element) {
+            for part in parts.by_ref().take(parts_per_element) {
                 put_part(&mut element, part);
             }
             if element.is_empty() {
@@ -146,14 +146,14 @@ impl Value {
             }
             remaining_bytes = remaining_bytes.saturating_sub(element.len());
             elements.append(&mut element);
-            count += 1;
+            element_count += 1;
         };
 
         let head = match &self.0 {
-            Content::Stream(stream) => stream.head_at(start / parts_of_element + count),
+            Content::Stream(stream) => stream.head_at(first_part / parts_per_element + element_count),
             _ => self.head().to_vec(),
         };
-        let next_position = if is_complete { 0 } else { position.max(1) + count };
+        let next_position = if is_complete { 0 } else { position.max(1) + element_count };
         ([head, elements].concat().into(), next_position)
     }
 

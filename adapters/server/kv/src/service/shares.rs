@@ -20,8 +20,8 @@ use serde::{Deserialize, Serialize};
 /// Time after which the saga of a tenant is removed, even if it has not ended.
 pub const SAGA_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
 
-/// The options of a request for a lock, and the billed account. The account is stored here because a lock in
-/// its delay no longer has a session.
+/// The options of a request for a lock, and the billed account. The account is stored with the options
+/// because a lock outlives its session during the lock delay.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BilledOptions(pub Box<LockOptions>, pub Account);
 
@@ -123,6 +123,8 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
             && self.owners.sagas.keys().all(|name| self.sagas.contains(name))
     }
 
+    /// Advances the time of the lock table, and subtracts the sessions that have expired from the usage of
+    /// their accounts.
     pub(super) fn tick_locks(&mut self, now: EntryMeta) {
         let sessions_before = self.locks.totals().sessions;
         self.locks.tick(now);
@@ -136,6 +138,8 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         }
     }
 
+    /// Applies a command to the lock table, unless a tenant would exceed its share. Updates the usage of the
+    /// account if the command opens or closes a session.
     pub(super) fn apply_lock(&mut self, now: EntryMeta, command: &LockCommand, account: Account) -> Reply {
         let command = billed(command.clone(), account);
         if account.is_tenant()
@@ -159,14 +163,14 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         reply
     }
 
-    /// The table in which this command would exceed the share of a tenant. A repeated request adds no entry,
-    /// and so exceeds nothing.
+    /// Returns the limit (sessions or locks) of which the tenant would exceed its share with this command. A
+    /// repeated request adds no entry to the lock table, and so exceeds no limit.
     fn exceeded_share(&self, command: &Command<64, BilledOptions>, account: Account) -> Option<Limit> {
         if let Command::Open { client, .. } = command {
-            let own = self.owners.session_usage.of(account);
-            let total = self.locks.totals().sessions.into();
-            let fits =
-                is_within_share(1, own, total, SESSIONS as u64) || self.locks.session(*client).is_some();
+            let tenant_usage = self.owners.session_usage.of(account);
+            let total_usage = self.locks.totals().sessions.into();
+            let fits = is_within_share(1, tenant_usage, total_usage, SESSIONS as u64)
+                || self.locks.session(*client).is_some();
             return (!fits).then_some(Limit::Sessions);
         }
 
@@ -177,31 +181,35 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         let holder = self.locks.holders(name).iter().find(|holder| holder.session == *session);
         // A request that allows fewer holders than the session's grant is an upgrade, not a repetition.
         let is_already_held = holder.is_some_and(|holder| {
-            holder.options.as_ref().is_none_or(|held| held.max_holders <= options.max_holders)
+            holder.options.as_ref().is_none_or(|granted| granted.max_holders <= options.max_holders)
         });
         if is_already_held || self.locks.waiters(name).iter().any(|waiter| waiter.session == *session) {
             return None;
         }
 
-        let mut own = 0;
-        let mut total = 0;
+        let mut tenant_usage = 0;
+        let mut total_usage = 0;
         for owner in self.lock_accounts() {
-            total += 1;
+            total_usage += 1;
             if owner == account {
-                own += 1;
+                tenant_usage += 1;
             }
         }
-        (!is_within_share(1, own, total, LOCKS as u64)).then_some(Limit::Locks)
+        (!is_within_share(1, tenant_usage, total_usage, LOCKS as u64)).then_some(Limit::Locks)
     }
 
-    /// The account of each holder, and of each waiter for which the table reserves a holder's slot. All
-    /// waiters of tenants count, because a grant to a waiter cannot be refused.
+    /// Yields an account for each used slot of the lock table: for each holder, and for each waiter for which
+    /// a holder's slot is reserved. Every waiter of a tenant is included, because the later grant to a waiter
+    /// cannot be refused.
     fn lock_accounts(&self) -> impl Iterator<Item = Account> {
         let (holders, waiters) = self.locks.requests();
-        let waiting = waiters.iter().filter_map(|waiter| waiter.options.as_ref());
-        let waiting = waiting.filter(|options| options.1.is_tenant() || options.max_holders.get() > 1);
-        let all = holders.iter().map(|holder| holder.options.as_ref()).chain(waiting.map(Some));
-        all.map(|options| options.map_or(Account::ADMIN, |options| options.1))
+        let waiter_options = waiters.iter().filter_map(|waiter| waiter.options.as_ref());
+        let waiting = waiter_options.filter(|options| options.1.is_tenant() || options.max_holders.get() > 1);
+        let holder_options = holders.iter().map(|holder| holder.options.as_ref());
+        // A request without options belongs to an administrator.
+        holder_options
+            .chain(waiting.map(Some))
+            .map(|options| options.map_or(Account::ADMIN, |options| options.1))
     }
 
     /// Subtracts a session from the usage of its account, if the session has ended.
@@ -213,10 +221,12 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         }
     }
 
+    /// Advances the time of the saga table, and refunds the accounts of sagas that have left the table. Then
+    /// deletes the sagas of tenants that have exceeded `SAGA_LIFETIME`.
     pub(super) fn tick_sagas(&mut self, now: EntryMeta) {
-        let due: Vec<_> = self.sagas.due(now.time).cloned().collect();
+        let affected_sagas: Vec<_> = self.sagas.due(now.time).cloned().collect();
         self.sagas.tick(now);
-        for name in &due {
+        for name in &affected_sagas {
             self.refund_saga(name);
         }
 
@@ -227,6 +237,8 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         }
     }
 
+    /// Applies a command to the saga table. A new saga of a tenant is billed first, and refused if it exceeds
+    /// the tenant's share. The bill is refunded if the saga is not in the table after the command.
     pub(super) fn apply_saga(
         &mut self,
         now: EntryMeta,
@@ -237,9 +249,9 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
             && account.is_tenant()
             && !self.sagas.contains(saga)
         {
-            let own = self.owners.step_usage.of(account);
-            let total = self.sagas.step_count() as u64;
-            if !is_within_share(steps.len() as u64, own, total, SAGA_STEPS as u64) {
+            let tenant_usage = self.owners.step_usage.of(account);
+            let total_usage = self.sagas.step_count() as u64;
+            if !is_within_share(steps.len() as u64, tenant_usage, total_usage, SAGA_STEPS as u64) {
                 return saga::Reply::Full;
             }
 
@@ -259,8 +271,8 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         reply
     }
 
-    /// Removes a saga, and emits a notification if the saga had not ended. Returns false if it does not
-    /// exist.
+    /// Removes a saga, and emits a notification if the saga had not finished. Returns false if the saga does
+    /// not exist.
     pub(super) fn delete_saga(&mut self, now: EntryMeta, name: &Blob) -> bool {
         let found = self.sagas.query(now.time, &saga::Query::Saga { saga: name.clone() });
         if let saga::QueryReply::Saga(Some((summary, steps))) = found
