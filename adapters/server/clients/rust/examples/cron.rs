@@ -25,7 +25,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
         lock => lock?,
     };
-    // The clock of this machine may be late: another one may have finished already.
+    // The clock of this machine may be late, so another machine may have finished the job already.
     let done: Option<String> = request(&nodes, redis::cmd("GET").arg("nightly:done")).await?;
     if done.as_ref() >= Some(day) {
         println!("another machine has done it");

@@ -1,5 +1,5 @@
-//! Writes a key of a Redis server, which rejects the write if this process was paused until another one has
-//! written.
+//! Writes a key on a Redis server. The server rejects the write if this process was paused and a later lock
+//! holder has written the key meanwhile.
 //!
 //! ```text
 //! fenced_write HOST:PORT,... redis://HOST:PORT TEXT
@@ -7,8 +7,8 @@
 
 use quorate_server_client::blocking::Client;
 
-/// Compares the token with the highest that the key has seen. `docs/server/guides/fencing.md` has the same
-/// for other stores.
+/// A script that compares the token with the highest token seen for the key. `docs/server/guides/fencing.md`
+/// has equivalent checks for other stores.
 const SET_WITH_TOKEN: &str = include_str!("../../../../../docs/server/guides/fencing/redis.lua");
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

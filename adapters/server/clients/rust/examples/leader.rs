@@ -1,4 +1,4 @@
-//! Works while it leads: of all processes that run this, one prints lines at a time.
+//! Leader election: of all processes that run this example, only the current leader prints lines.
 //!
 //! ```text
 //! leader HOST:PORT,... NAME [SECONDS]
@@ -18,12 +18,13 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     loop {
         let leadership = client.campaign(name, format!("process {}", std::process::id())).await?;
         loop {
-            // Read before the check: a pause between them makes the time too early, and not too late.
-            let at = clock::now();
+            // Read the clock before checking the leadership. If the process is paused in between, the printed
+            // time is still within its leadership.
+            let time = clock::now();
             if !leadership.holds() {
                 break;
             }
-            println!("{} {}", leadership.token(), at.as_secs_f64());
+            println!("{} {}", leadership.token(), time.as_secs_f64());
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }

@@ -1,4 +1,4 @@
-//! The client without async. It must not be used inside of an async runtime.
+//! A blocking client. It must not be used inside an async runtime.
 //!
 //! ```no_run
 //! # fn report(_token: u64) {}
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 
-/// A client of the lock service. A thread of its own renews its locks.
+/// A client of the lock service. A background thread renews the leases of its locks.
 #[derive(Clone, Debug)]
 pub struct Client {
     runtime: Arc<Runtime>,
@@ -47,7 +47,7 @@ impl Client {
         Self { client: self.client.with_ttl(ttl), ..self }
     }
 
-    /// Acquires a lock. Waiting clients get it in the order of their requests.
+    /// Acquires a lock. Waiting clients are served in the order of their requests.
     ///
     /// # Errors
     /// Another client held the lock for the whole [wait](Request::wait), or no node answered for 5 to 60 s.
@@ -63,7 +63,7 @@ impl Client {
     }
 }
 
-/// A lock that this program holds. Dropping it releases it.
+/// A lock that this program holds. Dropping this value releases the lock.
 #[derive(Debug)]
 pub struct Lock {
     runtime: Arc<Runtime>,
@@ -72,7 +72,7 @@ pub struct Lock {
 }
 
 impl Lock {
-    /// The fencing token: higher than that of each earlier holder.
+    /// The fencing token: higher than the token of every earlier holder of the lock.
     #[must_use]
     pub fn token(&self) -> u64 {
         self.lock.as_ref().map_or(0, crate::Lock::token)
@@ -84,15 +84,15 @@ impl Lock {
         !self.remaining().is_zero()
     }
 
-    /// Time for which the lock is held if it is not renewed any more. Less than half of the lease is a sign
+    /// The remaining time of the lease, assuming no further renewal. Less than half of the lease is a sign
     /// of trouble.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.lock.as_ref().map_or(Duration::ZERO, crate::Lock::remaining)
     }
 
-    /// Replaces the [value](Request::value) that observers see. A node that hangs may bring back an earlier
-    /// one, as [`crate::Lock::set_value`] explains.
+    /// Replaces the [value](Request::value) that observers see. A node that hangs may later restore an
+    /// earlier value, as [`crate::Lock::set_value`] explains.
     ///
     /// # Errors
     /// The lock is lost, or no node answers before the lease expires.

@@ -8,7 +8,8 @@ const CLOCK: ClockId = ClockId::Boottime;
 #[cfg(not(target_os = "linux"))]
 const CLOCK: ClockId = ClockId::Monotonic;
 
-/// Longest delay with which [`sleep_until`] returns after the machine has slept.
+/// Interval at which [`sleep_until`] checks the clock. It bounds how late that function returns after the
+/// machine was suspended.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time since the start of the machine.
@@ -19,8 +20,8 @@ pub fn now() -> Duration {
 
 /// Waits until [`now`] reaches `time`.
 pub async fn sleep_until(time: Duration) {
-    while let Some(left) = time.checked_sub(now()).filter(|left| !left.is_zero()) {
+    while let Some(remaining) = time.checked_sub(now()).filter(|remaining| !remaining.is_zero()) {
         // Tokio's timers stop while the machine sleeps, so check this clock at intervals.
-        tokio::time::sleep(left.min(CHECK_INTERVAL)).await;
+        tokio::time::sleep(remaining.min(CHECK_INTERVAL)).await;
     }
 }

@@ -25,7 +25,7 @@ impl Error {
         Self::Unavailable("no reply in time".to_owned())
     }
 
-    /// The reply to a request is not the one that quorate sends.
+    /// The error for a reply that a quorate node would never send.
     pub(crate) fn unexpected(reply: &redis::Value) -> Self {
         Self::Refused(format!("unexpected reply: {reply:?}; is this a quorate node?"))
     }
@@ -59,7 +59,8 @@ impl std::error::Error for Error {}
 pub(crate) fn describe(error: &RedisError) -> String {
     match (error.code(), error.detail()) {
         (Some(code), Some(detail)) => format!("{code} {detail}"),
-        // Such as the alert of a node that expects TLS.
+        // The reply is not valid RESP. One cause is the TLS alert of a node that expects an encrypted
+        // connection.
         _ if error.kind() == ErrorKind::Parse => {
             "not a reply of the Redis protocol; does the node use TLS?".to_owned()
         }

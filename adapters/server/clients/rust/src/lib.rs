@@ -14,11 +14,11 @@
 //! # }
 //! ```
 //!
-//! A lock is held for the duration of a lease, which a task renews. If a node fails, the client continues
-//! with the next one, and keeps its locks. A program that is paused for longer than its lease loses the lock,
-//! and notices that only after it resumes. Only the resource that the lock protects can reject the late
-//! writes of such a program. Send [`Lock::token`] with each write, and let the resource reject a token that
-//! is lower than the highest it has seen.
+//! A lock is held for the duration of a lease, which a background task renews. If a node fails, the client
+//! fails over to the next node, and keeps its locks. A program that is paused for longer than its lease loses
+//! the lock, and notices the loss only after it resumes. Only the resource that the lock protects can reject
+//! the late writes of such a program. Send [`Lock::token`] with each write, and let the resource reject a
+//! token that is lower than the highest token it has seen.
 //!
 //! [`blocking`] has a client without async.
 
@@ -68,8 +68,8 @@ impl Client {
         Self::connect_with(clients).await
     }
 
-    /// Connects with clients of the `redis` crate, one for each node. They can have certificates of their
-    /// own: `redis::Client::build_with_tls` with the feature `tls`.
+    /// Connects through clients of the `redis` crate, one for each node. To use custom certificates, build
+    /// the clients with `redis::Client::build_with_tls`, which needs the feature `tls`.
     ///
     /// # Errors
     /// No node answers.
@@ -87,10 +87,10 @@ impl Client {
         self
     }
 
-    /// Acquires a lock. Waiting clients get it in the order of their requests. Dropping the future withdraws
-    /// the request.
+    /// Acquires a lock. Waiting clients are served in the order of their requests. Dropping the future
+    /// withdraws the request.
     ///
-    /// Two requests of one client compete like those of two clients.
+    /// Locks are not reentrant: two requests of the same client compete like requests of different clients.
     ///
     /// # Errors
     /// Another client held the lock for the whole [wait](Request::wait), or no node answered for 5 to 60 s.
@@ -107,8 +107,8 @@ impl Client {
         }
     }
 
-    /// Waits until this program leads: it holds a lock whose `value` [observers](Self::observe) see. To
-    /// resign, release the lock.
+    /// Waits until this program is elected leader, which means that it holds the lock `name`.
+    /// [Observers](Self::observe) of the lock see `value`. To resign, release the lock.
     ///
     /// # Errors
     /// No node has answered for 5 to 60 s.
@@ -151,7 +151,8 @@ impl Client {
     }
 }
 
-/// A lock that this program holds. Dropping it releases it in the background, while the runtime is running.
+/// A lock that this program holds. Dropping this value releases the lock in the background, provided that the
+/// runtime is still running.
 #[derive(Debug)]
 pub struct Lock {
     session: Session,
@@ -159,7 +160,7 @@ pub struct Lock {
 }
 
 impl Lock {
-    /// The fencing token: higher than that of each earlier holder.
+    /// The fencing token: higher than the token of every earlier holder of the lock.
     #[must_use]
     pub fn token(&self) -> u64 {
         self.token
@@ -167,8 +168,8 @@ impl Lock {
 
     /// Replaces the [value](Request::value) that observers see.
     ///
-    /// If a node hangs, the client sends the same request to another node. The hanging node may execute it
-    /// later, even after the next value was set. Where this matters, set the value again from time to time.
+    /// If a node hangs, the client sends the same request to another node. The hanging node may execute the
+    /// request later, and so overwrite a newer value. If that matters, set the value again from time to time.
     ///
     /// # Errors
     /// The lock is lost, or no node answers before the lease expires.
@@ -182,7 +183,7 @@ impl Lock {
         !self.remaining().is_zero()
     }
 
-    /// Time for which the lock is held if it is not renewed any more.
+    /// The remaining time of the lease, assuming no further renewal.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.session.remaining()
@@ -193,11 +194,11 @@ impl Lock {
         self.jeopardy(Duration::ZERO).await
     }
 
-    /// Waits until less than `margin` of the lease is left, because it could not be renewed. Returns the
-    /// reason.
+    /// Waits until the lease could not be renewed and has less than `margin` remaining. Returns the reason
+    /// why the renewal failed.
     ///
-    /// The lock is still held at that point, so the program has time to stop. Renewal starts after a quarter
-    /// of the lease.
+    /// The lock is still held when this function returns, so the program has time to stop. Renewal starts
+    /// after a quarter of the lease.
     pub async fn jeopardy(&self, margin: Duration) -> Error {
         self.session.jeopardy(margin).await
     }

@@ -1,4 +1,4 @@
-//! Sends requests to the nodes of a cluster: to one until it fails, then to the next.
+//! Sends requests to one node of a cluster, and fails over to the next node if that node fails.
 
 use crate::clock;
 use crate::error::{Error, describe};
@@ -23,20 +23,20 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of connections that are kept for later requests.
 const MAX_IDLE: usize = 8;
 
-/// The nodes, and the index of the one in use.
+/// The nodes of a cluster. `current` is the index of the node that receives requests.
 pub(crate) struct Nodes {
     clients: Vec<Client>,
     resolver: Resolver,
     current: watch::Sender<usize>,
     /// Connections without a request, each with the index of its node.
     idle: Mutex<Vec<(usize, MultiplexedConnection)>>,
-    /// Each open session has a receiver.
+    /// Tracks the open sessions: each session holds a receiver of this channel until the session is closed.
     pub(crate) sessions: watch::Sender<()>,
 }
 
 impl Nodes {
-    /// Selects the first node that accepts a connection. If no node does while a name lookup is slow, waits
-    /// for the lookups and tries again.
+    /// Connects to the first node that answers a ping. If no node answers and a DNS lookup is still running,
+    /// waits for the lookups and tries once more.
     pub(crate) async fn connect(clients: Vec<Client>) -> Result<Self, Error> {
         let nodes = Self {
             clients,
@@ -47,17 +47,17 @@ impl Nodes {
         };
 
         let mut lookups = JoinSet::new();
-        for at in 0..nodes.clients.len() {
+        for node_index in 0..nodes.clients.len() {
             let resolver = nodes.resolver.clone();
-            let name = nodes.address(at).to_string();
+            let name = nodes.address(node_index).to_string();
             lookups.spawn(async move { resolver.look_up(&name).await });
         }
         let mut lookups = std::pin::pin!(lookups.join_all());
-        let is_slow = timeout(FAST_LOOKUP, &mut lookups).await.is_err();
+        let is_lookup_slow = timeout(FAST_LOOKUP, &mut lookups).await.is_err();
 
         let ping = || nodes.request_once(CONNECT_TIMEOUT, || redis::cmd("PING"));
         match ping().await {
-            Err(Error::Unavailable(_)) if is_slow => {
+            Err(Error::Unavailable(_)) if is_lookup_slow => {
                 lookups.await;
                 ping().await?
             }
@@ -100,18 +100,18 @@ impl Nodes {
     ) -> Result<Value, Error> {
         let mut current = self.current.subscribe();
         let mut errors = Vec::new();
-        let mut at = *current.borrow();
+        let mut node_index = *current.borrow();
 
         while errors.len() < self.clients.len() {
-            let is_current = *current.borrow() == at;
+            let is_current = *current.borrow() == node_index;
             let value = tokio::select! {
-                value = timeout(node_timeout, self.send(at, command())) => value,
-                // Another request got no reply from this node, and has selected the next one.
-                Ok(next) = current.wait_for(|current| *current != at), if is_current => {
-                    at = *next;
+                value = timeout(node_timeout, self.send(node_index, command())) => value,
+                // Another request has failed at this node and switched to the next node. Follow that switch.
+                Ok(next) = current.wait_for(|current| *current != node_index), if is_current => {
+                    node_index = *next;
                     continue;
                 }
-                error = self.failure(at), if !is_current => Ok(Err(error)),
+                error = self.ping_until_failure(node_index), if !is_current => Ok(Err(error)),
             };
 
             let error = match value.unwrap_or_else(|_| Err(timed_out())) {
@@ -123,27 +123,27 @@ impl Nodes {
                 }
                 Err(error) => error,
             };
-            errors.push(format!("{}: {}", self.address(at), describe(&error)));
+            errors.push(format!("{}: {}", self.address(node_index), describe(&error)));
 
-            // Keep using a node at capacity: it still serves the requests that it has accepted, such as waits
-            // for locks.
+            // A node that is merely at capacity remains the current node, because it still serves the
+            // requests that it has accepted, such as waits for locks.
             let is_busy = error.code() == Some("TRYAGAIN");
             if !is_busy {
-                self.idle().retain(|(node, _)| *node != at);
-                self.fail_over_from(at);
+                self.idle().retain(|(node, _)| *node != node_index);
+                self.fail_over_from(node_index);
             }
-            let next = (at + 1) % self.clients.len();
-            at = if is_busy || !is_current { next } else { *current.borrow() };
+            let next = (node_index + 1) % self.clients.len();
+            node_index = if is_busy || !is_current { next } else { *current.borrow() };
         }
 
         Err(Error::Unavailable(errors.join("; ")))
     }
 
-    /// Pings a node until it fails. Renewals test only the current node. A request that waits at
-    /// another node needs these pings to notice a failure.
-    async fn failure(&self, at: usize) -> RedisError {
+    /// Pings a node until a ping fails, and returns the error. Lease renewals detect only a failure of the
+    /// current node. A request that waits at another node relies on these pings to detect a failure.
+    async fn ping_until_failure(&self, node_index: usize) -> RedisError {
         loop {
-            match timeout(CONNECT_TIMEOUT, self.send(at, redis::cmd("PING"))).await {
+            match timeout(CONNECT_TIMEOUT, self.send(node_index, redis::cmd("PING"))).await {
                 Ok(Ok(_)) => tokio::time::sleep(PING_INTERVAL).await,
                 Ok(Err(error)) => return error,
                 Err(_) => return timed_out(),
@@ -151,33 +151,35 @@ impl Nodes {
         }
     }
 
-    async fn send(&self, at: usize, command: Cmd) -> RedisResult<Value> {
+    /// Sends a command to one node, over an idle connection or a new one. After a successful reply, the
+    /// connection returns to the pool of idle connections.
+    async fn send(&self, node_index: usize, command: Cmd) -> RedisResult<Value> {
         // If this future is dropped before the reply, its connection is closed, which cancels a wait for a
         // lock.
-        let mut connection = match self.take_idle(at) {
+        let mut connection = match self.take_idle(node_index) {
             Some(connection) => connection,
             None => {
                 let config = AsyncConnectionConfig::new()
                     .set_connection_timeout(Some(CONNECT_TIMEOUT))
                     .set_dns_resolver(self.resolver.clone())
                     .set_response_timeout(None);
-                self.clients[at].get_multiplexed_async_connection_with_config(&config).await?
+                self.clients[node_index].get_multiplexed_async_connection_with_config(&config).await?
             }
         };
         let value = command.query_async(&mut connection).await?;
 
         let mut idle = self.idle();
         if idle.len() < MAX_IDLE {
-            idle.push((at, connection));
+            idle.push((node_index, connection));
         }
         Ok(value)
     }
 
-    /// Selects the next node, unless another request has already failed over from the node `at`.
-    fn fail_over_from(&self, at: usize) {
-        let next = (at + 1) % self.clients.len();
+    /// Selects the next node, unless another request has already failed over from the node `node_index`.
+    fn fail_over_from(&self, node_index: usize) {
+        let next = (node_index + 1) % self.clients.len();
         self.current.send_if_modified(|current| {
-            let must_switch = *current == at && next != at;
+            let must_switch = *current == node_index && next != node_index;
             if must_switch {
                 *current = next;
             }
@@ -185,14 +187,14 @@ impl Nodes {
         });
     }
 
-    fn address(&self, at: usize) -> &ConnectionAddr {
-        self.clients[at].get_connection_info().addr()
+    fn address(&self, node_index: usize) -> &ConnectionAddr {
+        self.clients[node_index].get_connection_info().addr()
     }
 
-    fn take_idle(&self, at: usize) -> Option<MultiplexedConnection> {
+    fn take_idle(&self, node_index: usize) -> Option<MultiplexedConnection> {
         let mut idle = self.idle();
-        let found = idle.iter().position(|(node, _)| *node == at)?;
-        Some(idle.swap_remove(found).1)
+        let position = idle.iter().position(|(node, _)| *node == node_index)?;
+        Some(idle.swap_remove(position).1)
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<(usize, MultiplexedConnection)>> {
@@ -203,7 +205,7 @@ impl Nodes {
 impl fmt::Debug for Nodes {
     /// Lists only the addresses, because the URLs may contain passwords.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries((0..self.clients.len()).map(|at| self.address(at))).finish()
+        f.debug_list().entries((0..self.clients.len()).map(|node_index| self.address(node_index))).finish()
     }
 }
 

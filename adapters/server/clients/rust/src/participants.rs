@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// Time for which one request waits for a change.
 const OBSERVE_WAIT: Duration = Duration::from_secs(10);
-/// Extra time for its reply.
+/// Extra time for the reply to `LOCK.OBSERVE`, after the wait for a change has ended.
 const REPLY_GRACE: Duration = Duration::from_secs(2);
 /// Time after which an unreachable cluster is an error.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -18,13 +18,13 @@ pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Participant {
-    /// ID of the client's session; `None` if the session has expired, and the lock stays unavailable for a
-    /// while.
+    /// ID of the client's session. `None` if the session has expired, but the lock remains unavailable during
+    /// its lock delay.
     pub session: Option<u64>,
     /// Fencing token; `None` while the client waits.
     pub token: Option<u64>,
-    /// Largest number of holders that the client accepts: 1 for an exclusive request, `None` for a shared
-    /// one.
+    /// Largest number of concurrent holders that the client's request allows: 1 for an exclusive request, and
+    /// `None` for a shared request.
     pub limit: Option<u64>,
     /// The value of the client's [request](crate::Request::value).
     pub value: String,
@@ -58,8 +58,8 @@ pub struct Observer {
 }
 
 impl Observer {
-    /// Waits until the holders differ from those that were returned last, and returns them, oldest grant
-    /// first. The first call returns the current holders.
+    /// Waits until the holders of the lock differ from the result of the previous call. Returns the new
+    /// holders, oldest grant first. The first call returns the current holders at once.
     ///
     /// # Errors
     /// No node has answered for a minute. The next call continues where this one stopped.

@@ -7,7 +7,7 @@ use std::time::Duration;
 /// Maximum size of a value.
 const VALUE_BYTES: usize = 128;
 
-/// A request for a lock. A name alone requests it exclusively, and waits until it is free.
+/// A request for a lock. A plain name converts to an exclusive request that waits without a time limit.
 ///
 /// ```
 /// use quorate_server_client::Request;
@@ -33,7 +33,7 @@ enum Mode {
 }
 
 impl Request {
-    /// One client holds the lock.
+    /// Requests a lock that only one client can hold at a time.
     #[must_use]
     pub fn exclusive(name: impl Into<String>) -> Self {
         let request =
@@ -41,13 +41,13 @@ impl Request {
         request.program(std::env::args_os().next().unwrap_or_default())
     }
 
-    /// Any number of clients hold the lock, while none holds it exclusively.
+    /// Requests a lock that any number of clients can share, while no client holds it exclusively.
     #[must_use]
     pub fn shared(name: impl Into<String>) -> Self {
         Self { mode: Mode::Shared, ..Self::exclusive(name) }
     }
 
-    /// Up to `limit` clients hold the lock. All of them give the same limit.
+    /// Requests a lock that up to `limit` clients can hold at a time. All clients should pass the same limit.
     #[must_use]
     pub fn semaphore(name: impl Into<String>, limit: u32) -> Self {
         Self { mode: Mode::Semaphore(limit), ..Self::exclusive(name) }
@@ -60,7 +60,7 @@ impl Request {
         self
     }
 
-    /// A text of up to 128 bytes that [observers](crate::Client::observe) see, such as the address of a
+    /// Sets a text of up to 128 bytes that [observers](crate::Client::observe) see, such as the address of a
     /// leader. The default names this [program](Self::program).
     #[must_use]
     pub fn value(mut self, value: impl Into<String>) -> Self {
@@ -83,7 +83,8 @@ impl Request {
         self.value(value)
     }
 
-    /// The command that waits up to `wait`. A wait that exceeds the protocol's integers is sent as unlimited.
+    /// Builds the `LOCK.ACQUIRE` command, which waits up to `wait`. A wait that exceeds the protocol's
+    /// integers is sent as unlimited.
     pub(crate) fn command(&self, session: u64, wait: Duration) -> Cmd {
         let mut command = cmd("LOCK.ACQUIRE");
         command.arg(session).arg(&self.name).arg(i64::try_from(wait.as_millis()).ok());

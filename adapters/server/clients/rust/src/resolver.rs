@@ -1,4 +1,4 @@
-//! Looks up names outside the time limits of requests.
+//! A DNS cache, so that slow name lookups do not use up the time limits of requests.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -55,16 +55,16 @@ impl Resolver {
         let sender = names.entry(name.clone()).or_default().clone();
         let receiver = sender.subscribe();
 
-        let is_new = sender.send_if_modified(|lookup| {
+        let must_start = sender.send_if_modified(|lookup| {
             let was_idle = !lookup.is_running;
             lookup.is_running = true;
             was_idle
         });
-        if is_new {
+        if must_start {
             tokio::task::spawn_blocking(move || {
-                let found = name.to_socket_addrs();
+                let resolved = name.to_socket_addrs();
                 sender.send_modify(|lookup| {
-                    match found {
+                    match resolved {
                         Ok(addresses) => {
                             lookup.addresses = addresses.collect();
                             lookup.error = None;

@@ -1,4 +1,4 @@
-//! The session of one request for a lock: a [`LeaseHolder`], which a task of its own drives.
+//! The session of one request for a lock. A background task drives its state machine, a [`LeaseHolder`].
 
 use crate::clock;
 use crate::error::Error;
@@ -17,9 +17,9 @@ use tokio::task::JoinSet;
 const MIN_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time for which a client tries to open a session.
 const MAX_OPEN_TIMEOUT: Duration = Duration::from_secs(60);
-/// The shortest time limit for one node before the next is used.
+/// Lower bound on the time that a request waits for one node before it tries the next node.
 const MIN_NODE_TIMEOUT: Duration = Duration::from_millis(200);
-/// The longest time limit for one node before the next is used.
+/// Upper bound on the time that a request waits for one node before it tries the next node.
 const MAX_NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which a program waits until a session is closed. The session's task keeps trying after that.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -60,12 +60,13 @@ impl Acquisition {
         Ok(Arc::new(Self { nodes: Arc::clone(nodes), request, ttl, deadline: OnceLock::new() }))
     }
 
-    /// Executes the calls of a holder until it has finished.
+    /// Drives the `LeaseHolder` in `state` until it has finished: sends each call that it requests to the
+    /// nodes, and passes the results back.
     async fn drive(self: Arc<Self>, state: &watch::Sender<State>) {
         let mut calls = JoinSet::new();
         let mut changes = state.subscribe();
-        // The calls that wait for the lock.
-        let mut waits = Vec::new();
+        // The tasks of the acquire calls, which block until the lock is granted.
+        let mut acquire_tasks = Vec::new();
 
         loop {
             state.send_modify(|state| {
@@ -73,19 +74,19 @@ impl Acquisition {
                     let acquisition = Arc::clone(&self);
                     let task = calls.spawn(async move { (call, acquisition.execute(call.action).await) });
                     if let Action::Acquire(_) = call.action {
-                        waits.push(task);
+                        acquire_tasks.push(task);
                     }
                 }
 
-                // Aborting a wait closes its connection. That cancels the wait at the node, even if the
+                // Aborting an acquire task closes its connection. The node then cancels the wait, even if the
                 // session cannot be closed.
                 let has_ended = state.holder.status().reason().is_some();
                 if has_ended {
-                    for task in &waits {
+                    for task in &acquire_tasks {
                         task.abort();
                     }
                 }
-                waits.retain(|task| !task.is_finished());
+                acquire_tasks.retain(|task| !task.is_finished());
             });
 
             let Some(deadline) = changes.borrow_and_update().holder.deadline() else { return };
@@ -101,13 +102,15 @@ impl Acquisition {
         }
     }
 
+    /// Sends the command for one action of the lease holder to the nodes, and converts the reply.
     async fn execute(&self, action: Action) -> Result<Reply, Error> {
         let nodes = &self.nodes;
         let node_timeout = node_timeout(self.ttl.duration(), nodes.count());
 
         match action {
             Action::Open(client, _) => {
-                let open = || cmd("LOCK.OPEN").arg(client).arg(u64::from(self.ttl) / 1_000).take();
+                let ttl_millis = u64::from(self.ttl) / 1_000;
+                let open = || cmd("LOCK.OPEN").arg(client).arg(ttl_millis).take();
                 let reply = nodes.request_once(node_timeout, open).await?;
                 Ok(Reply::Opened { session: SessionId::new(number(&reply)?) })
             }
@@ -118,24 +121,28 @@ impl Acquisition {
             }
             Action::Close(session) => {
                 let close = || cmd("LOCK.CLOSE").arg(session.get()).take();
-                nodes.request_once(CLOSE_TIMEOUT / (nodes.count() + 1), close).await.map(|_| Reply::Closed)
+                // All nodes can be tried within `CLOSE_TIMEOUT`.
+                let close_timeout = CLOSE_TIMEOUT / (nodes.count() + 1);
+                nodes.request_once(close_timeout, close).await.map(|_| Reply::Closed)
             }
         }
     }
 
-    /// Waits for the lock at the nodes. Returns [`Reply::Cancelled`] if the wait has ended too early.
+    /// Sends `LOCK.ACQUIRE` and waits for the grant. Returns [`Reply::Cancelled`] if a node ends the wait
+    /// before the client's deadline.
     async fn acquire(&self, session: SessionId) -> Result<Reply, Error> {
         let deadline = *self.deadline.get_or_init(|| clock::now().saturating_add(self.request.wait));
-        let left = || deadline.saturating_sub(clock::now());
+        let remaining_wait = || deadline.saturating_sub(clock::now());
 
-        // Each node has time to reply, even if one hangs until the end of the wait.
+        // The overall deadline includes a grace period for each node, so that the other nodes can still reply
+        // if one node hangs until the end of the wait.
         let reply = self.nodes.request(
             deadline.saturating_add(REPLY_GRACE * self.nodes.count()),
-            left().saturating_add(REPLY_GRACE),
-            || self.request.command(session.get(), left()),
+            remaining_wait().saturating_add(REPLY_GRACE),
+            || self.request.command(session.get(), remaining_wait()),
         );
         Ok(match reply.await? {
-            Value::Nil if left().is_zero() => Reply::Held,
+            Value::Nil if remaining_wait().is_zero() => Reply::Held,
             // The wait was cancelled, or it timed out earlier at the node than here.
             Value::Nil => Reply::Cancelled,
             token => Reply::Granted { token: Token::new(number(&token)?) },
@@ -151,15 +158,16 @@ impl State {
             Ok(Reply::Cancelled) => (Input::Refused(call), false),
             Ok(reply) => (Input::Replied(call, reply.clone()), false),
             Err(Error::Expired) => (Input::Replied(call, Reply::SessionExpired), false),
-            // This is final for an acquire, which has already tried all nodes until the end of its wait.
+            // Unavailability is final for an acquire, because the acquire has already retried all nodes until
+            // the end of its wait.
             Err(Error::Unavailable(_)) => (Input::InDoubt(call), is_acquire),
             Err(_) => (Input::Refused(call), true),
         };
 
-        // Once the holder has ended, keep the error that has ended it. If there was no such error, keep the
-        // first error of closing the session.
-        let is_first_of_close = matches!(call.action, Action::Close(_)) && self.error.is_none();
-        if self.holder.status().reason().is_none() || is_first_of_close {
+        // Record the result only while the holder is active, so that the error which ended the holder is not
+        // overwritten. If the holder ended without an error, record the first error of closing the session.
+        let is_close_without_earlier_error = matches!(call.action, Action::Close(_)) && self.error.is_none();
+        if self.holder.status().reason().is_none() || is_close_without_earlier_error {
             self.error = result.err();
         }
 
@@ -188,16 +196,16 @@ impl Session {
         let holder = LeaseHolder::new(now(), client, acquisition.ttl, open_timeout);
         let state = watch::Sender::new(State { holder, error: None });
 
-        let driven = Arc::clone(acquisition);
-        let shared = state.clone();
+        let task_acquisition = Arc::clone(acquisition);
+        let task_state = state.clone();
         // `Client::released` waits until this receiver is dropped.
-        let open = acquisition.nodes.sessions.subscribe();
+        let open_session_guard = acquisition.nodes.sessions.subscribe();
         tokio::spawn(async move {
             let report_closed = async {
-                closed(&shared).await;
-                drop(open);
+                closed(&task_state).await;
+                drop(open_session_guard);
             };
-            tokio::join!(driven.drive(&shared), report_closed)
+            tokio::join!(task_acquisition.drive(&task_state), report_closed)
         });
 
         Self { acquisition: Arc::clone(acquisition), state }
@@ -237,18 +245,18 @@ impl Session {
         self.state.borrow().holder.status().remaining(now())
     }
 
-    /// Waits until less than `margin` of the lease is left. Returns why it was not renewed.
+    /// Waits until less than `margin` of the lease remains. Returns the reason why the lease was not renewed.
     pub(crate) async fn jeopardy(&self, margin: Duration) -> Error {
         let mut changes = self.state.subscribe();
         loop {
             let start = clock::now();
-            let left = self.remaining().saturating_sub(margin);
-            if left.is_zero() {
+            let time_until_margin = self.remaining().saturating_sub(margin);
+            if time_until_margin.is_zero() {
                 return self.state.borrow().error();
             }
 
             tokio::select! {
-                () = clock::sleep_until(start + left) => (),
+                () = clock::sleep_until(start + time_until_margin) => (),
                 _ = changes.changed() => (),
             }
         }
@@ -291,8 +299,9 @@ fn now() -> Instant {
     Instant::default().after(clock::now())
 }
 
-/// Time limit for one node. Even if a minority hangs, a session is renewed in the second quarter of its
-/// lease. The second half of the lease is left for a holder that needs time to stop.
+/// Time limit for a request to one node. Renewal starts after a quarter of the lease. With this limit, the
+/// renewal completes within the second quarter, even if a minority of the nodes hangs. The second half of the
+/// lease remains for a holder that needs time to stop.
 fn node_timeout(ttl: Duration, node_count: u32) -> Duration {
     let majority = node_count / 2 + 1;
     (ttl / 4 / majority).clamp(MIN_NODE_TIMEOUT, MAX_NODE_TIMEOUT)
