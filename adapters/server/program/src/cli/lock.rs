@@ -26,7 +26,8 @@ use tokio::signal::unix::{self, SignalKind, signal};
 const NOT_ACQUIRED_STATUS: u8 = 3;
 const LOST_STATUS: u8 = 4;
 
-/// A client of one lock: in the lock service of a cluster, or in a register on stores.
+/// A client of one lock. The lock is either in the lock service of a cluster, or in a Paxos register on
+/// independent Redis servers (*stores*).
 trait LockClient {
     /// Waits for the lock until `deadline`, a time of [`clock`]. Returns the fencing token.
     async fn acquire(&mut self, deadline: Duration) -> Result<u64, RunError>;
@@ -35,8 +36,8 @@ trait LockClient {
     fn lease_end(&self) -> Duration;
 
     /// Renews the lease for as long as possible. Returns the reason for the failure once less than `margin`
-    /// of the lease is left. Calls `report` with the expiry time of each lease.
-    async fn keep(&mut self, margin: Duration, report: impl Fn(Duration)) -> String;
+    /// of the lease is left. Calls `report_expiry` with the expiry time of each lease.
+    async fn renew_until_lost(&mut self, margin: Duration, report_expiry: impl Fn(Duration)) -> String;
 
     /// Releases the lock, so that nobody has to wait for the end of the lease.
     async fn release(self);
@@ -92,6 +93,8 @@ pub(crate) async fn run(arguments: LockArgs) -> ExitCode {
     }
 }
 
+/// Runs the command under a lock of a cluster or, with `--on`, under a lock on independent stores. Returns
+/// the exit status of the command.
 async fn run_locked(arguments: &LockArgs) -> Result<u8, RunError> {
     let LockArgs { name, ttl, nodes, on, .. } = arguments;
     let mut signals = Signals::new()?;
@@ -130,31 +133,31 @@ async fn hold<L: LockClient>(
 async fn acquire_and_run(
     arguments: &LockArgs,
     lock: &mut impl LockClient,
-    deadline: Duration,
+    acquire_deadline: Duration,
     signals: &mut Signals,
 ) -> Result<u8, RunError> {
     let LockArgs { name, command, on_lost, .. } = arguments;
     let grace = arguments.grace();
     let token = tokio::select! {
-        token = lock.acquire(deadline) => token?,
+        token = lock.acquire(acquire_deadline) => token?,
         signal = signals.next() => return Err(RunError::Signal(signal)),
     };
-    let held_until = clock::now().saturating_add(arguments.hold_at_least);
+    let earliest_release = clock::now().saturating_add(arguments.hold_at_least);
 
-    // The command has to end with its lease, unless it may continue without the lock.
+    // The guard kills the command when the lease expires, unless `--on-lost continue` is given.
     let command_end = |lease_end| if *on_lost == OnLost::Stop { lease_end } else { Duration::MAX };
-    let deadline = Cell::new(command_end(lock.lease_end()));
-    let mut guard = Guard::start(command, name, token, deadline.get())
+    let kill_deadline = Cell::new(command_end(lock.lease_end()));
+    let mut guard = Guard::start(command, name, token, kill_deadline.get())
         .map_err(|error| RunError::Other(format!("cannot start a process: {error}")))?;
     // Renews the lease. Completes once less than `grace` of the lease is left.
-    let mut jeopardy = std::pin::pin!(lock.keep(grace, |lease_end| {
-        // The reported time jitters, even without a renewal. Rounding it down avoids needless orders to the
-        // guard.
+    let mut renewing = std::pin::pin!(lock.renew_until_lost(grace, |lease_end| {
+        // The reported expiry time jitters, even without a renewal. Rounding it down avoids sending a new
+        // deadline to the guard for each report.
         const STEP_MILLIS: u64 = 16;
         let end = command_end(lease_end).as_millis() as u64 / STEP_MILLIS * STEP_MILLIS;
         let end = Duration::from_millis(end);
-        if deadline.get() != end {
-            deadline.set(end);
+        if kill_deadline.get() != end {
+            kill_deadline.set(end);
             guard.orders.set_deadline(end);
         }
     }));
@@ -164,7 +167,7 @@ async fn acquire_and_run(
         tokio::select! {
             biased;
             status = guard.process.wait() => break status?,
-            reason = &mut jeopardy, if !runs_without_lock => {
+            reason = &mut renewing, if !runs_without_lock => {
                 if *on_lost == OnLost::Continue {
                     eprintln!("quorate: lock '{name}' was lost: {reason}; the command continues without it");
                     runs_without_lock = true;
@@ -174,7 +177,7 @@ async fn acquire_and_run(
                 guard.orders.signal(Signal::TERM);
                 tokio::select! {
                     _ = guard.process.wait() => (),
-                    () = clock::sleep_until(deadline.get()) => (),
+                    () = clock::sleep_until(kill_deadline.get()) => (),
                 }
                 guard.kill().await;
                 return Err(RunError::Lost(reason));
@@ -187,7 +190,7 @@ async fn acquire_and_run(
     let expired = || RunError::Lost("its lease has expired".to_owned());
     let Some(code) = status.code().and_then(|code| u8::try_from(code).ok()) else {
         guard.kill().await;
-        return Err(if clock::now() < deadline.get() {
+        return Err(if clock::now() < kill_deadline.get() {
             RunError::Other("its process lock-guard was killed, so the command was stopped".to_owned())
         } else {
             expired()
@@ -199,8 +202,8 @@ async fn acquire_and_run(
 
     // Keep renewing the lease until `--hold-at-least` is over.
     tokio::select! {
-        () = clock::sleep_until(held_until) => {}
-        _ = &mut jeopardy, if !runs_without_lock => {}
+        () = clock::sleep_until(earliest_release) => {}
+        _ = &mut renewing, if !runs_without_lock => {}
         _ = signals.next() => {}
     }
     Ok(code)
@@ -211,13 +214,14 @@ struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
     fn new() -> io::Result<Self> {
-        let ignored = ignored_signals();
-        // Ignore SIGTSTP, which Ctrl-Z sends. It would stop the renewals, but not the command.
+        let ignored_mask = ignored_signals();
+        // Ignore SIGTSTP, which Ctrl-Z sends. The signal would suspend this process and its lease renewals,
+        // but not the command.
         let _ignored = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
 
         let mut listeners = Vec::new();
         for forwarded in [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT] {
-            let is_ignored = (ignored >> (forwarded.as_raw() - 1)) & 1 != 0;
+            let is_ignored = (ignored_mask >> (forwarded.as_raw() - 1)) & 1 != 0;
             if !is_ignored {
                 listeners.push((forwarded, signal(SignalKind::from_raw(forwarded.as_raw()))?));
             }
@@ -239,8 +243,8 @@ impl Signals {
     }
 }
 
-/// The signals that this process has ignored from its start. `nohup` ignores SIGHUP, and a script ignores
-/// SIGINT and SIGQUIT for its background jobs. Bit 0 is signal 1.
+/// A bit mask of the signals that this process has ignored since its start, where bit 0 stands for signal 1.
+/// For example, `nohup` ignores SIGHUP, and a script ignores SIGINT and SIGQUIT for its background jobs.
 fn ignored_signals() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

@@ -10,14 +10,16 @@ use serde_json::json;
 
 /// Prefix of the encoded state. The number changes with the format.
 const VERSION: &str = "quorate-lock/1";
-/// Limit of rounds and tokens. A real lock never reaches it, and a counter below it is far from overflowing.
+/// Upper bound on the rounds and tokens that `decode` accepts. A real lock never reaches the bound, and a
+/// counter below the bound is far from overflowing.
 const MAX_COUNT: u64 = 1 << 40;
 
 pub(super) fn encode(acceptor: &Acceptor<Lock>) -> String {
     format!("{VERSION} {}", json!(acceptor))
 }
 
-/// Returns `None` for everything that [`encode`] does not write.
+/// Parses the state of an acceptor. Returns `None` for any text that [`encode`] would not write, and for an
+/// impossible state.
 pub(super) fn decode(text: &str) -> Option<Acceptor<Lock>> {
     let state = text.strip_prefix(VERSION)?.strip_prefix(' ')?;
     let acceptor: Acceptor<Lock> = serde_json::from_str(state).ok()?;

@@ -55,14 +55,16 @@ impl LockClient for ClusterLock {
         self.lock.as_ref().map_or(Duration::ZERO, |lock| clock::now() + lock.remaining())
     }
 
-    async fn keep(&mut self, margin: Duration, report: impl Fn(Duration)) -> String {
+    /// The client library renews the lease in the background. This function only reports the current expiry
+    /// time at intervals, until less than `margin` of the lease remains.
+    async fn renew_until_lost(&mut self, margin: Duration, report_expiry: impl Fn(Duration)) -> String {
         let Some(lock) = &self.lock else { return "it was not acquired".to_owned() };
-        let report = || report(clock::now() + lock.remaining());
+        let report_current_expiry = || report_expiry(clock::now() + lock.remaining());
         loop {
-            report();
+            report_current_expiry();
             tokio::select! {
                 error = lock.jeopardy(margin) => {
-                    report();
+                    report_current_expiry();
                     return error.to_string();
                 }
                 () = tokio::time::sleep(REPORT_INTERVAL) => (),

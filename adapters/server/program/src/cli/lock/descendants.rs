@@ -1,9 +1,9 @@
 //! All processes that a command has started, even those in their own process groups and sessions.
 //!
 //! On Linux, a process whose parent ends becomes a child of its nearest ancestor that has called
-//! [`adopt_orphans`]. So everything that the command has started descends from that ancestor, and has ended
-//! when the ancestor has no children. Other systems have no such call; there, only the process group of the
-//! child is known.
+//! [`adopt_orphans`]. So every process that the command has started remains a descendant of that ancestor.
+//! When the ancestor has no children, all these processes have ended. Other systems have no such call; there,
+//! only the process group of the command can be tracked.
 
 use rustix::process::{Pid, Signal, WaitOptions, getpgrp, getpid, wait, waitpgid};
 use rustix::process::{kill_process_group, test_kill_process_group};
@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Time between two attempts to kill what is left.
+/// Time between two attempts to kill the remaining descendants.
 const KILL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How far a search for process groups descends from this process.
@@ -26,21 +26,21 @@ enum Depth {
 /// Makes this process the parent of descendants whose own parent ends. Returns the process groups that exist
 /// before the command: those of this process and of its children.
 ///
-/// Such children exist if, for example, a shell starts the `logger` of `quorate lock ... 2> >(logger)` and
-/// then executes `quorate lock` in its own process.
+/// This process can have children before the command starts. For example, for `quorate lock ... 2> >(logger)`
+/// a shell starts `logger`, and then executes `quorate lock` in the shell's own process.
 pub(super) fn adopt_orphans() -> HashSet<Pid> {
     #[cfg(target_os = "linux")]
     let _ = rustix::process::set_child_subreaper(Some(getpid()));
-    let own = HashSet::from([getpgrp()]);
-    &own | &groups(getpid(), Depth::Children, &own)
+    let own_group = HashSet::from([getpgrp()]);
+    &own_group | &groups(getpid(), Depth::Children, &own_group)
 }
 
 /// Sends a signal to each process group of this process's children that is not in `signalled` yet, and adds
 /// the group to that set.
 ///
-/// Processes in other groups get the signal from their parents, as with `timeout`, or from a later call once
-/// they have become orphans. So no process gets the signal twice. `child` is the only child that this process
-/// has started.
+/// Deeper descendants in other groups receive the signal from their parents, as under `timeout`, or from a
+/// later call once they have become orphans. So no process receives the signal twice. `child` is the only
+/// child that this process has started.
 pub(super) fn signal_children(child: Pid, signal: Signal, signalled: &mut HashSet<Pid>) {
     for group in groups(child, Depth::Children, signalled) {
         signalled.insert(group);
@@ -51,15 +51,15 @@ pub(super) fn signal_children(child: Pid, signal: Signal, signalled: &mut HashSe
 }
 
 fn send(group: Pid, signal: Signal) {
-    // Fails if all its processes have ended, or belong to another user.
+    // The call fails if all processes of the group have ended or belong to another user. Neither case needs
+    // handling.
     let _ = kill_process_group(group, signal);
 }
 
-/// Kills all descendants of this process except for those in the groups `earlier`, and waits until none is
-/// left.
-pub(super) async fn kill_all(child: Pid, earlier: &HashSet<Pid>) {
+/// Kills all descendants of this process that are not in `spared_groups`, and waits until they have ended.
+pub(super) async fn kill_all(child: Pid, spared_groups: &HashSet<Pid>) {
     loop {
-        let groups = groups(child, Depth::AllDescendants, earlier);
+        let groups = groups(child, Depth::AllDescendants, spared_groups);
         if groups.is_empty() {
             return;
         }
@@ -68,6 +68,7 @@ pub(super) async fn kill_all(child: Pid, earlier: &HashSet<Pid>) {
             send(*group, Signal::KILL);
         }
         sleep(KILL_INTERVAL).await;
+        // Reap the killed children, so that they do not remain as zombies.
         for group in groups {
             while let Ok(Some(_)) = waitpgid(group, WaitOptions::NOHANG) {}
         }
@@ -119,13 +120,14 @@ fn groups(child: Pid, depth: Depth, except: &HashSet<Pid>) -> HashSet<Pid> {
     groups
 }
 
-/// The IDs of a process, its parent and its group. Returns `None` if it has ended, and for other directories
-/// of `/proc`.
+/// Reads the IDs of a process, of its parent and of its process group from a directory of `/proc`. Returns
+/// `None` if the process has ended, or if the directory does not describe a process.
 fn read_process(directory: &Path) -> Option<[Pid; 3]> {
     let id = |text: &str| Pid::from_raw(text.parse().ok()?);
     let process = id(directory.file_name()?.to_str()?)?;
     let stat = fs::read(directory.join("stat")).ok()?;
-    // ID (NAME) STATE PARENT GROUP ...: the name can contain anything.
+    // The format is `ID (NAME) STATE PARENT GROUP ...`. The name can contain any character, so the parsing
+    // starts at the last `)`.
     let name_end = stat.iter().rposition(|byte| *byte == b')')?;
     let mut fields = str::from_utf8(&stat[name_end..]).ok()?.split(' ').skip(2);
     Some([process, id(fields.next()?)?, id(fields.next()?)?])

@@ -1,5 +1,5 @@
-//! The guard, a process between `quorate lock` and its command. It kills the command when `quorate lock`
-//! cannot.
+//! The guard is a process between `quorate lock` and its command. The guard kills the command if its parent,
+//! `quorate lock`, is unable to.
 //!
 //! A process cannot react to its own SIGKILL, and a paused process does not notice that its lease expires. In
 //! both cases the command would continue without the lock. So the guard learns the expiry time of each lease
@@ -37,18 +37,20 @@ use tokio::time::sleep;
 
 /// Hidden subcommand that runs the guard.
 pub(crate) const SUBCOMMAND: &str = "lock-guard";
-/// Time between two searches for orphans that need the signal of the command.
+/// Time between two searches for orphaned descendants that have not yet received the signal that was sent to
+/// the command.
 const ORPHAN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The guard, as `quorate lock` sees it. Dropping it kills the command.
+/// The handle that `quorate lock` has of the guard process. Dropping the handle kills the command.
 #[derive(Debug)]
 pub(super) struct Guard {
-    /// Exits with the status of the command. After a signal, it first waits for the command's descendants.
+    /// The guard process, which exits with the status of the command. After a signal, the guard first waits
+    /// for the command's descendants.
     pub(super) process: Child,
     id: Pid,
     pub(super) orders: Orders,
     /// Process groups that do not belong to the command.
-    earlier: HashSet<Pid>,
+    spared_groups: HashSet<Pid>,
 }
 
 /// The socket to the guard.
@@ -74,11 +76,12 @@ impl Orders {
 
     /// True if the guard has killed the command because the lease had expired.
     pub(super) fn is_expired(&self) -> bool {
+        // The guard reports the expiry by writing one byte to the socket.
         matches!((&self.0).read(&mut [0]), Ok(1))
     }
 
     fn send(&self, order: &Order) {
-        // The write fails if the guard is dead, or paused for long.
+        // The write fails if the guard has died, or has been paused for so long that the socket is full.
         let _ = (&self.0).write_all(format!("{}\n", json!(order)).as_bytes());
     }
 }
@@ -96,7 +99,7 @@ impl Guard {
         token: u64,
         deadline: Duration,
     ) -> io::Result<Self> {
-        let earlier = descendants::adopt_orphans();
+        let spared_groups = descendants::adopt_orphans();
         let (orders, socket) = UnixStream::pair()?;
         // The terminal belongs to the group of this process. The command runs in another group, so a read
         // from the terminal would suspend the command while the lock is held. The command reads from
@@ -112,12 +115,12 @@ impl Guard {
         // or pause both processes.
         let process = guard.stdin(OwnedFd::from(socket)).process_group(0).spawn()?;
         let id = process.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-        Ok(Self { id: id.ok_or(io::ErrorKind::NotFound)?, process, orders: Orders(orders), earlier })
+        Ok(Self { id: id.ok_or(io::ErrorKind::NotFound)?, process, orders: Orders(orders), spared_groups })
     }
 
     /// Kills the guard, the command and all that it has started, and waits until none of them is left.
     pub(super) async fn kill(&self) {
-        descendants::kill_all(self.id, &self.earlier).await;
+        descendants::kill_all(self.id, &self.spared_groups).await;
     }
 }
 
@@ -128,7 +131,8 @@ fn own_program() -> io::Result<PathBuf> {
 
 /// Runs the command in the guard's process, and returns its exit status.
 pub(crate) async fn run(arguments: GuardArgs) -> Result<ExitCode, BoxError> {
-    // Ignore signals: one that is sent to all processes also reaches `quorate lock`, which forwards it.
+    // The guard ignores signals. A signal that is sent to all processes also reaches `quorate lock`, which
+    // forwards it through the socket.
     let _ignored = Signals::new()?;
     let (orders, input) = receive_input()?;
     let mut report = orders.try_clone()?;
@@ -136,30 +140,31 @@ pub(crate) async fn run(arguments: GuardArgs) -> Result<ExitCode, BoxError> {
         return Ok(ExitCode::from(status));
     }
 
-    // No exit status can report the expiry, since the command may use any. So a byte on the socket does. The
-    // write fails if `quorate lock` has ended.
+    // The command may exit with any status, so the guard's exit status cannot signal that the lease has
+    // expired. The guard writes a byte to the socket instead. The write fails if `quorate lock` has ended.
     let _ = report.write_all(b"\n");
     Ok(ExitCode::FAILURE)
 }
 
-/// Returns the exit status of the command, or `None` if the lease expires or `quorate lock` exits first.
+/// Runs the command, forwards signals to it, and returns its exit status. If the lease expires or `quorate
+/// lock` exits first, kills the command with all its descendants and returns `None`.
 async fn run_command(
     arguments: GuardArgs,
     orders: UnixStream,
     input: OwnedFd,
 ) -> Result<Option<u8>, BoxError> {
     let mut orders = BufReader::new(tokio::net::UnixStream::from_std(orders)?).lines();
-    let mut ended = signal(SignalKind::child())?;
-    let earlier = descendants::adopt_orphans();
+    let mut child_exits = signal(SignalKind::child())?;
+    let spared_groups = descendants::adopt_orphans();
     let mut deadline = Duration::from_millis(arguments.deadline);
     if deadline <= clock::now() {
         return Ok(None);
     }
 
     let (program, options) = arguments.command.split_first().ok_or("a command is missing")?;
-    let command = process::Command::new(program).args(options).stdin(input).process_group(0).spawn();
-    let command = command.map_err(|error| format!("cannot run '{}': {error}", program.display()))?;
-    let command = Pid::from_child(&command);
+    let spawned = process::Command::new(program).args(options).stdin(input).process_group(0).spawn();
+    let child = spawned.map_err(|error| format!("cannot run '{}': {error}", program.display()))?;
+    let command_pid = Pid::from_child(&child);
 
     let mut status = None;
     let mut last_signal = None;
@@ -184,26 +189,26 @@ async fn run_command(
                 }
             }
             () = &mut expiring => break,
-            _ = ended.recv() => (),
+            _ = child_exits.recv() => (),
             () = sleep(ORPHAN_INTERVAL), if last_signal.is_some() => (),
         }
 
-        let is_any_left = descendants::reap(|process, code| {
-            if process == command {
+        let has_descendants = descendants::reap(|process, code| {
+            if process == command_pid {
                 status = Some(code);
             }
         });
         // After a signal, descendants that outlive the command still need the lock, so wait for them.
-        let awaits_descendants = last_signal.is_some() && is_any_left;
+        let awaits_descendants = last_signal.is_some() && has_descendants;
         if status.is_some() && !awaits_descendants && clock::now() < deadline {
             return Ok(status);
         }
         if let Some(signal) = last_signal {
-            descendants::signal_children(command, signal, &mut signalled);
+            descendants::signal_children(command_pid, signal, &mut signalled);
         }
     }
 
-    descendants::kill_all(command, &earlier).await;
+    descendants::kill_all(command_pid, &spared_groups).await;
     Ok(None)
 }
 

@@ -1,5 +1,5 @@
-//! The register of a lock on several stores, each an acceptor (CASPaxos: D. Rystsov, 2018). The rules are in
-//! [`quorate::paxos::synod`].
+//! A lock's state as a Paxos register on several Redis servers (*stores*), each of which acts as an acceptor
+//! (CASPaxos: D. Rystsov, 2018). The rules are in [`quorate::paxos::synod`].
 
 use super::store::{Answer, Request, Store};
 use crate::cli::endpoint::Endpoint;
@@ -39,7 +39,7 @@ pub(super) struct Register {
     /// The last value that a majority accepted from this client, with its ballot. That acceptance has
     /// reserved the next ballot, so the next change can skip phase 1.
     chosen: Option<(Ballot, Lock)>,
-    /// The latest request, with its number. A store that is slow skips earlier ones.
+    /// The latest request, with its sequence number. The task of a slow store skips earlier requests.
     requests: watch::Sender<(u64, Request)>,
     answers: mpsc::Receiver<StoreAnswer>,
     /// The last error of each store that has not answered since.
@@ -50,7 +50,7 @@ impl Register {
     /// Connects to the stores.
     ///
     /// # Errors
-    /// Two of them are the same server, or no majority can keep the lock.
+    /// Two stores are the same server, or fewer than a majority of the stores are usable.
     pub(super) async fn open(
         urls: &[Endpoint],
         lock: &str,
@@ -68,21 +68,21 @@ impl Register {
         let mut usable = NodeSet::EMPTY;
         let mut servers = BTreeMap::new();
         let mut errors = BTreeMap::new();
-        for ((at, url), check) in urls.iter().enumerate().zip(checks) {
+        for ((store_index, url), check) in urls.iter().enumerate().zip(checks) {
             match check {
                 Ok(id) => {
-                    usable.insert(at);
+                    usable.insert(store_index);
                     // A server that is listed twice would count twice towards a majority.
                     let Some(id) = id else { continue };
                     let same_server = servers.insert(id, url);
-                    if let Some(other) = same_server {
+                    if let Some(earlier_url) = same_server {
                         return Err(format!(
-                            "{other} and {url} are the same server or cluster; name independent ones"
+                            "{earlier_url} and {url} are the same server or cluster; name independent ones"
                         ));
                     }
                 }
                 Err(error) => {
-                    errors.insert(at, error);
+                    errors.insert(store_index, error);
                 }
             }
         }
@@ -104,8 +104,8 @@ impl Register {
         for error in register.errors.values() {
             tracing::warn!("{error}; the other stores are a majority, and keep the lock");
         }
-        for (at, store) in stores.into_iter().enumerate() {
-            tokio::spawn(serve(at, store, register.requests.subscribe(), answer_sender.clone()));
+        for (store_index, store) in stores.into_iter().enumerate() {
+            tokio::spawn(serve(store_index, store, register.requests.subscribe(), answer_sender.clone()));
         }
         Ok(register)
     }
@@ -126,15 +126,15 @@ impl Register {
         reader.chosen().copied()
     }
 
-    /// Changes the lock, and returns its state after that. If `change` returns `None`, the lock stays as it
-    /// is.
+    /// Applies `change` to the state of the lock with Paxos, and returns the resulting state. If `change`
+    /// returns `None`, the state stays the same.
     ///
     /// Returns when a majority has accepted. If the caller drops the future earlier, the change may still
     /// take effect. `change` must be idempotent, because a retry may see the result of an earlier attempt.
     pub(super) async fn change(&mut self, change: impl Fn(&Lock) -> Option<Lock>) -> Lock {
         let reserved = self.chosen.take().map(|(ballot, lock)| Proposer::reserved(ballot, self.quorum, lock));
         let mut proposer = reserved.unwrap_or_else(|| self.next_proposer());
-        let mut longest_pause = FIRST_BACKOFF_MILLIS;
+        let mut max_backoff_millis = FIRST_BACKOFF_MILLIS;
         loop {
             // Never reuse a ballot, even if no store has answered.
             self.highest = self.highest.max(proposer.ballot());
@@ -151,8 +151,8 @@ impl Register {
 
             if proposer.has_quorum() {
                 let changed = change(proposer.value());
-                // Another client may have left this value unfinished, so it is proposed again before it is
-                // returned.
+                // Even an unchanged value is proposed again before it is returned, because another client may
+                // have stored it on only a minority.
                 let lock = changed.unwrap_or(*proposer.value());
                 proposer.propose(lock);
                 self.ask(Request::Accept(proposer.ballot(), lock), |store, Answer { result, .. }| {
@@ -169,8 +169,8 @@ impl Register {
                 }
             }
 
-            sleep(Duration::from_millis(self.rng.below(longest_pause))).await;
-            longest_pause = MAX_BACKOFF_MILLIS.min(2 * longest_pause);
+            sleep(Duration::from_millis(self.rng.below(max_backoff_millis))).await;
+            max_backoff_millis = MAX_BACKOFF_MILLIS.min(2 * max_backoff_millis);
             proposer = self.next_proposer();
         }
     }
@@ -185,17 +185,19 @@ impl Register {
         let number = self.requests.borrow().0 + 1;
         self.requests.send_replace((number, request));
 
-        // Each store has a receiver, and answers the latest request once.
-        let mut waiting = self.requests.receiver_count();
-        while waiting > 0 {
-            let Some(StoreAnswer { number: answered, store, answer }) = self.answers.recv().await else {
+        // The task of each store holds one receiver and answers the latest request once. So the number of
+        // receivers is the number of answers to expect.
+        let mut outstanding_answers = self.requests.receiver_count();
+        while outstanding_answers > 0 {
+            let Some(StoreAnswer { number: answered_number, store, answer }) = self.answers.recv().await
+            else {
                 break;
             };
-            if answered != number {
+            if answered_number != number {
                 continue;
             }
 
-            waiting -= 1;
+            outstanding_answers -= 1;
             match answer {
                 Ok(answer) => {
                     self.errors.remove(&store);
@@ -215,7 +217,7 @@ impl Register {
 
 /// Passes requests to a store until the register is dropped.
 async fn serve(
-    at: usize,
+    store_index: usize,
     mut store: Store,
     mut requests: watch::Receiver<(u64, Request)>,
     answers: mpsc::Sender<StoreAnswer>,
@@ -224,6 +226,6 @@ async fn serve(
         let (number, request) = *requests.borrow_and_update();
         let answer = store.ask(request).await;
         // Fails if the register has been dropped.
-        let _ = answers.send(StoreAnswer { number, store: at, answer }).await;
+        let _ = answers.send(StoreAnswer { number, store: store_index, answer }).await;
     }
 }

@@ -1,4 +1,5 @@
-//! A lock in a register on stores. The rules are in [`quorate::paxos::lock`].
+//! A lock in a Paxos register on independent Redis servers (*stores*). The rules are in
+//! [`quorate::paxos::lock`].
 
 use super::register::Register;
 use super::{LockClient, RunError};
@@ -10,7 +11,8 @@ use quorate_server_client::clock;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// Shortest pause before a held lock is read again. The longest is three times as long.
+/// Shortest pause between two attempts to acquire the lock. The pause is random, and up to three times as
+/// long.
 const POLL_MILLIS: u64 = 50;
 /// Shortest and longest time limit for a store.
 const STORE_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(2));
@@ -22,7 +24,8 @@ pub(super) struct RegisterLock {
     observer: Observer,
     holder: Holder,
     rng: Rng,
-    /// Time limit for a change: twice that of a store, so that one attempt can wait for a store that hangs.
+    /// Time limit for a change of the register. It is twice the time limit for one store, so that the change
+    /// can survive one wait for a store that hangs.
     time_to_agree: Duration,
 }
 
@@ -88,8 +91,8 @@ impl RegisterLock {
         }
     }
 
-    /// Reads the lock. If the stores differ, this first completes the change that a client has left
-    /// unfinished.
+    /// Reads the state of the lock. If no majority of the stores agrees on the state, runs a round of Paxos
+    /// that changes nothing, which completes any change that a client has left unfinished.
     async fn read(&mut self) -> Result<Lock, String> {
         if let Some(lock) = self.register.read().await {
             return Ok(lock);
@@ -127,24 +130,24 @@ impl LockClient for RegisterLock {
         self.holder.grant(now()).map_or(Duration::ZERO, |grant| on_clock(grant.expires_at))
     }
 
-    async fn keep(&mut self, margin: Duration, report: impl Fn(Duration)) -> String {
+    async fn renew_until_lost(&mut self, margin: Duration, report_expiry: impl Fn(Duration)) -> String {
         while let Some(grant) = self.holder.grant(now()) {
-            report(on_clock(grant.expires_at));
+            report_expiry(on_clock(grant.expires_at));
             clock::sleep_until(on_clock(grant.renew_at)).await;
             if let Err(reason) = self.renew(grant, margin).await {
                 return reason;
             }
         }
 
-        report(Duration::ZERO);
+        report_expiry(Duration::ZERO);
         "its lease has expired".to_owned()
     }
 
     async fn release(mut self) {
         let Some(release) = self.holder.release(now()) else { return };
 
-        // The register retries the change until this timeout. The user waits for the exit, so the timeout is
-        // that of one change and not a whole lease.
+        // The register retries the release until this timeout. The timeout is much shorter than a lease,
+        // because the user is waiting for the program to exit.
         let released = timeout(self.time_to_agree, self.change(release)).await;
         if released.is_err() {
             tracing::warn!("cannot release the lock; others get it when its lease expires");
@@ -162,7 +165,8 @@ const fn on_clock(time: Instant) -> Duration {
     Duration::from_micros(time.as_micros())
 }
 
-/// Time limit for a store; leaves time for several attempts before the lease expires.
+/// Time limit for a request to one store. A sixth of the lease leaves time for several attempts before the
+/// lease expires.
 fn store_timeout(ttl: Duration) -> Duration {
     (ttl / 6).clamp(STORE_TIMEOUT_RANGE.0, STORE_TIMEOUT_RANGE.1)
 }
@@ -273,7 +277,7 @@ mod tests {
         let next = second.acquire(far()).await.expect("the lease expires");
         assert!(next > token && clock::now() - start >= Duration::from_millis(400));
 
-        assert_eq!(first.keep(Duration::ZERO, |_| ()).await, "its lease has expired");
+        assert_eq!(first.renew_until_lost(Duration::ZERO, |_| ()).await, "its lease has expired");
         first.release().await;
         assert!(matches!(open(&urls, 400, 3).await.acquire(start).await, Err(RunError::NotAcquired(_))));
     }
@@ -292,6 +296,6 @@ mod tests {
 
         assert_eq!(first.renew(grant, Duration::ZERO).await, Ok(()));
         assert_eq!(first.lease_end(), Duration::ZERO);
-        assert_eq!(first.keep(Duration::ZERO, |_| ()).await, "its lease has expired");
+        assert_eq!(first.renew_until_lost(Duration::ZERO, |_| ()).await, "its lease has expired");
     }
 }

@@ -1,4 +1,4 @@
-//! A store that keeps an acceptor of the lock: Redis, Valkey, or a quorate node.
+//! A server that stores the state of one Paxos acceptor of the lock: Redis, Valkey, or a quorate node.
 //!
 //! The store runs no protocol logic. The client reads the state of the acceptor from a key, applies the
 //! request, and writes the new state if the key is unchanged. Comparing values is safe because a state never
@@ -47,10 +47,11 @@ impl Store {
         Self { url, key: format!("quorate-lock:{lock}"), timeout, connection: None }
     }
 
-    /// Checks that the store can keep the lock. Returns the ID of its cluster or process, if it has one.
+    /// Checks that the store is reachable and suitable as an acceptor. Returns the ID of its cluster or
+    /// process, if the store reports one.
     ///
     /// # Errors
-    /// The URL of the store, and what to do.
+    /// The store is not usable. The message has the URL of the store and a remedy.
     pub(super) async fn check(&mut self) -> Result<Option<String>, String> {
         self.url.look_up().await.map_err(|error| self.describe(&error.to_string()))?;
         let checked = timeout(self.timeout, self.try_check()).await;
@@ -60,7 +61,8 @@ impl Store {
     /// Sends a request to the acceptor.
     ///
     /// # Errors
-    /// The URL of the store, and what to do. The request may have had an effect, or still have one.
+    /// The store did not answer, or replied with an error. The message has the URL of the store and a remedy.
+    /// The request may have taken effect, or may still do so.
     pub(super) async fn ask(&mut self, request: Request) -> Result<Answer, String> {
         let answer = timeout(self.timeout, self.try_ask(request)).await;
         answer.unwrap_or_else(|_| Err("it does not answer".to_owned())).map_err(|why| self.describe(&why))
@@ -70,12 +72,15 @@ impl Store {
         format!("{}: {error}", self.url)
     }
 
+    /// Connects, rejects a read-only replica, and warns if the store does not persist its data. Returns an ID
+    /// by which two URLs of the same server or cluster can be recognized.
     async fn try_check(&mut self) -> Result<Option<String>, String> {
         let mut client = self.connect().await?;
         let info = text(&send(&mut client, &["INFO"]).await?).unwrap_or_default();
         let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
 
-        // A quorate node is accepted with this role, because it reports the role only while it cannot serve.
+        // A Redis replica cannot store writes. A quorate node reports the role `slave` only while it cannot
+        // serve, so it is accepted.
         if field("role") == Some("slave") && field("quorate_version").is_none() {
             return Err("it is a replica; name its primary".to_owned());
         }
@@ -103,6 +108,8 @@ impl Store {
         Ok(client)
     }
 
+    /// Reads the state of the acceptor from its key, applies the request, and writes the new state with
+    /// compare-and-set. Repeats these steps if another client has changed the key in between.
     async fn try_ask(&mut self, request: Request) -> Result<Answer, String> {
         // If this future is dropped before the reply, the connection is closed with it and not used again.
         let mut client = match self.connection.take() {
@@ -112,29 +119,30 @@ impl Store {
 
         // If other clients keep changing the key, this loop ends only when the caller drops the future.
         loop {
-            let old = match send(&mut client, &["GET", &self.key]).await? {
+            let old_text = match send(&mut client, &["GET", &self.key]).await? {
                 OwnedFrame::Null => None,
                 value => Some(text(&value).unwrap_or_default()),
             };
-            let before = old.as_deref().map_or(Some(Acceptor::default()), cell::decode).ok_or_else(|| {
-                format!(
-                    "its key '{}' has a value that this version of `quorate lock` does not write",
-                    self.key
-                )
-            })?;
+            let old_acceptor =
+                old_text.as_deref().map_or(Some(Acceptor::default()), cell::decode).ok_or_else(|| {
+                    format!(
+                        "its key '{}' has a value that this version of `quorate lock` does not write",
+                        self.key
+                    )
+                })?;
 
-            let mut acceptor = before;
+            let mut acceptor = old_acceptor;
             let result = match request {
                 Request::Read => Ok(()),
                 Request::Prepare(ballot) => acceptor.prepare(ballot),
                 Request::Accept(ballot, lock) => acceptor.accept(ballot, lock),
             };
 
-            let new = cell::encode(&acceptor);
-            let is_stored = if acceptor == before {
+            let new_text = cell::encode(&acceptor);
+            let is_stored = if acceptor == old_acceptor {
                 true
             } else {
-                self.compare_and_set(&mut client, old.as_deref(), &new).await?
+                self.compare_and_set(&mut client, old_text.as_deref(), &new_text).await?
             };
             if is_stored {
                 self.connection = Some(client);
@@ -143,7 +151,8 @@ impl Store {
         }
     }
 
-    /// Returns false if the key has another value than `old`.
+    /// Sets the key to `new` if it has the value `old`, where `None` means absent. Returns false if the key
+    /// has another value.
     async fn compare_and_set(
         &self,
         client: &mut Client,
