@@ -23,11 +23,12 @@ use crate::node::reason::panic_message;
 use crate::node::{Reply, Work};
 use crate::storage::{Body, StorageError, StoredBody};
 
-/// The application does not get all entries, so its indexes have small gaps. A larger gap than this means
-/// that the cluster was bootstrapped from old data.
+/// The largest normal gap between the indexes of two applied entries. Small gaps occur because the log does
+/// not deliver every entry to the application. A larger gap means that the cluster was bootstrapped from old
+/// data.
 const MAX_SKIPPED: u64 = 1 << 16;
 
-/// The result of a read, or the reply to a command. Its caller knows the type.
+/// The result of a read or the reply to a command, with its type erased. The caller downcasts the value.
 pub(super) type Value = Box<dyn Any + Send>;
 
 pub(super) fn downcast<T: 'static>(value: Value) -> T {
@@ -39,8 +40,8 @@ pub(super) struct Reader {
     call: Box<dyn FnOnce(Seen<'_>) -> Value + Send>,
     /// The function is so short that the node may call it without a job.
     pub(super) is_inline: bool,
-    /// The function is the query of a client. If the job hangs after this query has begun, the node tells the
-    /// client that the query is slow.
+    /// The function runs the query of a remote client. If the job hangs after the query has begun, the node
+    /// tells the client that the query is slow.
     pub(super) is_tracked: bool,
 }
 
@@ -53,7 +54,8 @@ impl Reader {
         Self { is_inline: true, ..self }
     }
 
-    /// A read changes nothing, so the state is intact after a panic.
+    /// Runs the read, and turns a panic into an error for the caller. The state is intact after such a panic,
+    /// because a read changes nothing.
     pub(super) fn call(self, seen: Seen<'_>) -> Result<Value, Error> {
         catch_unwind(AssertUnwindSafe(|| (self.call)(seen))).map_err(|panic| {
             Error::new(ErrorKind::Refused, format!("the read panicked: {}", panic_message(&*panic)))
@@ -61,11 +63,11 @@ impl Reader {
     }
 }
 
-/// What a read sees.
+/// The view that a read gets: the state, its journal, and the position in the log.
 pub(super) struct Seen<'s> {
     pub(super) state: &'s dyn Any,
     pub(super) journal: &'s Journal,
-    /// The last entry that the state has.
+    /// The last entry that was applied to the state.
     pub(super) index: Index,
     /// An estimate of the time of the cluster.
     pub(super) time: Timestamp,
@@ -86,15 +88,15 @@ pub struct Job {
 }
 
 pub(super) enum Task {
-    /// Closes the state. Then opens the one in this directory, if a directory is given.
+    /// Closes the open state. If a directory is given, then opens the state in that directory.
     Open(Option<PathBuf>),
-    /// Loads the body of a snapshot, unless the state has the entry with this index.
+    /// Loads the body of a snapshot, unless the entry with this index is applied already.
     Restore(Index, StoredBody),
-    /// Replaces a state that differs from that of a majority by the body of a leader's snapshot.
+    /// Loads the body of a leader's snapshot, because this node's state differs from the state of a majority.
     Repair(Index, StoredBody),
     /// Makes the state durable, and copies it as [`OpenState::body`] does.
     Copy { needs_state: bool, purpose: Purpose },
-    /// Applies entries. If `reads` is present, even empty, the job then commits the state and runs them.
+    /// Applies entries. If `reads` is present, even empty, the job then commits the state and runs the reads.
     Apply { entries: Vec<Entry>, reads: Option<Vec<Reader>>, time: Timestamp },
 }
 
@@ -137,10 +139,10 @@ pub struct Done {
     pub(super) outcome: Result<Outcome, String>,
 }
 
-/// What the entries of a job have caused, also before a failure.
+/// The effects of the entries that a job has applied. They are valid even if the job has failed later.
 #[derive(Default)]
 pub(super) struct Effects {
-    /// The number of commands that were applied. The applier keeps them with their replies.
+    /// The number of commands that were applied. The applier buffers the commands and their replies.
     pub(super) commands: usize,
     pub(super) last_command: Index,
     pub(super) events: Vec<(Index, Event)>,
@@ -190,12 +192,12 @@ pub(super) trait Applier: Send {
         is_cancelled: &dyn Fn() -> bool,
     ) -> Result<Outcome, String>;
 
-    /// The last entry that the state has.
+    /// The last entry that was applied to the state.
     fn applied(&self) -> Index;
 
     fn is_committed(&self) -> bool;
 
-    /// What a read sees, if there is a state and it is committed.
+    /// The view for a read. `None` unless the state is open, committed and undamaged.
     fn read_view(&self, time: Timestamp) -> Option<Seen<'_>>;
 
     /// The time at which the state has work to do, as of the last job.
@@ -208,29 +210,30 @@ pub(super) trait Applier: Send {
     /// Copies the commands of the last job that the state has not refused.
     fn changes(&self) -> Vec<AnyChange>;
 
-    /// Returns the reply to the command in an entry of the last job, and forgets the commands up to there.
+    /// Returns the reply to the command at `index`, if the last job has applied that command. Discards the
+    /// buffered commands up to `index`.
     fn take_reply(&mut self, index: Index) -> Option<Result<Value, Error>>;
 
     fn forget_commands(&mut self);
 }
 
-/// The state of the application `S`, with what the node has to know about it.
+/// The `Applier` for the application `S`. It owns the open state, and the results of the last job.
 pub(super) struct StateApplier<S: StateMachine> {
     /// The directory of the state, while the node has an ID.
     directory: Option<PathBuf>,
-    /// Also `None` while the state is lost.
+    /// `None` while the state is closed, damaged or lost.
     open: Option<OpenState<S>>,
-    /// The reason why the state was closed, until another one is opened or restored.
+    /// The damage for which the state was closed. Cleared when a state is opened or restored.
     damage: Option<DamagedState>,
-    /// The node has had a state before, maybe under another ID.
+    /// This applier has opened a state before, possibly under another node ID.
     has_opened: bool,
     /// The entry that is being applied, for the message after a panic.
     applying: Option<Applying>,
     /// A hash of all replies since the last comparison, if this node has computed all of them.
     replies_hash: Option<u64>,
     deadline: Option<Timestamp>,
-    /// The commands of the last job. They keep their types here, so only a reply that a caller of this node
-    /// waits for needs a box.
+    /// The commands of the last job with their replies, in their concrete types. A reply is boxed only if a
+    /// caller on this node waits for it.
     commands: VecDeque<Applied<S>>,
 }
 
@@ -337,6 +340,8 @@ impl<S: StateMachine> StateApplier<S> {
         }
     }
 
+    /// Carries out one task. A task that opens or restores the state is postponed if the process is out of
+    /// file descriptors.
     fn run(
         &mut self,
         task: Task,
@@ -345,7 +350,7 @@ impl<S: StateMachine> StateApplier<S> {
     ) -> Result<Outcome, StateError> {
         self.close_if_damaged();
 
-        let opened = match task {
+        let load_result = match task {
             Task::Open(ref directory) => self.open(directory.clone()),
             Task::Restore(last, _) if self.open.as_ref().is_some_and(|open| last <= open.applied) => {
                 return Ok(Outcome::Unchanged);
@@ -373,13 +378,15 @@ impl<S: StateMachine> StateApplier<S> {
             }
         };
 
+        // Only tasks that open or restore the state get here. Such a state has no record of earlier events.
         effects.gap = Some(self.applied());
-        match opened {
+        match load_result {
             Err(error) if lacks_descriptors(&error) => Ok(Outcome::Postponed(task)),
-            opened => opened,
+            result => result,
         }
     }
 
+    /// Commits and closes the current state. Then opens the state in `directory`, if a directory is given.
     fn open(&mut self, directory: Option<PathBuf>) -> Result<Outcome, StateError> {
         self.commit()?;
         self.open = None;
@@ -397,6 +404,7 @@ impl<S: StateMachine> StateApplier<S> {
         // snapshot, which replaces the damaged state.
         let opened = OpenState::open(directory);
         self.open = self.unless_damaged(opened)?;
+        // The hash is comparable only if it covers all replies, so it starts here only for an empty state.
         self.replies_hash = (self.applied() == Index::default()).then_some(0);
 
         let outcome = if self.has_opened { Outcome::Replaced } else { Outcome::Unchanged };
@@ -404,6 +412,8 @@ impl<S: StateMachine> StateApplier<S> {
         Ok(outcome)
     }
 
+    /// Replaces the state by the one in the `body` of a snapshot. Returns the outcome `success` if that has
+    /// worked.
     fn restore(
         &mut self,
         body: &StoredBody,
@@ -446,12 +456,14 @@ impl<S: StateMachine> StateApplier<S> {
         }
     }
 
+    /// Applies one entry to the open state, and records its reply, its events and its digests. Does nothing
+    /// if no state is open.
     fn apply(&mut self, entry: &Entry, effects: &mut Effects) -> Result<(), StateError> {
         let Some(open) = &mut self.open else { return Ok(()) };
         let index = entry.meta.index;
         let is_new = index > open.applied;
-        // A cluster that is restored from a backup continues at a much higher index. The events in between
-        // are unknown, so a watch across them has to fail.
+        // A cluster that is restored from a backup continues at a much higher index. The events of the
+        // skipped indexes are unknown, so a watch from an earlier index has to fail.
         if index.get().saturating_sub(open.applied.get()) > MAX_SKIPPED {
             effects.gap = Some(Index::new(index.get() - 1));
             effects.events.clear();
@@ -462,7 +474,7 @@ impl<S: StateMachine> StateApplier<S> {
             // The hash leaves out the text of a refusal. That text may differ between builds, for example if
             // it names a type.
             let accepted = reply.as_ref().ok();
-            self.replies_hash = self.replies_hash.map(|before| codec::digest(&(before, accepted)));
+            self.replies_hash = self.replies_hash.map(|hash| codec::digest(&(hash, accepted)));
 
             let command_bytes = entry.command.as_ref().map_or(0, |bytes| bytes.len());
             self.commands.push_back(Applied { entry: entry.meta, command, command_bytes, reply });
@@ -486,7 +498,7 @@ impl<S: StateMachine> StateApplier<S> {
         effects: &mut Effects,
     ) -> Result<(), StateError> {
         let Some(open) = &mut self.open else { return Ok(()) };
-        let state = match comparison {
+        let state_digest = match comparison {
             Comparison::All => {
                 let digest = open.digest()?;
                 effects.has_hashed_state |= digest.is_some();
@@ -498,8 +510,14 @@ impl<S: StateMachine> StateApplier<S> {
 
         // Releases may encode equal values differently, so only digests of the same scheme are compared.
         let scheme = S::VERSION;
-        let replies = self.replies_hash.replace(0);
-        effects.digests.push(Digest { group: GroupId::default(), index, scheme, state, replies });
+        let replies_digest = self.replies_hash.replace(0);
+        effects.digests.push(Digest {
+            group: GroupId::default(),
+            index,
+            scheme,
+            state: state_digest,
+            replies: replies_digest,
+        });
 
         // Rule replica.state.encoding: A state that cannot be stored is reported before its first snapshot.
         if comparison == Comparison::All {
@@ -508,32 +526,36 @@ impl<S: StateMachine> StateApplier<S> {
         Ok(())
     }
 
+    /// Commits the state, runs the reads, and returns their results in order.
     fn read(&mut self, reads: Vec<Reader>, time: Timestamp) -> Result<Outcome, StateError> {
         self.commit()?;
         let run = |read: Reader| read.call(self.read_view(time).ok_or_else(|| self.no_state_error())?);
         let mut values = Vec::from_iter(reads.into_iter().map(run));
 
         self.close_if_damaged();
-        // Rule replica.damage.read: A read that has met damage fails, even if it has ignored the error.
+        // Rule replica.damage.read: If a read has found damage, all reads of the job fail, even if the
+        // application has ignored the error.
         if self.damage.is_some() {
             values.fill_with(|| Err(self.no_state_error()));
         }
         Ok(Outcome::Read(values))
     }
 
+    /// Commits the open state, if there is one. Damage closes the state, and is not returned as an error.
     fn commit(&mut self) -> Result<(), StateError> {
         let committed = self.open.as_mut().map_or(Ok(()), |open| open.commit().map(drop));
         self.unless_damaged(committed).map(drop)
     }
 
+    /// Applies an entry. If the state turns out to be damaged, closes the state instead of failing the node.
     fn apply_unless_damaged(&mut self, entry: &Entry, effects: &mut Effects) -> Result<(), StateError> {
         let panic = match catch_unwind(AssertUnwindSafe(|| self.apply(entry, effects))) {
             Ok(applied) => return self.unless_damaged(applied).map(drop),
             Err(panic) => panic,
         };
 
-        // A database that has met damage may panic again when its transaction is dropped. So may an
-        // application that unwraps the error.
+        // Damage can cause the panic: a database may panic when its transaction is dropped, and an
+        // application may unwrap the error. So the panic is passed on only if the state reports no damage.
         self.close_if_damaged();
         if self.damage.is_none() {
             resume_unwind(panic);
@@ -541,13 +563,14 @@ impl<S: StateMachine> StateApplier<S> {
         Ok(())
     }
 
-    /// Passes a result on, unless its error is damage. Then it closes the state, and returns `None`.
+    /// Returns the value or the error of `result`. If the error reports a damaged state, closes the state and
+    /// returns `None` instead.
     fn unless_damaged<T>(&mut self, result: Result<T, StateError>) -> Result<Option<T>, StateError> {
         let error = match result {
             Ok(value) => return Ok(Some(value)),
             Err(error) => error,
         };
-        // Rule replica.damage.continues: A damaged state costs its node neither its log nor its vote.
+        // Rule replica.damage.continues: A node with a damaged state keeps its log, and still votes.
         let damage = find_cause::<DamagedState>(&*error).cloned();
         self.close_damaged(damage.ok_or(error)?);
         Ok(None)
@@ -581,7 +604,7 @@ impl<S: StateMachine> StateApplier<S> {
         }
     }
 
-    /// The error for a request that finds no state.
+    /// The error for a request that arrives while no state is open.
     fn no_state_error(&self) -> Error {
         match &self.damage {
             Some(damage) => Error::new(ErrorKind::Unavailable, damage),
@@ -590,6 +613,8 @@ impl<S: StateMachine> StateApplier<S> {
     }
 }
 
+/// The message with which the node stops after a panic of the application. It names the entry that was being
+/// applied, if any.
 fn explain_panic(panic: &(dyn Any + Send), applying: Option<Applying>) -> String {
     let place = match applying {
         Some(Applying { index, runs_migration: true }) => {
@@ -601,6 +626,7 @@ fn explain_panic(panic: &(dyn Any + Send), applying: Option<Applying>) -> String
     format!("its application panicked{place}: {}; correct it, and restart", panic_message(panic))
 }
 
+/// Returns true if the error, or any of its sources, says that the process is out of file descriptors.
 fn lacks_descriptors(error: &StateError) -> bool {
     std::iter::successors(Some(&**error as &dyn std::error::Error), |error| error.source())
         .any(|cause| cause.downcast_ref().is_some_and(quorate_disk::is_out_of_descriptors))

@@ -1,7 +1,7 @@
 //! The work that waits for the application, in its order, and the callers that wait for that work.
 //!
-//! One job at a time has the state. The callers stay here, so they get an answer in time although a job
-//! hangs.
+//! One job at a time owns the state. The waiting callers stay in the backlog and not in the job, so their
+//! requests can time out even if the job hangs.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,25 +18,25 @@ use super::state_type::StateType;
 
 /// The size of an entry without its command.
 const ENTRY_BYTES: usize = 128;
-/// A task counts as `max_bytes / MAX_TASKS`, so this many fill the backlog.
+/// The number of tasks that fill the backlog. Each task is charged `max_bytes / MAX_TASKS` bytes.
 const MAX_TASKS: usize = 4;
 /// The number of commands per period that an application is assumed to apply, until a job has measured it.
 const FIRST_PACE: usize = 64;
-/// The commands of one period are divided into this many jobs, so that their replies do not wait for each
-/// other.
+/// The commands of one period are divided into this many jobs. Replies are sent when a job ends, so shorter
+/// jobs answer sooner.
 const JOBS_PER_PERIOD: usize = 16;
 /// The most entries, and the most reads, in one job.
 const MAX_BATCH: usize = 4096;
-/// The time after which a task is repeated that has lacked file descriptors.
+/// The delay before a task is retried that has failed for lack of file descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 pub(super) struct Backlog {
     activity: Activity,
     is_state_durable: bool,
-    /// Each step with the time since which it waits.
+    /// The queued entries and tasks, each with the time at which it was queued.
     steps: VecDeque<(Instant, Step)>,
-    /// The size of the waiting steps and of those in the running job. The machine applies no further entry
-    /// beyond `max_bytes`.
+    /// The total size of the queued steps and of the steps in the running job. Once it reaches `max_bytes`,
+    /// the log delivers no further entry.
     size_bytes: usize,
     max_bytes: usize,
     /// The number of waiting steps that have a command.
@@ -69,17 +69,17 @@ struct WaitingRead {
 
 enum Activity {
     Idle(Box<dyn Applier>),
-    /// The job has the applier.
+    /// A job is running, and owns the applier until it ends.
     Running(RunningJob),
 }
 
 /// What the backlog remembers about the job that runs.
 pub(super) struct RunningJob {
     pub(super) began_at: Instant,
-    /// The time since which the oldest step of the job waits.
+    /// The time at which the oldest step of the job was queued.
     due_since: Instant,
     size_bytes: usize,
-    /// After the job, the state has this entry, or has skipped it.
+    /// The last entry that the job applies, or skips by loading a snapshot.
     through: Index,
     /// One caller for each read. `None` for a caller that has got an error meanwhile.
     readers: Vec<Option<Waiter<Value>>>,
@@ -140,13 +140,15 @@ impl Backlog {
         }
     }
 
+    /// Queues a read behind all queued steps. An inline read runs at once if the application is idle and no
+    /// step is queued.
     pub(super) fn add_read(&mut self, read: Reader, waiter: Waiter<Value>) {
         if let Some(error) = &self.refusal {
             waiter.fail(error.clone());
             return;
         }
 
-        // Rule replica.read.inline: A read passes no entry that waits for the application.
+        // Rule replica.read.inline: A read overtakes no entry that waits for the application.
         let is_current = self.steps.is_empty();
         if read.is_inline
             && is_current
@@ -173,7 +175,7 @@ impl Backlog {
 
     /// Returns the next job, if work is due and no job is running. `time` is the time of the cluster.
     pub(super) fn poll(&mut self, now: Instant, time: Timestamp) -> Option<Job> {
-        self.retry_at.take_if(|at| *at <= now);
+        self.retry_at.take_if(|retry_at| *retry_at <= now);
         let Activity::Idle(applier) = &self.activity else { return None };
         let is_read_due = self.reads.front().is_some_and(|read| read.after_steps <= self.taken_steps);
         let needs_commit = is_read_due || !applier.is_committed();
@@ -190,7 +192,8 @@ impl Backlog {
             readers: Vec::new(),
             is_cancelled: Arc::default(),
         };
-        // A state on disk commits in a job of its own, so that no reply to a command waits for the commit.
+        // A state in memory applies entries and serves reads in one job. A state on disk commits and serves
+        // reads in a separate job, so that no reply to a command waits for the commit.
         let task = match self.steps.front() {
             Some((_, Step::Task(_))) if !needs_commit => self.take_task(&mut job),
             Some((_, Step::Entry(_))) if !self.is_state_durable => {
@@ -212,6 +215,7 @@ impl Backlog {
         }
     }
 
+    /// Removes the task at the front of the queue, and records its size and its last entry in `job`.
     fn take_task(&mut self, job: &mut RunningJob) -> Task {
         let Some((_, Step::Task(task))) = self.steps.pop_front() else { unreachable!("a task is next") };
         self.taken_steps += 1;
@@ -223,6 +227,7 @@ impl Backlog {
         task
     }
 
+    /// Removes the next batch of entries from the queue, and records their size and the last index in `job`.
     fn take_entries(&mut self, job: &mut RunningJob) -> Vec<Entry> {
         let count = self.batch_len();
         self.taken_steps += count as u64;
@@ -235,8 +240,8 @@ impl Backlog {
             if entry.command.is_some() {
                 self.unapplied_commands -= 1;
             }
-            // A node that replays its log may find thousands of comparisons. It hashes its state only for the
-            // last one.
+            // A node that replays its log may find thousands of comparisons. Hashing the state is expensive,
+            // so all comparisons but the last cover only the replies.
             if entry.comparison.is_some() && entry.meta.index < self.last_comparison {
                 entry.comparison = Some(Comparison::Replies);
             }
@@ -247,8 +252,9 @@ impl Backlog {
 
     /// The number of entries for the next job.
     ///
-    /// Only commands count against the pace, because only commands measure it. Otherwise one slow command
-    /// would give each tick a commit of its own, until the ticks alone overload the application.
+    /// The pace limits only the entries with a command, because the pace is measured in commands. If ticks
+    /// counted too, then after one slow command each tick would get a job and a commit of its own. The ticks
+    /// alone could then overload the application.
     fn batch_len(&self) -> usize {
         let mut commands_left = (self.pace / JOBS_PER_PERIOD).max(1);
         let mut count = 0;
@@ -267,10 +273,12 @@ impl Backlog {
         count
     }
 
+    /// Removes the reads whose preceding steps have all been taken, and moves their callers to `job`. Drops
+    /// the reads of callers that have left.
     fn take_reads(&mut self, job: &mut RunningJob) -> Vec<Reader> {
         let count = self.reads.partition_point(|read| read.after_steps <= self.taken_steps).min(MAX_BATCH);
-        // All reads of a job see one state, so their order is free. The tracked ones run last. Otherwise the
-        // query of a client could get the blame for another read that hangs after it.
+        // All reads of a job see the same state, so they may run in any order. The queries of clients run
+        // last. Otherwise a query could be reported as slow because another read hangs after it.
         self.reads.make_contiguous()[..count].sort_by_key(|waiting| waiting.read.is_tracked);
 
         let mut reads = Vec::new();
@@ -291,7 +299,8 @@ impl Backlog {
         }
     }
 
-    /// Takes the applier back, and answers the callers. Returns what is left for the service to do.
+    /// Takes the applier back from a finished job, and answers the job's callers. Returns the outcome that
+    /// the service still has to handle.
     pub(super) fn on_done(&mut self, now: Instant, done: Done) -> Result<Outcome, String> {
         let Done { applier, effects, outcome } = done;
         let Activity::Running(job) = std::mem::replace(&mut self.activity, Activity::Idle(applier)) else {
@@ -314,6 +323,7 @@ impl Backlog {
 
         match outcome {
             Ok(Outcome::Postponed(task)) => {
+                // Put the task back at the front of the queue.
                 self.taken_steps -= 1;
                 self.size_bytes += job.size_bytes;
                 self.steps.push_front((job.due_since, Step::Task(task)));
@@ -330,7 +340,8 @@ impl Backlog {
             }
             Ok(outcome) => Ok(outcome),
             Err(failure) => {
-                // The node stops now. The readers return to the queue, where they get the reason.
+                // The node stops now, and fails all queued reads with the reason. So the callers are queued
+                // again, each with a placeholder read.
                 for waiter in job.readers.into_iter().flatten() {
                     let read = Reader::new(|_| ());
                     self.reads.push_back(WaitingRead { after_steps: self.taken_steps, read, waiter });
@@ -347,12 +358,15 @@ impl Backlog {
         }
     }
 
+    /// Extrapolates the number of commands per period from one job, which has applied `commands` in the time
+    /// `took`.
     fn measure_pace(&mut self, commands: usize, took: Duration) {
         let per_period = commands as u128 * self.period.as_micros() / took.as_micros().max(1);
         self.pace = usize::try_from(per_period).unwrap_or(usize::MAX).max(1);
     }
 
-    /// Answers the callers of all commands up to an entry. A command has no reply if the node has skipped it.
+    /// Answers the callers of all commands up to the index `through`. If the node has skipped a command, for
+    /// example by loading a snapshot, its caller gets the error that the reply is lost.
     fn answer_commands(&mut self, through: Index) {
         while self.commands.front().is_some_and(|(index, _)| *index <= through) {
             let Some((index, waiter)) = self.commands.pop_front() else { break };
@@ -398,7 +412,8 @@ impl Backlog {
         self.add_task(now, Task::Open(None));
     }
 
-    /// The time since which the oldest work waits for the application.
+    /// The time at which the oldest unfinished step was queued. For a job without steps, the time at which
+    /// the job began.
     pub(super) fn due_since(&self) -> Option<Instant> {
         match &self.activity {
             Activity::Running(job) => Some(job.due_since),
@@ -428,6 +443,7 @@ impl Backlog {
         self.commands.len()
     }
 
+    /// The number of callers that wait for a command or a read, including the reads of the running job.
     pub(super) fn waiters(&self) -> usize {
         let readers = match &self.activity {
             Activity::Running(job) => job.readers.iter().flatten().count(),

@@ -5,19 +5,21 @@ use std::time::Duration;
 use quorate::Instant;
 use quorate::client::feed::Comparison;
 
-/// The time between two comparisons is at least this many times as long as one takes, up to a limit.
+/// The interval between comparisons is this many times the duration of one comparison, up to `MAX_INTERVAL`.
 const PAUSE_FACTOR: u32 = 1000;
 const MAX_INTERVAL: Duration = Duration::from_secs(600);
 
-/// A comparison is due some time after a command, and soon after the start of a node: a replay may differ
-/// from the first run.
+/// Schedules the comparisons of digests between replicas. A comparison is due some time after a command.
+/// Another is due soon after a node starts, because replaying the log may give a different state than the
+/// first run did.
 pub(super) struct Comparisons {
     /// The timeout of requests.
     timeout: Duration,
     interval: Duration,
     /// The time of the first command after the last comparison.
     changed_at: Option<Instant>,
-    /// The time at which this node has got its state, until it has proposed a comparison.
+    /// The time at which this node has opened or restored its state. Cleared when the node proposes a
+    /// comparison.
     opened_at: Option<Instant>,
     /// The state is not hashed before this time, however often other nodes start.
     hash_paused_until: Option<Instant>,
@@ -42,7 +44,8 @@ impl Comparisons {
         self.changed_at.get_or_insert(now);
     }
 
-    /// Returns what this node computes for a comparison in its log.
+    /// Handles a comparison entry in the log. Returns which digests this node computes: all of them, or only
+    /// the digest of the replies while hashing is paused.
     pub(super) fn on_compared(&mut self, now: Instant) -> Comparison {
         if self.hash_paused_until.is_some_and(|until| now < until) {
             // The state is not hashed now, so another comparison stays due.
@@ -53,7 +56,7 @@ impl Comparisons {
         Comparison::All
     }
 
-    /// A job that has computed digests has taken this long.
+    /// Adapts the schedule to the cost of hashing. `took` is the duration of a job that has hashed the state.
     pub(super) fn on_cost(&mut self, now: Instant, took: Duration) {
         // Other nodes may propose comparisons sooner. This node hashes again after a tenth of the usual
         // pause, or half an interval if that is shorter.
@@ -64,17 +67,19 @@ impl Comparisons {
         self.interval = took.saturating_mul(PAUSE_FACTOR).min(longest).max(self.timeout.saturating_mul(2));
     }
 
-    /// Returns true if this node should propose a comparison. Each node proposes one after it has got its
-    /// state. Only a node that `repeats` proposes further ones: the leader, or a node that waits for the end
-    /// of a dispute.
-    pub(super) fn is_due(&self, now: Instant, repeats: bool) -> bool {
-        // A node that has just started first meets all its peers.
+    /// Returns true if this node should propose a comparison. Each node proposes one after it has opened or
+    /// restored its state. Periodic comparisons need `proposes_periodically`, which is true for the leader
+    /// and for a node whose state is disputed.
+    pub(super) fn is_due(&self, now: Instant, proposes_periodically: bool) -> bool {
+        // A node that has just started waits for half a timeout, so that it can connect to all its peers
+        // first.
         self.opened_at.is_some_and(|at| now.since(at) >= self.timeout / 2)
-            || repeats && self.changed_at.is_some_and(|at| now.since(at) >= self.interval)
+            || proposes_periodically && self.changed_at.is_some_and(|at| now.since(at) >= self.interval)
     }
 
     pub(super) fn on_proposed(&mut self, now: Instant) {
         self.opened_at = None;
+        // The proposal may be lost, so the change stays recorded. Only the interval starts again.
         if self.changed_at.is_some() {
             self.changed_at = Some(now);
         }

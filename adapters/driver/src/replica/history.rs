@@ -10,7 +10,8 @@ use crate::node::Reply;
 
 /// The size of an event without its key and its value.
 const EVENT_BYTES: usize = 96;
-/// An answer ends with the entry in which it has reached this size, or has passed this many events.
+/// An answer stops at the end of an entry once it has `MAX_ANSWER_BYTES` of events, or once `MAX_SCANNED`
+/// events were scanned for it.
 const MAX_ANSWER_BYTES: usize = 256 << 10;
 const MAX_SCANNED: usize = 4096;
 /// The most events that a node scans in one step, for all watchers together. Beyond that, it refuses watches
@@ -25,10 +26,10 @@ pub(super) struct History {
     applied: Index,
     size_bytes: usize,
     max_bytes: usize,
-    /// The watchers by key. They have seen all their events up to `applied`.
+    /// The waiting watchers, by key. None of them has an undelivered event up to `applied`.
     watchers: BTreeMap<String, Vec<Watcher>>,
     watcher_count: usize,
-    /// The events that this step has looked at.
+    /// The number of events that were scanned in the current step of the node.
     scanned: usize,
     /// The release of this node, which has encoded the events.
     release: u8,
@@ -60,7 +61,8 @@ impl History {
         self.scanned = 0;
     }
 
-    /// Answers with the events under a key after an entry, as soon as there are any.
+    /// Answers `reply` with the events under `key` after the entry `after`. If there are none yet, the
+    /// watcher waits for new events, at most until the time `until`.
     pub(super) fn watch(
         &mut self,
         key: String,
@@ -93,9 +95,11 @@ impl History {
         }
     }
 
-    /// The state has the entries up to `applied` now. These are their events, or only those after a `gap`.
+    /// Records the `events` of the entries up to `applied`, answers their watchers, and evicts the oldest
+    /// events beyond the size limit. If `gap` is set, the events up to that index are unknown, and the
+    /// history starts again there.
     pub(super) fn on_applied(&mut self, applied: Index, events: Vec<(Index, Event)>, gap: Option<Index>) {
-        let before = self.applied;
+        let previously_applied = self.applied;
         self.applied = applied;
 
         let mut woken = Vec::new();
@@ -116,7 +120,7 @@ impl History {
         for (key, watchers) in woken {
             self.watcher_count -= watchers.len();
             for watcher in watchers {
-                self.watch(key.clone(), watcher.after.max(before), watcher.until, watcher.reply);
+                self.watch(key.clone(), watcher.after.max(previously_applied), watcher.until, watcher.reply);
             }
         }
 
@@ -128,7 +132,7 @@ impl History {
     }
 
     /// Answers and removes the watchers that have timed out by `now`, or have left. The answer has no events,
-    /// and names the applied index. If `error` is given, the watchers get that instead.
+    /// and names the applied index. If `error` is given, the watchers get the error instead.
     pub(super) fn expire(&mut self, now: Instant, error: Option<&Error>) {
         self.watchers.retain(|_, watchers| {
             let has_ended = |watcher: &mut Watcher| watcher.until <= now || !watcher.reply.is_waiting();
@@ -142,7 +146,8 @@ impl History {
         });
     }
 
-    /// Returns the next events under a key, and the entry up to which they are complete.
+    /// Collects the events under `key` after the entry `after`, up to the limits of one answer. Returns the
+    /// index up to which the result is complete, and the events.
     fn collect(&mut self, key: &str, after: Index) -> (Index, Vec<(Index, Event)>) {
         let mut found = Vec::new();
         let mut size_bytes = 0;
@@ -150,12 +155,14 @@ impl History {
 
         let start = self.events.partition_point(|(index, _)| *index <= after);
         for (scanned, (index, event)) in self.events.range(start..).enumerate() {
-            if *index > through && (size_bytes >= MAX_ANSWER_BYTES || scanned >= MAX_SCANNED) {
+            let starts_new_entry = *index > through;
+            let is_answer_full = size_bytes >= MAX_ANSWER_BYTES || scanned >= MAX_SCANNED;
+            if starts_new_entry && is_answer_full {
                 return (through, found);
             }
             through = *index;
             self.scanned += 1;
-            if covering_keys(event.key()).any(|level| level == key) {
+            if covering_keys(event.key()).any(|covering| covering == key) {
                 size_bytes += EVENT_BYTES + event.size_bytes();
                 found.push((*index, event.clone()));
             }
@@ -167,5 +174,5 @@ impl History {
 /// The keys that cover an event: the empty key, each prefix of the event's key that ends with a slash, and
 /// the event's key.
 fn covering_keys(key: &str) -> impl Iterator<Item = &str> {
-    key.match_indices('/').map(|(at, _)| &key[..=at]).chain(["", key])
+    key.match_indices('/').map(|(slash, _)| &key[..=slash]).chain(["", key])
 }

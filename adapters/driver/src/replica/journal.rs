@@ -1,10 +1,10 @@
-//! What a node keeps beside the state of its application: replies for commands that may come again, and the
-//! entries in which versions began.
+//! The journal that a node stores beside the state of its application. It holds the cached replies to
+//! commands that may be repeated, and the index at which each version became active.
 //!
-//! A restart computes both again for the entries that a state lacks. For the other entries, a state on disk
-//! needs a file. The file is written before each commit, and synced with the state. So only a power failure
-//! can lose a reply there, and the other nodes still have it. `docs/internals/reference/storage-formats.md`
-//! describes the bytes.
+//! After a restart, the node rebuilds the journal for the entries that it replays. A state on disk skips the
+//! entries that it has applied already, so its journal needs a file. The file is written before each commit,
+//! and synced with the state. Only a power failure can therefore lose a cached reply, and the other nodes
+//! still have that reply. `docs/internals/reference/storage-formats.md` describes the bytes.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -19,7 +19,7 @@ use super::parcel::Parcel;
 
 /// The first byte of a journal.
 const FORMAT: u8 = 2;
-/// The size of all replies. The oldest ones are dropped beyond it.
+/// The limit for the total size of the cached replies. Beyond the limit, the oldest replies are dropped.
 const MAX_BYTES: usize = 32 << 20;
 /// The memory that a reply takes besides its bytes.
 const ROW_BYTES: usize = 64;
@@ -43,7 +43,7 @@ struct JournalFile {
     size_bytes: usize,
     unwritten: Vec<Record>,
     is_synced: bool,
-    /// The directory was synced after the file got its name.
+    /// The directory was synced after the file was renamed, so the rename is durable.
     is_name_synced: bool,
 }
 
@@ -59,12 +59,12 @@ impl Journal {
     pub(super) fn read(from: impl Read, applied: Index) -> io::Result<Self> {
         let mut bytes = Vec::new();
         from.take(8 * MAX_BYTES as u64).read_to_end(&mut bytes)?;
-        let mut rest = bytes
+        let mut unread = bytes
             .strip_prefix(&[FORMAT])
             .ok_or_else(|| io::Error::other("the journal has another format: delete the state"))?;
 
         let mut journal = Self::default();
-        while let Ok((frame, checksum)) = codec::decode::<(&[u8], u64)>(&mut rest)
+        while let Ok((frame, checksum)) = codec::decode::<(&[u8], u64)>(&mut unread)
             && checksum == checksum_of(frame)
             && let Ok(record) = codec::decode_exact(frame)
         {
@@ -76,14 +76,15 @@ impl Journal {
         Ok(journal)
     }
 
-    /// Writes the journal to a new file, and keeps that up to date from now on.
+    /// Atomically replaces the file at `path` by the whole journal. Later flushes append to the new file.
     pub(super) fn store(&mut self, path: &Path) -> io::Result<()> {
-        let bytes = self.freeze()();
-        let new = path.with_extension("new");
-        let mut file = File::create(&new)?;
+        let encode_journal = self.freeze();
+        let bytes = encode_journal();
+        let temporary_path = path.with_extension("new");
+        let mut file = File::create(&temporary_path)?;
         file.write_all(&bytes)?;
         file.sync_all()?;
-        fs::rename(new, path)?;
+        fs::rename(temporary_path, path)?;
 
         self.file = Some(JournalFile {
             path: path.into(),
@@ -105,6 +106,7 @@ impl Journal {
         self.versions.last_key_value().map_or(1, |(_, version)| *version)
     }
 
+    /// Applies a record in memory, queues it for the file, and evicts the oldest replies beyond `MAX_BYTES`.
     pub(super) fn add(&mut self, record: Record) {
         if let Some(file) = &mut self.file {
             file.unwritten.push(record.clone());
@@ -181,6 +183,7 @@ impl Journal {
     }
 }
 
+/// Encodes each record as a frame: its length, its bytes, and a checksum.
 fn encode(records: Vec<Record>) -> Vec<u8> {
     const HAS_SPACE: &str = "a vector is never full";
 

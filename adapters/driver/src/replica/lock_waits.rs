@@ -9,16 +9,18 @@ use super::Error;
 use super::call::Answer;
 use crate::node::Reply;
 
-/// The reply when a wait times out or is replaced. It makes the holder ask again.
+/// The reply to a wait that has timed out, or that a newer request of its session has replaced. It makes the
+/// holder ask again.
 const QUEUED: lock_service::Reply = lock_service::Reply::Queued { ahead: 0 };
 
-/// The withheld reply to the request of each session. The lock table bounds the sessions.
+/// For each session that is queued for a lock, the caller whose reply is withheld. The lock table limits the
+/// number of sessions.
 #[derive(Default)]
 pub(super) struct LockWaits(BTreeMap<SessionId, LockWait>);
 
 pub(super) struct LockWait {
     pub(super) cluster: ClusterId,
-    /// The time at which the reply is due anyway.
+    /// The time at which the caller is answered even if the lock was not granted.
     pub(super) until: Instant,
     pub(super) reply: Reply<Result<Answer, Error>>,
 }

@@ -1,4 +1,4 @@
-//! The part of a node that keeps a [`StateMachine`](super::StateMachine). It submits requests to the log,
+//! The part of a node that runs a [`StateMachine`](super::StateMachine). It submits requests to the log,
 //! turns the entries of the log into jobs, and notices an application that hangs.
 //!
 //! ```text
@@ -105,26 +105,26 @@ enum Phase {
 /// What the service knows about the log. A node that loses its data gets a new identity, and a new log.
 #[derive(Default)]
 struct LogView {
-    /// The identity whose state is open.
+    /// The cluster and the node ID for which the state was opened.
     member: Option<(ClusterId, NodeId)>,
-    /// The cluster of that identity, or of the previous one.
+    /// The cluster of `member`. While `member` is `None`, the cluster to which the node has belonged last.
     cluster: Option<ClusterId>,
     leader: Option<NodeId>,
     /// The last entry that this node knows to be committed.
     committed: Index,
     /// The last entry that the log has passed on to the application.
     delivered: EntryMeta,
-    /// The last of those entries with a command.
+    /// The last delivered entry that has a command.
     last_command: Index,
     /// The version that all members have agreed on.
     cluster_version: u8,
     /// The cluster time at which the application has work to do.
     state_deadline: Option<Timestamp>,
-    /// Facts about the state, which the machine gets in the next step.
+    /// Facts about the state, such as digests. The next step passes them to the machine.
     facts: Vec<Fact>,
     /// The node waits for a copy of the state.
     lacks_state: bool,
-    /// The machine waits for its last write, and has no timers any more.
+    /// The machine is stopping: it waits for its last disk write, and no longer times requests out.
     is_stopping: bool,
 }
 
@@ -170,12 +170,15 @@ impl StateService {
         self.backlog.add_task(self.now, Task::Open(Some(directory)));
     }
 
+    /// Handles an output of the log: an entry to apply, a loaded snapshot, or the end of a wait for a lock.
     fn on_delivery(&mut self, delivery: Delivery) {
         match delivery {
             Delivery::Entry(entry) => self.on_entry(entry),
             Delivery::Snapshot(last) => {
                 self.log.delivered = last;
                 self.comparisons.on_opened(self.now);
+                // The snapshot may have skipped the grant of a lock, so all waiting holders have to ask
+                // again.
                 self.lock_waits.expire(END_OF_TIME);
                 if let Some(body) = self.snapshots.loading.take() {
                     self.load_body(last.index, body);
@@ -185,8 +188,10 @@ impl StateService {
         }
     }
 
+    /// Queues an entry for the application, and updates the schedule of comparisons.
     fn on_entry(&mut self, mut entry: Entry) {
         if self.awaits_first_entry() {
+            // Queued reads may have waited for this entry.
             self.admission.retry();
         }
         self.log.delivered = entry.meta;
@@ -201,8 +206,8 @@ impl StateService {
         self.backlog.add_entry(self.now, entry);
     }
 
-    /// Passes on what a job has caused, before any caller gets its reply. A caller that has its reply can
-    /// then rely on the index, the changes and the events that the handles show.
+    /// Publishes the applied index, the changes and the events of a finished job. This runs before any caller
+    /// of the job is answered, so a caller that has its reply also sees these effects through the handles.
     fn publish_effects(&mut self, now: Instant, done: &mut Done, took: Duration) {
         let Done { applier, effects, .. } = done;
         let publisher = &self.health.publisher;
@@ -259,7 +264,8 @@ impl StateService {
         }
     }
 
-    /// Takes constant time, so it runs in each step of a release build too.
+    /// Checks the invariants of the service. The check takes constant time, so release builds run it in each
+    /// step too.
     fn assert_invariants(&self) {
         self.admission.assert_invariants();
         self.backlog.assert_invariants();
@@ -396,7 +402,8 @@ impl Service for StateService {
 
         let job = self.backlog.running_job();
         if job.is_cancelled() {
-            // The findings about the state of an earlier machine could make a later one give up its state.
+            // The job ran for a machine that has stopped. Its digests and its damage concern the old state,
+            // and could make the next machine discard a healthy state.
             done.effects.digests.clear();
             done.effects.damage = None;
         }
@@ -425,11 +432,11 @@ impl Service for StateService {
         self.snapshots.loading = Some(body);
     }
 
-    /// Keeps a leader with a state on disk from reserving space for that state.
+    /// Reserves no disk space for a copy of the state if this node is the leader and its state is on disk.
     ///
-    /// Such a leader may have a large snapshot because it has copied the state for another node. The
-    /// leader's next snapshots omit that state, so it needs no space for them. A follower needs the space to
-    /// restore its copy.
+    /// The leader may have a large snapshot because it has copied the state for another node. Its next
+    /// snapshots omit the state, so they need no space for it. A follower still needs the space to restore a
+    /// copy.
     fn on_disk_space(&mut self, _: &Cluster<CommandLog>, space: &mut DiskSpace) {
         if self.config.state_type.is_durable && self.health.is_leader() {
             space.largest_state_bytes = 0;

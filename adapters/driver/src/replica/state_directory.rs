@@ -18,23 +18,25 @@ use super::{DamagedState, Error, ErrorKind, Refusal, StateError, StateMachine};
 use crate::start::directory::{JOURNAL_FILE, PREVIOUS_STATE, is_state};
 use crate::storage::Body;
 
-/// The whole body of a snapshot without a state. Any other body has the version of the state, the applied
-/// index, the length of the journal, the journal, and the state.
+/// The single byte that forms the body of a snapshot without a state. Any other body has the version of the
+/// state, the applied index, the length of the journal, the journal, and the state.
 const NO_STATE: u8 = 0;
 
-/// The time after which a tick is repeated that the state has refused.
+/// The delay before a refused tick is retried.
 const TICK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A command with its reply, or with the error for its refusal.
 type Applied<S> = (<S as StateMachine>::Command, Result<<S as StateMachine>::Reply, Error>);
 
-/// Keeps the state of the node's last identity as `state-previous`, and deletes an earlier one.
+/// Renames any state directory beside `current` to `state-previous`, and deletes an older `state-previous`.
+/// Such a directory belongs to a former identity of the node.
 pub(super) fn set_aside_others(current: &Path) -> io::Result<()> {
-    let Some(data) = current.parent() else { return Ok(()) };
-    let previous = data.join(PREVIOUS_STATE);
-    for entry in fs::read_dir(data)?.collect::<io::Result<Vec<_>>>()? {
+    let Some(data_directory) = current.parent() else { return Ok(()) };
+    let previous = data_directory.join(PREVIOUS_STATE);
+    for entry in fs::read_dir(data_directory)?.collect::<io::Result<Vec<_>>>()? {
         let (name, path) = (entry.file_name(), entry.path());
-        if name.to_str().is_some_and(is_state) && path.is_dir() && path != current {
+        let is_former_state = name.to_str().is_some_and(is_state) && path.is_dir() && path != current;
+        if is_former_state {
             if previous.exists() {
                 fs::remove_dir_all(&previous)?;
             }
@@ -54,7 +56,7 @@ pub(super) struct OpenState<S> {
     events: Vec<Event>,
     /// The time of the last tick and its error, if the state has refused it.
     refused_tick: Option<(Timestamp, Error)>,
-    /// The result of the last [check](Self::check_encoding).
+    /// The error of the last [check](Self::check_encoding).
     encoding_error: Option<Error>,
 }
 
@@ -71,6 +73,8 @@ impl<S: StateMachine> OpenState<S> {
         }
     }
 
+    /// Opens the state in `directory`. For a state on disk, also loads the journal, and starts with an empty
+    /// directory after an interrupted restore.
     pub(super) fn open(directory: &Path) -> Result<Self, StateError> {
         // Rule replica.restore.partial: A state that was restored in part is never opened.
         if S::IS_DURABLE && (incomplete_marker(directory).exists() || !directory.exists()) {
@@ -78,21 +82,21 @@ impl<S: StateMachine> OpenState<S> {
             mark_complete(directory)?;
         }
 
-        let failure = format!(
+        let context = format!(
             "its state cannot be opened (if {} is damaged, delete it, and the other nodes send a new copy)",
             directory.display()
         );
-        let state = S::open(directory).map_err(Failure::of(failure))?;
+        let state = S::open(directory).map_err(Failure::of(context))?;
         let applied = state.applied();
 
-        let file = directory.with_file_name(JOURNAL_FILE);
+        let journal_path = directory.with_file_name(JOURNAL_FILE);
         let mut journal = Journal::default();
         if S::IS_DURABLE {
             // An empty state ignores the journal, which an earlier state may have left.
-            if applied > Index::default() && file.exists() {
-                journal = Journal::read(File::open(&file)?, applied)?;
+            if applied > Index::default() && journal_path.exists() {
+                journal = Journal::read(File::open(&journal_path)?, applied)?;
             }
-            journal.store(&file)?;
+            journal.store(&journal_path)?;
         }
         Ok(Self::new(state, applied, applied, journal))
     }
@@ -135,24 +139,24 @@ impl<S: StateMachine> OpenState<S> {
         Ok(Some(restored))
     }
 
-    /// Applies an entry. Returns its command with the reply, or `None` if the entry has no command or the
-    /// state has the entry already.
+    /// Applies an entry. Returns its command with the reply, or `None` if the entry has no command or was
+    /// applied before.
     pub(super) fn apply(&mut self, entry: &Entry) -> Result<Option<Applied<S>>, StateError> {
-        let &Entry { meta: entry, previous_version, ref command, keeps_reply, ref forgotten, .. } = entry;
-        let index = entry.index.get();
-        let version = entry.version;
+        let &Entry { meta, previous_version, ref command, keeps_reply, ref forgotten, .. } = entry;
+        let index = meta.index.get();
+        let version = meta.version;
         if version > S::VERSION {
             return Err(format!("entry {index} has version {version} of the application: upgrade it").into());
         }
 
         if version > self.journal.version() {
             // The version is durable in the journal before the state is migrated.
-            self.journal.add(Record::Version(entry.index, version));
+            self.journal.add(Record::Version(meta.index, version));
             self.journal.sync()?;
         }
 
-        // Rule replica.apply.once: After a restart, the entries that the state has are skipped.
-        if entry.index <= self.applied {
+        // Rule replica.apply.once: After a restart, entries that are applied already are skipped.
+        if meta.index <= self.applied {
             return Ok(None);
         }
 
@@ -164,25 +168,25 @@ impl<S: StateMachine> OpenState<S> {
         for version in (previous_version..version).map(|before| before + 1) {
             const ADVICE: &str = "if other nodes have passed it, empty the directory of this one";
             let failed = Failure::of(format!("its migration to version {version} has failed ({ADVICE})"));
-            self.state.migrate(EntryMeta { version, ..entry }).map_err(failed)?;
+            self.state.migrate(EntryMeta { version, ..meta }).map_err(failed)?;
             info!(version, index, "migrated the state");
         }
 
-        self.tick(entry)?;
+        self.tick(meta)?;
         let reply = match &command {
-            Some(command) => Some(self.call(entry, |state| state.apply(entry, command))?),
+            Some(command) => Some(self.call(meta, |state| state.apply(meta, command))?),
             None => None,
         };
 
-        for index in forgotten {
-            self.journal.add(Record::Forgotten(*index));
+        for forgotten_index in forgotten {
+            self.journal.add(Record::Forgotten(*forgotten_index));
         }
         if keeps_reply && let Some(reply) = &reply {
             // Rule replica.refusal.kept: A repeated command gets the error of the first one.
             let reply = reply.as_ref().map_err(Error::clone).and_then(Parcel::of_reply::<S>);
-            self.journal.add(Record::Reply(entry.index, reply));
+            self.journal.add(Record::Reply(meta.index, reply));
         }
-        self.applied = entry.index;
+        self.applied = meta.index;
         Ok(command.zip(reply))
     }
 
@@ -192,7 +196,8 @@ impl<S: StateMachine> OpenState<S> {
         Ok(())
     }
 
-    /// Makes a call that the state may refuse. The inner error is the same on all replicas.
+    /// Makes a call that the state may refuse. The inner error is a refusal, which is the same on all
+    /// replicas. The outer error is a failure of this node.
     fn call<T>(
         &mut self,
         entry: EntryMeta,
@@ -216,8 +221,8 @@ impl<S: StateMachine> OpenState<S> {
         Ok(Err(refusal))
     }
 
-    /// Commits all that is applied, and returns the state. Until then a read may miss it, as one outside the
-    /// write transaction of a database does.
+    /// Commits all applied entries, and returns the state. Before the commit, a read may miss those entries,
+    /// like a read outside the open write transaction of a database.
     pub(super) fn commit(&mut self) -> Result<&S, StateError> {
         // Rule replica.read.committed: A read sees the state only after all applied entries are committed.
         if self.committed < self.applied {
@@ -275,7 +280,8 @@ impl<S: StateMachine> OpenState<S> {
     }
 
     pub(super) fn deadline(&self) -> Option<Timestamp> {
-        // A refused tick leaves the deadline in the past, and the leader would fill the log with ticks.
+        // After a refused tick, the deadline is postponed to the time of the retry. The state's own deadline
+        // stays in the past, and would make the leader fill the log with ticks.
         let retry_at = self.refused_tick.as_ref().map(|(at, _)| at.after(TICK_RETRY_DELAY));
         self.state.deadline().max(retry_at)
     }
@@ -293,23 +299,23 @@ impl<S: StateMachine> OpenState<S> {
             return Ok(Box::new(|to| to.write_all(&[NO_STATE])));
         }
 
-        // After a restart the state may be ahead of the snapshot's head. With the applied index, the receiver
-        // skips those entries too.
+        // After a restart, the state may include entries beyond the head of the snapshot. The body carries
+        // the applied index, so that the receiver does not apply those entries again.
         let applied = self.applied.get();
         let version = self.journal.version();
-        let journal = self.journal.freeze();
-        let write = self.state.snapshot(version)?;
+        let encode_journal = self.journal.freeze();
+        let write_state = self.state.snapshot(version)?;
         Ok(Box::new(move |to| {
-            let journal = journal();
+            let journal = encode_journal();
             to.write_all(&[version])?;
             to.write_all([applied, journal.len() as u64].map(u64::to_le_bytes).as_flattened())?;
             to.write_all(&journal)?;
-            write(to).map_err(io::Error::other)
+            write_state(to).map_err(io::Error::other)
         }))
     }
 }
 
-/// An error of the application, with what it has prevented.
+/// An error of the application, with a text that names the operation that has failed.
 #[derive(Debug)]
 struct Failure(String, StateError);
 

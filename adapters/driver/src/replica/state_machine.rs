@@ -20,9 +20,9 @@ pub type StateError = Box<dyn std::error::Error + Send + Sync>;
 /// Writes a state as it was at an earlier moment. It runs on another thread while commands are applied.
 pub type StateWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), StateError> + Send>;
 
-/// An application that may keep its state on disk, for example in SQLite or redb, and may take its time. Each
-/// [`State`](quorate::State) is one, and so are the lock table and the saga table. All methods run on one
-/// thread, and may block.
+/// An application that may keep its state on disk, for example in SQLite or redb, and may take its time.
+/// Every [`State`](quorate::State) implements this trait, and so do the lock table and the saga table. All
+/// methods run on one thread, and may block.
 ///
 /// The node applies commands in batches, each followed by [`commit`](Self::commit). A read through the
 /// replica ends the batch, so it sees a committed state. Replies and changes do not wait for the commit.
@@ -30,7 +30,8 @@ pub type StateWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), StateError> 
 /// After a restart the node resumes at [`applied`](Self::applied). It streams the whole state only to a node
 /// that is new or far behind, and to backups. `examples/sqlite.rs` of `quorate-tokio` replicates a database.
 ///
-/// It has to be deterministic, and is upgraded, as [`State`](quorate::State) describes.
+/// The application has to be deterministic. [`State`](quorate::State) describes that requirement, and how
+/// upgrades work.
 ///
 /// ```
 /// use quorate::{EntryMeta, Index};
@@ -97,8 +98,8 @@ pub trait StateMachine: Sized + Send + 'static {
     /// The result of a command. Replicas compare it, and store it for a client that asks again.
     type Reply: Clone + Serialize + DeserializeOwned + Send + Sync + 'static;
 
-    /// The [name](super::ReplicaBuilder::name) of the application, unless one is set. A wrapper adds what it
-    /// wraps.
+    /// The [name](super::ReplicaBuilder::name) of the application, unless one is set. A wrapper type should
+    /// include the name of the wrapped type.
     fn default_name() -> String {
         super::query::short_name::<Self>().into()
     }
@@ -123,8 +124,9 @@ pub trait StateMachine: Sized + Send + 'static {
     /// Makes all commits durable. The log is shortened after that.
     fn sync(&mut self) -> Result<(), StateError>;
 
-    /// Returns a function that writes the state as it is now, after a commit. The release of `version` has to
-    /// be able to read it. Commands wait for this method, and not for that function.
+    /// Returns a function that writes the state as it is now, after a commit. The release with this `version`
+    /// has to be able to read the output. Commands wait for this method, but continue while the returned
+    /// function runs.
     fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError>;
 
     /// Creates a state from what a [`snapshot`](Self::snapshot) has written for `version`. The directory is
@@ -148,9 +150,9 @@ pub trait StateMachine: Sized + Send + 'static {
         Vec::new()
     }
 
-    /// A hash of the committed state in the layout of `version`, which replicas of one release compare. It
-    /// must not depend on how the state is stored. Commands wait for it, so a large state keeps it up to date
-    /// in each commit. Without one, only replies are compared.
+    /// A hash of the committed state in the layout of `version`, which replicas of one release compare. The
+    /// hash must not depend on how the state is stored. Commands wait for this method, so a large state
+    /// should update its hash in each commit. Without a hash, only replies are compared.
     fn digest(&self, _version: u8) -> Result<Option<u64>, StateError> {
         Ok(None)
     }
@@ -161,8 +163,9 @@ pub trait StateMachine: Sized + Send + 'static {
         Ok(())
     }
 
-    /// Damage that a reader on another thread has found, such as a [`StateWriter`]. The node asks before it
-    /// serves a read, so this has to be fast. Any other method returns such damage as its error.
+    /// Returns damage that a reader on another thread, such as a [`StateWriter`], has found. The node calls
+    /// this method before it serves a read, so it has to be fast. The other methods return the damage that
+    /// they find as their error.
     fn damage(&self) -> Option<DamagedState> {
         None
     }
@@ -181,7 +184,8 @@ pub trait StateMachine: Sized + Send + 'static {
     }
 }
 
-/// Whatever [`Replicated`](quorate::Replicated) runs in memory. Its notifications are dropped.
+/// Any application that [`Replicated`](quorate::Replicated) can run is a state in memory. Its notifications
+/// are dropped.
 impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachine for A {
     const IS_DURABLE: bool = false;
     const VERSION: u8 = <A as Application>::VERSION;

@@ -1,7 +1,8 @@
 //! The way of a request into the log.
 //!
-//! A request is *queued* until there is a leader and the application keeps up. It has had no effect if it
-//! fails there. It is then *pending* until the log has its outcome.
+//! A request is *queued* until there is a leader and the application keeps up. A request that fails while
+//! queued has had no effect. Once submitted to the log, the request is *pending* until the log reports its
+//! outcome.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -29,7 +30,7 @@ pub(super) struct Admission {
     queued_bytes: usize,
     /// The log may accept a queued request now, so the node needs another step.
     is_retry_due: bool,
-    /// The machine limits their number.
+    /// The requests that the log has accepted, and not completed yet. The machine limits their number.
     pending: BTreeMap<Ticket, Admitted>,
     pending_commands: usize,
 }
@@ -39,8 +40,8 @@ struct Admitted {
     request: Request,
 }
 
-/// Lock calls have a queue of their own. Behind the commands of an overloaded node, a renewal would wait
-/// until its lease has expired.
+/// The queue in which a request waits. Lock calls have a separate queue. In a shared queue, a renewal could
+/// wait behind the commands of an overloaded node until its lease has expired.
 #[derive(Clone, Copy)]
 enum Lane {
     Locks,
@@ -109,7 +110,8 @@ impl Admission {
         self.queued_bytes = 0;
     }
 
-    /// The log has stopped. Another node may still commit the pending writes, so they are in doubt.
+    /// Fails all pending requests, because the log has stopped. Another node may still commit a pending
+    /// write, so writes fail as in doubt.
     pub(super) fn fail_pending(&mut self, error: &Error) {
         for Admitted { request, .. } in std::mem::take(&mut self.pending).into_values() {
             let error = if request.is_write() { error.clone().in_doubt() } else { error.clone() };
@@ -169,6 +171,8 @@ impl StateService {
         }
     }
 
+    /// Refuses a request if the node is overloaded, or if the request relies on a lock that another cluster
+    /// has granted.
     fn check_request(&self, request: &Request) -> Result<(), Error> {
         let lacks_space =
             self.admission.queued_bytes >= MAX_QUEUED_BYTES && !matches!(request, Request::Lock(..));
@@ -176,10 +180,10 @@ impl StateService {
             return Err(Error::overloaded());
         }
 
-        let Some(granting) = request.granting_cluster() else { return Ok(()) };
+        let Some(granting_cluster) = request.granting_cluster() else { return Ok(()) };
         let cluster = self.log.cluster.ok_or_else(|| self.unavailable())?;
-        // Rule replica.grant.cluster: A grant counts only in the cluster that has made it.
-        if granting != cluster {
+        // Rule replica.grant.cluster: A lock is valid only in the cluster that has granted it.
+        if granting_cluster != cluster {
             return Err(Error::lock_lost("another cluster has granted it, or this one before its restore"));
         }
         Ok(())
@@ -189,8 +193,9 @@ impl StateService {
         self.admission.len() + self.backlog.waiters()
     }
 
-    /// Returns true if the node can accept a further call of a client. An eighth of the capacity is reserved
-    /// for callers in this process. Of the calls of clients, only lock calls may use a further eighth.
+    /// Returns true if the node can accept a further call of a client. Lock calls of clients may fill up to
+    /// 7/8 of the capacity, and other calls of clients up to 3/4. The remainder is reserved for callers in
+    /// this process.
     pub(super) fn has_capacity_for_client(&self, is_lock_call: bool) -> bool {
         let reserved = if is_lock_call { MAX_WAITERS / 8 } else { MAX_WAITERS / 4 };
         self.waiters() < MAX_WAITERS - reserved
@@ -213,20 +218,24 @@ impl StateService {
         }
     }
 
+    /// Estimates the load of the application from the commands in the backlog. If the backlog has overflowed,
+    /// the committed entries that wait in the log are added.
     fn load(&self, machine: &Cluster<CommandLog>) -> Load {
-        let in_log = match machine.machine() {
+        let waiting_in_log = match machine.machine() {
             Some(log) if self.health.has_overflow() => {
                 log.status().commit.get().saturating_sub(log.applied().get())
             }
             Some(_) | None => 0,
         };
-        let unapplied = self.backlog.unapplied_commands() as u64 + in_log;
+        let unapplied = self.backlog.unapplied_commands() as u64 + waiting_in_log;
 
         // Rule replica.overload.others: The entries of other nodes take the time of the application too.
         let is_behind = unapplied / u64::from(PERIODS_PER_TIMEOUT) >= self.backlog.pace() as u64;
         Load { can_submit: self.can_submit(), is_behind }
     }
 
+    /// Submits a queued request to the log, unless the request has expired, its caller has left, or it has to
+    /// wait.
     fn offer(&self, admitted: &Admitted, load: Load, machine: &mut Cluster<CommandLog>) -> Offer {
         if !admitted.request.is_wanted() {
             return Offer::Refused(Error::new(ErrorKind::Refused, "it was dropped"));
@@ -235,15 +244,16 @@ impl StateService {
             return Offer::Refused(self.unavailable());
         }
 
-        let own_commands = self.admission.pending_commands + self.backlog.waiting_commands();
-        let is_at_capacity = load.is_behind || own_commands >= self.backlog.pace();
+        let commands_in_progress = self.admission.pending_commands + self.backlog.waiting_commands();
+        let is_at_capacity = load.is_behind || commands_in_progress >= self.backlog.pace();
         match &admitted.request {
             // Rule replica.locks.stall: Locks do not wait for the application.
             Request::Lock(call, _) if self.applies_log() => {
                 propose(machine, self.now, Operation::Lock(call.clone()))
             }
             Request::Lock(..) => Offer::Postponed,
-            // A request that waits here for a leader surely has no effect if none is elected.
+            // Without a leader, the request stays in the queue. If it times out there, it is known to have
+            // had no effect.
             _ if !load.can_submit || self.difference.is_some() => Offer::Postponed,
             // Rule replica.overload: The log gets no more commands than the application applies in time.
             Request::Command(..) if is_at_capacity => Offer::Postponed,
@@ -256,6 +266,8 @@ impl StateService {
         }
     }
 
+    /// Handles the log's outcome for a pending request. A failed read has had no effect, nor has a request
+    /// that was too large. Any other failure leaves the request in doubt.
     pub(super) fn on_outcome(&mut self, ticket: Ticket, outcome: replicated::Outcome<Feed>) {
         use replicated::Outcome::{Applied, Failed, Queried};
 
@@ -281,19 +293,20 @@ impl StateService {
     }
 
     /// Returns true while reads have to wait for the first entry of a cluster. A new cluster runs its
-    /// migrations in that entry. Until then, a restored cluster shows an old index, from which no watch can
-    /// start.
+    /// migrations in that entry. A restored cluster reports an old index until that entry, and no watch could
+    /// start from the old index.
     pub(super) fn awaits_first_entry(&self) -> bool {
         let log = &self.log;
-        let first = log.cluster.map(|cluster| cluster.first_index(log.committed)).unwrap_or_default();
+        let first_index = log.cluster.map(|cluster| cluster.first_index(log.committed)).unwrap_or_default();
         let awaits_migrations = log.delivered.index == Index::default() && log.cluster_version > 1;
         // Rule replica.restore.index: A restored cluster serves no read before its own first entry.
-        let awaits_restore = log.delivered.index < first;
+        let awaits_restore = log.delivered.index < first_index;
         awaits_migrations || awaits_restore
     }
 
-    /// Proposes the entries that no caller asks for.
-    pub(super) fn propose_own(&mut self, machine: &mut Cluster<CommandLog>) {
+    /// Proposes a comparison of digests when one is due, or when reads wait for the first entry of the
+    /// cluster.
+    pub(super) fn propose_due_comparisons(&mut self, machine: &mut Cluster<CommandLog>) {
         let is_leader = self.health.is_leader();
         let can_submit = self.can_submit();
 
@@ -303,8 +316,9 @@ impl StateService {
             propose(machine, self.now, Operation::Compare);
         }
 
-        // Only a later comparison ends a dispute. Commands usually make one due, but none enters the log
-        // during a dispute. So the node acts as if it had seen a command.
+        // A dispute (the replicas' digests differ) ends only with a later comparison. Normally a command
+        // makes a comparison due, but no command enters the log during a dispute. So the node acts as if it
+        // had seen a command.
         let is_disputed = self.difference.as_ref().is_some_and(Difference::is_disputed);
         if is_disputed {
             self.comparisons.on_command(self.now);

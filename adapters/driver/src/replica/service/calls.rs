@@ -22,15 +22,16 @@ use crate::replica::parcel::Parcel;
 use crate::replica::request::{Executed, Request, Waiter};
 use crate::replica::{Error, ErrorKind, MAX_COMMAND_BYTES};
 
-/// The most bytes of a [`ReplyBudget`].
+/// The limit of a [`ReplyBudget`]: the bytes of replies that one job may produce.
 const MAX_REPLY_BYTES: usize = 32 << 20;
 /// The longest key of a watch.
 const MAX_WATCHED_BYTES: usize = 1024;
 
 type AnswerReply = Reply<Result<Answer, Error>>;
 
-/// Counts the bytes that the running job has produced for queries and for repeated commands. A job may have
-/// thousands of them, each with a reply of megabytes. Clones share the count.
+/// Counts the bytes that the running job has produced for queries and for repeated commands. The count needs
+/// a limit, because a job may serve thousands of such calls, each with a reply of megabytes. Clones share the
+/// count.
 #[derive(Clone, Default)]
 pub(super) struct ReplyBudget(Arc<AtomicUsize>);
 
@@ -39,7 +40,8 @@ impl ReplyBudget {
         self.0.store(0, Ordering::Relaxed);
     }
 
-    /// Produces a reply, or refuses that as overload if the budget is spent.
+    /// Calls `produce`, and charges the reply to the budget. Fails as overloaded, without the call, if the
+    /// budget is spent.
     fn spend(&self, produce: impl FnOnce() -> Result<Parcel, Error>) -> Result<Parcel, Error> {
         if self.0.load(Ordering::Relaxed) >= MAX_REPLY_BYTES {
             return Err(Error::overloaded());
@@ -52,7 +54,7 @@ impl ReplyBudget {
 }
 
 impl StateService {
-    /// Serves the call of a client. `tracker` is for a query.
+    /// Serves the call of a client. `tracker` is used only for a query, to report that the query is running.
     pub(super) fn on_call(&mut self, call: Call, reply: AnswerReply, tracker: Tracker) {
         match call {
             Call::Command(command) => self.on_command_call(command, reply),
@@ -106,6 +108,8 @@ impl StateService {
         })
     }
 
+    /// Queues the query of a client as a linearizable read. Fails at once if no query with this name is
+    /// registered.
     fn on_query_call(&mut self, name: &str, query: Parcel, reply: AnswerReply, tracker: Tracker) {
         let Some(&handler) = self.config.queries.get(name) else {
             let message = format!("the node does not know the query {name:.64}: start it with `serve_query`");
@@ -132,7 +136,8 @@ impl StateService {
         }
     }
 
-    /// The log has judged the command in the entry `index`.
+    /// Handles the log's verdict on the command at `index`. The caller of an accepted command waits for the
+    /// application. A duplicate gets the cached reply, and any other verdict fails the caller.
     pub(super) fn on_verdict(&mut self, index: Index, verdict: &Verdict, waiter: Waiter<Executed>) {
         match *verdict {
             Verdict::Accepted => self.backlog.add_command(index, waiter),
@@ -149,7 +154,7 @@ impl StateService {
         }
     }
 
-    /// Answers a repeated command with the cached reply of the entry `first`, which has executed it.
+    /// Answers a repeated command with the cached reply of its first execution, at the index `first`.
     fn answer_from_journal(&mut self, first: Index, waiter: Waiter<Executed>) {
         let budget = self.reply_budget.clone();
         let unpack_reply = self.config.state_type.unpack_reply;
@@ -184,7 +189,8 @@ impl StateService {
     }
 }
 
-/// Makes a read whose result answers a caller.
+/// Wraps `read` as a `Reader` with an erased result type. Also returns the matching reply, which downcasts
+/// the result and passes it to `reply`.
 fn read_for<T: Send + 'static>(
     reply: Reply<Result<T, Error>>,
     read: impl FnOnce(Seen<'_>) -> Result<T, Error> + Send + 'static,

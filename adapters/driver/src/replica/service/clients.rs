@@ -33,9 +33,9 @@ type Outbox = Arc<Mutex<Vec<(Ticket, Result<Answer, Error>)>>>;
 #[derive(Default)]
 pub(super) struct Clients {
     connected: BTreeMap<ConnectionId, Client>,
-    /// The calls that have ended since the last step.
+    /// The results of the calls that have completed since the last step.
     outbox: Outbox,
-    /// The size of all requests that the node has, also of those of clients that have left.
+    /// The total size of the requests in progress, including those of clients that have disconnected.
     request_bytes: Arc<AtomicUsize>,
     heartbeat_at: Instant,
     was_ready: bool,
@@ -51,7 +51,7 @@ struct Client {
     presence: Arc<()>,
     requests: usize,
     request_bytes: usize,
-    /// The [owner](owner_of) of its lock holders, from its first call for a lock on.
+    /// The [owner](owner_of) of the client's lock holders. The client's first lock call sets it.
     owner: Option<u32>,
 }
 
@@ -106,11 +106,14 @@ impl Caller<Result<Answer, Error>> for RemoteCaller {
 }
 
 impl StateService {
+    /// Decodes and serves one request of a client. Fails if the client violates the protocol or exceeds its
+    /// limits.
     pub(super) fn read_from_client(&mut self, id: ConnectionId, message: &[u8]) -> Result<(), Malformed> {
         let client::Request { number, id: command_id, mut call } = codec::decode_exact(message)?;
         let client = self.clients.connected.get_mut(&id).ok_or(Malformed::Content)?;
 
-        // The limits leave a margin, because the node may still have requests that the client has given up.
+        // These limits are higher than the client's own, because the node may still work on requests that the
+        // client has abandoned.
         // Rule replica.client.flood: A client has a limited number of requests, and of bytes.
         if client.requests >= 2 * MAX_REQUESTS || client.request_bytes >= 4 * WINDOW_BYTES {
             return Err(Malformed::Content);
@@ -120,7 +123,8 @@ impl StateService {
             Call::Command(command) => command.id = command_id.map(Box::new),
             Call::Lock(call) => {
                 let owner = *client.owner.get_or_insert(owner_of(call.holder));
-                // Rule replica.locks.owner: A connection has one share of the lock table.
+                // Rule replica.locks.owner: All lock holders of a connection have the same owner, so a client
+                // cannot exceed its share of the lock table.
                 if owner != owner_of(call.holder) {
                     return Err(Malformed::Content);
                 }
@@ -128,11 +132,13 @@ impl StateService {
             }
             Call::Query(..) | Call::Index | Call::Events { .. } => {}
         }
-        self.call_for(Ticket { client: id, number, size_bytes: message.len() }, call);
+        self.admit_call(Ticket { client: id, number, size_bytes: message.len() }, call);
         Ok(())
     }
 
-    fn call_for(&mut self, ticket: Ticket, call: Call) {
+    /// Counts a call against the limits of its client, and serves the call. Refuses the call if the node is
+    /// shutting down or overloaded.
+    fn admit_call(&mut self, ticket: Ticket, call: Call) {
         let Clients { connected, outbox, request_bytes, running, .. } = &mut self.clients;
         let Some(client) = connected.get_mut(&ticket.client) else { return };
         client.requests += 1;
@@ -161,6 +167,8 @@ impl StateService {
         }
     }
 
+    /// Registers new and closed connections, sends the answers to completed calls, and sends heartbeats when
+    /// they are due.
     pub(super) fn flush_clients(&mut self, connections: &mut ClientConnections<'_>) {
         for (id, has_connected) in connections.take_changes() {
             if has_connected {
@@ -177,9 +185,9 @@ impl StateService {
             self.clients.report_slow_query(connections);
         }
 
-        let ended = std::mem::take(&mut *lock(&self.clients.outbox));
-        let has_answers = !ended.is_empty();
-        for (ticket, result) in ended {
+        let completed = std::mem::take(&mut *lock(&self.clients.outbox));
+        let has_answers = !completed.is_empty();
+        for (ticket, result) in completed {
             self.answer_client(ticket, result, connections);
         }
 
@@ -198,6 +206,7 @@ impl StateService {
         }
     }
 
+    /// Sends the result of a call to its client. An answer that is too large to send is replaced by an error.
     fn answer_client(
         &mut self,
         ticket: Ticket,
@@ -210,8 +219,8 @@ impl StateService {
         client.request_bytes -= size_bytes;
         let version = self.log.delivered.version;
 
-        // A client that does not read gets a short refusal in the place of an answer. It can safely repeat
-        // the call, even if that has had its effect.
+        // A client with many unread bytes gets a short refusal instead of the answer. The client can safely
+        // repeat the call, even if the call has taken effect.
         let is_behind = connections.unsent_bytes(id) >= MAX_UNSENT_BYTES;
         let result = result
             .and_then(|answer| if is_behind { Err(Error::overloaded().in_doubt()) } else { Ok(answer) });
@@ -233,6 +242,7 @@ impl StateService {
         connections.send(id, &Response::Reply { number, version, result });
     }
 
+    /// The heartbeat for clients. It reports whether this node serves all calls, only lock calls, or none.
     fn heartbeat(&self) -> Response {
         let Some(cluster) = self.log.cluster else { return Response::NotReady(self.obstacle()) };
         let heartbeat = Heartbeat { cluster, version: self.log.delivered.version, index: self.log.committed };
@@ -258,7 +268,8 @@ impl Clients {
         *lock(&self.running) = None;
     }
 
-    /// Tells a client that its query has run for a whole interval.
+    /// Tells a client that its query is slow, if the same query was already running at the previous
+    /// heartbeat.
     fn report_slow_query(&mut self, connections: &mut ClientConnections<'_>) {
         let running = *lock(&self.running);
         // Rule replica.query.slow: A client learns which of its queries keeps the node busy.
@@ -268,12 +279,15 @@ impl Clients {
         self.running_at_heartbeat = running;
     }
 
+    /// Disconnects the client with the most unsent bytes, repeatedly, until each client and the total are
+    /// within their limits.
     fn limit_unsent(&self, connections: &mut ClientConnections<'_>) {
         let sizes = self.connected.keys().map(|id| (connections.unsent_bytes(*id), *id));
         let total_bytes: usize = sizes.clone().map(|(bytes, _)| bytes).sum();
         let Some((largest_bytes, id)) = sizes.max() else { return };
 
-        // Rule replica.client.unread: Clients that do not read keep a limited number of bytes.
+        // Rule replica.client.unread: The node buffers a limited number of bytes for clients that do not
+        // read.
         if total_bytes > MAX_TOTAL_UNSENT_BYTES || largest_bytes > 3 * MAX_UNSENT_BYTES {
             connections.close(id);
             self.limit_unsent(connections);
@@ -281,12 +295,13 @@ impl Clients {
     }
 }
 
+/// Wraps an error for a client, with the remedy that tells the client whether and where to retry.
 fn refusal(error: Error) -> Refusal<Error> {
     let remedy = match error.kind() {
         _ if error.is(&Error::overloaded()) => Remedy::Later,
         _ if error.is(&Error::forgotten()) => Remedy::NewId,
         ErrorKind::Unavailable | ErrorKind::Stopped => Remedy::Elsewhere,
-        // Another node may run another release, or remember more.
+        // Another node may run another release, or may still have the reply or the events.
         ErrorKind::Outdated | ErrorKind::ReplyLost | ErrorKind::TooOld => Remedy::AnyOther,
         ErrorKind::LockLost => Remedy::Final,
         ErrorKind::Refused

@@ -14,10 +14,10 @@ use crate::replica::updates::Publisher;
 use crate::replica::{CommandLog, Error, ErrorKind, Status};
 
 /// The time between two checks of the application and of the callers' deadlines. The cluster wakes an idle
-/// node as often.
+/// node at the same interval.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What the node has found out about itself, and what it has told its handles.
+/// The results of the node's health checks, and the report that was last published to its handles.
 pub(super) struct Health {
     pub(super) publisher: Publisher,
     /// The last report that was published.
@@ -31,7 +31,7 @@ pub(super) struct Health {
     is_current: bool,
     /// The defect of the state, for the next report.
     defect: Option<Error>,
-    /// The time since which the log is full, and waits for a snapshot.
+    /// The time since which the log has been nearly full while a snapshot is being written.
     full_since: Option<Instant>,
     overflow: Option<Overflow>,
 }
@@ -129,26 +129,28 @@ impl StateService {
         self.health.is_report_due = true;
 
         self.check_application(machine);
-        self.propose_own(machine);
+        self.propose_due_comparisons(machine);
         self.fail_late_requests();
     }
 
-    /// Leaves the leadership to nodes whose applications keep up.
+    /// Checks the lag of the application. If the application lags, a leader transfers its leadership, and a
+    /// follower declines to become the leader.
     fn check_application(&mut self, machine: &mut Cluster<CommandLog>) {
         let lag = self.lag();
         let is_stalled = lag >= self.config.timeout;
         self.health.set_stalled(is_stalled);
 
-        // Rule replica.stall.refuse: A follower refuses to take over sooner than a leader hands over, so an
-        // application that is slow on all nodes causes no election.
-        let refuses = !self.health.is_leader() && lag >= self.config.timeout / 2;
+        // Rule replica.stall.refuse: A follower declines the leadership at half the lag at which a leader
+        // hands over, so an application that is slow on all nodes causes no election.
+        let declines_leadership = !self.health.is_leader() && lag >= self.config.timeout / 2;
         // Rule replica.stall.leader: A leader whose application hangs hands over.
-        if is_stalled || refuses {
+        if is_stalled || declines_leadership {
             // The machine refuses this request while an earlier handover continues.
             let _ = machine.request(self.now, cluster::Request::HandOver);
         }
     }
 
+    /// Times out the waits for locks, the watches, and the callers that wait for the application.
     fn fail_late_requests(&mut self) {
         // Rule replica.stopping.timeout: Requests time out although the last write of their machine hangs.
         if self.log.is_stopping {
@@ -168,15 +170,16 @@ impl StateService {
         }
     }
 
-    /// Answers the polls of watches that are due at this time.
+    /// Answers the watchers whose wait ends by the time `due`. They get an error if this node cannot serve.
     pub(super) fn expire_watches(&mut self, due: Instant) {
-        // Rule replica.watch.progress: A node that makes no progress does not tell a watch that it has.
+        // Rule replica.watch.progress: A node that makes no progress does not report progress to a watch.
         let is_stuck = !self.can_serve();
         let error = is_stuck.then(|| self.obstacle());
         self.history.expire(due, error.as_ref());
     }
 
-    /// Notes since when the log waits for the application: to pass on an entry, or to finish a snapshot.
+    /// Records since when the log has been blocked by the application: by a full backlog, or by an unfinished
+    /// snapshot while the log is nearly full.
     pub(super) fn note_waits(&mut self, machine: &Cluster<CommandLog>, conditions: Conditions<'_>) {
         if let Some(log) = machine.machine() {
             self.note_overflow(log);
@@ -189,16 +192,19 @@ impl StateService {
 
     /// Notes since when a committed entry waits in the log for space in the backlog.
     ///
-    /// The backlog is small, and the log may hold gigabytes behind it. An application that keeps up with its
-    /// backlog can therefore still be far behind.
+    /// The backlog is small, and gigabytes of committed entries may wait behind it in the log. The age of the
+    /// backlog alone would therefore understate the lag of the application.
     fn note_overflow(&mut self, log: &CommandLog) {
         let is_unapplied = |overflow: &Overflow| overflow.index > log.applied() && !self.log.lacks_state;
         // Rule replica.overflow: An entry also waits for the application while the backlog is full.
         let is_full = !self.backlog.has_capacity();
-        let latest = is_full.then(|| Overflow { index: log.status().commit, since: self.now });
-        self.health.overflow = self.health.overflow.filter(is_unapplied).or(latest.filter(is_unapplied));
+        let new_overflow = is_full.then(|| Overflow { index: log.status().commit, since: self.now });
+        // An earlier overflow stays, with its start time, until its entry has left the log.
+        self.health.overflow =
+            self.health.overflow.filter(is_unapplied).or(new_overflow.filter(is_unapplied));
     }
 
+    /// Builds the report on this node's status and health, and publishes the report if it has changed.
     pub(super) fn update_report(&mut self, cluster: &cluster::Status, conditions: Conditions<'_>) {
         self.health.is_report_due = false;
         self.health.is_current = cluster.can_serve();
@@ -228,7 +234,8 @@ impl StateService {
             problems.push(Problem::Stalled { group: GroupId::default(), stall: Stall::Application });
         }
 
-        // The cluster learns only with its next tick that the state is back.
+        // The cluster's status still reports a lost state until the next tick after the restore. That stale
+        // problem is left out.
         let still_holds = |problem: &&Problem| self.log.lacks_state || **problem != Problem::LostState;
         problems.extend(cluster.problems.iter().filter(still_holds).cloned());
         problems
@@ -247,7 +254,8 @@ impl StateService {
         self.applies_log() && self.lag() < self.config.timeout
     }
 
-    /// Returns true if the log has a leader, and this node applies the entries to the lock table.
+    /// Returns true if lock calls can make progress: there is a leader, this node has its state, and the
+    /// backlog has space for further entries.
     pub(super) fn applies_log(&self) -> bool {
         self.log.leader.is_some() && !self.log.lacks_state && self.backlog.has_capacity()
     }
@@ -257,8 +265,9 @@ impl StateService {
         self.can_serve_locks() && !self.health.is_stalled && self.difference.is_none()
     }
 
-    /// As [`can_serve`](Self::can_serve), but the application may be stalled or in dispute. The lock table is
-    /// no part of the application.
+    /// Returns true if this node serves lock calls. Unlike [`can_serve`](Self::can_serve), this also holds
+    /// while the application is stalled or its state is disputed, because the lock table is separate from the
+    /// application.
     pub(super) fn can_serve_locks(&self) -> bool {
         let is_running = self.log.leader.is_some() && !self.log.lacks_state && self.phase == Phase::Running;
         // Rule replica.serve.current: A node that is behind its cluster serves no client and no watch.
@@ -287,7 +296,8 @@ impl StateService {
     /// The error for a request that has timed out before the log had its outcome.
     pub(super) fn unavailable(&self) -> Error {
         let report = &self.health.report;
-        // The application counts as the cause if it has kept the node waiting for a quarter of a period.
+        // The error blames overload if no problem is known and the application lags by more than a twentieth
+        // of the timeout.
         let is_slow = self.lag() > self.config.timeout / (4 * PERIODS_PER_TIMEOUT);
         if is_slow && report.problem.is_none() {
             Error::overloaded()
@@ -312,6 +322,6 @@ fn own_problem(
 
     let is_of_peer = |problem: &Problem| cluster.member.is_some_and(|(_, id)| problem.concerns_peer(id));
     // Rule replica.health.peer: The problem of a peer does not fail the health of this node.
-    let own = problems.iter().find(|problem| !is_of_peer(problem));
-    own.map(ToString::to_string)
+    let local_problem = problems.iter().find(|problem| !is_of_peer(problem));
+    local_problem.map(ToString::to_string)
 }

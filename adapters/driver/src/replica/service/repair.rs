@@ -1,5 +1,6 @@
-//! Follows the verdicts of the cluster on the state of this node: a state that may be wrong serves no caller,
-//! and a leader's copy replaces one that a majority has outvoted.
+//! Reacts when a comparison of digests shows that the state of this node differs from other replicas. A state
+//! that may be wrong serves no caller. If a majority agrees on another state, a copy from the leader replaces
+//! this node's state.
 
 use quorate::Index;
 use quorate::cluster::{Cluster, Problem};
@@ -27,18 +28,22 @@ impl Difference {
 }
 
 impl StateService {
+    /// Updates `difference` from the cluster's status, which reports whether this node's state is disputed or
+    /// outvoted.
     pub(super) fn follow_verdict(&mut self, machine: &Cluster<CommandLog>) {
         let Some(log) = machine.machine() else { return };
-        // The status shows only after the next tick that a copy has arrived.
+        // The status still reports `Outvoted` until the next tick after a copy has arrived. That stale
+        // problem is ignored.
         let still_holds =
             |problem: &&Problem| log.lacks_state() || !matches!(problem, Problem::Outvoted { .. });
         let problems = &machine.status().problems;
         let reported = problems.iter().find(|problem| problem.distrusts_state()).filter(still_holds);
-        let known = self.difference.as_ref().map(|difference| &difference.problem);
+        let recorded = self.difference.as_ref().map(|difference| &difference.problem);
 
-        // The cluster trusts a copy once that is durable, which is before the application has restored it.
-        let is_restoring = reported.is_none() && matches!(known, Some(Problem::Outvoted { .. }));
-        if reported != known && !is_restoring {
+        // The cluster stops reporting the problem once the copy is durable. The application restores the copy
+        // later, so the difference stays set until then.
+        let is_restoring = reported.is_none() && matches!(recorded, Some(Problem::Outvoted { .. }));
+        if reported != recorded && !is_restoring {
             self.set_difference(reported.cloned());
         }
 
@@ -47,6 +52,8 @@ impl StateService {
         }
     }
 
+    /// Records why this node distrusts its state, and fails the waiting callers and watches. `None` makes the
+    /// node trust its state again.
     pub(super) fn set_difference(&mut self, problem: Option<Problem>) {
         self.difference = problem.map(|problem| Difference { problem, has_copy: false });
         // Rule replica.differs.serves: A state that may be wrong answers no read and no command.
@@ -57,6 +64,7 @@ impl StateService {
         }
 
         if self.difference.as_ref().is_some_and(Difference::is_disputed) {
+            // Only a new comparison can end the dispute, so schedule one as after a start.
             self.comparisons.on_opened(self.now);
         }
     }

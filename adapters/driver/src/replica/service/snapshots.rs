@@ -1,9 +1,10 @@
 //! Copies of the state, for snapshots and for backups.
 //!
-//! The snapshot of a state in memory waits until a quorum has confirmed that state. A snapshot replaces the
-//! commands that a corrected program would have to replay, and peers copy it. So the node causes a comparison
-//! first. The snapshot goes ahead without a confirmation after a timeout, because peers may run another
-//! release. It does not wait if no majority runs, or if the log or the disk is full.
+//! The snapshot of a state in memory is held back until a comparison of digests shows that a quorum has the
+//! same state. A wrong snapshot would do lasting harm: it replaces the commands that a corrected program
+//! would have to replay, and peers copy it. The snapshot proceeds without a confirmation after a timeout,
+//! because peers may run another release. The snapshot does not wait if no majority runs, or if the log or
+//! the disk is full.
 
 use std::io;
 use std::time::Duration;
@@ -17,9 +18,11 @@ use crate::replica::applier::{Backup, Frozen, Purpose, Task};
 use crate::replica::{CommandLog, Error};
 use crate::storage::{Body, StoredBody};
 
-/// The longest wait. It exceeds the time that a cluster takes to report a dispute.
+/// The longest time for which a snapshot waits for its confirmation. It exceeds the time that a cluster takes
+/// to report a dispute.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
-/// A node that has just hashed its state skips that for a while, so one comparison may not be enough.
+/// The interval between the comparisons for a waiting snapshot. One comparison may not be enough, because a
+/// node that has just hashed its state pauses hashing for a while.
 const COMPARISON_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
@@ -46,7 +49,8 @@ impl Snapshots {
         self.held.is_some()
     }
 
-    /// A comparison is on its way, and may confirm the held snapshot.
+    /// Postpones the next comparison for the waiting snapshot, because a comparison that may confirm the
+    /// snapshot is in progress.
     pub(super) fn on_comparison(&mut self, now: Instant) {
         if let Some(held) = &mut self.held {
             held.compare_at = now.after(COMPARISON_INTERVAL);
@@ -64,7 +68,7 @@ impl Snapshots {
 }
 
 impl StateService {
-    /// Makes the snapshot that the machine has asked for wait for a comparison. The snapshot of a state on
+    /// Holds back the requested snapshot until a comparison confirms the state. The snapshot of a state on
     /// disk does not wait, because no replay rebuilds such a state.
     pub(super) fn hold_snapshot(&mut self) {
         // Rule replica.snapshot.confirmed: A snapshot replaces the log only once a quorum confirms its state.
@@ -77,12 +81,15 @@ impl StateService {
             });
         }
 
-        // The followers write their snapshots at about the same entry, and share the leader's comparison.
+        // The leader runs its next check at once, and that check proposes the comparison. Followers take
+        // their snapshots at about the same entry, so the leader's comparison serves them too.
         if self.snapshots.is_held() && self.health.is_leader() {
             self.health.check_at = self.now;
         }
     }
 
+    /// Receives the copy of the state for a snapshot. The body is stored if the snapshot waits for a
+    /// confirmation. Otherwise the body, or its error, is passed on at once.
     pub(super) fn on_snapshot_body(&mut self, body: io::Result<Body>) {
         match (&mut self.snapshots.held, body) {
             (Some(held), Ok(body)) => held.body = Some(body),
@@ -93,12 +100,15 @@ impl StateService {
         }
     }
 
+    /// Returns true if a snapshot waits for a confirmation of its state, and another comparison is due for
+    /// it.
     pub(super) fn needs_confirmation(&self, machine: &Cluster<CommandLog>) -> bool {
         let Some(held) = &self.snapshots.held else { return false };
         machine.confirmed(GroupId::default()) < held.index && self.now >= held.compare_at
     }
 
-    /// Passes the held snapshot on once its wait has ended, or fails it if the state may be wrong.
+    /// Passes the waiting snapshot on to be written, once its wait has ended. If the state may be wrong,
+    /// fails the snapshot instead, unless the log or the disk urgently needs the space.
     pub(super) fn release_snapshot(&mut self, machine: &Cluster<CommandLog>) {
         let Some(held) = &mut self.snapshots.held else { return };
         let needs_space =
@@ -119,8 +129,9 @@ impl StateService {
         self.orders.push_back(Order::Body(body));
     }
 
-    /// Copies the machine for each backup, and asks the application for a copy of the state. The machine has
-    /// to be without outputs: only then does the backlog have all that the machine has applied or loaded.
+    /// Starts the requested backups: encodes the head of a snapshot, and queues a copy of the state. The
+    /// caller must have drained the machine's outputs. Otherwise the backlog could lack entries that the head
+    /// includes.
     pub(super) fn begin_backups(&mut self, machine: &Cluster<CommandLog>) {
         for reply in std::mem::take(&mut self.snapshots.backups) {
             match self.copy_log(machine) {
