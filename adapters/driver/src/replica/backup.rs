@@ -1,6 +1,7 @@
 //! Backups of a replica, and new clusters from them or from surviving nodes.
 //!
-//! A backup has two states: the head and the body of a snapshot.
+//! A backup file has a header and two sections: the head of a snapshot (sessions, keys and locks), and its
+//! body (the state of the application).
 
 use std::borrow::Borrow;
 use std::fs::{self, File};
@@ -26,14 +27,14 @@ use crate::start::directory::{check_directory, claim_directory, state_directory}
 use crate::start::{Builder, Settings};
 use crate::storage::body;
 
-/// A recovery commits the state after this many entries. It may apply gigabytes, which are too many for one
-/// transaction.
+/// A recovery commits the state after this many entries. A recovery may apply gigabytes, which are too many
+/// for one transaction.
 const ENTRIES_PER_COMMIT: u64 = 64;
 
 const FORMAT: u32 = 2;
 /// The limit for the head of a backup. All sessions, keys and locks together take less.
 const MAX_HEAD_BYTES: u64 = 64 << 20;
-/// The election timeout of machines that are only read.
+/// An arbitrary election timeout, for machines that only load stored data and never run.
 const ANY_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Serialize, Deserialize)]
@@ -59,6 +60,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
     pub async fn backup(&self, file: impl Into<PathBuf>, key: Option<&BackupKey>) -> Result<u64, Error> {
         let file = file.into();
         let key = key.copied();
+        // A linearizable read waits until this node has applied all commands that were answered before.
         self.read(|_| ()).await?;
         let Frozen { last, head, body } = self.port.ask(Request::Freeze).await?;
 
@@ -66,7 +68,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         let application = self.port.shared.name.clone();
         let created = self.port.node.wall_time().as_unix().as_secs();
         let header = Header { format: FORMAT, application, cluster, created, last };
-        let failed = format!("cannot write the backup {}", file.display());
+        let context = format!("cannot write the backup {}", file.display());
         let write = move || {
             let mut backup = NewBackup::create(&file, key.as_ref())?;
             backup.blocks.write_block(&serde_json::to_vec(&header)?)?;
@@ -75,21 +77,21 @@ impl<S: StateMachine> ReplicaHandle<S> {
             backup.finish()
         };
 
-        let (done, written) = oneshot::channel();
-        let job = Box::new(move || drop(done.send(write())));
+        let (sender, receiver) = oneshot::channel();
+        let job = Box::new(move || drop(sender.send(write())));
         let written = match (self.port.shared.spawn_thread)("quorate-backup", job) {
-            Ok(()) => written.await.unwrap_or_else(|_| Err(io::Error::other("the application panicked"))),
+            Ok(()) => receiver.await.unwrap_or_else(|_| Err(io::Error::other("the application panicked"))),
             Err(error) => Err(error),
         };
-        written.map_err(|error| Error::new(ErrorKind::Setup, format!("{failed}: {error}")))
+        written.map_err(|error| Error::new(ErrorKind::Setup, format!("{context}: {error}")))
     }
 }
 
 /// New clusters from old data.
 impl<N: ReplicaKind> Builder<N> {
     /// Bootstraps a new cluster from a [backup](ReplicaHandle::backup), as [`init`](Self::init) does from
-    /// nothing. The directory has to be empty. Its indexes, and so its fencing tokens, follow from the clock
-    /// of this machine, and are greater than those of all earlier clusters.
+    /// nothing. The directory has to be empty. The indexes of the new cluster, and so its fencing tokens, are
+    /// derived from the clock of this machine, and are greater than those of all earlier clusters.
     ///
     /// # Errors
     /// As [`init`](Self::init), or the directory is not empty, or the file is damaged, has another key, or
@@ -103,7 +105,7 @@ impl<N: ReplicaKind> Builder<N> {
 
     /// Bootstraps a new cluster from the directories of nodes whose majority is lost for good, as
     /// [`init`](Self::init) does from nothing. Stop these nodes first, and never start them or the lost ones
-    /// again. The own directory has to be empty.
+    /// again. The directory of this node has to be empty.
     ///
     /// The most up-to-date log is used, with all its commands. **Commands that only the lost nodes had are
     /// lost**, although they were answered. The last commands of that log take effect although the old
@@ -111,8 +113,8 @@ impl<N: ReplicaKind> Builder<N> {
     /// transaction as in doubt.
     ///
     /// # Errors
-    /// As [`init`](Self::init), or the own directory is not empty, or one of the others is in use, is
-    /// damaged, or belongs to another cluster, or the clock is behind their data.
+    /// As [`init`](Self::init), or the directory of this node is not empty, or the directory of a survivor is
+    /// in use, is damaged, or belongs to another cluster, or the clock is behind their data.
     pub fn recover(self, survivors: impl IntoIterator<Item = impl AsRef<Path>>) -> Result<Self, Error> {
         let directories: Vec<PathBuf> = survivors.into_iter().map(|path| path.as_ref().into()).collect();
         self.bootstrap(|settings| recover_survivors::<N>(settings, &directories))
@@ -146,7 +148,8 @@ fn files_in(directory: &Path) -> Vec<PathBuf> {
     entries.filter(|entry| entry.file_name() != "lost+found").map(|entry| entry.path()).collect()
 }
 
-/// `now` is the Unix time, and `release` the latest version that this program knows.
+/// Creates the first node of a new cluster from the backup in `file`. `now` is the Unix time, and `release`
+/// the latest version that this program knows.
 fn restore_backup(
     settings: &Settings,
     file: &Path,
@@ -171,7 +174,8 @@ fn restore_backup(
     let version = log.application().last_delivered().version;
     let clock = WallClock { now, written_at: Duration::from_secs(created) };
     let successor = cluster.successor(clock.index_after(last.index)?);
-    let identity = backup::first_identity(old_ids, successor, &settings.address, 1, version);
+    let group_count = 1;
+    let identity = backup::first_identity(old_ids, successor, &settings.address, group_count, version);
     check_version(version, release)?;
 
     let copy_body = |to: &mut dyn Write| {
@@ -182,43 +186,46 @@ fn restore_backup(
     write_node(settings, identity, &state, Box::new(copy_body))
 }
 
+/// Creates the first node of a new cluster from the `directories` of surviving nodes. Copies the state of the
+/// survivor with the most up-to-date log, and replays that log on the copy.
 fn recover_survivors<N: ReplicaKind>(settings: &Settings, directories: &[PathBuf]) -> Result<(), StateError> {
     let mut survivors = read_survivors(settings, directories)?;
     let clock = WallClock { now: wall_time::<N::Runtime>(), written_at: Duration::ZERO };
-    let last = survivors.last_entries().map(|(_, last)| last.index).max().unwrap_or_default();
-    let first = clock.index_after(last)?;
-    let identity = survivors.first_identity(|old| old.successor(first), &settings.address);
+    let last_index = survivors.last_entries().map(|(_, position)| position.index).max().unwrap_or_default();
+    let first_index = clock.index_after(last_index)?;
+    let identity = survivors.first_identity(|old| old.successor(first_index), &settings.address);
     check_version(identity.version, N::State::VERSION)?;
 
     let committed = survivors.known_commit(GroupId::default());
-    let (group, (mut log, node, snapshot)) = survivors.groups.pop_first().ok_or("there is no log")?;
+    let (group, (mut log, survivor, snapshot)) = survivors.groups.pop_first().ok_or("there is no log")?;
     let directory = state_directory(&settings.directory, (identity.cluster, identity.id));
-    let mut open = copy_survivor_state::<N::State>(
-        &node,
+    let mut open_state = copy_survivor_state::<N::State>(
+        &survivor,
         snapshot,
         log.application().last_delivered().index,
         &directory,
     )?;
 
     let mut replayed = Ok(());
-    node.apply_log(group, &mut log, |delivery| {
+    survivor.apply_log(group, &mut log, |delivery| {
         if let Delivery::Entry(entry) = delivery
             && replayed.is_ok()
         {
-            replayed = replay(&mut open, &entry);
+            replayed = replay(&mut open_state, &entry);
         }
     })?;
     replayed?;
     // Rule replica.recover.tail: A recovered state learns which of its entries may not be committed.
-    open.amend(|state| N::on_recovery(state, committed));
-    open.sync()?;
+    open_state.amend(|state| N::on_recovery(state, committed));
+    open_state.sync()?;
 
     let state = DetachedState::new(log, clock, drop)?;
     let version = state.application().last_delivered().version;
     let identity = Identity { version: identity.version.max(version), ..identity };
-    write_node(settings, identity, &state, open.body(true)?)
+    write_node(settings, identity, &state, open_state.body(true)?)
 }
 
+/// Applies one entry during a recovery, discards its events, and commits the state at regular indexes.
 fn replay<S: StateMachine>(open: &mut OpenState<S>, entry: &Entry) -> Result<(), StateError> {
     open.apply(entry)?;
     drop(open.take_events());
@@ -228,6 +235,7 @@ fn replay<S: StateMachine>(open: &mut OpenState<S>, entry: &Entry) -> Result<(),
     Ok(())
 }
 
+/// Reads the logs in the `directories` of surviving nodes, and warns of each log that is damaged.
 fn read_survivors(settings: &Settings, directories: &[PathBuf]) -> Result<Survivors<CommandLog>, StateError> {
     for directory in directories {
         if !directory.is_dir() {
@@ -246,6 +254,7 @@ fn read_survivors(settings: &Settings, directories: &[PathBuf]) -> Result<Surviv
     Ok(survivors)
 }
 
+/// Writes the data directory of the first node of a new cluster. `state` is the head of its snapshot.
 fn write_node(
     settings: &Settings,
     identity: Identity,
@@ -272,7 +281,8 @@ fn check_version(version: u8, release: u8) -> Result<(), String> {
     Ok(())
 }
 
-/// Creates a state in `directory` that has all entries of a node's snapshot, up to `last`, and maybe more.
+/// Copies the state of a surviving node to `directory`. The copy includes at least the entries up to `last`,
+/// at which the survivor's snapshot ends. Without a snapshot, the state starts empty.
 fn copy_survivor_state<S: StateMachine>(
     node: &Survivor,
     snapshot: Option<SnapshotId>,
@@ -287,12 +297,16 @@ fn copy_survivor_state<S: StateMachine>(
     }
 
     // The snapshot has no state, so the survivor's own state on disk is the source.
-    let own = state_directory(&node.directory, (node.identity.cluster, node.identity.id));
-    let mut old = own.exists().then(|| OpenState::<S>::open(&own)).transpose()?;
-    let old = old.as_mut().filter(|old| old.applied >= last);
-    let old = old.ok_or_else(|| format!("{} is missing or an old copy", own.display()))?;
+    let survivor_directory = state_directory(&node.directory, (node.identity.cluster, node.identity.id));
+    let mut source =
+        survivor_directory.exists().then(|| OpenState::<S>::open(&survivor_directory)).transpose()?;
+    let source = source.as_mut().filter(|source| source.applied >= last);
+    let source =
+        source.ok_or_else(|| format!("{} is missing or an old copy", survivor_directory.display()))?;
 
-    let body = old.body(true)?;
+    let body = source.body(true)?;
+
+    // One side writes the body and the other reads it, so they run on two threads with a pipe between them.
     let (from, mut to) = io::pipe()?;
     let writer = std::thread::Builder::new().spawn(move || body(&mut to))?;
     let restored = OpenState::restore(directory, from)?;

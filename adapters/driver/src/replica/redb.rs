@@ -71,7 +71,7 @@ use store::{Batch, Committed, Guard, ROWS, Source, Store, failed};
 /// The version of the file and of snapshots.
 const FORMAT: u8 = 2;
 const FILE: &str = "state.redb";
-/// Has the [`Header`] under the key [`FORMAT`], sealed as a row.
+/// The table that stores the [`Header`] under the key [`FORMAT`], with the same checksums as a row.
 const HEADER: TableDefinition<'_, u8, &[u8]> = TableDefinition::new("header");
 /// A commit is made durable once about this many bytes of pages were written. Redb reuses replaced pages only
 /// after a durable commit.
@@ -82,7 +82,8 @@ pub type Result<T, E = StateError> = std::result::Result<T, E>;
 
 /// An application whose whole state is in [tables](Table). [`Redb`] runs it.
 ///
-/// It has to be deterministic, and is upgraded, as [`State`](quorate::State) describes.
+/// The application has to be deterministic. [`State`](quorate::State) describes that requirement, and how
+/// upgrades work.
 ///
 /// Pass the errors of the tables on with `?`. To fail a command and undo its writes, return a [`Refusal`], as
 /// [`Transaction::insert`] does for a row that cannot be stored. **Any other error stops the node.**
@@ -150,7 +151,7 @@ pub trait RedbState: 'static {
 /// The [`StateMachine`] that keeps the tables of `T` in a file. Its default name is `Redb<T>`, without
 /// modules.
 pub struct Redb<T> {
-    /// The changes since the last commit. The other fields are as of that commit.
+    /// The open transaction, with the changes since the last commit. The other fields describe that commit.
     open: Option<Transaction>,
     committed: Arc<Committed>,
     database: Database,
@@ -185,13 +186,14 @@ impl<T: RedbState> Redb<T> {
         // A crash during the creation would leave a file that redb cannot open. So the database is created
         // under another name first.
         if !file.try_exists()? {
-            let new = directory.join("new.redb");
-            File::create(&new)?;
-            let database = Database::create(&new).map_err(failed)?;
+            let temporary_file = directory.join("new.redb");
+            File::create(&temporary_file)?;
+            let database = Database::create(&temporary_file).map_err(failed)?;
             let header = Header { applied: Index::default(), version: 1, digest: 0 };
-            write_commit(database.begin_write().map_err(failed)?, header, false)?;
+            let is_durable = false;
+            write_commit(database.begin_write().map_err(failed)?, header, is_durable)?;
             database.close().map_err(failed)?;
-            fs::rename(new, &file)?;
+            fs::rename(temporary_file, &file)?;
         }
         quorate_disk::sync_directory(directory)?;
 
@@ -238,7 +240,8 @@ impl<T: RedbState> Redb<T> {
         write.store.begin_call();
         let result = change(&write);
 
-        // Rule redb.refusal.local: A failure of this node becomes neither a reply nor a refusal.
+        // Rule redb.refusal.local: A local database failure is returned as an error, even if the application
+        // has turned it into a reply or a refusal.
         write.store.check()?;
         match &result {
             Ok(_) => write.store.end_call()?,
@@ -250,15 +253,18 @@ impl<T: RedbState> Redb<T> {
             Err(_) => return result,
         }
 
-        self.keep(write);
+        self.put_back(write);
         result
     }
 
-    fn keep(&mut self, mut write: Transaction) {
+    /// Collects the events of a transaction, and leaves the transaction open for the next call.
+    fn put_back(&mut self, mut write: Transaction) {
         self.events.append(write.events.get_mut());
         self.open = Some(write);
     }
 
+    /// Commits a transaction with its header. The commit is durable if `is_sync` is true, or if many bytes
+    /// were written since the last durable commit.
     fn commit_transaction(&mut self, write: Transaction, is_sync: bool) -> Result<()> {
         let View { store: Store { source: Source::Open(batch), .. }, index: applied, version } = write.view
         else {
@@ -268,8 +274,8 @@ impl<T: RedbState> Redb<T> {
         let unsynced_bytes = batch.unsynced_bytes.get();
 
         // Rule redb.commit.reuse: The file does not grow without a limit between two syncs.
-        let is_due = unsynced_bytes >= MAX_UNSYNCED_BYTES;
-        let is_durable = is_sync || is_due;
+        let is_sync_due = unsynced_bytes >= MAX_UNSYNCED_BYTES;
+        let is_durable = is_sync || is_sync_due;
         self.committed = self.guard.run(|| {
             write_commit(batch.write, header, is_durable)?;
             read_rows(&self.database)
@@ -311,17 +317,20 @@ impl<T: RedbState> StateMachine for Redb<T> {
     fn commit(&mut self, applied: Index) -> Result<()> {
         let mut write = self.begin()?;
         write.view.index = applied;
-        self.commit_transaction(write, false)?;
+        let is_sync = false;
+        self.commit_transaction(write, is_sync)?;
         self.deadline = T::deadline(&self.view())?;
         Ok(())
     }
 
     fn sync(&mut self) -> Result<()> {
         let write = self.begin()?;
-        self.commit_transaction(write, true)
+        let is_sync = true;
+        self.commit_transaction(write, is_sync)
     }
 
-    /// The rows have the layout of the active version, which each running release reads.
+    /// Ignores `_version`: the rows always have the layout of the active version, which every running release
+    /// can read.
     fn snapshot(&mut self, _version: u8) -> Result<StateWriter> {
         let rows = Arc::clone(&self.committed);
         let guard = self.guard.clone();
@@ -339,16 +348,18 @@ impl<T: RedbState> StateMachine for Redb<T> {
         state.header.version = version;
         let mut write = state.begin()?;
 
-        // Bounded by the snapshot.
+        // Each row is two blocks: its path and its stored bytes. An empty path marks the end of the rows.
         while let path @ [_, ..] = &*read_block(from)? {
             write.store.put(path, Some(&read_block(from)?))?;
-            // A larger sync would hold up the logs on the same disk.
+            // Sync in portions. One large sync at the end would delay the writes of logs on the same disk.
             if write.store.batch().unsynced_bytes.get() >= MAX_UNSYNCED_BYTES {
-                state.commit_transaction(write, true)?;
+                let is_sync = true;
+                state.commit_transaction(write, is_sync)?;
                 write = state.begin()?;
             }
         }
-        state.commit_transaction(write, false)?;
+        let is_sync = false;
+        state.commit_transaction(write, is_sync)?;
 
         if state.header.digest != u64::from_le_bytes(read_array(from)?) {
             return Err("its rows do not match its digest".into());
@@ -365,7 +376,7 @@ impl<T: RedbState> StateMachine for Redb<T> {
         let write = self.begin_entry(entry)?;
         let result = T::migrate(&write, entry);
         write.store.check().and(result)?;
-        self.keep(write);
+        self.put_back(write);
         Ok(())
     }
 
@@ -397,8 +408,8 @@ impl<T> fmt::Debug for Redb<T> {
 }
 
 impl<T: RedbState> ReplicaHandle<Redb<T>> {
-    /// Returns a view with all commands that any node has answered before. This is linearizable. Commands do
-    /// not wait for its reader.
+    /// Returns a view with all commands that any node has answered before. This is linearizable. Reading the
+    /// view does not block commands.
     ///
     /// # Errors
     /// No majority has answered in time, or this node has stopped.
@@ -406,8 +417,9 @@ impl<T: RedbState> ReplicaHandle<Redb<T>> {
         self.read_inline(Redb::view).await
     }
 
-    /// Returns a view once this node has the entry `index`, without asking any other node. With the index of
-    /// their last command or view, callers see their own writes and never go back, on any node.
+    /// Returns a view once this node has applied the entry `index`, without asking any other node. Callers
+    /// that pass the index of their last command or view get read-your-writes and monotonic reads, on any
+    /// node.
     ///
     /// # Errors
     /// This node has not reached the index in time, or has stopped.
@@ -428,11 +440,13 @@ fn read_header(database: &Database) -> Result<Header> {
     Ok(decode_exact(row.map_err(|_| DamagedState::new("its header does not match its checksum"))?.value)?)
 }
 
+/// Stores the header in a transaction, and commits the transaction.
 fn write_commit(mut write: redb::WriteTransaction, header: Header, is_durable: bool) -> Result<()> {
     let mut bytes = Vec::new();
     encode(&header, &mut bytes)?;
     let bytes = Row::seal(&[FORMAT], bytes, 0);
     write.open_table(HEADER).map_err(failed)?.insert(FORMAT, &*bytes).map_err(failed)?;
+    // Opening the table creates it, so that readers find the table even before the first row.
     write.open_table(ROWS).map_err(failed)?;
 
     write.set_durability(if is_durable { Durability::Immediate } else { Durability::None })?;

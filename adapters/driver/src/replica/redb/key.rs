@@ -7,9 +7,10 @@ use quorate::{Index, Timestamp, WallTime};
 /// The key of a [`Table`](super::Table): an integer, a `String`, a `Vec<u8>`, a `[u8; N]`, a time, an index,
 /// or a tuple of up to four of them. A table with the key `()` has a single value.
 ///
-/// A type of your own calls the methods of its fields, in their order.
+/// To implement the trait for your own type, call the same method on each field, in the order of the fields.
 pub trait Key: Sized {
-    /// Appends bytes that sort as the keys do, and that are no prefix of those of another key.
+    /// Appends the encoding of the key. Encodings must sort in the same order as their keys, and no encoding
+    /// may be a prefix of another.
     fn write(&self, to: &mut Vec<u8>);
 
     /// Takes a key from the front of the bytes.
@@ -33,7 +34,8 @@ impl Key for Vec<u8> {
 
     fn read(from: &mut &[u8]) -> Option<Self> {
         let mut bytes = Self::new();
-        // Bounded by the input.
+        // Two zeros end the key. A zero before any other byte is an escaped zero, and the guard consumes that
+        // other byte. The loop is bounded by the input.
         loop {
             match u8::read(from)? {
                 0 if u8::read(from)? == 0 => return Some(bytes),
@@ -79,7 +81,8 @@ macro_rules! converted {
     )*};
 }
 
-/// Flips the sign, so that negative numbers come first.
+/// Encodes integers as big-endian bytes. The sign bit of a signed integer is flipped, so that negative
+/// numbers sort first.
 macro_rules! integers {
     ($($type:ty),*) => {converted! {$(
         $type: |number: Self| (number ^ Self::MIN).to_be_bytes(),

@@ -15,7 +15,7 @@ pub(super) const TRAILER_BYTES: usize = 16;
 /// A row whose checksums match.
 pub(super) struct Row<'r> {
     pub(super) value: &'r [u8],
-    /// Its part of the digest.
+    /// The row's contribution to the digest of the state.
     pub(super) hash: u64,
 }
 
@@ -29,6 +29,7 @@ impl<'r> Row<'r> {
         value
     }
 
+    /// Checks both checksums of a stored row, and splits the row into its value and its hash.
     pub(super) fn verify(path: &[u8], stored: &'r [u8]) -> Result<Self, DamagedState> {
         Self::verify_path(path, stored)?;
         let (checked, expected) = stored.split_last_chunk().ok_or_else(|| damaged(path))?;
@@ -42,6 +43,7 @@ impl<'r> Row<'r> {
         Ok(Self { value, hash: u64::from_le_bytes(*hash) })
     }
 
+    /// Checks only the checksum of the path, which is the first half of the row's last eight bytes.
     pub(super) fn verify_path(path: &[u8], stored: &[u8]) -> Result<(), DamagedState> {
         let expected = stored.last_chunk::<8>().and_then(|checksums| checksums.first_chunk());
         if expected == Some(&checksum(path)) { Ok(()) } else { Err(damaged(path)) }
@@ -52,6 +54,7 @@ fn checksum(bytes: &[u8]) -> [u8; 4] {
     crc32fast::hash(bytes).to_le_bytes()
 }
 
+/// The error for a damaged row. It names the table, whose name is the start of the path up to the first zero.
 fn damaged(path: &[u8]) -> DamagedState {
     let name = Vec::from_iter(path.iter().copied().take(64).take_while(|byte| *byte != 0));
     DamagedState::new(format!("a row of the table \"{}\" does not match its checksum", name.escape_ascii()))

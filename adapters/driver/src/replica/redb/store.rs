@@ -17,11 +17,11 @@ use crate::node::reason::panic_message;
 use crate::replica::{DamagedState, StateError};
 
 pub(super) const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
-/// The part of an [`UndoLog`] that has left the memory. No commit contains this table.
+/// The rows of an [`UndoLog`] that were spilled from memory. No commit contains this table.
 const UNDO: TableDefinition<'_, &[u8], Option<&[u8]>> = TableDefinition::new("undo");
-/// The least that redb copies for a change.
+/// The size of a page. Redb copies at least one page for each change.
 pub(super) const PAGE_BYTES: usize = 4096;
-/// The memory of an undo log, and what a row counts there besides its bytes.
+/// The memory limit of an undo log. Each row is charged `UNDO_ROW_BYTES` in addition to its bytes.
 pub(super) const MAX_UNDO_BYTES: usize = 4 << 20;
 const UNDO_ROW_BYTES: usize = 64;
 
@@ -47,8 +47,8 @@ pub(super) struct Batch {
     pub(super) unsynced_bytes: Cell<usize>,
     /// `None` outside a call that may be refused.
     undo: RefCell<Option<UndoLog>>,
-    /// The first failure of the database in this batch. It is kept here, because the application may ignore
-    /// it.
+    /// The first failure of the database in this batch. The batch records the failure, because the
+    /// application may ignore the returned error.
     failure: RefCell<Option<String>>,
 }
 
@@ -75,8 +75,8 @@ impl Guard {
         self.0.get()
     }
 
-    /// Calls redb, unless the file is known to be damaged. `access` runs no code of the application, so its
-    /// panic means damage too.
+    /// Calls redb through `access`, unless the file is known to be damaged, and records any damage that the
+    /// call finds. `access` runs no code of the application, so a panic is treated as damage too.
     pub(super) fn run<T>(&self, access: impl FnOnce() -> Result<T>) -> Result<T> {
         if let Some(damage) = self.damage() {
             return Err(damage.clone().into());
@@ -93,7 +93,7 @@ impl Guard {
 }
 
 impl Store {
-    /// The first row within the bounds, or the last one.
+    /// Returns the first row within the bounds, or the last such row if `is_backward` is true.
     pub(super) fn find(&self, bounds: &Bounds, is_backward: bool) -> Result<Option<Found>> {
         match &self.source {
             Source::Committed(rows) => self.guard.run(|| find(&**rows, bounds, is_backward)),
@@ -139,6 +139,7 @@ impl Store {
         batch
     }
 
+    /// Calls redb with the open batch, and records the first failure for `check`.
     pub(super) fn in_batch<T>(&self, access: impl FnOnce(&Batch) -> Result<T>) -> Result<T> {
         let batch = self.batch();
         let result = self.guard.run(|| access(batch));
@@ -160,7 +161,8 @@ impl Batch {
         }
     }
 
-    /// All changes pass through here.
+    /// Sets a row to `new`, or removes the row for `None`. Also updates the digest, the estimate of unsynced
+    /// bytes, and the undo log.
     fn put(&self, path: &[u8], new: Option<&[u8]>) -> Result<()> {
         let hash_of = |stored: Option<&[u8]>| {
             stored.map_or(Ok(0), |stored| Row::verify(path, stored).map(|row| row.hash))
@@ -185,6 +187,8 @@ impl Batch {
         }
     }
 
+    /// Restores the rows that the current call has changed, newest change first. The spilled rows are the
+    /// oldest, so they come last.
     fn roll_back(&self) -> Result<()> {
         let Some(undo) = self.undo.take() else { return Ok(()) };
         for (path, old) in undo.latest.iter().rev() {
@@ -203,6 +207,8 @@ impl Batch {
 }
 
 impl UndoLog {
+    /// Records the `old` value of a row. Beyond the memory limit, spills all recorded rows to the table
+    /// `UNDO`.
     fn add(&mut self, write: &WriteTransaction, path: &[u8], old: Option<&[u8]>) -> Result<()> {
         self.latest.push((path.to_vec(), old.map(<[u8]>::to_vec)));
         self.size_bytes += UNDO_ROW_BYTES + path.len() + old.map_or(0, <[u8]>::len);
@@ -210,7 +216,8 @@ impl UndoLog {
             return Ok(());
         }
 
-        // One command may remove more rows than the memory holds. The table keeps the oldest value of each.
+        // One command may change more rows than fit in memory. If a row was changed several times, the table
+        // keeps only its oldest value.
         let mut spilled = write.open_table(UNDO).map_err(failed)?;
         for (path, old) in self.latest.drain(..) {
             if spilled.get(path.as_slice()).map_err(failed)?.is_none() {
@@ -225,19 +232,20 @@ impl UndoLog {
 
 /// Returns the first row within the bounds, or the last one if the search `is_backward`.
 ///
-/// A damaged key can mislead a search, so that it misses intact rows. Such a search ends beside the damaged
-/// key, or between two rows that do not enclose the start bound. So the rows on both sides of that place are
-/// checked.
+/// Redb's search trusts the stored keys, so a damaged key can lead the search past intact rows. A misled
+/// search ends next to the damaged key, or between two rows that do not enclose the start bound. So unless
+/// the search hits the start key exactly, the rows on both sides of the start bound are verified.
 fn find(
     rows: &impl ReadableTable<&'static [u8], &'static [u8]>,
     bounds: &Bounds,
     is_backward: bool,
 ) -> Result<Option<Found>> {
-    // The first row that follows `start` in one direction.
-    let seek = |start: Bound<&[u8]>, is_backward: bool| {
-        let range = if is_backward { (Bound::Unbounded, start) } else { (start, Bound::Unbounded) };
+    // Returns the row nearest to `from` in one direction. Fails if the row's key is damaged, or lies on the
+    // wrong side of `from`.
+    let seek = |from: Bound<&[u8]>, descends: bool| {
+        let range = if descends { (Bound::Unbounded, from) } else { (from, Bound::Unbounded) };
         let mut cursor = rows.range(range).map_err(failed)?;
-        let row = if is_backward { cursor.next_back() } else { cursor.next() };
+        let row = if descends { cursor.next_back() } else { cursor.next() };
         let Some((path, stored)) = row.transpose().map_err(failed)? else { return Result::<_>::Ok(None) };
 
         Row::verify_path(path.value(), stored.value())?;
@@ -247,13 +255,14 @@ fn find(
         Ok(Some((path, stored)))
     };
 
-    let bounds = bounds.each_ref().map(|bound| bound.as_ref().map(Vec::as_slice));
-    let start = bounds[usize::from(is_backward)];
-    let next = seek(start, is_backward)?;
+    let [lower, upper] = bounds.each_ref().map(|bound| bound.as_ref().map(Vec::as_slice));
+    let start = if is_backward { upper } else { lower };
+    let nearest = seek(start, is_backward)?;
 
-    let is_exact = next.as_ref().is_some_and(|(path, _)| start == Bound::Included(path.value()));
+    let is_exact = nearest.as_ref().is_some_and(|(path, _)| start == Bound::Included(path.value()));
     // Rule redb.row.neighbour: A damaged key does not make a row look absent.
     if !is_exact {
+        // Seek in the opposite direction, only to verify the neighbour on the other side of `start`.
         match start {
             Bound::Included(path) => drop(seek(Bound::Excluded(path), !is_backward)?),
             Bound::Excluded(path) => drop(seek(Bound::Included(path), !is_backward)?),
@@ -261,8 +270,8 @@ fn find(
         }
     }
 
-    let Some((path, stored)) = next else { return Ok(None) };
-    if !RangeBounds::<[u8]>::contains(&(bounds[0], bounds[1]), path.value()) {
+    let Some((path, stored)) = nearest else { return Ok(None) };
+    if !RangeBounds::<[u8]>::contains(&(lower, upper), path.value()) {
         return Ok(None);
     }
     let value = Row::verify(path.value(), stored.value())?.value.to_vec();
@@ -282,7 +291,8 @@ pub(super) fn failed(error: impl Into<redb::Error>) -> StateError {
             DamagedState::new(error).into()
         }
         Io(error) => error.into(),
-        // The first commit creates the tables, and their types never change.
+        // The first commit creates the tables, and their types never change. A missing or different table
+        // therefore means damage.
         error @ (Corrupted(_)
         | TableDoesNotExist(_)
         | TableIsMultimap(_)

@@ -1,4 +1,4 @@
-//! Typed tables. All their rows are in one table of redb, so no copy of the state can miss any.
+//! Typed tables. All their rows are in one table of redb, so a copy of the state cannot miss a table.
 
 use std::any::type_name;
 use std::cell::RefCell;
@@ -46,12 +46,15 @@ impl<K: Key, V: DeserializeOwned> Table<K, V> {
         path
     }
 
+    /// Decodes the key in a path, after the name of the table. `None` unless the key takes exactly the
+    /// remaining bytes.
     fn key_of(mut path: &[u8]) -> Option<K> {
         let (_, key) = <(Vec<u8>, K)>::read(&mut path)?;
         path.is_empty().then_some(key)
     }
 
-    /// The path and the stored bytes of a row. The error is the same on all replicas.
+    /// Encodes a row as its path and its stored bytes. Errors are deterministic: all replicas get the same
+    /// error.
     fn encode(self, key: &K, value: &V) -> Result<(Vec<u8>, Vec<u8>), Error>
     where
         V: Serialize,
@@ -72,7 +75,8 @@ impl<K: Key, V: DeserializeOwned> Table<K, V> {
             return Err(Error::new(ErrorKind::Refused, message));
         }
 
-        // The bytes of a hash map differ between nodes, so the hash is that of the typed value.
+        // The hash is computed from the typed value and not from `bytes`, because the encoding of a hash map
+        // differs between nodes.
         let hash = digest(&(&path, value));
         let stored = Row::seal(&path, bytes, hash);
         Ok((path, stored))
@@ -105,9 +109,9 @@ impl<K, V> fmt::Debug for Table<K, V> {
 
 /// All tables as they were after one entry. Any thread can read it, while commands continue.
 ///
-/// The file grows with each command while a view exists, so drop it when you have read it. It does not keep
-/// its node running. Its reads fail once the node has stopped, or has replaced its state by a snapshot. They
-/// also fail if the disk does, or if a row does not have the types of its table. A row that is not as it was
+/// The file grows with each command while a view exists, so drop the view after use. A view does not keep its
+/// node running. Reads fail once the node has stopped, or has replaced its state by a snapshot. They also
+/// fail if the disk does, or if a row does not have the types of its table. A row that is not as it was
 /// written gives a [`DamagedState`](crate::replica::DamagedState).
 pub struct View {
     pub(super) store: Store,
@@ -117,13 +121,13 @@ pub struct View {
 
 #[allow(clippy::missing_errors_doc, reason = "the type has them")]
 impl View {
-    /// The last entry that the view has.
+    /// The last entry that the view includes.
     #[must_use]
     pub const fn index(&self) -> Index {
         self.index
     }
 
-    /// The active version at that entry. No later [migration](super::RedbState::migrate) has run.
+    /// The active version at the view's last entry. No later [migration](super::RedbState::migrate) has run.
     #[must_use]
     pub const fn version(&self) -> u8 {
         self.version
@@ -151,13 +155,15 @@ impl View {
         table: Table<K, V>,
         keys: impl RangeBounds<K>,
     ) -> Rows<'_, K, V> {
-        let mut bounds = [keys.start_bound(), keys.end_bound()].map(|at| at.map(|key| table.path(Some(key))));
+        let mut bounds =
+            [keys.start_bound(), keys.end_bound()].map(|bound| bound.map(|key| table.path(Some(key))));
         if bounds[0] == Bound::Unbounded {
             bounds[0] = Bound::Included(table.path(None));
         }
         if bounds[1] == Bound::Unbounded {
             let mut next_table = table.path(None);
-            // The name of the table ends with a zero, so this path follows all its rows.
+            // The encoded name of the table ends with a zero. Raising that byte to 1 gives a path that sorts
+            // after all rows of the table.
             if let Some(last) = next_table.last_mut() {
                 *last = 1;
             }
@@ -180,17 +186,21 @@ impl fmt::Debug for View {
 pub struct Rows<'v, K, V> {
     view: &'v View,
     table: Table<K, V>,
-    /// The rows that are left. Each step searches anew, because a cursor of redb would forbid writes.
+    /// The range that was not returned yet, or `None` at the end. Each step starts a new search, because an
+    /// open cursor of redb would forbid writes.
     bounds: Option<Bounds>,
 }
 
 impl<K: Key, V: DeserializeOwned> Rows<'_, K, V> {
+    /// Returns the first remaining row, or the last one if `is_backward` is true, and narrows the range to
+    /// exclude that row.
     fn step(&mut self, is_backward: bool) -> Result<Option<(K, V)>> {
         let Some(mut bounds) = self.bounds.take() else { return Ok(None) };
         let Some(found) = self.view.store.find(&bounds, is_backward)? else { return Ok(None) };
         let row = self.table.decode(&found.path, &found.value)?;
 
-        bounds[usize::from(is_backward)] = Bound::Excluded(found.path);
+        let advanced_end = usize::from(is_backward);
+        bounds[advanced_end] = Bound::Excluded(found.path);
         self.bounds = Some(bounds);
         Ok(Some(row))
     }
