@@ -6,9 +6,10 @@
 //!        +----------- replies ----------+   +--jobs--> the StateMachine       on a thread of its own
 //! ```
 //!
-//! The [`CommandLog`] orders commands as bytes, and passes each on exactly once. The application applies them
-//! in jobs, so its work never delays a heartbeat. The application falls behind by `backlog_bytes` at most.
-//! Beyond that the entries wait in the log, and then the node needs a snapshot like any other that is behind.
+//! The [`CommandLog`] orders commands as bytes, and passes each on exactly once. The application applies the
+//! commands in jobs, so its work never delays a heartbeat. At most `backlog_bytes` of entries wait for the
+//! application in its backlog. Further entries wait in the log, and a node that falls far behind needs a
+//! snapshot like any slow follower.
 //!
 //! The node is the same code for all applications. Only the handles, and the applier that calls the state,
 //! know the type of that state.
@@ -88,8 +89,8 @@ use crate::start::Builder;
 /// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it, on the
 /// runtime `R`. It stores its data, finds or joins its cluster, and heals after the loss of its disk.
 ///
-/// Its requests are those of a [`ReplicaHandle`]. Clones refer to the same node, which stops as in a crash
-/// when the last one is dropped.
+/// A replica has all methods of a [`ReplicaHandle`]. Clones refer to the same node. Dropping the last clone
+/// stops the node as a crash would.
 #[must_use = "dropping a replica stops it as in a crash"]
 pub struct Replica<S: StateMachine, R> {
     running: Arc<RunningReplica>,
@@ -130,7 +131,7 @@ impl<S: StateMachine, R: Runtime> Replica<S, R> {
         &self.running.port.node
     }
 
-    /// The settings in `launch` have to be those for the state `S`.
+    /// Starts the node. The settings in `launch` have to be those for the state `S`.
     pub(crate) async fn launch_with(launch: ReplicaLaunch) -> Result<Self, Error> {
         let running = R::launch_replica(launch).await?;
         let client = ClientHandle::new(Arc::clone(&running.access));
@@ -139,6 +140,8 @@ impl<S: StateMachine, R: Runtime> Replica<S, R> {
     }
 }
 
+/// Turns the reason why a node has stopped into a result: a shutdown is a success, and any other reason an
+/// error.
 pub(crate) fn unless_shut_down(reason: StopReason) -> Result<(), Error> {
     if matches!(reason, StopReason::Shutdown) { Ok(()) } else { Err(reason.into()) }
 }

@@ -101,16 +101,17 @@ impl<N: ReplicaKind> Builder<N> {
         self
     }
 
-    /// Replaces the log by a snapshot after this many entries. The default is 131,072, or a 32nd of the
-    /// [log on disk](Self::log_on_disk) if that comes first. The snapshot of a larger state is replaced when
-    /// the log has become as large.
+    /// Replaces the log by a snapshot after this many entries. The default is 131,072, or a 32nd of the [log
+    /// on disk](Self::log_on_disk) if that comes first. If the snapshot is larger than that, the next
+    /// snapshot waits until the log has grown to the same size.
     pub fn snapshot_entries(mut self, entries: usize) -> Self {
         self.replica().snapshot_entries = Some(entries);
         self
     }
 
     /// The bytes of the log that a leader keeps on its disk while it transfers a snapshot to a node. If that
-    /// node lacks more, it gets another snapshot, and the leader logs an error. The default is 8 GiB.
+    /// node falls further behind during the transfer, it needs another snapshot, and the leader logs an
+    /// error. The default is 8 GiB.
     ///
     /// Each node keeps up to an eighth of this size for nodes that were away, and up to five quarters in all.
     /// These are the bytes of the entries: each sync also takes up to 4 KiB of padding, which is most of a

@@ -20,9 +20,10 @@ pub(super) enum Call {
     Lock(Box<LockCall>),
     /// A query with its name.
     Query(String, Parcel),
-    /// Asks for an index that includes all commands that were answered before.
+    /// Asks for an index that is at or after every command that was answered before this call.
     Index,
-    /// The events under a key after an entry. The node waits up to `timeout` for some.
+    /// Asks for the events under `key` after the entry `after`. If there are none yet, the node waits up to
+    /// `timeout`.
     Events {
         key: String,
         after: Index,
@@ -32,11 +33,13 @@ pub(super) enum Call {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Answer {
-    /// A reply, and the entry that it is from.
+    /// The reply to a command with the index of the command, or the reply to a query with the index that the
+    /// query has seen.
     Value(Index, Parcel),
     /// The reply of the lock table of a cluster.
     Lock(ClusterId, lock_service::Reply),
-    /// All events up to an entry, as a node of this release has encoded them.
+    /// The requested events up to the entry `through`. `release` is the release of the node that has encoded
+    /// them.
     Events {
         release: u8,
         through: Index,

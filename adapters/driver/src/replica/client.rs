@@ -25,8 +25,8 @@ use crate::sync::Monitor;
 /// The time before a singleton or a watch asks again after a failure.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The requests of a [`Client`](super::Client). Each [`ReplicaHandle`](super::ReplicaHandle) of a replica has
-/// them too, and sends them to its own node. They work on any runtime. Clones share a connection.
+/// The requests of a [`Client`](super::Client). A [`ReplicaHandle`](super::ReplicaHandle) offers the same
+/// requests, and sends them to its local node. The requests work on any runtime. Clones share a connection.
 ///
 /// A future may be dropped at any time. Its answer is then lost, and a command may still take effect. A new
 /// call starts from the beginning, so keep the future outside of a `select!` loop.
@@ -35,7 +35,7 @@ pub struct ClientHandle<S> {
     state: PhantomData<fn() -> S>,
 }
 
-/// What handles, guards and watches share.
+/// The connection to the cluster and the settings, which handles, lock guards and watches share.
 pub(super) struct Access {
     pub(super) port: Port,
     pub(super) tasks: Arc<dyn Tasks>,
@@ -91,22 +91,23 @@ impl<S: StateMachine> ClientHandle<S> {
     ) -> Result<S::Reply, Error> {
         let key = key.into();
         check_key(&key, MAX_KEY_BYTES)?;
-        // `since` matters only for a command that is sent again. A node sends it once, and the session of a
-        // client replaces this ID.
+        // `since` is only a placeholder here, because it matters only when a command is retransmitted. A node
+        // submits the command once, and the session of a remote client replaces this ID.
         let id = CommandId { since: Index::new(u64::MAX), name: CommandName::Key(key) };
         let command = Encoded { id: Some(Box::new(id)), ..encode_command::<S>(&command)? };
         let (reply, _) = self.execute(command).await?;
 
-        // A repetition gets the encoded reply from the journal, and so fails if the reply cannot be encoded.
-        // The first call has to fail in the same way.
+        // A repeated command gets its reply from the journal, and so fails if the reply cannot be encoded.
+        // For consistency, the first call on a local node checks the encoding too.
         if let Port::Node(_) = self.access.port {
             Parcel::of_reply::<S>(&reply)?;
         }
         Ok(reply)
     }
 
-    /// As [`command`](Self::command), but the log refuses it unless the guard still has its lock at that
-    /// entry. So a holder that was paused changes nothing.
+    /// As [`command`](Self::command), but the command is refused unless the guard still holds its lock at the
+    /// command's position in the log. A holder that was paused until its lease expired therefore changes
+    /// nothing.
     ///
     /// # Errors
     /// As [`command`](Self::command), or [`ErrorKind::LockLost`].
@@ -128,7 +129,7 @@ impl<S: StateMachine> ClientHandle<S> {
         Ok(self.query_with_index(query).await?.0)
     }
 
-    /// As [`query`](Self::query), and also returns the index of the last entry that it has seen.
+    /// As [`query`](Self::query), and also returns the index of the last entry that the query has seen.
     ///
     /// # Errors
     /// As [`query`](Self::query).
@@ -158,6 +159,8 @@ impl<S: StateMachine> ClientHandle<S> {
         self.access.port.index().await
     }
 
+    /// Sends an encoded command to the local node or over the network. Returns the reply, and the index of
+    /// the command's entry.
     async fn execute(&self, command: Encoded) -> Result<(S::Reply, Index), Error> {
         match &self.access.port {
             Port::Node(node) => {

@@ -26,12 +26,13 @@ use crate::start::{Start, application_id, check_address};
 /// A client of the cluster that replicates `S`, on the runtime `R`. It is no member and stores nothing. It
 /// finds the members, and moves to another one when its node fails.
 ///
-/// Its requests are those of a [`ClientHandle`]. Each is repeated on other nodes until the
+/// A client has all methods of a [`ClientHandle`]. Each request is repeated on other nodes until the
 /// [timeout](ClientBuilder::timeout), and a command still takes effect only once. Clones share one
 /// connection, which ends with the last clone, guard and watch.
 ///
-/// It belongs to the first cluster that serves it, and never uses an unrelated one. If that cluster is
-/// restored or recovered, the client follows it, and reports [`Restored`](super::ErrorKind::Restored) once.
+/// A client binds itself to the first cluster that serves it, and never uses an unrelated cluster. If that
+/// cluster is restored or recovered, the client follows it, and reports
+/// [`Restored`](super::ErrorKind::Restored) once.
 pub struct Client<S: StateMachine, R>(ClientHandle<S>, PhantomData<fn() -> R>);
 
 /// The settings of a client. Create the builder with [`Client::of`], then call [`connect`](Self::connect).
@@ -62,7 +63,7 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
 
 impl<S: StateMachine, R: Runtime> ClientBuilder<S, R> {
     /// Encrypts the connection, with the files that [`issue_client`](crate::tls::Authority::issue_client) has
-    /// made. New ones are used without a restart.
+    /// made. Renewed certificates are used without a restart.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, directory: impl Into<PathBuf>) -> Self {
         self.certificates = Some(directory.into());
@@ -86,7 +87,8 @@ impl<S: StateMachine, R: Runtime> ClientBuilder<S, R> {
     /// blocks. Dropping the future stops the client.
     ///
     /// # Errors
-    /// No node has served it within the timeout, all refuse it, or a certificate or an address is not valid.
+    /// No node has served the client within the timeout, all nodes refuse the client, or a certificate or an
+    /// address is not valid.
     pub fn connect(self) -> R::Output
     where
         R: Start<Client<S, R>>,
@@ -94,26 +96,28 @@ impl<S: StateMachine, R: Runtime> ClientBuilder<S, R> {
         R::start(Box::pin(self.launch()))
     }
 
+    /// Spawns the driver of the client, and waits until a node has answered a first request.
     async fn launch(self) -> Result<Client<S, R>, Error> {
         let clock = R::clock();
         let mut seeds = Rng::new(R::seed());
         let now = clock.now();
         let seed = seeds.next();
         let timeout = self.timeout;
-        let node = Box::new(R::unblock(move || self.prepare(now, seed)).await?);
+        let remote = Box::new(R::unblock(move || self.prepare(now, seed)).await?);
 
         let limits = Limits { queued_requests: MAX_REQUESTS, ..Limits::default() };
         let shared = Shared::new(View::default(), &limits, clock, Arc::default(), None);
         let port =
-            Port::Remote(RemotePort { driver: Arc::clone(&shared), cluster: Arc::clone(&node.cluster) });
+            Port::Remote(RemotePort { driver: Arc::clone(&shared), cluster: Arc::clone(&remote.cluster) });
         let access = Access::new(port, Arc::clone(&shared) as _, timeout, S::VERSION, seeds.next());
-        R::spawn(Launch { listener: None, limits, node, shared }).map_err(StartError::Thread)?;
+        R::spawn(Launch { listener: None, limits, node: remote, shared }).map_err(StartError::Thread)?;
 
         let handle = ClientHandle::<S>::new(access);
         handle.index().await?;
         Ok(Client(handle, PhantomData))
     }
 
+    /// Checks the addresses, loads the certificates, and creates the client's state. It may block on files.
     fn prepare(self, now: quorate::Instant, seed: u64) -> Result<Remote, Error> {
         for address in &self.nodes {
             check_address(address)?;

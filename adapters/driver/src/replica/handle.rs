@@ -23,10 +23,11 @@ const UPGRADE_DELAY: Duration = Duration::from_secs(3);
 /// the same node. The handle also has all requests of a [client](ClientHandle):
 /// [`command`](ClientHandle::command), queries, locks and watches.
 ///
-/// A request waits up to the [timeout](super::ReplicaBuilder::timeout) for a leader and for its turn, and
-/// surely has no effect if it fails then. The request is answered within about twice that time, even if the
-/// application hangs. The future of a request may be dropped at any time. The answer is then lost, a command
-/// or a change of members may still take effect, and a new call starts from the beginning.
+/// A request waits up to the [timeout](super::ReplicaBuilder::timeout) for a leader and for capacity. A
+/// request that times out in this wait has had no effect. Every request is answered within about twice the
+/// timeout, even if the application hangs. The future of a request may be dropped at any time. The answer is
+/// then lost, a command or a change of members may still take effect, and a new call starts from the
+/// beginning.
 pub struct ReplicaHandle<S: StateMachine> {
     pub(super) port: Arc<NodePort>,
     pub(super) client: ClientHandle<S>,
@@ -47,9 +48,9 @@ impl<S: StateMachine> ReplicaHandle<S> {
         self.port.read(Request::Read, |seen| read(seen.state())).await
     }
 
-    /// As [`read`](Self::read), but avoids the switch to the thread of the application while that is idle.
-    /// The function then runs on the task of the node. **It has to take microseconds**, as the look-up of a
-    /// key does: the node sends no heartbeat meanwhile.
+    /// As [`read`](Self::read), but avoids the switch to the thread of the application while the application
+    /// is idle. The function then runs on the task of the node. **It has to take microseconds**, as the
+    /// look-up of a key does: the node sends no heartbeat meanwhile.
     ///
     /// # Errors
     /// As [`read`](Self::read).
@@ -71,9 +72,9 @@ impl<S: StateMachine> ReplicaHandle<S> {
         self.port.read(Request::Read, |seen| (read(seen.state()), seen.index)).await
     }
 
-    /// Calls a function with the state once this node has the entry `index`, without asking any other node.
-    /// With the index of their last command or read, callers see their own writes and never go back, on any
-    /// node.
+    /// Calls a function with the state once this node has applied the entry `index`, without asking any other
+    /// node. Callers that pass the index of their last command or read get read-your-writes and monotonic
+    /// reads, on any node.
     ///
     /// # Errors
     /// This node has not reached the index in time or has stopped, or the function has panicked.
@@ -88,18 +89,23 @@ impl<S: StateMachine> ReplicaHandle<S> {
             has_index.then(|| read(seen.state()))
         };
         let applied = &self.port.published.applied;
+        // `None` means that the node has stopped. The wait then ends, and the read fails.
         let is_reached = |applied: &Option<Index>| applied.is_none_or(|applied| applied >= index);
-        let value = async {
+        let wait_and_read = async {
             applied.until(|applied| is_reached(applied).then_some(())).await;
             self.port.read(Request::LocalRead, read).await?.ok_or_else(|| self.port.unavailable())
         };
 
         // If the index is reached already, the node's own timeout covers the read. That saves a timer.
-        if applied.read(is_reached) { value.await } else { self.port.within_timeout(value).await }
+        if applied.read(is_reached) {
+            wait_and_read.await
+        } else {
+            self.port.within_timeout(wait_and_read).await
+        }
     }
 
-    /// As [`read`](Self::read), without asking any other node. The state may lack any number of commands,
-    /// after a restart also some that it has shown before.
+    /// As [`read`](Self::read), without asking any other node. The state may lack any number of commands.
+    /// After a restart, it may even lack commands that an earlier read has seen.
     ///
     /// # Errors
     /// This node has no ID yet or has stopped, or the function has panicked.
@@ -111,7 +117,8 @@ impl<S: StateMachine> ReplicaHandle<S> {
     }
 
     /// Calls a function with the state of this node now and after further entries, until it returns a value.
-    /// It may miss a state that does not last. Dropping the future drops the function.
+    /// The function does not run after every entry, so it may miss a short-lived state. Dropping the future
+    /// drops the function.
     ///
     /// # Errors
     /// This node has stopped, or the function has panicked.
@@ -125,13 +132,14 @@ impl<S: StateMachine> ReplicaHandle<S> {
         // Bounded by the life of the node.
         loop {
             let seen = applied.read(|applied| *applied);
+            // The queued read has only a weak reference, so that dropping this future drops the function.
             let check = Arc::downgrade(&check);
             match self.read_stale(move |state| check.upgrade().and_then(|check| lock(&check)(state))).await {
                 Ok(Some(value)) => return Ok(value),
-                // Rule replica.wait.missed: A wait looks again if the state has changed since before its
-                // look.
+                // Rule replica.wait.missed: The check runs again if any entry was applied since before the
+                // last check.
                 Ok(None) => {
-                    applied.until(|now| (*now != seen || now.is_none()).then_some(())).await;
+                    applied.until(|latest| (*latest != seen || latest.is_none()).then_some(())).await;
                 }
                 Err(error) if error.kind() == ErrorKind::Unavailable => self.port.pause().await,
                 Err(error) => return Err(error),
@@ -164,11 +172,12 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// The node has stopped.
     pub async fn ready(&self) -> Result<(), Error> {
         let is_active = |status: &Status| {
-            let own = status.members.iter().find(|member| Some(member.id) == status.id);
-            own.is_some_and(|member| member.state == NodeState::Active)
+            let this_member = status.members.iter().find(|member| Some(member.id) == status.id);
+            this_member.is_some_and(|member| member.state == NodeState::Active)
         };
 
-        // Bounded by the life of the node. An old copy may look active first, and then join under a new ID.
+        // Bounded by the life of the node. A node that runs on an old copy of its data may first look active,
+        // and then have to join under a new ID.
         loop {
             self.port.status_where(is_active).await?;
             self.port.until_serving().await?;
@@ -194,6 +203,8 @@ impl<S: StateMachine> ReplicaHandle<S> {
             self.port.within_timeout(self.port.until_serving()).await?;
             self.read(|_| ()).await
         };
+        // A reported problem fails the check at once. If the node has stopped, the read's error gives the
+        // reason.
         match select(pin!(problem), pin!(read)).await {
             Either::Left((problem, _)) if self.port.node.stop_reason().is_none() => {
                 Err(Error::new(ErrorKind::Unavailable, problem))
@@ -203,10 +214,10 @@ impl<S: StateMachine> ReplicaHandle<S> {
         }
     }
 
-    /// Activates the [version](quorate::State::VERSION) of this release, and returns when this node has
-    /// run its [migrations](quorate::State::migrate). From then on, no earlier release starts. Repeating it
-    /// is safe. With [`max_version`](super::ReplicaBuilder::max_version), it goes only that far. It first
-    /// watches the members for 3 s.
+    /// Activates the [version](quorate::State::VERSION) of this release, and returns when this node has run
+    /// its [migrations](quorate::State::migrate). From then on, no earlier release starts. The call is safe
+    /// to repeat. With [`max_version`](super::ReplicaBuilder::max_version), it activates at most that
+    /// version. The call first waits for 3 s, so that this node notices a member that is down.
     ///
     /// # Errors
     /// Some member, maybe this one, is down or runs an earlier release, or no majority has answered in time.
@@ -232,11 +243,11 @@ impl<S: StateMachine> ReplicaHandle<S> {
         self.port.within_timeout(migrated).await.map_err(Error::in_doubt)
     }
 
-    /// Removes the member at an address, whether or not it runs. Returns when a majority has stored that. The
-    /// member then leaves, and stops.
+    /// Removes the member at an address, whether or not it runs. Returns when a majority has stored the
+    /// removal. The member then leaves, and stops.
     ///
     /// # Errors
-    /// It is no member or the last voter, or no majority has answered in time.
+    /// The address belongs to no member or to the last voter, or no majority has answered in time.
     pub async fn remove(&self, address: &str) -> Result<(), Error> {
         self.port.operate(Operation::Remove(self.member_at(address).await?)).await
     }
@@ -249,10 +260,10 @@ impl<S: StateMachine> ReplicaHandle<S> {
         self.port.operate(Operation::SetRole(self.member_at(address).await?, role)).await
     }
 
-    /// Says how much the member at an address is wanted as leader.
+    /// Sets how strongly the member at an address is preferred as leader.
     ///
     /// # Errors
-    /// It is no member, or no majority has answered in time.
+    /// The address belongs to no member, or no majority has answered in time.
     pub async fn set_leadership(&self, address: &str, leadership: Leadership) -> Result<(), Error> {
         self.port.operate(Operation::SetLeadership(self.member_at(address).await?, leadership)).await
     }
@@ -278,10 +289,10 @@ impl<S: StateMachine> ReplicaHandle<S> {
         let Status { members, .. } =
             self.port.within_timeout(self.port.status_where(|status| !status.members.is_empty())).await?;
         members.iter().rfind(|member| member.address == address).map(|member| member.id).ok_or_else(|| {
-            let known: Vec<_> = members.iter().map(|member| &*member.address).collect();
+            let addresses: Vec<_> = members.iter().map(|member| &*member.address).collect();
             Error::new(
                 ErrorKind::Refused,
-                format!("no member has the address {address}; there are {}", known.join(", ")),
+                format!("no member has the address {address}; there are {}", addresses.join(", ")),
             )
         })
     }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 ///
 /// The keys of all objects are sorted, so equal maps have equal bytes on all nodes. Arrays keep their order:
 /// use a `BTreeSet` and not a `HashSet`. A map needs strings or numbers as keys, and NaN becomes `null`. In a
-/// format for people, such as JSON itself, the wrapper leaves no trace.
+/// human-readable format, such as JSON itself, the wrapper is transparent.
 ///
 /// ```
 /// use quorate::codec::round_trip;
@@ -33,7 +33,8 @@ impl<T: Serialize> Serialize for Json<T> {
         }
 
         let mut value = serde_json::to_value(&self.0).map_err(ser::Error::custom)?;
-        // Another crate may have turned on the feature `preserve_order` of `serde_json`.
+        // The keys are not always sorted already: another crate may have enabled the feature `preserve_order`
+        // of `serde_json`.
         value.sort_all_objects();
         serializer.serialize_str(&value.to_string())
     }

@@ -122,17 +122,20 @@ impl ReplicaSettings {
             Err(source) if source.kind() == ErrorKind::AddrInUse => {
                 Err(StartError::Listen { address: address.into(), source }.into())
             }
-            // The directory may be meant for a host with other addresses.
+            // Other errors are ignored, because the directory may be prepared for another host, with other
+            // addresses.
             Ok(_) | Err(_) => Ok(()),
         }
     }
 
+    /// Checks that commands can be decoded, and that the addresses are valid and consistent.
     fn check(&self, settings: &Settings) -> Result<(), Error> {
         (self.state_type.check_command_type)().map_err(|invalid| Error::encoding("a command", invalid))?;
         for address in settings.nodes.iter().chain([&settings.address]) {
             check_address(address)?;
         }
 
+        // The list is sorted, so equal addresses are adjacent.
         if let Some([twice, _]) = settings.nodes.windows(2).find(|pair| pair[0] == pair[1]) {
             return Err(Error::setup(format!(
                 "`cluster` lists {twice} twice: give each node its own address"
@@ -152,6 +155,8 @@ impl ReplicaSettings {
         if self.serves_clients { Purpose::NodeWithClients } else { Purpose::Node }
     }
 
+    /// The identity of node 1 as the only member of a new cluster with one group. `seed` becomes the cluster
+    /// ID.
     fn first_identity(&self, settings: &Settings, seed: u64) -> Identity {
         let id = NodeId::new(1);
         Identity::first(ClusterId::new(seed), id, &[(id, settings.address.clone())].into(), 1, self.version)
@@ -183,6 +188,8 @@ impl ReplicaLaunch {
         .boxed()
     }
 
+    /// Does the blocking part of the start: checks the settings, loads the certificates, claims the
+    /// directory, and builds the service.
     fn prepare<R: Runtime>(mut self) -> Result<Prepared, Error> {
         self.replica.check(&self.settings)?;
         #[cfg(feature = "tls")]
@@ -227,7 +234,8 @@ impl ReplicaLaunch {
         machine.snapshot_entries = replica.snapshot_entries.unwrap_or(machine.snapshot_entries);
         machine.raft.trailing_entries = u32::try_from(machine.snapshot_entries / 4).unwrap_or(u32::MAX);
         machine.raft.lease_drift_percent = replica.lease_drift_percent;
-        // With 0, the node could not read a log that is on the disk already.
+        // The limit is at least 1. With a limit of 0, the node could not read a log that is already on its
+        // disk.
         machine.log_bytes = replica.log_bytes.max(1);
         machine.request_timeout = self.settings.timeout;
 
@@ -237,10 +245,13 @@ impl ReplicaLaunch {
         }
     }
 
+    /// Decides how the node enters its cluster. A node whose address is in the list of nodes is a founder,
+    /// and its ID is its position in the list. An unlisted node joins the listed ones. Without a list, the
+    /// node waits.
     fn membership(&self) -> Config {
         let Self { settings: Settings { address, nodes, .. }, replica } = self;
         let listed = (1..).map(NodeId::new).zip(nodes.iter().cloned());
-        let start = match listed.clone().find(|(_, listed)| listed == address) {
+        let start = match listed.clone().find(|(_, listed_address)| listed_address == address) {
             Some((id, _)) => Start::Listed { id, nodes: listed.collect() },
             None if nodes.is_empty() => Start::Wait,
             None => Start::Join { cluster: None, role: replica.role, replaces: None },

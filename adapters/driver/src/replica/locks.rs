@@ -48,10 +48,11 @@ pub struct LockGuard {
     pub(super) fence: Fence,
 }
 
-/// The caller's end of a holder. Dropping it makes the holder release the lock.
+/// The caller's handle to the background task that holds a lock. Dropping the handle makes the task release
+/// the lock.
 struct LockRequest {
     access: Arc<Access>,
-    /// `None` once the node has stopped before the holder has finished.
+    /// The status of the holder. `None` if the node has stopped before the holder has finished.
     status: Arc<Monitor<Option<Status>>>,
     origin: Arc<Origin>,
     release: Option<oneshot::Sender<Releasing>>,
@@ -69,7 +70,7 @@ struct Origin {
 /// Shows the status of a holder to its [`LockRequest`].
 struct Publisher(Arc<Monitor<Option<Status>>>);
 
-/// Counts among the releases that a shutdown waits for.
+/// Represents one release in progress. A shutdown waits until all values of this type are dropped.
 struct Releasing(Arc<Access>);
 
 /// What a request does if another guard has the lock.
@@ -88,8 +89,8 @@ enum Wakeup {
 }
 
 impl<S: StateMachine> ClientHandle<S> {
-    /// Waits for a lock. Requests get it in their order. If this process fails, the next one gets it after 10
-    /// s.
+    /// Waits for a lock. Requests are granted in the order of their arrival. If this process fails, the lock
+    /// passes to the next request after 10 s.
     ///
     /// Dropping the future ends the wait and leaves nothing behind, so any timeout can wrap it. A new call
     /// joins the end of the queue. A cluster has up to 4,096 guards and waiting requests, one client up to
@@ -102,8 +103,8 @@ impl<S: StateMachine> ClientHandle<S> {
         self.lock_with_ttl(name, DEFAULT_TTL).await
     }
 
-    /// As [`lock`](Self::lock), with another time for which the lock outlasts a process that has failed. It
-    /// should be longer than a few elections.
+    /// As [`lock`](Self::lock), with a lease of `ttl`: the time for which the lock stays held after its
+    /// process has failed. The lease should be longer than a few elections.
     ///
     /// # Errors
     /// As [`lock`](Self::lock), or `ttl` is not between a millisecond and a day.
@@ -111,7 +112,8 @@ impl<S: StateMachine> ClientHandle<S> {
         self.access.wait_for_lock(name, ttl, NonZeroU32::MIN).await
     }
 
-    /// As [`lock`](Self::lock), but any number of such guards hold the lock together, while no other does.
+    /// As [`lock`](Self::lock), but in shared mode: any number of shared guards can hold the lock together,
+    /// and they exclude all other guards.
     ///
     /// # Errors
     /// As [`lock`](Self::lock).
@@ -137,9 +139,10 @@ impl<S: StateMachine> ClientHandle<S> {
         self.access.acquire(name, DEFAULT_TTL, NonZeroU32::MIN, IfHeld::GiveUp).await
     }
 
-    /// Runs a task in one process at a time, of all that call this with the name. The task is dropped when
-    /// its lock may be lost, and begins anew wherever the lock is granted next: 10 s after a crash. Returns
-    /// once the task has. Dropping the future drops the task, and releases the lock.
+    /// Runs a task in only one process at a time, among all processes that call this method with the same
+    /// name. The task is dropped when its lock may be lost, and starts again in the process that gets the
+    /// lock next: 10 s after a crash. Returns when the task has completed. Dropping the future drops the
+    /// task, and releases the lock.
     ///
     /// The task is not polled after the end of its lease. A process can still be paused within one poll, so
     /// change the state with [`command_under`](Self::command_under), and give others the
@@ -186,6 +189,8 @@ impl Access {
         guard.ok_or_else(|| Error::lock_lost("its request was cancelled"))
     }
 
+    /// Spawns a task that acquires and renews the lock, and waits for the result of the acquisition. Returns
+    /// `None` if the request is denied, as when the lock is held and `if_held` is `GiveUp`.
     async fn acquire(
         self: &Arc<Self>,
         name: &str,
@@ -196,10 +201,10 @@ impl Access {
         let name = Name::new(name).ok_or_else(|| refused("the name of a lock has at most 128 bytes"))?;
         let ttl = Ttl::new(ttl).ok_or_else(|| refused("a lease lasts between a millisecond and a day"))?;
 
-        let id = self.new_holder();
-        let first = LockCall {
-            holder: id,
-            action: Action::Open(id, ttl),
+        let holder_id = self.new_holder();
+        let open_call = LockCall {
+            holder: holder_id,
+            action: Action::Open(holder_id, ttl),
             name: name.clone(),
             max_holders,
             cluster: None,
@@ -208,24 +213,24 @@ impl Access {
             is_of_client: false,
         };
 
-        let holder = LeaseHolder::new(self.tasks.now(), id, ttl, self.timeout);
+        let holder = LeaseHolder::new(self.tasks.now(), holder_id, ttl, self.timeout);
         let status = Arc::new(Monitor::new(Some(holder.status())));
-        let (release, released) = oneshot::channel();
+        let (release, release_receiver) = oneshot::channel();
         let origin = Arc::<Origin>::default();
         let publisher = Publisher(Arc::clone(&status));
         self.tasks.spawn(Box::pin(Arc::clone(self).hold(
             holder,
-            first,
+            open_call,
             Arc::clone(&origin),
             publisher,
-            released,
+            release_receiver,
         )));
         let request = LockRequest { access: Arc::clone(self), status, origin, release: Some(release) };
 
         match request.until(|status| status != Status::Pending).await {
             Some(Status::Held { token, .. }) if !request.remaining().is_zero() => {
                 let cluster = *request.origin.cluster.get().expect("a cluster has opened the session");
-                Ok(Some(LockGuard { request, fence: Fence { cluster, holder: id, name, token } }))
+                Ok(Some(LockGuard { request, fence: Fence { cluster, holder: holder_id, name, token } }))
             }
             Some(status) if status.reason() == Some(Reason::Denied) => Ok(None),
             Some(_) => Err(request.lost().await),
@@ -233,18 +238,20 @@ impl Access {
         }
     }
 
-    /// Drives a holder until it has finished.
+    /// Runs a lease holder until it has finished: sends its calls, passes it the answers, and publishes its
+    /// status. `call_template` supplies the fields that all calls share. `release_receiver` delivers the
+    /// request to release the lock.
     async fn hold(
         self: Arc<Self>,
         mut holder: LeaseHolder,
-        first: LockCall,
+        call_template: LockCall,
         origin: Arc<Origin>,
         publisher: Publisher,
-        released: oneshot::Receiver<Releasing>,
+        release_receiver: oneshot::Receiver<Releasing>,
     ) {
         let mut calls = FuturesUnordered::new();
-        let mut released = released.fuse();
-        // A shutdown waits for this task while it has a `Releasing`.
+        let mut release_receiver = release_receiver.fuse();
+        // This variable keeps the `Releasing` alive, so that a shutdown waits until this task has ended.
         let mut _releasing = None;
         let mut wakeup = Wakeup::Deadline;
 
@@ -266,17 +273,19 @@ impl Access {
                     let token =
                         if let Status::Held { token, .. } = holder.status() { Some(token) } else { None };
                     let cluster = origin.cluster.get().copied();
-                    let request = LockCall { action: call.action, cluster, token, ..first.clone() };
+                    let request = LockCall { action: call.action, cluster, token, ..call_template.clone() };
                     calls.push(self.call(call, request, &origin));
                 }
                 *status = Some(holder.status());
             });
 
             let Some(deadline) = holder.deadline() else { return };
-            let reply = async { if let Some(input) = calls.next().await { input } else { pending().await } };
-            let outcome =
-                async { select(pin!(self.until_replaced(&origin)), pin!(reply)).await.factor_first().0 };
-            wakeup = match self.tasks.until(deadline, select(pin!(outcome), &mut released)).await {
+            let next_answer =
+                async { if let Some(input) = calls.next().await { input } else { pending().await } };
+            let next_input = async {
+                select(pin!(self.until_replaced(&origin)), pin!(next_answer)).await.factor_first().0
+            };
+            wakeup = match self.tasks.until(deadline, select(pin!(next_input), &mut release_receiver)).await {
                 Some(Either::Left((input, _))) => Wakeup::Input(input),
                 Some(Either::Right((releasing, _))) => Wakeup::Release(releasing.ok()),
                 None => Wakeup::Deadline,
@@ -284,8 +293,12 @@ impl Access {
         }
     }
 
+    /// Sends one call of a holder to the cluster, and translates the answer or the error into an input for
+    /// the holder.
     async fn call(&self, call: lease_holder::Call, request: LockCall, origin: &Origin) -> Input {
         match self.port.lock(Box::new(request)).await {
+            // The node's wait for the grant has ended without a result. This input makes the holder ask
+            // again.
             Ok(Answer::Lock(_, Reply::Queued { .. })) => Input::NotificationsMissed,
             Ok(Answer::Lock(cluster, reply)) => {
                 origin.cluster.get_or_init(|| cluster);
@@ -297,9 +310,9 @@ impl Access {
         }
     }
 
-    /// Waits until the client follows a restored cluster, and then ends the session of the holder. The holder
-    /// would notice only at its next renewal, which may be hours away. Never returns if the session is not
-    /// open yet, or has ended already.
+    /// Waits until the client follows a restored cluster, and then ends the session of the holder. Without
+    /// this wait, the holder would notice the restore only at its next renewal, which may be hours away.
+    /// Never returns if the session is not open yet, or has ended already.
     async fn until_replaced(&self, origin: &Origin) -> Input {
         let Some(&cluster) = origin.cluster.get() else { return pending().await };
         if origin.end.get().is_some() {
@@ -326,10 +339,10 @@ impl Origin {
 }
 
 impl LockRequest {
-    /// Waits until the status satisfies `holds`, and returns that status. Returns `None` if the node stops
-    /// first.
-    async fn until(&self, holds: impl Fn(Status) -> bool) -> Option<Status> {
-        self.status.until(|status| Some(*status).filter(|status| status.is_none_or(&holds))).await
+    /// Waits until the status satisfies `is_awaited`, and returns that status. Returns `None` if the node
+    /// stops first.
+    async fn until(&self, is_awaited: impl Fn(Status) -> bool) -> Option<Status> {
+        self.status.until(|status| Some(*status).filter(|status| status.is_none_or(&is_awaited))).await
     }
 
     fn remaining(&self) -> Duration {
@@ -337,6 +350,7 @@ impl LockRequest {
             .read(|status| status.map_or(Duration::ZERO, |status| status.remaining(self.access.tasks.now())))
     }
 
+    /// Waits until the holder has lost or given up the lock, and returns the reason as an error.
     async fn lost(&self) -> Error {
         match self.until(|status| status.reason().is_some()).await.and_then(Status::reason) {
             None => Error::lock_lost(self.access.port.closed().await),
@@ -359,7 +373,7 @@ impl LockRequest {
     fn release(&mut self) {
         if let Some(release) = self.release.take() {
             self.access.releases.update(|count| *count += 1);
-            // Fails if the holder has finished.
+            // The send fails if the holder has finished already, and then there is nothing to release.
             let _ = release.send(Releasing(Arc::clone(&self.access)));
         }
     }
@@ -372,15 +386,16 @@ impl LockGuard {
         self.fence.token.get()
     }
 
-    /// The time for which no other guard gets the lock, even if it is not renewed again. Zero once it is
-    /// lost. The time for which this machine was suspended counts.
+    /// The time for which no other guard can get the lock, even if the lease is not renewed again. Zero once
+    /// the lock is lost. Time during which this machine was suspended counts as elapsed.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.request.remaining()
     }
 
-    /// Waits until the lock may be lost, and returns why. That is before any other guard gets it, unless this
-    /// process is paused or the cluster was restored. The future may be dropped at any time.
+    /// Waits until the lock may be lost, and returns why. The future completes before any other guard gets
+    /// the lock, unless this process is paused or the cluster was restored. The future may be dropped at any
+    /// time.
     pub async fn lost(&self) -> Error {
         self.request.lost().await
     }
@@ -390,8 +405,8 @@ impl LockGuard {
         let mut task = pin!(task);
         let mut lost = pin!(self.lost());
         poll_fn(|context| {
-            // Rule replica.singleton: A process that was paused does not continue before it has looked at its
-            // lease.
+            // Rule replica.singleton: A process that was paused checks its lease before it polls the task
+            // again.
             if self.remaining().is_zero() || lost.as_mut().poll(context).is_ready() {
                 return Poll::Ready(None);
             }
@@ -400,10 +415,11 @@ impl LockGuard {
         .await
     }
 
-    /// Releases the lock, and waits for that. If the future is dropped, the release continues.
+    /// Releases the lock, and waits until the release is complete. If the future is dropped, the release
+    /// continues.
     ///
     /// # Errors
-    /// It was lost before, or no majority has answered. The lock then expires with its lease.
+    /// The lock was lost before, or no majority has answered. The lock then expires with its lease.
     pub async fn release(mut self) -> Result<(), Error> {
         if self.remaining().is_zero() {
             return Err(self.lost().await);
@@ -412,8 +428,8 @@ impl LockGuard {
 
         let tasks = &self.request.access.tasks;
         let has_finished = |status| matches!(status, Status::Closed(_));
-        let limit = tasks.now().after(self.request.access.timeout.saturating_mul(2));
-        match tasks.until(limit, self.request.until(has_finished)).await {
+        let deadline = tasks.now().after(self.request.access.timeout.saturating_mul(2));
+        match tasks.until(deadline, self.request.until(has_finished)).await {
             Some(Some(_)) => Ok(()),
             Some(None) | None => Err(self.request.access.port.unavailable().in_doubt()),
         }
@@ -428,6 +444,8 @@ impl Drop for LockRequest {
 
 impl Drop for Publisher {
     fn drop(&mut self) {
+        // If the task is dropped before its holder has finished, the status becomes `None`. Waiters then know
+        // that the node has stopped.
         self.0.update(|status| status.take_if(|status| status.reason().is_none()));
     }
 }

@@ -8,9 +8,9 @@ use quorate::{NodeId, Replicated, raft, space::Heap};
 
 use super::{Error, ErrorKind, MAX_COMMAND_BYTES, StateMachine};
 
-/// Maximum number of members. The log has capacity for a replacement of each, in addition.
+/// Maximum number of members. The log also has capacity for one replacement of each member.
 pub(super) const MAX_MEMBERS: usize = 15;
-/// Limits of the log in memory. A snapshot is due at half of either.
+/// Limits of the log in memory. A snapshot is due when the log reaches half of either limit.
 const LOG_ENTRIES: usize = 1 << 18;
 const LOG_BYTES: u64 = 64 << 20;
 /// The default for the log on the disk.
@@ -57,7 +57,7 @@ pub(super) fn settings(election_timeout: Duration, is_state_durable: bool) -> Se
     let raft = raft::Config {
         election_timeout,
         heartbeat_interval: election_timeout / 5,
-        // A message takes the largest command whole.
+        // The largest command has to fit into one message, with 4 KiB for the fields around it.
         append_bytes: MAX_COMMAND_BYTES + (4 << 10),
         inflight_bytes: 4 << 20,
         record_bytes: 4 << 20,

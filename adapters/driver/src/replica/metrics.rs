@@ -79,18 +79,21 @@ impl<S: StateMachine> Collector for ReplicaHandle<S> {
 }
 
 fn node_figures(port: &NodePort) -> NodeFigures {
-    let figures = *lock(&port.published.progress);
+    let progress = *lock(&port.published.progress);
     let metrics = port.node.metrics();
-    let applied = port.published.applied.read(|applied| applied.unwrap_or(figures.delivered).get());
+    let applied = port.published.applied.read(|applied| applied.unwrap_or(progress.delivered).get());
     let is_almost_full = port.node.status().disk != DiskState::Ample;
-    // Entries that the application never sees do not count.
+    // The lag has two parts: committed entries that the log has not applied, and delivered entries that the
+    // application has not applied. The log does not deliver every entry, so comparing the commit index with
+    // the application's index would overstate the lag.
     let lag = |raft: quorate::raft::Status| {
-        raft.commit.get().saturating_sub(raft.applied.get()) + figures.delivered.get().saturating_sub(applied)
+        raft.commit.get().saturating_sub(raft.applied.get())
+            + progress.delivered.get().saturating_sub(applied)
     };
 
     NodeFigures {
-        groups: figures.raft.into_iter().map(|raft| (0, raft.role == Role::Leader, lag(raft))).collect(),
-        leader_changes: figures.leader_changes,
+        groups: progress.raft.into_iter().map(|raft| (0, raft.role == Role::Leader, lag(raft))).collect(),
+        leader_changes: progress.leader_changes,
         counters: metrics.read(),
         commits: port.published.commits.read(),
         syncs: metrics.sync_timer.finished.read(),

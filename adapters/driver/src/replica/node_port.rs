@@ -1,4 +1,4 @@
-//! The way from a handle to the node in its own process.
+//! Passes the requests of a handle to the node in the same process.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,10 +46,10 @@ impl NodePort {
     /// Sends a request to the node, and waits for its result.
     pub(super) async fn ask<T: Send + 'static>(
         &self,
-        request: impl FnOnce(Reply<Result<T, Error>>) -> Request,
+        make_request: impl FnOnce(Reply<Result<T, Error>>) -> Request,
     ) -> Result<T, Error> {
         let (reply, result) = reply();
-        let request = request(reply);
+        let request = make_request(reply);
         let is_write = request.is_write();
         if !self.send(request) {
             return Err(if self.node.0.inbox.is_closed() {
@@ -59,6 +59,7 @@ impl NodePort {
             });
         }
 
+        // The node has dropped the request without an answer. A write may still have taken effect.
         result.await.unwrap_or_else(|_| {
             let error = Error::from(self.node.stop_reason().unwrap_or(StopReason::NotMember));
             Err(if is_write { error.in_doubt() } else { error })
@@ -70,7 +71,7 @@ impl NodePort {
         self.node.0.inbox.try_request(request).is_ok()
     }
 
-    /// Calls a function with the state, at the moment that `request` selects.
+    /// Calls a function with the state. `request` selects the kind of read: linearizable or local.
     pub(super) async fn read<T: Send + 'static>(
         &self,
         request: ReadRequest,
@@ -83,23 +84,28 @@ impl NodePort {
         self.ask(|reply| request(reader, reply)).await
     }
 
-    /// Sends a command. The first one of a new version finishes the upgrade.
+    /// Sends a command. If the command needs a version that is not active yet, the upgrade to that version is
+    /// finished first.
     pub(super) async fn command(&self, command: Encoded) -> Result<Executed, Error> {
         if command.version <= 1 {
             return self.ask(|reply| Request::Command(command, reply)).await;
         }
-        // The future of an upgrade is large and rare. The box keeps that of each other command small.
-        Box::pin(self.upgrade_for(command)).await
+        // The future of an upgrade is large and rarely needed. Boxing it keeps the future of an ordinary
+        // command small.
+        Box::pin(self.command_with_upgrade(command)).await
     }
 
-    async fn upgrade_for(&self, command: Encoded) -> Result<Executed, Error> {
+    /// Sends a command that needs a version above 1. If the cluster refuses the command as outdated,
+    /// activates that version, and sends the command again.
+    async fn command_with_upgrade(&self, command: Encoded) -> Result<Executed, Error> {
         let version = command.version;
         let deadline = self.node.now().after(self.shared.timeout.saturating_mul(2));
         match self.ask(|reply| Request::Command(command.clone(), reply)).await {
             Err(error) if error.kind() == ErrorKind::Outdated => {}
             result => return result,
         }
-        // The command has had no effect so far. So the error is not in doubt, even if the upgrade is.
+        // The command has had no effect so far. Its error is therefore not marked as in doubt, even if the
+        // outcome of the upgrade is unknown.
         let refused =
             |error: Error| Error::new(error.kind(), format!("the command needs version {version}: {error}"));
         let upgrade = async {
@@ -116,6 +122,8 @@ impl NodePort {
         self.node.stopped().await.into()
     }
 
+    /// Runs an administrative operation. If the operation has failed without effect because the node is
+    /// stopping, returns the reason for the stop.
     pub(super) async fn operate(&self, operation: Operation) -> Result<(), Error> {
         match self.node.operate(operation).await.map_err(Error::from) {
             Err(error) if self.node.0.inbox.is_closed() && !error.may_have_taken_effect() => {
@@ -125,10 +133,11 @@ impl NodePort {
         }
     }
 
-    pub(super) async fn status_where(&self, holds: impl Fn(&Status) -> bool) -> Result<Status, Error> {
+    /// Waits for a status that satisfies `is_awaited`. Fails if the node stops first.
+    pub(super) async fn status_where(&self, is_awaited: impl Fn(&Status) -> bool) -> Result<Status, Error> {
         let mut statuses = Arc::clone(&self.published).statuses();
         while let Some(status) = statuses.next().await {
-            if holds(&status) {
+            if is_awaited(&status) {
                 return Ok(status);
             }
         }

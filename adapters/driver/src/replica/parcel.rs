@@ -1,8 +1,9 @@
 //! Values that may be read by another release of the application than the one that has written them.
 //!
-//! During a rolling upgrade, clients and nodes of two releases meet, and a cached reply outlives its release.
-//! Their types may differ, and postcard would decode 100 as an `i64` of 50. So each value names its release
-//! and has a fingerprint. A reader of another release accepts the value only if it decodes to the same one.
+//! During a rolling upgrade, clients and nodes of two releases exchange values, and a later release may read
+//! a cached reply. The types of two releases may differ, and postcard would silently decode an unsigned 100
+//! as an `i64` of 50. So each value carries its release and a fingerprint. A reader of another release
+//! accepts the value only if the decoded value has the same fingerprint.
 
 use bytes::Bytes;
 use quorate::codec;
@@ -19,7 +20,7 @@ pub(super) struct Parcel {
     pub(super) bytes: Bytes,
 }
 
-/// What the writer of a value says about it.
+/// The release that has encoded a value, and the fingerprint of the value.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) struct Label {
     /// The [`VERSION`](StateMachine::VERSION) of the writer.
@@ -60,13 +61,15 @@ impl Parcel {
 }
 
 impl Label {
-    /// Returns true if a reader of this release has decoded the value that was written.
+    /// Returns true if `decoded` is the value that was written: either the reader's `release` is the
+    /// writer's, or the fingerprints are equal.
     pub(super) fn matches(self, release: u8, decoded: &impl Serialize) -> bool {
         // Rule replica.release.value: A value of another release arrives as it was sent, or not at all.
         self.release == release || self.fingerprint == codec::fingerprint(decoded)
     }
 
-    /// The message for a reader of this release, for which the value is no `T`.
+    /// The error message for a reader of `release` that cannot decode the value as a `T`. `role` names the
+    /// value.
     pub(super) fn mismatch<T>(self, release: u8, role: &str) -> String {
         format!(
             "{role} was written by release {}, and is no `{}` of release {release}: run the same release on \

@@ -1,4 +1,4 @@
-//! The two ways from a handle to a cluster.
+//! Routes the requests of a handle to its cluster: through the local node, or over the network.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +26,7 @@ pub(super) enum Port {
     Remote(RemotePort),
 }
 
-/// The way to the driver of a client. Dropping it stops the client.
+/// Sends requests to the driver of a remote client. Dropping the port stops the client.
 pub(super) struct RemotePort {
     pub(super) driver: Arc<Shared<Remote>>,
     /// The cluster that serves the client.
@@ -59,11 +59,14 @@ impl Port {
         }
     }
 
-    /// Waits until requests go to a successor of this cluster.
+    /// Waits until a remote client is served by another cluster than `cluster`, as after a restore. Never
+    /// returns on a node.
     pub(super) async fn replaced(&self, cluster: ClusterId) {
         match self {
             Self::Node(_) => std::future::pending().await,
-            Self::Remote(remote) => remote.cluster.until(|own| (*own != Some(cluster)).then_some(())).await,
+            Self::Remote(remote) => {
+                remote.cluster.until(|current| (*current != Some(cluster)).then_some(())).await
+            }
         }
     }
 

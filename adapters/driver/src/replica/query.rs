@@ -37,7 +37,7 @@ pub trait Query<S>: Send + 'static {
     /// An error fails only this query.
     fn run(self, state: &S, now: Timestamp) -> Result<Self::Reply, StateError>;
 
-    /// The name by which a node knows it. The default is that of the type without its module.
+    /// The name under which nodes register the query. The default is the name of the type without its module.
     #[must_use]
     fn name() -> &'static str {
         short_name::<Self>()
@@ -49,12 +49,13 @@ pub(super) type Handler = fn(&Parcel, Seen<'_>) -> Result<Parcel, Error>;
 
 pub(super) fn run<S: 'static, Q: Query<S>>(query: Q, seen: &Seen<'_>) -> Result<Q::Reply, Error> {
     query.run(seen.state(), seen.time).map_err(|error| match find_cause::<DamagedState>(&*error) {
-        // Another node can answer.
+        // The damage is local to this node, so the client may retry on another node.
         Some(damage) => Error::new(ErrorKind::Unavailable, damage),
         None => Error::new(ErrorKind::Refused, format!("the query has failed: {error}")),
     })
 }
 
+/// Decodes a query of the type `Q`, runs it, and encodes its reply.
 pub(super) fn handle<S, Q>(parcel: &Parcel, seen: Seen<'_>) -> Result<Parcel, Error>
 where
     S: StateMachine,

@@ -9,18 +9,20 @@ use serde::Serialize;
 
 use super::{Error, ErrorKind};
 
-/// A node stores the text of a refusal for a repeated key, and sends it to clients.
+/// The text of a refusal is cut to this length, because a node caches the text for repeated commands and
+/// sends it to clients.
 const MAX_MESSAGE_BYTES: usize = 4096;
 
-/// The error of an application or a resource that works, and does not accept a request.
+/// The error with which a healthy application or resource rejects a request.
 ///
-/// From [`StateMachine::apply`](super::StateMachine::apply), it fails one command with
+/// Returned from [`StateMachine::apply`](super::StateMachine::apply), a refusal fails one command with
 /// [`ErrorKind::Refused`] and the text of the reason. The command has no effect, and the node continues.
 /// **All replicas have to refuse alike**, so a refusal depends only on the command, the state and the active
 /// version. An I/O error is never a refusal.
 ///
-/// From [`Resource::prepare`](crate::transactions::Resource::prepare), it aborts one transaction. The caller
-/// gets the reason as a value from [`Error::refusal`], and so can tell it from a database that is down.
+/// Returned from [`Resource::prepare`](crate::transactions::Resource::prepare), a refusal aborts one
+/// transaction. The caller gets the reason as a value from [`Error::refusal`], and so can tell it from a
+/// database that is down.
 #[derive(Clone, Debug)]
 pub struct Refusal {
     kind: ErrorKind,
@@ -29,14 +31,14 @@ pub struct Refusal {
 }
 
 impl Refusal {
-    /// A refusal for this reason. The caller of a transaction gets only its text if its encoding has more
-    /// than 512 bytes, or if it [cannot be encoded](codec::encode_one_way).
+    /// A refusal for this reason. The caller of a transaction gets only the text of the reason, and not its
+    /// value, if the reason [cannot be encoded](codec::encode_one_way) or its encoding exceeds 512 bytes.
     pub fn new(reason: &(impl Serialize + fmt::Display)) -> Self {
         let value = codec::encode_one_way(reason).ok().map(Bytes::from);
         Self { kind: ErrorKind::Refused, message: reason.to_string(), value }
     }
 
-    /// The refusal that an error is, or has among its sources.
+    /// Finds a refusal in an error or among its sources.
     #[must_use]
     pub fn find<'e>(error: &'e (dyn StdError + 'static)) -> Option<&'e Self> {
         find_cause(error)

@@ -29,23 +29,24 @@ const MAX_ADDRESSES: usize = 16;
 /// What a [`Driver`](crate::Driver) runs for a client.
 pub struct Remote {
     session: Session<Call, Answer, Error>,
-    /// The cluster of the session, for its guards.
+    /// The cluster that serves the session. Lock guards watch it to notice a restore.
     pub(super) cluster: Arc<Monitor<Option<ClusterId>>>,
     security: Option<Arc<dyn Security>>,
     application: u64,
     timeout: Duration,
     now: Instant,
-    /// By the numbers of their requests. The session limits how many there are.
+    /// The waiting callers, by request number. The session limits the number of requests.
     callers: BTreeMap<u64, Caller>,
     sweep_at: Instant,
-    /// The name of the present node, and its IP addresses that are left to try.
+    /// The name of the node that the client uses or tries. `addresses` holds the node's untried IP addresses.
     node: String,
     addresses: Vec<SocketAddr>,
     connection: Option<NodeConnection>,
     /// The number of the latest look-up or connection.
     attempt: u64,
     look_ups: usize,
-    /// The seeds that have not refused this client for good. Empty once a node has served it.
+    /// The seed nodes that have not refused this client permanently. Empty once any node has served the
+    /// client.
     unrefused_seeds: Vec<String>,
     errors: BTreeMap<String, String>,
     actions: VecDeque<Action<LookUp>>,
@@ -60,7 +61,7 @@ struct Caller {
 /// A request to a [`Remote`].
 pub struct RemoteRequest(pub(super) Call, pub(super) Reply<Result<Answer, Error>>);
 
-/// Finds the IP addresses of a name, for the attempt with a number.
+/// A DNS look-up: the number of the connection attempt, and the name to resolve.
 #[derive(Debug)]
 pub struct LookUp(u64, String);
 
@@ -106,6 +107,8 @@ impl Remote {
         Self { security: Some(security), ..self }
     }
 
+    /// Starts an attempt to reach `node`. Connects at once to an IP address, and resolves any other name
+    /// first. If too many look-ups are in progress, the attempt does nothing and times out.
     fn look_up(&mut self, node: String) {
         self.attempt += 1;
         self.node.clone_from(&node);
@@ -122,6 +125,7 @@ impl Remote {
         }
     }
 
+    /// Opens a connection to one IP address of the current node, with TLS if that is configured.
     fn connect(&mut self, address: SocketAddr) {
         match self.security.as_ref().map(|security| security.connect(&self.node)).transpose() {
             Ok(encryption) => {
@@ -141,6 +145,9 @@ impl Remote {
         }
     }
 
+    /// Closes the connection after an error, and records the cause. If the node had not accepted the
+    /// connection yet, tries the node's next IP address. Otherwise, or if no address is left, tells the
+    /// session.
     fn on_error(&mut self, error: &ConnectionError) {
         debug!(node = self.node, "lost the connection: {error}");
         let was_accepted = self.connection.as_ref().is_some_and(|connection| connection.is_accepted);
@@ -157,8 +164,8 @@ impl Remote {
             }
         }
 
-        let next = self.addresses.pop();
-        match next {
+        let next_address = self.addresses.pop();
+        match next_address {
             Some(address) if !was_accepted => self.connect(address),
             Some(_) | None => self.session.handle(self.now, Input::Disconnected),
         }
@@ -174,6 +181,7 @@ impl Remote {
         }
     }
 
+    /// Records the latest error of the current node, for the messages of requests that fail later.
     fn note_error(&mut self, error: &dyn fmt::Display) {
         if self.errors.len() >= MAX_ADDRESSES {
             self.errors.pop_first();
@@ -185,6 +193,7 @@ impl Remote {
         self.errors.iter().map(|(node, error)| format!("; {node}: {error}")).collect()
     }
 
+    /// Answers the caller of request `number`. Only a failed write can be in doubt.
     fn complete(&mut self, number: u64, result: Result<Answer, Failure<Error>>) {
         let Some(caller) = self.callers.remove(&number) else { return };
         caller.reply.answer(result.map_err(|failure| {
@@ -193,7 +202,8 @@ impl Remote {
         }));
     }
 
-    /// The error for a request that has failed, and had this last `refusal`.
+    /// Builds the error for a failed request. `refusal` is the last error that a node has returned for the
+    /// request, if any.
     fn explain(&self, cause: Cause, refusal: Option<Error>) -> Error {
         let refusal = refusal.unwrap_or_else(|| Error::new(ErrorKind::Unavailable, "no node has answered"));
         match cause {
@@ -260,6 +270,8 @@ impl Drivable for Remote {
         }
 
         let is_write = matches!(call, Call::Command(_) | Call::Lock(_));
+        // The session assigns the ID of a command, so the ID is removed here. Only an idempotency key is
+        // passed on.
         let kind = match &mut call {
             Call::Command(command) => match command.id.take().map(|id| id.name) {
                 Some(CommandName::Key(key)) => Kind::Keyed(key),
@@ -297,11 +309,12 @@ impl Drivable for Remote {
 
         match found {
             Ok(found) => {
-                // One address of a name may never answer, so the attempts begin with different ones.
+                // One IP address of a name may never answer. The list is rotated by a number from the clock,
+                // so that attempts start with different addresses.
                 self.addresses = found;
-                let skipped =
+                let rotation =
                     (self.now.as_micros() as usize).checked_rem(self.addresses.len()).unwrap_or_default();
-                self.addresses.rotate_left(skipped);
+                self.addresses.rotate_left(rotation);
                 if let Some(address) = self.addresses.pop() {
                     self.connect(address);
                 }
@@ -337,11 +350,13 @@ impl Drivable for Remote {
             };
             session.handle(*now, Input::Response(response));
 
-            let foreign =
-                heartbeat.map(|beat| beat.cluster).filter(|theirs| Some(*theirs) != session.cluster());
-            let foreign =
-                foreign.map(|theirs| format!("it belongs to another cluster ({:016x})", theirs.get()));
-            if let Some(problem) = foreign.or(problem) {
+            // Record why the node cannot serve this client. A heartbeat without a problem clears the record.
+            let foreign_cluster = heartbeat
+                .map(|heartbeat| heartbeat.cluster)
+                .filter(|cluster| Some(*cluster) != session.cluster());
+            let cluster_mismatch = foreign_cluster
+                .map(|cluster| format!("it belongs to another cluster ({:016x})", cluster.get()));
+            if let Some(problem) = cluster_mismatch.or(problem) {
                 errors.insert(node.clone(), problem);
             } else if heartbeat.is_some() {
                 errors.remove(node);
@@ -356,7 +371,8 @@ impl Drivable for Remote {
         let cluster = self.session.cluster();
         if self.cluster.read(|published| *published != cluster) {
             self.cluster.update(|published| *published = cluster);
-            // The errors are about the addresses of the former cluster, which may not be tried again.
+            // The recorded errors concern the addresses of the former cluster. The client may never try those
+            // addresses again, so nothing else would clear the errors.
             self.errors.clear();
         }
     }

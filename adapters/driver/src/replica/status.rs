@@ -14,7 +14,7 @@ pub struct Status {
     /// The address of the leader, if this node knows one. Another node may have taken over already, so rely
     /// on a lock for what only one node may do.
     pub leader: Option<String>,
-    /// True if that leader is this node.
+    /// True if this node is the leader, as far as it knows.
     pub is_leader: bool,
     /// The members, also those that are joining or leaving.
     pub members: Vec<Member>,
@@ -33,19 +33,19 @@ pub struct Status {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Member {
-    /// Its ID. A node that has lost its data gets a new one.
+    /// The ID of the member. A node that has lost its data gets a new one.
     pub id: NodeId,
-    /// Its address for other nodes.
+    /// The address at which other nodes reach the member.
     pub address: String,
-    /// Its role once it has joined.
+    /// The role that the member has once it has joined.
     pub role: Role,
-    /// How much it is wanted as leader.
+    /// How strongly the member is preferred as leader.
     pub leadership: Leadership,
-    /// Whether it is joining, active or leaving.
+    /// Whether the member is joining, active or leaving.
     pub state: NodeState,
-    /// It is this node, or this node has heard it within two seconds.
+    /// True if the member is this node, or if this node has heard from the member within two seconds.
     pub is_live: bool,
-    /// The version of its release.
+    /// The version of the release that the member runs.
     pub version: u8,
 }
 

@@ -17,7 +17,8 @@ use super::{StateMachine, Status};
 use crate::monitoring::Histogram;
 use crate::sync::{Monitor, lock};
 
-/// The most changes that wait for one receiver, and their size. Receivers share their memory.
+/// The limits for the number and the total size of the changes that wait for one receiver. All receivers
+/// share the memory of a change.
 const MAX_CHANGES: usize = 4096;
 const MAX_CHANGE_BYTES: usize = 16 << 20;
 
@@ -51,9 +52,9 @@ pub(super) enum AnyChange {
 /// What the node has published.
 pub(super) struct Published {
     pub(super) latest: Monitor<Latest>,
-    /// The last entry that the state has, or `None` once the node has stopped.
+    /// The last entry that was applied to the state, or `None` once the node has stopped.
     pub(super) applied: Monitor<Option<Index>>,
-    /// `None` once the node has stopped.
+    /// The subscribers to changes. `None` once the node has stopped.
     receivers: Mutex<Option<Vec<Weak<Monitor<Changes>>>>>,
     pub(super) progress: Mutex<Progress>,
     pub(super) commits: Histogram,
@@ -85,7 +86,8 @@ struct Changes {
     has_ended: bool,
 }
 
-/// The node's end of [`Published`]. No method blocks. The streams end when it is dropped.
+/// The node's handle for updating [`Published`]. No method blocks. The streams end when the publisher is
+/// dropped.
 pub(super) struct Publisher(pub(super) Arc<Published>);
 
 impl Published {
@@ -99,6 +101,7 @@ impl Published {
         }
     }
 
+    /// A stream that yields the current status, and then each status that differs from the last one yielded.
     pub(super) fn statuses(self: Arc<Self>) -> Updates<Status> {
         Updates::new(stream::unfold((self, None), async |(published, seen): (Arc<Self>, Option<Status>)| {
             let status = published.next_status(seen.as_ref()).await?;
@@ -108,6 +111,7 @@ impl Published {
 
     /// Waits for a status that differs from `seen`. Returns `None` once the node has stopped.
     async fn next_status(&self, seen: Option<&Status>) -> Option<Status> {
+        // `None` continues the wait, and `Some(None)` ends it without a status.
         let next = |latest: &mut Latest| {
             if seen != Some(&latest.report.status) {
                 return Some(Some(latest.report.status.clone()));
@@ -129,6 +133,7 @@ impl Published {
         }))
     }
 
+    /// Registers a new receiver of changes, and removes the receivers that were dropped.
     fn subscribe(&self) -> Arc<Monitor<Changes>> {
         let mut receivers = lock(&self.receivers);
         let changes =
@@ -186,7 +191,8 @@ impl Changes {
 }
 
 impl Publisher {
-    /// Sends changes to all receivers. Calls `make` only if there are any, because it clones commands.
+    /// Sends changes to all receivers. Calls `make` only if there are receivers, because `make` clones
+    /// commands.
     pub(super) fn on_changes(&self, make: impl FnOnce() -> Vec<AnyChange>) {
         let mut receivers = lock(&self.0.receivers);
         let Some(receivers) = receivers.as_mut().filter(|receivers| !receivers.is_empty()) else { return };
@@ -203,7 +209,7 @@ impl Publisher {
         self.on_changes(|| vec![AnyChange::Skipped]);
     }
 
-    /// The state has the entries up to `index` now.
+    /// Publishes that the entries up to `index` are applied. Wakes the waiters only if the index has changed.
     pub(super) fn on_applied(&self, index: Index) {
         if self.0.applied.read(|applied| *applied != Some(index)) {
             self.0.applied.update(|applied| *applied = Some(index));
@@ -214,7 +220,7 @@ impl Publisher {
         self.0.latest.update(|latest| latest.report.clone_from(report));
     }
 
-    /// The log has taken this long for a command.
+    /// Records the time from the arrival of a command until its commit.
     pub(super) fn on_committed(&self, took: Duration) {
         self.0.commits.record(took);
     }

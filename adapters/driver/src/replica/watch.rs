@@ -18,16 +18,17 @@ use super::parcel::Label;
 use super::{ClientHandle, Error, ErrorKind};
 use crate::sync::lock;
 
-/// The [events](quorate::Event) under a key, with values of the type `T`, in the order of the log. It misses
-/// none and repeats none, also when its client moves to another node. While it is not polled, it costs its
-/// node one request at most.
+/// The [events](quorate::Event) under a key, with values of the type `T`, in the order of the log. A watch
+/// neither misses nor repeats an event, even when its client moves to another node. A watch that is not
+/// polled has at most one request waiting at its node.
 pub struct Watch<T> {
     access: Arc<Access>,
     key: String,
-    /// `received` has the rest of the events up to this entry.
+    /// The next request asks for the events after this entry. Earlier events were returned already, or wait
+    /// in `received`.
     after: Index,
     received: VecDeque<(Index, Event)>,
-    /// The release of the node that has encoded them.
+    /// The release of the node that has encoded the events in `received`.
     release: u8,
     /// The request for further events. The mutex only makes the watch `Sync`.
     request: Option<Mutex<BoxFuture<'static, Result<Answer, Error>>>>,
@@ -37,9 +38,9 @@ pub struct Watch<T> {
 /// An event that a [`Watch`] has received.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Watched<T> {
-    /// The entry that has caused it. An entry may cause several.
+    /// The entry that has caused the event. One entry may cause several events.
     pub index: Index,
-    /// Its whole key.
+    /// The full key of the event.
     pub key: String,
     /// The value that the application has emitted, decoded as a `T`.
     pub value: T,
@@ -47,7 +48,7 @@ pub struct Watched<T> {
 
 impl<S> ClientHandle<S> {
     /// Follows the events of all entries after `after`. A `key` that is empty or ends with a slash covers all
-    /// keys that begin with it. Take the index from the read or the command whose state you have, or from
+    /// keys that begin with it. Pass the index that your last read or command has returned, or the result of
     /// [`index`](Self::index). A watch from an index that the node has not reached waits for it.
     pub fn watch<T: Serialize + DeserializeOwned>(&self, key: impl Into<String>, after: Index) -> Watch<T> {
         Watch {
@@ -83,6 +84,7 @@ impl<T: Serialize + DeserializeOwned> Watch<T> {
         }
     }
 
+    /// Waits for the next batch of events, and buffers it in `received`.
     async fn receive(&mut self) -> Result<(), Error> {
         // Rule replica.watch.dropped: A request outlives the future that has made it.
         let request = self.request.get_or_insert_with(|| {
@@ -98,6 +100,8 @@ impl<T: Serialize + DeserializeOwned> Watch<T> {
         Ok(())
     }
 
+    /// Decodes the value of an event. A value from another release is accepted only if its fingerprint
+    /// matches.
     fn decode(&self, index: Index, event: &Event) -> Result<Watched<T>, Error> {
         let label = Label { release: self.release, fingerprint: event.fingerprint() };
         let release = self.access.release;
@@ -122,7 +126,8 @@ impl<T: Serialize + DeserializeOwned> Watch<T> {
 }
 
 impl Access {
-    /// Asks for the events under a key after an entry, and waits through an outage for the timeout.
+    /// Asks for the events under `key` after the entry `after`. While the cluster is unavailable, retries
+    /// until the timeout.
     async fn events(self: Arc<Self>, key: String, after: Index) -> Result<Answer, Error> {
         let deadline = self.tasks.now().after(self.timeout);
 
