@@ -21,7 +21,8 @@ use quorate::codec::Sink;
 use quorate::{Instant, NodeId, Rng, codec};
 use serde::{Deserialize, Serialize};
 
-/// The number of its own incarnations that a board remembers, to recognise the claim of a peer that was away.
+/// The number of its past incarnations that a board remembers. A peer that was away names an old incarnation
+/// in its claim, and the board has to recognise that incarnation.
 const REMEMBERED_INCARNATIONS: usize = 8;
 
 /// The largest accepted step between two frame counters of a peer. Counters can start at a random number, so
@@ -43,7 +44,7 @@ pub(crate) struct Greeting {
 /// A claim that waits to be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum DueClaim {
-    /// The claim answers one of the peer, and needs no reply.
+    /// The claim answers a claim from the peer, and needs no reply.
     Answer,
     /// The claim asks the peer for a claim in return.
     Question,
@@ -56,9 +57,9 @@ struct Peer {
     is_founder: bool,
     /// The latest accepted claim of the peer.
     latest: Option<Claim>,
-    /// The incarnation in the frame header of that claim.
+    /// The incarnation in the frame header of the `latest` claim.
     incarnation: u32,
-    /// The counter of the last accepted frame of that incarnation.
+    /// The counter of the last frame that was accepted from the peer's `incarnation`.
     counter: u64,
     /// The challenge for the peer. No accepted claim has echoed it yet.
     challenge: u32,
@@ -77,10 +78,11 @@ pub(crate) struct Admission<const NODES: usize> {
     pub(crate) version: u8,
     /// The lineage has changed. Nothing is sent or admitted until it is stored.
     is_unsaved: bool,
-    /// The random bits for the incarnation of this boot, until that incarnation begins. Claims that are sent
-    /// earlier answer no peer, so they lead to no admission.
+    /// The random bits for the incarnation of this boot. `None` once the incarnation has begun. Claims that
+    /// are sent before it begins do not answer any peer, so no peer admits this board because of them.
     next_incarnation: Option<u32>,
-    /// The first challenge of the peer that was added last. It seeds the first challenge of the next peer.
+    /// The state of the generator for challenges. Each new peer's first challenge is derived from this value,
+    /// and replaces it.
     random: u32,
     peers: Vec<Peer, NODES>,
 }
@@ -99,14 +101,15 @@ impl<const NODES: usize> Admission<NODES> {
         }
         self.random = random;
 
-        // Rule radio.lineage.new: The boots of a new board count as one. Otherwise an erased board could boot
-        // until it seems merely to be far ahead of what its peers remember.
+        // Rule radio.lineage.new: All boots of a new board share one incarnation. Otherwise an erased board
+        // could boot until it seems merely to be far ahead of what its peers remember.
         if !self.lineage.is_new() || self.lineage.incarnation() == Default::default() {
             self.next_incarnation = Some(random);
         }
 
-        // Rule radio.lineage.alone: Any other boot counts only once a peer has sent a claim. Otherwise a
-        // board with an old copy of its flash could get far ahead by booting alone.
+        // Rule radio.lineage.alone: Only a new board begins its incarnation at once. Any other board waits
+        // for the claim of a peer. Otherwise a board with an old copy of its flash could get far ahead by
+        // booting alone.
         if self.lineage.is_new() {
             self.begin_incarnation();
         }
@@ -115,8 +118,8 @@ impl<const NODES: usize> Admission<NODES> {
 
     /// Schedules a claim for each of the other first voters. `id` is the ID of this board.
     pub(crate) fn meet_founders(&mut self, id: NodeId, founders: &[u64]) {
-        for id in founders.iter().map(|&id| NodeId::new(id)).filter(|&other| other != id) {
-            if let Some(peer) = self.peer(id) {
+        for founder in founders.iter().map(|&founder| NodeId::new(founder)).filter(|&founder| founder != id) {
+            if let Some(peer) = self.peer(founder) {
                 peer.is_founder = true;
                 peer.due = Some(DueClaim::Question);
             }
@@ -179,6 +182,7 @@ impl<const NODES: usize> Admission<NODES> {
             return Ok(Sender::Guest);
         }
 
+        // A sender is admitted if it has no open challenge, and the stored lineage admits its latest claim.
         if let Some(peer) = self.peers.iter_mut().find(|peer| peer.id == from && !peer.is_challenged)
             && peer.latest.as_ref().is_some_and(|claim| !self.is_unsaved && self.lineage.admits(from, claim))
         {
@@ -208,7 +212,8 @@ impl<const NODES: usize> Admission<NODES> {
         Err(DropReason::NotAdmitted)
     }
 
-    /// Handles a claim. A claim that may be a replay is not accepted, and is answered with the challenge.
+    /// Handles the claim of a peer, and returns what the lineage concludes from it. A claim that may be a
+    /// replay is not accepted, and is answered with the challenge.
     pub(crate) fn on_greeting(
         &mut self,
         header: &FrameHeader,
@@ -219,23 +224,27 @@ impl<const NODES: usize> Admission<NODES> {
         let peer = self.peer(header.from).ok_or(DropReason::PeerTableFull)?;
 
         let is_same_boot = peer.incarnation == header.incarnation;
-        let earlier = if is_same_boot { peer.latest.as_ref() } else { None };
-        let is_later = header.counter > peer.counter;
+        let accepted_claim = if is_same_boot { peer.latest.as_ref() } else { None };
+        let has_higher_counter = header.counter > peer.counter;
         // Accepting an older claim would lower the peer's counter, and the frames since then could be
         // replayed.
         // Rule radio.replay.late: A delayed claim does not lower the counter of its sender.
-        if !is_later && earlier.is_some_and(|earlier| earlier.incarnation() == claim.incarnation()) {
+        if !has_higher_counter
+            && accepted_claim.is_some_and(|accepted| accepted.incarnation() == claim.incarnation())
+        {
             return Err(DropReason::Replayed);
         }
 
         let is_echo = greeting.echo == peer.challenge;
-        // The peer may not have received the new challenge yet.
+        // Each accepted claim raises the challenge by one. The peer may not have received the new challenge
+        // yet, so a later claim of the same boot may still echo the previous challenge.
         let follows_accepted_claim =
-            earlier.is_some() && is_later && greeting.echo == peer.challenge.wrapping_sub(1);
+            accepted_claim.is_some() && has_higher_counter && greeting.echo == peer.challenge.wrapping_sub(1);
         // Rule radio.replay.claim: A claim counts only if it echoes the challenge, or follows one that did.
         if !is_echo && !follows_accepted_claim {
-            // The sender of a disputed claim may remember another board with this ID. An echo would make the
-            // sender accept our claim, and that claim could stop the sender.
+            // A disputed claim names an incarnation that this board does not list, so its sender may remember
+            // another board with this ID. Such a sender's challenge is not echoed. With the echo, the sender
+            // would accept this board's claim, which could stop the sender.
             if !is_disputed {
                 peer.echo = greeting.challenge;
             }
@@ -268,11 +277,12 @@ impl<const NODES: usize> Admission<NODES> {
         Ok(finding)
     }
 
-    /// Drops the frames of a peer until it has echoed a new challenge.
+    /// Issues a new challenge for a peer. The peer's frames are dropped until a claim echoes that challenge.
     pub(crate) fn challenge(&mut self, id: NodeId) {
         if let Some(peer) = self.peer(id) {
             peer.is_challenged = true;
-            // `on_greeting` also accepts the challenge minus one, which a recorded claim must not match.
+            // The challenge advances by two, because `on_greeting` also accepts the challenge minus one. A
+            // recorded claim must match neither value.
             peer.challenge = peer.challenge.wrapping_add(2);
         }
     }
@@ -345,7 +355,7 @@ impl<const NODES: usize> Admission<NODES> {
         if !self.knows(id) {
             // Rule radio.replay.random: No challenge of an earlier boot is used again.
             self.random = Rng::new(self.random.into()).next() as u32;
-            let new = Peer {
+            let new_peer = Peer {
                 id,
                 is_founder: false,
                 latest: None,
@@ -356,8 +366,8 @@ impl<const NODES: usize> Admission<NODES> {
                 echo: 0,
                 due: None,
             };
-            if let Err(new) = self.peers.push(new) {
-                *self.replaceable_peer()? = new;
+            if let Err(new_peer) = self.peers.push(new_peer) {
+                *self.replaceable_peer()? = new_peer;
             }
         }
 
@@ -365,7 +375,7 @@ impl<const NODES: usize> Admission<NODES> {
     }
 
     /// Chooses the entry to evict from a full table: a peer that has never answered, and so may be a former
-    /// member. A new board keeps its silent founders, because it has to meet them all.
+    /// member. A new board never evicts a founder, because it needs an answer from every founder.
     fn replaceable_peer(&mut self) -> Option<&mut Peer> {
         let is_new = self.lineage.is_new();
         let mut candidate = None;

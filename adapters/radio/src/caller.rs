@@ -24,7 +24,8 @@ use quorate::{Application, Index, Instant, NodeId, Rng};
 
 /// The most requests of other boards that may postpone one attempt.
 const MAX_OVERHEARD: u8 = 128;
-/// The request length that one round trip allows for. Waits double for each multiple of this length.
+/// The request length that the estimate of a round trip assumes. The retry delay doubles for each full
+/// multiple of this length in a request.
 const ROUND_TRIP_BYTES: usize = 48;
 
 /// The pending request of a board, and when to retry it. Times are in microseconds.
@@ -38,8 +39,9 @@ pub(crate) struct Caller<A: Application> {
     /// Requests of other boards since the last attempt.
     overheard: u8,
     attempts: u32,
-    /// The time of the next attempt. After a response, the time at which the invitation expires. Without an
-    /// invitation, the next request waits until then, so that other boards get a turn.
+    /// While a request is pending, the time of its next attempt. After a response, the time until which the
+    /// response's index can serve as an invitation. If the board is not invited, its next request waits until
+    /// this time, so that other boards get a turn.
     retry_at: u64,
     expires_at: u64,
     round_trip: u64,
@@ -52,8 +54,9 @@ pub(crate) struct Caller<A: Application> {
 impl<A: Application> Caller<A> {
     pub(crate) const fn new(id: NodeId, incarnation: u32, timing: &Timing, seed: u64) -> Self {
         let mut rng = Rng::new(seed);
-        // An erased board counts its incarnations from 1 again, so the first call number has 31 random bits.
-        // That still leaves an incarnation more numbers than its flash survives writes.
+        // The upper half of a call number is the incarnation. An erased board counts its incarnations from 1
+        // again, so the lower half starts at 31 random bits. At least 2^31 numbers remain for the
+        // incarnation, which is more writes than the flash survives.
         // Rule radio.client.erased: An erased board does not get the replies to its calls before the erase.
         let number = (incarnation as u64) << 32 | rng.next() >> 33;
         Self {
@@ -97,7 +100,8 @@ impl<A: Application> Caller<A> {
         self.response = None;
         self.is_passed_over = false;
 
-        // The first attempt waits until the leader has forgotten the firmware of members that are silent.
+        // A request to finish an upgrade delays its first attempt. By then, the leader has forgotten the
+        // firmware version of each member that is silent.
         // Rule radio.upgrade.delay: A member that was off when the call began prevents the upgrade.
         if A::VERSION > 1 && matches!(self.request, Some(Request::FinishUpgrade)) {
             self.is_invited = false;
@@ -143,18 +147,24 @@ impl<A: Application> Caller<A> {
         true
     }
 
-    /// Handles a response or an invitation. `rest` is the packet after the call. Returns false if the packet
-    /// is stale.
-    pub(crate) fn on_response(&mut self, now: Instant, call: &Call, rest: &[u8]) -> Result<bool, Malformed> {
+    /// Handles a response or an invitation. `payload` is the packet after the call. An empty payload is an
+    /// invitation: the leader's permission to send the command with the index in `call`. Returns false if the
+    /// packet is stale.
+    pub(crate) fn on_response(
+        &mut self,
+        now: Instant,
+        call: &Call,
+        payload: &[u8],
+    ) -> Result<bool, Malformed> {
         // Rule radio.client.number: A response to an earlier request does not answer this one.
         let is_for_other_call = call.number != self.call.number;
         if is_for_other_call || self.request.is_none() {
             return Ok(false);
         }
 
-        let is_invitation = rest.is_empty();
+        let is_invitation = payload.is_empty();
         if !is_invitation {
-            self.response = Some(codec::decode_exact(rest)?);
+            self.response = Some(codec::decode_exact(payload)?);
             let is_write = self.needs_leader();
             // Rule radio.client.turns: A board that shares the log with others waits for its next turn.
             self.is_invited &= is_write && call.since == self.call.since.next();
@@ -178,11 +188,12 @@ impl<A: Application> Caller<A> {
         Ok(true)
     }
 
-    /// Observes a frame on the channel, whichever board it is for.
+    /// Observes a frame of `bytes` bytes, whichever board it is for. Notes whether the leader is answering
+    /// other boards, and backs off while other boards send requests.
     pub(crate) fn on_overheard(&mut self, header: &FrameHeader, bytes: usize) {
         if header.kind == MessageKind::Reply {
-            // A reply for this board clears the flag even if it cannot be decrypted. The cause of a timeout
-            // is then a wrong key, and not a busy leader.
+            // A reply for this board clears `is_passed_over` even if the reply cannot be decrypted. A timeout
+            // is then caused by a wrong key, and must not be reported as a busy leader.
             self.is_passed_over = !header.to.contains(NodeId::new(self.call.client));
         }
 
@@ -191,6 +202,7 @@ impl<A: Application> Caller<A> {
         // all of them together send about one request per round trip.
         if header.kind == MessageKind::Request && awaits_invitation && self.overheard < MAX_OVERHEARD {
             self.overheard += 1;
+            // The bound is two round trips, doubled for each `ROUND_TRIP_BYTES` of the overheard frame.
             let max_delay = self.round_trip * (2 << (bytes.min(FRAME_BYTES) / ROUND_TRIP_BYTES));
             self.retry_at += self.rng.below(max_delay);
         }

@@ -52,9 +52,9 @@ impl<'c, A: Application> Client<'c, A> {
 
     /// Handles a received frame.
     pub fn receive(&mut self, now: Instant, frame: &mut [u8]) {
-        let Some(heard) = self.link.overhear(now, frame) else { return };
-        self.caller.on_overheard(&heard, frame.len());
-        if heard.kind != MessageKind::Reply {
+        let Some(unverified_header) = self.link.overhear(now, frame) else { return };
+        self.caller.on_overheard(&unverified_header, frame.len());
+        if unverified_header.kind != MessageKind::Reply {
             return;
         }
 
@@ -97,8 +97,8 @@ impl<'c, A: Application> Client<'c, A> {
         }
 
         // Broadcasts alternate with attempts through each member in turn.
-        let turn = (self.unanswered / 2).checked_rem(self.members.len())?;
-        let &member = self.members.get(turn)?;
+        let member_index = (self.unanswered / 2).checked_rem(self.members.len())?;
+        let &member = self.members.get(member_index)?;
         let is_relayed = self.unanswered % 2 == 1;
         if is_relayed { Some(NodeId::new(member)) } else { None }
     }

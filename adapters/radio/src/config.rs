@@ -60,9 +60,9 @@ pub struct Config {
     /// A command then waits for the next heartbeat, and a failed leader is replaced after 7 to 14
     /// intervals. The default is `None`.
     pub sleep_interval: Option<Duration>,
-    /// The longest time without a write while the application has a deadline. Whenever all voters have
-    /// restarted, together or one after the other, deadlines are late by up to this interval. The default is
-    /// two minutes.
+    /// While the application has a deadline, the longest time between two writes to the log. After all voters
+    /// have restarted, together or one after the other, deadlines are late by up to this interval. The
+    /// default is two minutes.
     pub tick_interval: Duration,
     /// The share of the time in which a board may send. Heartbeats take at most half of that share. The
     /// default is no limit.
@@ -104,7 +104,8 @@ impl Config {
     /// Random numbers that differ between boards and boots even if `seed` does not.
     #[must_use]
     pub const fn rng(&self, incarnation: u32) -> Rng {
-        // Each number is mixed before the next is added, since a seed may well be the ID.
+        // The seed, the ID and the incarnation are mixed in one at a time. A plain XOR would cancel out if
+        // the seed equals the ID.
         let board = Rng::new(Rng::new(self.seed).next() ^ self.id.get()).next();
         Rng::new(Rng::new(board ^ incarnation as u64).next())
     }
@@ -139,6 +140,7 @@ impl Config {
     pub(crate) fn timing(&self, link: &mut LinkConfig, nodes: usize) -> Timing {
         let timing = Timing::new(link, nodes, self.sleep_interval);
         let lifetime = u32::try_from(timing.election_timeout).unwrap_or(u32::MAX).max(link.lifetime_micros);
+        // A queued or partly received message lives for at least one election timeout.
         link.lifetime_micros = lifetime;
         link.reassembly_micros = lifetime;
         timing
@@ -200,13 +202,14 @@ impl Sizes {
         }
     }
 
-    /// The size limit for the entries in one message or record, as Raft counts them. The longest command
-    /// fits.
+    /// The size limit for the entries in one message or record, by Raft's estimate of their size. The limit
+    /// is large enough for one entry with the longest command.
     pub(crate) const fn append_bytes(command_bytes: usize) -> usize {
         64 + if command_bytes > 48 { command_bytes } else { 48 }
     }
 
-    /// The encoded length of entries up to that limit. Raft counts at least 4/5 of the real length.
+    /// The longest encoding of the entries that fit into `append_bytes`. Raft's estimate is at least 4/5 of
+    /// the encoded length.
     const fn batch_bytes(command_bytes: usize) -> usize {
         Self::append_bytes(command_bytes) * 5 / 4
     }
@@ -215,9 +218,9 @@ impl Sizes {
 /// The times of a cluster, in microseconds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timing {
-    /// The slot for one reply.
+    /// The length of the time slot in which one member replies.
     pub(crate) slot: u64,
-    /// A backoff, a command, and the replies of all members.
+    /// The time for a backoff, a command, and the replies of all members.
     pub(crate) round_trip: u64,
     pub(crate) heartbeat: u64,
     pub(crate) election_timeout: u64,
@@ -227,9 +230,13 @@ pub(crate) struct Timing {
 impl Timing {
     /// The lower bound of a round trip, which leaves boards time to write to flash and for other work.
     const MIN_ROUND_TRIP: u64 = 10_000;
-    /// Missed heartbeats before an election. At 40 % loss, one in 600 silences is that long by chance.
+    /// Missed heartbeats before an election. If 40 % of the frames are lost, this many heartbeats in a row
+    /// are lost with a chance of 1 in 600.
     const MISSED_HEARTBEATS: u64 = 7;
 
+    /// Derives the times of a cluster of `nodes` members from the airtime of its frames. The heartbeat
+    /// interval is the longest of four round trips, the interval that the duty cycle needs, and
+    /// `sleep_interval`.
     fn new(link: &LinkConfig, nodes: usize, sleep_interval: Option<Duration>) -> Self {
         let slot = u64::from(link.reply_slot_micros());
         let command_airtime = u64::from(link.phy.airtime_micros(64));

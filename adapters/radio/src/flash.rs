@@ -59,13 +59,19 @@ impl FlashOptions {
         2 * self.live_pages::<F>()
     }
 
-    /// Pages for the log, a note, and three snapshots of which two were received.
+    /// The pages for the largest possible live data: the log, a note, one snapshot taken by this node, and
+    /// two received snapshots.
     const fn live_pages<F: NorFlash>(&self) -> u32 {
-        let log = 2 * Ring::<F>::entry_bytes(self.record_bytes);
-        let local = Ring::<F>::entry_bytes(NAME_BYTES) + Ring::<F>::entry_bytes(self.snapshot_bytes);
-        let entries = log + Ring::<F>::entry_bytes(MAX_NOTE_BYTES) + local + 2 * self.received_bytes::<F>();
-        // At each end of a page, an entry may move by a word.
-        (Ring::<F>::FIRST_ENTRY + entries + Ring::<F>::LOOKAHEAD).div_ceil(Ring::<F>::PAGE - Ring::<F>::WORD)
+        let log_bytes = 2 * Ring::<F>::entry_bytes(self.record_bytes);
+        let local_snapshot_bytes =
+            Ring::<F>::entry_bytes(NAME_BYTES) + Ring::<F>::entry_bytes(self.snapshot_bytes);
+        let total_bytes = log_bytes
+            + Ring::<F>::entry_bytes(MAX_NOTE_BYTES)
+            + local_snapshot_bytes
+            + 2 * self.received_bytes::<F>();
+        // An entry that would end at a page boundary is shifted by one word, so each page may lose a word.
+        (Ring::<F>::FIRST_ENTRY + total_bytes + Ring::<F>::LOOKAHEAD)
+            .div_ceil(Ring::<F>::PAGE - Ring::<F>::WORD)
     }
 
     /// The space that a received snapshot takes if it arrives in the smallest chunks.
@@ -106,15 +112,17 @@ impl<F: NorFlash> Flash<F> {
         }
 
         let pages = options.pages;
-        let live = options.live_pages::<F>();
+        let live_pages = options.live_pages::<F>();
         // The live entries are copied before the old segment may be erased. Without spare pages for that
         // copy, a full store could neither write nor boot.
         // Rule flash.reserve: A segment leaves space for its successor.
-        let segment_bytes = (pages - live).min(SEGMENT_FACTOR * live) * Ring::<F>::PAGE;
+        let segment_bytes = (pages - live_pages).min(SEGMENT_FACTOR * live_pages) * Ring::<F>::PAGE;
         let mut store = Self { ring, segment: Segment::default(), segment_bytes, is_poisoned: false };
 
         store.ring.recover(&mut store.segment)?;
         store.segment.incarnation = store.segment.incarnation.saturating_add(1);
+        // Each boot starts a new segment, so that nothing is written near data that a power cut may have
+        // torn.
         store.write(None)?;
         Ok(store)
     }
@@ -190,20 +198,24 @@ impl<F: NorFlash> Flash<F> {
 
         let slot = self.segment.contents.incoming_slot();
         let name = encode_name(&id);
+        // The part of this snapshot that is stored already. A chunk at offset 0 ignores it, and starts again.
         let partial = self.segment.contents.slot(slot).filter(|stored| stored.name == name && offset > 0);
-        let (stored, used) = partial.map_or((0, 0), |partial| (partial.stored_bytes, partial.flash_bytes));
-        if offset > stored.into() || offset + bytes.len() as u64 > size.into() {
-            return Err(FlashError::OutOfOrder { next_offset: stored });
+        let (stored_bytes, flash_bytes) =
+            partial.map_or((0, 0), |partial| (partial.stored_bytes, partial.flash_bytes));
+        if offset > stored_bytes.into() || offset + bytes.len() as u64 > size.into() {
+            return Err(FlashError::OutOfOrder { next_offset: stored_bytes });
         }
 
         // A part of the chunk may be stored already.
-        let new = bytes.get((stored - offset as u32) as usize..).unwrap_or_default();
+        let new_bytes = bytes.get((stored_bytes - offset as u32) as usize..).unwrap_or_default();
         if partial.is_none() {
             self.write(Some((Kind::Name(slot), &name)))?;
-        } else if used + Ring::<F>::entry_bytes(new.len() as u32) > self.ring.options.received_bytes::<F>() {
+        } else if flash_bytes + Ring::<F>::entry_bytes(new_bytes.len() as u32)
+            > self.ring.options.received_bytes::<F>()
+        {
             return Err(FlashError::Full);
         }
-        self.write(Some((Kind::Chunk(slot), new)))
+        self.write(Some((Kind::Chunk(slot), new_bytes)))
     }
 
     /// Replaces the *note*: a few bytes of the driver's own state, which checkpoints do not delete.
@@ -214,8 +226,8 @@ impl<F: NorFlash> Flash<F> {
 
     /// Reads the last note, if there is one.
     pub(crate) fn read_note<'b>(&mut self, into: &'b mut [u8]) -> Result<Option<&'b [u8]>, F> {
-        let Some(at) = self.segment.contents.note else { return Ok(None) };
-        let entry = self.ring.read_entry(at, 0, into)?;
+        let Some(position) = self.segment.contents.note else { return Ok(None) };
+        let entry = self.ring.read_entry(position, 0, into)?;
         into.get(..entry.len as usize).map(Some).ok_or(FlashError::BufferTooSmall)
     }
 
@@ -232,24 +244,25 @@ impl<F: NorFlash> Flash<F> {
         buffer: &'b mut [u8],
     ) -> Result<impl Iterator<Item = &'b [u8]> + use<'b, F>, F> {
         // Each record goes into the buffer behind its length, which takes four bytes.
-        let mut at = self.segment.contents.log_start;
-        let mut used = 0;
-        while at < self.segment.end {
-            let entry = self.ring.read_entry(at, 0, buffer.get_mut(used + 4..).unwrap_or_default())?;
+        let mut position = self.segment.contents.log_start;
+        let mut filled_bytes = 0;
+        while position < self.segment.end {
+            let entry =
+                self.ring.read_entry(position, 0, buffer.get_mut(filled_bytes + 4..).unwrap_or_default())?;
             if let Kind::Record | Kind::Checkpoint(_) = entry.kind {
-                let framed = buffer.get_mut(used..used + 4 + entry.len as usize);
+                let framed = buffer.get_mut(filled_bytes..filled_bytes + 4 + entry.len as usize);
                 let (len, _) =
                     framed.and_then(<[u8]>::split_first_chunk_mut).ok_or(FlashError::BufferTooSmall)?;
                 *len = entry.len.to_le_bytes();
-                used += 4 + entry.len as usize;
+                filled_bytes += 4 + entry.len as usize;
             }
-            at = entry.next;
+            position = entry.next;
         }
 
-        let mut rest = buffer.get(..used).unwrap_or_default();
+        let mut unread = buffer.get(..filled_bytes).unwrap_or_default();
         Ok(core::iter::from_fn(move || {
-            let len = rest.split_off(..4)?.first_chunk()?;
-            rest.split_off(..u32::from_le_bytes(*len) as usize)
+            let len = unread.split_off(..4)?.first_chunk()?;
+            unread.split_off(..u32::from_le_bytes(*len) as usize)
         }))
     }
 
@@ -259,19 +272,21 @@ impl<F: NorFlash> Flash<F> {
     /// The snapshot is damaged, or the device failed.
     pub fn read_snapshot(&mut self, id: SnapshotId, offset: u64, into: &mut [u8]) -> Result<bool, F> {
         let end = offset.saturating_add(into.len() as u64);
-        let Some((slot, mut at)) = self.segment.contents.find(&id, end) else { return Ok(false) };
+        let Some((slot, mut position)) = self.segment.contents.find(&id, end) else { return Ok(false) };
 
         let offset = offset as u32;
-        // Bytes of the snapshot in the chunks before `at`.
-        let mut passed = 0_u32;
-        while passed < end as u32 {
-            // An unrelated entry between two chunks is read into `rest` too. The next chunk overwrites it.
-            let rest = into.get_mut(passed.saturating_sub(offset) as usize..).unwrap_or_default();
-            let entry = self.ring.read_entry(at, offset.saturating_sub(passed), rest)?;
+        // Bytes of the snapshot in the chunks before `position`.
+        let mut scanned_bytes = 0_u32;
+        while scanned_bytes < end as u32 {
+            // An unrelated entry between two chunks is read into `destination` too. The next chunk overwrites
+            // it.
+            let destination =
+                into.get_mut(scanned_bytes.saturating_sub(offset) as usize..).unwrap_or_default();
+            let entry = self.ring.read_entry(position, offset.saturating_sub(scanned_bytes), destination)?;
             if entry.kind == Kind::Chunk(slot) {
-                passed += entry.len;
+                scanned_bytes += entry.len;
             }
-            at = entry.next;
+            position = entry.next;
         }
         Ok(true)
     }
@@ -286,7 +301,7 @@ impl<F: NorFlash> Flash<F> {
         self.is_poisoned = true;
 
         let fits = entry.is_some_and(|(_, body)| self.segment.has_space::<F>(body.len() as u32));
-        let previous = self.segment.start;
+        let previous_start = self.segment.start;
         if !fits {
             // Entries that the new entry replaces are not copied.
             let mut live = self.segment.contents;
@@ -305,7 +320,7 @@ impl<F: NorFlash> Flash<F> {
             // Without the seal, a boot that finds the new segment damaged would fall back to the old one, and
             // silently lose acknowledged entries.
             // Rule flash.seal: A segment is sealed before its successor acknowledges anything.
-            self.ring.write_mark(previous + Ring::<F>::SEAL)?;
+            self.ring.write_mark(previous_start + Ring::<F>::SEAL)?;
             self.segment.limit = self.segment.start + self.segment_bytes;
         }
 
@@ -315,18 +330,18 @@ impl<F: NorFlash> Flash<F> {
 
     /// Starts the next segment, and copies the entries that `live` needs into it.
     fn copy_to_new_segment(&mut self, live: &Contents) -> Result<(), F> {
-        let mut at = self.segment.start + Ring::<F>::FIRST_ENTRY;
-        let end = self.segment.end;
+        let mut position = self.segment.start + Ring::<F>::FIRST_ENTRY;
+        let old_end = self.segment.end;
         self.segment.advance(&self.ring);
 
-        while at < end {
+        while position < old_end {
             let mut name = [0; NAME_BYTES as usize];
-            let entry = self.ring.read_entry(at, 0, &mut name)?;
-            if live.needs(entry.kind, at) {
+            let entry = self.ring.read_entry(position, 0, &mut name)?;
+            if live.needs(entry.kind, position) {
                 let body = Body::Stored { at: entry.content, name: &name };
                 self.segment.append(&mut self.ring, entry.kind, entry.len, body)?;
             }
-            at = entry.next;
+            position = entry.next;
         }
         Ok(())
     }

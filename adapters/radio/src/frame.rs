@@ -16,8 +16,8 @@ use quorate::{ClusterId, NodeId};
 
 pub(crate) const CHECKSUM_BYTES: usize = 4;
 
-// Computed bit by bit, without a table of a kilobyte: on the slowest chip this still takes less time than the
-// airtime of the frame.
+// The CRC is computed bit by bit, which saves a table of a kilobyte. Even on the slowest chip, that takes
+// less time than the airtime of the frame.
 pub(crate) static CRC: Crc<u32, Table<0>> = Crc::<u32, Table<0>>::new(&CRC_32_ISO_HDLC);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub(crate) struct FrameHeader {
     pub to: Receivers,
     /// The sender's incarnation.
     pub incarnation: u32,
-    /// The number of the frame within that incarnation.
+    /// The number of the frame within the sender's incarnation.
     pub counter: u64,
     /// The fragment's position, if the frame does not hold a whole message.
     pub fragment: Option<Fragment>,
@@ -69,7 +69,8 @@ impl Receivers {
         self == Self::ALL || self == Self::One(node) || self.rank(node).is_some()
     }
 
-    /// The number of receivers in the bit set with a lower ID than `node`. `None` if no bit set has `node`.
+    /// The number of receivers in the bit set with a lower ID than `node`. `None` unless the receivers are a
+    /// bit set that contains `node`.
     pub fn rank(self, node: NodeId) -> Option<u32> {
         let bit = Self::One(node).bits()?;
         let Self::Several(bits) = self else { return None };
@@ -87,6 +88,7 @@ impl Receivers {
         Some(Self::Several(self.bits()? | other.bits()?))
     }
 
+    /// The receivers as a bit set. `None` for `ALL`, and for an ID outside 1 to 64.
     #[inline(never)]
     fn bits(self) -> Option<u64> {
         match self {
@@ -145,6 +147,7 @@ pub(crate) fn claims_sealed(frame: &[u8]) -> bool {
 }
 
 impl FrameHeader {
+    /// Encodes the header: a byte of flags, five varints, and the position of the fragment if there is one.
     #[inline(never)]
     pub fn put(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         let sealed = if self.sealed { SEALED_FLAG } else { 0 };
@@ -168,7 +171,7 @@ impl FrameHeader {
     /// The encoded length in bytes.
     pub fn len(&self) -> usize {
         let mut counter = codec::ByteCounter(0);
-        // A counter is never full.
+        // Writing to a `ByteCounter` cannot fail.
         let _ = self.put(&mut counter);
         counter.0
     }
@@ -195,6 +198,7 @@ impl FrameHeader {
     }
 }
 
+/// Decodes the position of a fragment, and advances `frame` past it. `counter` is the counter of the frame.
 fn take_fragment(frame: &mut &[u8], counter: u64) -> Result<Fragment, FrameError> {
     let frames_since_first = codec::decode::<u64>(frame).map_err(|_| FrameError::Damaged)?;
     let index_byte = take_byte(frame)?;

@@ -32,7 +32,7 @@ use reassembly::Reassembler;
 use send_queue::{EnqueueError, HEADER_BYTES, QueuedMessage, SendQueue};
 use transmit::FragmentProgress;
 
-/// Whether the receiver keeps enough state about a sender to detect a replayed frame.
+/// Whether the receiver tracks the frame counters of a sender, and so can detect a replayed frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Sender {
     /// The sender is known, and the frame is new.
@@ -48,7 +48,7 @@ type Encoder<'e> = &'e dyn Fn(&mut MessageBuffer<'_>) -> Result<(), BufferFull>;
 pub struct Received<'a> {
     /// The ID in the frame's header. Without a key, anybody in range can forge it.
     pub from: NodeId,
-    /// The kind with which the sender has queued it.
+    /// The kind that the sender has given the message.
     pub kind: MessageKind,
     /// The bytes, decrypted and reassembled.
     pub message: &'a [u8],
@@ -112,7 +112,7 @@ pub struct Link<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, co
     next_counter: u64,
     queue: SendQueue<QUEUE>,
     fragment_progress: FragmentProgress,
-    /// Replies that have overtaken the oldest message.
+    /// The number of replies to clients that were sent ahead of the oldest queued message.
     overtaking_replies: u8,
     peers: PeerTable<PEERS>,
     reassembler: Reassembler<MESSAGE>,
@@ -196,6 +196,8 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         self.enqueue_for(now.as_micros(), Receivers::ALL, kind, &put)
     }
 
+    /// Queues a message, and schedules the next transmission. Returns false, and counts the rejection, if the
+    /// message is for this node or cannot be queued.
     fn enqueue_for(&mut self, now: u64, to: Receivers, kind: MessageKind, put: Encoder<'_>) -> bool {
         self.drop_expired(now);
 
@@ -213,6 +215,8 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         accepted
     }
 
+    /// Appends a message to the queue, and evicts older messages until it fits. Returns false if the message
+    /// is too long, or if no space can be freed.
     fn try_enqueue(&mut self, now: u64, to: Receivers, kind: MessageKind, put: Encoder<'_>) -> bool {
         // Messages of clients are never evicted, so without a limit they could keep Raft's messages out.
         // Rule radio.queue.clients: Messages to clients take at most half of the queue.
@@ -246,18 +250,18 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     /// Returns false if no message can be dropped.
     fn evict_oldest(&mut self, to: Receivers) -> bool {
         // Rule radio.queue.drop: Only an unsent message to a peer may be dropped for a newer one.
-        let is_evictable = |waiting: &QueuedMessage| !waiting.kind.is_of_client() && !waiting.is_started;
-        let mut oldest = None;
-        for waiting in self.queue.iter().filter(is_evictable) {
-            if waiting.to == to {
-                oldest = Some(waiting.offset);
+        let is_evictable = |queued: &QueuedMessage| !queued.kind.is_of_client() && !queued.is_started;
+        let mut victim_offset = None;
+        for queued in self.queue.iter().filter(is_evictable) {
+            if queued.to == to {
+                victim_offset = Some(queued.offset);
                 break;
             }
-            oldest.get_or_insert(waiting.offset);
+            victim_offset.get_or_insert(queued.offset);
         }
 
-        let Some(oldest) = oldest.and_then(|offset| self.queue.get(offset)) else { return false };
-        self.queue.remove(&oldest);
+        let Some(victim) = victim_offset.and_then(|offset| self.queue.get(offset)) else { return false };
+        self.queue.remove(&victim);
         increment(&mut self.counters.evicted);
         true
     }
@@ -290,7 +294,8 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         Some(header)
     }
 
-    /// Returns the header and the payload of a frame that is intact and for this node. It may be a duplicate.
+    /// Returns the header and the payload of a frame that is intact and for this node. The frame may be a
+    /// duplicate.
     pub(crate) fn open<'f>(&mut self, frame: &'f mut [u8]) -> Option<(FrameHeader, &'f [u8])> {
         increment(&mut self.counters.frames_received);
         match self.verify(frame) {
@@ -322,6 +327,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         };
 
         increment(&mut self.counters.messages_received);
+        // If a peer has addressed several nodes at once, this node replies in its own time slot.
         if let Some(rank) = header.to.rank(self.config.id)
             && sender == Sender::Peer
         {
@@ -337,19 +343,24 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     /// Checks the checksum or the tag of a frame, and its addresses. Returns the header and the payload.
     fn verify<'f>(&self, frame: &'f mut [u8]) -> Result<(FrameHeader, &'f [u8]), DropReason> {
         let claims_sealed = frame::claims_sealed(frame);
+        // An authenticated frame has a tag instead of a checksum. `open_sealed` checks the tag below.
         let content =
             if claims_sealed { &*frame } else { frame::verify_checksum(frame).ok_or(DropReason::Damaged)? };
 
-        let mut rest = content;
-        let header = FrameHeader::take(&mut rest).map_err(|why| match why {
+        let mut after_header = content;
+        let header = FrameHeader::take(&mut after_header).map_err(|why| match why {
             FrameError::Damaged => DropReason::Damaged,
             FrameError::Version => DropReason::Version,
         })?;
-        let start = content.len().saturating_sub(rest.len());
-        let end = content.len();
+        let payload_start = content.len().saturating_sub(after_header.len());
+        let payload_end = content.len();
         self.check_recipient(&header)?;
 
-        let payload = if claims_sealed { self.open_sealed(&header, start, frame)? } else { start..end };
+        let payload = if claims_sealed {
+            self.open_sealed(&header, payload_start, frame)?
+        } else {
+            payload_start..payload_end
+        };
         Ok((header, frame.get(payload).unwrap_or_default()))
     }
 

@@ -28,8 +28,8 @@ use serve::{MAX_IN_PROGRESS, Origin};
 use sleep::Sleep;
 use upgrade::Roster;
 
-/// After a follower has received a claim or has joined, it retransmits its unanswered claims at this many
-/// heartbeats.
+/// The number of heartbeats at which a follower retransmits its unanswered claims, after it has received a
+/// claim or has joined.
 const CLAIM_RETRIES: u8 = 16;
 
 /// A voter or a learner: a machine with its flash and its link. [`Memory::start`] returns one.
@@ -141,7 +141,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             self.poll_joining(now);
         }
 
-        let last = self.stored.machine.last_entry().index;
+        let last_index = self.stored.machine.last_entry().index;
         let mut has_notified = false;
         let on_output = |output: MachineOutput<'_, Machine<A, NODES, CHANGES>>| match output {
             MachineOutput::Send { to, message } => {
@@ -156,7 +156,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                     buffer.put(&[upgrade::prefix::<A>(&message, self.admission.version)])?;
                     Machine::<A, NODES, CHANGES>::encode_message(&message, buffer)
                 };
-                let beacon_index = (now >= self.no_beacons_until).then_some(last);
+                let beacon_index = (now >= self.no_beacons_until).then_some(last_index);
                 self.link.enqueue(now, to, kind_of(&message, beacon_index), put);
             }
             MachineOutput::Event(Event::Notification(_) | Event::SnapshotLoaded { .. }) => {
@@ -184,16 +184,17 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// When to poll next, and whether to listen until then.
     #[inline(never)]
     pub fn receiver(&self, now: Instant) -> Receiver {
+        // Only a follower without requests in progress may switch its receiver off.
         let is_idle = self.in_progress.is_empty()
             && self.caller.deadline().is_none()
             && self.stored.machine.status().role == Role::Follower;
         let Receiver { is_on, until } = self.sleep.receiver(now, self.timing);
 
-        let joining =
+        let join_retry_at =
             if CHANGES && let Joining::Asking { next_at, .. } = self.joining { Some(next_at) } else { None };
         let until = earlier(until, self.stored.machine.deadline());
         let until = earlier(earlier(until, self.link.deadline()), self.caller.deadline());
-        Receiver { is_on: is_on || !is_idle, until: earlier(until, joining) }
+        Receiver { is_on: is_on || !is_idle, until: earlier(until, join_retry_at) }
     }
 
     /// The link, whose frames the caller sends.
@@ -241,14 +242,15 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
     fn on_refused(&mut self, why: DropReason) {
         self.link.count_drop(why);
-        // The sender is about to answer a challenge.
+        // The sender gets a challenge now, so the receiver has to stay on for the answer.
         if why == DropReason::NotAdmitted {
             self.sleep.stay_awake();
         }
     }
 
-    /// Exchanges claims with the other followers. Followers send each other nothing until an election,
-    /// so the election would otherwise have to wait for that exchange.
+    /// Starts the admission handshake with the other followers, a limited number of times. Followers send
+    /// each other nothing until an election. Without this early handshake, the election would have to wait
+    /// for it.
     fn exchange_claims(&mut self) {
         let Some(claim_retries) = self.claim_retries.checked_sub(1) else { return };
         self.claim_retries = claim_retries;
@@ -264,17 +266,18 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// Tracks the leader that this board follows, and challenges a leader that has timed out.
     fn poll_leader(&mut self) {
         let raft::Status { role, leader, .. } = self.stored.machine.status();
-        let former = self.leader;
+        let former_leader = self.leader;
         self.leader = if role == Role::Follower { leader } else { None };
 
-        if let Some(silent) = former
+        if let Some(silent_leader) = former_leader
             && role == Role::PreCandidate
         {
-            // An attacker can record heartbeats while jamming this board. Their counters are still new here,
-            // so replaying them would delay the election.
+            // An attacker can record heartbeats while jamming this board. This board has never seen those
+            // frame counters, so it would accept a replay, and delay the election. A new challenge prevents
+            // that.
             // Rule radio.replay.leader: Heartbeats that were jammed and recorded do not revive a silent
             // leader.
-            self.admission.challenge(silent);
+            self.admission.challenge(silent_leader);
         }
     }
 
@@ -297,13 +300,14 @@ fn earlier(first: Option<Instant>, second: Option<Instant>) -> Option<Instant> {
     }
 }
 
-/// Classifies a message for the link. A heartbeat is a beacon if the follower has the leader's `last` entry,
-/// and the heartbeat reports that entry as committed. No heartbeat is a beacon if `last` is `None`.
-fn kind_of<C>(message: &Message<'_, C, Compact>, last: Option<Index>) -> MessageKind {
+/// Classifies a message for the link. A heartbeat is a beacon, after which the follower may sleep, if the
+/// follower has the leader's last entry and the heartbeat reports that entry as committed. `beacon_index` is
+/// the index of that entry, or `None` to allow no beacons.
+fn kind_of<C>(message: &Message<'_, C, Compact>, beacon_index: Option<Index>) -> MessageKind {
     let &Message::Raft(raft::Message::Heartbeat { matched, leader_commit, .. }) = message else {
         return MessageKind::Peer;
     };
-    if Some(matched.index) == last && Some(leader_commit) == last {
+    if Some(matched.index) == beacon_index && Some(leader_commit) == beacon_index {
         MessageKind::Beacon
     } else {
         MessageKind::Heartbeat

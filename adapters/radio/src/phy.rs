@@ -72,7 +72,8 @@ impl Phy {
     /// The airtime in microseconds. It saturates at `u32::MAX`, a little over an hour.
     #[inline(never)]
     pub(crate) const fn airtime_micros(&self, bytes: usize) -> u32 {
-        // No frame is longer, and a product of two 16-bit numbers is cheap on small cores.
+        // The length is clamped to 16 bits. No frame is longer, and the narrower multiplication is cheaper on
+        // small cores.
         let bytes = if bytes > u16::MAX as usize { u16::MAX } else { bytes as u16 };
         let micros = self.byte_micros as u64 * bytes as u64 + self.preamble_micros as u64;
         if micros > u32::MAX as u64 { u32::MAX } else { micros as u32 }

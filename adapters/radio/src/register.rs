@@ -1,4 +1,4 @@
-//! A board that keeps one register on Paxos, without a leader or a log.
+//! A board that replicates one register with Paxos, without a leader or a log.
 //!
 //! The admission detects flash that was erased, or restored from a copy of an earlier boot. A copy that was
 //! taken during the last boot is detected by the board's promised ballot, which never decreases. Each message
@@ -26,9 +26,10 @@ use quorate::space::Compact;
 use quorate::{DurableMachine, Input, Instant, Machine as _, NodeId, Unrestored};
 
 const MAX_NODES: usize = 7;
-/// The longest record has a value, a ballot for each board and two more, and three short numbers.
+/// The length of the longest record, which has a value, a ballot for each board, two further ballots, and
+/// three short numbers.
 const RECORD_BYTES: usize = MAX_COMMAND_BYTES + (MAX_NODES + 2) * u64::POSTCARD_MAX_SIZE + 3;
-/// See [`Flash::read_log`].
+/// A buffer size that always suffices for [`Flash::read_log`].
 const BUFFER_BYTES: usize = 2 * RECORD_BYTES + 72;
 
 type Machine<C, const NODES: usize> = Registers<
@@ -75,14 +76,16 @@ impl<C: Change<Value: MaxSize>, const NODES: usize> RegisterMemory<C, NODES> {
         let mut link = config.link(0, phy);
         // The jitter separates boards that were switched on together.
         let claim_interval_micros = 2 * config.timing(&mut link, NODES).heartbeat + config.seed % 4_096;
+        // The claim interval above assumes short replies. All other times allow for replies that carry the
+        // value.
         link.reply_bytes = Self::ANSWER_BYTES;
         let timing = config.timing(&mut link, NODES);
 
         let mut nodes = node_ids::<NODES>(boards);
         // Rule radio.register.first: A board asks itself first, so its requests carry the promise that it has
         // made.
-        if let Some(own) = nodes.iter().position(|&id| id == config.id) {
-            nodes.swap(0, own);
+        if let Some(own_position) = nodes.iter().position(|&id| id == config.id) {
+            nodes.swap(0, own_position);
         }
         let settings = register::Config {
             id: config.id,
@@ -232,24 +235,28 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
         self.malformed
     }
 
+    /// Handles a frame from another board of the register. A claim goes to the admission, and a Paxos message
+    /// to the machine. Tracks the highest promise that each board has reported.
     fn on_frame(&mut self, now: Instant, header: &FrameHeader, payload: &[u8]) -> Result<(), Refusal> {
-        let at = self.stored.machine.config().nodes.iter().position(|&id| id == header.from);
+        let board_index = self.stored.machine.config().nodes.iter().position(|&id| id == header.from);
         // Requests and replies of clients bypass the admission, so they could be replays.
         // Rule radio.register.guest: A frame of a client is never handled as a message of a board.
         let is_for_register = matches!(header.kind, MessageKind::Peer | MessageKind::Claim);
-        let at = if is_for_register { at } else { None };
-        let highest_promise = at.and_then(|at| self.promises.get_mut(at)).ok_or(DropReason::NotAdmitted)?;
+        let board_index = if is_for_register { board_index } else { None };
+        let highest_promise = board_index
+            .and_then(|board_index| self.promises.get_mut(board_index))
+            .ok_or(DropReason::NotAdmitted)?;
         let sender = self.admission.on_frame(header)?;
         let Some(mut message) = self.link.deliver(now, header, payload, sender) else { return Ok(()) };
 
         if header.kind == MessageKind::Claim {
-            let (greeting, restored): (Greeting, Ballot) = codec::decode_exact(message)?;
+            let (greeting, restored_promise): (Greeting, Ballot) = codec::decode_exact(message)?;
             let finding = self.admission.on_greeting(header, &greeting)?;
             let has_booted = finding == Finding::Recorded;
-            // Such a board runs on an old copy of its flash, and could accept a ballot that it has promised
-            // to refuse.
+            // A board whose restored promise is lower than a promise that it has reported runs on an old copy
+            // of its flash. It could accept a ballot that it has promised to refuse.
             // Rule radio.register.copy: A board that boots with a lower promise than it has made is rejected.
-            if has_booted && restored < *highest_promise {
+            if has_booted && restored_promise < *highest_promise {
                 self.admission.reject(header.from);
             }
         } else {
@@ -262,7 +269,7 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
     }
 
     /// Schedules a claim for the next board that has not admitted this one. Claims are sent one at a time,
-    /// and are not queued along with a request, because a board that has more frames to send misses answers.
+    /// and not together with a request. A board that is still sending further frames would miss the answers.
     fn repeat_claim(&mut self, now: Instant) {
         self.claims_at = None;
         for _ in 1..NODES {

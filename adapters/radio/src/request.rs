@@ -18,7 +18,8 @@ pub enum Request<C> {
     /// Asks whether the sender's ID is greater than that of any member so far. Only a
     /// [`Member`](crate::Member) sends it.
     IsNew,
-    /// Makes the sender a member. Only a [`Member`](crate::Member) sends it, and only a refusal answers it.
+    /// Makes the sender a member. Only a [`Member`](crate::Member) sends this request. The leader answers
+    /// only if it refuses.
     Join {
         /// The voter that the sender replaces; `None` for a learner.
         replaces: Option<NodeId>,
@@ -62,7 +63,7 @@ pub enum JoinRefusal {
 #[cfg_attr(feature = "defmt", derive(defmt::Format))]
 pub enum CommandError {
     /// No majority has answered in time. The command may still take effect, once, and only before the next
-    /// one.
+    /// command of this board.
     TimedOut,
     /// The command has had no effect: a member cannot decode or store it.
     Invalid,
@@ -110,7 +111,7 @@ pub(crate) type Packet = heapless::Vec<u8, { 48 + MAX_COMMAND_BYTES }>;
 #[inline(never)]
 pub(crate) fn put_call(call: &Call, packet: &mut Packet) {
     for number in &[call.client, call.number, call.since.get()] {
-        // Three numbers always fit.
+        // Encoding cannot fail, because a packet always has space for three numbers.
         let _ = codec::encode(number, packet);
     }
 }

@@ -32,7 +32,8 @@ pub enum MachineOutput<'o, M: DurableMachine + 'o> {
 /// log, and [`two_phase::TwoPhase`](quorate::two_phase::TwoPhase) has two. Only the first log can have
 /// snapshots.
 pub struct StoredMachine<'n, M, F, const LOGS: usize = 1> {
-    /// Pass requests and messages to it, but take its outputs only through [`poll`](Self::poll).
+    /// The machine. Pass requests and messages to it directly, but take its outputs only through
+    /// [`poll`](Self::poll).
     pub machine: &'n mut M,
     pub(crate) stores: [Flash<F>; LOGS],
     pub(crate) buffer: &'n mut [u8],
@@ -54,12 +55,13 @@ impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> StoredMachine<'n, M,
 
         let mut logs = [const { None }; LOGS];
         let part_bytes = buffer.len() / LOGS;
-        let mut rest = &mut *buffer;
+        let mut unused_buffer = &mut *buffer;
         for (log, store) in logs.iter_mut().zip(&mut stores) {
-            let part = rest.split_off_mut(..part_bytes).ok_or(BufferFull)?;
+            let part = unused_buffer.split_off_mut(..part_bytes).ok_or(BufferFull)?;
             *log = Some(store.read_log(part)?);
         }
 
+        // Chain the records of all logs, one log after the other.
         let records = core::iter::from_fn(move || logs.iter_mut().find_map(|log| log.as_mut()?.next()));
         let snapshots = &stores.first().map(Flash::snapshots).unwrap_or_default();
         let machine = memory.restore(seed, StoredState { records, snapshots })?;
@@ -85,7 +87,8 @@ impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> StoredMachine<'n, M,
             self.machine.handle(now, Input::Wake);
         }
 
-        // The output borrows the machine, so these two inputs have to wait until after the match.
+        // The output borrows the machine. So the receipt of a write and the result of a snapshot request are
+        // passed to the machine only after the match.
         let mut receipt = None;
         let mut result = None;
         match self.machine.poll() {

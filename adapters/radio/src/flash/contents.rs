@@ -11,7 +11,8 @@ pub(super) const NAME_BYTES: u32 = 32;
 pub(super) type Name = [u8; NAME_BYTES as usize];
 
 /// One of three slots for snapshots. One slot holds the snapshot that the log starts from. The next slot, in
-/// cyclic order, takes a snapshot that is being received, and the last takes a snapshot of this node.
+/// cyclic order, is for a snapshot that is being received. The remaining slot is for a snapshot that this
+/// node takes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Slot(u8);
 
@@ -84,22 +85,23 @@ pub(super) struct Contents {
 }
 
 impl Contents {
-    /// Forgets all entries. The next one is at `log_start`.
+    /// Empties the index. The next entry will be written at the position `log_start`.
     pub(super) fn clear(&mut self, log_start: u32) {
         *self = Self { log_start, ..Self::default() };
     }
 
-    /// Updates the index for the entry of `len` bytes at `at`. `body` is read only for a name.
-    pub(super) fn track<F: NorFlash>(&mut self, kind: Kind, at: u32, len: u32, body: &[u8]) {
+    /// Adds an entry to the index. The entry starts at the position `position`, and its body has `len` bytes.
+    /// `body` is needed only for an entry of the kind `Name`.
+    pub(super) fn track<F: NorFlash>(&mut self, kind: Kind, position: u32, len: u32, body: &[u8]) {
         let bytes = Ring::<F>::entry_bytes(len);
         match kind {
             Kind::Record => self.log_bytes += bytes,
-            Kind::Checkpoint(keep) => {
-                self.log_start = at;
+            Kind::Checkpoint(kept_slot) => {
+                self.log_start = position;
                 self.log_bytes = bytes;
-                self.kept = keep.unwrap_or_default();
+                self.kept = kept_slot.unwrap_or_default();
                 for (slot, stored) in (0..).zip(&mut self.slots) {
-                    if Some(Slot(slot)) != keep {
+                    if Some(Slot(slot)) != kept_slot {
                         *stored = None;
                     }
                 }
@@ -108,7 +110,8 @@ impl Contents {
                 if let Some(stored) = self.slots.get_mut(usize::from(slot.0))
                     && let Some(&name) = body.first_chunk()
                 {
-                    *stored = Some(StoredSnapshot { name, start: at, stored_bytes: 0, flash_bytes: bytes });
+                    *stored =
+                        Some(StoredSnapshot { name, start: position, stored_bytes: 0, flash_bytes: bytes });
                 }
             }
             Kind::Chunk(slot) => {
@@ -117,16 +120,18 @@ impl Contents {
                     stored.flash_bytes += bytes;
                 }
             }
-            Kind::Note => self.note = Some(at),
+            Kind::Note => self.note = Some(position),
         }
     }
 
-    /// Returns true unless a later entry has replaced the one at `at`.
-    pub(super) fn needs(&self, kind: Kind, at: u32) -> bool {
+    /// Returns true if the entry at `position` is still live, that is, no later entry has replaced it.
+    pub(super) fn needs(&self, kind: Kind, position: u32) -> bool {
         match kind {
-            Kind::Record | Kind::Checkpoint(_) => at >= self.log_start,
-            Kind::Name(slot) | Kind::Chunk(slot) => self.slot(slot).is_some_and(|stored| at >= stored.start),
-            Kind::Note => self.note == Some(at),
+            Kind::Record | Kind::Checkpoint(_) => position >= self.log_start,
+            Kind::Name(slot) | Kind::Chunk(slot) => {
+                self.slot(slot).is_some_and(|stored| position >= stored.start)
+            }
+            Kind::Note => self.note == Some(position),
         }
     }
 
@@ -142,12 +147,14 @@ impl Contents {
         self.slots.get(usize::from(slot.0))?.as_ref()
     }
 
-    /// The slot and the position of a snapshot of which at least `bytes` are stored.
-    pub(super) fn find(&self, id: &SnapshotId, bytes: u64) -> Option<(Slot, u32)> {
+    /// Finds the snapshot `id`, if at least `min_bytes` of it are stored. Returns its slot, and the position
+    /// of its first entry.
+    pub(super) fn find(&self, id: &SnapshotId, min_bytes: u64) -> Option<(Slot, u32)> {
         let name = encode_name(id);
         (0..3).map(Slot).find_map(|slot| {
             let stored = self.slot(slot)?;
-            (stored.name == name && u64::from(stored.stored_bytes) >= bytes).then_some((slot, stored.start))
+            (stored.name == name && u64::from(stored.stored_bytes) >= min_bytes)
+                .then_some((slot, stored.start))
         })
     }
 
@@ -156,11 +163,12 @@ impl Contents {
         self.find(id, id.size_bytes).map(|(slot, _)| slot)
     }
 
+    /// The snapshots in the segment, each with the number of its bytes that are stored.
     pub(super) fn snapshots(&self) -> heapless::Vec<(SnapshotId, u64), 3> {
         let mut snapshots = heapless::Vec::new();
         for stored in self.slots.iter().flatten() {
             let id = decode_name(&stored.name);
-            // A power cut can leave a name without any chunk.
+            // A power cut can leave the name of a snapshot without any chunk. Such a snapshot is not listed.
             if stored.stored_bytes > 0 || id.size_bytes == 0 {
                 let _ = snapshots.push((id, stored.stored_bytes.into()));
             }
@@ -169,6 +177,7 @@ impl Contents {
     }
 }
 
+/// Encodes the ID of a snapshot as four little-endian numbers: term, index, size and digest.
 pub(super) fn encode_name(id: &SnapshotId) -> Name {
     let numbers = [id.last_included.term.get(), id.last_included.index.get(), id.size_bytes, id.digest];
     let mut name = [0; NAME_BYTES as usize];
@@ -178,6 +187,7 @@ pub(super) fn encode_name(id: &SnapshotId) -> Name {
     name
 }
 
+/// Decodes the ID of a snapshot from four little-endian numbers: term, index, size and digest.
 fn decode_name(name: &Name) -> SnapshotId {
     let number = |at: usize| name.as_chunks().0.get(at).map_or(0, |bytes| u64::from_le_bytes(*bytes));
     let last_included = Position { term: Term::new(number(0)), index: Index::new(number(1)) };

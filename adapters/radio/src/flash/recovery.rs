@@ -10,15 +10,16 @@ use super::ring::{Piece, Result, Ring};
 use super::segment::Segment;
 use embedded_storage::nor_flash::NorFlash;
 
-/// The priority of a segment in recovery: its serial number, plus [`CONFIRMED`] if that applies. The highest
-/// rank is tried first.
+/// The priority of a segment in recovery: its serial number, plus [`CONFIRMED`] if its header has a mark. The
+/// highest rank is tried first.
 type Rank = u64;
-/// The header of the segment has its mark. A header without a mark may be torn, so it is tried last.
+/// Added to the rank of a segment whose header has its confirmation mark. A header without the mark may be
+/// torn, so its segment is tried last.
 const CONFIRMED: Rank = 1 << u32::BITS;
 
 impl<F: NorFlash> Ring<F> {
-    /// Loads the segment that holds all acknowledged entries. Its serial number is raised to the highest one
-    /// in the region, so that the next segment outranks all others. Blank flash is formatted.
+    /// Loads the segment that holds all acknowledged entries. The loaded segment's serial number is raised to
+    /// the highest one in the region, so that the next segment outranks all others. Blank flash is formatted.
     #[inline(never)]
     pub(super) fn recover(&mut self, segment: &mut Segment) -> Result<(), F> {
         let mut tried_rank = Rank::MAX;
@@ -55,7 +56,7 @@ impl<F: NorFlash> Ring<F> {
             tried_rank = best_rank;
             match self.scan(segment, start) {
                 // A sealed segment had a successor, which may have acknowledged further entries.
-                // Rule flash.sealed: A segment does not replace its lost successor.
+                // Rule flash.sealed: Recovery fails rather than fall back to a sealed segment.
                 Ok(()) if self.is_marked(start + Self::SEAL) => {
                     return Err(first_error.unwrap_or(FlashError::Corrupt { page: self.page_of(start) }));
                 }
@@ -72,7 +73,8 @@ impl<F: NorFlash> Ring<F> {
         Err(first_error.unwrap_or(FlashError::Corrupt { page: 0 }))
     }
 
-    /// Reads a segment up to its first entry without a mark.
+    /// Loads the segment at `start`, and indexes its entries up to the first entry without a mark. The mark
+    /// is written last, so an entry without one was never acknowledged. Fails if the segment is damaged.
     fn scan(&mut self, segment: &mut Segment, start: u32) -> Result<(), F> {
         let has_header = segment.read(self, start)?;
         while has_header && segment.end < start + self.bytes() {
@@ -95,6 +97,7 @@ impl<F: NorFlash> Ring<F> {
                 Err(_) => segment.end,
             };
 
+            // The segment's pages end with the page that holds the words after its last entry.
             segment.erased = ((used_until + Self::LOOKAHEAD) / Self::PAGE + 1) * Self::PAGE;
             return Ok(());
         }
@@ -105,17 +108,19 @@ impl<F: NorFlash> Ring<F> {
     /// The first page with data, apart from a header that an interrupted [`format`](Self::format) has left.
     fn first_used_page(&mut self) -> Option<u32> {
         let mut piece = Piece::BLANK;
-        let mut at = Self::SEAL;
-        while at < self.bytes() {
-            let bytes = piece.first(self.piece_len(at, Self::PAGE - at % Self::PAGE));
-            let is_blank = match self.read(at, bytes) {
+        let mut position = Self::SEAL;
+        while position < self.bytes() {
+            let bytes = piece.first(self.piece_len(position, Self::PAGE - position % Self::PAGE));
+            let is_blank = match self.read(position, bytes) {
                 Ok(()) => bytes.iter().all(|byte| *byte == 0xFF),
-                Err(_) => at < Self::PAGE,
+                // An unreadable word in the first page may be a torn write of `format`, so it counts as
+                // blank.
+                Err(_) => position < Self::PAGE,
             };
             if !is_blank {
-                return Some(self.page_of(at));
+                return Some(self.page_of(position));
             }
-            at += bytes.len() as u32;
+            position += bytes.len() as u32;
         }
         None
     }

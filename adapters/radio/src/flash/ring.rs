@@ -26,18 +26,18 @@ pub(super) struct Piece(pub(super) [u8; PIECE_BYTES]);
 impl Piece {
     pub(super) const BLANK: Self = Self([0xFF; PIECE_BYTES]);
 
-    /// The number in the four bytes from `4 * at` on.
-    pub(super) fn word(&self, at: usize) -> u32 {
-        self.0.as_chunks().0.get(at).map_or(u32::MAX, |word| u32::from_le_bytes(*word))
+    /// The little-endian `u32` at this index, counted in units of four bytes.
+    pub(super) fn word(&self, index: usize) -> u32 {
+        self.0.as_chunks().0.get(index).map_or(u32::MAX, |word| u32::from_le_bytes(*word))
     }
 
-    pub(super) fn set_word(&mut self, at: usize, word: u32) {
-        if let Some(to) = self.0.as_chunks_mut().0.get_mut(at) {
-            *to = word.to_le_bytes();
+    pub(super) fn set_word(&mut self, index: usize, word: u32) {
+        if let Some(bytes) = self.0.as_chunks_mut().0.get_mut(index) {
+            *bytes = word.to_le_bytes();
         }
     }
 
-    /// The first `len` bytes, or all.
+    /// The first `len` bytes, or the whole buffer if it is shorter.
     pub(super) fn first(&mut self, len: u32) -> &mut [u8] {
         self.0.split_at_mut((len as usize).min(PIECE_BYTES)).0
     }
@@ -154,56 +154,67 @@ impl<F: NorFlash> Ring<F> {
     /// Returns true if the write of a mark has begun. Everything before the mark is then complete.
     pub(super) fn is_marked(&mut self, at: u32) -> bool {
         let mut word = Piece::BLANK;
-        // With error correction, a torn word cannot be read.
+        // On flash with error correction, reading a torn word fails. A read error therefore means that the
+        // write of the mark has begun.
         let is_torn = self.read(at, word.first(Self::WORD)).is_err();
-        // A single bit can flip by itself.
+        // A single bit of a blank word can flip by itself, so a mark needs at least two zero bits.
         is_torn || word.0.iter().map(|byte| byte.count_zeros()).sum::<u32>() > 1
     }
 
-    /// Reads and checks the entry at `at`, with or without a mark. Copies the body from byte `skip` on to
-    /// `into`, as far as it fits.
-    pub(super) fn read_entry(&mut self, at: u32, skip: u32, into: &mut [u8]) -> Result<Entry, F> {
+    /// Reads and checks the entry at `position`, with or without a mark. Copies the body from byte
+    /// `bytes_to_skip` on to `into`, as far as it fits.
+    pub(super) fn read_entry(
+        &mut self,
+        position: u32,
+        bytes_to_skip: u32,
+        into: &mut [u8],
+    ) -> Result<Entry, F> {
         // Find the length field. A blank word may lie between it and the mark.
         let mut piece = Piece::BLANK;
-        let mut content = at;
+        let mut content = position;
         let mut head = u32::MAX;
-        while head == u32::MAX && content < at + Self::LOOKAHEAD {
+        while head == u32::MAX && content < position + Self::LOOKAHEAD {
             content += Self::WORD;
             self.read(content, piece.first(Self::WORD))?;
             head = piece.word(0);
         }
 
+        // The lower three bytes of the head are the length of the body, and the top byte is the kind.
         let len = head & 0xFF_FFFF;
-        let page = self.page_of(at);
+        let page = self.page_of(position);
         let kind = match Kind::decode((head >> 24) as u8) {
             Some(kind) if len < self.bytes() => kind,
             Some(_) | None => return Err(FlashError::Corrupt { page }),
         };
 
-        let total = Self::content_bytes(len);
-        let mut done = 0;
-        let mut sum = CRC.digest();
-        let mut stored_sum = 0_u32;
-        while done < total {
-            let bytes = piece.first(self.piece_len(content + done, total - done));
-            self.read(content + done, bytes)?;
+        let content_bytes = Self::content_bytes(len);
+        let mut bytes_read = 0;
+        let mut checksum = CRC.digest();
+        let mut stored_checksum = 0_u32;
+        while bytes_read < content_bytes {
+            let bytes = piece.first(self.piece_len(content + bytes_read, content_bytes - bytes_read));
+            self.read(content + bytes_read, bytes)?;
             for &byte in &*bytes {
-                if done < 4 + len {
-                    sum.update(&[byte]);
-                    if let Some(to) = done.checked_sub(4 + skip).and_then(|to| into.get_mut(to as usize)) {
+                // The checksum covers the four bytes of length and kind, and the body.
+                if bytes_read < 4 + len {
+                    checksum.update(&[byte]);
+                    if let Some(to) = bytes_read
+                        .checked_sub(4 + bytes_to_skip)
+                        .and_then(|index| into.get_mut(index as usize))
+                    {
                         *to = byte;
                     }
                 }
                 // Every byte is shifted in, so the last four remain: the checksum.
-                stored_sum = stored_sum >> 8 | u32::from(byte) << 24;
-                done += 1;
+                stored_checksum = stored_checksum >> 8 | u32::from(byte) << 24;
+                bytes_read += 1;
             }
         }
 
         // Rule flash.checksum: An entry with a wrong checksum is not used.
-        if sum.finalize() != stored_sum {
+        if checksum.finalize() != stored_checksum {
             return Err(FlashError::Corrupt { page });
         }
-        Ok(Entry { kind, len, content, next: content + total })
+        Ok(Entry { kind, len, content, next: content + content_bytes })
     }
 }

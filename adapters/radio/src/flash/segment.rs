@@ -45,7 +45,8 @@ impl Segment {
         self.contents.clear(self.end);
     }
 
-    /// Moves on to the next segment, which is empty and may use all pages that this one does not.
+    /// Turns this value into the next segment, which is empty. The new segment starts after the old one, and
+    /// may use all pages that the old one does not occupy.
     pub(super) fn advance<F: NorFlash>(&mut self, ring: &Ring<F>) {
         let free = ring.bytes().saturating_sub(self.erased - self.start);
         self.clear::<F>(ring.wrap(self.erased));
@@ -70,48 +71,49 @@ impl Segment {
             return Err(FlashError::Full);
         }
 
-        let total = Ring::<F>::content_bytes(len);
+        let content_bytes = Ring::<F>::content_bytes(len);
         let mut content = self.end + Ring::<F>::WORD;
         // If an entry ended at a page boundary, the loss of the next page would look like the end of the log.
         // Rule flash.page.end: No entry ends at a page boundary.
-        if (content + total).is_multiple_of(Ring::<F>::PAGE) {
+        if (content + content_bytes).is_multiple_of(Ring::<F>::PAGE) {
             content += Ring::<F>::WORD;
         }
         // A boot reads beyond the last entry to detect a lost mark. Old data there could look like an entry.
         // Rule flash.lookahead: The words that a boot reads after the last entry are erased.
-        self.erase_through(ring, content + total + Ring::<F>::LOOKAHEAD)?;
+        self.erase_through(ring, content + content_bytes + Ring::<F>::LOOKAHEAD)?;
 
-        // A copied entry brings its own head and checksum, so these two are used only for a new one.
+        // The head and the checksum below are used only for a new entry. A copied entry is read from flash
+        // with both.
         let (Body::New(bytes) | Body::Stored { name: bytes, .. }) = body;
         let head = (u32::from(kind.encode()) << 24 | len).to_le_bytes();
-        let mut sum = CRC.digest();
-        sum.update(&head);
-        sum.update(bytes);
-        let sum = sum.finalize().to_le_bytes();
+        let mut checksum = CRC.digest();
+        checksum.update(&head);
+        checksum.update(bytes);
+        let checksum = checksum.finalize().to_le_bytes();
 
         let mut piece = Piece::BLANK;
-        let mut done = 0;
-        while done < total {
-            let mut count = ring.piece_len(content + done, total - done);
+        let mut bytes_written = 0;
+        while bytes_written < content_bytes {
+            let mut piece_bytes = ring.piece_len(content + bytes_written, content_bytes - bytes_written);
             if let Body::Stored { at, .. } = body {
-                count = ring.piece_len(at + done, count);
-                ring.read(at + done, piece.first(count))?;
+                piece_bytes = ring.piece_len(at + bytes_written, piece_bytes);
+                ring.read(at + bytes_written, piece.first(piece_bytes))?;
             } else {
                 // The content is the head, the body, ones as padding, and the checksum.
-                for (at, to) in (done as usize..).zip(piece.first(count)) {
-                    let sum_byte = || sum.get(at.checked_sub(total as usize - 4)?);
-                    let byte = head.get(at).or_else(|| bytes.get(at - 4)).or_else(sum_byte);
+                for (offset, to) in (bytes_written as usize..).zip(piece.first(piece_bytes)) {
+                    let checksum_byte = || checksum.get(offset.checked_sub(content_bytes as usize - 4)?);
+                    let byte = head.get(offset).or_else(|| bytes.get(offset - 4)).or_else(checksum_byte);
                     *to = *byte.unwrap_or(&0xFF);
                 }
             }
-            ring.write(content + done, piece.first(count))?;
-            done += count;
+            ring.write(content + bytes_written, piece.first(piece_bytes))?;
+            bytes_written += piece_bytes;
         }
 
         // The mark comes last, so that a torn entry differs from a damaged one.
         ring.write_mark(self.end)?;
         self.contents.track::<F>(kind, self.end, len, bytes);
-        self.end = content + total;
+        self.end = content + content_bytes;
         Ok(())
     }
 
@@ -135,10 +137,12 @@ impl Segment {
         self.incarnation = header.word(8);
         self.serial = header.word(9);
 
-        // The first eight words depend only on the format, the options and the page.
-        let ours = self.header(ring);
+        // The first eight words depend only on the format, the options and the page, so they must match the
+        // header that this store would write. Word 1 is the version, words 2 to 5 are the cluster and the
+        // node, and words 6 and 7 describe the region.
+        let expected = self.header(ring);
         // Rule flash.owner: The flash of another node, cluster, format or region is refused.
-        match (0..8).find(|&at| header.word(at) != ours.word(at)) {
+        match (0..8).find(|&index| header.word(index) != expected.word(index)) {
             None => Ok(true),
             Some(1) => Err(FlashError::UnknownVersion(header.word(1))),
             Some(2..=5) => Err(FlashError::WrongNode),
@@ -146,6 +150,7 @@ impl Segment {
         }
     }
 
+    /// Encodes the header of this segment: ten words, and their checksum.
     fn header<F: NorFlash>(&self, ring: &Ring<F>) -> Piece {
         let FlashOptions { cluster, node, pages, .. } = ring.options;
         let halves = |number: u64| (number as u32, (number >> 32) as u32);
@@ -166,8 +171,8 @@ impl Segment {
         ];
 
         let mut header = Piece::BLANK;
-        for (at, &word) in words.iter().enumerate() {
-            header.set_word(at, word);
+        for (index, &word) in words.iter().enumerate() {
+            header.set_word(index, word);
         }
         header.set_word(10, checksum(&header));
         header

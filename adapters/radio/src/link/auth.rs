@@ -51,23 +51,24 @@ impl Key {
         Self(bytes)
     }
 
-    /// One byte that differs between keys with a probability of 255/256, so that a frame under another key is
-    /// not counted as forged.
+    /// One byte that identifies the key, and differs between two keys with a probability of 255/256. The
+    /// receiver uses it to tell a frame under another key from a forged frame.
     fn key_hint(&self) -> u8 {
-        // No cluster and no node has this ID.
+        // No cluster and no node has an ID of all ones, so this input never derives the key of a sender.
         self.derive([0xFF; 16]).first().copied().unwrap_or_default()
     }
 
-    fn derive(&self, from: [u8; 16]) -> chacha20poly1305::Key {
-        hchacha::<R20>(&self.0.into(), &from.into())
+    fn derive(&self, context: [u8; 16]) -> chacha20poly1305::Key {
+        hchacha::<R20>(&self.0.into(), &context.into())
     }
 
+    /// The cipher for the sender of a frame. Its key is derived from the IDs of the cluster and the sender.
     fn cipher(&self, header: &FrameHeader) -> ChaCha20Poly1305 {
-        let mut from = [0; 16];
+        let mut context = [0; 16];
         // Rule radio.auth.key: Each sender in each cluster has its own key.
         let numbers = [header.cluster.get().to_le_bytes(), header.from.get().to_le_bytes()];
-        from.copy_from_slice(numbers.as_flattened());
-        ChaCha20Poly1305::new(&self.derive(from))
+        context.copy_from_slice(numbers.as_flattened());
+        ChaCha20Poly1305::new(&self.derive(context))
     }
 
     /// Appends the key hint, the encrypted message and the tag to `frame`, which holds the header already.
@@ -81,8 +82,8 @@ impl Key {
         let start = frame.len();
         frame.put(message)?;
 
-        let (before, message) = frame.split_at_mut_checked(start).ok_or(BufferFull)?;
-        let tag = self.seal(header, before, message).ok_or(BufferFull)?;
+        let (associated_data, message) = frame.split_at_mut_checked(start).ok_or(BufferFull)?;
+        let tag = self.seal(header, associated_data, message).ok_or(BufferFull)?;
         frame.put(&tag)
     }
 
@@ -98,24 +99,39 @@ impl Key {
         }
 
         let start = start.saturating_add(KEY_HINT_BYTES);
-        let (before, rest) = frame.split_at_mut_checked(start).ok_or(DropReason::Damaged)?;
+        let (associated_data, rest) = frame.split_at_mut_checked(start).ok_or(DropReason::Damaged)?;
         let (message, tag) = rest.split_last_chunk_mut::<TAG_BYTES>().ok_or(DropReason::Damaged)?;
-        let is_authentic = self.open(header, before, message, *tag);
+        let is_authentic = self.open(header, associated_data, message, *tag);
         // Rule radio.auth.tag: A frame with a wrong authentication tag is dropped.
         if is_authentic { Ok(start..start.saturating_add(message.len())) } else { Err(DropReason::Forged) }
     }
 
-    /// Encrypts a message, and returns the tag over it and over the bytes `before` it.
-    fn seal(&self, header: &FrameHeader, before: &[u8], message: &mut [u8]) -> Option<[u8; TAG_BYTES]> {
+    /// Encrypts a message in place. Returns the tag, which authenticates the message and the
+    /// `associated_data`.
+    fn seal(
+        &self,
+        header: &FrameHeader,
+        associated_data: &[u8],
+        message: &mut [u8],
+    ) -> Option<[u8; TAG_BYTES]> {
         let cipher = self.cipher(header);
-        let tag = cipher.encrypt_inout_detached(&nonce(header), before, message.into()).ok()?;
+        let tag = cipher.encrypt_inout_detached(&nonce(header), associated_data, message.into()).ok()?;
         Some(tag.into())
     }
 
-    /// Decrypts a message if the tag matches it and the bytes `before` it.
-    fn open(&self, header: &FrameHeader, before: &[u8], message: &mut [u8], tag: [u8; TAG_BYTES]) -> bool {
+    /// Decrypts a message in place if the tag authenticates the message and the `associated_data`. Returns
+    /// false otherwise.
+    fn open(
+        &self,
+        header: &FrameHeader,
+        associated_data: &[u8],
+        message: &mut [u8],
+        tag: [u8; TAG_BYTES],
+    ) -> bool {
         let tag: Tag = tag.into();
-        self.cipher(header).decrypt_inout_detached(&nonce(header), before, message.into(), &tag).is_ok()
+        self.cipher(header)
+            .decrypt_inout_detached(&nonce(header), associated_data, message.into(), &tag)
+            .is_ok()
     }
 }
 

@@ -57,7 +57,8 @@ impl ChannelAccess {
         self.next_attempt
     }
 
-    /// A message was queued, and the queue was empty before.
+    /// Schedules the first message in an empty queue after a random backoff. If this node has a reply slot
+    /// that it can still use, the message is sent in that slot instead.
     pub fn on_queued(&mut self, now: u64) {
         if now < self.own_slot_until {
             return;
@@ -69,12 +70,14 @@ impl ChannelAccess {
         self.next_attempt = self.next_attempt.max(after_backoff);
     }
 
-    /// A heartbeat was queued. It has no random backoff, because sleeping followers wake up just in time.
+    /// Schedules a heartbeat without a random backoff, because sleeping followers listen only around the
+    /// expected time.
     pub fn on_heartbeat(&mut self, now: u64) {
         self.next_attempt = self.reserved_until.max(now);
     }
 
-    /// A message for several nodes was received. `rank` of those nodes reply before this one.
+    /// Schedules this node's reply slot after a message for several nodes. `rank` of those nodes reply before
+    /// this node.
     pub fn on_shared_message(&mut self, now: u64, rank: u32) {
         // Rule radio.channel.slots: Each receiver of a frame replies in a slot of its own. The first slot
         // stays empty, which gives the receivers time to write to flash.
@@ -82,7 +85,8 @@ impl ChannelAccess {
         self.own_slot_until = after(self.next_attempt, self.reply_micros / 4);
     }
 
-    /// A frame for other nodes has ended. `replies` of those nodes have a reply slot.
+    /// Defers sending until the replies to an overheard frame have ended. `replies` is the number of nodes
+    /// with a reply slot, and `has_queued` is true if this node has a frame waiting.
     pub fn on_overheard(&mut self, now: u64, replies: u32, has_queued: bool) {
         // Rule radio.channel.deferrals: Forged headers do not keep a client off the channel.
         if self.deferrals == MAX_DEFERRALS {
@@ -99,7 +103,7 @@ impl ChannelAccess {
         }
     }
 
-    /// Returns true if the duty cycle lets a first frame with this airtime through.
+    /// Returns true if the initial budget of the duty cycle is enough for a frame with this airtime.
     pub fn fits_budget(&self, airtime: u32) -> bool {
         self.budget.earliest_send(airtime) == 0
     }
@@ -115,7 +119,8 @@ impl ChannelAccess {
         earliest <= now
     }
 
-    /// A frame was sent, and ends at `end`. `replies` nodes have a reply slot after it.
+    /// Charges a sent frame to the duty cycle, and schedules the next frame. The sent frame ends at the time
+    /// `end`, and `replies` nodes have a reply slot after it.
     pub fn on_sent(&mut self, end: u64, airtime: u32, replies: u32) {
         self.budget.spend(end, airtime);
         self.exponent = self.min_exponent;
@@ -126,7 +131,7 @@ impl ChannelAccess {
         self.next_attempt = self.after_backoff(self.reserved_until);
     }
 
-    /// Another node is sending, or the radio failed.
+    /// Backs off exponentially, because another node is sending or the radio has failed.
     pub fn on_busy(&mut self, now: u64) {
         // Rule radio.channel.backoff: Waits grow while the channel is busy.
         self.exponent = self.exponent.saturating_add(1).min(self.max_exponent);
@@ -135,10 +140,12 @@ impl ChannelAccess {
 
     /// The time at which the replies to a frame have ended, and all radios listen again.
     fn end_of_replies(&self, end: u64, replies: u32) -> u64 {
+        // One empty slot comes before the first reply.
         let slots = if replies == 0 { 0 } else { replies + 1 };
         after(end, self.reply_micros.saturating_mul(slots).saturating_add(self.turnaround_micros))
     }
 
+    /// Adds a random backoff of less than 2^`exponent` slots to `time`.
     #[inline(never)]
     fn after_backoff(&mut self, time: u64) -> u64 {
         let bound = self.slot_micros.saturating_mul(1 << self.exponent.min(MAX_EXPONENT));
@@ -173,6 +180,7 @@ impl Budget {
         Self { refill_cost: refill_cost(duty), capacity_micros: capacity_micros(duty), full_at: 0 }
     }
 
+    /// The earliest time at which the token bucket holds enough for a frame with this airtime.
     fn earliest_send(&self, airtime: u32) -> u64 {
         self.refilled(self.full_at, airtime).saturating_sub(self.capacity_micros)
     }
@@ -188,6 +196,7 @@ impl Budget {
     }
 }
 
+/// The time to refill one microsecond of airtime, in 1/256 microseconds. Zero if the duty cycle has no limit.
 fn refill_cost(duty: DutyCycle) -> u32 {
     match duty.permille {
         // The constant is 256 x 1000 x 9/8. The factor 9/8 slows the refill to make up for a full bucket.
@@ -197,6 +206,7 @@ fn refill_cost(duty: DutyCycle) -> u32 {
     }
 }
 
+/// The time to refill an empty token bucket: an eighth of the period.
 fn capacity_micros(duty: DutyCycle) -> u64 {
     to_micros(duty.period) >> 3
 }

@@ -25,8 +25,8 @@ pub struct LinkConfig {
     /// This node's incarnation: a number in flash that grows with each boot. Peers drop frames of an earlier
     /// incarnation. A node that has lost its flash therefore needs a new ID.
     pub incarnation: u32,
-    /// The counter of the first frame. The default is 0. A random one keeps nonces apart if an incarnation is
-    /// repeated.
+    /// The counter of the first frame. The default is 0. A random value prevents the reuse of nonces if an
+    /// incarnation number is repeated.
     pub first_counter: u64,
     /// The timing of the radio.
     pub phy: Phy,
@@ -60,7 +60,8 @@ impl LinkConfig {
             incarnation,
             phy,
             duty_cycle: DutyCycle::UNLIMITED,
-            // Ten bytes are a preamble and an address, enough to detect a frame.
+            // A backoff slot lasts ten bytes. That covers a preamble and an address, which is enough to
+            // detect a frame.
             backoff: Backoff {
                 slot_micros: phy.byte_micros.saturating_mul(10),
                 min_exponent: 3,
@@ -136,7 +137,8 @@ impl LinkConfig {
             return Err(ConfigError("the exponents of the back-off are not in order, or above 16"));
         }
 
-        // The header after a year with a frame per second, to a receiver whose ID is as long as this node's.
+        // A frame must have space for a payload even when its header has grown. Assume a fragment after a
+        // year with one frame per second, to a receiver whose ID is as long as this node's.
         let fragment = Some(Fragment { frames_since_first: 200, index: 0, is_last: false });
         let header =
             FrameHeader { fragment, ..self.header(MessageKind::Peer, Receivers::One(self.id), 1 << 25) };

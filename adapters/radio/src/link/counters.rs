@@ -7,9 +7,9 @@
 pub struct Counters {
     /// Frames sent.
     pub frames_sent: u32,
-    /// Bytes in these frames.
+    /// Bytes in the sent frames.
     pub bytes_sent: u64,
-    /// Airtime of these frames in microseconds.
+    /// Airtime of the sent frames in microseconds.
     pub airtime_micros: u64,
     /// Complete messages sent.
     pub messages_sent: u32,

@@ -23,7 +23,8 @@ impl<const PEERS: usize> PeerTable<PEERS> {
         Self { peers: heapless::Vec::new(), timeout }
     }
 
-    /// Records a frame if it is new.
+    /// Records the counter of a frame. Fails if the frame is a duplicate, comes from a former incarnation of
+    /// its sender, or comes from a new sender while the table is full.
     pub fn accept(
         &mut self,
         now: u64,
@@ -91,14 +92,15 @@ impl ReplayWindow {
         }
     }
 
+    /// Marks a counter as received. A counter above the highest one slides the window forward.
     fn insert(&mut self, counter: u64) {
         if let Some(ahead) = counter.checked_sub(self.highest).filter(|&ahead| ahead > 0) {
             let ahead = u32::try_from(ahead).unwrap_or(u32::MAX);
             self.seen = self.seen.checked_shl(ahead).unwrap_or(0) | 1;
             self.highest = counter;
         } else {
-            let back = u32::try_from(self.highest.saturating_sub(counter)).unwrap_or(u32::MAX);
-            self.seen |= 1_u64.checked_shl(back).unwrap_or(0);
+            let age = u32::try_from(self.highest.saturating_sub(counter)).unwrap_or(u32::MAX);
+            self.seen |= 1_u64.checked_shl(age).unwrap_or(0);
         }
     }
 }

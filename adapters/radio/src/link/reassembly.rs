@@ -21,7 +21,7 @@ struct Reassembly {
     first_counter: u64,
     /// The index of the next fragment.
     next_index: u8,
-    /// In microseconds.
+    /// The time at which the incomplete message is discarded, in microseconds.
     expires_at: u64,
 }
 
@@ -110,7 +110,9 @@ impl<const MESSAGE: usize> Reassembler<MESSAGE> {
         Ok(Some(&slot.bytes))
     }
 
-    /// Returns the sender's own slot, or else a free slot, or else the slot of a guest.
+    /// Chooses the buffer for a fragment: the slot that its sender uses already, or else a free slot, or else
+    /// the slot of a sender that is not a known peer. Expired reassemblies are discarded on the way, and
+    /// counted in `incomplete`.
     fn slot(
         &mut self,
         now: u64,

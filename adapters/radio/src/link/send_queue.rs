@@ -31,11 +31,11 @@ impl Sink for MessageBuffer<'_> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct QueuedMessage {
-    /// The offset of its header in the queue.
+    /// The offset of the message's header in the queue.
     pub offset: usize,
     pub len: u16,
     pub kind: MessageKind,
-    /// True if a fragment of it was sent.
+    /// True if a fragment of the message was sent.
     pub is_started: bool,
     pub to: Receivers,
     /// The time at which the message expires, in microseconds.
@@ -95,21 +95,21 @@ impl<const BYTES: usize> SendQueue<BYTES> {
         put: impl Fn(&mut MessageBuffer<'_>) -> Result<(), BufferFull>,
     ) -> Result<QueuedMessage, EnqueueError> {
         let offset = self.used;
-        let rest = self.bytes.get_mut(offset..).unwrap_or_default();
-        let (head, free) = rest.split_first_chunk_mut::<HEADER_BYTES>().ok_or(EnqueueError::QueueFull)?;
-        let fits_longest = free.len() >= max_bytes;
+        let unused = self.bytes.get_mut(offset..).unwrap_or_default();
+        let (head, free) = unused.split_first_chunk_mut::<HEADER_BYTES>().ok_or(EnqueueError::QueueFull)?;
+        let has_space_for_longest = free.len() >= max_bytes;
         let capacity = free.len().min(max_bytes);
 
         let mut buffer = MessageBuffer::new(free.get_mut(..capacity).unwrap_or_default());
         if let Err(BufferFull) = put(&mut buffer) {
-            return Err(if fits_longest { EnqueueError::TooLong } else { EnqueueError::QueueFull });
+            return Err(if has_space_for_longest { EnqueueError::TooLong } else { EnqueueError::QueueFull });
         }
         let len = u16::try_from(buffer.used).map_err(|_| EnqueueError::TooLong)?;
 
-        let waiting = QueuedMessage { offset, len, kind, is_started: false, to, expires_at };
-        waiting.write(head);
-        self.used = waiting.end();
-        Ok(waiting)
+        let queued = QueuedMessage { offset, len, kind, is_started: false, to, expires_at };
+        queued.write(head);
+        self.used = queued.end();
+        Ok(queued)
     }
 
     /// The message at an offset. The oldest is at 0.
@@ -120,18 +120,18 @@ impl<const BYTES: usize> SendQueue<BYTES> {
 
     /// The messages, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = QueuedMessage> {
-        let mut at = 0;
+        let mut offset = 0;
         core::iter::from_fn(move || {
-            let waiting = self.get(at)?;
-            at = waiting.end();
-            Some(waiting)
+            let queued = self.get(offset)?;
+            offset = queued.end();
+            Some(queued)
         })
     }
 
     /// Bytes of requests and replies of clients.
     pub fn client_bytes(&self) -> usize {
-        let of_clients = self.iter().filter(|waiting| waiting.kind.is_of_client());
-        of_clients.map(|waiting| HEADER_BYTES + waiting.len()).sum()
+        let of_clients = self.iter().filter(|queued| queued.kind.is_of_client());
+        of_clients.map(|queued| HEADER_BYTES + queued.len()).sum()
     }
 
     /// The bytes of a message.
@@ -142,23 +142,23 @@ impl<const BYTES: usize> SendQueue<BYTES> {
     /// Merges `new` into an earlier message with the same bytes, if there is one. The earlier message gains
     /// the receiver of `new`, and `new` is removed.
     pub fn merge(&mut self, new: &QueuedMessage) {
-        // The offset of the message that carries both, and its receivers after the merge.
+        // The earlier message that will carry `new`: its offset, and its receivers after the merge.
         let mut carrier = None;
         for earlier in self.iter().take_while(|earlier| earlier.offset < new.offset) {
-            let is_same = earlier.kind == new.kind
+            let has_same_content = earlier.kind == new.kind
                 && !earlier.is_started
                 && self.message(&earlier) == self.message(new);
-            let is_receiver = match new.to {
+            let has_same_receiver = match new.to {
                 Receivers::One(node) => earlier.to.contains(node),
                 Receivers::Several(_) => earlier.to == new.to,
             };
-            if is_same && is_receiver {
+            if has_same_content && has_same_receiver {
                 carrier = Some((earlier.offset, earlier.to));
                 break;
-            } else if is_receiver {
+            } else if has_same_receiver {
                 // Rule radio.queue.order: A message does not overtake an earlier one for its receiver.
                 carrier = None;
-            } else if is_same {
+            } else if has_same_content {
                 carrier = earlier.to.union(new.to).map(|to| (earlier.offset, to));
             }
         }
@@ -181,14 +181,16 @@ impl<const BYTES: usize> SendQueue<BYTES> {
     /// Removes a message. The offsets of all later messages change.
     pub fn remove(&mut self, queued: &QueuedMessage) {
         let len = HEADER_BYTES + queued.len();
-        if let Some(rest) = self.bytes.get_mut(queued.offset..self.used).filter(|rest| rest.len() >= len) {
-            rest.copy_within(len.., 0);
+        if let Some(tail) = self.bytes.get_mut(queued.offset..self.used).filter(|tail| tail.len() >= len) {
+            tail.copy_within(len.., 0);
             self.used -= len;
         }
     }
 }
 
 impl QueuedMessage {
+    /// Encodes the header: two bytes of length, one of kind and flags, eight of receivers, and eight of
+    /// expiry.
     fn write(&self, head: &mut [u8; HEADER_BYTES]) {
         let started = if self.is_started { STARTED_FLAG } else { 0 };
         let [low, high] = self.len.to_le_bytes();

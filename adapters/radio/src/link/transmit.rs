@@ -61,12 +61,14 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         counters.airtime_micros += u64::from(airtime);
 
         *fragment_progress = self.progress;
+        // Count the replies that are sent ahead of the oldest message, which is at offset 0.
         if self.message.offset == 0 {
             *overtaking_replies = 0;
         } else if self.message.kind == MessageKind::Reply {
             *overtaking_replies = overtaking_replies.saturating_add(1);
         }
 
+        // A message stays queued while further fragments follow.
         if self.message.is_started {
             queue.update(&self.message);
         } else {
@@ -137,8 +139,9 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     }
 
     /// Chooses the message for the next frame: the oldest of those with the lowest rank. Messages that fit
-    /// into one frame have the ranks 2 to 5. Larger ones have 6 or 7, but 0 or 1 once they have been delayed
-    /// often enough.
+    /// into one frame have the ranks 2 to 5, by kind. A message that needs fragments normally comes last,
+    /// with rank 6 or 7. It comes first, with rank 0 or 1, once enough small messages were sent since the
+    /// last fragment.
     fn next_message(&self, mtu: usize) -> Option<QueuedMessage> {
         // Rule radio.fragment.delay: Small messages delay a large one only a few times.
         let may_delay_large = self.fragment_progress.messages_between < MAX_MESSAGES_BETWEEN_FRAGMENTS;
@@ -146,11 +149,11 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
 
         let mut best_offset = 0;
         let mut best_rank = u8::MAX;
-        for waiting in self.queue.iter() {
-            let rank = match waiting.kind {
+        for queued in self.queue.iter() {
+            let rank = match queued.kind {
                 // Rule radio.fragment.finish: A message that is partly sent is finished before another large
                 // one begins.
-                _ if !self.fits_one_frame(&waiting, mtu) => large_rank + u8::from(!waiting.is_started),
+                _ if !self.fits_one_frame(&queued, mtu) => large_rank + u8::from(!queued.is_started),
                 MessageKind::Beacon => 2,
                 MessageKind::Heartbeat => 3,
                 // Rule radio.queue.replies: Replies to replayed requests do not take all airtime.
@@ -158,7 +161,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
                 MessageKind::Peer | MessageKind::Claim | MessageKind::Request | MessageKind::Reply => 5,
             };
             if rank < best_rank {
-                best_offset = waiting.offset;
+                best_offset = queued.offset;
                 best_rank = rank;
             }
         }
@@ -196,6 +199,8 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
             let capacity = mtu.saturating_sub(self.config.overhead_bytes(&header));
             payload = payload.get(progress.bytes_sent..).unwrap_or_default();
             message.is_started = payload.len() > capacity;
+            // Fail if the frame has no space for a payload, or if the message needs more fragments than the
+            // index can count.
             if capacity == 0 || message.is_started && index == Fragment::MAX_INDEX {
                 return Err(BufferFull);
             }

@@ -47,6 +47,7 @@ impl JoinRefusal {
 impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_, A, F, NODES, CHANGES> {
     /// Retries the request of this board to join, until the applied membership includes the board.
     pub(super) fn poll_joining(&mut self, now: Instant) {
+        // A new leader cannot tell which of its entries have changed the members, so it assumes the last one.
         if !self.stored.machine.accepts_calls() {
             self.members_changed = self.stored.machine.last_entry().index;
         }
@@ -93,19 +94,19 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     }
 
     /// Handles a response. Returns whether it answers the request of this board to join.
-    pub(super) fn on_joining(&mut self, answered: &Call, rest: &[u8]) -> bool {
+    pub(super) fn on_joining(&mut self, answered_call: &Call, payload: &[u8]) -> bool {
         let Joining::Asking { call, next_at, .. } = &mut self.joining else { return false };
-        if answered.number != call.number {
+        if answered_call.number != call.number {
             return false;
         }
 
-        // Retry at once with the newer index.
-        if answered.since > call.since {
-            call.since = answered.since;
+        // The leader has sent a newer log index. Retry at once with that index.
+        if answered_call.since > call.since {
+            call.since = answered_call.since;
             *next_at = Instant::default();
         }
 
-        match codec::decode_exact::<Response<A::Reply>>(rest) {
+        match codec::decode_exact::<Response<A::Reply>>(payload) {
             Ok(Response::Joining(Ok(()))) => {
                 // Once this board has joined, a late copy of `IsNew` is answered with `IdUsed`. Another call
                 // number makes the board ignore that answer.
@@ -118,8 +119,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         true
     }
 
-    /// On a leader, starts to check the ID of a board. The check has no effect, so a stale call may safely
-    /// get a new index.
+    /// On a leader, handles a board's question whether its ID is unused. The leader appends an entry without
+    /// a command, and answers when that entry is applied. The question changes nothing, so a stale call may
+    /// safely get a new index.
     pub(super) fn on_is_new(&mut self, now: Instant, origin: &Origin) {
         match self.stored.machine.call_status(&origin.call) {
             CallStatus::Stale => self.respond(now, origin, None),
@@ -127,19 +129,21 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
     }
 
-    /// Checks the ID of a board that is to join.
+    /// Checks that the ID of a joining board is greater than the IDs of all present and former members.
     pub(super) fn check_id(&self, board: NodeId) -> Result<(), JoinRefusal> {
-        let known = self.stored.machine.members().iter().filter(|member| member.role != MemberRole::Stranger);
+        let members =
+            self.stored.machine.members().iter().filter(|member| member.role != MemberRole::Stranger);
         // An erased board has forgotten its votes and entries, so it must not return under its old ID.
         // Rule radio.join.new: A board with blank flash joins only under an ID that no member has had.
-        match known.map(|member| member.id).filter(|&id| id >= board).min() {
+        match members.map(|member| member.id).filter(|&id| id >= board).min() {
             Some(id) if id == board => Err(JoinRefusal::IdUsed),
             Some(_) => Err(JoinRefusal::IdTooSmall),
             None => Ok(()),
         }
     }
 
-    /// On a leader, takes the next step for a board that joins.
+    /// On a leader, handles a request to join: refuses the request, or proposes the next membership change
+    /// towards it. The board repeats its request until it has joined.
     pub(super) fn on_join(&mut self, now: Instant, origin: &Origin, replaces: Option<NodeId>, firmware: u8) {
         // Rule radio.join.recent: A request to join counts only if it was made after the last change of
         // members.
@@ -150,7 +154,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
 
         let board = NodeId::new(origin.call.client);
-        let last = self.stored.machine.last_entry();
+        let last_entry_before = self.stored.machine.last_entry();
         let members = self.stored.machine.members().iter().filter(|member| member.role.is_member());
         let is_member = members.clone().any(|member| member.id == board);
         let is_full = members.filter(|member| Some(member.id) != replaces).count() + 1 >= NODES;
@@ -178,12 +182,13 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                 .change_towards(now, &[wanted(board, WantedRole::Voter), wanted(old, WantedRole::Removed)]),
             None => machine.change_towards(now, &[wanted(board, WantedRole::Learner)]),
         };
-        if machine.last_entry() != last {
+        if machine.last_entry() != last_entry_before {
             self.members_changed = machine.last_entry().index;
         }
     }
 
-    /// Frees space in the admission for a board that is not known yet, by forgetting boards that have left.
+    /// Frees space in the peer table for an unknown `board`, by forgetting the boards that have left the
+    /// cluster.
     pub(super) fn make_space_for(&mut self, board: NodeId) {
         if self.admission.lineage.remembered(board).is_some() {
             return;

@@ -17,14 +17,15 @@ use quorate::codec::{self, Malformed, Sink};
 use quorate::replicated::{Call, CallStatus, Reason};
 use quorate::{Bounded, Instant, NodeId};
 
-/// Commands that a leader works on at a time.
+/// The most commands that a leader has appended and not yet applied.
 pub(super) const MAX_IN_PROGRESS: usize = 4;
-/// Commands of clients that a leader works on at a time.
+/// The most commands of clients that a leader has appended and not yet applied.
 const MAX_GUESTS: usize = 3;
 /// With this many commands of clients in progress, the leader invites no further client. The limit is below
 /// [`MAX_GUESTS`], because other clients may hold an invitation already.
 const INVITED_GUESTS: usize = 2;
-/// Bytes of queued responses at which a member ignores clients.
+/// A member ignores the requests of clients while this many bytes of requests and replies wait in its send
+/// queue.
 const MAX_BACKLOG_BYTES: usize = 48;
 
 /// The parts of a request that its response needs.
@@ -78,13 +79,14 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         sender: Sender,
         packet: &[u8],
     ) -> Result<(), Malformed> {
-        let mut rest = packet;
-        let call = take_call(&mut rest)?;
-        let version = rest.split_off_first().map_or(1, |version| *version);
+        let mut payload = packet;
+        let call = take_call(&mut payload)?;
+        let version = payload.split_off_first().map_or(1, |version| *version);
         let is_direct = call.client == via.get();
-        let request = codec::decode_exact(rest);
+        let request = codec::decode_exact(payload);
         let needs_later_version = version > self.stored.machine.version();
 
+        // Choose the error that the board gets if its call is logged without a command.
         let refusal = match request {
             Ok(Request::IsNew) => None,
             // An earlier copy of the request may have been refused before its version became active.
@@ -127,7 +129,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                 self.on_join(now, origin, replaces, firmware)
             }
             Ok(Request::IsNew | Request::Join { .. }) => {}
-            Err(_) if rest.is_empty() => self.on_hello(now, origin),
+            Err(_) if payload.is_empty() => self.on_hello(now, origin),
             // A later leader with other firmware might decode a copy of this call, and apply it. So the
             // refusal goes into the log.
             Err(_) => self.submit(now, origin, None),
@@ -135,9 +137,10 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         Ok(())
     }
 
-    /// Answers a hello with an invitation, if this leader could append the command now.
+    /// Answers a board that asks for a log index (a *hello*) with that index (an *invitation*), if this
+    /// leader could append the board's command now.
     fn on_hello(&mut self, now: Instant, origin: &Origin) {
-        // The index of a board that is invited too early would become stale.
+        // If the board were invited earlier, its index could become stale before the command is appended.
         if self.has_capacity(origin.sender, INVITED_GUESTS) && !self.stored.machine.delays_calls() {
             self.respond(now, origin, None);
         }
@@ -146,21 +149,21 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// Passes a response to the request of this board that awaits it, or relays the response to its client.
     #[inline(never)]
     fn on_response(&mut self, now: Instant, sender: Sender, packet: &[u8]) -> Result<(), Malformed> {
-        let mut rest = packet;
-        let call = take_call(&mut rest)?;
+        let mut payload = packet;
+        let call = take_call(&mut payload)?;
 
-        let is_own = call.client == self.id.get();
-        if !is_own && sender == Sender::Peer {
+        let is_for_this_board = call.client == self.id.get();
+        if !is_for_this_board && sender == Sender::Peer {
             self.send(now, NodeId::new(call.client), MessageKind::Reply, packet);
             return Ok(());
         }
 
         let mut was_awaited = false;
-        if is_own && CHANGES {
-            was_awaited = self.on_joining(&call, rest);
+        if is_for_this_board && CHANGES {
+            was_awaited = self.on_joining(&call, payload);
         }
-        if is_own && !was_awaited {
-            was_awaited = self.caller.on_response(now, &call, rest)?;
+        if is_for_this_board && !was_awaited {
+            was_awaited = self.caller.on_response(now, &call, payload)?;
         }
         if !was_awaited {
             self.link.count_drop(DropReason::Replayed);
@@ -201,8 +204,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             }
         }
 
-        // Without an error, the response is an invitation. The call has had no effect so far, and the
-        // invitation renews its index, so that the call does not become stale while it waits.
+        // Without an error, the response invites the board to send the call again. The call has had no effect
+        // so far, so the invitation can safely give it a newer index. The call then does not become stale
+        // while it waits.
         self.respond(now, origin, error.map(Response::Failed));
     }
 
@@ -239,13 +243,16 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         true
     }
 
+    /// Returns true if this leader can accept another call from `sender`. At most `max_guests` calls of
+    /// clients may be in progress.
     fn has_capacity(&self, sender: Sender, max_guests: usize) -> bool {
         let guests = self.in_progress.iter().filter(|origin| origin.sender == Sender::Guest).count();
         // The limit on clients reserves capacity for the commands of members.
         !self.in_progress.is_full() && (sender == Sender::Peer || guests < max_guests)
     }
 
-    /// Sends a response, or an invitation for `None`.
+    /// Sends a response to the board that has made a call, together with the applied index. If `response` is
+    /// `None`, the packet is an invitation to send the request with that index.
     #[inline(never)]
     pub(super) fn respond(&mut self, now: Instant, origin: &Origin, response: Option<Response<A::Reply>>) {
         let mut packet = Packet::new();

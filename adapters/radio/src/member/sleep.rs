@@ -2,7 +2,8 @@
 //!
 //! A *beacon* is a heartbeat after which the leader has nothing to send. The follower then listens only
 //! around the times of the next heartbeats. Any other message keeps the follower awake until the next beacon.
-//! Several missed heartbeats do the same, so that all voters listen before the first one starts an election.
+//! A follower also stays awake after several missed heartbeats, so that all voters listen before the first
+//! one starts an election.
 //!
 //! Sleeping can only lose frames, so safety does not depend on this module.
 
@@ -17,7 +18,7 @@ const DRIFT_DIVISOR: u64 = 2_048;
 /// What to do with the receiver until the next call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Receiver {
-    /// False if it may be switched off.
+    /// False if the receiver may be switched off.
     pub is_on: bool,
     /// The time of the next call, unless a frame or a request comes before. `None` if nothing is due.
     pub until: Option<Instant>,
@@ -56,6 +57,8 @@ impl Sleep {
         self.listens_until = now.as_micros() + micros;
     }
 
+    /// Decides whether the receiver has to be on now, and until when. After a beacon, the follower listens
+    /// only in a window around each expected heartbeat.
     pub(super) fn receiver(&self, now: Instant, timing: &Timing) -> Receiver {
         let until = |is_on, micros| Receiver { is_on, until: Some(Instant::from_micros(micros)) };
         let now = now.as_micros();
@@ -72,13 +75,18 @@ impl Sleep {
                 margin += timing.heartbeat / DRIFT_DIVISOR;
 
                 // The arrival time of a frame is its end, and a heartbeat is about as long as a slot.
-                let from = expected - margin - timing.slot;
-                let mut to = expected + margin;
-                if (from..to).contains(&self.overheard_at) {
-                    to += timing.round_trip;
+                let window_start = expected - margin - timing.slot;
+                let mut window_end = expected + margin;
+                // Another frame in the window may have delayed the heartbeat, so listen longer.
+                if (window_start..window_end).contains(&self.overheard_at) {
+                    window_end += timing.round_trip;
                 }
-                if now < to {
-                    return if now < from { until(false, from) } else { until(true, to) };
+                if now < window_end {
+                    return if now < window_start {
+                        until(false, window_start)
+                    } else {
+                        until(true, window_end)
+                    };
                 }
             }
         }

@@ -17,7 +17,8 @@ use quorate::{Bounded, Index, Instant, NodeId, Unrestored, raft};
 /// How a board becomes a member. Pass the same value at every boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Membership<'m> {
-    /// The board is one of these first voters. The cluster bootstraps once they have all met.
+    /// The board is one of these first voters. The cluster bootstraps once each founder has heard from all
+    /// others.
     Founder(&'m [u64]),
     /// The board joins a running cluster, and replaces this voter. The board's own ID is greater than that of
     /// any earlier member.
@@ -27,8 +28,8 @@ pub enum Membership<'m> {
     Learner,
 }
 
-/// The large parts of a [`Member`], with a buffer of `BUFFER` bytes. Keep it in a variable that is never
-/// moved, since a chip has no stack for a copy.
+/// The large parts of a [`Member`], with a buffer of `BUFFER` bytes. Keep the value in a variable that is
+/// never moved, because the stack of a small chip has no space for a copy.
 pub struct Memory<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize> {
     timing: Timing,
     admission: Admission<NODES>,
@@ -65,14 +66,15 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         raft.heartbeat_interval = micros(timing.heartbeat);
         raft.election_timeout = micros(timing.election_timeout);
 
-        let bytes = Sizes::append_bytes(A::COMMAND_BYTES);
-        raft.append_bytes = bytes;
-        raft.record_bytes = bytes;
-        raft.inflight_bytes = 2 * bytes as u64;
-        // Keep the entries before a snapshot. Otherwise a follower that has missed one needs the whole state.
+        let append_bytes = Sizes::append_bytes(A::COMMAND_BYTES);
+        raft.append_bytes = append_bytes;
+        raft.record_bytes = append_bytes;
+        raft.inflight_bytes = 2 * append_bytes as u64;
+        // Retain the entries that a snapshot covers. Otherwise a follower that has missed a single entry
+        // would need the whole snapshot.
         raft.trailing_entries = WINDOW as u32;
         // This limit is generous, so that only the number of entries limits the log.
-        raft.window_bytes = (4 * WINDOW * bytes) as u64;
+        raft.window_bytes = (4 * WINDOW * append_bytes) as u64;
 
         let settings = Settings {
             request_timeout: micros(timing.request_timeout),
@@ -129,7 +131,9 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             self.admission.meet_founders(config.id, founders);
         }
 
-        // All members may have a request at once, and their retries must leave airtime to the leader.
+        // This board retries its requests more slowly in a larger cluster: one round trip for every four
+        // members. All members may have a request at once, and faster retries would leave no airtime for the
+        // leader.
         let timing = Timing { round_trip: self.timing.round_trip * NODES.div_ceil(4) as u64, ..self.timing };
         let caller = Caller::new(config.id, incarnation, &timing, rng.next());
         let joining = if CHANGES { membership.joining(caller.spare_call()) } else { Joining::Done };

@@ -20,7 +20,8 @@ use quorate::replicated::{CallStatus, Message};
 use quorate::space::Compact;
 use quorate::{Application, Bounded, DurableMachine, Input, Instant, Machine as _, NodeId, raft};
 
-/// Marks the version before a message as that of the sender's firmware.
+/// Set in the version byte before a message if the byte is the version of the sender's firmware, and not the
+/// active version.
 pub(super) const FIRMWARE_FLAG: u8 = 0x80;
 
 /// The firmware of a follower, according to its last reply to a heartbeat.
@@ -31,12 +32,13 @@ struct Firmware {
     heard_at: u32,
 }
 
-/// A time in steps of 65 ms, which wraps after nine years.
+/// Converts microseconds to steps of about 65 ms. The result wraps after nine years.
 const fn ticks(micros: u64) -> u32 {
     (micros >> 16) as u32
 }
 
-/// The version byte before a message.
+/// The version byte before a message. A heartbeat reply reports the version of this firmware, and any other
+/// message the `active` version.
 pub(super) const fn prefix<A: Application>(message: &Message<'_, A::Command, Compact>, active: u8) -> u8 {
     if let Message::Raft(raft::Message::HeartbeatReply { .. }) = message {
         FIRMWARE_FLAG | A::VERSION
@@ -47,7 +49,7 @@ pub(super) const fn prefix<A: Application>(message: &Message<'_, A::Command, Com
 
 /// The firmware of the followers that were heard recently.
 pub(super) struct Roster<const NODES: usize> {
-    /// How long a reply of a follower counts, in [`ticks`].
+    /// The age at which a follower's report of its firmware expires, in [`ticks`].
     max_age: u32,
     /// The last time at which this board did not lead, in [`ticks`].
     followed_at: u32,
@@ -56,7 +58,8 @@ pub(super) struct Roster<const NODES: usize> {
 
 impl<const NODES: usize> Roster<NODES> {
     pub(super) const fn new(timing: &Timing) -> Self {
-        // A caller waits twice as long before it asks to finish an upgrade, so older replies have expired.
+        // A caller waits for twice `max_age` before it asks to finish an upgrade. All reports from before the
+        // call have expired by then.
         Self { max_age: ticks(timing.request_timeout / 4), followed_at: 0, followers: Vec::new() }
     }
 
@@ -79,19 +82,20 @@ impl<const NODES: usize> Roster<NODES> {
 
         let terms = |machine: &Machine<A, NODES, CHANGES>| (machine.status().term, machine.last_entry().term);
         let can_roll_back = A::VERSION > 1 && admission.version < A::VERSION;
-        let before = if can_roll_back { Some(terms(machine)) } else { None };
+        let terms_before = if can_roll_back { Some(terms(machine)) } else { None };
         let message = Machine::<A, NODES, CHANGES>::decode_message(bytes)?;
         machine.handle(now, Input::Message { from, message });
 
-        // The older firmware has to read this log after a rollback, perhaps into a smaller buffer. Only a new
-        // term leaves obsolete records in the log, so a checkpoint at each new term keeps the log short
-        // enough.
-        if can_roll_back && Some(terms(machine)) != before {
+        // Until the upgrade is finished, the board may be rolled back to older firmware, which may have a
+        // smaller buffer for the stored log. Only a new term leaves obsolete records in the log, so a
+        // checkpoint at each new term keeps the log short enough.
+        if can_roll_back && Some(terms(machine)) != terms_before {
             machine.checkpoint(now);
         }
         Ok(())
     }
 
+    /// Records the firmware version that a follower has just reported, in place of its earlier report.
     fn on_firmware(&mut self, now: Instant, from: NodeId, version: u8) {
         let Ok(id) = u32::try_from(from.get()) else { return };
         self.forget_silent(now);
@@ -125,7 +129,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             return;
         }
 
-        // A new leader may not have heard each member yet, so it does not refuse the upgrade.
+        // A new leader may not have heard from each member yet. It ignores the request instead of refusing
+        // it, and the board retries.
         let leading_ticks = ticks(now.as_micros()).wrapping_sub(self.roster.followed_at);
         if A::VERSION > 1 && asks_to_finish && leading_ticks <= self.roster.max_age {
             return;
@@ -152,7 +157,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             && self.in_progress.iter().all(|other| other.call.client != origin.call.client)
     }
 
-    /// Raises the stored version and the version of the log to the higher of the two.
+    /// Fails if the active version is later than this firmware. Otherwise raises the version in flash and the
+    /// version of the log to the higher of the two.
     pub(super) fn poll_version(&mut self, now: Instant) -> Result<(), Error<F::Error>> {
         // Rule radio.upgrade.stop: Firmware stops when it learns that a later version is active.
         if self.admission.version > A::VERSION || self.stored.machine.is_outdated() {
