@@ -1,13 +1,14 @@
 //! Decides which members a node talks to, and what the node does if a peer claims that its data are outdated.
 //!
-//! Suppose that node 3 remembers an incarnation of node 1 which the directory of node 1 does not list. If
-//! that incarnation ran at an address where this directory never was, node 3 has met a copy of node 1. Node 3
-//! is then *forked*, and node 1 refuses it. Otherwise node 1 probably runs on an old copy of its directory.
-//! Node 3 is then its *accuser*, and node 1 suspends itself. The running peers that find no fault with node 1
-//! are its *supporters*.
+//! An *incarnation* is one run of a node. Suppose that node 3 has recorded an incarnation of node 1 which the
+//! data directory of node 1 does not list. If that incarnation ran at an address where the directory has
+//! never run, node 3 has talked to a copy of node 1. Node 1 then classifies node 3 as *forked*, and ignores
+//! its messages. If the directory has run at that address, node 1 probably runs on an old copy of its
+//! directory. Node 3 is then an *accuser* of node 1, and node 1 suspends itself. The running peers that do
+//! not accuse node 1 are its *supporters*.
 //!
-//! A peer may be wrong, so neither effect is final. A node gives up its data only for a new ID that a
-//! majority has committed.
+//! The peer's own data may be the wrong ones, so both a refusal and a suspension can be reversed. A node
+//! discards its data only for a new ID that a majority has committed.
 
 use super::lineage::{Claim, Finding};
 use super::member::LocalNode;
@@ -22,24 +23,26 @@ use alloc::vec::Vec;
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
-/// The number of its own addresses that a directory lists.
+/// The maximum number of former and current addresses of this node that its data directory records.
 const MAX_OWN_ADDRESSES: usize = 32;
-/// An accuser that has gone silent may have later data, so the suspended node waits for its return. After
-/// this long, the node continues if it has a supporter.
+/// How long a node stays suspended after the peer that accused it of having outdated data has gone silent.
+/// The accuser may have newer data, so the node waits for it to return. After this time, the node resumes if
+/// at least one running peer agrees with it.
 const MAX_SUSPENSION: Duration = Duration::from_secs(30);
 
-/// How a member treats the process at an address. The first variant that applies counts.
+/// How a member treats the process at an address. If several variants apply, the first one is chosen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Relation {
     /// The peer has not greeted, has no ID, or belongs to another cluster.
     #[default]
     Outsider,
-    /// The peer has met a copy of this node or of an accepted peer, or it is such a copy.
+    /// The peer belongs to another history: it has talked to a copy of this node or of an accepted peer, or
+    /// it runs on a copy of a data directory itself.
     Forked,
     /// The peer's ID runs at another address too.
     Duplicate,
-    /// The peer's ID last ran at another address. This node has just started, and still listens for the
-    /// original.
+    /// The peer's ID last ran at another address. This node has just started, so it cannot tell yet whether
+    /// the peer has moved or is a copy of a node that still runs.
     Moved,
     /// The peer was removed, and has left all groups.
     Departed,
@@ -49,9 +52,9 @@ pub(super) enum Relation {
     TooNew,
     /// The peer remembers an incarnation of this node that this directory lacks.
     Accuser,
-    /// The peer does not participate, because it has an accuser.
+    /// The peer does not participate, because some node accuses the peer of having outdated data.
     Suspended,
-    /// The peer gets a session once both have recorded each other's incarnation.
+    /// This node opens a session with the peer once the two nodes have recorded each other's incarnation.
     Accepted,
 }
 
@@ -60,9 +63,11 @@ pub(super) enum Relation {
 pub(super) enum Standing {
     #[default]
     Undisputed,
-    /// The member has an accuser, but continues with a majority that agrees with it.
+    /// A peer accuses the member of having outdated data, but the member keeps participating.
+    /// `update_standing` lists the cases in which it may.
     Disputed,
-    /// The member has an accuser. It closes its sessions and refuses requests.
+    /// A peer accuses the member of having outdated data. The member closes its sessions and refuses
+    /// requests.
     Suspended,
 }
 
@@ -79,6 +84,7 @@ pub(super) struct AddressHistory {
 }
 
 impl AddressHistory {
+    /// Records an address at which this node runs, unless the address is already listed or the list is full.
     pub(super) fn add_own(&mut self, address: &str) {
         let hash = address_hash(address);
         if !self.own.contains(&hash) && self.own.len() < MAX_OWN_ADDRESSES {
@@ -86,12 +92,13 @@ impl AddressHistory {
         }
     }
 
-    /// Returns true if this directory has met a copy of the node `id`, whose own history is `other`. A copy
-    /// shows as an address at which that node never ran.
-    fn has_met_copy(&self, id: NodeId, other: &Self) -> bool {
-        // A full list may lack an address, so it proves nothing.
-        let is_complete = other.own.len() < MAX_OWN_ADDRESSES;
-        is_complete && self.peers.get(&id).is_some_and(|hash| !other.own.contains(hash))
+    /// Returns true if this history has recorded the node `id` at an address where that node, according to
+    /// its `node_history`, has never run. The process at that address must have been a copy of the node.
+    fn has_met_copy(&self, id: NodeId, node_history: &Self) -> bool {
+        // A full list records no further addresses, so an address that is missing from it does not prove a
+        // copy.
+        let is_complete = node_history.own.len() < MAX_OWN_ADDRESSES;
+        is_complete && self.peers.get(&id).is_some_and(|hash| !node_history.own.contains(hash))
     }
 }
 
@@ -113,21 +120,23 @@ pub(super) struct PeerSession {
 impl LocalNode {
     /// Derives the relation to each peer from the latest greetings.
     ///
-    /// Two peers may descend from different copies of the directories. Accepting both would mix their
-    /// histories, so this node has to choose. If it has a leader, it keeps the peers with which it has
-    /// sessions. Otherwise it prefers the peer that has run at fewer addresses, since a copy adds an address.
+    /// Two peers may descend from different copies of the cluster's data directories. Accepting both peers
+    /// would mix their histories, so this node has to choose. A node with a leader prefers the peers with
+    /// which it already has sessions. A node without a leader prefers the peer that has run at fewer
+    /// addresses, because starting a copy elsewhere adds an address.
     pub(super) fn classify(&mut self, departed: &[NodeId], has_leader: bool) {
         // Rule cluster.greeting.cluster: The members of other clusters are ignored.
-        let members = self.peers.members().filter(|(_, theirs)| theirs.cluster == self.identity().cluster);
+        let members =
+            self.peers.members().filter(|(_, greeting)| greeting.cluster == self.identity().cluster);
         let mut members: Vec<_> = members.collect();
-        members.sort_by_key(|(_, theirs)| theirs.addresses.own.len());
+        members.sort_by_key(|(_, greeting)| greeting.addresses.own.len());
 
         let mut accepted: Vec<_> = if has_leader { self.live_members().collect() } else { Vec::new() };
         let mut relations = BTreeMap::new();
-        for (peer, theirs) in members {
-            let relation = self.relation_to(peer, theirs, &accepted, departed);
+        for (peer, greeting) in members {
+            let relation = self.relation_to(peer, greeting, &accepted, departed);
             if relation == Relation::Accepted && peer.is_live(self.now) && self.agrees_with(peer) {
-                accepted.push((peer, theirs));
+                accepted.push((peer, greeting));
             }
             relations.insert(peer.address_id, relation);
         }
@@ -135,33 +144,34 @@ impl LocalNode {
         self.peers.set_relations(relations);
     }
 
-    /// The relation to one peer, given the peers that are `accepted` so far.
+    /// Classifies one peer by its latest `greeting`. `accepted` holds the peers that this node has accepted
+    /// so far, and `departed` the removed nodes that have left all groups.
     fn relation_to(
         &self,
         peer: &Peer,
-        theirs: &MemberGreeting,
+        greeting: &MemberGreeting,
         accepted: &[(&Peer, &MemberGreeting)],
         departed: &[NodeId],
     ) -> Relation {
-        let has_moved = self.is_at_recorded_address(theirs.id, peer) == Some(false);
+        let has_moved = self.is_at_recorded_address(greeting.id, peer) == Some(false);
         // Rule cluster.duplicate.start: A process listens for the original before it accepts another address.
-        let is_early = self.now < self.started_at.after(LIVE_TIME);
+        let has_just_started = self.now < self.started_at.after(LIVE_TIME);
 
-        if self.is_forked(peer, theirs, accepted) {
+        if self.is_forked(peer, greeting, accepted) {
             Relation::Forked
-        } else if self.is_duplicate(peer, theirs, accepted, has_moved) {
+        } else if self.is_duplicate(peer, greeting, accepted, has_moved) {
             Relation::Duplicate
-        } else if has_moved && is_early {
+        } else if has_moved && has_just_started {
             Relation::Moved
-        } else if departed.contains(&theirs.id) {
+        } else if departed.contains(&greeting.id) {
             Relation::Departed
         } else if peer.info().version < self.identity().version {
             Relation::TooOld
-        } else if theirs.version > self.peers.own.version {
+        } else if greeting.version > self.peers.own.version {
             Relation::TooNew
         } else if self.claim_of(peer).is_some_and(|claim| self.record.lineage.is_disputed_by(&claim)) {
             Relation::Accuser
-        } else if theirs.condition.standing == Standing::Suspended {
+        } else if greeting.condition.standing == Standing::Suspended {
             Relation::Suspended
         } else {
             Relation::Accepted
@@ -169,45 +179,52 @@ impl LocalNode {
     }
 
     /// Returns true if a peer belongs to another history than this node or an accepted peer.
-    fn is_forked(&self, peer: &Peer, theirs: &MemberGreeting, accepted: &[(&Peer, &MemberGreeting)]) -> bool {
-        let own = &self.record.addresses;
-        let is_new = accepted.iter().all(|(other, _)| other.address_id != peer.address_id);
-        let mut others = accepted.iter().filter(|(other, _)| other.address_id != peer.address_id);
+    fn is_forked(
+        &self,
+        peer: &Peer,
+        greeting: &MemberGreeting,
+        accepted: &[(&Peer, &MemberGreeting)],
+    ) -> bool {
+        let own_history = &self.record.addresses;
+        let is_not_accepted_yet = accepted.iter().all(|(other, _)| other.address_id != peer.address_id);
+        let mut other_accepted = accepted.iter().filter(|(other, _)| other.address_id != peer.address_id);
         let conflicts_with = |other: &MemberGreeting| {
-            theirs.addresses.has_met_copy(other.id, &other.addresses)
-                || (is_new && other.addresses.has_met_copy(theirs.id, &theirs.addresses))
+            greeting.addresses.has_met_copy(other.id, &other.addresses)
+                || (is_not_accepted_yet && other.addresses.has_met_copy(greeting.id, &greeting.addresses))
         };
 
-        // Rule cluster.fork.own: A peer that has met a copy of this node, or is a copy of a peer, is ignored.
-        // Such a peer looks like an accuser, so copies that were started for a test could otherwise suspend a
-        // healthy node.
-        let conflicts_with_this_node =
-            theirs.addresses.has_met_copy(self.id(), own) || own.has_met_copy(theirs.id, &theirs.addresses);
+        // Rule cluster.fork.own: A peer that has talked to a copy of this node, or is a copy of a peer, is
+        // ignored. Without this check, the peer would be classified as an accuser, and copies that were
+        // started for a test could suspend a healthy node.
+        let conflicts_with_this_node = greeting.addresses.has_met_copy(self.id(), own_history)
+            || own_history.has_met_copy(greeting.id, &greeting.addresses);
 
         conflicts_with_this_node
-            // Rule cluster.fork.peers: A peer that conflicts in this way with an accepted peer is ignored
-            // too.
-            || others.any(|(_, other)| conflicts_with(other))
+            // Rule cluster.fork.peers: A peer whose address history conflicts with that of an accepted peer
+            // is ignored.
+            || other_accepted.any(|(_, other)| conflicts_with(other))
     }
 
     /// Returns true if the ID of a peer also runs at another address.
     fn is_duplicate(
         &self,
         peer: &Peer,
-        theirs: &MemberGreeting,
+        greeting: &MemberGreeting,
         accepted: &[(&Peer, &MemberGreeting)],
         has_moved: bool,
     ) -> bool {
-        let id = theirs.id;
-        let others = accepted.iter().copied().filter(|(other, _)| other.address_id != peer.address_id);
-        let is_heard_elsewhere = self.addresses_of(id, others).any(|address| address != peer.info().address);
+        let id = greeting.id;
+        let other_accepted =
+            accepted.iter().copied().filter(|(other, _)| other.address_id != peer.address_id);
+        let is_heard_elsewhere =
+            self.addresses_of(id, other_accepted).any(|address| address != peer.info().address);
 
         // If the ID has appeared at a new address, either the node has moved, or this peer is a copy and the
-        // original still runs. Both may have stopped since, so the test uses the time of the peer's last
-        // greeting instead of the current time.
-        let is_original = |(other, greeting): (&Peer, &MemberGreeting)| {
-            greeting.cluster == theirs.cluster
-                && greeting.id == id
+        // original still runs. Both processes may have stopped since, so `is_original` checks liveness near
+        // the time of the peer's last greeting instead of the current time.
+        let is_original = |(other, other_greeting): (&Peer, &MemberGreeting)| {
+            other_greeting.cluster == greeting.cluster
+                && other_greeting.id == id
                 && self.is_at_recorded_address(id, other) == Some(true)
                 && other.is_live(peer.heard_at.after(LIVE_TIME / 4))
         };
@@ -224,16 +241,17 @@ impl LocalNode {
         Some(*recorded == address_hash(&peer.info().address))
     }
 
-    /// The addresses at which an ID runs, as far as this node and these peers hear it.
+    /// The addresses at which the node `id` runs, according to this node's own address and the greetings of
+    /// `peers`. A greeting reports the address of its sender, and those of the sender's contacts.
     pub(super) fn addresses_of<'p>(
         &'p self,
         id: NodeId,
         peers: impl Iterator<Item = (&'p Peer, &'p MemberGreeting)>,
     ) -> impl Iterator<Item = &'p str> {
-        let heard =
-            peers.flat_map(|(peer, theirs)| theirs.contacts().chain([(theirs.id, &*peer.info().address)]));
-        let all = heard.chain([(self.id(), &*self.peers.own.address)]);
-        all.filter(move |(other, _)| *other == id).map(|(_, address)| address)
+        let reported = peers
+            .flat_map(|(peer, greeting)| greeting.contacts().chain([(greeting.id, &*peer.info().address)]));
+        let nodes = reported.chain([(self.id(), &*self.peers.own.address)]);
+        nodes.filter(move |(node, _)| *node == id).map(|(_, address)| address)
     }
 
     /// Records the new incarnations of the accepted peers, and opens or closes their sessions.
@@ -257,12 +275,14 @@ impl LocalNode {
             .collect();
     }
 
-    /// Passes the latest claims to the lineage, and saves the lineage if it changes.
+    /// Records the incarnation that each accepted peer claims in its latest greeting, with the peer's
+    /// address. Also confirms this node's new storage once all peers have answered. Saves the node's record
+    /// after each change.
     fn record_incarnations(&mut self) {
         let accepted: Vec<_> = self
             .related(Relation::Accepted)
-            .filter_map(|(peer, theirs)| {
-                Some((theirs.id, self.claim_of(peer)?, address_hash(&peer.info().address)))
+            .filter_map(|(peer, greeting)| {
+                Some((greeting.id, self.claim_of(peer)?, address_hash(&peer.info().address)))
             })
             .collect();
         for (id, claim, address) in accepted {
@@ -280,7 +300,8 @@ impl LocalNode {
         }
     }
 
-    /// Records an accuser of this node, and decides whether the node suspends itself.
+    /// Decides whether this node suspends itself because of an *accuser*: a peer that has recorded an
+    /// incarnation of this node which this node's data directory does not list. The accuser's ID is stored.
     ///
     /// An accuser may be wrong, and must not be able to stop a healthy cluster. So the node continues in
     /// three cases:
@@ -294,16 +315,18 @@ impl LocalNode {
         let live_accusers: BTreeSet<_> = self
             .related(Relation::Accuser)
             .filter(|(peer, _)| peer.is_live(self.now))
-            .map(|(_, theirs)| theirs.id)
+            .map(|(_, greeting)| greeting.id)
             .collect();
         // Rule cluster.disputed.leader: A leader that accuses this node is no reason to continue.
         let has_leader = leader.is_some_and(|leader| !live_accusers.contains(&leader));
 
-        // A recorded accusation lapses if the node serves under a leader, or if the accuser now supports it.
+        // A stored accusation is dropped if this node serves under a leader, or if the accuser now agrees
+        // with this node.
         let is_serving = has_leader && self.condition.standing != Standing::Suspended;
-        let has_lapsed = |id| is_serving || self.supporters().any(|(_, theirs)| theirs.id == id);
+        let has_lapsed = |id| is_serving || self.supporters().any(|(_, greeting)| greeting.id == id);
         // Rule cluster.suspended.durable: An accusation outlasts its accuser's process, and a restart.
-        // An old copy could otherwise vote again as soon as its accuser goes down.
+        // If the accusation were forgotten, a node with outdated data could vote again as soon as its accuser
+        // goes down.
         let recorded_accuser = self.record.accuser.filter(|id| !has_lapsed(*id));
         let accusers: BTreeSet<_> = live_accusers.iter().copied().chain(recorded_accuser).collect();
 
@@ -318,54 +341,63 @@ impl LocalNode {
             return;
         };
 
-        // Returns true if `first` and the supporters that `counts` selects are a majority.
-        let has_quorum = |first: NodeId, counts: &dyn Fn(&MemberGreeting) -> bool| {
-            let is_counted = |id| self.supporters().any(|(_, theirs)| theirs.id == id && counts(theirs));
-            is_quorum(members, &accusers, |id| id == first || is_counted(id))
+        // Returns true if `included_node` and the supporters that `is_eligible` selects are a majority.
+        let has_quorum = |included_node: NodeId, is_eligible: &dyn Fn(&MemberGreeting) -> bool| {
+            let is_counted =
+                |id| self.supporters().any(|(_, greeting)| greeting.id == id && is_eligible(greeting));
+            is_quorum(members, &accusers, |id| id == included_node || is_counted(id))
         };
         // Rule cluster.disputed.majority: A majority that agrees with itself outvotes its accusers.
-        let outvotes = has_quorum(self.id(), &|theirs| theirs.condition.standing != Standing::Undisputed);
+        let outvotes_accusers =
+            has_quorum(self.id(), &|greeting| greeting.condition.standing != Standing::Undisputed);
         // The accuser and the supporters that hear it can serve without this node.
-        let is_dispensable = has_quorum(accuser, &|theirs| theirs.contacts().any(|(id, _)| id == accuser));
+        let is_dispensable =
+            has_quorum(accuser, &|greeting| greeting.contacts().any(|(id, _)| id == accuser));
         // Rule cluster.disputed.needed: A node continues while its majority serves, and there is no majority
         // without the node.
         let is_needed = !is_dispensable && has_leader && has_quorum(self.id(), &|_| true);
 
-        // An old copy may not know the latest voters, so this node cannot tell whether its supporters are a
-        // majority. If the accuser is silent, the node can only wait.
+        // While all accusers are silent, this node waits for `MAX_SUSPENSION`. Counting its supporters is not
+        // enough to resume, because outdated data may lack the latest voters.
         let awaits_silent_accuser =
             live_accusers.is_empty() && !is_dispensable && self.supporters().next().is_some();
         self.accused_for =
             if awaits_silent_accuser { self.accused_for + self.elapsed } else { Duration::ZERO };
         // Rule cluster.disputed.waited: A node does not wait forever for an accuser that is gone.
-        let has_waited = self.accused_for >= MAX_SUSPENSION;
+        let has_suspension_expired = self.accused_for >= MAX_SUSPENSION;
 
-        self.condition.standing =
-            if outvotes || is_needed || has_waited { Standing::Disputed } else { Standing::Suspended };
+        self.condition.standing = if outvotes_accusers || is_needed || has_suspension_expired {
+            Standing::Disputed
+        } else {
+            Standing::Suspended
+        };
 
-        // Fixed members get no new ID, so such a node stops once no majority can agree with it.
+        // In a cluster with fixed members, an accused node cannot rejoin under a new ID. So the node stops
+        // permanently if its storage is new, or if the nodes that do not accuse it are not a majority.
         let is_outvoted = !is_quorum(members, &accusers, |id| !accusers.contains(&id));
         if self.peers.is_fixed && (is_outvoted || self.record.lineage.is_new()) {
             self.lose(Loss::Outdated { known_to: accuser });
         }
     }
 
-    /// Returns true if this node and its peers hear a majority of the voters of each group, not counting
-    /// `absent`.
-    pub(super) fn hears_quorums_without(&self, absent: NodeId) -> bool {
-        let is_heard = |id| id != absent && self.heard_addresses(id).next().is_some();
+    /// Returns true if, in each group, a majority of the voters is running even without `excluded`. A voter
+    /// counts as running if this node or one of its peers receives the voter's greetings.
+    pub(super) fn hears_quorums_without(&self, excluded: NodeId) -> bool {
+        let is_heard = |id| id != excluded && self.heard_addresses(id).next().is_some();
         self.groups.iter().all(|group| is_quorum(&group.members, &BTreeSet::new(), is_heard))
     }
 
-    /// The running peers that agree with this node. Fixed members stop greeting while all is well, so they
-    /// count without a recent greeting.
+    /// The running peers that have confirmed this node's claim, and do not accuse it of having lost data.
+    /// Fixed members stop sending greetings while there is no problem, so they are included without a recent
+    /// greeting.
     fn supporters(&self) -> impl Iterator<Item = (&Peer, &MemberGreeting)> {
         let peers = self.related(Relation::Accepted).chain(self.related(Relation::Suspended));
         peers.filter(|(peer, _)| self.agrees_with(peer) && (peer.is_live(self.now) || self.peers.is_fixed))
     }
 
-    /// The claim to send to a member of this cluster. It confirms the peer's own claim only if that peer may
-    /// get a session.
+    /// The ID of a peer, and the incarnations that this node reports to it. `None` if the peer is not a
+    /// member of this cluster. The claim confirms the peer's own claim only if the peer is accepted or
+    /// suspended.
     pub(super) fn claim_for(&self, peer: &Peer) -> Option<(NodeId, Claim)> {
         let id = peer.as_member()?.id;
         if peer.relation == Relation::Outsider {
@@ -373,15 +405,15 @@ impl LocalNode {
         }
 
         let is_vouched_for = matches!(peer.relation, Relation::Accepted | Relation::Suspended);
-        let theirs = if is_vouched_for { self.claim_of(peer) } else { None };
-        Some((id, self.record.lineage.claim(id, theirs.as_ref())))
+        let peer_claim = if is_vouched_for { self.claim_of(peer) } else { None };
+        Some((id, self.record.lineage.claim(id, peer_claim.as_ref())))
     }
 
     /// The claim that a member of this cluster has sent to this node.
     pub(super) fn claim_of(&self, peer: &Peer) -> Option<Claim> {
-        let theirs = peer.as_member().filter(|theirs| theirs.cluster == self.identity().cluster)?;
+        let greeting = peer.as_member().filter(|greeting| greeting.cluster == self.identity().cluster)?;
         // Rule cluster.greeting.addressee: A claim for an earlier node at this address is ignored.
-        theirs.claim.filter(|(to, _)| *to == self.id()).map(|(_, claim)| claim)
+        greeting.claim.filter(|(to, _)| *to == self.id()).map(|(_, claim)| claim)
     }
 
     /// Returns true if a peer has confirmed this node's claim, and each node descends from the incarnation
@@ -390,19 +422,22 @@ impl LocalNode {
         self.claim_of(peer).is_some_and(|claim| self.record.lineage.is_answer(&claim))
     }
 
-    /// The session with a peer whose incarnation is recorded.
+    /// Derives the session with a peer from the incarnations of both nodes. `None` until the lineage admits
+    /// the peer's incarnation.
     fn session_with(&self, peer: &Peer) -> Option<PeerSession> {
         let lineage = &self.record.lineage;
         let id = peer.as_member()?.id;
         let claim = self.claim_of(peer).filter(|claim| lineage.admits(id, claim))?;
 
-        let theirs = claim.incarnation().get();
-        let own = lineage.incarnation().get();
+        let peer_incarnation = claim.incarnation().get();
+        let own_incarnation = lineage.incarnation().get();
+        // Both nodes compute the same two numbers: the hash of the sender's incarnation, XOR the receiver's
+        // incarnation. A restart of either node changes both numbers.
         Some(PeerSession {
             id,
             address_id: peer.address_id,
-            incoming: mix(theirs) ^ own,
-            outgoing: mix(own) ^ theirs,
+            incoming: mix(peer_incarnation) ^ own_incarnation,
+            outgoing: mix(own_incarnation) ^ peer_incarnation,
         })
     }
 
@@ -423,7 +458,8 @@ impl LocalNode {
         self.peers.members().filter(|(peer, _)| peer.is_live(self.now) && self.has_session(peer))
     }
 
-    /// The peers with a session that have recorded this incarnation, too.
+    /// The peers with which admission is mutual: this node has a session with the peer, and the peer has
+    /// recorded this node's current incarnation.
     pub(super) fn settled_peers(&self) -> Vec<NodeId> {
         let is_settled = |session: &&PeerSession| {
             let claim = self.peers.get(session.address_id).and_then(|peer| self.claim_of(peer));
@@ -433,18 +469,18 @@ impl LocalNode {
     }
 }
 
-/// Returns true if the nodes that `counts` selects are a majority of the old voters and of the new voters.
-/// An old copy does not know the nodes that have joined since it was taken. So an accuser counts as a voter
-/// if its ID is greater than those of all `members`.
-fn is_quorum(members: &[Member], accusers: &BTreeSet<NodeId>, counts: impl Fn(NodeId) -> bool) -> bool {
+/// Returns true if the nodes that `is_in_set` selects are a majority of the old voters and of the new voters.
+/// If this node's data are outdated, `members` lacks the nodes that have joined since. So an accuser is
+/// treated as a voter if its ID is greater than the IDs of all known members.
+fn is_quorum(members: &[Member], accusers: &BTreeSet<NodeId>, is_in_set: impl Fn(NodeId) -> bool) -> bool {
     use MemberRole::{Demoting, Incoming, Outgoing, Voter};
 
-    let known = members.iter().filter(|member| member.role != MemberRole::Stranger);
-    let later_accusers = accusers.iter().filter(|id| known.clone().all(|member| member.id < **id));
+    let known_members = members.iter().filter(|member| member.role != MemberRole::Stranger);
+    let later_accusers = accusers.iter().filter(|id| known_members.clone().all(|member| member.id < **id));
     let is_majority = |roles: &[MemberRole]| {
         let with_role = members.iter().filter(|member| roles.contains(&member.role));
         let voters = with_role.map(|member| &member.id).chain(later_accusers.clone());
-        2 * voters.clone().filter(|id| counts(**id)).count() > voters.count()
+        2 * voters.clone().filter(|id| is_in_set(**id)).count() > voters.count()
     };
     is_majority(&[Voter, Incoming]) && is_majority(&[Voter, Outgoing, Demoting])
 }

@@ -15,12 +15,13 @@ use alloc::vec::Vec;
 impl Controller {
     /// The request for a new ID that this node sends to a peer, if any.
     ///
-    /// A member that is removed, isolated or suspended may need a new ID. Only a current table can decide
-    /// that, so the member asks the peers that share its history.
+    /// A member that is removed, isolated or suspended may need a new ID. This node's own table may be
+    /// outdated, so the node leaves that decision to the running peers that share its history.
     pub(super) fn own_request(&self, node: &LocalNode, peer: &Peer) -> Option<JoinRequest> {
         let Identity { cluster, id, groups, .. } = *node.identity();
         let is_removed = self.table().row(id).is_some_and(|row| row.removal.is_some());
-        // The answer of a peer with another history could make a healthy member give up its data.
+        // A healthy member must not ask: the answer of a peer with another history could make it discard its
+        // data.
         // Rule cluster.answer.serving: A member in good standing that has a leader asks nobody for an ID.
         let is_isolated = self.is_isolated();
         let is_in_doubt = is_removed || is_isolated || node.condition.standing == Standing::Suspended;
@@ -46,7 +47,8 @@ impl Controller {
         })
     }
 
-    /// The request of a running peer that wants an ID in this cluster, and is not a member in good standing.
+    /// The request for an ID in a peer's latest greeting, if this node should answer it. That is the case for
+    /// a running peer that wants to join this cluster, and is not a healthy member of it already.
     pub(super) fn request_of<'p>(&self, node: &LocalNode, peer: &'p Peer) -> Option<&'p JoinRequest> {
         match peer.relation {
             _ if !peer.is_live(node.now) => None,
@@ -55,10 +57,13 @@ impl Controller {
                 // Rule cluster.join.meant: An empty node has to dial this cluster, or to list the same nodes
                 // as a member once did.
                 let knows_list = peer.list().is_none_or(|hash| self.table().lists.contains(&hash));
-                let is_meant = knows_list || peer.caller == peer.process();
-                request.cluster().map_or(is_meant, |cluster| cluster == node.identity().cluster)
+                let is_meant_for_this_cluster = knows_list || peer.caller == peer.process();
+                request
+                    .cluster()
+                    .map_or(is_meant_for_this_cluster, |cluster| cluster == node.identity().cluster)
             }),
-            // The peer is accused, and so is this node. Their accuser may be the one with the wrong data.
+            // Both the peer and this node are accused of having outdated data. The accuser may be the node
+            // with the wrong data, so the peer is not given a new ID.
             Relation::Suspended if node.condition.standing != Standing::Undisputed => None,
             // Rule cluster.join.dispensable: An accused node gives up its data only if no group needs its
             // vote.
@@ -83,23 +88,24 @@ impl Controller {
         if self.invitation(node, peer).is_some() {
             return None;
         }
-        let previous = request.previous.map(|(_, id)| id);
+        let previous_id = request.previous.map(|(_, id)| id);
 
-        // An invited process restarts under its new ID. This node may still hold its last request as a
-        // joiner, while a peer already hears the new member.
+        // A joiner that is granted an ID restarts under that ID. This node may still store the joiner's last
+        // request, while another peer already receives greetings from the new member. That request is
+        // ignored.
         let mut joining = self.table().members().filter(|row| row.joining.is_some());
         // Rule cluster.join.stale: The last request of a dead process does not displace its successor.
-        if previous.is_none()
+        if previous_id.is_none()
             && joining.any(|row| node.heard_addresses(row.id).any(|address| address == peer.address))
         {
             return None;
         }
 
-        if let Some(id) = previous
+        if let Some(id) = previous_id
             && self.is_copy_of(node, peer, id)
         {
             // A node that has just moved still counts as live at its former address, and looks like a
-            // duplicate. So the rejection waits until those greetings have expired.
+            // duplicate. So the rejection waits until the greetings from the former address have expired.
             if node.now < peer.met_at.after(2 * LIVE_TIME) {
                 return None;
             }
@@ -118,7 +124,8 @@ impl Controller {
             || (!is_at_member_address && node.heard_addresses(id).any(|address| address != peer.address))
     }
 
-    /// Translates the request of a peer for the table.
+    /// Builds the `Join` command for a peer's request: whether the peer may become an additional member, with
+    /// which role, and which member it replaces. `None` if the peer has not greeted.
     fn join_for(&self, peer: &Peer, request: &JoinRequest) -> Option<Join> {
         let previous = request.previous.map(|(_, id)| id);
         let (role, replaces) = match request.start {
@@ -126,11 +133,11 @@ impl Controller {
             Start::Wait | Start::Listed { .. } => (None, None),
         };
 
-        // An empty node may list these addresses by mistake. So it rejoins only if this cluster knows its
-        // data or its address.
-        let is_known =
+        // An empty node may have been configured with this cluster's addresses by mistake. So a node may
+        // rejoin only if it has data of this cluster, or if the table lists its address.
+        let is_known_to_cluster =
             previous.is_some() || self.table().rows.iter().any(|row| row.node.address == peer.address);
-        let rejoins_as = (request.rejoins && is_known).then(|| role.unwrap_or(Role::Voter));
+        let rejoins_as = (request.rejoins && is_known_to_cluster).then(|| role.unwrap_or(Role::Voter));
 
         // The instruction to join applies only to the first start, when the node has no data.
         let is_empty = previous.is_none();
@@ -145,7 +152,8 @@ impl Controller {
         })
     }
 
-    /// The reply to the request of a peer.
+    /// This node's reply to a peer's request for an ID: a new identity, a rejection, or that the request is
+    /// pending. A joiner whose request this node does not handle gets `Unlisted`, and a member gets no reply.
     pub(super) fn answer(&self, node: &LocalNode, peer: &Peer) -> Option<Answer> {
         if self.request_of(node, peer).is_none() || node.condition.standing == Standing::Suspended {
             return peer.as_joiner().map(|_| Answer::Unlisted);
@@ -154,13 +162,14 @@ impl Controller {
             return Some(Answer::Invitation(identity));
         }
 
-        // A rejection stops the peer, so it has to be based on a current table. Only a leader without a
-        // pending correction has one.
-        let is_leader = self.table_group().status().role == raft::Role::Leader && self.is_current();
+        // A rejection stops the peer, so it has to be based on a current table. Only the table's leader knows
+        // that its table is current, and only while it has no change pending.
+        let is_current_leader = self.table_group().status().role == raft::Role::Leader && self.is_current();
         let previous = self.request_of(node, peer)?.previous;
         // Rule cluster.answer.behind: A leader whose table has not reached the ID of a node was deposed.
-        let is_behind = previous.is_some_and(|(_, id)| id > self.table().last_id);
-        let may_reject = is_leader && !is_behind && self.proposal.is_none() && !self.table().rows.is_empty();
+        let is_table_behind = previous.is_some_and(|(_, id)| id > self.table().last_id);
+        let may_reject =
+            is_current_leader && !is_table_behind && self.proposal.is_none() && !self.table().rows.is_empty();
 
         Some(match self.decide(node, peer) {
             // Any member rejects a duplicate, because the copied node may be the leader itself.
@@ -170,25 +179,27 @@ impl Controller {
         })
     }
 
-    /// The identity that was granted to a joiner: as a first voter, or by the table.
+    /// The identity that was granted to a joiner, if any. The joiner either is one of the first voters of the
+    /// cluster, or has a row in the table.
     fn invitation(&self, node: &LocalNode, peer: &Peer) -> Option<Identity> {
-        let own = &node.record.identity;
+        let identity = &node.record.identity;
+        let lineage = &node.record.lineage;
         let process = peer.process()?;
         let nonce = self.request_of(node, peer)?.nonce;
-        let contacts = own.contacts.iter().chain([&self.config.node.address]).cloned().collect();
+        let contacts = identity.contacts.iter().chain([&self.config.node.address]).cloned().collect();
 
         // Rule cluster.bootstrap.nonce: A first voter's ID goes only to the directory that was found empty.
-        let founder = own.founders.iter().find(|founder| nonce.is_some() && founder.nonce == nonce);
-        // Rule cluster.bootstrap.once: That ID is not given out again after it has been used.
+        let founder = identity.founders.iter().find(|founder| nonce.is_some() && founder.nonce == nonce);
+        // Rule cluster.bootstrap.once: A first voter's ID is not given out again after it has been used.
         let is_unused =
-            |id| node.record.lineage.remembered(id).is_none() && id != own.id && !self.has_left(node, id);
+            |id| lineage.remembered(id).is_none() && id != identity.id && !self.has_left(node, id);
         if let Some(founder) = founder.filter(|founder| is_unused(founder.id)) {
-            return Some(Identity { id: founder.id, contacts, ..own.clone() });
+            return Some(Identity { id: founder.id, contacts, ..identity.clone() });
         }
 
         // Rule cluster.join.process: An ID goes only to the process that has asked for it.
         let row = self.table().members().find(|row| row.joining == Some(process))?;
-        Some(Identity { id: row.id, founders: Vec::new(), contacts, ..own.clone() })
+        Some(Identity { id: row.id, founders: Vec::new(), contacts, ..identity.clone() })
     }
 
     /// Returns true if the member `id` does not run, and a joiner or a successor has taken its address.
@@ -201,15 +212,17 @@ impl Controller {
 
         let peer = node.peers.get(super::address_id(&row.node.address));
 
-        // The table of this node may lack the row of a successor.
+        // A member whose ID is greater than all IDs in this node's table has joined recently. It is a
+        // successor too, although this node has not applied its row yet.
         let is_newcomer = |peer: &Peer| match peer.as_member() {
-            Some(theirs) => peer.relation == Relation::Accepted && theirs.id > self.table().last_id,
+            Some(greeting) => peer.relation == Relation::Accepted && greeting.id > self.table().last_id,
             None => self.request_of(node, peer).is_some() && self.invitation(node, peer).is_none(),
         };
-        // The successor may have its ID while a group has no majority, and so cannot add it. The old member
-        // is therefore reported as lost for as long as any group has it.
-        let is_successor = |new: &Row| {
-            new.node.address == row.node.address && (new.replaces.contains(&id) || row.removal.is_some())
+        // A group without a majority cannot add the successor, even if the successor already has an ID. The
+        // old member is therefore reported as lost for as long as any group lists it.
+        let is_successor = |candidate: &Row| {
+            candidate.node.address == row.node.address
+                && (candidate.replaces.contains(&id) || row.removal.is_some())
         };
 
         peer.is_some_and(|peer| peer.is_live(node.now) && is_newcomer(peer))

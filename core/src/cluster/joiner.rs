@@ -13,7 +13,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-/// A normal start takes less time than this. A node that waits longer reports a problem.
+/// A node reports a problem if it is still waiting to join after this time. A normal start takes less.
 pub(super) const REPORT_WAIT_AFTER: Duration = Duration::from_secs(3);
 
 /// The content of a data directory that no member can use.
@@ -25,13 +25,15 @@ pub(super) enum Directory {
     Unusable(Option<Identity>, Loss),
 }
 
-/// Evidence that a cluster with entries exists. The joiner remembers the evidence, because the member that
-/// reported entries may lose them later. The joiner must not bootstrap a second cluster even then.
+/// Evidence that a cluster with entries exists. The joiner keeps this evidence for the rest of its run. The
+/// member that reported the entries may lose them later, and the joiner would then bootstrap a second
+/// cluster.
 #[derive(Debug, PartialEq, Eq)]
 enum KnownData {
-    /// The member runs at this address, but nothing shows that its cluster is the right one.
+    /// A member with entries runs at this address, but nothing shows that this node is meant to join its
+    /// cluster.
     Unlisted(String),
-    /// This node would join the member's cluster.
+    /// A member with entries belongs to the cluster that this node is meant to join.
     Cluster,
 }
 
@@ -50,6 +52,7 @@ impl Joiner {
         Self { peers, config, directory, started_at: now, known_data: None }
     }
 
+    /// The request for an ID that this node sends in its greetings.
     pub(super) fn greeting(&self) -> JoinRequest {
         // Rule cluster.bootstrap.empty: A node with a log, even a damaged one, bootstraps no cluster.
         let stored_nonce = if let Directory::Empty(nonce) = self.directory { nonce } else { None };
@@ -67,25 +70,27 @@ impl Joiner {
         }
     }
 
-    /// Processes the latest greetings. Returns a stop once this node has a new identity or a new nonce, or is
-    /// rejected.
+    /// Processes the latest greetings. Returns a reason to stop once this node has a new identity or a new
+    /// nonce, or is rejected.
     pub(super) fn decide(&mut self, now: Instant) -> Option<Stop> {
         if self.needs_new_nonce(now) {
             return Some(self.peers.start_over());
         }
 
         self.update_contacts(now);
-        let own = self.greeting();
-        // Another listed joiner has just appeared, so the earlier ones have to confirm that they are empty.
-        if self.peers.last_met_at(&own) == now {
+        let own_request = self.greeting();
+        // Another listed joiner has just appeared. All joiners have to be empty at the same time, so the
+        // earlier joiners are asked to greet again.
+        if self.peers.last_met_at(&own_request) == now {
             self.peers.greet(|peer| peer.as_joiner().is_some() && peer.heard_at < now);
         }
 
         let trusted = self.trusted_members(now);
-        let answer = trusted.iter().filter_map(|(_, member)| member.answer.as_ref()).find_map(Answer::stop);
+        let final_answer =
+            trusted.iter().filter_map(|(_, member)| member.answer.as_ref()).find_map(Answer::stop);
 
         let has_data = |(_, member): &(&Peer, &MemberGreeting)| {
-            member.condition.has_entries && own.may_join(member.cluster)
+            member.condition.has_entries && own_request.may_join(member.cluster)
         };
         if trusted.iter().any(has_data) {
             self.known_data = Some(KnownData::Cluster);
@@ -95,10 +100,10 @@ impl Joiner {
             self.known_data = Some(KnownData::Unlisted(caller.address.clone()));
         }
 
-        if answer.is_some() {
-            return answer;
+        if final_answer.is_some() {
+            return final_answer;
         }
-        if let Some(identity) = self.peers.bootstrap(&own) {
+        if let Some(identity) = self.peers.bootstrap(&own_request) {
             return Some(Stop::Restart(IdentityFile::Member(identity)));
         }
         let is_alone = self.identity().is_some() && self.peers.iter().next().is_none();
@@ -111,10 +116,13 @@ impl Joiner {
             // A founder's ID goes only to the holder of its nonce. If a power cut erased the nonces, no
             // majority of the founders could get their IDs. So a node stores its nonce before it greets.
             Directory::Empty(None) => self.config.founder_id().is_some(),
-            // This node has lost its log. If half of the founders still have their unused nonces, the cluster
-            // never had a majority, and that log was empty. A founder with another nonce may have lost
-            // entries too, so it does not count.
-            Directory::Unusable(Some(own), _) => self.peers.has_failed(own, now, |has_nonce| has_nonce),
+            // This node has lost its log. If half of the first voters still wait for their IDs with their
+            // original nonces, the cluster never had a majority. The lost log was then empty, so this node
+            // may start over. A first voter with a new nonce may have lost entries itself, so it is not
+            // counted.
+            Directory::Unusable(Some(identity), _) => {
+                self.peers.has_failed(identity, now, |has_nonce| has_nonce)
+            }
             Directory::Empty(Some(_)) | Directory::Unusable(None, _) => false,
         }
     }
@@ -128,13 +136,17 @@ impl Joiner {
         self.peers.want(now, addresses);
     }
 
-    /// The members whose answers count: those at the known addresses, and their peers. If none of them has
-    /// entries after a while, any member that expects this node counts too.
+    /// The members whose answers this joiner follows: the members at its configured or stored addresses, and
+    /// their contacts. If none of those members has log entries after `LIVE_TIME`, the joiner also follows
+    /// any member that is handling its request.
     fn trusted_members(&self, now: Instant) -> Vec<(&Peer, &MemberGreeting)> {
-        let own = self.greeting();
-        // The data of one cluster are never given up for an ID in another.
-        let members =
-            self.peers.members().filter(|(peer, member)| peer.is_live(now) && own.may_join(member.cluster));
+        let own_request = self.greeting();
+        // Members of other clusters are excluded, so that a node never discards the data of one cluster for
+        // an ID in another cluster.
+        let members = self
+            .peers
+            .members()
+            .filter(|(peer, member)| peer.is_live(now) && own_request.may_join(member.cluster));
         let listed = members
             .clone()
             .filter(|(peer, _)| self.known_addresses().any(|address| *address == peer.address));
@@ -145,12 +157,14 @@ impl Joiner {
             })
         };
 
-        let has_waited = self.known_addresses().next().is_none() || now >= self.started_at.after(LIVE_TIME);
+        let has_waited_for_listed =
+            self.known_addresses().next().is_none() || now >= self.started_at.after(LIVE_TIME);
         // A member that only dials this node may belong to another cluster that once had this address, or may
         // be a copy.
         // Rule cluster.join.listed: Unlisted members do not count while a member with entries answers at a
         // known address.
-        let trusts_callers = has_waited && !listed.clone().any(|(_, member)| member.condition.has_entries);
+        let trusts_callers =
+            has_waited_for_listed && !listed.clone().any(|(_, member)| member.condition.has_entries);
         let expects_this_node =
             |member: &MemberGreeting| !matches!(member.answer, Some(Answer::Unlisted) | None);
 
@@ -169,50 +183,52 @@ impl Joiner {
 
     /// The reasons why this node still waits.
     pub(super) fn problems(&self, now: Instant) -> Vec<Problem> {
-        let own = self.greeting();
+        let own_request = self.greeting();
         let trusted_clusters: BTreeSet<_> =
             self.trusted_members(now).iter().map(|(_, member)| member.cluster).collect();
 
         let mut problems = Vec::new();
         for peer in self.peers.iter() {
             if let Some(member) = peer.as_member() {
-                // This may be the right cluster, whose listed nodes are slow or gone.
-                let may_be_right = trusted_clusters.is_empty() && own.may_join(member.cluster);
+                // While no member is trusted, this member's cluster may be the right one: its listed nodes
+                // may only be slow or down. So the member is not reported.
+                let may_be_right = trusted_clusters.is_empty() && own_request.may_join(member.cluster);
                 if !may_be_right && !trusted_clusters.contains(&member.cluster) {
                     problems.push(Problem::OtherCluster {
                         address: peer.address.clone(),
                         cluster: member.cluster,
                     });
                 }
-            } else if let Some(theirs) = peer.as_joiner() {
-                let are_both_founders = own.nonce.is_some() && theirs.nonce.is_some();
-                if are_both_founders && own.listed_id(theirs).is_none() {
+            } else if let Some(peer_request) = peer.as_joiner() {
+                let are_both_founders = own_request.nonce.is_some() && peer_request.nonce.is_some();
+                if are_both_founders && own_request.listed_id(peer_request).is_none() {
                     problems.push(Problem::ListsDiffer { address: peer.address.clone() });
                 }
             }
         }
 
-        let is_late = now >= self.started_at.after(REPORT_WAIT_AFTER);
-        if is_late && let Some(KnownData::Unlisted(address)) = &self.known_data {
+        let has_waited_long = now >= self.started_at.after(REPORT_WAIT_AFTER);
+        if has_waited_long && let Some(KnownData::Unlisted(address)) = &self.known_data {
             problems.push(Problem::Unlisted { address: address.clone() });
         }
         match self.directory {
             Directory::Unusable(_, loss) => problems.push(Problem::AwaitsId(loss)),
-            Directory::Empty(_) if is_late => problems.push(self.reason_to_wait(&own)),
+            Directory::Empty(_) if has_waited_long => problems.push(self.reason_to_wait(&own_request)),
             Directory::Empty(_) => {}
         }
         problems
     }
 
     /// Why this empty node has no ID yet.
-    fn reason_to_wait(&self, own: &JoinRequest) -> Problem {
+    fn reason_to_wait(&self, own_request: &JoinRequest) -> Problem {
         let has_found_cluster = self.known_data == Some(KnownData::Cluster);
-        match &own.start {
+        match &own_request.start {
             Start::Join { .. } if has_found_cluster => Problem::AwaitsMajority,
             Start::Join { .. } => Problem::Unanswered,
             Start::Wait | Start::Listed { .. } if has_found_cluster => Problem::AwaitsId(Loss::Empty),
             Start::Listed { id, nodes } if nodes.len() >= self.config.min_founders() => {
-                let is_missing = |listed: &NodeId| listed != id && self.peers.founder(own, *listed).is_none();
+                let is_missing =
+                    |listed: &NodeId| listed != id && self.peers.founder(own_request, *listed).is_none();
                 Problem::AwaitsNodes(nodes.keys().copied().filter(is_missing).collect())
             }
             Start::Wait | Start::Listed { .. } => Problem::NoCluster,

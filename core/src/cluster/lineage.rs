@@ -1,4 +1,5 @@
-//! Detects that a node has lost data. The node's own storage cannot reveal that, but its peers can.
+//! Detects that a node has lost data. A node cannot detect the loss from its own storage, but its peers
+//! remember its earlier runs.
 
 use crate::NodeId;
 use serde::{Deserialize, Serialize};
@@ -9,7 +10,8 @@ use serde::{Deserialize, Serialize};
 pub struct Incarnation(u64);
 
 impl Incarnation {
-    /// An incarnation that no node lists.
+    /// A placeholder that no node ever runs under. Recording it for a peer makes that peer conclude that it
+    /// has lost data.
     const REJECTED: Self = Self(u64::MAX);
 
     /// The count in the upper 32 bits, and the random bits in the lower ones.
@@ -32,8 +34,8 @@ pub struct Claim {
     /// The incarnation of the receiver that the sender has recorded.
     remembered: Option<Incarnation>,
     /// Confirms the receiver's latest claim, by echoing the `incarnation` and `remembered` of that claim. The
-    /// sender confirms a claim only if it lists the remembered incarnation, and so has lost nothing that the
-    /// receiver knows of.
+    /// sender confirms a claim only if the sender's storage lists the remembered incarnation. The
+    /// confirmation thus shows that the sender has lost no data that the receiver knows of.
     checked: Option<(Incarnation, Option<Incarnation>)>,
 }
 
@@ -59,7 +61,8 @@ pub enum Finding {
 /// Whether the storage of a node can be trusted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 enum Standing {
-    /// The storage is new, and some peers have not yet confirmed that they remember no earlier one.
+    /// The storage is new, and some peers have not yet confirmed that they have recorded no earlier
+    /// incarnation of this node.
     #[default]
     New,
     Confirmed,
@@ -71,8 +74,9 @@ enum Standing {
 /// lineage is stored with the log.
 ///
 /// A node records the incarnation of a peer before it handles any message from that peer. If the peer later
-/// does not list that incarnation, the peer's storage was erased or is an old copy. A copy that was taken
-/// during that same incarnation escapes this check, but a leader detects it: see [`reject`](Self::reject).
+/// does not list that incarnation, the peer's storage was erased or is an old copy. This check misses a copy
+/// that was taken during the recorded incarnation. A leader detects such a copy by its missing entries: see
+/// [`reject`](Self::reject).
 ///
 /// Two nodes exchange [claims](Self::claim) until both [are settled](Self::is_settled). Claims may be lost,
 /// duplicated or delayed.
@@ -117,6 +121,7 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
     /// Begins an incarnation. `random` must differ between starts. Store the lineage before the first claim.
     pub fn begin(&mut self, random: u32) {
         const { assert!(RUNS >= 2, "a node lists its current incarnation and the one before") };
+        // The upper 32 bits count the runs, and the lower 32 bits are random.
         let incarnation = Incarnation((self.incarnation().count() + 1) << 32 | u64::from(random));
 
         if self.own.is_full() {
@@ -132,47 +137,50 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
         self.own.last().copied().unwrap_or_default()
     }
 
-    /// The claim to send to a peer. `theirs` is the latest claim from that peer.
-    pub fn claim(&self, peer: NodeId, theirs: Option<&Claim>) -> Claim {
+    /// The claim to send to a peer. `peer_claim` is the latest claim from that peer.
+    pub fn claim(&self, peer: NodeId, peer_claim: Option<&Claim>) -> Claim {
         // Rule cluster.lineage.checked: A node vouches only for an incarnation that it lists.
-        let theirs = theirs.filter(|theirs| self.lists(theirs.remembered) && !self.has_lost_data());
+        let confirmed = peer_claim.filter(|claim| self.lists(claim.remembered) && !self.has_lost_data());
         Claim {
             incarnation: self.incarnation(),
             is_new: self.standing == Standing::New,
             remembered: self.remembered(peer),
-            checked: theirs.map(|theirs| (theirs.incarnation, theirs.remembered)),
+            checked: confirmed.map(|claim| (claim.incarnation, claim.remembered)),
         }
     }
 
     /// Processes the claim of a peer. Once `PEERS` peers are recorded, no further peer is admitted.
-    pub fn on_claim(&mut self, peer: NodeId, theirs: &Claim) -> Finding {
-        // The node may have voted or acknowledged entries in that incarnation. Without those data, it could
-        // vote twice in a term, or help to elect a leader that lacks committed entries.
+    pub fn on_claim(&mut self, peer: NodeId, peer_claim: &Claim) -> Finding {
+        // This node may have voted or acknowledged entries in an incarnation that its storage does not list.
+        // Without the data of that incarnation, the node could vote twice in a term, or help to elect a
+        // leader that lacks committed entries.
         // Rule cluster.lineage.lost: A node has lost data if a peer remembers an incarnation that the node
         // does not list.
-        if self.is_disputed_by(theirs) {
+        if self.is_disputed_by(peer_claim) {
             self.standing = Standing::Lost;
             return Finding::DataLost;
         }
 
         let remembered = self.remembered(peer);
-        // A node that recorded every new incarnation would overwrite its only evidence that the peer has lost
+        // The peer's new incarnation is recorded only if the peer confirms that its storage lists the one
+        // recorded so far. Recording it unchecked would overwrite the only evidence that the peer has lost
         // data.
         // Rule cluster.lineage.descends: An incarnation replaces only one from which it descends.
-        let descends = theirs.checked == Some((self.incarnation(), remembered));
-        let is_later = descends && !theirs.is_new && remembered != Some(theirs.incarnation);
-        if !is_later {
+        let descends = peer_claim.checked == Some((self.incarnation(), remembered));
+        let is_new_incarnation = descends && !peer_claim.is_new && remembered != Some(peer_claim.incarnation);
+        if !is_new_incarnation {
             return Finding::Nothing;
         }
 
-        let is_recorded = self.record(peer, theirs.incarnation);
+        let is_recorded = self.record(peer, peer_claim.incarnation);
         if is_recorded { Finding::Recorded } else { Finding::Nothing }
     }
 
     /// Returns true if the peer remembers an incarnation that this node does not list. Either this node has
-    /// lost data, or the peer has met a copy of it. [`on_claim`](Self::on_claim) assumes the former.
-    pub fn is_disputed_by(&self, theirs: &Claim) -> bool {
-        !self.lists(theirs.remembered)
+    /// lost data, or the peer has talked to a copy of this node. [`on_claim`](Self::on_claim) assumes a loss
+    /// of data.
+    pub fn is_disputed_by(&self, peer_claim: &Claim) -> bool {
+        !self.lists(peer_claim.remembered)
     }
 
     /// Lets a node with new storage participate, once each of its peers has answered. `claims` has the latest
@@ -194,21 +202,22 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
 
     /// Returns true if this node may handle the messages of the incarnation that made the claim, once the
     /// lineage is stored.
-    pub fn admits(&self, peer: NodeId, theirs: &Claim) -> bool {
+    pub fn admits(&self, peer: NodeId, peer_claim: &Claim) -> bool {
         // Rule cluster.lineage.recorded: A node handles messages only of the incarnation that it has
         // recorded.
-        let is_recorded = self.remembered(peer) == Some(theirs.incarnation);
-        is_recorded && self.standing == Standing::Confirmed && self.is_answer(theirs)
+        let is_recorded = self.remembered(peer) == Some(peer_claim.incarnation);
+        is_recorded && self.standing == Standing::Confirmed && self.is_answer(peer_claim)
     }
 
-    /// Returns true if both nodes admit each other, so that this one need not repeat its claim.
-    pub fn is_settled(&self, peer: NodeId, theirs: &Claim) -> bool {
-        self.admits(peer, theirs) && theirs.remembered == Some(self.incarnation())
+    /// Returns true if this node and the peer admit each other's messages. This node then need not repeat its
+    /// claim.
+    pub fn is_settled(&self, peer: NodeId, peer_claim: &Claim) -> bool {
+        self.admits(peer, peer_claim) && peer_claim.remembered == Some(self.incarnation())
     }
 
     /// Shuts out a peer that has lost entries which it had acknowledged: see
-    /// [`Raft::outdated_followers`](crate::Raft::outdated_followers). The peer learns of that from the next
-    /// claim. Returns whether the lineage has changed.
+    /// [`Raft::outdated_followers`](crate::Raft::outdated_followers). The next claim of this node tells the
+    /// peer that it has lost data. Returns whether the lineage has changed.
     pub fn reject(&mut self, peer: NodeId) -> bool {
         if self.has_rejected(peer) {
             return false;
@@ -242,18 +251,22 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
     }
 
     /// Returns true if a claim answers the current incarnation of this node, and reveals no loss.
-    pub(super) fn is_answer(&self, theirs: &Claim) -> bool {
+    pub(super) fn is_answer(&self, peer_claim: &Claim) -> bool {
         // Rule cluster.lineage.recent: A claim from before this incarnation says nothing about the node's
         // current data.
-        let is_recent = theirs.checked.is_some_and(|(heard, _)| heard == self.incarnation());
-        is_recent && self.lists(theirs.remembered)
+        let is_recent = peer_claim
+            .checked
+            .is_some_and(|(echoed_incarnation, _)| echoed_incarnation == self.incarnation());
+        is_recent && self.lists(peer_claim.remembered)
     }
 
-    /// Returns true if this storage has had the incarnation that a peer remembers. The list holds only the
-    /// last `RUNS`, so older ones cannot be checked, and count as listed.
+    /// Returns true if this node has run on its current storage under the incarnation that a peer remembers,
+    /// or if the peer remembers none. Only the last `RUNS` incarnations are stored. An older incarnation
+    /// cannot be checked, and is accepted.
     fn lists(&self, remembered: Option<Incarnation>) -> bool {
-        let oldest = self.own.first().map_or(0, |oldest| oldest.count());
-        remembered.is_none_or(|remembered| remembered.count() < oldest || self.own.contains(&remembered))
+        let oldest_count = self.own.first().map_or(0, |oldest| oldest.count());
+        remembered
+            .is_none_or(|remembered| remembered.count() < oldest_count || self.own.contains(&remembered))
     }
 
     /// Replaces the recorded incarnation of a peer. Returns false if there is no space for another peer.

@@ -41,16 +41,18 @@ pub(super) struct Peer {
     pub(super) relation: Relation,
     /// This node has a reason of its own to dial the address.
     is_wanted: bool,
-    /// The stamp and the time of the last greeting that arrived, even if that greeting did not count.
+    /// The stamp and the arrival time of the last greeting from this address, even if that greeting was not
+    /// accepted.
     seen: Option<(Stamp, Instant)>,
     /// The last process at this address that has dialled this node of its own accord. It may have dialled any
     /// address of this node.
     pub(super) caller: Option<u64>,
-    /// The latest greeting that answers this process.
+    /// The peer's latest accepted greeting. A greeting is accepted only if it echoes a greeting of this
+    /// process.
     pub(super) greeting: Option<Greeting>,
-    /// When the first such greeting of the peer's current process arrived.
+    /// When the first accepted greeting of the peer's current process arrived.
     pub(super) met_at: Instant,
-    /// When the latest such greeting arrived.
+    /// When the peer's latest accepted greeting arrived.
     pub(super) heard_at: Instant,
     /// The greeting that this node owes the peer.
     due: Option<GreetingKind>,
@@ -60,7 +62,7 @@ pub(super) struct Peer {
 enum GreetingKind {
     /// Asks the peer for a greeting in return.
     Request,
-    /// Answers the peer, or brings it news.
+    /// Answers the peer or reports a change, and asks for no greeting in return.
     Reply,
 }
 
@@ -124,6 +126,8 @@ impl Peers {
         }
     }
 
+    /// Creates the peers of the node `id` in a cluster with fixed members. Each peer's node ID serves as its
+    /// address ID.
     pub(super) fn fixed(id: NodeId, addresses: &BTreeMap<NodeId, String>, process: u64) -> Self {
         let others = addresses.iter().filter(|(other, _)| **other != id).map(|(&address_id, address)| {
             (address_id, Peer { address: address.clone(), address_id, is_wanted: true, ..Peer::default() })
@@ -157,7 +161,8 @@ impl Peers {
         }
     }
 
-    /// Sets the addresses that this node dials of its own accord, the most important ones first.
+    /// Sets the addresses that this node dials on its own initiative. `addresses` has the most important ones
+    /// first, because the list of peers is bounded.
     pub(super) fn want(&mut self, now: Instant, addresses: Vec<String>) {
         for peer in self.by_address.values_mut() {
             peer.is_wanted = false;
@@ -168,7 +173,7 @@ impl Peers {
             }
         }
 
-        // Forget the inbound peers that have gone silent.
+        // Forget the peers that this node has no reason to dial, once they have gone silent.
         let count_before = self.by_address.len();
         let is_recent = |peer: &Peer| peer.seen.is_some_and(|(_, seen_at)| now < seen_at.after(INBOUND_TIME));
         self.by_address.retain(|_, peer| peer.is_wanted || is_recent(peer));
@@ -177,8 +182,9 @@ impl Peers {
         }
     }
 
-    /// Returns the peer at an address, and adds it if it is new. In a full list, a new peer displaces the
-    /// inbound peer that was heard least recently.
+    /// Returns the peer at an address, and adds the peer if it is new. If the list is full, the new peer
+    /// replaces the least recently heard peer that this node has no reason to dial. Returns `None` if no peer
+    /// can be replaced, or if the address is invalid or this node's own.
     fn add(&mut self, address: &str) -> Option<&mut Peer> {
         if address == self.own.address || !(1..=MAX_ADDRESS_BYTES).contains(&address.len()) {
             return None;
@@ -199,36 +205,38 @@ impl Peers {
         self.by_address.get_mut(&address_id)
     }
 
-    /// Stores a greeting if it answers this process, and is later than the stored one. Returns whether the
-    /// greeting contains news.
+    /// Stores a greeting if it echoes a greeting of this process, and is later than the stored greeting of
+    /// its sender. Schedules a reply if one is needed. Returns true if the greeting was stored and reports a
+    /// change.
     pub(super) fn on_greeting(&mut self, now: Instant, from: NodeId, greeting: Greeting) -> bool {
         let own_process = self.process;
         let Some(peer) = self.sender_of(from, &greeting) else { return false };
         let Greeting { stamp, echo, asks, .. } = greeting;
 
-        let is_new_process = peer.seen.is_none_or(|(seen, _)| seen.process != stamp.process);
+        let is_new_process = peer.seen.is_none_or(|(seen_stamp, _)| seen_stamp.process != stamp.process);
         peer.seen = Some((stamp, now));
         if asks {
             peer.caller = Some(stamp.process);
         }
 
-        // The greetings of one process are ordered by their own numbers. Those of different processes are
-        // ordered by the greetings of this node that they echo.
+        // Two greetings of the same process are ordered by their sequence numbers. The numbers of different
+        // processes cannot be compared, so the greeting that echoes the later greeting of this node is the
+        // later one.
         let previous = peer.greeting.as_ref().filter(|stored| stored.stamp.process == stamp.process);
-        let echoed =
+        let echoed_number =
             |echo: Option<Stamp>| echo.filter(|echo| echo.process == own_process).map(|echo| echo.sequence);
         let is_later = match previous {
             Some(previous) => previous.stamp.sequence < stamp.sequence,
             // Rule cluster.greeting.late: A late greeting of a dead process does not displace its successor.
-            None => peer.greeting.as_ref().and_then(|stored| echoed(stored.echo)) < echoed(echo),
+            None => peer.greeting.as_ref().and_then(|last| echoed_number(last.echo)) < echoed_number(echo),
         };
         // The echo proves that the sender has run since this process started, and that it is reachable at its
         // address.
         // Rule cluster.greeting.echo: A greeting counts only if it answers this process.
-        let counts = echoed(echo).is_some() && is_later;
-        let is_news = counts && previous.is_none_or(|previous| previous.sender != greeting.sender);
+        let is_accepted = echoed_number(echo).is_some() && is_later;
+        let is_news = is_accepted && previous.is_none_or(|previous| previous.sender != greeting.sender);
 
-        if counts {
+        if is_accepted {
             if previous.is_none() {
                 peer.met_at = now;
             }
@@ -254,11 +262,11 @@ impl Peers {
         if names_verified_address { self.add(&greeting.node.address) } else { None }
     }
 
-    /// Schedules a greeting that asks for one in return, for each wanted peer that `needs_one` selects.
-    /// Inbound peers only get replies. Otherwise two nodes that do not want each other would keep greeting
-    /// forever.
-    pub(super) fn greet(&mut self, needs_one: impl Fn(&Peer) -> bool) {
-        for peer in self.by_address.values_mut().filter(|peer| peer.is_wanted && needs_one(peer)) {
+    /// Schedules a greeting that asks for a reply, for each peer that this node dials on its own initiative
+    /// and that `needs_greeting` selects. All other peers only get replies. Without that distinction, two
+    /// nodes that have no reason to dial each other would keep exchanging greetings forever.
+    pub(super) fn greet(&mut self, needs_greeting: impl Fn(&Peer) -> bool) {
+        for peer in self.by_address.values_mut().filter(|peer| peer.is_wanted && needs_greeting(peer)) {
             peer.due = Some(GreetingKind::Request);
             self.has_due = true;
         }
@@ -279,8 +287,9 @@ impl Peers {
     pub(super) fn take_greeting(&mut self, to: NodeId, mut sender: Sender) -> Greeting {
         let peer = self.by_address.get_mut(&to);
         let echo = peer.as_ref().and_then(|peer| peer.seen).map(|(stamp, _)| stamp);
-        // The answer is meant for the process whose greeting is stored. A new process at that address must
-        // not receive its predecessor's ID or rejection.
+        // The answer to a request for an ID is meant for the process whose greeting is stored. It is omitted
+        // if a new process has appeared at the address, which must not receive its predecessor's ID or
+        // rejection.
         // Rule cluster.greeting.answer: A decision about one process does not reach the next one at its
         // address.
         if let Sender::Member(member) = &mut sender
