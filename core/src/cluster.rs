@@ -1,19 +1,20 @@
 //! The life cycle of a cluster: how it is bootstrapped, how nodes join and leave it, and how it heals.
 //!
-//! `Cluster` (feature `alloc`) wraps another machine. It decides whose messages reach that machine, and which
-//! nodes are members of the machine's Raft groups. [`Lineage`], the part that detects lost data, also works
-//! alone and needs no allocator. `docs/protocols/reference/cluster.md` has the invariants, and the situations
-//! that no node can recognise.
+//! `Cluster` (feature `alloc`) wraps another machine. `Cluster` decides which peers' messages reach the
+//! wrapped machine, and which nodes are members of the machine's Raft groups. [`Lineage`], the part that
+//! detects lost data, also works alone and needs no allocator. `docs/protocols/reference/cluster.md` has the
+//! invariants, and the situations that no node can recognise.
 //!
 //! **Guarantees.**
 //!
 //! - A healthy majority serves, whatever the other nodes claim.
 //! - A cluster is bootstrapped either explicitly, or when three or more nodes with the same list of addresses
-//!   meet and are all empty.
+//!   reach each other and are all empty.
 //! - An ID is given only once, to one data directory.
 //! - A node ignores the messages of a peer that it knows to have lost data.
-//! - A node gives up its data only for a new ID that a majority has committed.
-//! - A replica that differs from a majority gives up its state, but keeps its ID, its log and its vote.
+//! - A node discards its data only for a new ID that a majority has committed.
+//! - A replica whose state differs from that of a majority replaces its state, but keeps its ID, its log and
+//!   its vote.
 //!
 //! **Assumes** what [`raft`](crate::raft) assumes, except that a minority of the nodes may lose its data.
 //!
@@ -30,10 +31,11 @@
 //! **How it works.** Nodes send each other periodic *greetings*, which carry the state and the requests of
 //! their sender. From the greetings, a member derives its relation to each peer.
 //!
-//! The *table* lists the nodes. It is the state of a separate Raft group, beside those of the application.
-//! The leader of that group compares the table with the latest greetings, and proposes one correction at a
-//! time. Each node then steers the membership of the groups that it leads towards the table. All progress is
-//! recorded in the table, so any node can continue where another one stopped.
+//! The *table* lists the nodes of the cluster. The table is replicated by a Raft group of its own, which runs
+//! beside the groups of the application. The leader of the table's group compares the table with the latest
+//! greetings, and proposes one correction at a time. The leader of each group then changes the group's
+//! members until they match the table. All progress is recorded in the table, so any node can continue where
+//! another one stopped.
 //!
 //! **Not included:** authentication, which is the transport's task.
 //!

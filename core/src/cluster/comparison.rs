@@ -1,14 +1,15 @@
 //! Compares the replicas of each group, and repairs a replica that differs from a majority.
 //!
-//! **Guarantees.** A comparison never costs a node its ID, its log or its vote, so it never costs a group its
-//! majority. A replica gives up its state only if it contradicts a quorum of voters that agree with each
-//! other in both state and replies. The replica keeps its old state until a leader's copy is durable. It
-//! serves nothing meanwhile, even after a restart. Without such a quorum, no replica gives up anything: each
-//! keeps its last snapshot and the log after it, so that a corrected program can replay them.
+//! **Guarantees.** A comparison never removes a node's ID, log or vote, so a group never loses its majority
+//! through one. A replica replaces its state only if it contradicts a quorum of voters that agree with each
+//! other in both state and replies. The replica keeps its old state until a snapshot from a leader is
+//! durable. The replica serves no requests meanwhile, even after a restart. If no quorum agrees, no replica
+//! discards anything: each replica keeps its last snapshot and the log after that snapshot, so that a
+//! corrected program can replay the log.
 //!
 //! **Assumes** that a quorum which agrees is right. A difference is found only at the next digest, so a
-//! replica serves until then. A host that can cause a comparison holds each new snapshot back until a quorum
-//! has [confirmed](super::Cluster::confirmed) its state.
+//! faulty replica serves requests until that digest. A host that can trigger a comparison holds each new
+//! snapshot back until a quorum has [confirmed](super::Cluster::confirmed) the state in the snapshot.
 //!
 //! ```text
 //!                 a quorum agrees on                     the copy
@@ -38,10 +39,11 @@ use alloc::vec::Vec;
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
-/// The number of digests that are kept of each node in each group. Replicas reach an entry at different
-/// times.
+/// The number of recent digests that are kept for each node in each group. Replicas reach an entry at
+/// different times, so a digest has to be kept until the digests of the slower replicas arrive.
 const KEPT_DIGESTS: usize = 8;
-/// The number of digests that may wait to be sent. Further ones are dropped, which only skips a comparison.
+/// The number of digests that may wait to be sent. Further digests are dropped. That is harmless, because a
+/// lost digest only skips one comparison.
 const MAX_QUEUED_DIGESTS: usize = 4096;
 /// A replica waits this long for the digests and the greetings that are on their way, before it concludes
 /// that no quorum agrees, or that no voter can give a copy.
@@ -56,14 +58,16 @@ pub struct Digest {
     pub index: Index,
     /// Names the way in which the hashes are computed. Only hashes of one scheme are compared.
     pub scheme: u8,
-    /// The hash of the state, unless the replica has skipped it. No comparison is decided without it.
+    /// The hash of the state, or `None` if the replica has skipped computing it. A digest without this hash
+    /// cannot confirm another digest.
     pub state: Option<u64>,
     /// The hash of the replies since the previous digest, if the replica has computed all of them.
     pub replies: Option<u64>,
 }
 
 impl Digest {
-    /// Returns true if both digests have a hash of the same part, and these hashes differ.
+    /// Returns true if the hashes of the state differ, or the hashes of the replies differ. A hash that
+    /// either digest lacks is not compared.
     fn contradicts(&self, other: &Self) -> bool {
         let differ = |own: Option<u64>, theirs: Option<u64>| own.zip(theirs).is_some_and(|(a, b)| a != b);
         differ(self.state, other.state) || differ(self.replies, other.replies)
@@ -84,22 +88,23 @@ impl Digest {
 /// What the comparisons have shown about a node's own replica. A trusted replica has no verdict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Verdict {
-    /// The replica differs from a voter at this entry, and no quorum agrees with either. It applies entries,
-    /// so that a later comparison can decide.
+    /// The replica differs from a voter at this entry, and no quorum agrees with either of the two. The
+    /// replica continues to apply entries, so that a later comparison can decide.
     Disputed(Index),
-    /// A quorum agrees on another digest at this entry. The replica waits for a copy.
-    Outvoted(Index),
-    /// The replica has received a copy, and serves. Its digests up to this entry may be those of its old
-    /// state. The host may not have stored the copy yet, so the verdict stays until a quorum confirms the new
+    /// A quorum agrees on another digest at this entry. The replica waits for a snapshot that replaces its
     /// state.
+    Outvoted(Index),
+    /// The replica has replaced its state with a leader's snapshot, and serves requests. The replica's
+    /// digests up to this entry may describe the old state. The host may not have stored the snapshot yet, so
+    /// the verdict remains until a quorum confirms the new state.
     Repaired(Index),
-    /// The replica was outvoted at this entry, and a copy does not help. It applies entries only so that its
-    /// log stays bounded.
+    /// A quorum has contradicted the replica at this entry, and a leader's snapshot cannot repair it. The
+    /// replica applies entries only so that its log stays bounded.
     Quarantined(Index),
 }
 
 impl Verdict {
-    /// Returns true if the replica serves, and may give copies.
+    /// Returns true if the replica serves requests, and may send its snapshots to other replicas.
     const fn is_trusted(self) -> bool {
         matches!(self, Self::Repaired(_))
     }
@@ -126,6 +131,8 @@ impl Verdict {
         }
     }
 
+    /// The verdict with which a restarted node continues. A replica that a quorum has contradicted asks for a
+    /// snapshot again, even if it was repaired, because the snapshot of that repair may not have been stored.
     const fn after_restart(self) -> Self {
         match self {
             Self::Disputed(_) => self,
@@ -140,7 +147,7 @@ pub(super) type Verdicts = BTreeMap<GroupId, Verdict>;
 #[derive(Debug, Default)]
 pub(super) struct Comparisons {
     groups: BTreeMap<GroupId, Comparison>,
-    /// Changes that the machine has not learned yet.
+    /// Changes of trust that `update_trust` has not passed to the wrapped machine yet.
     trust_due: BTreeMap<GroupId, Trust>,
     digests_due: VecDeque<(PeerSession, Digest)>,
 }
@@ -166,6 +173,7 @@ impl Comparisons {
         self.digests_due.pop_front()
     }
 
+    /// Queues a digest for the peer of each session. Drops the digest if the queue is full.
     fn send(&mut self, sessions: &[PeerSession], digest: Digest) {
         if self.digests_due.len() < MAX_QUEUED_DIGESTS {
             self.digests_due.extend(sessions.iter().map(|session| (*session, digest)));
@@ -183,9 +191,10 @@ struct Comparison {
     differing: BTreeMap<NodeId, Index>,
     /// The last entry at which a quorum has confirmed this replica.
     confirmed: Index,
-    /// An index at which a voter contradicts this replica, and since when no quorum has decided between them.
+    /// A contradiction between a voter and this replica that no quorum has decided: the index of its entry,
+    /// and the time at which it was noticed.
     contested: Option<(Index, Instant)>,
-    /// Since when this replica has needed a copy that no voter can give.
+    /// The time since which this replica has needed a snapshot that no voter can provide.
     stranded_since: Option<Instant>,
     /// This replica has received a copy since the node started.
     was_repaired: bool,
@@ -204,14 +213,14 @@ enum Tally {
 }
 
 impl Comparison {
-    /// Stores a digest. A sender that replays its log sends a second digest for the same index, which
-    /// replaces the first.
+    /// Stores a digest, and forgets the nodes that have left the group. A sender that replays its log sends a
+    /// second digest for the same index, which replaces the first.
     fn add(&mut self, group: &GroupStatus, from: NodeId, digest: Digest) {
-        let kept = self.digests.entry(from).or_default();
-        kept.retain(|kept| kept.index != digest.index);
-        kept.insert(kept.partition_point(|kept| kept.index < digest.index), digest);
-        if kept.len() > KEPT_DIGESTS {
-            kept.pop_front();
+        let history = self.digests.entry(from).or_default();
+        history.retain(|stored| stored.index != digest.index);
+        history.insert(history.partition_point(|stored| stored.index < digest.index), digest);
+        if history.len() > KEPT_DIGESTS {
+            history.pop_front();
         }
 
         self.digests.retain(|node, _| group.role_of(*node).is_member());
@@ -222,49 +231,54 @@ impl Comparison {
         self.digests.get(&node)?.iter().find(|digest| digest.index == index).copied()
     }
 
-    /// Compares the digest of this node, `own`, with those of its peers at the same entry.
-    fn tally(&mut self, group: &GroupStatus, own: &Digest) -> Tally {
+    /// Compares the digest of this node, `own_digest`, with those of its peers at the same entry.
+    fn tally(&mut self, group: &GroupStatus, own_digest: &Digest) -> Tally {
         let members = group.members.iter().map(|member| member.id);
-        let digests = members.filter_map(|node| Some((node, self.digest_at(node, own.index)?)));
-        let digests: BTreeMap<_, _> = digests.filter(|(_, digest)| digest.scheme == own.scheme).collect();
+        let digests = members.filter_map(|node| Some((node, self.digest_at(node, own_digest.index)?)));
+        let digests: BTreeMap<_, _> =
+            digests.filter(|(_, digest)| digest.scheme == own_digest.scheme).collect();
 
         for (&node, digest) in &digests {
-            let is_latest = self.differing.get(&node).is_none_or(|index| *index <= own.index);
-            if is_latest && digest.contradicts(own) {
-                self.differing.insert(node, own.index);
-            } else if is_latest && digest.confirms(own) {
+            let is_latest = self.differing.get(&node).is_none_or(|index| *index <= own_digest.index);
+            if is_latest && digest.contradicts(own_digest) {
+                self.differing.insert(node, own_digest.index);
+            } else if is_latest && digest.confirms(own_digest) {
                 self.differing.remove(&node);
             }
         }
 
-        let has_quorum =
-            |holds: &dyn Fn(&Digest) -> bool| is_quorum(group, |node| digests.get(&node).is_some_and(holds));
+        let has_quorum = |predicate: &dyn Fn(&Digest) -> bool| {
+            is_quorum(group, |node| digests.get(&node).is_some_and(predicate))
+        };
         // Rule cluster.differs.both: The quorum that outvotes a replica agrees in its state and its replies.
         let agree = |rival: &Digest, other: &Digest| rival.confirms(other) && rival.includes(other);
-        let outvotes = |rival: &Digest| has_quorum(&|digest| digest.contradicts(own) && agree(rival, digest));
+        let outvotes =
+            |rival: &Digest| has_quorum(&|digest| digest.contradicts(own_digest) && agree(rival, digest));
         let is_contested =
-            digests.iter().any(|(node, digest)| has_vote(group, *node) && digest.contradicts(own));
+            digests.iter().any(|(node, digest)| has_vote(group, *node) && digest.contradicts(own_digest));
 
-        if has_quorum(&|digest| digest.confirms(own)) {
+        if has_quorum(&|digest| digest.confirms(own_digest)) {
             Tally::Confirmed
         } else if digests.values().any(outvotes) {
             Tally::Outvoted
-        } else if is_contested && !has_quorum(&|digest| digest.includes(own)) {
+        } else if is_contested && !has_quorum(&|digest| digest.includes(own_digest)) {
             Tally::Contested
         } else {
             Tally::Open
         }
     }
 
-    /// Forgets the digests of `node` that `verdict` shows to be those of a rejected state.
+    /// Forgets the digests of `node`, and a contradiction with it, if they stem from a state that a quorum
+    /// has rejected. `verdict` is what `node` reports about its own replica.
     fn apply_verdict(&mut self, node: NodeId, verdict: Verdict) {
-        if let Some(kept) = self.digests.get_mut(&node) {
-            kept.retain(|digest| verdict.admits(digest.index));
+        if let Some(history) = self.digests.get_mut(&node) {
+            history.retain(|digest| verdict.admits(digest.index));
         }
-        self.differing.retain(|other, index| *other != node || verdict.admits(*index));
+        self.differing.retain(|peer, index| *peer != node || verdict.admits(*index));
     }
 
-    /// The index of a contradiction that has stayed undecided for too long, if any.
+    /// Removes a contradiction with a voter that no quorum has decided within `DECISION_TIMEOUT`, and returns
+    /// the index of its entry. Forgets the contradiction if no voter differs any more.
     fn take_dispute(&mut self, group: &GroupStatus, now: Instant) -> Option<Index> {
         if !self.differing.keys().any(|node| has_vote(group, *node)) {
             self.contested = None;
@@ -273,8 +287,8 @@ impl Comparison {
         overdue.map(|(index, _)| index)
     }
 
-    /// Notes whether this replica lacks a source for its copy. Returns true once it has lacked one for
-    /// `DECISION_TIMEOUT`.
+    /// Tracks for how long no voter has been able to provide the snapshot that this replica needs. Returns
+    /// true once `lacks_source` has been true for `DECISION_TIMEOUT`.
     fn update_stranded(&mut self, lacks_source: bool, now: Instant) -> bool {
         self.stranded_since = lacks_source.then(|| self.stranded_since.unwrap_or(now));
         self.stranded_since.is_some_and(|since| now >= since.after(DECISION_TIMEOUT))
@@ -282,48 +296,52 @@ impl Comparison {
 }
 
 impl LocalNode {
-    /// Compares the digest of a member with the others. This node's own digests are also sent to all peers.
-    /// Returns true if the verdict has changed.
+    /// Stores the digest of a member, and compares all digests at that entry with this node's own. A digest
+    /// of this node is also sent to all peers. Returns true if the verdict on this node's replica has
+    /// changed.
     pub(super) fn on_digest(&mut self, from: NodeId, digest: Digest) -> bool {
-        let id = self.id();
+        let own_id = self.id();
         if self.verdict_of(from, digest.group).is_some_and(|verdict| !verdict.admits(digest.index)) {
             return false;
         }
-        if from == id {
+        if from == own_id {
             self.comparisons.send(&self.sessions, digest);
         }
 
         let Some(group) = self.groups.iter().find(|group| group.group == digest.group) else { return false };
         let comparison = self.comparisons.groups.entry(digest.group).or_default();
         comparison.add(group, from, digest);
-        let Some(own) = comparison.digest_at(id, digest.index) else { return false };
+        let Some(own_digest) = comparison.digest_at(own_id, digest.index) else { return false };
 
-        let verdict = self.record.verdicts.get(&own.group).copied();
-        let next = match comparison.tally(group, &own) {
+        let verdict = self.record.verdicts.get(&own_digest.group).copied();
+        let new_verdict = match comparison.tally(group, &own_digest) {
             Tally::Confirmed => {
-                comparison.confirmed = comparison.confirmed.max(own.index);
-                comparison.contested.take_if(|(index, _)| *index <= own.index);
-                verdict.filter(|verdict| matches!(verdict, Verdict::Disputed(index) if *index > own.index))
+                comparison.confirmed = comparison.confirmed.max(own_digest.index);
+                comparison.contested.take_if(|(index, _)| *index <= own_digest.index);
+                // The confirmation clears the verdict, unless that is a dispute about a later entry.
+                verdict.filter(
+                    |verdict| matches!(verdict, Verdict::Disputed(index) if *index > own_digest.index),
+                )
             }
             // Rule cluster.differs.again: A replica that differs again after a copy does not serve again.
-            Tally::Outvoted if comparison.was_repaired => Some(Verdict::Quarantined(own.index)),
-            Tally::Outvoted => Some(Verdict::Outvoted(own.index)),
-            Tally::Contested if own.index > comparison.confirmed => {
-                comparison.contested.get_or_insert((own.index, self.now));
+            Tally::Outvoted if comparison.was_repaired => Some(Verdict::Quarantined(own_digest.index)),
+            Tally::Outvoted => Some(Verdict::Outvoted(own_digest.index)),
+            Tally::Contested if own_digest.index > comparison.confirmed => {
+                comparison.contested.get_or_insert((own_digest.index, self.now));
                 verdict
             }
             Tally::Contested | Tally::Open => verdict,
         };
-        self.set_verdict(own.group, next);
-        next != verdict
+        self.set_verdict(own_digest.group, new_verdict);
+        new_verdict != verdict
     }
 
     /// Updates the verdicts from timeouts, from the state of the groups, and from the latest greetings.
     pub(super) fn review_verdicts(&mut self) {
-        for (_, theirs) in self.peers.members().filter(|(peer, _)| peer.relation == Relation::Accepted) {
-            for (group, verdict) in &theirs.verdicts {
+        for (_, greeting) in self.peers.members().filter(|(peer, _)| peer.relation == Relation::Accepted) {
+            for (group, verdict) in &greeting.verdicts {
                 if let Some(comparison) = self.comparisons.groups.get_mut(group) {
-                    comparison.apply_verdict(theirs.id, *verdict);
+                    comparison.apply_verdict(greeting.id, *verdict);
                 }
             }
         }
@@ -336,7 +354,7 @@ impl LocalNode {
             let dispute = comparison.take_dispute(group, self.now);
             let is_stranded = comparison.update_stranded(lacks_source, self.now);
 
-            let next = match verdict {
+            let new_verdict = match verdict {
                 // Rule cluster.differs.disputed: A replica that differs without a majority is not trusted.
                 None | Some(Verdict::Repaired(_)) if dispute.is_some() => dispute.map(Verdict::Disputed),
                 Some(Verdict::Outvoted(_)) if !group.lacks_state => Some(Verdict::Repaired(group.applied)),
@@ -347,8 +365,8 @@ impl LocalNode {
                 Some(Verdict::Disputed(_)) if self.has_only_state(group) => None,
                 None | Some(_) => verdict,
             };
-            if next != verdict {
-                changes.push((group.group, next));
+            if new_verdict != verdict {
+                changes.push((group.group, new_verdict));
             }
         }
         for (group, verdict) in changes {
@@ -358,8 +376,8 @@ impl LocalNode {
         self.condition.differs = self.record.verdicts.values().any(|verdict| !verdict.is_trusted());
     }
 
-    /// Returns true if no running voter can give a copy, although this node and a quorum still have their
-    /// states.
+    /// Returns true if no running voter has a trusted state from which to send a snapshot, although this node
+    /// and a quorum still have their states.
     fn lacks_source(&self, group: &GroupStatus) -> bool {
         let has_state = |node| self.condition_of(node).is_some_and(|condition| !condition.has_lost_state);
         let is_trusted = |node| self.verdict_of(node, group.group).is_none_or(Verdict::is_trusted);
@@ -368,13 +386,15 @@ impl LocalNode {
             && !voters(group).any(|node| has_state(node) && is_trusted(node))
     }
 
-    /// Returns true if this node is the only voter that has not lost its state. That is how an operator ends
-    /// a dispute.
+    /// Returns true if this node is the only voter that has not lost its state. An operator ends a dispute by
+    /// erasing the states of all voters but one.
     fn has_only_state(&self, group: &GroupStatus) -> bool {
         let has_lost_state = |node| self.condition_of(node).is_some_and(|condition| condition.has_lost_state);
         has_vote(group, self.id()) && voters(group).all(|node| has_lost_state(node) != (node == self.id()))
     }
 
+    /// Stores the verdict on this node's replica of a group, and schedules the matching change of trust for
+    /// the machine. `None` means that the replica is trusted.
     fn set_verdict(&mut self, group: GroupId, verdict: Option<Verdict>) {
         let previous = match verdict {
             Some(verdict) => self.record.verdicts.insert(group, verdict),
@@ -389,6 +409,7 @@ impl LocalNode {
         let id = self.id();
         let comparison = self.comparisons.groups.entry(group).or_default();
         comparison.was_repaired |= matches!(verdict, Some(Verdict::Repaired(_)));
+        // The digests of a rejected state take no further part in comparisons.
         if verdict.is_some_and(Verdict::is_rejected) {
             comparison.digests.remove(&id);
             comparison.differing.clear();
@@ -396,19 +417,20 @@ impl LocalNode {
         }
     }
 
-    /// Tells the machine how far it may trust its states.
+    /// Passes the pending changes of trust to the wrapped machine.
     pub(super) fn update_trust(&mut self, groups: &mut dyn Groups) {
         while let Some((group, trust)) = self.comparisons.trust_due.pop_first() {
             let is_supported = groups.set_trust(self.now, group, trust);
-            // A machine that cannot replace its state would wait for a copy forever.
+            // If the machine cannot replace its state, the replica is quarantined. It would otherwise wait
+            // for a snapshot forever.
             if !is_supported && let Some(Verdict::Outvoted(index)) = self.verdict_of(self.id(), group) {
                 self.set_verdict(group, Some(Verdict::Quarantined(index)));
             }
         }
     }
 
-    /// Sends this node's digests again while a difference is open. A peer may have missed them, or have been
-    /// down.
+    /// Resends this node's recent digests of each group in which replicas still differ. A peer may have
+    /// missed the digests, or may have been down.
     pub(super) fn repeat_digests(&mut self) {
         let mut repeated = Vec::new();
         for (group, comparison) in &self.comparisons.groups {
@@ -436,15 +458,15 @@ impl LocalNode {
 
     /// The problems that the comparisons have found: first those of this node, then the peers that differ.
     pub(super) fn differences(&self) -> Vec<Problem> {
-        let own = self.record.verdicts.iter().filter_map(|(&group, verdict)| match *verdict {
+        let own_problems = self.record.verdicts.iter().filter_map(|(&group, verdict)| match *verdict {
             Verdict::Disputed(index) => Some(Problem::Disputed { group, index }),
             Verdict::Outvoted(index) => Some(Problem::Outvoted { group, index }),
             Verdict::Quarantined(index) => Some(Problem::Quarantined { group, index }),
             Verdict::Repaired(_) => None,
         });
-        let mut problems = Vec::from_iter(own);
+        let mut problems = Vec::from_iter(own_problems);
 
-        let has_peer_verdicts = self.peers.members().any(|(_, theirs)| !theirs.verdicts.is_empty());
+        let has_peer_verdicts = self.peers.members().any(|(_, greeting)| !greeting.verdicts.is_empty());
         for group in &self.groups {
             let differing = self.comparisons.groups.get(&group.group).map(|comparison| &comparison.differing);
             let differs = |node: &NodeId| {
@@ -460,13 +482,14 @@ impl LocalNode {
         problems
     }
 
-    /// The verdict of this node, or the one in the last greeting of a peer.
+    /// The verdict on the replica that `node` has of a group. For a peer, the verdict is taken from its
+    /// latest greeting.
     fn verdict_of(&self, node: NodeId, group: GroupId) -> Option<Verdict> {
         if node == self.id() {
             return self.record.verdicts.get(&group).copied();
         }
-        let (_, theirs) = self.related(Relation::Accepted).find(|(_, theirs)| theirs.id == node)?;
-        theirs.verdicts.get(&group).copied()
+        let (_, greeting) = self.related(Relation::Accepted).find(|(_, greeting)| greeting.id == node)?;
+        greeting.verdicts.get(&group).copied()
     }
 }
 
@@ -479,14 +502,14 @@ fn voters(group: &GroupStatus) -> impl Iterator<Item = NodeId> {
     group.members.iter().map(|member| member.id).filter(|node| has_vote(group, *node))
 }
 
-/// Returns true if `holds` for a majority of the old voters, and for one of the new voters.
-fn is_quorum(group: &GroupStatus, holds: impl Fn(NodeId) -> bool) -> bool {
+/// Returns true if `is_in_set` selects a majority of the old voters and a majority of the new voters.
+fn is_quorum(group: &GroupStatus, is_in_set: impl Fn(NodeId) -> bool) -> bool {
     use MemberRole::{Demoting, Incoming, Outgoing, Voter};
 
     let is_majority = |roles: &[MemberRole]| {
         let side = group.members.iter().filter(|member| roles.contains(&member.role));
         // Rule cluster.digest.majority: A replica gives up its state only if a majority agrees on another.
-        side.clone().filter(|member| holds(member.id)).count() > side.count() / 2
+        side.clone().filter(|member| is_in_set(member.id)).count() > side.count() / 2
     };
     is_majority(&[Voter, Outgoing, Demoting]) && is_majority(&[Voter, Incoming])
 }

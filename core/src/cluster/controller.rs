@@ -21,7 +21,8 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-/// A joining node is withdrawn after this much silence. It asks for a new ID when it returns.
+/// A joining node is removed from the table if nobody hears from it for this long. If the node returns, it
+/// asks for a new ID.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// After this long without a leader, a node tries its seeds, and asks whether it is still a member.
 const ISOLATED_AFTER: Duration = Duration::from_secs(2);
@@ -39,20 +40,21 @@ pub(super) struct Controller {
     pub(super) is_table_ready: bool,
     /// The status of the table's group at the last tick.
     pub(super) group: Option<GroupStatus>,
-    /// The Raft status of that group at the last tick. A change triggers another tick.
+    /// The Raft status of the table's group at the last tick. A change triggers another tick.
     pub(super) raft_status: Option<raft::Status>,
     pub(super) steering: Steering,
-    /// The correction of the table that this node waits for.
+    /// The ticket of the change to the table that this node has proposed, until its outcome arrives.
     pub(super) proposal: Option<replicated::Ticket>,
-    /// On the table's leader: for how long it has listened for each silent member.
+    /// For how long each silent member has not been heard. Only the leader of the table's group tracks this.
     silence: BTreeMap<NodeId, Duration>,
     /// For how long this node has known no leader of the table's group.
     leaderless: Duration,
-    /// This process has known such a leader at some time.
+    /// True if this process has known a leader of the table's group at any time.
     pub(super) has_had_leader: bool,
     /// The earliest time at which this node hands over to a preferred leader.
     pub(super) transfer_at: Instant,
-    /// The greatest ID of a recorded peer at the last tick, if pairs are allowed.
+    /// The greatest ID among the recorded peers at the last tick. It is tracked only with
+    /// `Config::allows_pair`, to notice a new peer.
     pub(super) latest_peer: Option<NodeId>,
 }
 
@@ -107,11 +109,12 @@ impl Controller {
         ticket: replicated::Ticket,
         outcome: replicated::Outcome<Table>,
     ) -> Option<Result<(), Rejection>> {
-        // This makes `poll` tick as soon as the table has no more outputs.
+        // Clearing the cached status makes `poll` run a tick as soon as the table's group has no more
+        // outputs.
         self.raft_status = None;
 
-        if let Steering::Reading(read, leaderships) = &mut self.steering
-            && *read == ticket
+        if let Steering::Reading(read_ticket, leaderships) = &mut self.steering
+            && *read_ticket == ticket
         {
             let has_succeeded = matches!(outcome, replicated::Outcome::Queried(()));
             let allowed = if has_succeeded { core::mem::take(leaderships) } else { Vec::new() };
@@ -129,7 +132,8 @@ impl Controller {
         Some(reply)
     }
 
-    /// Steers the groups that this node leads. On the leader of the table, proposes the next correction.
+    /// Moves the members and leaders of the groups that this node leads towards the table of nodes. If this
+    /// node leads the table's group, it also proposes the next change that the table needs.
     pub(super) fn tick(&mut self, node: &mut LocalNode, groups: &mut dyn Groups) {
         node.follow_version(self.table().version);
         // Rule cluster.version.groups: The groups activate the version that the cluster uses.
@@ -164,9 +168,10 @@ impl Controller {
 
     /// Stops the node if a peer has answered its request with a new ID (an *invitation*) or with a rejection.
     fn follow_answers(&self, node: &mut LocalNode) {
-        // An answer can make this node give up its ID, so it counts only while the node is asking that peer.
-        let asked = node.peers.members().filter(|(peer, _)| self.own_request(node, peer).is_some());
-        let stop = asked.filter_map(|(_, theirs)| theirs.answer.as_ref()).find_map(Answer::stop);
+        // An answer can make this node discard its ID. So the answer of a peer is ignored unless this node is
+        // currently asking that peer for an ID.
+        let asked_peers = node.peers.members().filter(|(peer, _)| self.own_request(node, peer).is_some());
+        let stop = asked_peers.filter_map(|(_, greeting)| greeting.answer.as_ref()).find_map(Answer::stop);
         if let Some(stop) = stop {
             node.stop(stop);
         }
@@ -187,6 +192,8 @@ impl Controller {
         let is_acceptable = |command: &Command| self.table().after(command).is_ok();
         let Some(command) = self.corrections(node).into_iter().find(is_acceptable) else { return };
 
+        // The correction was derived from the table as of this entry, and takes effect only directly after
+        // it.
         let after = Some(self.table.applied());
         self.proposal = self.propose(node.now, Proposal { command, after });
     }
@@ -200,11 +207,12 @@ impl Controller {
         }
 
         let mut commands = Vec::new();
-        // New addresses come before joins. Suppose that a node has moved, and an empty machine has taken its
-        // former address. According to the old row, that machine would replace the node.
+        // Changes of address are proposed before joins. Suppose that a node has moved, and an empty machine
+        // has taken its former address. If the table still listed the former address, the empty machine would
+        // replace the node.
         for row in &table.rows {
-            let moved = node.info_of(row.id).filter(|info| **info != row.node);
-            commands.extend(moved.map(|info| Command::Update(row.id, info.clone())));
+            let changed_info = node.info_of(row.id).filter(|info| **info != row.node);
+            commands.extend(changed_info.map(|info| Command::Update(row.id, info.clone())));
         }
         commands.extend(table.members().filter_map(|row| self.next_step(node, row)));
 
@@ -223,7 +231,9 @@ impl Controller {
         commands
     }
 
-    /// The correction for a node that is joining, or whose predecessors have not left yet.
+    /// The next change to the table for a member that is joining, or that is to replace other members (its
+    /// *predecessors*). The change withdraws the member, keeps a predecessor that turns out to be running, or
+    /// activates the member.
     fn next_step(&self, node: &LocalNode, row: &Row) -> Option<Command> {
         let mut running_predecessors = row.replaces.iter().filter_map(|id| Some((*id, node.info_of(*id)?)));
 
@@ -252,17 +262,18 @@ impl Controller {
         (is_ready && !is_contested).then_some(Command::Activate(row.id))
     }
 
-    /// The correction that replaces a long-silent voter with a spare, unless another change is in progress.
+    /// The command that replaces a voter with a running spare, once the voter has been silent for
+    /// `replace_after`. `None` while another member is joining or changing its role.
     fn replacement(&self, node: &LocalNode) -> Option<Command> {
         let is_overdue = |row: &Row| self.is_silent(row.id, self.config.replace_after);
         let mut members = self.table().members();
-        let silent = members.clone().find(|row| row.is_active(Role::Voter) && is_overdue(row))?;
+        let silent_voter = members.clone().find(|row| row.is_active(Role::Voter) && is_overdue(row))?;
         let spare =
             members.clone().find(|row| row.is_active(Role::Spare) && node.condition_of(row.id).is_some())?;
 
         let is_nothing_in_progress =
             members.all(|row| self.state_of(node, row) == NodeState::Active || is_overdue(row));
-        is_nothing_in_progress.then_some(Command::Replace(spare.id, silent.id, Removal::Silent))
+        is_nothing_in_progress.then_some(Command::Replace(spare.id, silent_voter.id, Removal::Silent))
     }
 
     /// Turns the request of an operator into a command, and proposes it.
@@ -279,12 +290,12 @@ impl Controller {
             // Without a table, this node cannot check the versions of the members.
             Operation::Upgrade(_) if self.table().rows.is_empty() => return Err(Reason::Busy),
             Operation::Upgrade(version) => {
-                // Rule cluster.version.all: The version rises only while all nodes run and can run it. One
+                // Rule cluster.version.all: The version rises only while all nodes run and can run it. A node
                 // that is down may return with an earlier release.
                 let can_run = |id| node.info_of(id).is_some_and(|info| info.version >= version);
-                let mut present = self.table().rows.iter().filter(|row| !self.has_left(node, row.id));
+                let mut remaining_nodes = self.table().rows.iter().filter(|row| !self.has_left(node, row.id));
                 if let Some(row) =
-                    present.find(|row| version > node.record.identity.version && !can_run(row.id))
+                    remaining_nodes.find(|row| version > node.record.identity.version && !can_run(row.id))
                 {
                     return Err(Reason::Rejected(Rejection::Outdated(row.id)));
                 }
@@ -300,29 +311,33 @@ impl Controller {
 
     /// Chooses the addresses to dial, and stores those that the next start needs.
     fn update_contacts(&self, node: &mut LocalNode) {
-        let present = self.table().rows.iter().filter(|row| !self.has_left(node, row.id));
-        let mut known: BTreeSet<String> = node.live_members().map(|(peer, _)| peer.address.clone()).collect();
-        known.extend(present.filter(|row| row.id != node.id()).map(|row| row.node.address.clone()));
+        let remaining_nodes = self.table().rows.iter().filter(|row| !self.has_left(node, row.id));
+        let mut current_addresses: BTreeSet<String> =
+            node.live_members().map(|(peer, _)| peer.address.clone()).collect();
+        current_addresses
+            .extend(remaining_nodes.filter(|row| row.id != node.id()).map(|row| row.node.address.clone()));
 
         // A stored address is dropped only when a current table shows that no member has it.
-        let stored = &node.record.identity.contacts;
+        let stored_addresses = &node.record.identity.contacts;
         let is_table_current = self.is_current() && !self.table().rows.is_empty();
-        let retained: &[String] = if is_table_current { &[] } else { stored };
-        let kept = retained.iter().filter(|address| !known.contains(*address));
-        let contacts: BTreeSet<_> = known.iter().chain(kept).take(MAX_PEERS / 2).cloned().collect();
+        let unverified_addresses: &[String] = if is_table_current { &[] } else { stored_addresses };
+        let older_addresses =
+            unverified_addresses.iter().filter(|address| !current_addresses.contains(*address));
+        let contacts: BTreeSet<_> =
+            current_addresses.iter().chain(older_addresses).take(MAX_PEERS / 2).cloned().collect();
 
         // The addresses to dial, the most important ones first.
-        let mut dialled: Vec<_> = known.iter().cloned().collect();
+        let mut dialled: Vec<_> = current_addresses.iter().cloned().collect();
         let informants = node.related(Relation::Accepted).chain(node.related(Relation::Accuser));
-        for (_, theirs) in informants.filter(|(peer, _)| peer.is_live(node.now)) {
-            dialled.extend(theirs.contacts().map(|(_, address)| address.into()));
+        for (_, greeting) in informants.filter(|(peer, _)| peer.is_live(node.now)) {
+            dialled.extend(greeting.contacts().map(|(_, address)| address.into()));
         }
         dialled.extend(contacts.iter().cloned());
         if !self.has_had_leader || self.is_isolated() {
             dialled.extend(self.config.first_contacts().cloned());
         }
 
-        if !contacts.iter().eq(stored) {
+        if !contacts.iter().eq(stored_addresses) {
             node.record.identity.contacts = contacts.into_iter().collect();
             node.save_identity();
         }
@@ -331,7 +346,7 @@ impl Controller {
 
     /// Forgets the incarnations and addresses of the nodes that the table has forgotten.
     fn forget_departed(&self, node: &mut LocalNode) {
-        // The lineage is taken out because `has_left` borrows the whole node.
+        // `has_left` borrows the whole node, so the lineage is moved out of the node while it is changed.
         let mut lineage = core::mem::take(&mut node.record.lineage);
         lineage.forget(|id| self.table().row(id).is_none() && self.has_left(node, id));
         node.record.addresses.peers.retain(|id, _| lineage.remembered(*id).is_some());

@@ -59,7 +59,7 @@ impl<'r> StoredRecord<'r> {
     /// Decodes a record as far as it belongs to the cluster.
     ///
     /// # Errors
-    /// No [`Cluster`] of this version has written it.
+    /// The bytes are not a record of a [`Cluster`] with this format version.
     pub fn decode(bytes: &'r [u8]) -> Result<Self, Malformed> {
         match bytes.split_first().ok_or(Malformed::Content)? {
             (&MACHINE_TAG, record) => Ok(Self::Machine(record)),
@@ -85,6 +85,8 @@ struct Part {
 }
 
 impl Contents {
+    /// Sorts the stored snapshots and records by their owner: the wrapped machine, the table's group, or the
+    /// node itself. Only the last record of the node is kept.
     fn read(&mut self, stored: StoredState<'_, impl Records>) -> Result<(), RestoreError> {
         for &(snapshot, stored_bytes) in stored.snapshots {
             match snapshot.group {
@@ -120,7 +122,8 @@ impl Part {
 }
 
 impl<M: DurableMachine> Settings<M> {
-    /// The first state of a node whose members are fixed: a member, or stopped if it has lost data.
+    /// The initial state of a node in a cluster with fixed members. The node starts as a member, or as
+    /// stopped if it has lost data.
     fn start_fixed(
         &self,
         identity: Identity,
@@ -137,6 +140,8 @@ impl<M: DurableMachine> Settings<M> {
         }
 
         let mut machine: M = contents.machine.restore(&self.machine, mix(peers.process ^ 1), now)?;
+        // Without voters there are no greetings, so no peer can reveal a loss of data or confirm this
+        // storage.
         if !Cluster::<M>::HAS_VOTERS {
             machine.distrust_store();
             record.lineage.confirm([]);
@@ -145,16 +150,17 @@ impl<M: DurableMachine> Settings<M> {
     }
 
     /// The first state of a node whose cluster manages its members. A node without usable data is a joiner.
-    /// `read` tells whether the records could be read.
+    /// `read_result` is the result of reading the stored records.
     fn start_managed(
         &self,
         config: &Config,
         contents: Contents,
-        read: Result<(), RestoreError>,
+        read_result: Result<(), RestoreError>,
         process: u64,
         now: Instant,
     ) -> Result<State<M>, RestoreError> {
-        let join = |directory| Ok(State::Joiner(Joiner::new(config.clone(), directory, process, now)));
+        let start_as_joiner =
+            |directory| Ok(State::Joiner(Joiner::new(config.clone(), directory, process, now)));
         let identity_in_file = match &self.identity {
             Some(IdentityFile::Member(identity)) => Some(identity),
             Some(IdentityFile::Empty { .. }) | None => None,
@@ -165,13 +171,13 @@ impl<M: DurableMachine> Settings<M> {
             Some(_) | None => None,
         };
 
-        let is_damaged = self.is_log_damaged || is_damage(read)?;
+        let is_damaged = self.is_log_damaged || is_damage(read_result)?;
         let has_log =
             is_damaged || !contents.machine.records.is_empty() || !contents.table.records.is_empty();
         let record = match contents.node.or_else(|| identity_in_file.cloned().map(NodeRecord::new)) {
             Some(record) => record,
-            None if has_log => return join(Directory::Unusable(None, Loss::Damaged)),
-            None => return join(Directory::Empty(nonce)),
+            None if has_log => return start_as_joiner(Directory::Unusable(None, Loss::Damaged)),
+            None => return start_as_joiner(Directory::Empty(nonce)),
         };
 
         let identity = record.identity.clone();
@@ -181,9 +187,10 @@ impl<M: DurableMachine> Settings<M> {
         }
         // Rule cluster.lost.start: A node whose data are unusable does not start under its ID.
         if let Some(loss) = record.loss.or(is_damaged.then_some(Loss::Damaged)) {
-            return join(Directory::Unusable(Some(identity), loss));
+            return start_as_joiner(Directory::Unusable(Some(identity), loss));
         }
 
+        // The table and the machine derive different seeds from the random number of this process.
         let table_settings = Controller::table_settings(config, &identity);
         let table = contents.table.restore(&table_settings, mix(process ^ 2), now);
         let machine_settings = (self.configure)(&self.machine, &identity);
@@ -194,7 +201,7 @@ impl<M: DurableMachine> Settings<M> {
                 if !error.is_damaged() {
                     return Err(error);
                 }
-                return join(Directory::Unusable(Some(identity), Loss::Damaged));
+                return start_as_joiner(Directory::Unusable(Some(identity), Loss::Damaged));
             }
         };
         let Some(groups) = machine.as_groups() else {
@@ -210,8 +217,8 @@ impl<M: DurableMachine> Settings<M> {
     }
 }
 
-/// Returns false for success, and true for damage, which other nodes can repair. Any other error is passed
-/// on.
+/// Returns `Ok(true)` if `result` reports damaged data, which the other nodes can replace, and `Ok(false)` if
+/// it reports success. Returns any other error unchanged.
 const fn is_damage(result: Result<(), RestoreError>) -> Result<bool, RestoreError> {
     match result {
         Ok(()) => Ok(false),
@@ -225,13 +232,13 @@ impl<M: DurableMachine> Cluster<M> {
     /// has refused. If the sender is the leader of this node, the node cannot follow that leader, and stops.
     pub fn handle_undecodable(&mut self, now: Instant, from: NodeId, bytes: &[u8]) {
         let Some((member, machine)) = self.running(now) else { return };
-        let Some((&MACHINE_MESSAGE, rest)) = bytes.split_first() else { return };
-        let Some((session, _)) = rest.split_first_chunk() else { return };
+        let Some((&MACHINE_MESSAGE, body)) = bytes.split_first() else { return };
+        let Some((session, _)) = body.split_first_chunk() else { return };
         let Some(sender) = member.node.sender(from, u64::from_le_bytes(*session)) else { return };
 
         let groups = machine.as_groups().map(|groups| groups.statuses()).unwrap_or_default();
         // Rule cluster.undecodable.leader: Only its leader can make a node stop.
-        // Otherwise any peer could stop this node with garbage.
+        // Without this check, any peer could stop this node by sending garbage.
         let is_leader = groups.iter().any(|group| group.leader == Some(sender));
         if is_leader {
             member.node.stop(Stop::Rejected(Rejection::Undecodable(sender)));
@@ -247,7 +254,8 @@ impl<M: DurableMachine> DurableMachine for Cluster<M> {
         Self::new(settings.clone(), now)
     }
 
-    /// Holds all records in memory at once, because the last one may name the node.
+    /// Reads all records into memory first. The machines cannot be restored without the node's identity,
+    /// which may be in the last record.
     fn restore_in_place(
         &mut self,
         seed: u64,
@@ -257,21 +265,24 @@ impl<M: DurableMachine> DurableMachine for Cluster<M> {
         settings.members.check()?;
 
         let mut contents = Contents::default();
-        let read = contents.read(stored);
-        // The last incarnation separates runs even if the seed repeats.
-        let last = contents.node.as_ref().map_or(0, |record| record.lineage.incarnation().get());
-        let process = mix(mix(mix(seed) ^ last) ^ self.now.as_micros());
+        let read_result = contents.read(stored);
+        // `process` has to differ between runs. Mixing in the last stored incarnation achieves that even if
+        // the seed repeats.
+        let last_incarnation = contents.node.as_ref().map_or(0, |record| record.lineage.incarnation().get());
+        let process = mix(mix(mix(seed) ^ last_incarnation) ^ self.now.as_micros());
 
         self.state = match &settings.members {
             Members::Fixed { cluster, id, peers } => {
-                read?;
-                let identity = Identity::first(*cluster, *id, &BTreeMap::new(), 1, u8::MAX);
+                read_result?;
+                // Fixed members never upgrade, so the highest version lets all requests through.
+                let group_count = 1;
+                let identity = Identity::first(*cluster, *id, &BTreeMap::new(), group_count, u8::MAX);
                 let peers = Peers::fixed(*id, peers, mix(process ^ id.get()));
                 settings.start_fixed(identity, peers, contents, self.now)?
             }
             Members::Managed(config) => {
                 let process = mix(process ^ super::address_id(&config.node.address).get());
-                settings.start_managed(config, contents, read, process, self.now)?
+                settings.start_managed(config, contents, read_result, process, self.now)?
             }
         };
         self.tick();
@@ -316,7 +327,7 @@ impl<M: DurableMachine> DurableMachine for Cluster<M> {
     fn is_urgent(message: &Self::Message<'_>) -> bool {
         match message {
             Message::Machine { message, .. } => M::is_urgent(message),
-            // These are small, and must not wait behind the data of the application.
+            // The cluster's own messages are small, and must not wait behind the data of the application.
             Message::Greeting(_) | Message::Table { .. } | Message::Digest { .. } => true,
         }
     }
@@ -444,7 +455,8 @@ impl<M: DurableMachine> DurableMachine for Cluster<M> {
             *record = record.strip_prefix(&[MACHINE_TAG]).unwrap_or_default();
         }
         let Some((member, machine)) = self.running(now) else { return Ok(()) };
-        // Fixed members cannot get a new ID, so damage is an error like any other.
+        // A node with fixed members cannot rejoin under a new ID, so a damaged snapshot is returned as an
+        // error. A managed node records the loss instead.
         let Some(controller) = &mut member.controller else {
             return machine.handle_snapshot_result(now, result);
         };

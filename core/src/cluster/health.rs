@@ -5,19 +5,19 @@ use crate::{Index, Instant};
 use alloc::vec::Vec;
 use core::time::Duration;
 
-/// A 32nd of the disk is reserved for the log, within these limits.
+/// The bounds of the space that is reserved for the log. Within the bounds, the reserve is 1/32 of the disk.
 const MIN_LOG_BYTES: u64 = 16 << 20;
 const MAX_LOG_BYTES: u64 = 512 << 20;
 /// A node whose state is older than this cannot serve clients. An ordinary election is over sooner.
 const MAX_STALENESS: Duration = Duration::from_secs(2);
 
-/// Measures how far this node's state lags behind its groups, as a time. A busy node always lacks some
-/// entries, so their number would say little.
+/// Measures how far this node's state lags behind its groups, as a time. The number of unapplied entries
+/// would be a poor measure, because a busy node always has some.
 #[derive(Debug, Default)]
 pub(super) struct Freshness {
     /// This node has applied all entries that it knew to be committed at this time.
     current_at: Option<Instant>,
-    /// A later time, and the commit index of each group at that time.
+    /// The next value for `current_at`, and the commit index of each group at that time.
     target: Option<(Instant, Vec<Index>)>,
 }
 
@@ -33,15 +33,17 @@ impl Freshness {
             self.check_target(groups);
         }
 
-        self.current_at.is_some_and(|at| now < at.after(MAX_STALENESS))
+        self.current_at.is_some_and(|current_at| now < current_at.after(MAX_STALENESS))
     }
 
+    /// Advances `current_at` to the time of the target, once each group has applied the entries that were
+    /// committed at that time.
     fn check_target(&mut self, groups: &[GroupStatus]) {
-        let Some((at, commits)) = &self.target else { return };
+        let Some((sampled_at, commit_indexes)) = &self.target else { return };
         // Rule cluster.serve.behind: A node cannot serve before it has applied what its leaders have
         // committed.
-        if groups.iter().zip(commits).all(|(group, commit)| group.applied >= *commit) {
-            self.current_at = Some(*at);
+        if groups.iter().zip(commit_indexes).all(|(group, commit)| group.applied >= *commit) {
+            self.current_at = Some(*sampled_at);
             self.target = None;
         }
     }
@@ -82,22 +84,24 @@ impl DiskSpace {
     /// The free space below which the disk is almost full.
     pub fn needed_bytes(&self) -> u64 {
         // The groups share one log, which shrinks only after every group has written a snapshot. The groups
-        // write them one at a time, and each deletes its previous snapshot only afterwards.
+        // write their snapshots one at a time, and each group deletes its previous snapshot only afterwards.
+        // So the disk needs space for the growth of all states, a second copy of the largest state, and the
+        // log.
         let log_bytes = (self.total_bytes / 32).clamp(MIN_LOG_BYTES, MAX_LOG_BYTES);
         let growth_bytes = self.state_bytes.saturating_sub(self.snapshot_bytes);
         growth_bytes.saturating_add(self.largest_state_bytes).saturating_add(log_bytes)
     }
 
-    /// The disk state that follows `previous`, and whether the node should now replace its log with
-    /// snapshots. While a follower is catching up, the node keeps its log until the disk is almost full.
+    /// Returns the new disk state, given the `previous` one, and whether the node should now replace its log
+    /// with snapshots. While a follower is catching up, the node keeps its log until the disk is almost full.
     pub(super) fn assess(
         &self,
         previous: DiskState,
         has_catch_up: impl FnOnce() -> bool,
     ) -> (DiskState, bool) {
         let needed_bytes = self.needed_bytes();
-        // Free space near the limit would switch the state with each measurement. So a disk needs a quarter
-        // more to count as ample again.
+        // Free space near the limit would switch the state with each measurement. So a disk returns to
+        // `Ample` only when its free space exceeds `needed_bytes` by a quarter.
         let margin_bytes = if previous == DiskState::Ample { 0 } else { needed_bytes / 4 };
         let state = if self.has_rejected_write {
             DiskState::Full
@@ -109,7 +113,7 @@ impl DiskSpace {
 
         let freed_bytes =
             self.old_log_bytes.saturating_add(self.snapshot_bytes.saturating_sub(self.state_bytes));
-        // While there is space, snapshots have to free enough to be worth their writes.
+        // While space is ample, snapshots are written only if they free more than half of their own size.
         let cost_bytes = if state == DiskState::Ample { self.state_bytes / 2 } else { 0 };
         let is_running_low = self.free_bytes / 2 < needed_bytes;
         let is_worthwhile = is_running_low

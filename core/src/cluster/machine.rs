@@ -24,12 +24,12 @@ use alloc::vec::Vec;
 use core::fmt;
 use core::time::Duration;
 
-/// The recipient of messages to a peer that has no session. No address has this address ID, so the driver
-/// drops them.
+/// The recipient of messages to a peer that has no session. No address maps to this ID, so the driver drops
+/// those messages.
 const NOWHERE: NodeId = NodeId::new(u64::MAX >> 1);
-/// The time between two attempts to hand over the leaderships.
+/// The time between two attempts to transfer this node's leaderships before a shutdown.
 const HAND_OVER_INTERVAL: Duration = Duration::from_millis(10);
-/// A node gives up handing over after this many election timeouts.
+/// A node stops trying to transfer its leaderships after this many election timeouts.
 const HAND_OVER_TIMEOUTS: u32 = 6;
 
 /// One node of a cluster that runs the machine `M`.
@@ -80,7 +80,7 @@ pub(super) enum State<M: DurableMachine> {
     Unrestored(Settings<M>),
     Joiner(Joiner),
     Member(Box<Member>, M),
-    /// Holds the reason until it is reported.
+    /// The node has stopped. The variant holds the reason until an event has reported it.
     Stopped(Option<Stop>),
 }
 
@@ -106,8 +106,8 @@ enum Plan<T> {
 }
 
 impl<M: DurableMachine> Cluster<M> {
-    /// Only voters exchange greetings and have sessions. The messages of other machines pass through
-    /// unchecked.
+    /// True if the nodes of the wrapped machine are voters. Only voters exchange greetings and have sessions.
+    /// Without voters, all messages reach the wrapped machine unchecked.
     pub(super) const HAS_VOTERS: bool = matches!(M::MEMBERSHIP, Membership::Voters);
 
     pub(super) fn new(settings: Settings<M>, now: Instant) -> Self {
@@ -155,8 +155,8 @@ impl<M: DurableMachine> Cluster<M> {
         if let State::Stopped(stop) = &self.state { stop.as_ref() } else { None }
     }
 
-    /// Returns true while a stopping node waits for its last write. The node has no timers then, so no
-    /// request times out.
+    /// Returns true while a stopping node waits for its last write. A stopping node has no timers, so no
+    /// request times out meanwhile.
     pub fn is_stopping(&self) -> bool {
         matches!(&self.state, State::Member(member, _) if member.node.is_stopping())
     }
@@ -178,8 +178,8 @@ impl<M: DurableMachine> Cluster<M> {
         }
     }
 
-    /// Derives relations, corrections and the status from the latest greetings and from the state of the
-    /// groups.
+    /// Runs the periodic work of a joiner or a member: processes the latest greetings and the state of the
+    /// groups, schedules greetings, continues a transfer of the leaderships, and updates the status.
     pub(super) fn tick(&mut self) {
         let now = self.now;
         let is_greeting_due = now >= self.greet_at;
@@ -231,6 +231,8 @@ impl<M: DurableMachine> Cluster<M> {
         self.is_status_due = true;
     }
 
+    /// Applies an observation of the application or the driver. The observation is ignored unless this node
+    /// is a running member.
     fn on_fact(&mut self, now: Instant, fact: Fact) {
         let Some((member, machine)) = self.running(now) else { return };
         match fact {
@@ -282,34 +284,36 @@ impl<M: DurableMachine> Cluster<M> {
         let Some(peers) = self.peers() else { return };
         let is_news = peers.on_greeting(now, from, greeting);
 
-        // A greeting without news still matters to a joiner, because a bootstrap waits until each founder has
-        // greeted again.
+        // A joiner ticks even after an unchanged greeting, because a bootstrap waits until each first voter
+        // has confirmed again that it is empty.
         if is_news || matches!(self.state, State::Joiner(_)) {
             self.tick();
         }
     }
 
+    /// Passes a message to the wrapped machine, the table's group or the comparison of digests. Drops the
+    /// message unless it belongs to an open session. `from` is the address ID of the sender.
     fn on_message(&mut self, now: Instant, from: NodeId, message: Message<'_, M::Message<'_>>) {
         let Some((member, machine)) = self.running(now) else { return };
-        let sender = |number| if Self::HAS_VOTERS { member.node.sender(from, number) } else { Some(from) };
+        let sender = |session| if Self::HAS_VOTERS { member.node.sender(from, session) } else { Some(from) };
 
         match message {
             Message::Greeting(_) => {}
             Message::Machine { session, message } => {
-                if let Some(from) = sender(session) {
-                    machine.handle(now, Input::Message { from, message });
+                if let Some(node_id) = sender(session) {
+                    machine.handle(now, Input::Message { from: node_id, message });
                 }
             }
             Message::Table { session, message } => {
-                if let Some(from) = sender(session)
+                if let Some(node_id) = sender(session)
                     && let Some(controller) = &mut member.controller
                 {
-                    controller.table_mut().handle(now, Input::Message { from, message });
+                    controller.table_mut().handle(now, Input::Message { from: node_id, message });
                 }
             }
             Message::Digest { session, digest } => {
-                if let Some(from) = sender(session) {
-                    self.on_digest(from, digest);
+                if let Some(node_id) = sender(session) {
+                    self.on_digest(node_id, digest);
                 }
             }
         }
@@ -333,6 +337,8 @@ impl<M: DurableMachine> Cluster<M> {
         }
     }
 
+    /// Chooses the next output of the cluster layer itself. `poll` asks the wrapped machine only if there is
+    /// none.
     fn plan_output(&mut self) -> Option<Plan<M::Ticket>> {
         // The table comes first, because its entries affect all other outputs.
         if let Some(plan) = self.plan_table() {
@@ -373,8 +379,9 @@ impl<M: DurableMachine> Cluster<M> {
             return Some(Plan::Problem(problem));
         }
 
-        // A stopping node has no timers, and on a full disk its last write may never complete. The node no
-        // longer acts as a leader either, so its hand-over completes now.
+        // The transfer of leaderships completes at once on a stopping node, which no longer acts as a leader.
+        // The request might never complete otherwise: a stopping node has no timers, and on a full disk its
+        // last write may never finish.
         let is_stopping = self.running(self.now).is_none();
         if self.hand_over.is_some_and(|hand_over| is_stopping || matches!(hand_over, HandOver::Done)) {
             self.hand_over = None;
@@ -384,6 +391,8 @@ impl<M: DurableMachine> Cluster<M> {
         if Self::HAS_VOTERS { self.plan_greeting() } else { None }
     }
 
+    /// Builds the next greeting that this node owes a peer. A member sends none until its incarnation is
+    /// durable.
     fn plan_greeting(&mut self) -> Option<Plan<M::Ticket>> {
         let to = self.peers()?.next_due()?;
         let sender = match &self.state {
@@ -490,8 +499,8 @@ impl<M: DurableMachine> Machine for Cluster<M> {
             }
             (request, None) => refuse(request, Reason::NotMember),
             // Rule cluster.suspended.requests: A suspended node refuses requests.
-            // Closing the sessions is not enough: if old data name this node as the only voter, the node
-            // would answer requests without any peer.
+            // Closing the node's sessions would not stop it from serving. If its outdated data name it as the
+            // only voter, it can answer requests without any peer.
             (request, Some((member, _))) if member.node.condition.standing == Standing::Suspended => {
                 refuse(request, Reason::NotMember)
             }

@@ -20,12 +20,12 @@ use alloc::vec::Vec;
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
-/// The number of its own incarnations that a node lists.
+/// The number of a node's most recent incarnations that its record stores.
 const LISTED_INCARNATIONS: usize = 256;
 /// A stall is reported after this long. An ordinary election is over sooner.
 const STALL_TIME: Duration = Duration::from_secs(2);
 
-/// What a node stores about itself in its log. Each record replaces the one before.
+/// What a node stores about itself in its log. Each record replaces the previous record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeRecord {
     /// A copy of the identity file.
@@ -82,7 +82,7 @@ pub(super) struct LocalNode {
     pub(super) is_file_due: bool,
     pub(super) started_at: Instant,
     ledger: Ledger,
-    /// Opens once this incarnation is durable.
+    /// A gate that opens once the record of the current incarnation is durable.
     begun: Gated<()>,
     stop: Option<Gated<Stop>>,
     freshness: Freshness,
@@ -97,6 +97,8 @@ pub(super) struct Member {
 }
 
 impl Member {
+    /// Creates a member from its stored record, begins a new incarnation, and schedules the write of that
+    /// incarnation. A member whose record names an accuser starts suspended.
     pub(super) fn new(
         mut record: NodeRecord,
         peers: Peers,
@@ -104,10 +106,12 @@ impl Member {
         now: Instant,
     ) -> Self {
         let mut ledger = Ledger::new(mix(peers.process));
-        record.lineage.begin((mix(!peers.process) >> 32) as u32);
+        let random_bits = (mix(!peers.process) >> 32) as u32;
+        record.lineage.begin(random_bits);
         record.addresses.add_own(&peers.own.address);
         if controller.is_some() {
-            // The cluster gave the ID to this directory alone, so no peer can remember an earlier one.
+            // A managed cluster gives each ID to one data directory only. No peer can have recorded an
+            // earlier directory with this ID, so the storage is confirmed without asking the peers.
             record.lineage.confirm([]);
         }
         ledger.stage();
@@ -143,6 +147,8 @@ impl Member {
         receipt.incarnation() == self.node.ledger.incarnation()
     }
 
+    /// Handles the receipt for the node's own record. Greets the peers at once, because greetings may have
+    /// waited for that record.
     pub(super) fn on_saved(&mut self, receipt: Receipt) {
         if self.node.ledger.accept(receipt) {
             self.node.peers.greet(|_| true);
@@ -155,7 +161,8 @@ impl Member {
         let Self { node, controller } = self;
         // Rule cluster.silence.frozen: The time in which this node was frozen does not count against its
         // peers.
-        // Otherwise, after a long pause, the node would find all peers silent, and start to replace them.
+        // Without the limit, the node would find all peers silent after a long pause, and start to replace
+        // them.
         node.elapsed = node.now.since(node.ticked_at).min(2 * INTERVAL);
         node.ticked_at = node.now;
 
@@ -164,16 +171,16 @@ impl Member {
             node.update_trust(groups);
         }
         node.groups = groups.as_ref().map(|groups| groups.statuses()).unwrap_or_default();
-        let table = controller.as_mut().map(Controller::refresh_status);
-        node.update_condition(table.as_ref());
-        node.reject_outdated_followers(table.as_ref());
+        let table_status = controller.as_mut().map(Controller::refresh_status);
+        node.update_condition(table_status.as_ref());
+        node.reject_outdated_followers(table_status.as_ref());
 
         // Decide which peers get a session.
-        let leader = table.as_ref().or(node.groups.first()).and_then(|group| group.leader);
+        let leader = table_status.as_ref().or(node.groups.first()).and_then(|group| group.leader);
         let is_departed =
             |id: &NodeId| controller.as_ref().is_some_and(|controller| controller.has_left(node, *id));
         let departed: Vec<_> =
-            node.peers.members().map(|(_, theirs)| theirs.id).filter(is_departed).collect();
+            node.peers.members().map(|(_, greeting)| greeting.id).filter(is_departed).collect();
         node.classify(&departed, leader.is_some());
         let members = match controller {
             Some(controller) => controller.table_group().members().to_vec(),
@@ -208,11 +215,13 @@ impl Member {
     /// other, unless some node reports a problem.
     pub(super) fn greet(&mut self) {
         let is_alarming = self.node.condition.is_alarming()
-            || self.node.peers.members().any(|(_, theirs)| theirs.condition.is_alarming());
+            || self.node.peers.members().any(|(_, greeting)| greeting.condition.is_alarming());
         let is_quiet = self.controller.is_none() && !is_alarming;
-        let skipped = if is_quiet { self.node.settled_peers() } else { Vec::new() };
+        let skipped_peers = if is_quiet { self.node.settled_peers() } else { Vec::new() };
 
-        self.node.peers.greet(|peer| peer.as_member().is_none_or(|theirs| !skipped.contains(&theirs.id)));
+        self.node
+            .peers
+            .greet(|peer| peer.as_member().is_none_or(|greeting| !skipped_peers.contains(&greeting.id)));
         self.node.repeat_digests();
     }
 
@@ -238,9 +247,9 @@ impl Member {
         let peer = node.peers.get(to)?;
         let &Identity { cluster, id, version, .. } = node.identity();
 
-        // A node that has moved is refused while any peer reports it at its former address. The receiver
-        // trusts this report for a while longer, so the report lists only peers that have greeted within half
-        // of `LIVE_TIME`.
+        // The contacts list only the peers that have greeted within half of `LIVE_TIME`, because the receiver
+        // relies on the list for some time after it arrives. An outdated entry does harm: a node that has
+        // moved is refused as a duplicate while any peer reports it at its former address.
         let contacts = node.live_members().filter(|(peer, _)| peer.is_live(node.now.after(LIVE_TIME / 2)));
         Some(MemberGreeting {
             cluster,
@@ -249,7 +258,7 @@ impl Member {
             claim: node.claim_for(peer),
             condition: node.condition,
             verdicts: node.record.verdicts.clone(),
-            contacts: contacts.map(|(peer, theirs)| (theirs.id, peer.info().address.clone())).collect(),
+            contacts: contacts.map(|(peer, greeting)| (greeting.id, peer.info().address.clone())).collect(),
             addresses: node.record.addresses.clone(),
             request: controller.as_ref().and_then(|controller| controller.own_request(node, peer)),
             answer: controller.as_ref().and_then(|controller| controller.answer(node, peer)),
@@ -279,7 +288,8 @@ impl Member {
         }
     }
 
-    /// Adds the problems with the data of this node.
+    /// Adds the problems with this node's own data: a diverged log, a lost state, or a peer's accusation that
+    /// the data are outdated.
     fn report_own_loss(&self, problems: &mut Vec<Problem>) {
         let Self { node, controller } = self;
         if node.condition.has_diverged {
@@ -301,14 +311,14 @@ impl Member {
     /// The problems that the greetings of running peers reveal.
     fn peer_problems(&self) -> impl Iterator<Item = Problem> {
         let node = &self.node;
-        node.peers.members().filter(|(peer, _)| peer.is_live(node.now)).filter_map(|(peer, theirs)| {
+        node.peers.members().filter(|(peer, _)| peer.is_live(node.now)).filter_map(|(peer, greeting)| {
             let address = peer.address.clone();
             match peer.relation {
-                Relation::Outsider => Some(Problem::OtherCluster { address, cluster: theirs.cluster }),
+                Relation::Outsider => Some(Problem::OtherCluster { address, cluster: greeting.cluster }),
                 Relation::Accuser if node.condition.standing == Standing::Suspended => None,
                 Relation::Forked | Relation::Accuser => Some(Problem::OtherHistory { address }),
-                Relation::TooNew => Some(Problem::TooOld { address, version: theirs.version }),
-                Relation::Accepted if theirs.condition.has_diverged => Some(Problem::Diverged(theirs.id)),
+                Relation::TooNew => Some(Problem::TooOld { address, version: greeting.version }),
+                Relation::Accepted if greeting.condition.has_diverged => Some(Problem::Diverged(greeting.id)),
                 Relation::Accepted | Relation::Suspended | Relation::Departed => None,
                 Relation::Duplicate | Relation::Moved | Relation::TooOld => None,
             }
@@ -319,7 +329,7 @@ impl Member {
     fn lost_members(&self) -> impl Iterator<Item = NodeId> {
         let Self { node, controller } = self;
         // A restarted node applies old membership changes again, so a group may list members that left long
-        // ago. `keeps` excludes those.
+        // ago. `keeps` excludes those former members.
         let members: BTreeSet<_> = self
             .all_groups()
             .flat_map(|group| group.members.iter().map(|member| member.id).filter(|id| group.keeps(*id)))
@@ -327,7 +337,7 @@ impl Member {
 
         members.into_iter().filter(move |id| {
             node.record.lineage.has_rejected(*id)
-                || node.related(Relation::Suspended).any(|(_, theirs)| theirs.id == *id)
+                || node.related(Relation::Suspended).any(|(_, greeting)| greeting.id == *id)
                 || controller.as_ref().is_some_and(|controller| controller.is_lost(node, *id))
         })
     }
@@ -384,12 +394,14 @@ impl LocalNode {
         };
     }
 
+    /// Stops admitting the followers that have lost entries which they had acknowledged to this node.
     fn reject_outdated_followers(&mut self, table: Option<&GroupStatus>) {
         let all_groups = self.groups.iter().chain(table);
         let outdated: Vec<_> =
             all_groups.flat_map(|group| group.outdated_followers.iter().copied()).collect();
 
-        // The incarnations do not reveal a copy that was taken during the follower's last run.
+        // A follower may have restarted from a copy that was taken during its last run. That copy lists the
+        // right incarnation, so only the missing entries reveal it.
         // Rule cluster.lineage.outdated: A follower that has lost acknowledged entries is shut out.
         for follower in outdated {
             let has_changed = self.record.lineage.reject(follower);
@@ -399,7 +411,8 @@ impl LocalNode {
         }
     }
 
-    /// A node can serve if it participates in all groups, and has a recent state of each.
+    /// Decides whether this node can serve clients. The node has to participate in all groups, and have a
+    /// recent, trusted state of each group.
     fn update_can_serve(&mut self) {
         let is_fresh = self.freshness.update(self.now, &self.groups);
         self.condition.can_serve = is_fresh
@@ -410,11 +423,12 @@ impl LocalNode {
             && !self.condition.differs;
     }
 
-    /// Starts over if this founder's cluster can never get a majority.
+    /// Restarts this node as an empty node if it is a first voter of a new cluster that can never get a
+    /// majority.
     fn abandon_failed_bootstrap(&mut self) {
         // Rule cluster.bootstrap.abandon: Only a node without any entry gives up its cluster.
         let is_empty = !self.condition.has_entries;
-        // A founder that has lost its nonce can no longer get its ID.
+        // A first voter that has lost its nonce can no longer get its ID, so it counts as unavailable.
         if is_empty && self.peers.has_failed(self.identity(), self.now, |has_nonce| !has_nonce) {
             self.stop(self.peers.start_over());
         }
@@ -434,10 +448,11 @@ impl LocalNode {
         self.save_identity();
     }
 
-    /// Begins a new incarnation without a restart. Earlier copies of this directory do not list it, so the
-    /// peers recognise them as old.
+    /// Begins a new incarnation without a restart. Earlier copies of this data directory do not list the new
+    /// incarnation, so the peers recognise those copies as outdated.
     pub(super) fn begin_incarnation(&mut self) {
-        self.record.lineage.begin((mix(self.record.lineage.incarnation().get()) >> 32) as u32);
+        let random_bits = (mix(self.record.lineage.incarnation().get()) >> 32) as u32;
+        self.record.lineage.begin(random_bits);
         self.save();
         self.begun = self.ledger.gate(());
         self.sessions = Vec::new();
@@ -455,16 +470,17 @@ impl LocalNode {
     /// The ID of the peer that sent a message from `address_id` with the session `number`. `None` if that
     /// session is not open.
     pub(super) fn sender(&self, address_id: NodeId, number: u64) -> Option<NodeId> {
-        let is_its_session = |session: &&PeerSession| {
+        let is_matching_session = |session: &&PeerSession| {
             session.address_id == address_id
                 // Rule cluster.session: A message counts only if it comes from the admitted incarnation, and
                 // is meant for the current one.
                 && session.incoming == number
         };
-        self.sessions.iter().find(is_its_session).map(|session| session.id)
+        self.sessions.iter().find(is_matching_session).map(|session| session.id)
     }
 
-    /// Stops the node once its record is durable. The first reason counts.
+    /// Stops the node once its record is durable. If this is called several times, the first reason is
+    /// reported.
     pub(super) fn stop(&mut self, stop: Stop) {
         self.stop.get_or_insert(self.ledger.gate(stop));
     }
@@ -497,7 +513,8 @@ impl LocalNode {
     }
 
     pub(super) fn may_greet(&self) -> bool {
-        // If a crash erased an incarnation that a peer has recorded, that peer would accuse a healthy node.
+        // Greetings name this node's incarnation, and peers record it. If a crash then erased the
+        // incarnation, those peers would accuse a healthy node of having lost data.
         // Rule cluster.lineage.begun: A node names its incarnation only after it is durable.
         self.ledger.open(&self.begun).is_some() && self.stop.is_none()
     }
@@ -507,8 +524,8 @@ impl LocalNode {
         if id == self.id() {
             return Some(self.condition);
         }
-        let (_, theirs) = self.live_members().find(|(_, theirs)| theirs.id == id)?;
-        Some(theirs.condition)
+        let (_, greeting) = self.live_members().find(|(_, greeting)| greeting.id == id)?;
+        Some(greeting.condition)
     }
 
     /// What a member reports about itself, if it is this node or a running peer.
@@ -516,11 +533,12 @@ impl LocalNode {
         if id == self.id() {
             return Some(&self.peers.own);
         }
-        let (peer, _) = self.live_members().find(|(_, theirs)| theirs.id == id)?;
+        let (peer, _) = self.live_members().find(|(_, greeting)| greeting.id == id)?;
         Some(peer.info())
     }
 
-    /// The addresses at which this node or one of its peers hears a member.
+    /// The addresses at which the member `id` currently runs, according to the greetings that this node and
+    /// its running peers receive. Empty if nobody hears the member.
     pub(super) fn heard_addresses(&self, id: NodeId) -> impl Iterator<Item = &str> {
         let peers = self.related(Relation::Accepted).chain(self.related(Relation::Moved));
         self.addresses_of(id, peers.filter(|(peer, _)| peer.is_live(self.now) && self.agrees_with(peer)))

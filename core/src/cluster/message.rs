@@ -22,21 +22,21 @@ pub enum Message<'a, V> {
     Machine {
         /// Derived from the incarnations of sender and receiver.
         session: u64,
-        /// The machine gets it only if the session is current.
+        /// The payload, which reaches the wrapped machine only if the session is current.
         message: V,
     },
     /// A message of the table's group.
     Table {
         /// Derived from the incarnations of sender and receiver.
         session: u64,
-        /// The table's group gets it only if the session is current.
+        /// The payload, which reaches the table's group only if the session is current.
         message: replicated::Message<'a, Proposal>,
     },
     /// The digest of the sender's state.
     Digest {
         /// Derived from the incarnations of sender and receiver.
         session: u64,
-        /// The receiver compares it with its own digest at the same index.
+        /// The receiver compares this digest with its own digest at the same index.
         digest: Digest,
     },
 }
@@ -70,26 +70,27 @@ pub(super) enum Sender {
     Member(Box<MemberGreeting>),
 }
 
-/// The sender asks for an ID.
+/// The request of a node for an ID in a cluster, as sent in its greetings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct JoinRequest {
     pub(super) start: Start,
     pub(super) groups: u64,
     /// The cluster and the node ID in the sender's data, if it has any.
     pub(super) previous: Option<(ClusterId, NodeId)>,
-    /// Set if the sender is empty and may become a founder. It is derived from the nonce in its identity file
-    /// and from its listed ID.
+    /// Set if the sender is empty and may become a founder. The value is derived from the nonce in the
+    /// sender's identity file and from the sender's listed ID.
     pub(super) nonce: Option<u64>,
-    /// The sender has met a member of a cluster, and so will not bootstrap one.
+    /// The sender has received a greeting from a member of a cluster, and so will not bootstrap a new
+    /// cluster.
     pub(super) knows_cluster: bool,
     /// The sender wants a new ID even if it was removed.
     pub(super) rejoins: bool,
 }
 
 impl JoinRequest {
-    /// Returns true unless the joiner belongs to another cluster, or wants to.
+    /// Returns true unless the joiner has data of another cluster, or was told to join another cluster.
     pub(super) fn may_join(&self, cluster: ClusterId) -> bool {
-        self.cluster().is_none_or(|own| own == cluster)
+        self.cluster().is_none_or(|own_cluster| own_cluster == cluster)
     }
 
     /// The cluster in the joiner's data, or else the cluster that it was told to join.
@@ -99,7 +100,7 @@ impl JoinRequest {
     }
 }
 
-/// The sender has an ID.
+/// The part of a greeting that only a node with an ID sends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct MemberGreeting {
     pub(super) cluster: ClusterId,
@@ -160,7 +161,7 @@ impl Condition {
 /// The reply to a [`JoinRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Answer {
-    /// The joiner gets this identity.
+    /// The request is granted, and the joiner restarts with this identity.
     Invitation(Identity),
     /// The node has to stop.
     Rejected(Rejection),
@@ -171,7 +172,8 @@ pub(super) enum Answer {
 }
 
 impl Answer {
-    /// The stop that follows a final answer: a restart under the new identity, or a rejection.
+    /// The reason to stop that a final answer gives the joiner: a restart under the new identity, or a
+    /// rejection. `None` if the joiner has to keep waiting.
     pub(super) fn stop(&self) -> Option<Stop> {
         match self {
             Self::Invitation(identity) => Some(Stop::Restart(IdentityFile::Member(identity.clone()))),

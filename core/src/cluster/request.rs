@@ -35,7 +35,7 @@ pub enum Request<R> {
 pub enum Operation {
     /// Removes a node. It stops once it has left all groups.
     Remove(NodeId),
-    /// Gives a node its vote, or takes it away.
+    /// Makes a node a voter, a spare or a learner.
     SetRole(NodeId, Role),
     /// Makes a spare or a learner a voter, and removes another node.
     Replace {
@@ -46,16 +46,17 @@ pub enum Operation {
     },
     /// Changes a node's priority for leadership.
     SetLeadership(NodeId, Leadership),
-    /// Raises the version of the cluster. Nodes that cannot run it do not start or join from then on.
+    /// Raises the version of the cluster. Nodes that cannot run the new version do not start or join from
+    /// then on.
     Upgrade(u8),
 }
 
 /// What the application or the driver has observed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fact {
-    /// The free space. Report it a few times a second while it may run out.
+    /// A measurement of the disk. Report one a few times a second while space may run out.
     DiskSpace(DiskSpace),
-    /// The state of a group on this node. The node compares it with that of the others.
+    /// The digest of a group's state on this node. The node compares it with the digests of the other nodes.
     ///
     /// A node that differs from a majority keeps its log and its vote. It refuses requests, and reports
     /// [`Problem::Outvoted`], until it has asked the driver to load a snapshot from a leader. That snapshot
@@ -102,9 +103,9 @@ pub enum Outcome<O> {
 /// A refused request.
 #[derive(Debug)]
 pub enum Refusal<R, F> {
-    /// The wrapped machine has refused it.
+    /// The wrapped machine has refused the request.
     Machine(F),
-    /// The cluster has refused it.
+    /// The cluster has refused the request.
     Cluster(crate::Refusal<Request<R>, Reason>),
 }
 
@@ -117,7 +118,7 @@ pub enum Reason {
     Version(u8),
     /// The members are fixed, so there is no table to change.
     Fixed,
-    /// Too many such requests are pending.
+    /// Too many requests of the same kind are pending.
     Busy,
     /// The table would not accept the change.
     Rejected(Rejection),

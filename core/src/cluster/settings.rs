@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 pub struct Settings<M: DurableMachine> {
     /// Fixed, or managed by the cluster.
     pub members: Members,
-    /// The content of the identity file, if there is one that can be read.
+    /// The content of the identity file. `None` if the file is missing or unreadable.
     pub identity: Option<IdentityFile>,
     /// The store cannot read its log, or lacks the log that the identity file names. The store then passes no
     /// records.
@@ -74,11 +74,11 @@ pub enum Members {
     /// The IDs never change, so any machine can run on them. There is no table and no identity file. A
     /// [voter](crate::Membership) with new storage waits until all its peers have answered.
     Fixed {
-        /// The same on all nodes.
+        /// The ID of the cluster, which must be the same on all nodes.
         cluster: ClusterId,
         /// This node.
         id: NodeId,
-        /// The addresses of the other nodes. An entry for this one is ignored.
+        /// The addresses of the other nodes. An entry for this node is ignored.
         peers: BTreeMap<NodeId, String>,
     },
     /// The table lists the members. The machine has to consist of Raft groups whose members can change.
@@ -104,22 +104,23 @@ pub struct Config {
     pub start: Start,
     /// Addresses of nodes that may belong to the cluster. The node tries them until it knows a leader.
     pub seeds: Vec<String>,
-    /// The names from which the application resolves the seeds, if it does. The node does not dial these
-    /// names. The seeds may change with each lookup, so a cluster recognises its empty nodes by the names
-    /// instead.
+    /// The names from which the application resolves the seeds, if it uses a lookup. The node does not dial
+    /// these names. A cluster recognises the empty nodes that are meant for it by a hash of their settings.
+    /// That hash covers these names, because the seeds may change with each lookup.
     pub lookups: Vec<String>,
     /// The number of groups, if this node bootstraps the cluster. Nodes that join learn the number from the
     /// cluster.
     pub groups: u64,
     /// A cluster with this many members admits a node only as a replacement. The maximum is 15. If all
-    /// members may be replaced at once, it is also at most half the [`Space::PEERS`] of the machine.
+    /// members may be replaced at once, the value must also be at most half the [`Space::PEERS`] of the
+    /// machine.
     pub max_members: usize,
     /// A spare replaces a voter that has been silent for this long.
     pub replace_after: Duration,
-    /// A node that is started after its removal joins as a new member, instead of stopping. It gives up its
-    /// old data for that. A node that is removed while it runs stops in either case.
+    /// A node that is started after its removal joins as a new member, instead of stopping. The node discards
+    /// its old data to do so. A node that is removed while it runs always stops.
     pub rejoins: bool,
-    /// Lets two listed nodes bootstrap a cluster, and lets one of two voters replace the other if that one
+    /// Lets two listed nodes bootstrap a cluster, and lets one of two voters replace the other voter when it
     /// returns without its data. The machine must have a single group.
     ///
     /// **Two empty disks then create a second cluster**, so use this only for an application that stays safe
@@ -162,14 +163,15 @@ impl Config {
         is_founder.then_some(*id)
     }
 
-    /// The minimum number of listed nodes for an automatic bootstrap. If all of them lose their disks, they
-    /// bootstrap a second cluster. With only one or two nodes, that is too likely.
+    /// The minimum number of listed nodes for an automatic bootstrap. If all listed nodes lose their disks,
+    /// they bootstrap a second cluster. With only one or two nodes, losing all disks is too likely.
     pub(super) const fn min_founders(&self) -> usize {
         if self.allows_pair { 2 } else { 3 }
     }
 
-    /// The hash by which a cluster recognises its empty nodes. It covers the listed nodes, or else the
-    /// lookups, or else the seeds. `None` if none of these names another node.
+    /// A hash of the addresses with which this node was started. A cluster uses the hash to recognise the
+    /// empty nodes that are meant for it. The hash covers the listed nodes, or else the lookups, or else the
+    /// seeds. `None` if none of these lists names another node.
     pub(super) fn list_hash(&self) -> Option<u64> {
         match &self.start {
             Start::Listed { nodes, .. } if nodes.len() > 1 => Some(hash_list(nodes.values())),
@@ -236,7 +238,8 @@ pub enum IdentityFile {
         /// The hash of the listed addresses. The nonce is valid only for this list.
         list: u64,
     },
-    /// The node has a log. That log holds a copy of the identity, so a lost file is written again.
+    /// The node has a log. The log holds a copy of the identity, from which a lost identity file is written
+    /// again.
     Member(Identity),
 }
 
@@ -251,7 +254,7 @@ pub struct Identity {
     pub groups: u64,
     /// The version of the application that the cluster uses, as far as this node knows.
     pub version: u8,
-    /// The first voters, if this node is one of them. Empty if it has joined.
+    /// The first voters of the cluster, if this node is one of them. Empty if this node has joined later.
     pub founders: Vec<Founder>,
     /// The latest addresses of the other nodes.
     pub contacts: Vec<String>,
@@ -288,7 +291,8 @@ impl Identity {
 
 /// Settings of a machine that can be adapted to a node.
 pub trait Configure {
-    /// Returns these settings with the ID of this node, and with the first voters unless it has joined.
+    /// Returns these settings with the ID of this node and the cluster's first voters. A node that has joined
+    /// later starts without voters.
     #[must_use]
     fn for_node(&self, identity: &Identity) -> Self;
 }

@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 /// The cluster as one node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
-    /// The cluster and the ID of this node. `None` while it applies for one.
+    /// The cluster and the ID of this node. `None` while the node is waiting for an ID.
     pub member: Option<(ClusterId, NodeId)>,
-    /// The number of groups. Zero while this node applies for an ID.
+    /// The number of groups. Zero while this node is waiting for an ID.
     pub groups: u64,
     /// The version of the application that the cluster uses.
     pub version: u8,
@@ -50,7 +50,8 @@ pub struct NodeStatus {
     pub state: NodeState,
     /// The number of the machine's groups in which the node has reached its final role.
     pub settled_groups: usize,
-    /// The node is a member of one of these groups, also at the end of the reporting node's log.
+    /// True if the node is a member of one of the machine's groups, and no later entry in the reporting
+    /// node's log removes it.
     ///
     /// A restarted node applies its log again, so `row` and `state` may show a member that left long ago.
     /// This field is then false.
@@ -110,7 +111,7 @@ impl fmt::Display for Loss {
 pub enum Problem {
     /// This node is empty, and waits for these listed nodes.
     AwaitsNodes(Vec<NodeId>),
-    /// This node is empty, no cluster knows it, and it may not bootstrap one.
+    /// This node is empty, no cluster knows it, and its settings do not allow it to bootstrap a cluster.
     NoCluster,
     /// This node should join, and no member has answered it.
     Unanswered,
@@ -162,7 +163,7 @@ pub enum Problem {
     /// This member has committed entries that its leader lacks: acknowledged commands were lost.
     Diverged(NodeId),
     /// A peer has another state or other replies than this node, or reports that a majority has outvoted it.
-    /// If this node may be the wrong one, it also reports [`Disputed`](Self::Disputed).
+    /// If this node's own state may be the faulty one, the node also reports [`Disputed`](Self::Disputed).
     Differs {
         /// The group whose replicas differ.
         group: GroupId,
@@ -176,16 +177,17 @@ pub enum Problem {
         /// The entry after which they were compared.
         index: Index,
     },
-    /// This node differs from a majority again after a copy, or its machine cannot load one. It votes, and
-    /// serves nothing until it restarts.
+    /// The state of this node differs from that of a majority again after a repair, or its machine cannot
+    /// load a snapshot for a repair. The node votes, but serves no requests until it restarts.
     Quarantined {
         /// The group whose replicas differ.
         group: GroupId,
         /// The entry after which they were compared.
         index: Index,
     },
-    /// This node differs from a voter, and no majority agrees with either. It keeps its state, its last
-    /// snapshot and the log after that, and gives no copies, until a later comparison decides.
+    /// The state of this node differs from that of a voter, and no majority agrees with either of the two.
+    /// Until a later comparison decides, the node keeps its state, its last snapshot and the log after that
+    /// snapshot, and sends no snapshots to others.
     Disputed {
         /// The group whose replicas differ.
         group: GroupId,
@@ -195,11 +197,11 @@ pub enum Problem {
 }
 
 impl Problem {
-    /// Returns true if the problem is that of a peer, and says nothing about the health of the node `own`.
-    pub fn concerns_peer(&self, own: NodeId) -> bool {
+    /// Returns true if the problem is that of a peer, and says nothing about the health of the node `own_id`.
+    pub fn concerns_peer(&self, own_id: NodeId) -> bool {
         match self {
             Self::Differs { .. } | Self::OtherCluster { .. } | Self::OtherHistory { .. } => true,
-            Self::LostData(node) | Self::Diverged(node) => *node != own,
+            Self::LostData(node) | Self::Diverged(node) => *node != own_id,
             Self::AwaitsNodes(_)
             | Self::NoCluster
             | Self::Unanswered
@@ -315,7 +317,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Why a [`Cluster`](super::Cluster) has stopped. The driver drops it.
+/// Why a [`Cluster`](super::Cluster) has stopped. The driver then drops the machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stop {
     /// The node has a new identity. The driver takes these steps, and then starts the node again:
@@ -327,7 +329,8 @@ pub enum Stop {
     ///
     /// Each step has to be durable before the next, so that no crash leaves an earlier ID without its log.
     Restart(IdentityFile),
-    /// The data of the node are unusable. If its members are managed, it asks for a new ID at its next start.
+    /// The data of the node are unusable. If the cluster manages its members, the node asks for a new ID at
+    /// its next start.
     Lost(Loss),
     /// The cluster does not admit the node. The node's data are unchanged.
     Rejected(Rejection),

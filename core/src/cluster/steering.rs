@@ -10,11 +10,11 @@ use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-/// A leader waits this long before it hands over to a preferred one. Otherwise it would undo an operator's
-/// transfer at once.
+/// A leader waits this long before it transfers its leadership to a voter with a higher priority. Without the
+/// delay, it would immediately undo a transfer that an operator has requested.
 const TRANSFER_AFTER: Duration = Duration::from_secs(2);
-/// The pause after such a transfer. A transfer that fails blocks commands for a while, so it must not be
-/// repeated at once.
+/// The pause between two leadership transfers to a voter with a higher priority. A failed transfer blocks
+/// commands for a while, so it must not be repeated at once.
 const TRANSFER_PAUSE: Duration = Duration::from_secs(5);
 
 /// The groups that this node leads and whose members differ from the table, each with its term.
@@ -22,18 +22,19 @@ type Leaderships = Vec<(GroupId, Term)>;
 
 /// Whether this node may change the members of the groups that it leads.
 ///
-/// An earlier leader of a group may have followed a later table than this node has. Steering by the older
-/// table would undo that leader's changes. So this node steers a group only after a linearizable read of the
-/// table that started during its own term in that group.
+/// An earlier leader of a group may have applied a newer version of the table than this node has. Following
+/// the older table would undo that leader's membership changes. So this node changes the members of a group
+/// only after a linearizable read of the table, which has to start during this node's term as the group's
+/// leader.
 #[derive(Debug)]
 pub(super) enum Steering {
-    /// A read is pending. It will allow steering in these leaderships.
+    /// A read of the table is pending. Once it succeeds, this node may change the members of these groups.
     Reading(replicated::Ticket, Leaderships),
     Allowed(Leaderships),
 }
 
 impl Controller {
-    /// Takes the next steps towards the members of the table, in the groups that this node leads.
+    /// Takes the next steps to make the members of the groups that this node leads match the table of nodes.
     pub(super) fn steer_members(&mut self, node: &LocalNode, groups: &mut dyn Groups) {
         let now = node.now;
         let mut wanted = self.wanted_members(node);
@@ -57,8 +58,8 @@ impl Controller {
             }
         }
 
-        // A removed node may still lead a group, and needs the table to steer itself out of that group. So it
-        // stays a learner of the table's group until it has left all others.
+        // A removed node may still lead a group, and needs a current table to remove itself from that group.
+        // So the node remains a learner of the table's group until it has left all other groups.
         for member in wanted.iter_mut().filter(|member| member.role == WantedRole::Removed) {
             if !self.has_left_groups(&node.groups, member.id) {
                 member.role = WantedRole::Learner;
@@ -86,21 +87,23 @@ impl Controller {
         let table = self.table();
         let voters = table.members().filter(|row| row.is_active(Role::Voter));
 
-        let highest = voters.clone().map(|row| row.leadership).max();
-        let leaders = voters.clone().filter(|row| Some(row.leadership) == highest).map(|row| row.id);
+        let highest_priority = voters.clone().map(|row| row.leadership).max();
+        let leaders = voters.clone().filter(|row| Some(row.leadership) == highest_priority).map(|row| row.id);
         groups.spread_leaders(&Vec::from_iter(leaders));
 
-        let own = table.row(node.id()).map(|row| row.leadership);
+        let own_priority = table.row(node.id()).map(|row| row.leadership);
         let can_lead = |id| {
             node.condition_of(id)
                 .is_some_and(|condition| !condition.is_disk_almost_full && !condition.differs)
         };
         let target = voters
-            .filter(|row| Some(row.leadership) > own && can_lead(row.id))
+            .filter(|row| Some(row.leadership) > own_priority && can_lead(row.id))
             .max_by_key(|row| row.leadership)
             .map(|row| row.id);
 
         if target.is_none() || node.led_groups().next().is_none() {
+            // No transfer is needed now. The delay restarts, so that a later transfer waits the full
+            // `TRANSFER_AFTER`.
             self.transfer_at = self.transfer_at.max(now.after(TRANSFER_AFTER));
         } else if now >= self.transfer_at {
             groups.hand_over(now, target);
@@ -135,7 +138,8 @@ impl Controller {
         match row.removal {
             Some(_) if self.has_left(node, row.id) => NodeState::Removed,
             Some(_) => NodeState::Leaving,
-            // Operations on a founder fail until the table has its row, so it counts as joining until then.
+            // A first voter is reported as joining until the table has its row, because an operator's changes
+            // to it fail until then.
             None if is_settled_in_all && row.joining.is_none() && !self.table().rows.is_empty() => {
                 NodeState::Active
             }
@@ -156,10 +160,13 @@ impl Controller {
         self.has_left_groups(&node.groups, id) && self.has_left_groups(self.group.as_slice(), id)
     }
 
+    /// Returns true if the removed node `id` is no longer needed in any of `groups`.
     fn has_left_groups(&self, groups: &[GroupStatus], id: NodeId) -> bool {
         // A node that was still joining has no vote anywhere, and some groups may never have added it.
         let may_vote = self.table().row(id).is_some_and(|row| row.joining.is_none());
         let has_left_group = |group: &GroupStatus| {
+            // IDs are issued in ascending order, so a group that knows this ID or a greater one has applied
+            // the node's addition.
             // Rule cluster.removed.lag: A replica that has not applied the addition of a node knows nothing
             // of its removal.
             let has_applied_addition = group.members.iter().any(|member| member.id >= id);

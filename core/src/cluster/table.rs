@@ -10,7 +10,8 @@ use alloc::vec::Vec;
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
-/// The maximum number of members of any cluster. Each of them may have a joining successor in addition.
+/// The maximum number of members of any cluster. In addition, each member may have a successor that is still
+/// joining.
 pub(super) const MAX_MEMBERS: usize = 15;
 /// The number of removed nodes that the table keeps after they have left all groups.
 pub(super) const MAX_REMOVED: usize = 32;
@@ -24,7 +25,7 @@ pub struct NodeInfo {
     pub address: String,
     /// The address at which the node serves the clients of the application. May be empty.
     pub client_address: String,
-    /// The latest version of the application that it can run.
+    /// The latest version of the application that the node can run.
     pub version: u8,
 }
 
@@ -41,7 +42,7 @@ pub enum Role {
     Voter,
     /// The member replicates the data, and replaces a voter that stays silent for long.
     Spare,
-    /// The member replicates the data, and never gets a vote by itself.
+    /// The member replicates the data, and is never promoted to a voter automatically.
     Learner,
 }
 
@@ -75,7 +76,7 @@ pub enum Removal {
 pub struct Row {
     /// The node's ID, which is greater than those of all earlier nodes.
     pub id: NodeId,
-    /// Its addresses and its version.
+    /// The node's addresses and version.
     pub node: NodeInfo,
     /// The role that the node has once it has joined.
     pub role: Role,
@@ -121,11 +122,12 @@ impl Row {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Join {
     pub(super) node: NodeInfo,
-    /// The process that asks.
+    /// The random number that identifies the requesting process.
     pub(super) process: u64,
     /// The ID in the node's unusable data.
     pub(super) previous: Option<NodeId>,
-    /// Set if the node may become an additional member, and not only a successor: its role in that case.
+    /// The role with which the node may join as an additional member. `None` if the node may only replace a
+    /// member.
     pub(super) as_new: Option<Role>,
     /// The member that the node was told to replace.
     pub(super) relieves: Option<NodeId>,
@@ -135,10 +137,11 @@ pub struct Join {
 /// An entry in the log of the table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
-    /// Takes effect as a whole, or is rejected.
+    /// The change, which takes effect as a whole or is rejected.
     pub command: Command,
-    /// For a correction: the last entry of the table from which the leader derived it. The correction takes
-    /// effect only as the very next entry. An operator's command has no such condition.
+    /// If set, the command takes effect only as the entry directly after this index. The leader sets it for
+    /// the changes that it derives itself, to the last entry that it has applied. An operator's command has
+    /// no such condition.
     pub after: Option<Index>,
 }
 
@@ -159,7 +162,7 @@ pub enum Command {
     Remove(NodeId, Removal),
     /// Changes the role of a node.
     SetRole(NodeId, Role),
-    /// Makes the first node, a spare or a learner, a voter, and removes the second one.
+    /// Promotes the first node, which is a spare or a learner, to a voter. Removes the second node.
     Replace(NodeId, NodeId, Removal),
     /// Changes a node's priority for leadership.
     SetLeadership(NodeId, Leadership),
@@ -281,11 +284,13 @@ impl Table {
             return Err(Rejection::LastVoter);
         }
 
-        let is_new = |row: &&Row| row.removal.is_some() && !self.removed.contains(&row.id);
-        table.removed.extend(table.rows.iter().filter(is_new).map(|row| row.id));
+        let is_newly_removed = |row: &&Row| row.removal.is_some() && !self.removed.contains(&row.id);
+        table.removed.extend(table.rows.iter().filter(is_newly_removed).map(|row| row.id));
         Ok(table)
     }
 
+    /// Applies a command to this table. An error may leave the table partly changed, so `after` calls this on
+    /// a copy.
     fn change(&mut self, command: &Command) -> Result<(), Rejection> {
         match *command {
             Command::Found(ref founders, version) => {
@@ -342,7 +347,8 @@ impl Table {
         Ok(())
     }
 
-    /// Adds a row for a joiner. No member loses its place before [`Command::Activate`].
+    /// Gives a joiner the next ID, and adds its row. The active members that the joiner replaces are not
+    /// removed before [`Command::Activate`].
     fn join(&mut self, join: &Join) -> Result<(), Rejection> {
         // Rule cluster.join.version: A node joins only if it can run the version of the cluster.
         if join.node.version < self.version {
@@ -354,30 +360,32 @@ impl Table {
 
         // Rule cluster.join.id: Each joiner gets an ID that no node has had.
         self.last_id = self.last_id.next();
-        let mut new = self.row_for(join)?;
+        let mut new_row = self.row_for(join)?;
 
-        // A predecessor that is still joining is an earlier attempt of the same machine.
+        // If the joiner replaces a node that is itself still joining, that node is an earlier attempt of the
+        // same machine to join, and is withdrawn.
         for row in &mut self.rows {
-            if row.joining.is_some() && new.replaces.contains(&row.id) {
+            if row.joining.is_some() && new_row.replaces.contains(&row.id) {
                 row.removal.get_or_insert(Removal::Withdrawn);
             }
         }
         let is_member = |id: &NodeId| self.members().any(|row| row.id == *id);
-        new.replaces.retain(is_member);
-        new.relieves.take_if(|id| !is_member(id));
+        new_row.replaces.retain(is_member);
+        new_row.relieves.take_if(|id| !is_member(id));
 
-        let leaving: BTreeSet<_> = self.members().chain([&new]).flat_map(Row::predecessors).collect();
-        let staying = self.members().filter(|row| !leaving.contains(&row.id)).count();
-        let is_additional = new.predecessors().next().is_none();
-        if (is_additional && staying >= join.max_members) || self.members().count() >= 2 * MAX_MEMBERS {
-            return Err(Rejection::TooManyMembers(staying));
+        let leaving: BTreeSet<_> = self.members().chain([&new_row]).flat_map(Row::predecessors).collect();
+        let staying_count = self.members().filter(|row| !leaving.contains(&row.id)).count();
+        let is_additional = new_row.predecessors().next().is_none();
+        if (is_additional && staying_count >= join.max_members) || self.members().count() >= 2 * MAX_MEMBERS {
+            return Err(Rejection::TooManyMembers(staying_count));
         }
 
-        self.rows.push(new);
+        self.rows.push(new_row);
         Ok(())
     }
 
-    /// The row for a joiner, with the latest ID.
+    /// Builds the row for a joiner under `last_id`. If the joiner has a predecessor, it inherits the
+    /// predecessor's priority and the members that the predecessor was to replace.
     fn row_for(&self, join: &Join) -> Result<Row, Rejection> {
         let (predecessor, role) = self.predecessor_and_role(join)?;
         let replaces = predecessor.into_iter().flat_map(|old| old.replaces.iter().copied().chain([old.id]));
@@ -394,16 +402,18 @@ impl Table {
         })
     }
 
-    /// The row from which a joiner inherits, if any, and the joiner's role. A member at the joiner's address
-    /// is preferred to the member whose data the joiner has, and both to a removed node.
+    /// Returns the row from which a joiner inherits, if any, and the joiner's role. The candidates, in this
+    /// order, are a member at the joiner's address, the member whose data the joiner has, and a removed node
+    /// with the joiner's address or data.
     fn predecessor_and_role(&self, join: &Join) -> Result<(Option<&Row>, Role), Rejection> {
         let has_same_address = |row: &&Row| row.node.address == join.node.address;
         let is_same_machine = |row: &&Row| has_same_address(row) || Some(row.id) == join.previous;
-        let member = self.members().rfind(has_same_address).or_else(|| self.members().find(is_same_machine));
+        let matching_member =
+            self.members().rfind(has_same_address).or_else(|| self.members().find(is_same_machine));
 
         // The joiner's data are merely an old copy if its machine has since become a member under a later ID.
         let is_old_copy =
-            |row: &&Row| member.is_some_and(|later| later.id > row.id && later.joining.is_none());
+            |row: &&Row| matching_member.is_some_and(|later| later.id > row.id && later.joining.is_none());
         let row_of_data = join.previous.and_then(|id| self.row(id)).filter(|row| !is_old_copy(row));
         // Rule cluster.join.dismissed: A node that an operator has removed does not return as the successor
         // of another member at its address.
@@ -411,15 +421,15 @@ impl Table {
             return Err(Rejection::Removed);
         }
 
-        let old = member.or_else(|| self.rows.iter().rfind(is_same_machine));
-        let result = match (old.map(|row| (row.removal, row.role)), join.as_new) {
-            // The machine replaces a member. Its settings may still name the role of its first start, which
-            // an operator has changed since. So the role in the table counts.
-            (Some((None, role)), _) => (old, role),
+        let predecessor = matching_member.or_else(|| self.rows.iter().rfind(is_same_machine));
+        let result = match (predecessor.map(|row| (row.removal, row.role)), join.as_new) {
+            // The joiner replaces a member, and takes that member's role. The joiner's settings may still
+            // name the role of its first start, which an operator may have changed since.
+            (Some((None, role)), _) => (predecessor, role),
             // An empty node that was told to join inherits nothing from a removed node.
             (_, Some(role)) if join.previous.is_none() => (None, role),
-            (Some((Some(Removal::Withdrawn), role)), _) => (old, role),
-            (Some((Some(Removal::Silent), _)), _) => (old, Role::Spare),
+            (Some((Some(Removal::Withdrawn), role)), _) => (predecessor, role),
+            (Some((Some(Removal::Silent), _)), _) => (predecessor, Role::Spare),
             (_, Some(role)) => (None, role),
             (None, None) if join.previous.is_none() => return Err(Rejection::UnknownAddress),
             // Rule cluster.join.removed: A node that was removed returns only if it is told to join.
@@ -443,8 +453,9 @@ impl Application for Table {
     type Notification = ();
 
     fn apply(&mut self, entry: EntryMeta, Proposal { command, after }: &Proposal) -> Self::Reply {
-        // A correction rests on what one leader observed, and is wrong for any other table. Each new leader
-        // appends an entry, so the late corrections of a deposed leader change nothing.
+        // A leader derives a change from one version of the table, and the change may be wrong for any other
+        // version. So the change is skipped if another entry came in between. Each new leader appends an
+        // entry, so the late proposals of a deposed leader are always skipped.
         // Rule cluster.table.assumed: A correction takes effect only directly after the entry that it
         // assumes.
         if after.is_none_or(|after| after.next() == entry.index) {
