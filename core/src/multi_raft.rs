@@ -3,9 +3,9 @@
 //! Each group is a machine of its own, with its own log and leader. [`MultiRaft`] is the machine that
 //! contains them.
 //!
-//! **Guarantees.** A group behaves as if it were alone on the node. An idle group costs nothing when the node
-//! is polled, woken or handed a message. Groups with outputs wait in a queue, and take turns of one output
-//! each. Groups with a timer are kept in an ordered set.
+//! **Guarantees.** A group behaves as if it were alone on the node. An idle group adds no work when the node
+//! is polled, is woken or receives a message. Groups with outputs wait in a queue, and take turns of one
+//! output each. Groups with a timer are kept in an ordered set.
 //!
 //! If all nodes of a group agree that there is nothing to do, the group becomes *quiescent*: it sends no
 //! messages and sets no timers. One short [`Message::Heartbeat`] per peer, and its answer, cover all
@@ -27,13 +27,13 @@
 //!
 //! # Why quiescence is safe
 //!
-//! A quiescent group does not lose track of time, because each call passes the current time. Only its timers
-//! stop, and they restart when the group wakes up. Raft's safety does not depend on timers
-//! ([`raft`](crate::raft)). Its other guarantees hold as follows:
+//! A quiescent group does not lose track of time, because each call passes the current time. Only the group's
+//! timers stop, and they restart when the group wakes up. Raft's safety does not depend on timers
+//! ([`raft`](crate::raft)). Raft's other guarantees hold as follows:
 //!
 //! - *Reads.* A read index needs a heartbeat round that starts after the request. The request wakes the
-//!   leader, and the round wakes the followers. A leader that was deposed while quiescent learns of it in
-//!   that round.
+//!   leader, and the round wakes the followers. A leader that was deposed while quiescent learns of the new
+//!   term in that round.
 //! - *Check quorum* (thesis 6.2). A leader that wakes up has an election timeout to hear from a quorum, or it
 //!   steps down. A leader quiesces only if a quorum is present, and wakes up when a follower is absent.
 //! - *Leader stickiness* (thesis 4.2.3). A request for votes wakes the nodes that it reaches. They refuse
@@ -42,23 +42,24 @@
 //!   quiesce, because only new entries bring the time to the application.
 //!
 //! Quiescence cannot leave a group without a leader. A follower stays quiescent only while the leader's node
-//! sends heartbeats, with the same incarnation and a count that covers the group. Otherwise its election
+//! sends heartbeats. The heartbeats must carry an unchanged incarnation, and must count at least as many
+//! quiescent groups as the follower's node has under that leader. If they do not, the follower's election
 //! timer resumes. A follower that misses a `Quiesce`, or that restarts, starts an election, and its vote
 //! request wakes the leader.
 //!
 //! A node that leaves messages unanswered for twice the liveness timeout is *absent*. Groups quiesce without
-//! an absent node, and wake up when it returns. The node keeps getting heartbeats, so that its first answer
-//! reveals its return.
+//! an absent node, and wake up when it returns. Heartbeats are still sent to an absent node, so that its
+//! first answer shows that it is back.
 //!
 //! **Leases** for reads expire while a group is quiescent, because the heartbeats of nodes do not renew
-//! them. The first read after that waits for a heartbeat round.
+//! them. The first read after a lease has expired waits for a heartbeat round.
 //!
 //! # Preferred leaders
 //!
-//! A leader that is not the preferred leader of its group transfers its leadership as soon as that node
-//! accepts its entries ([`Raft::transfer_leadership`](crate::Raft::transfer_leadership)). A failed transfer
-//! is retried ten seconds later, and a quiescent group wakes up for the retry. The successor of the preferred
-//! leader also waits ten seconds, because the preferred node may be shutting down.
+//! A leader that is not the preferred leader of its group transfers its leadership as soon as the preferred
+//! node accepts the leader's entries ([`Raft::transfer_leadership`](crate::Raft::transfer_leadership)). A
+//! failed transfer is retried ten seconds later, and a quiescent group wakes up for the retry. The successor
+//! of the preferred leader also waits ten seconds, because the preferred node may be shutting down.
 //!
 //! **Not included:** groups cannot be added or removed while the node runs.
 
@@ -121,7 +122,7 @@ pub struct Counters {
 pub struct MultiRaft<M> {
     id: NodeId,
     now: Instant,
-    /// The time of day, which each group gets with its next input.
+    /// The time of day, which is passed to each group along with that group's next input.
     wall_time: WallTime,
     timing: Timing,
     incarnation: u64,
@@ -142,7 +143,7 @@ pub struct MultiRaft<M> {
     heartbeat_at: Instant,
     /// Some peer may be owed a heartbeat or a quiesce message.
     has_peer_messages: bool,
-    /// The index of the peer whose turn it is.
+    /// The index in `peers` of the peer to which the next heartbeat or quiesce message is sent.
     next_peer: usize,
     /// The content of the quiesce message that is being sent.
     quiesce_batch: Vec<QuiescentGroup>,
@@ -169,7 +170,8 @@ struct Group<M> {
     quiesce_pending: u64,
     /// The peers that were absent, or were not members, when the group became quiescent.
     absent_peers: u64,
-    /// The members are being changed, so the group stays awake and keeps its leader until this time.
+    /// Until this time, the group neither quiesces nor transfers its leadership, because its members are
+    /// being changed.
     steered_until: Instant,
 }
 
@@ -204,14 +206,16 @@ impl<M: GroupMachine> Group<M> {
         self.machine.deadline()
     }
 
-    /// The preferred leader, if it is another node and not in `absent_peers`.
+    /// The preferred leader, if that is another node, is known to the group, and is not in the bit set
+    /// `absent_peers`.
     fn transfer_target(&self, absent_peers: u64) -> Option<NodeId> {
         let preferred = self.preferred_leader?;
         let is_eligible = preferred != self.machine.node() && self.peer_bit(preferred) & !absent_peers != 0;
         is_eligible.then_some(preferred)
     }
 
-    /// Notes a change of the leader.
+    /// Records the current leader. If the preferred leader has just been replaced, postpones the transfer
+    /// back to it.
     fn note_leader(&mut self, now: Instant) {
         let Some(leader) = self.machine.leader() else { return };
         let previous = self.last_leader.replace(leader);
@@ -223,7 +227,7 @@ impl<M: GroupMachine> Group<M> {
         }
     }
 
-    /// The nodes that the group knows, each with its bit.
+    /// The nodes that the group knows, each with the mask of its bit in the group's bit sets.
     fn peers(&self) -> impl Iterator<Item = (u64, &Member)> {
         (0..u64::BITS).map(|index| 1 << index).zip(self.machine.peers())
     }
@@ -233,12 +237,12 @@ impl<M: GroupMachine> Group<M> {
         self.peers().find(|(_, peer)| peer.id == node).map_or(0, |(bit, _)| bit)
     }
 
-    /// Returns true if the group became quiescent without this node.
+    /// Returns true if `node` was absent, or was not a member, when the group became quiescent.
     fn has_quiesced_without(&self, node: NodeId) -> bool {
         self.peer_bit(node) & self.absent_peers != 0
     }
 
-    /// Returns true if the group knows this node, and became quiescent with it.
+    /// Returns true if `node` was a member, and was not absent, when the group became quiescent.
     fn has_quiesced_with(&self, node: NodeId) -> bool {
         self.peer_bit(node) & !self.absent_peers != 0
     }
@@ -276,8 +280,8 @@ impl<M: GroupMachine> MultiRaft<M> {
         self.quiescent_count
     }
 
-    /// The nodes that have not answered this node's messages, each with the time since the first unanswered
-    /// one.
+    /// The peers that have not answered this node's messages, each with the time since the first unanswered
+    /// message.
     pub fn silent_peers(&self) -> impl Iterator<Item = (NodeId, core::time::Duration)> {
         let silent = self.peers.iter().filter_map(|peer| Some((peer.id, peer.unresponsive_since?)));
         silent.map(|(id, since)| (id, self.now.since(since)))
@@ -319,14 +323,16 @@ impl<M: GroupMachine> MultiRaft<M> {
         self.now = self.now.max(now);
     }
 
-    /// Wakes a group that is about to receive an input, after which it may have outputs.
+    /// Wakes a group that is about to receive an input, and queues the group to be polled for outputs.
+    /// Returns the group's machine.
     fn wake_and_queue(&mut self, index: usize) -> Option<&mut M> {
         self.wake(index);
         self.enqueue(index);
         self.groups.get_mut(index).map(|group| &mut group.machine)
     }
 
-    /// Queues a group that may have outputs, unless it is queued already.
+    /// Queues a group to be polled for outputs, unless it is queued already. Also passes the current time of
+    /// day to the group.
     fn enqueue(&mut self, index: usize) {
         let Some(group) = self.groups.get_mut(index) else { return };
         group.machine.on_wall_time(self.wall_time);
@@ -343,8 +349,8 @@ impl<M: GroupMachine> MultiRaft<M> {
         group.is_queued = false;
         group.note_leader(self.now);
 
-        let is_steered = self.now < group.steered_until;
-        if !is_steered {
+        let is_changing_members = self.now < group.steered_until;
+        if !is_changing_members {
             let is_transferring = self.try_transfer(index);
             if !is_transferring {
                 self.try_quiesce(index);
@@ -355,7 +361,8 @@ impl<M: GroupMachine> MultiRaft<M> {
         self.set_timer(index);
     }
 
-    /// Sets the timer of a group. An early timer is harmless, so a later deadline does not move it.
+    /// Sets the timer of a group to the group's deadline. An existing timer that fires earlier is left in
+    /// place, because `on_wake` sets a timer again if it has fired too early.
     fn set_timer(&mut self, index: usize) {
         let Some(group) = self.groups.get_mut(index) else { return };
         let deadline = group.deadline();
@@ -374,6 +381,8 @@ impl<M: GroupMachine> MultiRaft<M> {
         }
     }
 
+    /// Passes a message to its group, and wakes the group if it is quiescent. Drops the message if this node
+    /// does not host the group, or if a quiescent group does not need it.
     fn on_message(&mut self, from: NodeId, group: GroupId, message: M::Message<'_>) {
         self.on_peer_alive(from);
         let Some(index) = self.index_of(group) else {
@@ -384,8 +393,8 @@ impl<M: GroupMachine> MultiRaft<M> {
         if let Some(group) = self.groups.get_mut(index) {
             group.awaiting_reply &= !group.peer_bit(from);
             // Rule groups.quiesce.replies: Replies to the last heartbeats of a group do not wake it.
-            // Otherwise the group would never stay quiescent on a link with a long round trip, where some
-            // replies are always in flight.
+            // If these replies woke the group, it would never stay quiescent on a link with a long round
+            // trip, where some replies are always in flight.
             if matches!(group.quiescence, Quiescence::Quiescent { .. }) && !group.machine.wakes(&message) {
                 return;
             }
@@ -411,6 +420,8 @@ impl<M: GroupMachine> MultiRaft<M> {
         }
     }
 
+    /// Handles the expired timers: wakes each group whose deadline has passed, and sets the timers of the
+    /// others again. Then handles the heartbeats between nodes.
     fn on_wake(&mut self) {
         let now = self.now;
         while let Some(&(due_at, index)) = self.timers.first()
@@ -425,7 +436,7 @@ impl<M: GroupMachine> MultiRaft<M> {
                 self.set_timer(index);
                 continue;
             }
-            // The next timer is set after the group's last output.
+            // No new timer is set here. `on_group_idle` sets one after the group's last output.
             if let Some(machine) = self.wake_and_queue(index) {
                 machine.handle(now, Input::Wake);
             }
@@ -442,7 +453,8 @@ impl<M: GroupMachine> MultiRaft<M> {
         assert!(self.quiescent_count <= groups, "a group is counted as quiescent at most once");
     }
 
-    /// Checks the peers after each change of their counts, and on each timer while a group is quiescent.
+    /// Checks the counts of quiescent groups and the pending messages of all peers. Runs whenever a group
+    /// quiesces or wakes up, and after the timers have been handled.
     fn assert_peer_invariants(&self) {
         let quiescent_led: usize = self.peers.iter().map(|peer| peer.quiescent_led).sum();
         assert!(quiescent_led <= self.quiescent_count, "a quiescent group has one leader");
@@ -533,9 +545,13 @@ impl<M: GroupMachine> Machine for MultiRaft<M> {
 
     fn deadline(&self) -> Option<Instant> {
         let timer = self.timers.first().map(|&(due_at, _)| due_at);
-        let ready = self.ready.iter().filter_map(|&index| self.groups.get(index)?.deadline()).min();
-        // The timer of a queued group is set only after its last output.
+        let queued_deadline = self.ready.iter().filter_map(|&index| self.groups.get(index)?.deadline()).min();
+        // A queued group may have no entry in `timers` yet, because its timer is set only after its last
+        // output. So the deadlines of the queued groups are included directly.
         // Rule groups.deadline: Groups with input since the last poll count towards the deadline.
-        [timer, ready, self.next_heartbeat_at(), self.next_liveness_timeout_at()].into_iter().flatten().min()
+        [timer, queued_deadline, self.next_heartbeat_at(), self.next_liveness_timeout_at()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 }

@@ -31,15 +31,15 @@ pub struct Settings<T> {
     /// The time between two heartbeats of a node that leads quiescent groups. At most a third of
     /// `liveness_timeout`.
     pub heartbeat_interval: Duration,
-    /// The time without a heartbeat from a node after which its followers wake their quiescent groups. It
-    /// should not exceed the election timeout, which is measured from the last heartbeat.
+    /// If a node sends no heartbeat for this long, its followers wake the quiescent groups that it leads. The
+    /// value should not exceed the election timeout, which is measured from the last heartbeat.
     pub liveness_timeout: Duration,
     /// The idle time after which a group becomes quiescent. `Duration::MAX` keeps groups active.
     pub idle_timeout: Duration,
 }
 
 impl<T> Settings<T> {
-    /// Defaults that suit those of Raft.
+    /// Creates settings whose timeouts suit the default timeouts of Raft.
     pub fn new(groups: impl IntoIterator<Item = (GroupId, T)>) -> Self {
         Self {
             groups: groups.into_iter().collect(),
@@ -66,7 +66,8 @@ impl Timing {
     }
 }
 
-/// The records of each group, in order. `ranges` has the index of the group and the range in `bytes`.
+/// The stored records of all groups, sorted by group. For each record, `ranges` holds the index of its group
+/// and its range in `bytes`.
 #[derive(Default)]
 struct RecordsByGroup {
     bytes: Vec<u8>,
@@ -74,9 +75,9 @@ struct RecordsByGroup {
 }
 
 impl RecordsByGroup {
-    fn records_of(&self, group: usize) -> impl Iterator<Item = &[u8]> {
-        let first = self.ranges.partition_point(|&(index, _)| index < group);
-        let ranges = self.ranges.iter().skip(first).take_while(move |&&(index, _)| index == group);
+    fn records_of(&self, group_index: usize) -> impl Iterator<Item = &[u8]> {
+        let first = self.ranges.partition_point(|&(index, _)| index < group_index);
+        let ranges = self.ranges.iter().skip(first).take_while(move |&&(index, _)| index == group_index);
         ranges.filter_map(|(_, range)| self.bytes.get(range.clone()))
     }
 }
@@ -116,7 +117,7 @@ impl<M: GroupMachine> MultiRaft<M> {
             Ok(())
         })?;
 
-        // The sort has to be stable.
+        // The sort has to be stable, to keep the records of one group in their order.
         // Rule groups.records: Each group restores its own records, in their order.
         sorted.ranges.sort_by_key(|&(group, _)| group);
         Ok(sorted)
@@ -186,7 +187,8 @@ impl<M: GroupMachine + DurableMachine> DurableMachine for MultiRaft<M> {
             return Err(RestoreError::InvalidSettings("there are snapshots of a group that is not listed"));
         }
 
-        // The number of records and the time separate runs even if the seed repeats.
+        // The incarnation has to differ between runs. Mixing in the number of records and the time achieves
+        // that even if the seed repeats.
         let numbers = [self.id.get(), records.ranges.len() as u64, self.now.as_micros()];
         self.incarnation = numbers
             .into_iter()
@@ -194,15 +196,15 @@ impl<M: GroupMachine + DurableMachine> DurableMachine for MultiRaft<M> {
 
         for (index, group) in self.groups.iter_mut().enumerate() {
             let first = snapshots.partition_point(|(snapshot, _)| snapshot.group < group.id);
-            let own_snapshots: Vec<_> = snapshots
+            let group_snapshots: Vec<_> = snapshots
                 .iter()
                 .skip(first)
                 .take_while(|(snapshot, _)| snapshot.group == group.id)
                 .map(|&(snapshot, stored_bytes)| (snapshot.in_group(GroupId::default()), stored_bytes))
                 .collect();
-            let stored = StoredState { records: records.records_of(index), snapshots: &own_snapshots };
+            let stored = StoredState { records: records.records_of(index), snapshots: &group_snapshots };
 
-            // Groups with one seed would draw equal election timeouts and equal incarnations.
+            // Groups that shared one seed would draw equal election timeouts and equal incarnations.
             // Rule groups.seed: Each group has its own random seed.
             group.machine.restore_in_place(mix(seed ^ mix(group.id.get().wrapping_add(1))), stored)?;
             let duplicate = self.groups_by_incarnation.insert(group.machine.incarnation(), index);
@@ -237,7 +239,9 @@ impl<M: GroupMachine + DurableMachine> DurableMachine for MultiRaft<M> {
             self.enqueue(index);
             let Some(group) = self.groups.get_mut(index) else { return };
             group.machine.free_storage(now);
-            // A checkpoint does not wake a quiescent group, but a snapshot does.
+            // To free storage, the group writes either a checkpoint or a snapshot. A quiescent group has to
+            // wake up only for a snapshot. All peers are passed as absent, so that only the group's own work
+            // matters.
             if group.machine.quiescent_state(&|_| true).is_none() {
                 self.wake(index);
             }
@@ -347,7 +351,7 @@ impl<M: GroupMachine + DurableMachine> DurableMachine for MultiRaft<M> {
         if let SnapshotResult::Read { .. } | SnapshotResult::Entries { .. } = result
             && self.is_quiescent(group)
         {
-            // The recipient is absent, and requests the chunk again when it returns.
+            // The chunk is dropped. Its recipient is absent, and requests the chunk again when it returns.
             return Ok(());
         }
         let Some(index) = self.index_of(group) else {
@@ -372,7 +376,8 @@ impl<M: GroupMachine + DurableMachine> MultiRaft<M> {
         let Some(group) = self.groups.get_mut(index) else { return };
         group.machine.checkpoint(self.now);
 
-        // With a long log on the disk, the group writes a snapshot instead, and has to wake up for that.
+        // A group with a long log on the disk writes a snapshot instead of a checkpoint, and has to wake up
+        // to write it.
         let is_idle = group.machine.quiescent_state(&|node| group.has_quiesced_without(node)).is_some();
         if !is_idle {
             self.wake(index);
@@ -383,7 +388,7 @@ impl<M: GroupMachine + DurableMachine> MultiRaft<M> {
 /// Splits a record into its group and the record of that group.
 ///
 /// # Errors
-/// No [`MultiRaft`] of this version has written it.
+/// The bytes are not a record of a [`MultiRaft`] with this format version.
 pub fn decode_record(mut bytes: &[u8]) -> Result<(GroupId, &[u8]), Malformed> {
     let version = decode::<u8>(&mut bytes)?;
     if version != VERSION {

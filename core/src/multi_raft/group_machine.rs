@@ -10,7 +10,7 @@ use crate::{
 use alloc::vec::Vec;
 
 /// A group stays awake for this long after a call of [`Groups::steer`]. A leader changes the members only
-/// while it hears from them.
+/// while it receives their replies, and a quiescent group exchanges no messages.
 const STEERED_MICROS: u64 = 500_000;
 
 /// A machine that can be one of many groups on a node.
@@ -30,8 +30,8 @@ pub trait GroupMachine: SplitPoll {
 
     /// Returns the state of the machine if it needs neither time nor messages until its next input.
     ///
-    /// The node calls this when the machine has no outputs. A leader need not wait for `absent` nodes: the
-    /// node wakes the group when it hears from them.
+    /// The hosting node calls this when the machine has no outputs. A leader need not wait for the peers that
+    /// `absent` selects, because the hosting node wakes the group when one of those peers returns.
     fn quiescent_state(&self, absent: &dyn Fn(NodeId) -> bool) -> Option<QuiescentState> {
         let _ = absent;
         None
@@ -55,13 +55,13 @@ pub trait GroupMachine: SplitPoll {
         None
     }
 
-    /// Starts to transfer leadership to another node, and returns whether it did.
+    /// Starts to transfer leadership to another node. Returns whether the transfer has started.
     fn transfer_leadership(&mut self, now: Instant, to: NodeId) -> bool {
         let _ = (now, to);
         false
     }
 
-    /// Starts to transfer leadership to any other node, and refuses to take it over for a while.
+    /// Starts to transfer leadership to any other node, and refuses to take over the leadership for a while.
     fn resign(&mut self, now: Instant) {
         let _ = now;
     }
@@ -71,7 +71,7 @@ pub trait GroupMachine: SplitPoll {
         let _ = (now, wanted);
     }
 
-    /// The state of the group, if its node can steer it through [`Groups`].
+    /// The status of the group. `None` if the machine cannot be managed through [`Groups`].
     fn group_status(&self) -> Option<GroupStatus> {
         None
     }
@@ -170,7 +170,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
     }
 
     fn wakes(&self, message: &Self::Message<'_>) -> bool {
-        !matches!(message, replicated::Message::Raft(message) if !self.raft().wakes(message))
+        let is_ignorable =
+            matches!(message, replicated::Message::Raft(raft_message) if !self.raft().wakes(raft_message));
+        !is_ignorable
     }
 
     fn resume(&mut self, now: Instant, leader_heard_at: Instant) {
@@ -247,14 +249,16 @@ impl<M: GroupMachine> Groups for MultiRaft<M> {
         }
     }
 
-    /// A node may have thousands of idle groups, so each gets the time only when it has an input.
+    /// Only stores the time of day. A node may have thousands of idle groups, so the time is passed to a
+    /// group along with its next input.
     fn set_wall_time(&mut self, time: WallTime) {
         self.wall_time = time;
     }
 
     fn spread_leaders(&mut self, nodes: &[NodeId]) {
         for (index, &leader) in (0..self.groups.len()).zip(nodes.iter().cycle()) {
-            // A group without a preferred leader does not get one.
+            // The groups are assigned to `nodes` in turn. A group that has no preferred leader so far is
+            // skipped.
             if let Some(group) = self.groups.get_mut(index)
                 && group.preferred_leader.is_some_and(|preferred| preferred != leader)
             {

@@ -7,7 +7,7 @@ use crate::{Batch, GroupId, NodeId, Output, OutputOf, SplitPoll};
 /// A record or event of one group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WithGroup<T> {
-    /// The group whose machine has produced it.
+    /// The group whose machine has produced the record or event.
     pub group: GroupId,
     /// The record or event.
     pub inner: T,
@@ -75,7 +75,8 @@ impl<M: GroupMachine> SplitPoll for MultiRaft<M> {
             return Some(MultiRaftPlan::Group { group: id, index, plan });
         }
 
-        // This comes last, because groups that have just become quiescent may owe their followers a message.
+        // The messages between nodes are planned last, because groups that have just become quiescent may owe
+        // their followers a message.
         self.plan_peer_message()
     }
 
@@ -90,6 +91,7 @@ impl<M: GroupMachine> SplitPoll for MultiRaft<M> {
                         Output::Send { to, message: Message::Group { group, message } }
                     }
                     Some(Output::Event(inner)) => Output::Event(WithGroup { group, inner }),
+                    // The assertion above rules this case out, so the heartbeat is only a placeholder.
                     None => self.build_heartbeat(self.id, 0),
                 }
             }
@@ -116,7 +118,7 @@ impl<M: GroupMachine> MultiRaft<M> {
         }
     }
 
-    /// The next message to a peer on behalf of all groups.
+    /// Plans the next heartbeat or quiesce message, each of which covers many groups. The peers take turns.
     fn plan_peer_message(&mut self) -> Option<MultiRaftPlan<M::Plan>> {
         if !self.has_peer_messages {
             return None;
@@ -133,8 +135,9 @@ impl<M: GroupMachine> MultiRaft<M> {
 
             if peer.owes_heartbeat {
                 peer.owes_heartbeat = false;
-                // A count of at least 1 asks for an answer. An absent node has to answer too, although it
-                // follows no quiescent group.
+                // A peer answers a heartbeat only if its count is at least 1. An absent peer has to answer so
+                // that its return is noticed, so it is sent a count of 1 even if it follows no quiescent
+                // group.
                 let minimum = if peer.is_absent(now, absence_micros) { 1 } else { 0 };
                 let quiescent_count = peer.quiescent_followed.max(minimum);
                 if quiescent_count > 0 {

@@ -9,7 +9,7 @@ pub(super) struct Peer {
     pub(super) id: NodeId,
     /// The incarnation in the peer's last heartbeat or quiesce message.
     pub(super) incarnation: Option<u64>,
-    /// The time of that message.
+    /// The arrival time of the peer's last heartbeat or quiesce message.
     pub(super) last_heard_at: Instant,
     /// The number of groups that the peer leads and that are quiescent on this node.
     pub(super) quiescent_led: usize,

@@ -5,9 +5,10 @@ use super::{Group, GroupMachine, MultiRaft, QuiescentState};
 use crate::raft::Member;
 use crate::{Batch, GroupId, Instant, NodeId, Position, Term};
 
-/// The number of consecutive heartbeats that may report fewer quiescent groups than the follower has. A group
-/// that wakes up on the leader drops out of the count at once. The message that wakes the follower may arrive
-/// later, or have to be repeated.
+/// The number of consecutive heartbeats in which a leader's node may count fewer quiescent groups than the
+/// follower's node does, before the follower wakes those groups. A brief mismatch is normal. A group that
+/// wakes up on the leader leaves the count at once, but the message that wakes the follower may be delayed or
+/// lost.
 const MAX_COUNT_MISMATCHES: u32 = 4;
 
 /// The number of nodes, former members included, for which a node keeps state.
@@ -23,7 +24,7 @@ pub(super) enum Quiescence {
     Active,
     /// This node leads the group, which has had nothing to do in this `state` since the given time.
     Idle { state: QuiescentState, since: Instant },
-    /// The leader is quiescent in this state. This node follows once it reaches the same state.
+    /// The leader is quiescent in this state. This follower quiesces once it reaches the same state.
     Requested { state: QuiescentState },
     /// The group needs neither time nor messages.
     Quiescent { state: QuiescentState },
@@ -41,7 +42,8 @@ pub struct QuiescentGroup {
     pub last: Position,
 }
 
-/// The fields on the wire. The last one is reserved: senders leave it out, and receivers ignore it.
+/// The fields of a `QuiescentGroup` on the wire. The last field is reserved: senders leave it out, and
+/// receivers ignore it.
 type QuiescentGroupFields = (GroupId, Term, Position, Option<NodeId>);
 
 impl From<QuiescentGroupFields> for QuiescentGroup {
@@ -67,7 +69,8 @@ impl<M: GroupMachine> MultiRaft<M> {
         if !is_due || matches!(group.quiescence, Quiescence::Quiescent { .. }) {
             return false;
         }
-        // No peer is excluded here: the check below uses the latest absences.
+        // The 0 is an empty set of absent peers. The set that the group stores may be outdated, so the
+        // absence of the target is checked below.
         let Some(to) = group.transfer_target(0) else { return false };
 
         let absence_micros = self.timing.absence_timeout_micros();
@@ -97,42 +100,44 @@ impl<M: GroupMachine> MultiRaft<M> {
         let absence_micros = self.timing.absence_timeout_micros();
         let is_node_absent =
             |node| peers.iter().any(|peer| peer.id == node && peer.is_absent(now, absence_micros));
-        let current = group.machine.quiescent_state(&is_node_absent);
+        let current_state = group.machine.quiescent_state(&is_node_absent);
 
         // The group becomes active, unless one of the cases below applies.
-        let before = core::mem::replace(&mut group.quiescence, Quiescence::Active);
-        match (current, before) {
+        let previous = core::mem::replace(&mut group.quiescence, Quiescence::Active);
+        match (current_state, previous) {
             // A follower that lacks entries needs its leader, and has to keep its election timer.
             // Rule groups.quiesce.state: A follower quiesces only in the same state as its leader.
             (Some(state), Quiescence::Requested { state: requested }) if state == requested => {
-                self.quiesce(index, state, 0);
+                let no_absent_peers = 0;
+                self.quiesce(index, state, no_absent_peers);
             }
             // The leader is still idle.
             (Some(state), Quiescence::Idle { state: idle, since }) if state == idle => {
                 // Rule groups.quiesce.members: A node that has left a group does not keep it awake.
-                let is_absent_or_gone = |peer: &Member| is_node_absent(peer.id) || !peer.role.is_member();
+                let is_absent_or_removed = |peer: &Member| is_node_absent(peer.id) || !peer.role.is_member();
                 let absent_peers = group
                     .peers()
-                    .filter(|(_, peer)| is_absent_or_gone(peer))
+                    .filter(|(_, peer)| is_absent_or_removed(peer))
                     .fold(0, |bits, (bit, _)| bits | bit);
                 // Rule groups.quiesce.absent: An absent node does not keep a group awake.
                 let have_all_replied = group.awaiting_reply & !absent_peers == 0;
                 let has_idled_long_enough = now >= since.after_micros(self.timing.idle_timeout_micros);
 
-                // A reply that is still in flight would wake the group at once.
+                // The group waits for all replies, because a reply that arrived later would wake the group
+                // again.
                 // Rule groups.quiesce.ready: A group quiesces after a pause, if all peers have replied.
                 if has_idled_long_enough && have_all_replied {
                     self.quiesce(index, state, absent_peers);
                 } else {
-                    group.quiescence = before;
+                    group.quiescence = previous;
                 }
             }
             // The leader has just become idle.
             (Some(state), Quiescence::Active | Quiescence::Idle { .. }) if state.leader == self.id => {
                 group.quiescence = Quiescence::Idle { state, since: now };
             }
-            // The leader has stopped its heartbeats, although this follower still has work. Resuming wakes
-            // the leader.
+            // The leader has quiesced and stopped its heartbeats, but this follower is not in the same state.
+            // The follower resumes, which wakes the leader.
             (_, Quiescence::Requested { state }) if group.machine.leader() == Some(state.leader) => {
                 group.machine.resume(now, now);
                 self.enqueue(index);
@@ -141,11 +146,13 @@ impl<M: GroupMachine> MultiRaft<M> {
         }
     }
 
+    /// Makes a group quiescent in `state`, updates the peers' counts, and on the leader schedules the quiesce
+    /// messages. `absent_peers` is the bit set of the peers that the group does not wait for.
     fn quiesce(&mut self, index: usize, state: QuiescentState, absent_peers: u64) {
         let Some(group) = self.groups.get_mut(index) else { return };
 
-        // Shrinking drops the entries before the snapshot. If a follower lacks them, a new snapshot may be
-        // due now, so the state is checked again.
+        // Shrinking drops the entries that the snapshot covers. If a follower lacks those entries, the group
+        // may now have to write a new snapshot. So the code checks again that the group has nothing to do.
         group.machine.shrink_to_fit();
         let is_absent = |node| group.peer_bit(node) & absent_peers != 0;
         if group.machine.quiescent_state(&is_absent) != Some(state) {
@@ -165,7 +172,8 @@ impl<M: GroupMachine> MultiRaft<M> {
         }
         self.quiescent_count += 1;
 
-        // A follower counts the group for its leader. A leader counts it for each follower, and tells them.
+        // On a follower, the group is added to the count of its leader's node. On the leader, the group is
+        // added to the count of each follower's node, and a quiesce message is queued for that node.
         for peer in self.peers.iter_mut() {
             // Rule groups.quiesce.without: An absent node is not asked to quiesce.
             let bit = group.peer_bit(peer.id) & !absent_peers;
@@ -183,7 +191,8 @@ impl<M: GroupMachine> MultiRaft<M> {
         self.assert_peer_invariants();
     }
 
-    /// Wakes a group if it is quiescent.
+    /// Wakes a group if it is quiescent: removes the group from the peers' counts, restarts its timers, and
+    /// queues it to be polled.
     pub(super) fn wake(&mut self, index: usize) {
         let Some(group) = self.groups.get_mut(index) else { return };
         let Quiescence::Quiescent { state } = group.quiescence else { return };
@@ -197,7 +206,8 @@ impl<M: GroupMachine> MultiRaft<M> {
                 peer.quiescent_led -= 1;
                 // Rule groups.silent.timeout: The silence of the leader's node counts towards the election
                 // timeout.
-                // A quiescent group would otherwise replace a dead leader later than an active one does.
+                // Without this rule, a quiescent group would replace a dead leader later than an active group
+                // does.
                 if peer.is_silent(self.now, self.timing.liveness_timeout_micros) {
                     leader_heard_at = peer.last_heard_at;
                 }
@@ -212,7 +222,8 @@ impl<M: GroupMachine> MultiRaft<M> {
         self.assert_peer_invariants();
     }
 
-    /// Notes a message to a node. The node becomes absent unless it answers in time.
+    /// Records that a message was sent to a peer. The peer counts as absent unless it answers within the
+    /// absence timeout.
     pub(super) fn on_message_sent(&mut self, to: NodeId) {
         let Some(index) = self.find_or_add_peer(to) else { return };
         if let Some(peer) = self.peers.get_mut(index) {
@@ -242,7 +253,8 @@ impl<M: GroupMachine> MultiRaft<M> {
         Some(index)
     }
 
-    /// Notes a message from a node.
+    /// Records that a message from a peer has arrived. If the peer was absent, wakes the groups that became
+    /// quiescent without it.
     pub(super) fn on_peer_alive(&mut self, from: NodeId) {
         let found = self.peers.binary_search_by_key(&from, |peer| peer.id).ok();
         let Some(peer) = found.and_then(|index| self.peers.get_mut(index)) else { return };
@@ -251,7 +263,8 @@ impl<M: GroupMachine> MultiRaft<M> {
         peer.unresponsive_since = None;
         // Rule groups.return: A node that returns wakes the groups that quiesced without it.
         if was_absent {
-            // The node's log may be behind, and the node may still believe that it leads.
+            // The groups have to wake up, because the returning node may lack entries, or may still believe
+            // that it is the leader.
             self.wake_if(|group, _| group.has_quiesced_without(from));
         }
     }
@@ -268,7 +281,8 @@ impl<M: GroupMachine> MultiRaft<M> {
         }
     }
 
-    /// Schedules heartbeats, and wakes the groups of silent nodes.
+    /// Schedules the heartbeats that are due. Wakes the quiescent groups whose leader's node has gone silent,
+    /// and those in which this node leads an absent follower.
     pub(super) fn on_tick(&mut self) {
         let now = self.now;
         let own_id = self.id;
@@ -281,17 +295,17 @@ impl<M: GroupMachine> MultiRaft<M> {
 
         for index in 0..self.peers.len() {
             let Some(peer) = self.peers.get_mut(index) else { return };
-            let id = peer.id;
+            let peer_id = peer.id;
             // Rule groups.absent.former: A node that has left all groups is not absent.
-            if peer.is_absent(now, absence_micros) && !is_member(&self.groups, id) {
+            if peer.is_absent(now, absence_micros) && !is_member(&self.groups, peer_id) {
                 peer.unresponsive_since = None;
             }
             let is_absent = peer.is_absent(now, absence_micros);
-            let follows = peer.quiescent_followed > 0;
+            let is_quiescent_follower = peer.quiescent_followed > 0;
 
             // Rule groups.heartbeat: A node sends heartbeats only to the followers of its quiescent groups,
             // and to absent nodes, which answer when they return.
-            if is_heartbeat_due && (follows || is_absent) {
+            if is_heartbeat_due && (is_quiescent_follower || is_absent) {
                 peer.owes_heartbeat = true;
                 self.has_peer_messages = true;
             }
@@ -299,18 +313,19 @@ impl<M: GroupMachine> MultiRaft<M> {
             let is_silent = peer.is_silent(now, self.timing.liveness_timeout_micros);
             // Rule groups.silent: A group wakes up when the node of its leader is silent.
             if peer.quiescent_led > 0 && is_silent {
-                self.wake_if(|_, leader| leader == id);
+                self.wake_if(|_, leader| leader == peer_id);
             }
             // Rule groups.absent: A group wakes up when a follower is absent. Its leader may have lost the
             // quorum.
-            if follows && is_absent {
-                self.wake_if(|group, leader| leader == own_id && group.has_quiesced_with(id));
+            if is_quiescent_follower && is_absent {
+                self.wake_if(|group, leader| leader == own_id && group.has_quiesced_with(peer_id));
             }
         }
         self.assert_peer_invariants();
     }
 
-    /// The time of the next heartbeat, if any peer needs one.
+    /// The time of the next heartbeat, if any peer needs one. The followers of quiescent groups need
+    /// heartbeats. A peer that has not answered needs them from the time when it counts as absent.
     pub(super) fn next_heartbeat_at(&self) -> Option<Instant> {
         let absence_micros = self.timing.absence_timeout_micros();
         let due_at = |peer: &Peer| {
@@ -330,29 +345,34 @@ impl<M: GroupMachine> MultiRaft<M> {
         leaders.map(|peer| peer.last_heard_at.after_micros(self.timing.liveness_timeout_micros)).min()
     }
 
-    /// Notes the incarnation of a node, and returns its index among the peers.
+    /// Records the incarnation in a heartbeat or quiesce message. If the sender has restarted, wakes the
+    /// quiescent groups that it has led or followed. Returns the sender's index in `peers`, or `None` if that
+    /// list is full.
     fn on_peer_incarnation(&mut self, from: NodeId, incarnation: u64) -> Option<usize> {
         // A joining node hears from leaders before it knows any member.
         // Rule groups.new: The sender of a heartbeat or quiesce message becomes a peer.
-        let found = self.find_or_add_peer(from);
+        let peer_index = self.find_or_add_peer(from);
         self.on_peer_alive(from);
-        let Some(peer) = found.and_then(|index| self.peers.get_mut(index)) else {
+        let Some(peer) = peer_index.and_then(|index| self.peers.get_mut(index)) else {
             self.counters.unknown_nodes += 1;
             return None;
         };
 
         peer.last_heard_at = self.now;
-        let before = peer.incarnation.replace(incarnation);
+        let previous = peer.incarnation.replace(incarnation);
         // Rule groups.restart: A node that restarts wakes the groups that it led.
-        if before.is_some_and(|before| before != incarnation) {
+        if previous.is_some_and(|previous| previous != incarnation) {
             // After a restart, the node leads no group, and knows no leader.
-            let id = self.id;
+            let own_id = self.id;
             // Rule groups.restart.follower: A node that restarts also wakes the groups that it followed.
-            self.wake_if(|group, leader| leader == from || (leader == id && group.peer_bit(from) != 0));
+            self.wake_if(|group, leader| leader == from || (leader == own_id && group.peer_bit(from) != 0));
         }
-        found
+        peer_index
     }
 
+    /// Handles a heartbeat, whose sender leads `quiescent_count` quiescent groups that this node follows.
+    /// Schedules an answer. Wakes the sender's groups if the count is repeatedly lower than this node's own
+    /// count.
     pub(super) fn on_heartbeat(&mut self, from: NodeId, incarnation: u64, quiescent_count: u64) {
         let Some(index) = self.on_peer_incarnation(from, incarnation) else { return };
         let Some(peer) = self.peers.get_mut(index) else { return };
@@ -368,8 +388,9 @@ impl<M: GroupMachine> MultiRaft<M> {
             return;
         }
         peer.count_mismatches += 1;
-        // The peer may no longer lead one of these groups. Its heartbeats would then keep the followers of a
-        // group without a leader quiescent. The count does not say which group it is, so all of them wake up.
+        // The lower count may mean that the peer no longer leads one of the groups. The peer's heartbeats
+        // would then keep this follower quiescent in a group without a leader. The count does not identify
+        // that group, so all groups that the peer leads wake up.
         // Rule groups.mismatch: A leader that repeatedly counts fewer quiescent groups wakes them; once is
         // not enough.
         if peer.count_mismatches > MAX_COUNT_MISMATCHES {
@@ -378,12 +399,13 @@ impl<M: GroupMachine> MultiRaft<M> {
         }
     }
 
-    /// The leader of these groups is quiescent in them.
+    /// Handles a message in which a leader announces that it has become quiescent in `groups`.
     pub(super) fn on_quiesce(&mut self, from: NodeId, incarnation: u64, groups: Batch<'_, QuiescentGroup>) {
         let Some(_) = self.on_peer_incarnation(from, incarnation) else { return };
         groups.for_each(|announced| self.on_leader_quiescent(from, announced));
     }
 
+    /// Asks this follower of a group to quiesce in the state that its leader has announced.
     fn on_leader_quiescent(&mut self, leader: NodeId, announced: &QuiescentGroup) {
         let Some(index) = self.index_of(announced.group) else {
             self.counters.not_hosted += 1;
@@ -394,7 +416,8 @@ impl<M: GroupMachine> MultiRaft<M> {
         let requested = QuiescentState { leader, term: announced.term, last: announced.last };
         match group.quiescence {
             Quiescence::Quiescent { state } if state == requested => {}
-            // The two states contradict each other, so one of them is outdated.
+            // The group is quiescent here in another state than the announced one. One of the two states is
+            // outdated, so the group wakes up.
             Quiescence::Quiescent { .. } => self.wake(index),
             Quiescence::Active | Quiescence::Idle { .. } | Quiescence::Requested { .. } => {
                 group.quiescence = Quiescence::Requested { state: requested };
