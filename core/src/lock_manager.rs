@@ -11,19 +11,20 @@
 //! - *Order*: older transactions go first. A waiting transaction is overtaken only by older ones, and by
 //!   those that do not conflict with it.
 //! - *No deadlock* (Rosenkrantz, Stearns, Lewis 1978): a younger transaction that holds a lock which an older
-//!   one needs is wounded. [`next_wounded`](LockManager::next_wounded) names it, and its coordinator aborts
-//!   it unless it is decided. All other waiting is for older transactions. So every cycle of waiting
-//!   transactions has a wounded member, also across managers, and no manager needs to see the cycle.
-//! - *No starvation*: a transaction keeps its [`TxTimestamp`] when it is retried. The oldest one is never
-//!   wounded or overtaken. It waits for lock holders only, and each of them ends. Timestamps are Lamport
-//!   clocks, so only finitely many later transactions can be older than a given one.
+//!   one needs is wounded. [`next_wounded`](LockManager::next_wounded) returns the wounded transaction, whose
+//!   coordinator aborts it unless it is already decided. All other waiting is for older transactions. So
+//!   every cycle of waiting transactions has a wounded member, also across managers, and no manager needs to
+//!   see the cycle.
+//! - *No starvation*: a transaction keeps its [`TxTimestamp`] when it is retried. The oldest transaction is
+//!   never wounded or overtaken. It waits only for current lock holders, and each holder eventually ends.
+//!   Timestamps are Lamport clocks, so only finitely many later transactions can be older than a given one.
 //! - *Determinism*: the same calls give the same results, so a lock manager can be part of a replicated
 //!   state.
 //!
 //! # Assumptions and limits
 //!
-//! The caller aborts wounded transactions. A manager only reports the wounded transaction, once for each
-//! older one that starts to wait for it. There are no timeouts and no range locks.
+//! The caller aborts wounded transactions. The manager only reports a wounded transaction, once for each
+//! older transaction that starts to wait for its locks. There are no timeouts and no range locks.
 //!
 //! ```text
 //!                acquire, free                release
@@ -113,7 +114,8 @@ struct TransactionLocks {
     tx: TxId,
     timestamp: TxTimestamp,
     state: RequestState,
-    /// True if an older transaction has started to wait for this one since the last report.
+    /// True if an older transaction has started to wait for this transaction's locks since `next_wounded`
+    /// last reported it.
     is_wounded: bool,
 }
 
@@ -173,29 +175,30 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
         timestamp: TxTimestamp,
         keys: impl IntoIterator<Item = (K, Mode)>,
     ) -> Result<RequestStatus, CapacityExceeded> {
-        let at = match self.find(tx) {
+        let position = match self.find(tx) {
             Ok(transaction) => return Ok(transaction.status()),
-            Err(at) => at,
+            Err(position) => position,
         };
 
         let transaction = TransactionLocks { tx, timestamp, state: RequestState::Waiting, is_wounded: false };
-        self.transactions.insert(at, transaction).map_err(|_| CapacityExceeded::Transactions)?;
+        self.transactions.insert(position, transaction).map_err(|_| CapacityExceeded::Transactions)?;
 
         let priority = Priority { timestamp, tx };
         let first_new = self.requests.len();
         for (key, mode) in keys {
             let appended = self.append_request(first_new, LockRequest { key, priority, mode });
-            if let Err(full) = appended {
+            if let Err(error) = appended {
                 // Rule locks.full: A request that exceeds the limits leaves nothing behind.
                 retain(&mut self.requests, |request| request.priority != priority);
-                let _ = self.transactions.remove(at);
-                return Err(full);
+                let _ = self.transactions.remove(position);
+                return Err(error);
             }
         }
 
         let is_blocked = self.enqueue(first_new);
         let status = if is_blocked {
-            // Two transactions that take their locks in different orders could wait for each other for ever.
+            // Without wounding, two transactions that take their locks in different orders could wait for
+            // each other for ever.
             // Rule locks.wound: An older transaction wounds younger ones that hold its keys (wound-wait).
             self.wound_younger(priority);
             RequestStatus::Waiting
@@ -209,11 +212,11 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
 
     /// Releases all locks of a transaction, or cancels its request.
     pub fn release(&mut self, tx: TxId) {
-        let Ok(at) = self.transactions.binary_search_by_key(&tx, |transaction| transaction.tx) else {
+        let Ok(position) = self.transactions.binary_search_by_key(&tx, |transaction| transaction.tx) else {
             return;
         };
 
-        let _ = self.transactions.remove(at);
+        let _ = self.transactions.remove(position);
         retain(&mut self.requests, |request| request.priority.tx != tx);
         if self.transactions.iter().any(|transaction| transaction.state == RequestState::Waiting) {
             // Rule locks.release: A released lock goes to the next request.
@@ -246,6 +249,7 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
         while self.may_have_notifications {
             let Some(wounded) = self.transactions.iter_mut().find(|transaction| transaction.is_wounded)
             else {
+                // No wound is left to report. The flag stays set only if a grant is still unreported.
                 self.may_have_notifications = self
                     .transactions
                     .iter()
@@ -276,8 +280,8 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
             .any(|request| request.mode.conflicts(mode) && holds(&self.transactions, request.priority.tx))
     }
 
-    /// Returns whether a transaction holds or requests the key in a mode that conflicts with `mode`. A
-    /// request that is younger than all others would then have to wait.
+    /// Returns whether a transaction holds or requests the key in a mode that conflicts with `mode`. If so, a
+    /// new request with the youngest timestamp would have to wait.
     pub fn would_wait<Q: Ord + ?Sized>(&self, key: &Q, mode: Mode) -> bool
     where
         K: Borrow<Q>,
@@ -306,8 +310,9 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
 
     /// Returns whether a grant or a wound is unreported.
     pub fn has_notifications(&self) -> bool {
-        // `may_have_notifications` only saves the search. It must not decide the result alone, because
-        // snapshots omit it, and a restored replica could disagree with the others.
+        // `may_have_notifications` only serves to skip the search. Snapshots omit the flag, so a restored
+        // replica may have another value than its peers. If the flag alone decided the result, the replicas
+        // could diverge.
         self.may_have_notifications
             && self
                 .transactions
@@ -344,10 +349,10 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
         // The list is full, but some of the new requests may be duplicates.
         // Rule locks.same-key: A key that is requested twice uses one entry.
         queue::sort_and_dedup(&mut self.requests, first_new);
-        let own_requests = self.requests.get_mut(first_new..).unwrap_or_default();
-        let index = own_requests.binary_search_by(|own| own.key.cmp(&request.key));
-        if let Some(same) = index.ok().and_then(|at| own_requests.get_mut(at)) {
-            same.mode = same.mode.max(request.mode);
+        let new_requests = self.requests.get_mut(first_new..).unwrap_or_default();
+        let search_result = new_requests.binary_search_by(|new_request| new_request.key.cmp(&request.key));
+        if let Some(duplicate) = search_result.ok().and_then(|position| new_requests.get_mut(position)) {
+            duplicate.mode = duplicate.mode.max(request.mode);
             return Ok(());
         }
 
@@ -355,13 +360,13 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
     }
 
     /// Moves the requests from `first_new` on, which belong to one transaction, into their queues. Returns
-    /// whether one of them is blocked.
+    /// whether another transaction blocks any of those requests.
     fn enqueue(&mut self, first_new: usize) -> bool {
         queue::sort_and_dedup(&mut self.requests, first_new);
 
-        let (others, own_requests) = self.requests.split_at_checked(first_new).unwrap_or_default();
-        let is_blocked = own_requests.iter().any(|request| {
-            let (_, queue) = queue::queue_of(others, &request.key);
+        let (existing_requests, new_requests) = self.requests.split_at_checked(first_new).unwrap_or_default();
+        let is_blocked = new_requests.iter().any(|request| {
+            let (_, queue) = queue::queue_of(existing_requests, &request.key);
             queue::is_blocked(queue, request, |tx| holds(&self.transactions, tx))
         });
 
@@ -402,14 +407,21 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
         }
     }
 
-    /// Wounds the younger transactions that hold locks which a new request waits for.
+    /// Wounds each younger transaction that holds a lock which conflicts with a request of the transaction
+    /// with this `priority`.
     fn wound_younger(&mut self, priority: Priority) {
         let Self { requests, transactions, may_have_notifications } = self;
         for queue in queue::contended_queues(requests) {
-            let Ok(at) = queue.binary_search_by_key(&priority, |request| request.priority) else { continue };
+            let Ok(position) = queue.binary_search_by_key(&priority, |request| request.priority) else {
+                continue;
+            };
             // Rule locks.wound.younger: Only younger transactions are wounded.
-            let Some((older, younger)) = queue.get(at..).and_then(<[_]>::split_first) else { continue };
-            for request in younger.iter().filter(|request| request.mode.conflicts(older.mode)) {
+            let Some((new_request, younger_requests)) = queue.get(position..).and_then(<[_]>::split_first)
+            else {
+                continue;
+            };
+            for request in younger_requests.iter().filter(|request| request.mode.conflicts(new_request.mode))
+            {
                 update(transactions, request.priority.tx, |transaction| {
                     // Rule locks.wound.holder: Only a transaction that holds a lock is wounded.
                     if transaction.state.holds() {
@@ -421,15 +433,17 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
         }
     }
 
-    /// Returns whether an older transaction waits for a lock of this one.
+    /// Returns whether an older transaction waits for a lock that the transaction with this `priority` holds.
     fn blocks_older(&self, priority: Priority) -> bool {
         queue::contended_queues(&self.requests).any(|queue| {
-            let at = queue.binary_search_by_key(&priority, |request| request.priority).ok();
-            let Some((own, older)) = at.and_then(|at| queue.get(..=at)).and_then(<[_]>::split_last) else {
+            let position = queue.binary_search_by_key(&priority, |request| request.priority).ok();
+            let Some((holder_request, older_requests)) =
+                position.and_then(|position| queue.get(..=position)).and_then(<[_]>::split_last)
+            else {
                 return false;
             };
-            older.iter().any(|request| {
-                request.mode.conflicts(own.mode) && !holds(&self.transactions, request.priority.tx)
+            older_requests.iter().any(|request| {
+                request.mode.conflicts(holder_request.mode) && !holds(&self.transactions, request.priority.tx)
             })
         })
     }
@@ -438,7 +452,8 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
         find(&self.transactions, tx)
     }
 
-    /// Checks all invariants. This reads all locks, so the manager itself checks only restored snapshots.
+    /// Checks all invariants. The check reads all locks, so the manager itself runs it only after restoring a
+    /// snapshot.
     ///
     /// # Errors
     /// The rule that is broken.
@@ -484,11 +499,11 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
         Ok(())
     }
 
-    /// Returns whether a transaction is blocked by another one.
+    /// Returns whether another transaction blocks any request of the transaction with this `priority`.
     fn is_blocked(&self, priority: Priority) -> bool {
         queue::contended_queues(&self.requests).any(|queue| {
-            let at = queue.binary_search_by_key(&priority, |request| request.priority).ok();
-            let request = at.and_then(|at| queue.get(at));
+            let position = queue.binary_search_by_key(&priority, |request| request.priority).ok();
+            let request = position.and_then(|position| queue.get(position));
             request
                 .is_some_and(|request| queue::is_blocked(queue, request, |tx| holds(&self.transactions, tx)))
         })
@@ -507,17 +522,18 @@ impl TransactionLocks {
 
 /// Finds a transaction, or the position to insert it.
 fn find(transactions: &[TransactionLocks], tx: TxId) -> Result<&TransactionLocks, usize> {
-    let at = transactions.binary_search_by_key(&tx, |transaction| transaction.tx)?;
-    transactions.get(at).ok_or(at)
+    let position = transactions.binary_search_by_key(&tx, |transaction| transaction.tx)?;
+    transactions.get(position).ok_or(position)
 }
 
 fn holds(transactions: &[TransactionLocks], tx: TxId) -> bool {
     find(transactions, tx).is_ok_and(|transaction| transaction.state.holds())
 }
 
+/// Applies `change` to the entry of a transaction. Panics if the transaction has no entry.
 fn update(transactions: &mut [TransactionLocks], tx: TxId, change: impl FnOnce(&mut TransactionLocks)) {
-    let at = transactions.binary_search_by_key(&tx, |transaction| transaction.tx);
-    let transaction = at.ok().and_then(|at| transactions.get_mut(at));
+    let position = transactions.binary_search_by_key(&tx, |transaction| transaction.tx);
+    let transaction = position.ok().and_then(|position| transactions.get_mut(position));
     assert!(transaction.is_some(), "a request belongs to a known transaction");
     if let Some(transaction) = transaction {
         change(transaction);

@@ -36,9 +36,9 @@
 //!
 //! # Assumptions and limits
 //!
-//! The module assumes what [`Replicated`] assumes, and that no node has ID 0, which marks queued commands. It
-//! never compares the times of two groups. The keys of a transaction must be known when it starts, and every
-//! node hosts every group.
+//! The module assumes what [`Replicated`] assumes, and that no node has ID 0, which marks queued commands.
+//! The module never compares the clocks of two groups. The keys of a transaction must be known when it
+//! starts, and every node hosts every group.
 
 mod command;
 mod coordinator;
@@ -79,20 +79,24 @@ pub type Key = Box<[u8]>;
 const MAX_PENDING_BYTES: usize = 64 << 20;
 /// Time in which all participants must vote, and the commit group may decide.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Allowance for a coordinator whose view of the commit group's time is behind.
+/// Extra time in the deadline of a decision. The coordinator computes the deadline from its own replica of
+/// the commit group, whose time may be behind.
 const CLOCK_SLACK: Duration = Duration::from_millis(500);
-/// Time after which a prepared participant starts recovery, a commit group repeats its decision, and a
-/// granted queue entry that nobody executes is dropped. It is measured in the time of the group. The delay is
-/// longer than an election, so recovery rarely interrupts a live coordinator. It is shorter than
-/// `PREPARE_TIMEOUT`, so transactions that wait for the locks of a crashed coordinator still get them.
+/// Time after which a group assumes that a coordinator has failed. A prepared participant then starts
+/// recovery, a commit group repeats its decision, and a queued request that has its locks but was not
+/// executed is dropped. The delay is measured on the group's clock. It is longer than an election, so
+/// recovery rarely interrupts a live coordinator. It is shorter than `PREPARE_TIMEOUT`, so a transaction that
+/// waits for the locks of a crashed coordinator gets them before its own timeout.
 const RECOVERY_DELAY: Duration = Duration::from_secs(1);
-/// Bounds of the interval between recovery attempts, which is a quarter of the time in doubt. Each attempt
-/// adds log entries, and a lagging follower must be able to catch up.
+/// Bounds of the interval between recovery attempts. Within the bounds, the interval is a quarter of the time
+/// that the transaction has been in doubt. The interval grows because each attempt adds log entries, and a
+/// lagging follower must be able to catch up.
 const RECOVERY_RETRY_MIN: Duration = Duration::from_millis(250);
 const RECOVERY_RETRY_MAX: Duration = Duration::from_secs(2);
 /// Time that a command, a query or a transaction may wait for locks.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval at which a waiting task checks its group. A notification may be lost when the leader changes.
+/// Interval at which a waiting task checks its group. Tasks have to poll, because the notification that they
+/// wait for may be lost when the leader changes.
 const TASK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay before the next attempt to send a request that was refused, not confirmed, or held back.
 const RESEND_DELAY: Duration = Duration::from_millis(10);
@@ -139,13 +143,14 @@ where
     transaction_count: usize,
     /// Single-group requests that wait for locks.
     queued_requests: BTreeSet<Ticket>,
-    /// Commands that wait until others have left the queue.
+    /// Commands that this node holds back until the queued commands for the same keys have left their group's
+    /// wait queue.
     held_commands: BTreeMap<GroupId, HeldCommands<A>>,
     /// Time of the next attempt to send the held commands, if there are any.
     held_due_at: Option<Instant>,
     /// The client's ticket for each held command that has been sent, by the ticket that its group issued.
     held_tickets: BTreeMap<(GroupId, replicated::Ticket), Ticket>,
-    /// The task of each request to a group.
+    /// For each pending request to a group, the ID of the task that made it.
     requests_in_flight: BTreeMap<(GroupId, replicated::Ticket), u64>,
     /// Tasks by transaction, and by the ID of a queued request in its group.
     task_ids: BTreeMap<TaskKey, u64>,
@@ -175,7 +180,7 @@ pub struct Counters {
     pub presumed_aborts: u64,
     /// Recoveries that ended in a commit.
     pub recovered_commits: u64,
-    /// Committed transactions whose decision this node sent again for a coordinator that is gone.
+    /// Committed transactions whose decision this node sent again in place of their coordinator.
     pub redelivered_decisions: u64,
     /// Participants that had to wait for locks.
     pub prepares_queued: u64,
@@ -198,14 +203,14 @@ pub enum Request<A: Transactional> {
     Command {
         /// The group that has all keys of the command.
         group: GroupId,
-        /// Queues if a transaction has locked one of its keys.
+        /// The command, which is queued if a transaction has locked one of its keys.
         command: A::Command,
     },
     /// Query of one group. It never reads undecided writes.
     Query {
         /// The group that has all keys of the query.
         group: GroupId,
-        /// Waits if a transaction writes one of its keys.
+        /// The query, which waits if a transaction writes one of its keys.
         query: A::Query,
     },
     /// Transaction: all write sets take effect, or none.
@@ -232,7 +237,7 @@ pub enum Ticket {
     SingleGroup(GroupId, replicated::Ticket),
     /// Transaction over several groups.
     Transaction(u64),
-    /// Request to one group that waits at this node while others are queued.
+    /// Command for one group that this node holds back while other commands for its keys are queued.
     Held(u64),
 }
 
@@ -318,7 +323,7 @@ pub enum Outcome<A: Transactional> {
 /// Reason for a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// No quorum confirmed the request in time. It may still take effect, once.
+    /// No quorum confirmed the request in time. The request may still take effect, but at most once.
     TimedOut,
     /// Other transactions held the locks for too long. The request has no effect.
     LockTimeout,
@@ -415,7 +420,8 @@ where
         }
     }
 
-    /// Sends a client's request to its group, or holds it back behind queued commands.
+    /// Sends a client's request to its group. If other commands for the same keys are waiting, holds the
+    /// request back on this node instead.
     fn forward(&mut self, group: GroupId, request: GroupRequest<A>) -> Result<Ticket, Refusal<A>> {
         let is_queue_full = self.queued_requests.len() >= MAX_QUEUED_REQUESTS && has_keys(&request);
         let must_hold = self.must_hold(group, &request);
@@ -440,7 +446,7 @@ where
     ) -> Result<(GroupId, replicated::Ticket), (GroupRequest<A>, Reason)> {
         // Part of each group's capacity is reserved for the requests of tasks, so that clients cannot starve
         // the tasks. A heuristic decision may use that reserve, because all other requests may be waiting for
-        // the decision.
+        // the locks that the decision releases.
         let is_heuristic =
             matches!(request, replicated::Request::Command(Command::DecideHeuristically { .. }));
         let needs_reserve =
@@ -489,7 +495,7 @@ fn refuse<A: Transactional<Query: Clone>>(
     Refusal { request, reason }
 }
 
-/// Returns true if the request may have to wait for locks.
+/// Returns true if the request names at least one key, and so may have to wait for locks.
 fn has_keys<A: Transactional<Query: Clone>>(request: &GroupRequest<A>) -> bool {
     let mut is_key_found = false;
     visit_keys(request, &mut |_, _| is_key_found = true);
@@ -590,7 +596,7 @@ where
     }
 
     fn deadline(&self) -> Option<Instant> {
-        let timer = self.timers.first().map(|(at, _)| *at);
+        let timer = self.timers.first().map(|(due_at, _)| *due_at);
         [self.groups.deadline(), timer, self.end_records_due_at, self.held_due_at].into_iter().flatten().min()
     }
 }

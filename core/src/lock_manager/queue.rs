@@ -26,10 +26,11 @@ pub(super) fn queue_of<'r, K: Borrow<Q>, Q: Ord + ?Sized>(
     key: &Q,
 ) -> (usize, &'r [LockRequest<K>]) {
     let first = requests.partition_point(|request| request.key.borrow() < key);
-    let rest = requests.get(first..).unwrap_or_default();
-    // A linear search is faster for short queues.
-    let len = rest.iter().take_while(|request| request.key.borrow() == key).count();
-    (first, rest.get(..len).unwrap_or_default())
+    let from_first = requests.get(first..).unwrap_or_default();
+    // The end of the queue is found by a linear search, which is faster than a binary search for short
+    // queues.
+    let len = from_first.iter().take_while(|request| request.key.borrow() == key).count();
+    (first, from_first.get(..len).unwrap_or_default())
 }
 
 /// Queues with requests of more than one transaction.
@@ -57,17 +58,18 @@ pub(super) fn is_blocked<K>(
 /// Sorts the requests from `first` on by key. They belong to one transaction. Of several requests for the
 /// same key, only the one with the strictest mode remains.
 pub(super) fn sort_and_dedup<K: Ord>(requests: &mut impl List<LockRequest<K>>, first: usize) {
-    let Some(own_requests) = requests.get_mut(first..) else { return };
+    let Some(new_requests) = requests.get_mut(first..) else { return };
     // The modes are compared in reverse, so that the strictest one comes first.
     // Rule locks.mode: A key that is requested twice is locked in the stricter mode.
-    own_requests.sort_unstable_by(|left, right| (&left.key, right.mode).cmp(&(&right.key, left.mode)));
+    new_requests.sort_unstable_by(|left, right| (&left.key, right.mode).cmp(&(&right.key, left.mode)));
 
+    // Move the first request for each key to the front, then drop the duplicates that remain at the end.
     let mut last_kept = 0;
-    for at in 1..own_requests.len() {
-        let key_at = |at: usize| own_requests.get(at).map(|request| &request.key);
-        if key_at(at) != key_at(last_kept) {
+    for position in 1..new_requests.len() {
+        let key_at = |position: usize| new_requests.get(position).map(|request| &request.key);
+        if key_at(position) != key_at(last_kept) {
             last_kept += 1;
-            own_requests.swap(last_kept, at);
+            new_requests.swap(last_kept, position);
         }
     }
 
@@ -82,20 +84,21 @@ pub(super) fn sort_and_dedup<K: Ord>(requests: &mut impl List<LockRequest<K>>, f
 /// length of the second run.
 pub(super) fn merge_sorted<K: Ord>(requests: &mut [LockRequest<K>], second_start: usize) {
     let middle = second_start + (requests.len() - second_start) / 2;
-    let Some(first) = requests.get(..second_start) else { return };
+    let Some(first_run) = requests.get(..second_start) else { return };
     let Some(pivot) = requests.get(middle) else { return };
 
-    // Moves the pivot to its final position: the requests of the first run that sort after it go behind it.
-    let index =
-        first.partition_point(|request| (&request.key, request.priority) < (&pivot.key, pivot.priority));
-    let moved_count = second_start - index;
-    if let Some(between) = requests.get_mut(index..=middle) {
+    // The pivot is the middle request of the second run. The rotation moves the requests of the first run
+    // that sort after the pivot behind it, which leaves the pivot at its final position.
+    let insertion_point =
+        first_run.partition_point(|request| (&request.key, request.priority) < (&pivot.key, pivot.priority));
+    let moved_count = second_start - insertion_point;
+    if let Some(between) = requests.get_mut(insertion_point..=middle) {
         between.rotate_left(moved_count);
     }
 
     // Each side of the pivot now consists of two sorted runs again.
     let (before, after) = requests.split_at_mut(middle - moved_count);
-    merge_sorted(before, index);
+    merge_sorted(before, insertion_point);
     if let Some((_, after)) = after.split_first_mut() {
         merge_sorted(after, moved_count);
     }

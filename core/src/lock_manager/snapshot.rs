@@ -59,7 +59,8 @@ impl<K: Debug + Ord + DeserializeOwned, S: Space, const KEYS: usize, const TXS: 
             let (tx, timestamp, state, is_wounded): (TxId, TxTimestamp, RequestState, bool) =
                 codec::decode(input)?;
             let transaction = TransactionLocks { tx, timestamp, state, is_wounded };
-            // A count beyond the limits fails at the first item that does not fit.
+            // The count needs no check of its own: if it exceeds the limit, the first push that does not fit
+            // fails.
             locks.transactions.push(transaction).map_err(|_| Malformed::Content)?;
         }
 

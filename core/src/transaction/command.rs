@@ -34,7 +34,8 @@ pub enum Command<C, W> {
         /// Operations of this group.
         write_set: W,
     },
-    /// To a commit group that is prepared: commits, unless the deadline has passed.
+    /// Asks the commit group, which has already prepared the transaction, to commit it. The group refuses if
+    /// the deadline has passed.
     Decide {
         /// If this transaction has a record, the reply is the recorded decision.
         tx: TxId,
@@ -50,29 +51,29 @@ pub enum Command<C, W> {
         /// Decision of the commit group.
         commit: bool,
     },
-    /// To the commit group: returns the decision to a participant in doubt, and aborts an undecided
-    /// transaction.
+    /// Asks the commit group for the decision, on behalf of a participant in doubt. The group aborts the
+    /// transaction if it is undecided.
     RecoverDecision {
         /// The transaction in doubt.
         tx: TxId,
         /// Deadline of the decision.
         decide_by: Timestamp,
     },
-    /// To the commit group: deletes the records of transactions that all participants have acknowledged.
+    /// Asks the commit group to delete the records of transactions that all participants have acknowledged.
     End(Vec<TxId>),
     /// Heuristic decision of an operator about a participant in doubt.
     DecideHeuristically {
-        /// Must be prepared in this group.
+        /// The transaction, which must be prepared in this group.
         tx: TxId,
         /// True for commit, false for abort.
         commit: bool,
     },
-    /// To the commit group, when all other participants are prepared: prepares its write set and commits in
-    /// one entry, unless the deadline has passed. If the keys are locked, it acts as
+    /// Asks the commit group to prepare its write set and commit in one entry, unless the deadline has
+    /// passed. All other participants must be prepared. If the keys are locked, the command acts as
     /// [`Prepare`](Self::Prepare).
     PrepareAndDecide {
-        /// Must be new to this group. The group does not keep the results, so it cannot answer a repeated
-        /// command.
+        /// The transaction, which must be new to this group. The group does not keep the results, so it
+        /// cannot answer a repeated command.
         tx: TxId,
         /// Priority in a conflict over locks: the older transaction wins (wound-wait).
         timestamp: TxTimestamp,
@@ -128,9 +129,10 @@ pub enum Reply<R, G, O> {
     CapacityExceeded,
     /// Decision about the transaction; `None` if the group has neither a prepared write set nor a record.
     Decided(Option<bool>),
-    /// The group keeps too many records to abort the transaction early: ask again after its deadline.
+    /// Aborting the transaction before its deadline needs a record, and the group has no capacity for one.
+    /// Ask again after the deadline.
     Undecided,
-    /// The step is done, now or earlier.
+    /// The command has taken effect, in this entry or in an earlier one.
     Acknowledged,
     /// The group has no such transaction or queued request in the required state.
     UnknownTransaction,
@@ -163,8 +165,8 @@ pub enum Notification<N> {
     LocksGranted(TxId),
     /// A queued request or a participant has ended. Nodes may now send commands that they hold back.
     LocksReleased,
-    /// An older transaction waits for the locks of this one. The coordinator restarts the younger
-    /// transaction, unless that is already decided.
+    /// An older transaction waits for the locks of the named transaction. The coordinator restarts the named
+    /// transaction, unless it is already decided.
     Wounded(TxId),
     /// A participant has waited too long for its locks or for the decision.
     InDoubt {

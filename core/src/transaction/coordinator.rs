@@ -22,6 +22,8 @@ where
     A: Transactional<Query: Clone>,
     S: Space,
 {
+    /// Starts the transaction of a client. A transaction with one write set is sent to its group as a
+    /// one-phase commit. Any other transaction gets a task that coordinates two-phase commit.
     pub(super) fn transact(&mut self, mut write_sets: WriteSets<A>) -> Result<Ticket, Refusal<A>> {
         if let Some(reason) = self.refusal_reason(&write_sets) {
             return Err(Refusal { request: Request::Transact { write_sets }, reason });
@@ -35,15 +37,18 @@ where
         // The ticket is the ID that the first task of this transaction gets.
         let ticket = Ticket::Transaction(self.last_task_id + 1);
         let groups = write_sets.iter().filter_map(|(group, _)| self.groups.get(*group));
-        let latest = groups.map(|group| group.application().latest_timestamp).max().unwrap_or_default();
+        let latest_in_groups =
+            groups.map(|group| group.application().latest_timestamp).max().unwrap_or_default();
         // Rule transaction.timestamp: A new transaction is younger than all that its groups know
         // (wound-wait).
-        self.latest_timestamp = self.latest_timestamp.max(latest);
+        self.latest_timestamp = self.latest_timestamp.max(latest_in_groups);
 
         self.begin_transaction(ticket, self.latest_timestamp.next(), self.now, write_sets);
         Ok(ticket)
     }
 
+    /// Checks the write sets of a new transaction, and this node's capacity. Returns the first reason to
+    /// refuse the transaction, if any.
     fn refusal_reason(&self, write_sets: &[(GroupId, A::WriteSet)]) -> Option<Reason> {
         if write_sets.is_empty() {
             return Some(Reason::NoParticipants);
@@ -52,13 +57,14 @@ where
             return Some(Reason::TooManyParticipants { limit: MAX_PARTICIPANTS });
         }
 
-        for (at, (group, _)) in write_sets.iter().enumerate() {
-            if write_sets.iter().skip(at + 1).any(|(later, _)| later == group) {
+        for (position, (group, _)) in write_sets.iter().enumerate() {
+            if write_sets.iter().skip(position + 1).any(|(later, _)| later == group) {
                 return Some(Reason::DuplicateParticipant(*group));
             }
         }
 
-        // Any of the groups may become the commit group, whose entry also lists the participants.
+        // The entry of the commit group holds the list of participants in addition to a write set. Any of the
+        // groups may be chosen as the commit group, so each write set has to leave space for that list.
         let overhead = prepare_and_decide_bytes(write_sets.len());
         for (group, write_set) in write_sets {
             let Some(machine) = self.groups.get(*group) else { return Some(Reason::NotHosted(*group)) };
@@ -85,15 +91,17 @@ where
         groups.clone().find(is_led_here).or_else(|| groups.next())
     }
 
-    /// Extra time that a transaction gets while the network or the disks are slow. It is four times the
-    /// growth of the commit group's election timeout.
+    /// Extra time that is added to a transaction's timeouts while the network or the disks are slow. The
+    /// commit group lengthens its election timeout under those conditions, and the extra time is four times
+    /// that increase.
     pub(super) fn grace(&self, commit_group: GroupId) -> Duration {
         self.groups
             .get(commit_group)
             .map_or(Duration::ZERO, |group| group.election_timeout_growth().saturating_mul(4))
     }
 
-    /// Starts or restarts a transaction.
+    /// Starts an attempt at a transaction under a new ID: chooses the commit group and the deadline of the
+    /// decision, and asks all other groups to prepare.
     fn begin_transaction(
         &mut self,
         ticket: Ticket,
@@ -104,13 +112,14 @@ where
         self.latest_timestamp = self.latest_timestamp.max(timestamp);
         let tx = TxId { coordinator: self.id, number: self.rng.next() };
         let Some(commit_group) = self.choose_commit_group(&write_sets) else { return };
-        let time = self.groups.get(commit_group).map(replicated::Replicated::time).unwrap_or_default();
-        let decide_by = time.after(PREPARE_TIMEOUT + CLOCK_SLACK + self.grace(commit_group));
+        let commit_group_time =
+            self.groups.get(commit_group).map(replicated::Replicated::time).unwrap_or_default();
+        let decide_by = commit_group_time.after(PREPARE_TIMEOUT + CLOCK_SLACK + self.grace(commit_group));
 
         let participant = |(group, write_set)| TransactionParticipant { group, write_set, result: None };
         let participants: Vec<_> = write_sets.into_iter().map(participant).collect();
-        let others = participants.iter().filter(|participant| participant.group != commit_group);
-        let requests = others.map(|participant| (participant.group, RequestState::Due)).collect();
+        let other_participants = participants.iter().filter(|participant| participant.group != commit_group);
+        let requests = other_participants.map(|participant| (participant.group, RequestState::Due)).collect();
 
         let kind = TaskKind::Transaction(CoordinatorTransaction {
             ticket: Some(ticket),
@@ -148,7 +157,8 @@ where
             Reply::CapacityExceeded => self.abort(task_id, Outcome::Failed(Failure::CapacityExceeded)),
             Reply::Decided(Some(true)) => self.commit(task_id),
             Reply::Decided(Some(false)) => self.on_presumed_abort(task_id),
-            // Recovery or an operator has ended the transaction.
+            // These replies mean that the group no longer has the transaction, because recovery or an
+            // operator has ended it.
             Reply::Application(_)
             | Reply::Decided(None)
             | Reply::Undecided
@@ -166,7 +176,8 @@ where
         }
     }
 
-    /// Counts a yes vote. The last one starts the next phase.
+    /// Records the yes vote of a group. After the last vote of a phase, sends the next request to the commit
+    /// group, or commits if the vote was the commit group's decision.
     fn on_prepared(&mut self, task_id: u64, group: GroupId, result: A::PreparedResult) {
         let Some(Task { kind: TaskKind::Transaction(transaction), requests, .. }) =
             self.tasks.get_mut(&task_id)
@@ -192,8 +203,9 @@ where
             }
         };
         requests.push((transaction.commit_group, RequestState::Due));
-        // A participant that waits too long starts recovery and may release its locks. Only the commit group
-        // knows whether that has happened.
+        // Even a read-only transaction has to ask the commit group. A participant that has waited too long
+        // starts recovery and may release its locks, and only the commit group knows whether that has
+        // happened.
         // Rule transaction.read-only: The commit group decides read-only transactions too, so that all reads
         // are valid at the same moment.
         transaction.phase = next_phase;
@@ -218,8 +230,9 @@ where
     }
 
     /// Handles an abort by the commit group, which happens if recovery asked for the decision or the deadline
-    /// had passed. The coordinator retries the transaction while there is time left. A node that has just
-    /// restarted may have underestimated the commit group's time, and chooses a better deadline now.
+    /// had passed. The coordinator retries the transaction while there is time left. A retry can succeed
+    /// because it gets a new deadline: a node that had just restarted may have computed the first deadline
+    /// from an outdated time of the commit group.
     fn on_presumed_abort(&mut self, task_id: u64) {
         self.counters.decided_late += 1;
         let began_at = self.tasks.get(&task_id).map(|task| task.began_at).unwrap_or_default();
@@ -245,12 +258,15 @@ where
                 // Rule transaction.wound.restart: A wounded transaction restarts.
                 self.retry_transaction(task_id);
             }
-            // The commit group may have decided already.
+            // The commit group may have committed already, so the transaction cannot restart now. The wound
+            // is remembered in case the commit group queues the transaction.
             CoordinatorPhase::PreparingAndDeciding { is_wounded } => *is_wounded = true,
             CoordinatorPhase::Deciding => {}
         }
     }
 
+    /// Sends the commit to the participants, and reports their results to the client, unless the client
+    /// already has an outcome.
     fn commit(&mut self, task_id: u64) {
         let Some((transaction, _)) = self.send_decision(task_id, true) else { return };
         if let Some(ticket) = transaction.ticket {
@@ -260,6 +276,8 @@ where
         }
     }
 
+    /// Sends the abort to the participants, and reports `outcome` to the client, unless the client already
+    /// has an outcome.
     pub(super) fn abort(&mut self, task_id: u64, outcome: Outcome<A>) {
         let Some((transaction, _)) = self.send_decision(task_id, false) else { return };
         if let Some(ticket) = transaction.ticket {
@@ -278,8 +296,8 @@ where
         }
     }
 
-    /// Starts the second phase, in which the participants apply the decision. Returns the transaction and its
-    /// start time.
+    /// Starts the second phase: replaces the transaction's task with a task that sends the decision to the
+    /// participants. `commit` is false for an abort. Returns the transaction and its start time.
     fn send_decision(&mut self, task_id: u64, commit: bool) -> Option<(CoordinatorTransaction<A>, Instant)> {
         let Task { kind: TaskKind::Transaction(transaction), began_at, .. } = self.remove_task(task_id)?
         else {
@@ -288,8 +306,9 @@ where
         let tx = transaction.tx;
         let commit_group = transaction.commit_group;
 
-        // The commit group never needs to be sent a commit, which it applies as part of deciding. It needs to
-        // be sent an abort only if it has queued the transaction, or has not answered.
+        // A commit is never sent to the commit group, because that group applies the commit when it decides.
+        // An abort is sent to the commit group only if that group has queued the transaction, or has not
+        // answered.
         let must_tell_commit_group = !commit
             && matches!(
                 transaction.phase,
@@ -299,7 +318,8 @@ where
         let recipients = groups.filter(|group| must_tell_commit_group || *group != commit_group);
         let requests = recipients.map(|group| (group, RequestState::Due)).collect();
 
-        // An abort leaves no record (presumed abort).
+        // Only the commit of a transaction that writes leaves a record to delete later. An abort leaves none
+        // (presumed abort).
         let recorded_in = (commit && !transaction.is_read_only()).then_some(commit_group);
         let kind = TaskKind::ApplyDecision { tx, commit, recorded_in };
         self.start_task(kind, Some(TaskKey::Coordinated(tx)), self.now, requests);
@@ -313,11 +333,11 @@ where
         let is_preparing =
             matches!(transaction.phase, CoordinatorPhase::Preparing | CoordinatorPhase::PreparingCommitGroup);
         let commit_group = transaction.commit_group;
-        let waited = waited.saturating_sub(self.grace(commit_group));
+        let waited_beyond_grace = waited.saturating_sub(self.grace(commit_group));
 
-        if is_preparing && waited >= PREPARE_TIMEOUT {
+        if is_preparing && waited_beyond_grace >= PREPARE_TIMEOUT {
             self.abort(task_id, Outcome::Failed(Failure::LockTimeout));
-        } else if !is_preparing && waited >= QUEUE_TIMEOUT {
+        } else if !is_preparing && waited_beyond_grace >= QUEUE_TIMEOUT {
             self.report_transaction(task_id, Outcome::Failed(Failure::TimedOut));
         }
     }
@@ -332,14 +352,15 @@ where
         }
     }
 
-    /// Queues an end record. The records that accumulate within a short interval go to the commit group as
-    /// one entry.
+    /// Schedules the deletion of a finished transaction's record in its commit group. The deletions that
+    /// accumulate within a short interval are sent as one entry.
     pub(super) fn queue_end_record(&mut self, commit_group: GroupId, tx: TxId) {
         let transactions = self.end_records.entry(commit_group).or_default();
         transactions.push(tx);
 
-        let limit = self.groups.get(commit_group).map_or(0, replicated::Replicated::max_command_bytes);
-        let is_batch_full = transactions.len() >= MAX_END_BATCH || end_bytes(transactions.len() + 1) > limit;
+        let limit_bytes = self.groups.get(commit_group).map_or(0, replicated::Replicated::max_command_bytes);
+        let is_batch_full =
+            transactions.len() >= MAX_END_BATCH || end_bytes(transactions.len() + 1) > limit_bytes;
         if is_batch_full {
             self.send_end_records(commit_group);
         } else if self.end_records_due_at.is_none() {

@@ -27,14 +27,18 @@ pub type Settings<S> = multi_raft::Settings<replicated::Settings<S>>;
 /// let leaders: Vec<_> = settings.preferred_leaders.iter().map(|(_, leader)| *leader).collect();
 /// assert_eq!(leaders, [nodes[0], nodes[1], nodes[2], nodes[0]]);
 /// ```
-pub fn spread_leaders<S: Space>(count: u64, nodes: &[NodeId], of: &replicated::Settings<S>) -> Settings<S> {
+pub fn spread_leaders<S: Space>(
+    count: u64,
+    nodes: &[NodeId],
+    group_settings: &replicated::Settings<S>,
+) -> Settings<S> {
     let groups = (0..count).map(GroupId::new);
     // All nodes must compute the same leaders, in whatever order their settings list the nodes.
     let mut nodes = nodes.to_vec();
     nodes.sort_unstable();
 
     let preferred_leaders = groups.clone().zip(nodes.into_iter().cycle()).collect();
-    Settings { preferred_leaders, ..Settings::new(groups.map(|group| (group, of.clone()))) }
+    Settings { preferred_leaders, ..Settings::new(groups.map(|group| (group, group_settings.clone()))) }
 }
 
 impl<A, S, const SESSIONS: usize, const REPLIES: usize> DurableMachine
@@ -78,7 +82,8 @@ where
         stored: StoredState<'_, impl Records>,
     ) -> Result<(), RestoreError> {
         if self.id == NodeId::default() {
-            // ID 0 marks queued commands.
+            // The transaction IDs of queued commands name node 0 as their coordinator, so no real node may
+            // have that ID.
             return Err(RestoreError::InvalidSettings(
                 "node ID 0 is reserved for queued commands: choose another ID",
             ));
@@ -87,7 +92,8 @@ where
         self.groups.restore_in_place(seed, stored)?;
         self.restored = self.groups.iter().map(|(id, group)| (id, group.status().last)).collect();
 
-        // Seeds the transaction IDs. Two incarnations must never generate the same ones.
+        // Transaction IDs are drawn from this generator. Its seed depends on the incarnation, because two
+        // runs of a node must never generate the same IDs.
         self.rng = Rng::new(mix(self.groups.incarnation() ^ mix(self.id.get())));
         Ok(())
     }
@@ -159,7 +165,11 @@ where
         }
     }
 
-    fn handle_snapshot_result(&mut self, now: Instant, done: SnapshotResult<'_>) -> Result<(), RestoreError> {
-        self.groups.handle_snapshot_result(now, done)
+    fn handle_snapshot_result(
+        &mut self,
+        now: Instant,
+        result: SnapshotResult<'_>,
+    ) -> Result<(), RestoreError> {
+        self.groups.handle_snapshot_result(now, result)
     }
 }

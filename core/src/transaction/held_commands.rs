@@ -1,12 +1,12 @@
-//! Commands that wait at their node while others are queued in the group.
+//! Commands that a node holds back while other commands for the same keys are in a group's wait queue.
 //!
 //! A queued command takes several log entries, and queued commands with the same key run one after the other.
-//! If new commands kept joining them, the queue would not drain while the load lasts. So a node holds back a
+//! If new commands kept joining the queue, the queue would never drain under load. So a node holds back a
 //! command while it sees other commands queued for one of the same keys. When the queue has drained, the node
-//! sends all held commands at once, and each takes one entry.
+//! sends all held commands at once, and each command needs only one entry.
 //!
-//! Queued transactions and queries do not hold back commands, because new ones could keep arriving and starve
-//! the commands.
+//! Queued transactions and queries do not hold back commands, because a steady stream of transactions and
+//! queries would starve the commands.
 
 use super::{
     GroupRequest, MAX_PENDING_BYTES, QUEUE_TIMEOUT, RESEND_DELAY, Ticket, TransactionManager, Transactional,
@@ -59,18 +59,18 @@ where
     A: Transactional<Query: Clone>,
     S: Space,
 {
-    /// Returns whether a command has to wait for another one. The other command is queued in the group, or is
-    /// already held back by this node.
+    /// Returns whether this node has to hold a command back. That is the case if another command for one of
+    /// its keys is queued in the group, or is already held back by this node.
     pub(super) fn must_hold(&self, group: GroupId, request: &GroupRequest<A>) -> bool {
         let replicated::Request::Command(command) = request else { return false };
         let Some(machine) = self.groups.get(group) else { return false };
         let participant = machine.application();
-        let held = self.held_commands.get(&group);
+        let held_back = self.held_commands.get(&group);
 
         let mut must_hold = false;
         visit_keys(request, &mut |key, _| {
             // Rule transaction.hold.order: A command does not overtake an earlier command from the same node.
-            must_hold = must_hold || held.is_some_and(|held| held.keys.contains(key));
+            must_hold = must_hold || held_back.is_some_and(|held_back| held_back.keys.contains(key));
             // Rule transaction.hold: A command does not join the queue behind other commands.
             must_hold = must_hold || participant.has_queued_command(key);
         });
@@ -84,6 +84,7 @@ where
         self.held_commands.get(&group).is_some_and(|held| held.bytes >= MAX_PENDING_BYTES)
     }
 
+    /// Holds a command back on this node, and returns the client's ticket for it.
     pub(super) fn hold(&mut self, group: GroupId, request: GroupRequest<A>) -> Ticket {
         self.last_task_id += 1;
         let ticket = Ticket::Held(self.last_task_id);
@@ -101,11 +102,12 @@ where
         }
     }
 
-    /// Sends the held commands of a group that need not wait any more.
+    /// Retries the commands that this node holds back for a group. Each command is sent, is held back again,
+    /// or fails if it has waited for `QUEUE_TIMEOUT`.
     pub(super) fn send_held(&mut self, group: GroupId) {
-        let Some(held) = self.held_commands.remove(&group) else { return };
+        let Some(held_back) = self.held_commands.remove(&group) else { return };
 
-        for HeldCommand { ticket, request, requested_at } in held.commands {
+        for HeldCommand { ticket, request, requested_at } in held_back.commands {
             if self.now.since(requested_at) >= QUEUE_TIMEOUT {
                 self.report_lock_timeout(ticket);
                 continue;

@@ -49,8 +49,8 @@ pub struct Participant<A: Transactional> {
     transactions: TransactionTable<A>,
     /// Latest wound-wait timestamp seen.
     pub(super) latest_timestamp: TxTimestamp,
-    /// Time at which newly granted requests are processed. That happens in a later entry than the release of
-    /// the locks, so that two requests never write the same key in one entry.
+    /// Time at which newly granted requests are processed. Grants are processed in a later entry than the one
+    /// that released the locks, so that two requests never write the same key in one entry.
     grants_due_at: Option<Timestamp>,
     notifications: VecDeque<NotificationOf<A>>,
 }
@@ -119,6 +119,8 @@ impl<A: Transactional> Participant<A> {
         self.transactions.pending().is_empty() && self.transactions.records().is_empty()
     }
 
+    /// Returns whether a transaction over several groups holds a lock on the key. The locks of queued
+    /// single-group requests are ignored.
     fn is_locked_by_transaction(&self, key: &[u8]) -> bool {
         let mut transactions = self.lock_manager.transactions_of(key).filter(|tx| !is_queued_request(*tx));
         transactions.any(|tx| self.lock_manager.status(tx) == Some(RequestStatus::Granted))
@@ -168,7 +170,8 @@ fn is_queued_request(tx: TxId) -> bool {
     tx.coordinator == NodeId::default()
 }
 
-/// Collects the keys that `visit` reports, each once, with the stricter mode.
+/// Collects the keys that `visit` reports. A key that is reported twice is listed once, with the stricter
+/// mode.
 fn collect_keys(visit: impl FnOnce(&mut dyn FnMut(&[u8], Mode))) -> Vec<(Key, Mode)> {
     let mut keys: Vec<(Key, Mode)> = Vec::new();
     visit(&mut |key, mode| keys.push((Box::from(key), mode)));
@@ -204,7 +207,7 @@ impl<A: Transactional<Query: Clone>> Application for Participant<A> {
         self.application.tick(now);
         self.check_deadlines(now);
         // Requests that got their locks through a release in an earlier entry continue now.
-        if self.grants_due_at.is_some_and(|at| at <= now.time) {
+        if self.grants_due_at.is_some_and(|due_at| due_at <= now.time) {
             self.process_grants(now);
         }
         self.assert_invariants();
@@ -267,7 +270,8 @@ impl<A: Transactional<Query: Clone>> Application for Participant<A> {
 
     fn query(&self, now: Timestamp, query: &Query<A::Query>) -> QueryReply<A::QueryReply, A::Query> {
         let query = match query {
-            // The shared locks of a queued query keep all writers out.
+            // A queued query that holds its shared locks can run at once, because those locks exclude all
+            // writers.
             Query::WithLocks(query, tx) if self.has_read_locks(*tx) => {
                 return QueryReply::Application(self.application.query(now, query));
             }

@@ -68,17 +68,18 @@ where
 
     /// Sends the requests of a task that are due.
     pub(super) fn send_due(&mut self, task_id: u64) {
-        for at in 0..MAX_PARTICIPANTS {
+        for position in 0..MAX_PARTICIPANTS {
             let task = self.tasks.get(&task_id);
-            let Some(&(group, state)) = task.and_then(|task| task.requests.get(at)) else { return };
+            let Some(&(group, state)) = task.and_then(|task| task.requests.get(position)) else { return };
             if state == RequestState::Due {
                 self.send(task_id, group);
             }
         }
     }
 
-    /// Sends the request of a task to a group. If the group is at capacity, the request is sent later. If a
-    /// request is already in flight, the call is due to a grant of locks, and only notes that grant.
+    /// Sends the request of a task to a group. If the group refuses the request, the task retries later. If a
+    /// request to the group is already in flight, nothing is sent: only a grant of locks leads to such a
+    /// call, so the grant is noted for when the reply arrives.
     fn send(&mut self, task_id: u64, group: GroupId) {
         let Some(task) = self.tasks.get_mut(&task_id) else { return };
         let Some((_, state)) = task.requests.iter_mut().find(|(asked, _)| *asked == group) else { return };
@@ -101,8 +102,8 @@ where
             Err(multi_raft::Refusal::NotHosted(_)) => None,
         };
 
-        // The keys of a query may be too large for a log entry, and no retry would help. All other requests
-        // fit.
+        // A query whose keys are too large for a log entry fails, because no retry would help. The requests
+        // of all other tasks always fit into an entry.
         if let TaskKind::AcquireReadLocks { ticket, .. } = task.kind
             && let Some(replicated::Reason::TooLarge { .. }) = refusal
         {
@@ -120,10 +121,15 @@ where
     }
 
     /// Sets the state of a task's request to a group, and returns the previous state.
-    fn set_request_state(&mut self, task_id: u64, group: GroupId, to: RequestState) -> Option<RequestState> {
+    fn set_request_state(
+        &mut self,
+        task_id: u64,
+        group: GroupId,
+        new_state: RequestState,
+    ) -> Option<RequestState> {
         let requests = &mut self.tasks.get_mut(&task_id)?.requests;
         let (_, state) = requests.iter_mut().find(|(asked, _)| *asked == group)?;
-        Some(core::mem::replace(state, to))
+        Some(core::mem::replace(state, new_state))
     }
 
     /// Handles the outcome of a request that a task or a client made to a group.
@@ -134,20 +140,21 @@ where
         outcome: replicated::Outcome<Participant<A>>,
     ) {
         let Some(task_id) = self.requests_in_flight.remove(&(group, ticket)) else {
-            let held = self.held_tickets.remove(&(group, ticket));
-            let client_ticket = held.unwrap_or(Ticket::SingleGroup(group, ticket));
+            let held_ticket = self.held_tickets.remove(&(group, ticket));
+            let client_ticket = held_ticket.unwrap_or(Ticket::SingleGroup(group, ticket));
             self.on_client_outcome(group, client_ticket, outcome);
 
             // Once the last held command in flight has ended, the group has capacity for the next ones.
             let was_last_held =
-                held.is_some() && !self.held_tickets.keys().any(|(sent_to, _)| *sent_to == group);
+                held_ticket.is_some() && !self.held_tickets.keys().any(|(sent_to, _)| *sent_to == group);
             if was_last_held {
                 self.send_held(group);
             }
             return;
         };
 
-        // The request is no longer in flight. It counts as queued, unless a handler below ends or repeats it.
+        // The request is no longer in flight. Its state becomes `Queued`, and stays so unless one of the
+        // handlers below ends or repeats the request.
         let previous_state = self.set_request_state(task_id, group, RequestState::Queued);
         let waits_for_locks = matches!(
             outcome,
@@ -165,12 +172,15 @@ where
             }
         }
 
-        // The locks were granted while this reply was on its way, and no further notification will come.
+        // The reply says that the request waits, but its locks were granted while the reply was on its way.
+        // No further notification will come, so the request is sent again now.
         if waits_for_locks && previous_state == Some(RequestState::InFlightGranted) {
             self.send(task_id, group);
         }
     }
 
+    /// Handles a group's reply to the command of a task. Once all its groups have replied, the task ends: it
+    /// reports an outcome to its client, or starts the task for the next step.
     fn on_reply(&mut self, task_id: u64, group: GroupId, reply: ReplyOf<A>, entry: EntryMeta) {
         if let Reply::Queued { latest_timestamp, .. } = &reply {
             self.latest_timestamp = self.latest_timestamp.max(*latest_timestamp);
@@ -232,6 +242,7 @@ where
         }
     }
 
+    /// Reports the reply to a queued query to its client, and releases the query's read locks.
     fn on_query_reply(&mut self, task_id: u64, group: GroupId, reply: A::QueryReply) {
         let task = self.remove_task(task_id);
         if let Some(Task { kind: TaskKind::Query { ticket, tx, .. }, .. }) = task {
@@ -240,6 +251,8 @@ where
         }
     }
 
+    /// Starts a task that releases the read locks of a queued query. For a query, `ExecuteQueued` does
+    /// nothing else.
     fn release_read_locks(&mut self, group: GroupId, tx: TxId) {
         let kind = TaskKind::ExecuteQueued { ticket: None, tx };
         self.start_request(group, kind, Some(TaskKey::InGroup(group, tx)));
@@ -247,8 +260,8 @@ where
 
     /// Handles a request that no quorum confirmed, and which may or may not have taken effect.
     ///
-    /// A queued command and `PrepareAndDecide` must not run twice, so their clients get a timeout. So does
-    /// the client of a query, which has waited long enough. All other requests are repeated.
+    /// A queued command and `PrepareAndDecide` must not run twice, so their clients get a timeout. The client
+    /// of a query also gets a timeout, because it has waited long enough. All other requests are repeated.
     fn on_unconfirmed(&mut self, task_id: u64, group: GroupId) {
         let Some(task) = self.tasks.get_mut(&task_id) else { return };
         match &mut task.kind {
@@ -262,7 +275,8 @@ where
             TaskKind::Transaction(transaction)
                 if matches!(transaction.phase, CoordinatorPhase::PreparingAndDeciding { .. }) =>
             {
-                // The commit group's results are lost, but `Decide` can still find out its decision.
+                // The results of the commit group are lost, so the client gets a timeout. The other
+                // participants still need the decision, so the coordinator asks for it with `Decide`.
                 transaction.phase = CoordinatorPhase::Deciding;
                 self.report_transaction(task_id, Outcome::Failed(Failure::TimedOut));
                 self.send(task_id, group);
@@ -354,6 +368,8 @@ where
 
     // Notifications of groups.
 
+    /// Passes the notification of a group to the task that waits for it, or starts the recovery that it calls
+    /// for.
     pub(super) fn on_notification(&mut self, group: GroupId, notification: NotificationOf<A>) {
         match notification {
             Notification::LocksGranted(tx) => {
@@ -376,11 +392,14 @@ where
 
     /// Asks the commit group for the decision, on behalf of a participant in doubt.
     fn on_in_doubt(&mut self, group: GroupId, tx: TxId, commit_group: GroupId, decide_by: Timestamp) {
-        // Recovery would abort a transaction whose coordinator is merely slow, so the grace period has to
-        // pass first. The participant repeats its notification.
+        // Recovery would abort a transaction whose coordinator is merely slow, so it starts only after the
+        // grace period. Ignoring an earlier notification is safe, because the participant repeats it.
         let grace = self.grace(commit_group);
         let is_overdue = |machine: &ParticipantGroup<A, S, SESSIONS, REPLIES>| {
-            machine.application().received_at(tx).is_none_or(|at| machine.time().since(at) >= grace)
+            machine
+                .application()
+                .received_at(tx)
+                .is_none_or(|received_at| machine.time().since(received_at) >= grace)
         };
 
         if self.should_recover(group, tx)
@@ -399,9 +418,9 @@ where
             return;
         }
 
-        let others = participants.into_iter().filter(|group| *group != commit_group);
-        let hosted = others.filter(|group| self.groups.get(*group).is_some());
-        let requests: Vec<_> = hosted.map(|group| (group, RequestState::Due)).collect();
+        let other_groups = participants.into_iter().filter(|group| *group != commit_group);
+        let hosted_groups = other_groups.filter(|group| self.groups.get(*group).is_some());
+        let requests: Vec<_> = hosted_groups.map(|group| (group, RequestState::Due)).collect();
         if requests.is_empty() {
             self.queue_end_record(commit_group, tx);
             return;
@@ -412,44 +431,45 @@ where
         self.start_task(kind, Some(TaskKey::InGroup(commit_group, tx)), self.now, requests);
     }
 
-    /// Returns whether this node recovers the transaction: it leads the group and has no task for the
-    /// transaction yet.
+    /// Returns whether this node should start the recovery of a transaction. It should if it leads `group`,
+    /// and has no task for the transaction yet.
     fn should_recover(&self, group: GroupId, tx: TxId) -> bool {
         let keys = [TaskKey::Coordinated(tx), TaskKey::InGroup(group, tx)];
-        let is_known = keys.iter().any(|key| self.task_ids.contains_key(key));
-        !is_known && self.groups.get(group).is_some_and(|machine| machine.status().role == Role::Leader)
+        let has_task = keys.iter().any(|key| self.task_ids.contains_key(key));
+        !has_task && self.groups.get(group).is_some_and(|machine| machine.status().role == Role::Leader)
     }
 
     // Timers.
 
-    /// Makes the timer of a task fire within `after`. An earlier timer stays.
-    fn arm_timer(&mut self, task_id: u64, after: Duration) {
-        let at = self.now.after(after);
+    /// Makes the timer of a task fire after `delay` at the latest. A timer that fires earlier is left
+    /// unchanged.
+    fn arm_timer(&mut self, task_id: u64, delay: Duration) {
+        let due_at = self.now.after(delay);
         let Some(task) = self.tasks.get_mut(&task_id) else { return };
-        if task.timer_at.is_some_and(|timer| timer <= at) {
+        if task.timer_at.is_some_and(|timer| timer <= due_at) {
             return;
         }
 
         if let Some(timer) = task.timer_at {
             self.timers.remove(&(timer, task_id));
         }
-        task.timer_at = Some(at);
-        self.timers.insert((at, task_id));
+        task.timer_at = Some(due_at);
+        self.timers.insert((due_at, task_id));
     }
 
     pub(super) fn on_timers(&mut self) {
-        while let Some(&(at, task_id)) = self.timers.first()
-            && at <= self.now
+        while let Some(&(due_at, task_id)) = self.timers.first()
+            && due_at <= self.now
         {
             self.timers.pop_first();
             self.on_timer(task_id);
         }
 
-        if self.held_due_at.is_some_and(|at| at <= self.now) {
+        if self.held_due_at.is_some_and(|due_at| due_at <= self.now) {
             self.send_all_held();
         }
 
-        if self.end_records_due_at.is_some_and(|at| at <= self.now) {
+        if self.end_records_due_at.is_some_and(|due_at| due_at <= self.now) {
             self.end_records_due_at = None;
             let commit_groups: Vec<_> = self.end_records.keys().copied().collect();
             for commit_group in commit_groups {
@@ -489,7 +509,7 @@ where
     fn expire_if_overdue(&mut self, task_id: u64) {
         let Some(task) = self.tasks.get(&task_id) else { return };
         let waited = self.now.since(task.began_at);
-        let (ticket, read_locks) = match &task.kind {
+        let (ticket, queued_query) = match &task.kind {
             TaskKind::Transaction(_) => {
                 self.expire_transaction(task_id, waited);
                 return;
@@ -505,14 +525,14 @@ where
             return;
         }
 
-        // Only a request that is due or queued expires, because it has no effect once its task is removed. A
-        // request in flight may still succeed.
+        // Only a request that is unsent or queued expires, because removing its task ensures that it never
+        // takes effect. A request in flight may still succeed, so the task waits for its outcome.
         if let Some(&(group, RequestState::Due | RequestState::Queued)) = task.requests.first() {
             self.remove_task(task_id);
             if let Some(ticket) = ticket {
                 self.report_lock_timeout(ticket);
             }
-            if let Some(tx) = read_locks {
+            if let Some(tx) = queued_query {
                 self.release_read_locks(group, tx);
             }
         }

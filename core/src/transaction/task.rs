@@ -21,7 +21,7 @@ impl TaskKey {
     }
 }
 
-/// Activity of this node.
+/// One step of an activity of this node, which sends requests to groups and waits for their replies.
 #[derive(Debug)]
 pub(super) struct Task<A: Transactional> {
     pub(super) kind: TaskKind<A>,
@@ -48,8 +48,8 @@ pub(super) enum RequestState {
     Queued,
 }
 
-/// What a task asks of its groups. Each kind but `Transaction` sends the command or query of the same name.
-/// The next step of an activity is a new task.
+/// The request that a task sends to its groups. Each variant except `Transaction` sends the command or query
+/// of the same name. A task never changes its kind: the next step of an activity starts a new task.
 #[derive(Debug)]
 pub(super) enum TaskKind<A: Transactional> {
     /// Executes a queued command when it has its locks. Without a ticket, it releases the locks of a query.
@@ -137,6 +137,8 @@ impl<A: Transactional> CoordinatorTransaction<A> {
         );
     }
 
+    /// Builds the command for a group in the current phase of the transaction. `None` if the command needs a
+    /// write set and the group has none.
     fn command_to(&self, group: GroupId) -> Option<CommandOf<A>> {
         let &Self { tx, timestamp, commit_group, decide_by, .. } = self;
         let write_set = || {
@@ -162,7 +164,8 @@ impl<A: Transactional> CoordinatorTransaction<A> {
         })
     }
 
-    /// The groups that the record of a commit lists. The commit group keeps no record if there are none.
+    /// The participants to list in the record of a commit. The list is empty for a read-only transaction, so
+    /// that the commit group keeps no record.
     fn groups_to_record(&self) -> Vec<GroupId> {
         // Rule transaction.read-only.record: A read-only transaction leaves no record.
         if self.is_read_only() {

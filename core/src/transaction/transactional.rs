@@ -7,7 +7,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 /// Application that can prepare a write set first, and commit or abort it later.
 ///
-/// The caller does the locking. It holds locks on every key in `write_set` when it calls
+/// The caller does the locking. The caller holds locks on every key in `write_set` when it calls
 /// [`prepare`](Self::prepare), and keeps them until [`apply_decision`](Self::apply_decision). No conflicting
 /// command or query runs in between.
 pub trait Transactional: Application {

@@ -12,6 +12,9 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 impl<A: Transactional> Participant<A> {
+    /// Runs the first phase in this group: requests the locks, prepares the write set if they are granted,
+    /// and returns the vote. The reply is `Queued` while the transaction waits for locks. A repeated request
+    /// returns the current vote, or the recorded decision.
     pub(super) fn prepare(
         &mut self,
         now: EntryMeta,
@@ -21,7 +24,7 @@ impl<A: Transactional> Participant<A> {
         self.latest_timestamp = self.latest_timestamp.max(transaction.timestamp);
 
         match self.transactions.pending().get(&tx) {
-            Some(PendingEntry::Participant(transaction)) => return self.vote(tx, &transaction.state),
+            Some(PendingEntry::Participant(existing)) => return self.vote(tx, &existing.state),
             Some(_) => return Reply::UnknownTransaction,
             None if is_queued_request(tx) => return Reply::UnknownTransaction,
             None => {}
@@ -38,7 +41,8 @@ impl<A: Transactional> Participant<A> {
         match self.lock_manager.acquire(tx, transaction.timestamp, keys) {
             Err(_) => return Reply::CapacityExceeded,
             Ok(RequestStatus::Waiting) => {
-                // The coordinator aborts the transaction before this timeout.
+                // Recovery starts later for a waiting transaction. A live coordinator aborts the transaction
+                // before this time.
                 transaction.due_at = now.time.after(PREPARE_TIMEOUT + CLOCK_SLACK);
                 self.notify_wounded();
             }
@@ -57,7 +61,7 @@ impl<A: Transactional> Participant<A> {
         vote
     }
 
-    /// Vote that corresponds to the state.
+    /// The reply to a `Prepare` for a transaction in this `state`.
     fn vote(&self, tx: TxId, state: &ParticipantState<A::PreparedResult, A::AbortReason>) -> ReplyOf<A> {
         match state {
             ParticipantState::WaitingForLocks => {
@@ -69,6 +73,9 @@ impl<A: Transactional> Participant<A> {
         }
     }
 
+    /// Commits a transaction that is prepared in this commit group, unless its deadline has passed. `groups`
+    /// are the participants that have to learn the decision. A repeated request returns the recorded
+    /// decision.
     pub(super) fn decide(
         &mut self,
         now: EntryMeta,
@@ -94,8 +101,8 @@ impl<A: Transactional> Participant<A> {
             return Reply::Decided(None);
         }
 
-        // After the deadline, recovery answers "abort" without leaving a record. A late commit would
-        // contradict that answer.
+        // After the deadline, recovery answers "abort" without leaving a record. A commit after the deadline
+        // would contradict that answer.
         // Rule transaction.deadline: A transaction does not commit after its deadline.
         if now.time > decide_by {
             return Reply::Decided(Some(false));
@@ -116,8 +123,8 @@ impl<A: Transactional> Participant<A> {
     ) -> ReplyOf<A> {
         let is_committed = self.transactions.records().get(&tx).is_some_and(TransactionRecord::is_commit);
         if is_committed || self.transactions.pending().contains_key(&tx) {
-            // This request is a repetition. The group cannot repeat its first reply, because it has not kept
-            // the results.
+            // The group has seen this request before. It cannot repeat its first reply, because it has not
+            // kept the results.
             return Reply::UnknownTransaction;
         }
         // Rule transaction.deadline.prepare: The commit group does not prepare a transaction after its
@@ -149,6 +156,8 @@ impl<A: Transactional> Participant<A> {
         }
     }
 
+    /// Commits or aborts a transaction in this group, removes it, and releases its locks. Does nothing if the
+    /// transaction is not pending here.
     pub(super) fn apply_decision(&mut self, now: EntryMeta, tx: TxId, commit: bool) {
         let Some(PendingEntry::Participant(transaction)) = self.transactions.pending().get(&tx) else {
             return;
@@ -178,6 +187,8 @@ impl<A: Transactional> Participant<A> {
         }
     }
 
+    /// Returns the decision of this commit group to a participant in doubt. A transaction without a record is
+    /// aborted. The reply is `Undecided` if that abort needs a record and none can be stored.
     pub(super) fn recover_decision(&mut self, now: EntryMeta, tx: TxId, decide_by: Timestamp) -> ReplyOf<A> {
         // Queued requests have no decision.
         if is_queued_request(tx) {
@@ -187,25 +198,28 @@ impl<A: Transactional> Participant<A> {
             return Reply::Decided(Some(record.is_commit()));
         }
 
-        // The transaction has not committed, so it is aborted (presumed abort). After the deadline that needs
-        // no record. Until then, a record has to prevent a later commit.
+        // The transaction has not committed, so it is aborted (presumed abort). After its deadline the
+        // transaction can no longer commit, so the abort needs no record. Before the deadline, a record of
+        // the abort has to prevent a later commit. That record is kept until just after the deadline.
         let due_at = decide_by.after(Duration::from_micros(1));
-        let is_early = now.time <= decide_by;
+        let is_before_deadline = now.time <= decide_by;
         // `due_at` equals `decide_by` only at the largest timestamp. No record could outlast that deadline.
         let can_record = self.transactions.records().len() < MAX_TRANSACTIONS && due_at != decide_by;
-        if is_early && !can_record {
+        if is_before_deadline && !can_record {
             return Reply::Undecided;
         }
 
         self.apply_decision(now, tx, false);
         // Rule transaction.abort: An early abort is recorded, so the transaction cannot commit later.
-        if is_early {
+        if is_before_deadline {
             // Rule transaction.abort.kept: The record of an abort is kept until the deadline has passed.
             self.transactions.insert_record(tx, TransactionRecord { participants: Vec::new(), due_at });
         }
         Reply::Decided(Some(false))
     }
 
+    /// Applies an operator's decision to a prepared transaction, and releases its locks. The entry remains
+    /// until the commit group's decision arrives, so that a contradiction can be reported.
     pub(super) fn decide_heuristically(&mut self, now: EntryMeta, tx: TxId, commit: bool) -> ReplyOf<A> {
         let Some(PendingEntry::Participant(ParticipantTransaction {
             write_set,
@@ -225,8 +239,8 @@ impl<A: Transactional> Participant<A> {
     /// Handles the deadlines that have passed: starts recovery for transactions in doubt, drops queued
     /// requests, and repeats decisions. A transaction that remains gets a new deadline.
     pub(super) fn check_deadlines(&mut self, now: EntryMeta) {
-        // The due transactions are collected first, so that each is handled once. Close to the largest
-        // timestamp, a new deadline is due immediately, and the loop would not end otherwise.
+        // The due transactions are collected first, so that each is handled only once. Close to the largest
+        // timestamp, a new deadline is due immediately, so a loop over the table itself would never end.
         for tx in self.transactions.take_due(now.time) {
             match self.transactions.pending().get(&tx) {
                 Some(PendingEntry::Participant(transaction)) => {
@@ -240,7 +254,7 @@ impl<A: Transactional> Participant<A> {
                     self.transactions.set_due_at(tx, now.time.after(delay));
                 }
                 Some(_) => {
-                    // The client has gone, or has already received a timeout.
+                    // A queued request has timed out. Its client has gone, or has already received a timeout.
                     // Rule transaction.queue.timeout: A queued command leaves the queue after a timeout.
                     self.transactions.remove(tx);
                     self.release_locks(now, tx);
@@ -250,6 +264,8 @@ impl<A: Transactional> Participant<A> {
         }
     }
 
+    /// Handles a transaction record whose deadline has passed. A commit is announced to the participants
+    /// again. The record of an abort is deleted.
     fn repeat_decision(&mut self, now: EntryMeta, tx: TxId) {
         let Some(record) = self.transactions.records().get(&tx) else { return };
         if !record.is_commit() {

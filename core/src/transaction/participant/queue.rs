@@ -23,15 +23,15 @@ impl<A: Transactional> Participant<A> {
     }
 
     /// Executes a request, or queues it if its keys are locked or requested. A request for read locks is
-    /// always queued, because it has to hold the locks until its query has run.
+    /// always queued, because its query runs outside the log and needs the locks until then.
     pub(super) fn execute_or_queue(
         &mut self,
         now: EntryMeta,
         keys: Vec<(Key, Mode)>,
         mut request: PendingEntry<A>,
     ) -> ReplyOf<A> {
-        // The log index makes the ID unique. The request gets the youngest timestamp and waits in no other
-        // group, so it cannot complete a cycle of waiting transactions.
+        // The request gets a transaction ID from its log index, which is unique. The request cannot cause a
+        // deadlock, because it gets the youngest timestamp and waits in no other group.
         let tx = TxId { coordinator: NodeId::default(), number: now.index.get() };
         if self.transactions.pending().contains_key(&tx) {
             // Only an invalid snapshot has a transaction with this ID.
@@ -39,8 +39,8 @@ impl<A: Transactional> Participant<A> {
         }
 
         let timestamp = self.latest_timestamp.next();
-        let is_free = !keys.iter().any(|(key, mode)| self.lock_manager.would_wait(key, *mode));
-        if is_free && !matches!(request, PendingEntry::ReadLocks(_)) {
+        let are_keys_free = !keys.iter().any(|(key, mode)| self.lock_manager.would_wait(key, *mode));
+        if are_keys_free && !matches!(request, PendingEntry::ReadLocks(_)) {
             return self.execute(now, tx, &request);
         }
 
@@ -62,6 +62,8 @@ impl<A: Transactional> Participant<A> {
         Reply::Queued { tx, latest_timestamp: self.latest_timestamp }
     }
 
+    /// Runs a single-group request whose keys no other request blocks: applies a command, or prepares and
+    /// commits a one-phase transaction. A request for read locks has nothing to run.
     fn execute(&mut self, now: EntryMeta, tx: TxId, request: &PendingEntry<A>) -> ReplyOf<A> {
         match request {
             PendingEntry::Command(_, command) => Reply::Application(self.application.apply(now, command)),
@@ -94,12 +96,15 @@ impl<A: Transactional> Participant<A> {
         reply
     }
 
+    /// Releases the locks of a transaction or queued request, and notifies the nodes. Schedules the resulting
+    /// grants to be processed in a later entry.
     pub(super) fn release_locks(&mut self, now: EntryMeta, tx: TxId) {
         self.lock_manager.release(tx);
         self.notifications.push_back(Notification::LocksReleased);
 
-        // A node can send `ExecuteQueued` right away, although the grant is not processed yet. The entry that
-        // carries that command processes the grant first.
+        // Queued requests are notified of their grants now, although the grants are processed only in a later
+        // entry. A node may send `ExecuteQueued` right away, because the entry with that command processes
+        // the grants first.
         let granted = self.lock_manager.newly_granted().filter(|tx| is_queued_request(*tx));
         self.notifications.extend(granted.map(Notification::LocksGranted));
 
@@ -148,7 +153,8 @@ impl<A: Transactional> Participant<A> {
                 Some(PendingEntry::Participant(_)) | None => continue,
             }
 
-            // The request now blocks others, so it gets the shorter timeout of a lock holder.
+            // The request now holds locks that block others, so its timeout changes to the shorter
+            // `RECOVERY_DELAY`.
             // Rule transaction.queue.time: A queued command has time to run after it gets its locks.
             self.transactions.set_due_at(tx, now.time.after(RECOVERY_DELAY));
             // Rule transaction.queue.notify: A queued command is notified when it gets its locks.

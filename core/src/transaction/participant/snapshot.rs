@@ -16,11 +16,13 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 impl<A: Transactional> Participant<A> {
+    /// Captures a snapshot to be written later. The participant's own state is encoded now, and the
+    /// application's frozen state follows it. `None` if the application cannot freeze its state.
     pub(super) fn freeze(&self, version: u8) -> Option<FrozenSnapshot> {
-        let rest = self.application.freeze(version)?;
+        let application_state = self.application.freeze(version)?;
         let mut encoded = Vec::new();
         self.encode_own_state(&mut encoded).ok()?;
-        Some(Box::new(PartlyEncoded { encoded, rest }))
+        Some(Box::new(PartlyEncoded { encoded, rest: application_state }))
     }
 
     /// Encodes everything but the application.
@@ -93,7 +95,7 @@ impl<A: Transactional> Participant<A> {
     }
 }
 
-/// Returns whether the state of a transaction agrees with its locks.
+/// Returns whether the state of a pending entry agrees with its `status` in the lock manager.
 fn is_consistent<A: Transactional>(entry: &PendingEntry<A>, status: Option<RequestStatus>) -> bool {
     let is_granted = match entry {
         PendingEntry::Participant(transaction) => match transaction.state {

@@ -119,7 +119,7 @@ impl<A: Transactional> PendingEntry<A> {
     }
 }
 
-/// Pending entries and transaction records. A transaction has one of the two.
+/// Pending entries and transaction records. No transaction has both a pending entry and a record.
 #[derive(Debug)]
 pub(super) struct TransactionTable<A: Transactional> {
     pending: BTreeMap<TxId, PendingEntry<A>>,
@@ -157,7 +157,7 @@ impl<A: Transactional> TransactionTable<A> {
 
     /// Time of the next check.
     pub(super) fn deadline(&self) -> Option<Timestamp> {
-        self.deadlines.first().map(|(at, _)| *at)
+        self.deadlines.first().map(|(due_at, _)| *due_at)
     }
 
     /// Returns whether another entry of this size fits.
@@ -181,7 +181,8 @@ impl<A: Transactional> TransactionTable<A> {
         Some(entry)
     }
 
-    /// The caller must not change the size or the deadline of the entry.
+    /// Borrows a pending entry. The caller must not change the size or the deadline of the entry, because the
+    /// table tracks both.
     pub(super) fn get_mut(&mut self, tx: TxId) -> Option<&mut PendingEntry<A>> {
         self.pending.get_mut(&tx)
     }
@@ -198,7 +199,7 @@ impl<A: Transactional> TransactionTable<A> {
     }
 
     /// Postpones the next check of a transaction.
-    pub(super) fn set_due_at(&mut self, tx: TxId, at: Timestamp) {
+    pub(super) fn set_due_at(&mut self, tx: TxId, new_due_at: Timestamp) {
         let due_at = if let Some(entry) = self.pending.get_mut(&tx) {
             entry.due_at_mut()
         } else if let Some(record) = self.records.get_mut(&tx) {
@@ -208,20 +209,20 @@ impl<A: Transactional> TransactionTable<A> {
         };
 
         self.deadlines.remove(&(*due_at, tx));
-        *due_at = at;
-        self.deadlines.insert((at, tx));
+        *due_at = new_due_at;
+        self.deadlines.insert((new_due_at, tx));
     }
 
     /// Removes the deadlines that have passed, and returns their transactions. The caller gives each
     /// transaction a new deadline, or removes it.
     pub(super) fn take_due(&mut self, now: Timestamp) -> Vec<TxId> {
-        let mut due = Vec::new();
-        while let Some(&(at, tx)) = self.deadlines.first()
-            && at <= now
+        let mut due_transactions = Vec::new();
+        while let Some(&(due_at, tx)) = self.deadlines.first()
+            && due_at <= now
         {
             self.deadlines.pop_first();
-            due.push(tx);
+            due_transactions.push(tx);
         }
-        due
+        due_transactions
     }
 }
