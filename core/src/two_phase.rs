@@ -13,7 +13,8 @@
 //! # Guarantees
 //!
 //! - All nodes that decide reach the same decision, and no decision is reversed.
-//! - A transaction commits only if all participants vote yes. Without failures, it then does commit.
+//! - A transaction commits only if all participants vote yes. If all participants vote yes and nothing fails,
+//!   the transaction commits.
 //! - A yes vote is durable before it is sent. A decision to commit is durable before anyone learns it.
 //! - Once failures are repaired, every transaction ends at every node.
 //!
@@ -44,9 +45,9 @@
 //! ```
 //!
 //! A transaction with one participant commits in one phase. The participant goes from `Preparing` to
-//! `Committing`, and its acknowledgement takes the coordinator from `Preparing` to `Completing`. If that
-//! participant has only read, it goes to `ReadOnly` instead, and forgets the transaction once the vote is
-//! sent.
+//! `Committing`, and its acknowledgement takes the coordinator from `Preparing` to `Completing`. If the only
+//! participant has made no writes, it goes to `ReadOnly` instead, and forgets the transaction once the vote
+//! is sent.
 //!
 //! # Blocking
 //!

@@ -24,8 +24,8 @@ pub struct Config<S: Space> {
 impl<S: Space> Config<S> {
     /// Settings with a vote timeout of 500 ms and a resend interval of 50 ms.
     pub fn new(id: NodeId, nodes: &[NodeId]) -> Self {
-        // Too many nodes leave the list empty, which `check` rejects. A truncated list would exclude nodes
-        // silently.
+        // If there are too many nodes, the list is left empty, so that `check` rejects the settings.
+        // Truncating the list instead would exclude some nodes silently.
         let listed = if nodes.len() <= S::PEERS { nodes } else { &[] };
 
         Self {
@@ -38,9 +38,10 @@ impl<S: Space> Config<S> {
     }
 
     pub(super) fn check(&self) -> Result<(), RestoreError> {
-        let is_duplicate =
-            |(at, node): (usize, &NodeId)| self.nodes.iter().skip(at + 1).any(|later| later == node);
-        let why = if self.nodes.is_empty() {
+        let is_duplicate = |(position, node): (usize, &NodeId)| {
+            self.nodes.iter().skip(position + 1).any(|later| later == node)
+        };
+        let problem = if self.nodes.is_empty() {
             "the list of nodes is empty, or longer than the capacity"
         } else if S::REQUESTS == 0 {
             "the capacity for transactions is zero"
@@ -53,13 +54,13 @@ impl<S: Space> Config<S> {
         } else {
             return Ok(());
         };
-        Err(RestoreError::InvalidSettings(why))
+        Err(RestoreError::InvalidSettings(problem))
     }
 
     /// Derives the number of this incarnation of a machine.
     ///
-    /// `stored_counts` summarizes the records that earlier incarnations have left. It makes the number differ
-    /// even if a seed is used twice.
+    /// `stored_counts` summarizes the records that earlier incarnations have left. Mixing in these counts
+    /// makes the number differ even if a seed is used twice.
     pub(super) fn incarnation(&self, seed: u64, stored_counts: [u64; 2], now: Instant) -> u64 {
         let [first_count, second_count] = stored_counts;
         let numbers = [self.id.get(), first_count, second_count, now.as_micros()];
@@ -70,7 +71,7 @@ impl<S: Space> Config<S> {
 
     /// Position of a node in `nodes`.
     pub(super) fn peer_index(&self, node: NodeId) -> Option<usize> {
-        self.nodes.iter().position(|&known| known == node)
+        self.nodes.iter().position(|&listed| listed == node)
     }
 }
 

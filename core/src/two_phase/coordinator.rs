@@ -56,9 +56,9 @@ pub struct Coordinator<W: Command, S: Space> {
     next_round: u64,
     /// Upper end of the reserved transaction numbers.
     reserved_below: u64,
-    /// Epoch of the record that reserves those numbers.
+    /// Epoch of the record that reserves the transaction numbers below `reserved_below`.
     reserved_epoch: Epoch,
-    /// True until that record has been handed to the driver.
+    /// True while a record that reserves transaction numbers waits to be handed to the driver.
     is_reserving: bool,
     /// All transactions with lower numbers have ended.
     ended_below: u64,
@@ -67,8 +67,9 @@ pub struct Coordinator<W: Command, S: Space> {
     ready: SlotQueue<S>,
     /// Transactions whose commit record has not been handed to the driver yet.
     unsaved: SlotQueue<S>,
-    /// Finished transactions whose end record is not written yet. End records wait for the next record of
-    /// another kind, because losing one only causes repeated messages.
+    /// Finished transactions whose end record is not written yet. End records are written along with the next
+    /// record of another kind. The delay is safe, because a lost end record only makes the coordinator repeat
+    /// its decision.
     end_records: S::Requests<TxId>,
     records_since_checkpoint: u64,
     /// Queued replies to participants that asked for a decision.
@@ -101,11 +102,12 @@ struct CoordinatorTransaction<W: Command, S: Space> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// First phase: the participants vote. A single one also decides (one-phase commit).
+    /// First phase: the participants vote. If there is only one participant, it also decides (one-phase
+    /// commit).
     Preparing,
     /// The decision is to commit, and takes effect when its record is durable.
     Deciding(Epoch),
-    /// Second phase: the participants get the decision. Those that voted yes acknowledge a commit.
+    /// Second phase: the participants get the decision. The participants that voted yes acknowledge a commit.
     Completing { commit: bool },
 }
 
@@ -177,7 +179,8 @@ pub enum Outcome {
     Committed,
     /// No participant commits.
     Aborted(AbortReason),
-    /// The only participant has not confirmed a one-phase commit in time. It commits at most once.
+    /// The only participant has not confirmed a one-phase commit in time. The transaction may still commit,
+    /// but at most once.
     Unknown,
 }
 
@@ -188,10 +191,10 @@ pub enum AbortReason {
     VotedAbort(NodeId),
     /// A vote was missing at the timeout.
     TimedOut,
-    /// An older transaction needed its locks. A retry should use the same timestamp, so that it eventually
-    /// becomes the oldest.
+    /// An older transaction needed this transaction's locks. A retry should use the same timestamp, so that
+    /// the transaction eventually becomes the oldest.
     Wounded,
-    /// The application cancelled it.
+    /// The application cancelled the transaction.
     Cancelled,
 }
 
@@ -257,7 +260,7 @@ impl<W: Command, S: Space> Coordinator<W, S> {
                 }
             }),
             Request::Cancel(tx) => {
-                let active = self.transactions.find(*tx).and_then(|at| self.transactions.get(at));
+                let active = self.transactions.find(*tx).and_then(|slot| self.transactions.get(slot));
                 match active {
                     None => Some(Reason::UnknownTransaction),
                     Some((_, transaction)) => (!transaction.can_abort()).then_some(Reason::AlreadyDecided),
@@ -266,14 +269,17 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         }
     }
 
+    /// Adds a transaction to the table, schedules its `Prepare` messages, and returns its ID.
     fn begin(&mut self, Transaction { timestamp, participants }: Transaction<W, S>) -> TxId {
-        let at = self.transactions.free_slot();
-        let slots = S::REQUESTS as u64;
-        let tx = TxId { coordinator: self.config.id, number: self.next_round * slots + at as u64 };
+        let slot = self.transactions.free_slot();
+        let slot_count = S::REQUESTS as u64;
+        // The number is chosen so that the table's hash, the number modulo the slot count, is the free slot.
+        let tx = TxId { coordinator: self.config.id, number: self.next_round * slot_count + slot as u64 };
         self.next_round += 1;
 
-        if self.next_round * slots > self.reserved_below {
-            self.reserved_below = (self.next_round + RESERVED_NUMBERS) * slots;
+        // The next round could exceed the reserved numbers, so a record reserves more.
+        if self.next_round * slot_count > self.reserved_below {
+            self.reserved_below = (self.next_round + RESERVED_NUMBERS) * slot_count;
             self.is_reserving = true;
             self.reserved_epoch = self.ledger.stage();
         }
@@ -285,10 +291,10 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         self.latest_timestamp = self.latest_timestamp.max(timestamp);
 
         let transaction = CoordinatorTransaction::new(Phase::Preparing, timestamp, participants, self.now);
-        let placed = self.transactions.insert(tx, transaction);
-        assert!(placed == Some(at), "the slot is free and matches the transaction number");
+        let inserted_slot = self.transactions.insert(tx, transaction);
+        assert!(inserted_slot == Some(slot), "the slot is free and matches the transaction number");
 
-        self.ready.push(at);
+        self.ready.push(slot);
         if self.resend_at.is_none() {
             self.resend_at = Some(self.now.after(self.config.resend_interval.min(self.config.vote_timeout)));
         }
@@ -296,22 +302,23 @@ impl<W: Command, S: Space> Coordinator<W, S> {
     }
 
     /// Decides to commit, after every participant has voted yes or read-only.
-    fn decide_commit(&mut self, at: usize) {
-        let (_, transaction) = self.transactions.entry_mut(at);
+    fn decide_commit(&mut self, slot: usize) {
+        let (_, transaction) = self.transactions.entry_mut(slot);
         // A record is needed even if only one participant writes. That participant may have committed before
         // both nodes crash, and a presumed abort would then contradict it.
         // Rule 2pc.commit.recorded: Only a read-only transaction commits without a record.
         if transaction.has_writers() {
             transaction.phase = Phase::Deciding(self.ledger.stage());
-            self.unsaved.push(at);
+            self.unsaved.push(slot);
         } else {
-            self.complete(at, true);
+            self.complete(slot, true);
         }
     }
 
+    /// Starts the second phase of each transaction whose commit record has become durable.
     fn on_saved(&mut self) {
-        for at in self.transactions.slots() {
-            if let Some((_, transaction)) = self.transactions.get(at)
+        for slot in self.transactions.slots() {
+            if let Some((_, transaction)) = self.transactions.get(slot)
                 && let Phase::Deciding(epoch) = transaction.phase
                 // If the decision were sent before its record is durable, a crash could lose the record after
                 // one participant has committed. The restarted coordinator would then tell the others to
@@ -319,38 +326,40 @@ impl<W: Command, S: Space> Coordinator<W, S> {
                 // Rule 2pc.commit.durable: The decision to commit is durable before the coordinator sends it.
                 && self.ledger.is_durable(epoch)
             {
-                self.complete(at, true);
+                self.complete(slot, true);
             }
         }
     }
 
     /// Aborts a transaction. Under presumed abort, an abort needs neither a record nor acknowledgements.
-    fn abort(&mut self, at: usize, reason: AbortReason) {
-        let (_, transaction) = self.transactions.entry_mut(at);
+    fn abort(&mut self, slot: usize, reason: AbortReason) {
+        let (_, transaction) = self.transactions.entry_mut(slot);
         transaction.report_outcome(Outcome::Aborted(reason));
-        self.complete(at, false);
+        self.complete(slot, false);
     }
 
-    /// Starts the second phase: sends the decision, and waits for the participants that have to commit.
-    fn complete(&mut self, at: usize, commit: bool) {
-        let (_, transaction) = self.transactions.entry_mut(at);
+    /// Starts the second phase: schedules the decision for the participants. `commit` is false for an abort.
+    /// A commit is also reported to the application, and awaits the acknowledgements of the participants that
+    /// voted yes.
+    fn complete(&mut self, slot: usize, commit: bool) {
+        let (_, transaction) = self.transactions.entry_mut(slot);
         transaction.phase = Phase::Completing { commit };
         transaction.sent_at = self.now;
         transaction.unanswered = if commit { transaction.writers() } else { NodeSet::EMPTY };
 
-        // In a one-phase commit the participant has decided by itself. It needs a message only if it voted
-        // yes instead, and so waits for the decision.
+        // In a one-phase commit the participant has decided by itself. The participant needs the decision
+        // only if it has fallen back to a yes vote.
         let is_decision_known = transaction.is_one_phase() && transaction.unanswered.is_empty();
         transaction.pending_sends = if is_decision_known { NodeSet::EMPTY } else { transaction.all() };
 
         if commit {
             transaction.report_outcome(Outcome::Committed);
         }
-        self.ready.push(at);
+        self.ready.push(slot);
     }
 
-    /// Debug builds run this after each call from outside. Release builds run it only when the resend timer
-    /// fires, because `handle` is on the hot path.
+    /// Checks the invariants of all transactions. Debug builds run the check after each call from outside.
+    /// Release builds run it only when the resend timer fires, because `handle` is on the hot path.
     fn assert_invariants(&self) {
         assert!(
             self.transactions.len() == 0 || self.resend_at.is_some(),
@@ -391,7 +400,8 @@ impl<W: Command, S: Space> CoordinatorTransaction<W, S> {
         NodeSet::first(self.participants.len())
     }
 
-    /// Participants that have voted yes. The others have only read.
+    /// The participants that have voted yes, and so have writes to commit. Read-only participants are not
+    /// included.
     fn writers(&self) -> NodeSet {
         let mut writers = NodeSet::EMPTY;
         for (index, participant) in self.participants.iter().enumerate() {
@@ -479,8 +489,8 @@ impl<W: Command, S: Space> Machine for Coordinator<W, S> {
         let ticket = match request {
             Request::Begin(transaction) => Ticket::Begun(self.begin(transaction)),
             Request::Cancel(tx) => {
-                if let Some(at) = self.transactions.find(tx) {
-                    self.abort(at, AbortReason::Cancelled);
+                if let Some(slot) = self.transactions.find(tx) {
+                    self.abort(slot, AbortReason::Cancelled);
                 }
                 Ticket::Cancelled
             }

@@ -175,6 +175,7 @@ fn encode_record<W: Serialize>(record: &Record<'_, W>, sink: &mut dyn Sink) -> R
     sink.put(&[VERSION])?;
     let Record::Checkpoint(records) = record else { return encode_single_record(record, sink) };
 
+    // Tag 8 marks a checkpoint, whose records follow without a count.
     sink.put(&[8])?;
     records.try_for_each(|record| encode_single_record(&record, sink))
 }
@@ -209,11 +210,12 @@ fn decode_record<W: DeserializeOwned>(mut bytes: &[u8]) -> Result<Record<'_, W>,
         return Err(Malformed::Version(version));
     }
 
+    // Tag 8 marks a checkpoint, whose records fill the rest of the input.
     if let Some((8, records)) = input.split_first() {
         // Validates the whole checkpoint now, because the iteration over its records cannot report an error.
-        let mut rest = records;
-        while !rest.is_empty() {
-            decode_single_record::<W>(&mut rest)?;
+        let mut unchecked = records;
+        while !unchecked.is_empty() {
+            decode_single_record::<W>(&mut unchecked)?;
         }
 
         let records = CheckpointRecords::encoded(records, |input| decode_single_record(input).ok());
@@ -224,12 +226,14 @@ fn decode_record<W: DeserializeOwned>(mut bytes: &[u8]) -> Result<Record<'_, W>,
     if bytes.is_empty() { Ok(record) } else { Err(Malformed::Trailing) }
 }
 
+/// Decodes a record other than a checkpoint. The tags are those of `encode_single_record`.
 fn decode_single_record<'a, W: DeserializeOwned>(input: &mut &'a [u8]) -> Result<Record<'a, W>, Malformed> {
     let tag: u8 = decode(input)?;
     if tag == 0 {
         return Ok(Record::NumbersReserved { below: decode(input)? });
     }
 
+    // All other records begin with a transaction ID, or with a node and a number in the same encoding.
     let tx: TxId = decode(input)?;
     Ok(match tag {
         1 => Record::Committed { tx, participants: decode_participants(input)? },

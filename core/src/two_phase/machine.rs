@@ -57,8 +57,8 @@ impl<W: Command, S: Space> TwoPhase<W, S> {
 
     pub(super) fn start_incarnation(&mut self, seed: u64) -> Result<(), RestoreError> {
         self.coordinator.start_incarnation(seed)?;
-        // The seeds differ because the incarnation in a receipt tells which of the two machines wrote the
-        // record.
+        // The participant gets another seed than the coordinator, so that their incarnations differ. `handle`
+        // routes each receipt by its incarnation.
         self.participant.start_incarnation(!seed)
     }
 
@@ -138,7 +138,8 @@ impl<W: Command, S: Space> Machine for TwoPhase<W, S> {
         let now = self.now;
 
         // Delivers the messages that this node sends to itself, until there is an output for the driver. The
-        // loop terminates because each such message is a reply, or is due only once.
+        // loop terminates because each local message either answers another message, or is scheduled only
+        // once.
         loop {
             if let Some(plan) = self.coordinator.plan_output() {
                 let is_local = matches!(plan, Output::Send { to, .. } if to == id);

@@ -28,7 +28,7 @@ pub enum Message<'a, W> {
     Vote {
         /// If the coordinator has no record of this transaction, the transaction was aborted.
         tx: TxId,
-        /// A yes is durable before it is sent.
+        /// The vote. A yes vote is durable before it is sent.
         vote: Vote,
         /// Latest wound-wait timestamp that the participant has seen.
         latest_timestamp: TxTimestamp,
@@ -56,8 +56,8 @@ pub enum Message<'a, W> {
         /// The yes vote of the sender.
         prepare_id: PrepareId,
     },
-    /// Participant to coordinator: an older transaction waits for the locks of this one. The coordinator
-    /// aborts the younger transaction, unless that is already decided.
+    /// Participant to coordinator: an older transaction waits for the locks of `tx`. The coordinator aborts
+    /// `tx`, unless it is already decided.
     Wound {
         /// The younger transaction, which holds the locks.
         tx: TxId,
@@ -88,7 +88,7 @@ impl<W> Message<'_, W> {
 pub struct PrepareId(pub(super) u64);
 
 impl PrepareId {
-    /// Matches any vote: the whole transaction is aborted.
+    /// Stands for no particular yes vote. An abort with this number applies to every vote in the transaction.
     pub(super) const ANY: Self = Self(0);
 }
 
@@ -105,7 +105,7 @@ pub enum Vote {
 }
 
 impl Vote {
-    /// The number under which this vote waits for a decision. A no vote waits for none.
+    /// The number by which a decision refers to this vote. `None` for a no vote, which needs no decision.
     pub(super) const fn prepare_id(self) -> Option<PrepareId> {
         match self {
             Self::Prepared(prepare_id) => Some(prepare_id),
@@ -156,14 +156,19 @@ impl<'a, W> Participants<'a, W> {
     /// out.
     pub(super) fn node_set_in(&self, nodes: &[NodeId]) -> NodeSet {
         let mut node_set = NodeSet::EMPTY;
-        let mut next = 0;
+        let mut expected_position = 0;
         self.for_each(|node, _| {
-            // Both lists usually have the same order, so the search is rarely needed.
-            let is_next = nodes.get(next) == Some(&node);
-            let position = if is_next { Some(next) } else { nodes.iter().position(|known| *known == node) };
+            // The participants usually have the same order as `nodes`. So the position after the previous
+            // match is tried first, and the linear search is rarely needed.
+            let is_expected = nodes.get(expected_position) == Some(&node);
+            let position = if is_expected {
+                Some(expected_position)
+            } else {
+                nodes.iter().position(|listed| *listed == node)
+            };
             if let Some(index) = position {
                 node_set.insert(index);
-                next = index + 1;
+                expected_position = index + 1;
             }
         });
         node_set

@@ -69,7 +69,8 @@ pub struct Participant<W: Command, S: Space> {
     coordinator_progress: S::PeerList<CoordinatorProgress>,
     /// Latest decisions, for other participants that ask.
     recent_decisions: S::Requests<(TxId, bool)>,
-    /// Number of transactions whose outcome is retained. Each keeps its slot.
+    /// Number of finished transactions that keep their slots, because another node may still rely on their
+    /// outcome.
     retained_count: usize,
     /// Number of events left until recovery ends: one for each restored transaction, then
     /// [`Event::Recovered`].
@@ -100,7 +101,7 @@ struct ParticipantTransaction<W> {
     /// True if the outcome is kept until the coordinator confirms it, because another node may rely on that
     /// outcome.
     is_retained: bool,
-    /// True if an older transaction waits for the locks of this one.
+    /// True if an older transaction waits for this transaction's locks.
     is_wounded: bool,
     began_at: Instant,
     /// Time of the last message to the coordinator.
@@ -119,11 +120,11 @@ struct ParticipantTransaction<W> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 enum ParticipantState {
-    /// The application prepares the write set and votes. The only participant also decides (one-phase
-    /// commit).
+    /// The application prepares the write set and votes. If this node is the only participant, it also
+    /// decides (one-phase commit).
     Preparing { is_one_phase: bool },
-    /// The participant voted yes or read-only, and is in doubt until the decision. A reader keeps its locks
-    /// too, because other participants may still be acquiring theirs.
+    /// The participant voted yes or read-only, and is in doubt until the decision. A read-only participant
+    /// also keeps its locks, because other participants may still be acquiring their locks.
     Prepared,
     /// The decision is to commit, and the application applies it.
     Committing,
@@ -176,10 +177,11 @@ pub enum Request {
     /// After [`Event::Recovered`], the application confirms every transaction that it remembers, because the
     /// node may have crashed before the participant wrote its record. The application may forget a
     /// transaction once it has confirmed it in this incarnation and
-    /// [`transactions`](Participant::transactions) no longer lists it. After that, only a heuristic commit of
-    /// a [possible duplicate](InDoubt::may_be_duplicate) can apply the transaction again.
+    /// [`transactions`](Participant::transactions) no longer lists it. Once the application has forgotten the
+    /// transaction, only a heuristic commit of a [possible duplicate](InDoubt::may_be_duplicate) can apply
+    /// the transaction again.
     Acknowledge(TxId),
-    /// Reports that an older transaction waits for the locks of this one.
+    /// Reports that an older transaction waits for the locks of the named transaction.
     Wound(TxId),
     /// Makes a heuristic decision about a transaction in doubt. Use this only if no node that knows the
     /// decision is reachable. If the coordinator decided otherwise, [`Event::HeuristicMixed`] reports the
@@ -223,8 +225,8 @@ pub enum Event<'a, W> {
     /// All restored transactions have been reported. The application may serve other requests now.
     Recovered,
     /// Lock the keys and prepare the write set, then vote with [`VotePrepared`](Request::VotePrepared),
-    /// [`VoteReadOnly`](Request::VoteReadOnly) or [`VoteAbort`](Request::VoteAbort). The vote may come later.
-    /// The transaction may abort before it.
+    /// [`VoteReadOnly`](Request::VoteReadOnly) or [`VoteAbort`](Request::VoteAbort). The application may vote
+    /// later, and the transaction may abort before the vote.
     Prepare {
         /// The vote names this ID.
         tx: TxId,
@@ -237,7 +239,7 @@ pub enum Event<'a, W> {
     /// [`Acknowledge`](Request::Acknowledge). A read-only participant always gets an abort, because it has
     /// nothing to apply.
     Decision {
-        /// May come again after a crash: apply each ID once.
+        /// The decided transaction. The event may be repeated after a crash, so apply each ID only once.
         tx: TxId,
         /// True for commit, false for abort.
         commit: bool,
@@ -316,8 +318,8 @@ impl<W: Command, S: Space> Participant<W, S> {
         self.recovery_events > 1
     }
 
-    /// Debug builds run this after each call from outside. Release builds run it only when the resend timer
-    /// fires, because `handle` is on the hot path.
+    /// Checks the invariants of all transactions. Debug builds run the check after each call from outside.
+    /// Release builds run it only when the resend timer fires, because `handle` is on the hot path.
     fn assert_invariants(&self) {
         assert!(
             self.transactions.len() == 0 || self.resend_at.is_some(),
@@ -360,8 +362,9 @@ impl<W: Command, S: Space> Machine for Participant<W, S> {
         self.now = self.now.max(now);
 
         match input {
-            // Until recovery ends, the application has not locked all keys of the prepared transactions, and
-            // a new transaction could take them. Dropping the message is safe because peers resend.
+            // Messages are dropped during recovery. The application has not yet locked all keys of the
+            // restored transactions, and a new transaction could lock those keys first. Dropping a message is
+            // safe because peers resend.
             Input::Message { .. } if self.is_reacquiring_locks() => {}
             Input::Message { from, message } => self.on_message(from, message),
             Input::Saved(receipt) => {

@@ -13,8 +13,8 @@ pub(super) struct SlotQueue<S: Space> {
     back: usize,
 }
 
-/// Successor of a slot that is not in the queue. The value is not `usize::MAX`, so that traces are the same
-/// on 32-bit and 64-bit targets.
+/// Successor of a slot that is not in the queue. The value is fixed instead of `usize::MAX`, so that traces
+/// are the same on 32-bit and 64-bit targets.
 const NOT_QUEUED: usize = 0xffff_ffff;
 /// Successor of the last slot, and `front` of an empty queue.
 const END_OF_QUEUE: usize = NOT_QUEUED - 1;
@@ -30,32 +30,32 @@ impl<S: Space> SlotQueue<S> {
         self.front == END_OF_QUEUE
     }
 
-    pub(super) fn contains(&self, at: usize) -> bool {
-        self.next.get(at).is_some_and(|&next| next != NOT_QUEUED)
+    pub(super) fn contains(&self, slot: usize) -> bool {
+        self.next.get(slot).is_some_and(|&next| next != NOT_QUEUED)
     }
 
     /// Appends a slot, unless it is in the queue.
-    pub(super) fn push(&mut self, at: usize) {
-        match self.next.get_mut(at) {
+    pub(super) fn push(&mut self, slot: usize) {
+        match self.next.get_mut(slot) {
             Some(next) if *next == NOT_QUEUED => *next = END_OF_QUEUE,
             // Rule 2pc.queue: A slot that is pushed again keeps its position.
             Some(_) => return,
-            None => self.grow(at),
+            None => self.grow(slot),
         }
 
         if self.front == END_OF_QUEUE {
-            self.front = at;
+            self.front = slot;
         } else if let Some(last) = self.next.get_mut(self.back) {
-            *last = at;
+            *last = slot;
         }
-        self.back = at;
+        self.back = slot;
     }
 
     /// Extends the list of successors up to this slot, which becomes the last of the queue.
     #[cold]
-    fn grow(&mut self, at: usize) {
-        for slot in self.next.len()..=at {
-            let grown = self.next.push(if slot == at { END_OF_QUEUE } else { NOT_QUEUED });
+    fn grow(&mut self, slot: usize) {
+        for new_slot in self.next.len()..=slot {
+            let grown = self.next.push(if new_slot == slot { END_OF_QUEUE } else { NOT_QUEUED });
             assert!(grown.is_ok(), "the table has a slot for each transaction");
         }
     }
@@ -66,9 +66,9 @@ impl<S: Space> SlotQueue<S> {
 
     /// Removes the first slot.
     pub(super) fn pop(&mut self) -> Option<usize> {
-        let at = self.front;
-        self.front = core::mem::replace(self.next.get_mut(at)?, NOT_QUEUED);
-        Some(at)
+        let slot = self.front;
+        self.front = core::mem::replace(self.next.get_mut(slot)?, NOT_QUEUED);
+        Some(slot)
     }
 }
 

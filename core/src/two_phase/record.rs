@@ -28,7 +28,7 @@ pub enum Record<'a, W> {
     },
     /// Participant: yes vote, or read-only vote.
     Prepared {
-        /// In doubt after a restart, unless an `End` follows.
+        /// The transaction, which is in doubt after a restart unless an `End` follows.
         tx: TxId,
         /// Number of the vote.
         prepare_id: PrepareId,
@@ -43,12 +43,12 @@ pub enum Record<'a, W> {
     },
     /// Participant: a vote to abort, on which another participant relies.
     VotedAbort {
-        /// Kept until the coordinator confirms the abort.
+        /// The transaction, whose outcome is kept until the coordinator confirms the abort.
         tx: TxId,
     },
     /// Participant: one-phase commit.
     OnePhaseCommitted {
-        /// Kept until the coordinator confirms that it knows the outcome.
+        /// The transaction, whose outcome is kept until the coordinator confirms that it knows the outcome.
         tx: TxId,
     },
     /// Participant: heuristic decision of an operator.
@@ -62,7 +62,7 @@ pub enum Record<'a, W> {
     AppliedThrough {
         /// The node that has numbered these transactions.
         coordinator: NodeId,
-        /// Largest such number.
+        /// Largest number of an applied and forgotten transaction.
         number: u64,
     },
     /// Both roles: these records replace all earlier ones.
@@ -88,17 +88,20 @@ impl<'a, W> CheckpointRecords<'a, W> {
         Self(CheckpointSource::Machine(machine))
     }
 
-    pub(super) const fn encoded(bytes: &'a [u8], next: fn(&mut &'a [u8]) -> Option<Record<'a, W>>) -> Self {
-        Self(CheckpointSource::Encoded(bytes, next))
+    pub(super) const fn encoded(
+        bytes: &'a [u8],
+        decode_next: fn(&mut &'a [u8]) -> Option<Record<'a, W>>,
+    ) -> Self {
+        Self(CheckpointSource::Encoded(bytes, decode_next))
     }
 
     /// Calls `visit` for each record.
     pub fn for_each(&self, visit: &mut dyn FnMut(Record<'_, W>)) {
         match self.0 {
             CheckpointSource::Machine(machine) => machine.write_checkpoint(visit),
-            // Terminates: each record takes at least one byte.
-            CheckpointSource::Encoded(mut bytes, next) => {
-                while let Some(record) = next(&mut bytes) {
+            // The loop terminates because each record consumes at least one byte.
+            CheckpointSource::Encoded(mut bytes, decode_next) => {
+                while let Some(record) = decode_next(&mut bytes) {
                     visit(record);
                 }
             }

@@ -101,7 +101,8 @@ impl<W: Command, S: Space> Transaction<W, S> {
         Self { timestamp: Some(timestamp), ..self }
     }
 
-    /// Replaces each write set by the one that a participant decodes.
+    /// Encodes and decodes each write set, and replaces it with the result, which is what a participant would
+    /// receive.
     pub(super) fn round_trip_write_sets(&mut self) -> Result<(), EncodingError> {
         let write_sets =
             self.participants.iter_mut().filter_map(|participant| participant.write_set.as_mut());

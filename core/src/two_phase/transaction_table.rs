@@ -8,8 +8,8 @@ use core::ops::Range;
 /// Hash table of up to `S::REQUESTS` entries, keyed by transaction ID.
 ///
 /// The table uses open addressing. The number of a transaction determines its first slot, and probing ends
-/// after `max_probe_len` further slots. A coordinator picks each number so that the first slot is the lowest
-/// free one, so few slots are ever in use.
+/// after `max_probe_len` further slots. A coordinator picks each number so that its first slot is the lowest
+/// free slot. The entries therefore stay at the start of the table.
 #[derive(Debug)]
 pub(super) struct TransactionTable<T: Debug, S: Space> {
     slots: S::RequestSlots<Option<(TxId, T)>>,
@@ -18,7 +18,7 @@ pub(super) struct TransactionTable<T: Debug, S: Space> {
     max_probe_len: usize,
     /// One past the highest slot that has been used since the table was last empty.
     end: usize,
-    /// All slots before this one are in use.
+    /// A lower bound for the first free slot: all slots before this index are in use.
     first_free: usize,
 }
 
@@ -40,39 +40,39 @@ impl<T: Debug, S: Space> TransactionTable<T, S> {
     /// Returns the slot of a transaction. The first probe usually finds it.
     #[inline]
     pub(super) fn find(&self, tx: TxId) -> Option<usize> {
-        let mut at = first_slot(tx, S::REQUESTS);
+        let mut slot = first_slot(tx, S::REQUESTS);
         let mut probe_len = 0;
-        while self.get(at).is_none_or(|(id, _)| id != tx) {
+        while self.get(slot).is_none_or(|(id, _)| id != tx) {
             if probe_len == self.max_probe_len {
                 return None;
             }
-            at = next_slot(at, S::REQUESTS);
+            slot = next_slot(slot, S::REQUESTS);
             probe_len += 1;
         }
-        Some(at)
+        Some(slot)
     }
 
     pub(super) fn find_mut(&mut self, tx: TxId) -> Option<(usize, &mut T)> {
-        self.find(tx).map(|at| (at, self.entry_mut(at).1))
+        self.find(tx).map(|slot| (slot, self.entry_mut(slot).1))
     }
 
-    pub(super) fn get(&self, at: usize) -> Option<(TxId, &T)> {
-        self.slots.get(at)?.as_ref().map(|(tx, entry)| (*tx, entry))
+    pub(super) fn get(&self, slot: usize) -> Option<(TxId, &T)> {
+        self.slots.get(slot)?.as_ref().map(|(tx, entry)| (*tx, entry))
     }
 
-    pub(super) fn get_mut(&mut self, at: usize) -> Option<(TxId, &mut T)> {
-        self.slots.get_mut(at)?.as_mut().map(|(tx, entry)| (*tx, entry))
+    pub(super) fn get_mut(&mut self, slot: usize) -> Option<(TxId, &mut T)> {
+        self.slots.get_mut(slot)?.as_mut().map(|(tx, entry)| (*tx, entry))
     }
 
     /// Returns the entry in this slot. Panics if the slot is free.
-    pub(super) fn entry(&self, at: usize) -> (TxId, &T) {
-        let Some(entry) = self.get(at) else { unreachable!("the slot is in use") };
+    pub(super) fn entry(&self, slot: usize) -> (TxId, &T) {
+        let Some(entry) = self.get(slot) else { unreachable!("the slot is in use") };
         entry
     }
 
     /// Returns the entry in this slot. Panics if the slot is free.
-    pub(super) fn entry_mut(&mut self, at: usize) -> (TxId, &mut T) {
-        let Some(entry) = self.get_mut(at) else { unreachable!("the slot is in use") };
+    pub(super) fn entry_mut(&mut self, slot: usize) -> (TxId, &mut T) {
+        let Some(entry) = self.get_mut(slot) else { unreachable!("the slot is in use") };
         entry
     }
 
@@ -90,32 +90,33 @@ impl<T: Debug, S: Space> TransactionTable<T, S> {
             return None;
         }
 
-        let mut at = first_slot(tx, S::REQUESTS);
+        let mut slot = first_slot(tx, S::REQUESTS);
         let mut probe_len = 0;
-        while self.get(at).is_some() {
-            at = next_slot(at, S::REQUESTS);
+        while self.get(slot).is_some() {
+            slot = next_slot(slot, S::REQUESTS);
             probe_len += 1;
         }
 
-        while self.slots.len() <= at {
+        while self.slots.len() <= slot {
             let grown = self.slots.push(None);
             assert!(grown.is_ok(), "the table has a slot for each transaction");
         }
-        if let Some(slot) = self.slots.get_mut(at) {
-            *slot = Some((tx, entry));
+        if let Some(content) = self.slots.get_mut(slot) {
+            *content = Some((tx, entry));
         }
 
         self.max_probe_len = self.max_probe_len.max(probe_len);
-        self.end = self.end.max(at + 1);
+        self.end = self.end.max(slot + 1);
         self.len += 1;
-        Some(at)
+        Some(slot)
     }
 
-    pub(super) fn remove(&mut self, at: usize) {
-        if let Some(slot @ Some(_)) = self.slots.get_mut(at) {
-            *slot = None;
+    /// Frees a slot. Once the table is empty, the bounds for probing and for `slots` are reset.
+    pub(super) fn remove(&mut self, slot: usize) {
+        if let Some(content @ Some(_)) = self.slots.get_mut(slot) {
+            *content = None;
             self.len -= 1;
-            self.first_free = self.first_free.min(at);
+            self.first_free = self.first_free.min(slot);
             if self.len == 0 {
                 self.max_probe_len = 0;
                 self.end = 0;
@@ -135,14 +136,14 @@ impl<T: Debug, S: Space> TransactionTable<T, S> {
 }
 
 /// First slot of a transaction.
-const fn first_slot(tx: TxId, slots: usize) -> usize {
-    // The remainder is less than `slots`, which is a `usize`.
-    (tx.number % slots as u64) as usize
+const fn first_slot(tx: TxId, slot_count: usize) -> usize {
+    // The remainder is less than `slot_count`, which is a `usize`.
+    (tx.number % slot_count as u64) as usize
 }
 
 /// Next slot, cyclically.
-const fn next_slot(at: usize, slots: usize) -> usize {
-    if at + 1 == slots { 0 } else { at + 1 }
+const fn next_slot(slot: usize, slot_count: usize) -> usize {
+    if slot + 1 == slot_count { 0 } else { slot + 1 }
 }
 
 #[cfg(test)]

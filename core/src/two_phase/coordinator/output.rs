@@ -10,7 +10,7 @@ use crate::{Batch, Command, Output, OutputOf, Space, SplitPoll, TxId};
 pub enum MessagePlan {
     /// Names the slot of the transaction, and the position of the participant in it.
     Prepare {
-        at: usize,
+        slot: usize,
         participant: usize,
     },
     Decision {
@@ -39,7 +39,8 @@ impl<W: Command, S: Space> SplitPoll for Coordinator<W, S> {
                 return self.plan_save();
             }
 
-            // Replies go first. Otherwise transactions that keep repeating their messages would starve them.
+            // Replies are sent before the messages of transactions. Transactions that keep repeating their
+            // messages would otherwise starve the replies.
             if let Some((to, message)) = self.replies.pop_front() {
                 return Some(Output::Send { to, message });
             }
@@ -51,10 +52,10 @@ impl<W: Command, S: Space> SplitPoll for Coordinator<W, S> {
                 return None;
             }
 
-            let at = self.ready.front()?;
+            let slot = self.ready.front()?;
             // Rule 2pc.forget.sent: A transaction stays at the front of the queue until its last message is
             // sent, and is forgotten only after that.
-            if let Some(plan) = self.plan_transaction(at) {
+            if let Some(plan) = self.plan_transaction(slot) {
                 return Some(plan);
             }
             self.ready.pop();
@@ -72,6 +73,8 @@ impl<W: Command, S: Space> SplitPoll for Coordinator<W, S> {
 }
 
 impl<W: Command, S: Space> Coordinator<W, S> {
+    /// Plans the next record: a checkpoint if one is due, or else an end record, a reservation of transaction
+    /// numbers, or a commit, in that order.
     fn plan_save(&mut self) -> Option<<Self as SplitPoll>::Plan> {
         self.records_since_checkpoint += 1;
         // A checkpoint is due after four records for each slot of the table.
@@ -98,8 +101,8 @@ impl<W: Command, S: Space> Coordinator<W, S> {
     /// Plans the next output of a transaction. Forgets the transaction if it has ended and has no output
     /// left.
     #[inline(always)]
-    fn plan_transaction(&mut self, at: usize) -> Option<<Self as SplitPoll>::Plan> {
-        let (tx, transaction) = self.transactions.get_mut(at)?;
+    fn plan_transaction(&mut self, slot: usize) -> Option<<Self as SplitPoll>::Plan> {
+        let (tx, transaction) = self.transactions.get_mut(slot)?;
 
         if let Some(outcome) = transaction.outcome.take() {
             Some(Output::Event(Event::Ended { tx, timestamp: transaction.timestamp, outcome }))
@@ -107,7 +110,7 @@ impl<W: Command, S: Space> Coordinator<W, S> {
             transaction.pending_sends.remove(participant);
             let receiver = transaction.participants.get(participant)?;
             let message = match transaction.phase {
-                Phase::Preparing => MessagePlan::Prepare { at, participant },
+                Phase::Preparing => MessagePlan::Prepare { slot, participant },
                 Phase::Deciding(_) => unreachable!("a decision is sent after it is durable"),
                 Phase::Completing { commit } => {
                     let prepare_id = if commit { receiver.prepare_id } else { PrepareId::ANY };
@@ -125,21 +128,23 @@ impl<W: Command, S: Space> Coordinator<W, S> {
             // Rule 2pc.forget: The coordinator forgets a transaction after all participants confirm its
             // outcome.
             if transaction.has_ended() {
-                self.forget(at);
+                self.forget(slot);
             }
             None
         }
     }
 
-    fn forget(&mut self, at: usize) {
-        let (tx, transaction) = self.transactions.entry(at);
+    /// Removes an ended transaction from the table. If its commit has a record, queues an end record.
+    fn forget(&mut self, slot: usize) {
+        let (tx, transaction) = self.transactions.entry(slot);
         let is_recorded = transaction.is_recorded();
-        self.transactions.remove(at);
+        self.transactions.remove(slot);
 
         if is_recorded {
             let fits = self.end_records.push_back(tx).is_ok();
             assert!(fits, "the list of end records is saved before it is full");
-            // End records usually wait for another record. A full list cannot wait.
+            // End records are usually written along with the next record of another kind. If their list is
+            // full, a write is started now.
             if self.end_records.len() == S::REQUESTS {
                 self.ledger.stage();
             }
@@ -148,8 +153,8 @@ impl<W: Command, S: Space> Coordinator<W, S> {
 
     fn build_message(&self, message: MessagePlan) -> Message<'_, W> {
         match message {
-            MessagePlan::Prepare { at, participant } => {
-                let (tx, transaction) = self.transactions.entry(at);
+            MessagePlan::Prepare { slot, participant } => {
+                let (tx, transaction) = self.transactions.entry(slot);
                 let receiver = transaction.participants.get(participant);
                 Message::Prepare {
                     tx,
@@ -167,8 +172,8 @@ impl<W: Command, S: Space> Coordinator<W, S> {
     fn build_record(&self, record: RecordPlan) -> Record<'_, W> {
         match record {
             RecordPlan::NumbersReserved => Record::NumbersReserved { below: self.reserved_below },
-            RecordPlan::Committed(at) => {
-                let (tx, transaction) = self.transactions.entry(at);
+            RecordPlan::Committed(slot) => {
+                let (tx, transaction) = self.transactions.entry(slot);
                 transaction.committed_record(tx)
             }
             RecordPlan::End(tx) => Record::End { tx },

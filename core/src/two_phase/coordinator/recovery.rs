@@ -43,8 +43,8 @@ impl<W: Command, S: Space> Coordinator<W, S> {
             Record::NumbersReserved { below } => self.reserved_below = self.reserved_below.max(below),
             Record::Committed { tx, participants } => return self.replay_committed(tx, &participants),
             Record::End { tx } => {
-                if let Some(at) = self.transactions.find(tx) {
-                    self.transactions.remove(at);
+                if let Some(slot) = self.transactions.find(tx) {
+                    self.transactions.remove(slot);
                 }
             }
             Record::Checkpoint(records) => {
@@ -65,6 +65,8 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         Ok(())
     }
 
+    /// Restores a committed transaction in its second phase, so that the decision is sent again. The outcome
+    /// is not reported to the application again.
     fn replay_committed(&mut self, tx: TxId, participants: &Participants<'_, W>) -> Result<(), RestoreError> {
         if tx.coordinator != self.config.id {
             return Err(RestoreError::InvalidSettings(
@@ -85,8 +87,8 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         transaction.unanswered = transaction.writers();
         transaction.is_reported = true;
         if self.transactions.find(tx).is_none() {
-            let slot = self.transactions.insert(tx, transaction);
-            fits &= slot.is_some();
+            let inserted_slot = self.transactions.insert(tx, transaction);
+            fits &= inserted_slot.is_some();
         }
 
         if !fits {
@@ -112,13 +114,14 @@ impl<W: Command, S: Space> Coordinator<W, S> {
         let stored_counts = [self.reserved_below, self.records_since_checkpoint];
         self.ledger = Ledger::new(self.config.incarnation(seed, stored_counts, self.now));
 
-        // Numbers begin at 1: a participant without history counts all numbers up to 0 as applied.
+        // The first round is at least 1, so that no transaction gets the number 0. A participant without any
+        // history treats number 0 as possibly applied.
         self.next_round = self.reserved_below.div_ceil(S::REQUESTS as u64).max(1);
         let numbers = self.transactions.iter().map(|(tx, _)| tx.number);
         self.ended_below = numbers.min().unwrap_or(self.reserved_below);
 
-        for at in self.transactions.slots() {
-            self.ready.push(at);
+        for slot in self.transactions.slots() {
+            self.ready.push(slot);
         }
         self.resend_at = (self.transactions.len() > 0).then_some(self.now);
         Ok(())

@@ -29,6 +29,9 @@ impl<W: Command, S: Space> Participant<W, S> {
         }
     }
 
+    /// Handles a `Prepare`. A new transaction is added to the table and passed to the application. A repeated
+    /// request makes the participant repeat its reply. A request for a transaction that has ended is dropped,
+    /// and one that may have been aborted here gets a no vote.
     fn on_prepare(
         &mut self,
         from: NodeId,
@@ -37,32 +40,34 @@ impl<W: Command, S: Space> Participant<W, S> {
         write_set: Batch<'_, W>,
     ) {
         let PrepareHeader { tx, ended_below, is_one_phase, timestamp } = header;
-        let coordinator = if from == tx.coordinator { self.config.peer_index(from) } else { None };
-        let Some((coordinator, write_set)) = coordinator.zip(write_set.first()) else {
+        let coordinator_index = if from == tx.coordinator { self.config.peer_index(from) } else { None };
+        let Some((coordinator_index, write_set)) = coordinator_index.zip(write_set.first()) else {
             self.counters.drop_message(&self.config, from);
             return;
         };
 
         self.latest_timestamp = self.latest_timestamp.max(timestamp);
-        let Some(progress) = self.coordinator_progress.get_mut(coordinator) else { return };
+        let Some(progress) = self.coordinator_progress.get_mut(coordinator_index) else { return };
         progress.ended_below = progress.ended_below.max(ended_below);
         if tx.number < progress.ended_below {
             self.counters.stale_messages += 1;
             return;
         }
 
-        if let Some((at, transaction)) = self.transactions.find_mut(tx) {
-            // The coordinator may not have received the reply.
+        if let Some((slot, transaction)) = self.transactions.find_mut(tx) {
+            // The request is a repetition, so the coordinator may have missed the vote. The vote is sent
+            // again.
             transaction.owes_reply = transaction.has_voted();
-            self.ready.push(at);
+            self.ready.push(slot);
             return;
         }
 
         let CoordinatorProgress { applied_through, aborted_through, .. } = *progress;
         // The application may still be working on a transaction that was aborted here. If a delayed `Prepare`
         // started that transaction again, the vote on the first copy would count for the second.
-        // `aborted_through` covers other transactions too. A no vote in a one-phase commit is final, so in
-        // that case the transaction itself must be known to have aborted.
+        // So the participant votes no. `aborted_through` is only an upper bound, and also covers transactions
+        // that never ran here. In a one-phase commit a no vote is final, so there the participant votes no
+        // only if it remembers the abort of this very transaction.
         // Rule 2pc.late-vote: A vote that is on its way to an aborted transaction does not count for a late
         // copy of its prepare message.
         let may_be_aborted =
@@ -82,8 +87,8 @@ impl<W: Command, S: Space> Participant<W, S> {
             owes_event: true,
             ..self.new_transaction(ParticipantState::Preparing { is_one_phase })
         };
-        if let Some(at) = self.transactions.insert(tx, transaction) {
-            self.activate(at);
+        if let Some(slot) = self.transactions.insert(tx, transaction) {
+            self.activate(slot);
             return;
         }
 
@@ -98,19 +103,24 @@ impl<W: Command, S: Space> Participant<W, S> {
         }
     }
 
+    /// Handles a decision from the coordinator or from another participant. `prepare_id` names the yes vote
+    /// that the decision is about. Applies the decision if that vote is the current one, and repeats an
+    /// acknowledgement that was lost.
     #[inline(always)]
     fn on_decision(&mut self, from: NodeId, tx: TxId, commit: bool, prepare_id: PrepareId) {
-        let Some((at, transaction)) = self.transactions.find_mut(tx) else {
+        let Some((slot, transaction)) = self.transactions.find_mut(tx) else {
             if self.config.peer_index(from).is_none() {
                 self.counters.drop_message(&self.config, from);
             } else if from == tx.coordinator && commit {
-                // The commit is applied and forgotten, and the acknowledgement was lost.
+                // This node has applied the commit and forgotten the transaction. The coordinator repeats the
+                // decision because the acknowledgement was lost.
                 self.reply(from, Message::Ack { tx, commit: true });
             }
             return;
         };
 
-        // A transaction that may be a second copy accepts a decision from its coordinator only.
+        // If a delayed `Prepare` may have started the transaction here a second time, only the coordinator's
+        // decision is accepted, and not that of another participant.
         let is_trusted_peer = |peer| transaction.is_first && transaction.participants.contains(peer);
         // Rule 2pc.decision.sender: A decision counts only if the coordinator or a participant sends it.
         if from != tx.coordinator && !self.config.peer_index(from).is_some_and(is_trusted_peer) {
@@ -119,27 +129,27 @@ impl<W: Command, S: Space> Participant<W, S> {
         }
 
         let aborts_all_votes = !commit && prepare_id == PrepareId::ANY;
-        let is_reader = transaction.prepare_id == PrepareId::ANY;
+        let is_read_only = transaction.prepare_id == PrepareId::ANY;
         // A delayed `Prepare` can cause a second vote in a transaction that is applied and forgotten. A
         // commit of the first vote must not apply the write set again.
         // Rule 2pc.decision.vote: A decision applies only to the vote that it names.
-        let is_current = transaction.prepare_id == prepare_id || is_reader || aborts_all_votes;
+        let is_about_current_vote = transaction.prepare_id == prepare_id || is_read_only || aborts_all_votes;
 
         match transaction.state {
-            ParticipantState::Prepared if is_current => {
+            ParticipantState::Prepared if is_about_current_vote => {
                 if transaction.is_first {
                     self.remember_decision(tx, commit);
                 }
 
                 // Only a participant that writes has something to commit.
-                if commit && !is_reader {
-                    self.commit(at);
+                if commit && !is_read_only {
+                    self.commit(slot);
                 } else {
-                    self.release(at);
+                    self.release(slot);
                 }
             }
             ParticipantState::HeuristicDecision { commit: heuristic_commit, is_applied, is_mixed }
-                if is_current =>
+                if is_about_current_vote =>
             {
                 // Rule 2pc.heuristic.order: A heuristic decision is reported before its contradiction.
                 if !is_applied || transaction.owes_event {
@@ -147,10 +157,10 @@ impl<W: Command, S: Space> Participant<W, S> {
                 }
 
                 // The coordinator needs no acknowledgement of an abort. So a heuristic commit that
-                // contradicts an abort is settled once the contradiction has been reported.
+                // contradicts an abort can finish as soon as the contradiction has been reported.
                 let is_settled = heuristic_commit == commit || (is_mixed && !commit);
                 if is_settled {
-                    self.finish(at, ParticipantState::Finished { commit: heuristic_commit });
+                    self.finish(slot, ParticipantState::Finished { commit: heuristic_commit });
                     return;
                 }
 
@@ -170,9 +180,10 @@ impl<W: Command, S: Space> Participant<W, S> {
                 };
                 transaction.owes_event = true;
                 self.counters.heuristic_mixed += 1;
-                self.ready.push(at);
+                self.ready.push(slot);
             }
-            // The decision is about an earlier vote, and is already applied.
+            // The commit is about an earlier vote in this transaction, which this node has already applied.
+            // It only needs to be acknowledged.
             ParticipantState::Preparing { .. }
             | ParticipantState::Prepared
             | ParticipantState::HeuristicDecision { .. }
@@ -180,17 +191,17 @@ impl<W: Command, S: Space> Participant<W, S> {
             {
                 self.reply(tx.coordinator, Message::Ack { tx, commit: true });
             }
-            ParticipantState::Preparing { .. } => self.release(at),
+            ParticipantState::Preparing { .. } => self.release(slot),
             // Rule 2pc.kept: A participant forgets a retained outcome once the coordinator confirms it.
             ParticipantState::Finished { .. } | ParticipantState::Aborted
                 if !commit && transaction.is_retained =>
             {
-                self.forget_retained(at);
+                self.forget_retained(slot);
             }
             // The acknowledgement was lost.
             ParticipantState::Finished { .. } if commit => {
                 transaction.owes_reply = true;
-                self.ready.push(at);
+                self.ready.push(slot);
             }
             ParticipantState::Prepared
             | ParticipantState::HeuristicDecision { .. }
@@ -203,8 +214,8 @@ impl<W: Command, S: Space> Participant<W, S> {
 
     /// Answers another participant that is in doubt and asks for the decision (cooperative termination).
     fn on_decision_request(&mut self, from: NodeId, tx: TxId, prepare_id: PrepareId) {
-        // The coordinator has to be in the cluster too. Otherwise a no vote would reach nobody, and its
-        // outcome would be retained for ever.
+        // Both the sender and the transaction's coordinator have to be in the cluster. A no vote could not
+        // reach an unknown coordinator, and this node would retain the outcome for ever.
         let coordinator = self.config.peer_index(tx.coordinator);
         let (Some(peer), Some(_)) = (self.config.peer_index(from), coordinator) else {
             self.counters.drop_message(&self.config, from);
@@ -217,8 +228,9 @@ impl<W: Command, S: Space> Participant<W, S> {
         }
 
         if self.transactions.find(tx).is_none() {
-            // `Prepare` was lost, got a no vote, or came before a crash. This node has not voted yes, unless
-            // it may have applied the transaction and forgotten it.
+            // This node does not have the transaction: the `Prepare` was lost, got a no vote, or came before
+            // a crash. The node adds the transaction in order to vote no below. It must not do so if it may
+            // have applied the transaction and forgotten it.
             let may_be_applied = tx.number <= self.progress(tx.coordinator).applied_through;
             if may_be_applied || !self.can_retain() {
                 return;
@@ -227,22 +239,22 @@ impl<W: Command, S: Space> Participant<W, S> {
             let mut transaction = self.new_transaction(ParticipantState::Preparing { is_one_phase: false });
             transaction.participants.insert(peer);
             // If the table is full, the peer asks again.
-            let Some(at) = self.transactions.insert(tx, transaction) else { return };
-            self.activate(at);
+            let Some(slot) = self.transactions.insert(tx, transaction) else { return };
+            self.activate(slot);
         }
 
         let can_retain = self.can_retain();
-        let Some((at, transaction)) = self.transactions.find_mut(tx) else { return };
+        let Some((slot, transaction)) = self.transactions.find_mut(tx) else { return };
         let has_retained_abort = transaction.state == ParticipantState::Aborted && transaction.is_retained;
-        // Any node may learn of a no vote. That is harmless, and the record of the vote does not list the
-        // participants.
+        // A retained no vote is reported to any node that asks. That is harmless, and the sender cannot be
+        // checked, because the record of a no vote does not list the participants.
         // Rule 2pc.recovery.participant: Only another participant may ask a participant for the outcome.
         if !has_retained_abort && !transaction.participants.contains(peer) {
             self.counters.drop_message(&self.config, from);
             return;
         }
-        // If this is a second copy of the transaction, the first copy may have committed. A no vote would
-        // then make the peer abort a committed transaction.
+        // If a delayed `Prepare` has started the transaction here a second time, the first run may have
+        // committed. A no vote would then make the peer abort a committed transaction.
         // Rule 2pc.refuse.first: A participant votes no for a peer only in a transaction that is new to it.
         if !transaction.is_first {
             return;
@@ -253,11 +265,11 @@ impl<W: Command, S: Space> Participant<W, S> {
             transaction.abort();
             transaction.owes_reply = true;
             transaction.pending_sends.insert(peer);
-            self.retain(at);
-            self.save(at);
+            self.retain(slot);
+            self.save(slot);
         } else if has_retained_abort {
             transaction.pending_sends.insert(peer);
-            self.ready.push(at);
+            self.ready.push(slot);
         }
     }
 
@@ -266,24 +278,25 @@ impl<W: Command, S: Space> Participant<W, S> {
         let Config { id, resend_interval, vote_timeout, .. } = self.config;
         let own_index = self.config.peer_index(id);
 
-        for at in self.transactions.slots() {
-            let Some((tx, transaction)) = self.transactions.get(at) else { continue };
+        for slot in self.transactions.slots() {
+            let Some((tx, transaction)) = self.transactions.get(slot) else { continue };
             if !transaction.awaits_coordinator() {
                 continue;
             }
             if transaction.is_retained && tx.number < self.progress(tx.coordinator).ended_below {
-                self.forget_retained(at);
+                self.forget_retained(slot);
                 continue;
             }
 
-            let (_, transaction) = self.transactions.entry_mut(at);
+            let (_, transaction) = self.transactions.entry_mut(slot);
             if transaction.sent_at.after(resend_interval) > self.now {
                 continue;
             }
             transaction.sent_at = self.now;
 
-            // A participant that has not voted may answer with a no. Asking it early would therefore abort a
-            // transaction that still has time.
+            // A participant that has not voted yet answers a request for the decision by voting no. Asking
+            // other participants before the vote timeout would therefore abort transactions that could still
+            // commit.
             // Rule 2pc.recovery.timeout: Participants ask each other for the outcome only after the
             // coordinator's vote timeout.
             let is_overdue = transaction.began_at.after(vote_timeout) <= self.now;
@@ -298,7 +311,7 @@ impl<W: Command, S: Space> Participant<W, S> {
             }
 
             let is_wounded = transaction.is_wounded;
-            self.ready.push(at);
+            self.ready.push(slot);
             if is_wounded {
                 self.reply(tx.coordinator, Message::Wound { tx });
             }

@@ -29,13 +29,14 @@ impl<W: Command, S: Space> SplitPoll for Participant<W, S> {
             return Some(Output::Event(None));
         }
 
-        // Replies go first. Otherwise transactions that keep repeating their messages would starve them.
+        // Replies are sent before the messages of transactions. Transactions that keep repeating their
+        // messages would otherwise starve the replies.
         if let Some((to, message)) = self.replies.pop_front() {
             return Some(Output::Send { to, message });
         }
 
-        while let Some(at) = self.ready.pop() {
-            if let Some(plan) = self.plan_transaction(at) {
+        while let Some(slot) = self.ready.pop() {
+            if let Some(plan) = self.plan_transaction(slot) {
                 return Some(plan);
             }
         }
@@ -47,24 +48,25 @@ impl<W: Command, S: Space> SplitPoll for Participant<W, S> {
         match plan {
             Output::Save(write) => Output::Save(write.map(|record| match record {
                 RecordPlan::Checkpoint => Record::Checkpoint(CheckpointRecords::of(self)),
-                RecordPlan::Transaction(at) => {
-                    let (tx, transaction) = self.transactions.entry(at);
+                RecordPlan::Transaction(slot) => {
+                    let (tx, transaction) = self.transactions.entry(slot);
                     self.record_of(tx, transaction)
                 }
             })),
             Output::Send { to, message } => Output::Send { to, message },
             Output::Event(None) => Output::Event(Event::Recovered),
-            Output::Event(Some(at)) => Output::Event(self.build_event(at)),
+            Output::Event(Some(slot)) => Output::Event(self.build_event(slot)),
         }
     }
 }
 
 impl<W: Command, S: Space> Participant<W, S> {
+    /// Plans the next record: a checkpoint if one is due, or else the record of the next unsaved transaction.
     fn plan_save(&mut self) -> Option<<Self as SplitPoll>::Plan> {
         self.records_since_checkpoint += 1;
-        let at = self.next_unsaved();
-        assert!(at.is_some(), "a staged record is in the queue");
-        let mut record = RecordPlan::Transaction(at?);
+        let slot = self.next_unsaved();
+        assert!(slot.is_some(), "a staged record is in the queue");
+        let mut record = RecordPlan::Transaction(slot?);
 
         // A checkpoint is due after eight records for each slot of the table.
         if self.records_since_checkpoint > 8 * S::REQUESTS as u64 {
@@ -77,33 +79,33 @@ impl<W: Command, S: Space> Participant<W, S> {
         Some(Output::Save(self.ledger.write(record, self.unsaved.is_empty())))
     }
 
-    /// Takes the next transaction to save.
+    /// Removes the next slot from the queue of unsaved transactions, and returns it.
     fn next_unsaved(&mut self) -> Option<usize> {
-        let at = self.unsaved.pop()?;
-        let (_, transaction) = self.transactions.entry(at);
+        let slot = self.unsaved.pop()?;
+        let (_, transaction) = self.transactions.entry(slot);
         if transaction.has_ended() {
-            // `plan_transaction` frees the slot.
-            self.ready.push(at);
+            // An ended transaction is queued for output, so that `plan_transaction` frees its slot.
+            self.ready.push(slot);
         }
-        Some(at)
+        Some(slot)
     }
 
     /// Plans the next output of a transaction. Frees the slot if the transaction has ended and its record is
     /// written.
     #[inline(always)]
-    fn plan_transaction(&mut self, at: usize) -> Option<<Self as SplitPoll>::Plan> {
-        let (tx, transaction) = self.transactions.get_mut(at)?;
+    fn plan_transaction(&mut self, slot: usize) -> Option<<Self as SplitPoll>::Plan> {
+        let (tx, transaction) = self.transactions.get_mut(slot)?;
 
         // A yes vote is a promise to commit. If a crash lost its record, the coordinator could commit a
         // transaction that this participant no longer knows.
         // Rule 2pc.vote.durable: A participant votes yes only after its vote is durable.
         // Rule 2pc.heuristic.durable: A heuristic decision is durable before it is reported.
         if !self.ledger.is_durable(transaction.epoch) {
-            // If the only participant has only read, just the vote waits for the record. The event that
-            // releases the locks does not.
+            // One output does not wait for the record: the event that releases the locks of a read-only
+            // one-phase commit. The vote of that transaction still waits.
             if transaction.state == ParticipantState::ReadOnly && transaction.owes_event {
                 transaction.owes_event = false;
-                return Some(Output::Event(Some(at)));
+                return Some(Output::Event(Some(slot)));
             }
             return None;
         }
@@ -111,7 +113,7 @@ impl<W: Command, S: Space> Participant<W, S> {
         let plan = if transaction.owes_event {
             transaction.owes_event = false;
             self.recovery_events = self.recovery_events.saturating_sub(1);
-            Output::Event(Some(at))
+            Output::Event(Some(slot))
         } else if transaction.owes_reply {
             transaction.owes_reply = false;
             transaction.sent_at = self.now;
@@ -128,22 +130,22 @@ impl<W: Command, S: Space> Participant<W, S> {
             Output::Send { to, message }
         } else {
             // Rule 2pc.finished: A finished transaction frees its slot once nothing depends on it.
-            if transaction.has_ended() && !self.unsaved.contains(at) {
-                self.transactions.remove(at);
+            if transaction.has_ended() && !self.unsaved.contains(slot) {
+                self.transactions.remove(slot);
             }
             return None;
         };
 
         // Rule 2pc.finished.reported: A transaction is forgotten after the application gets its outcome.
         if transaction.has_output() || transaction.has_ended() {
-            self.ready.push(at);
+            self.ready.push(slot);
         }
         Some(plan)
     }
 
     /// Builds the event for the current state of a transaction.
-    fn build_event(&self, at: usize) -> Event<'_, W> {
-        let (tx, transaction) = self.transactions.entry(at);
+    fn build_event(&self, slot: usize) -> Event<'_, W> {
+        let (tx, transaction) = self.transactions.entry(slot);
         let timestamp = transaction.timestamp;
         let Some(write_set) = &transaction.write_set else {
             unreachable!("a transaction with an event has a write set")
@@ -174,7 +176,8 @@ impl<W: Command, S: Space> Participant<W, S> {
         match transaction.state {
             ParticipantState::HeuristicDecision { commit, .. } => Record::HeuristicDecision { tx, commit },
             ParticipantState::Prepared => self.prepared_record(tx, transaction),
-            // A one-phase commit has no record until it is applied.
+            // A transaction that is committing keeps the record of its yes vote. The guard excludes a
+            // one-phase commit, which has no record until it is applied.
             ParticipantState::Committing if !transaction.is_retained => self.prepared_record(tx, transaction),
             ParticipantState::Finished { .. } if transaction.is_retained => Record::OnePhaseCommitted { tx },
             ParticipantState::Aborted if transaction.is_retained => Record::VotedAbort { tx },
@@ -219,7 +222,8 @@ impl<W> ParticipantTransaction<W> {
         Some(Message::Vote { tx, vote, latest_timestamp })
     }
 
-    /// Returns true if the transaction has output, now or after a sync.
+    /// Returns true if the transaction has an event or a message to emit, even if that output still waits for
+    /// a record to become durable.
     pub(super) const fn has_output(&self) -> bool {
         self.owes_reply || self.owes_event || !self.pending_sends.is_empty()
     }

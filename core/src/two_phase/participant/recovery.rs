@@ -57,7 +57,8 @@ impl<W: Command, S: Space> Participant<W, S> {
                 return self.restore_retained(tx, ParticipantState::Finished { commit: true });
             }
             Record::HeuristicDecision { tx, commit } => {
-                // Operators decide about prepared transactions only.
+                // An operator can decide only a prepared transaction, so the log is malformed unless an
+                // earlier record has restored the vote.
                 let (_, transaction) = self.transactions.find_mut(tx).ok_or(Malformed::Content)?;
                 if !transaction.state.is_in_doubt() {
                     return Err(Malformed::Content.into());
@@ -68,8 +69,8 @@ impl<W: Command, S: Space> Participant<W, S> {
                 transaction.owes_event = true;
             }
             Record::End { tx } => {
-                if let Some(at) = self.transactions.find(tx) {
-                    self.transactions.remove(at);
+                if let Some(slot) = self.transactions.find(tx) {
+                    self.transactions.remove(slot);
                 }
                 self.note_applied(tx);
             }
@@ -88,18 +89,21 @@ impl<W: Command, S: Space> Participant<W, S> {
         Ok(())
     }
 
+    /// Restores a finished transaction whose outcome is kept until the coordinator confirms it.
     fn restore_retained(&mut self, tx: TxId, state: ParticipantState) -> Result<(), RestoreError> {
         let transaction = ParticipantTransaction { is_retained: true, ..self.new_transaction(state) };
         self.restore_transaction(tx, transaction)
     }
 
+    /// Inserts a transaction from a record, replacing the state that an earlier record has restored for it.
+    /// Fails if the table is full.
     fn restore_transaction(
         &mut self,
         tx: TxId,
         transaction: ParticipantTransaction<W>,
     ) -> Result<(), RestoreError> {
-        if let Some(at) = self.transactions.find(tx) {
-            self.transactions.remove(at);
+        if let Some(old_slot) = self.transactions.find(tx) {
+            self.transactions.remove(old_slot);
         }
 
         let slot = self.transactions.insert(tx, transaction);
@@ -123,10 +127,11 @@ impl<W: Command, S: Space> Participant<W, S> {
 
         let restored = || self.transactions.iter().map(|(_, transaction)| transaction);
         self.retained_count = restored().filter(|transaction| transaction.is_retained).count();
+        // The additional event is `Event::Recovered`.
         self.recovery_events = restored().filter(|transaction| transaction.owes_event).count() + 1;
 
-        for at in self.transactions.slots() {
-            self.ready.push(at);
+        for slot in self.transactions.slots() {
+            self.ready.push(slot);
         }
         self.resend_at = (self.transactions.len() > 0).then_some(self.now);
         Ok(())

@@ -5,6 +5,8 @@ use super::{Participant, ParticipantState, Reason, Request};
 use crate::{Command, Space, TxId};
 
 impl<W: Command, S: Space> Participant<W, S> {
+    /// Applies a request of the application or an operator to its transaction. Fails if the transaction is
+    /// unknown, or if its state does not allow the request.
     pub(super) fn execute_request(&mut self, request: Request) -> Result<(), Reason> {
         let (Request::VotePrepared(tx)
         | Request::VoteReadOnly(tx)
@@ -12,7 +14,7 @@ impl<W: Command, S: Space> Participant<W, S> {
         | Request::Acknowledge(tx)
         | Request::Wound(tx)
         | Request::DecideHeuristically { tx, .. }) = request;
-        let Some((at, transaction)) = self.transactions.find_mut(tx) else {
+        let Some((slot, transaction)) = self.transactions.find_mut(tx) else {
             let is_acknowledgement = request == Request::Acknowledge(tx);
             return if is_acknowledgement { self.adopt_applied(tx) } else { Err(Reason::UnknownTransaction) };
         };
@@ -27,32 +29,33 @@ impl<W: Command, S: Space> Participant<W, S> {
                 // phase.
                 let is_new = transaction.is_first;
                 if is_one_phase && is_new && self.can_retain() {
-                    self.retain(at);
-                    self.commit(at);
+                    self.retain(slot);
+                    self.commit(slot);
                 } else {
-                    // The coordinator decides. It aborts a second copy of a transaction that it has
-                    // forgotten.
-                    self.vote_prepared(at);
+                    // The participant votes yes, and leaves the decision to the coordinator. If the
+                    // transaction is a duplicate of one that the coordinator has forgotten, the coordinator
+                    // aborts it.
+                    self.vote_prepared(slot);
                 }
             }
             (Request::VoteReadOnly(_), ParticipantState::Preparing { is_one_phase }) => {
                 if is_one_phase {
                     transaction.owes_event = true;
-                    self.ready.push(at);
-                    self.finish(at, ParticipantState::ReadOnly);
+                    self.ready.push(slot);
+                    self.finish(slot, ParticipantState::ReadOnly);
                 } else {
                     transaction.state = ParticipantState::Prepared;
                     transaction.owes_reply = true;
                     // Rule 2pc.read.durable: A participant that only reads votes after its record is durable.
-                    self.save(at);
+                    self.save(slot);
                 }
             }
             (Request::VoteAbort(_), ParticipantState::Preparing { is_one_phase }) => {
                 // Rule 2pc.one-phase.no: A no from the only participant is final.
                 if is_one_phase {
-                    self.finish(at, ParticipantState::Aborted);
+                    self.finish(slot, ParticipantState::Aborted);
                 } else {
-                    self.transactions.remove(at);
+                    self.transactions.remove(slot);
                     self.vote_abort(tx);
                 }
             }
@@ -63,12 +66,12 @@ impl<W: Command, S: Space> Participant<W, S> {
                     if !self.can_retain() {
                         return Err(Reason::Busy);
                     }
-                    self.retain(at);
+                    self.retain(slot);
                 }
-                self.finish(at, ParticipantState::Finished { commit: true });
+                self.finish(slot, ParticipantState::Finished { commit: true });
             }
             (Request::Acknowledge(_), ParticipantState::Committing) => {
-                self.finish(at, ParticipantState::Finished { commit: true })
+                self.finish(slot, ParticipantState::Finished { commit: true })
             }
             (
                 Request::Acknowledge(_),
@@ -82,22 +85,24 @@ impl<W: Command, S: Space> Participant<W, S> {
                 self.reply(tx.coordinator, Message::Wound { tx });
             }
             (Request::DecideHeuristically { commit, .. }, ParticipantState::Prepared) => {
-                return self.decide_heuristically(at, commit);
+                return self.decide_heuristically(slot, commit);
             }
             _ => return Err(Reason::WrongState),
         }
         Ok(())
     }
 
-    fn vote_prepared(&mut self, at: usize) {
-        let (_, transaction) = self.transactions.entry_mut(at);
+    /// Gives the yes vote a number, and schedules its record. The vote is sent once the record is durable.
+    fn vote_prepared(&mut self, slot: usize) {
+        let (_, transaction) = self.transactions.entry_mut(slot);
         transaction.state = ParticipantState::Prepared;
         transaction.owes_reply = true;
         transaction.prepare_id = self.next_prepare_id;
 
-        // The numbers are odd, so none equals `ANY`. Each incarnation starts at a pseudorandom number.
+        // Each incarnation starts at a pseudorandom odd number. Adding 2 keeps the numbers odd, so that none
+        // equals `PrepareId::ANY`, which is 0.
         self.next_prepare_id = PrepareId(self.next_prepare_id.0.wrapping_add(2));
-        self.save(at);
+        self.save(slot);
     }
 
     /// Records a commit that the application remembers but the participant does not. An earlier incarnation
@@ -109,32 +114,35 @@ impl<W: Command, S: Space> Participant<W, S> {
         }
 
         let transaction = self.new_transaction(ParticipantState::Committing);
-        let at = self.transactions.insert(tx, transaction).ok_or(Reason::Busy)?;
-        self.activate(at);
-        self.retain(at);
-        self.finish(at, ParticipantState::Finished { commit: true });
+        let slot = self.transactions.insert(tx, transaction).ok_or(Reason::Busy)?;
+        self.activate(slot);
+        self.retain(slot);
+        self.finish(slot, ParticipantState::Finished { commit: true });
         Ok(())
     }
 
-    fn decide_heuristically(&mut self, at: usize, commit: bool) -> Result<(), Reason> {
+    /// Applies an operator's decision to a prepared transaction. Fails during recovery, and while the vote is
+    /// not durable.
+    fn decide_heuristically(&mut self, slot: usize, commit: bool) -> Result<(), Reason> {
         // Rule 2pc.heuristic.recovery: A heuristic decision waits until all prepared transactions are
         // recovered.
         if self.is_reacquiring_locks() {
             return Err(Reason::Recovering);
         }
-        let Some((_, transaction)) = self.transactions.get_mut(at) else { return Err(Reason::WrongState) };
+        let Some((_, transaction)) = self.transactions.get_mut(slot) else { return Err(Reason::WrongState) };
         if !self.ledger.is_durable(transaction.epoch) {
             return Err(Reason::WrongState);
         }
 
         if transaction.prepare_id == PrepareId::ANY {
-            // The participant has only read, so both decisions just release the locks.
-            self.release(at);
+            // The participant has only read, so a commit and an abort have the same effect: they release the
+            // locks.
+            self.release(slot);
         } else {
             transaction.state =
                 ParticipantState::HeuristicDecision { commit, is_applied: !commit, is_mixed: false };
             transaction.owes_event = true;
-            self.save(at);
+            self.save(slot);
         }
         Ok(())
     }

@@ -28,30 +28,30 @@ impl<W: Command, S: Space> Participant<W, S> {
     }
 
     /// Schedules the output of a new transaction, and starts the resend timer if it is not running.
-    pub(super) fn activate(&mut self, at: usize) {
-        self.ready.push(at);
+    pub(super) fn activate(&mut self, slot: usize) {
+        self.ready.push(slot);
         if self.resend_at.is_none() {
             self.resend_at = Some(self.now.after(self.config.resend_interval));
         }
     }
 
     /// Tells the application to apply the commit.
-    pub(super) fn commit(&mut self, at: usize) {
-        let (_, transaction) = self.transactions.entry_mut(at);
+    pub(super) fn commit(&mut self, slot: usize) {
+        let (_, transaction) = self.transactions.entry_mut(slot);
         transaction.state = ParticipantState::Committing;
         transaction.owes_event = true;
         transaction.owes_reply = false;
         transaction.pending_sends = NodeSet::EMPTY;
-        self.ready.push(at);
+        self.ready.push(slot);
     }
 
-    /// Tells the application to release the locks of a transaction that is aborted or has only read.
-    pub(super) fn release(&mut self, at: usize) {
-        let (tx, transaction) = self.transactions.entry_mut(at);
+    /// Ends a transaction that is aborted or has only read, and tells the application to release its locks.
+    pub(super) fn release(&mut self, slot: usize) {
+        let (tx, transaction) = self.transactions.entry_mut(slot);
         let previous_state = transaction.state;
         let is_first = transaction.is_first;
         transaction.abort();
-        self.ready.push(at);
+        self.ready.push(slot);
 
         if let ParticipantState::Preparing { is_one_phase } = previous_state {
             self.note_aborted(tx);
@@ -63,19 +63,19 @@ impl<W: Command, S: Space> Participant<W, S> {
             if is_one_phase {
                 // Rule 2pc.one-phase.abort: The only participant records an abort, so that a late request
                 // does not commit.
-                self.finish(at, ParticipantState::Aborted);
+                self.finish(slot, ParticipantState::Aborted);
             }
         } else {
-            // The end record can wait for another record. If a crash loses it, the participant asks for the
-            // decision again.
+            // The end record is written along with the next record of another kind. If a crash loses the end
+            // record, the participant simply asks for the decision again.
             self.note_applied(tx);
-            self.unsaved.push(at);
+            self.unsaved.push(slot);
         }
     }
 
     /// Makes the outcome final at this node. The reply to the coordinator waits until the record is durable.
-    pub(super) fn finish(&mut self, at: usize, state: ParticipantState) {
-        let (tx, transaction) = self.transactions.entry_mut(at);
+    pub(super) fn finish(&mut self, slot: usize, state: ParticipantState) {
+        let (tx, transaction) = self.transactions.entry_mut(slot);
         transaction.state = state;
         transaction.owes_reply = true;
         transaction.pending_sends = NodeSet::EMPTY;
@@ -83,7 +83,7 @@ impl<W: Command, S: Space> Participant<W, S> {
         if !transaction.is_retained {
             self.note_applied(tx);
         }
-        self.save(at);
+        self.save(slot);
     }
 
     /// Returns true if one more outcome may be retained. Retained outcomes may occupy half of the slots.
@@ -93,15 +93,15 @@ impl<W: Command, S: Space> Participant<W, S> {
 
     /// Keeps the outcome of a transaction until the coordinator has confirmed it. The caller checks
     /// [`can_retain`](Self::can_retain) first.
-    pub(super) fn retain(&mut self, at: usize) {
-        let (_, transaction) = self.transactions.entry_mut(at);
+    pub(super) fn retain(&mut self, slot: usize) {
+        let (_, transaction) = self.transactions.entry_mut(slot);
         transaction.is_retained = true;
         self.retained_count += 1;
     }
 
     /// Stops retaining an outcome, because the coordinator has received it or has forgotten the transaction.
-    pub(super) fn forget_retained(&mut self, at: usize) {
-        let (tx, transaction) = self.transactions.entry_mut(at);
+    pub(super) fn forget_retained(&mut self, slot: usize) {
+        let (tx, transaction) = self.transactions.entry_mut(slot);
         transaction.is_retained = false;
         transaction.owes_reply = false;
         transaction.pending_sends = NodeSet::EMPTY;
@@ -109,12 +109,13 @@ impl<W: Command, S: Space> Participant<W, S> {
         self.retained_count -= 1;
 
         if is_aborted {
-            // A peer may still be in doubt, and the coordinator may crash before it can answer.
+            // The abort is remembered for peers that are still in doubt, because the coordinator may crash
+            // before it answers them.
             self.remember_decision(tx, false);
             self.note_aborted(tx);
         }
         self.note_applied(tx);
-        self.unsaved.push(at);
+        self.unsaved.push(slot);
     }
 
     /// Remembers a decision. If the list is full, the oldest decision is evicted.
@@ -140,7 +141,8 @@ impl<W: Command, S: Space> Participant<W, S> {
         }
     }
 
-    /// Notes that the application may still vote in this transaction.
+    /// Notes that this transaction was aborted here, although the application may still be about to vote in
+    /// it.
     fn note_aborted(&mut self, tx: TxId) {
         if let Some(progress) = self.progress_mut(tx.coordinator) {
             progress.aborted_through = progress.aborted_through.max(tx.number);
@@ -156,28 +158,30 @@ impl<W: Command, S: Space> Participant<W, S> {
         peer.and_then(|peer| self.coordinator_progress.get(peer)).copied().unwrap_or_default()
     }
 
-    /// Schedules a record that a message or an event depends on. Records that nothing depends on are written
-    /// along with the next such record.
-    pub(super) fn save(&mut self, at: usize) {
-        let (_, transaction) = self.transactions.entry_mut(at);
+    /// Schedules the write of a transaction's record, and holds back the transaction's messages and events
+    /// until that record is durable. Waiting end records are written along with it.
+    pub(super) fn save(&mut self, slot: usize) {
+        let (_, transaction) = self.transactions.entry_mut(slot);
         // If the transaction kept the epoch of its earlier record, an output could be sent before the new
         // record is durable.
         // Rule 2pc.vote.rewritten: A record that was written again is durable only with the later receipt.
         transaction.epoch = self.ledger.stage();
-        self.unsaved.push(at);
+        self.unsaved.push(slot);
     }
 
+    /// Queues the transactions that may have waited for a record to become durable.
     pub(super) fn on_saved(&mut self) {
-        for at in self.transactions.slots() {
-            let Some((_, transaction)) = self.transactions.get(at) else { continue };
+        for slot in self.transactions.slots() {
+            let Some((_, transaction)) = self.transactions.get(slot) else { continue };
             // Rule 2pc.vote.receipt: A vote is sent when the receipt of its record arrives.
             if transaction.has_output() || transaction.has_ended() {
-                self.ready.push(at);
+                self.ready.push(slot);
             }
         }
     }
 
-    /// Writes the records of ended transactions, which occupy slots until then.
+    /// Starts a write of the waiting end records. An ended transaction occupies its slot until its record is
+    /// written.
     pub(super) fn flush_ended(&mut self) {
         if !self.unsaved.is_empty() {
             self.ledger.stage();
@@ -190,7 +194,8 @@ impl<W: Command, S: Space> Participant<W, S> {
         self.reply(tx.coordinator, Message::Vote { tx, vote: Vote::Abort, latest_timestamp });
     }
 
-    /// Queues a message that does not depend on a record. If the queue is full, the peer asks again.
+    /// Queues a message that does not depend on a record. If the queue is full, the message is dropped, and
+    /// the peer asks again.
     pub(super) fn reply(&mut self, to: NodeId, message: Message<'static, W>) {
         let queued = self.replies.push_back((to, message));
         if queued.is_err() {
@@ -211,7 +216,8 @@ impl<W> ParticipantTransaction<W> {
         // Rule 2pc.one-phase.release: The only participant reports an abort after the record of its vote is
         // durable. Without a record, a late request could commit after a crash.
         if self.participants.len() > 1 {
-            // The locks need not wait for the record of a vote that does not count.
+            // The abort makes the vote irrelevant, so the release of the locks need not wait for the vote's
+            // record. The default epoch is always durable.
             self.epoch = Epoch::default();
         }
     }
@@ -221,7 +227,8 @@ impl<W> ParticipantTransaction<W> {
         !matches!(self.state, ParticipantState::Preparing { .. } | ParticipantState::Committing)
     }
 
-    /// Returns true if the coordinator can confirm or change the state.
+    /// Returns true if the transaction waits for a message from the coordinator: the decision, or the
+    /// confirmation of a retained outcome.
     pub(super) const fn awaits_coordinator(&self) -> bool {
         match self.state {
             ParticipantState::Preparing { .. }
