@@ -6,7 +6,7 @@
 //!
 //! **A step can run more than once, and can still run after its lease has expired.** The service must
 //! recognise a repeated or late operation by the saga, the step and the [`Operation`].
-//! `docs/protocols/guides/saga-barrier.md` has a table for that.
+//! `docs/protocols/guides/saga-barrier.md` shows how to do so with a database table.
 //!
 //! # Guarantees
 //!
@@ -15,8 +15,8 @@
 //! - The token of an attempt is the index of its log entry. The tokens of a saga strictly increase.
 //! - Only a final failure, an abort or its deadline makes a saga compensate. A compensation is repeated until
 //!   it is done.
-//! - A saga that has neither ended nor started its pivot at its deadline is undone. Its compensation waits at
-//!   most for the lease that a worker has then.
+//! - A saga that has neither ended nor started its pivot at its deadline is undone. If a worker holds a step
+//!   at the deadline, the compensation waits at most until that worker's lease expires.
 //! - A repeated command has no further effect, except [`Command::Claim`].
 //!
 //! # Assumptions

@@ -22,10 +22,11 @@ pub enum Command<T = Name, const LENGTH: usize = 4> {
         saga: T,
         /// The steps, in the order of their actions.
         steps: Vec<Step<T>, LENGTH>,
-        /// Position of the step that cannot be undone. After it, the saga is always completed.
+        /// Position of the step that cannot be undone. Once that step has succeeded, the saga is always
+        /// completed.
         pivot: Option<u32>,
-        /// Time after which the saga is [aborted](Self::Abort), unless that is too late. A repeated command
-        /// does not move this deadline.
+        /// Time after which the saga is [aborted](Self::Abort), unless it has ended or started its pivot. A
+        /// repeated command does not move this deadline.
         timeout: Option<Duration>,
         /// Time for which the saga stays in the table after its end.
         keep: Duration,
@@ -133,7 +134,7 @@ pub enum Reply<T = Name> {
     Exists,
     /// The worker holds this step until its lease expires.
     Claimed(Task<T>),
-    /// No such step waits for a worker.
+    /// No step of the requested queue or saga waits for a worker.
     Idle,
     /// The command took effect, now or before.
     Accepted,
@@ -146,7 +147,8 @@ pub enum Reply<T = Name> {
     Full,
 }
 
-/// A step waits for a worker. This is a hint: a node that loads a snapshot misses some.
+/// Reports that a step waits for a worker. Notifications are only hints: a node that loads a snapshot misses
+/// those of the entries that the snapshot covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notification<T = Name> {
     /// Queue of the step.

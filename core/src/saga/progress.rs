@@ -94,19 +94,20 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
             return None;
         }
 
-        let at = self.current_position()?;
+        let position = self.current_position()?;
         let operation = self.operation;
         let token = Token::new(now.index.get());
-        let step = self.steps.get_mut(at)?;
+        let step = self.steps.get_mut(position)?;
         if operation == Operation::Action {
-            // The worker may perform the action and never answer. The step then still needs its compensation.
+            // The step is marked as started now, because the worker may perform the action and never answer.
+            // The step would then still need its compensation.
             // Rule saga.started: The log says that an action was started before its worker learns of it.
             step.status = StepStatus::Started;
         }
 
         let task = Task {
             saga: self.name.clone(),
-            step: u32::try_from(at).unwrap_or(u32::MAX),
+            step: u32::try_from(position).unwrap_or(u32::MAX),
             operation,
             token,
             payload: step.step.payload.clone(),
@@ -122,7 +123,7 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
     /// Extends the lease of an attempt.
     pub(super) fn renew(&mut self, now: EntryMeta, token: Token, ttl: Ttl) -> Reply<T> {
         match &mut self.state {
-            State::Running { operation, token: valid, expires_at, .. } if *valid == token => {
+            State::Running { operation, token: current_token, expires_at, .. } if *current_token == token => {
                 // Rule saga.deadline.renewal: An action that hangs cannot postpone the compensation by
                 // renewing its lease.
                 if self.deadline == Deadline::Missed && *operation == Operation::Action {
@@ -141,7 +142,7 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
     /// last accepted one. Returns false if the token is stale.
     pub(super) fn answer(&mut self, now: EntryMeta, token: Token, answer: &Answer<T>) -> bool {
         // Rule saga.token: Only the worker that holds the step can answer.
-        if matches!(&self.state, State::Running { token: valid, .. } if *valid == token) {
+        if matches!(&self.state, State::Running { token: current_token, .. } if *current_token == token) {
             self.answered = Some(token);
             self.end_attempt(now, Some(answer));
         }
@@ -173,9 +174,9 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
 
     /// The time at which the saga times out; `None` if it cannot.
     pub(super) fn deadline(&self) -> Option<Timestamp> {
-        let Deadline::At(at) = self.deadline else { return None };
+        let Deadline::At(deadline) = self.deadline else { return None };
         // Rule saga.deadline.lapses: Only a saga that can be aborted times out.
-        if self.can_abort() { Some(at) } else { None }
+        if self.can_abort() { Some(deadline) } else { None }
     }
 
     pub(super) fn on_deadline(&mut self, now: EntryMeta) {
@@ -184,7 +185,8 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
         self.abort(now);
     }
 
-    /// Continues after a lease has expired, or a pause is over.
+    /// Handles the saga's timer. If a lease has expired, ends that attempt. If a pause is over, offers the
+    /// step to workers again.
     pub(super) fn on_due(&mut self, now: EntryMeta) {
         match self.state {
             State::Running { .. } => self.end_attempt(now, None),
@@ -193,12 +195,13 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
         }
     }
 
-    /// Ends the running attempt. `answer` is `None` if the lease has expired.
+    /// Ends the running attempt: records its result in the step, then moves to the next operation or
+    /// schedules a retry. `answer` is `None` if the lease has expired.
     fn end_attempt(&mut self, now: EntryMeta, answer: Option<&Answer<T>>) {
         let State::Running { operation, .. } = self.state else { return };
-        let Some(at) = self.current_position() else { return };
+        let Some(position) = self.current_position() else { return };
         let pivot = self.pivot.and_then(|pivot| usize::try_from(pivot).ok());
-        let Some(step) = self.steps.get_mut(at) else { return };
+        let Some(step) = self.steps.get_mut(position) else { return };
 
         match answer {
             Some(Answer::Done(result)) if operation == Operation::Action => {
@@ -211,18 +214,19 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
             Some(Answer::Failed(reason)) => {
                 step.error = Some(reason.clone());
                 // Rule saga.pivot: After the pivot, a saga only goes forward.
-                let can_be_undone = pivot.is_none_or(|pivot| at <= pivot);
+                let can_be_undone = pivot.is_none_or(|pivot| position <= pivot);
                 // Rule saga.repeat: A compensation is repeated until it is done.
                 let is_action = operation == Operation::Action;
                 if is_action && can_be_undone {
                     self.operation = Operation::Compensation;
 
-                    // A step that is marked as failed is not compensated. A step is marked if its first
-                    // attempt fails. The pivot is marked after any attempt, because it has no compensation.
-                    // The pivot's service therefore has to block late attempts before it reports a failure.
+                    // A step with the status `Failed` is not compensated. An ordinary step gets that status
+                    // only if its first attempt fails. The pivot gets the status after any failed attempt,
+                    // because the pivot has no compensation. The pivot's service therefore has to block late
+                    // attempts before it reports a failure.
                     // Rule saga.earlier-attempt: A step that fails in a later attempt is compensated, since
                     // an earlier attempt may have taken effect.
-                    if self.attempts == 1 || pivot == Some(at) {
+                    if self.attempts == 1 || pivot == Some(position) {
                         step.status = StepStatus::Failed;
                     }
                 }
@@ -230,12 +234,12 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
             None => {}
         }
 
-        let is_repeated = self.operation == operation && self.current_position() == Some(at);
+        let is_repeated = self.operation == operation && self.current_position() == Some(position);
         if !is_repeated {
             self.attempts = 0;
         }
-        // An operation that has failed is repeated after a pause. One whose lease has expired is repeated at
-        // once.
+        // An operation that has failed is repeated after a pause. An operation whose lease has expired is
+        // repeated at once.
         if is_repeated && answer.is_some() {
             let doublings = self.attempts.saturating_sub(1).min(MAX_DOUBLINGS);
             self.state = State::Paused { until: now.time.after(FIRST_PAUSE * (1 << doublings)) };
@@ -246,7 +250,7 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
 
     /// Makes the current step available to workers. Ends the saga if no step is left.
     fn await_worker(&mut self, now: EntryMeta) {
-        self.state = match self.current_position().and_then(|at| self.steps.get(at)) {
+        self.state = match self.current_position().and_then(|position| self.steps.get(position)) {
             Some(state) => State::Ready { queue: state.step.queue.clone(), since: now.index },
             None => State::Ended { until: now.time.after(self.keep) },
         };
@@ -279,11 +283,11 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
 
     /// Checks the invariants, also for restored snapshots. The error names the broken rule.
     pub(super) fn check_invariants(&self) -> Result<(), &'static str> {
-        let current = self.current_position().and_then(|at| self.steps.get(at));
+        let current_step = self.current_position().and_then(|position| self.steps.get(position));
         let is_consistent = match &self.state {
-            State::Ready { queue, .. } => current.is_some_and(|state| state.step.queue == *queue),
-            State::Running { .. } | State::Paused { .. } => current.is_some(),
-            State::Ended { .. } => current.is_none(),
+            State::Ready { queue, .. } => current_step.is_some_and(|state| state.step.queue == *queue),
+            State::Running { .. } | State::Paused { .. } => current_step.is_some(),
+            State::Ended { .. } => current_step.is_none(),
         };
         if is_consistent {
             Ok(())

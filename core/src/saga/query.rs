@@ -35,7 +35,7 @@ pub enum Query<T = Name> {
 pub enum QueryReply<T = Name, const LENGTH: usize = 4> {
     /// The saga and its steps; `None` if it does not exist.
     Saga(Option<(SagaSummary<T>, Vec<StepState<T>, LENGTH>)>),
-    /// Page of sagas. Only the last one is shorter than [`PAGE_LEN`].
+    /// Page of sagas. Only the last page is shorter than [`PAGE_LEN`].
     Sagas(Vec<SagaSummary<T>, PAGE_LEN>),
     /// True if a step waits in the queue.
     Ready(bool),
@@ -77,7 +77,7 @@ pub enum SagaStatus {
 pub struct StepState<T = Name> {
     /// The step as the client submitted it.
     pub step: Step<T>,
-    /// Whether its action may have taken effect.
+    /// Whether the step's action may have taken effect.
     pub status: StepStatus,
     /// Result of the action.
     pub result: Option<T>,

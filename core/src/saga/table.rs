@@ -57,7 +57,8 @@ pub struct SagaTable<
 > {
     /// Sorted by name.
     sagas: S::Items<Saga<S, T, LENGTH>, STEPS>,
-    /// One item for each saga, sorted.
+    /// The event that each saga waits for: a time or a worker. The list has one item for each saga, and is
+    /// sorted.
     agenda: S::Items<AgendaItem<T>, STEPS>,
     /// Deadlines and names of the sagas that can still time out, sorted.
     deadlines: S::Items<(Timestamp, T), STEPS>,
@@ -67,8 +68,8 @@ pub struct SagaTable<
     ready: S::Items<T, STEPS>,
 }
 
-/// The event that a saga waits for. Sagas that wait for a time sort first, by that time. Those that wait for
-/// a worker follow, by queue and then by age.
+/// The event that a saga waits for. The derived order puts the sagas that wait for a time first, sorted by
+/// that time. The sagas that wait for a worker follow, sorted by queue and then by how long they have waited.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum AgendaItem<T> {
     Due { at: Timestamp, saga: T },
@@ -76,6 +77,8 @@ enum AgendaItem<T> {
 }
 
 impl<T: Text> AgendaItem<T> {
+    /// The agenda item for the current state of a saga: the queue in which it waits, or the time of its next
+    /// timer.
     fn of<S: Space, const LENGTH: usize>(Saga { name, state, .. }: &Saga<S, T, LENGTH>) -> Self {
         match state {
             State::Ready { queue, since } => {
@@ -125,8 +128,8 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
         updated.is_some()
     }
 
-    /// Checks all invariants. This reads all sagas, so the table itself checks only restored snapshots. The
-    /// simulator and the tests call it after each entry.
+    /// Checks all invariants. The check reads all sagas, so the table itself runs it only after restoring a
+    /// snapshot. The simulator and the tests run it after each entry.
     ///
     /// # Errors
     /// The rule that is broken.
@@ -155,13 +158,15 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
         self.sagas.iter().try_for_each(Saga::check_invariants)
     }
 
+    /// Adds a new saga, and schedules its first step and its deadline. Repeating the start of an existing
+    /// saga with the same steps has no effect.
     fn start(&mut self, saga: Saga<S, T, LENGTH>) -> Reply<T> {
-        let at = match self.find(&saga.name) {
-            Ok(at) => {
-                let is_same = self.sagas.get(at).is_some_and(|existing| existing.has_steps_of(&saga));
+        let position = match self.find(&saga.name) {
+            Ok(position) => {
+                let is_same = self.sagas.get(position).is_some_and(|existing| existing.has_steps_of(&saga));
                 return if is_same { Reply::Started } else { Reply::Exists };
             }
-            Err(at) => at,
+            Err(position) => position,
         };
         let step_count = saga.steps.len();
         if self.step_count + step_count > STEPS {
@@ -170,7 +175,7 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
 
         let item = AgendaItem::of(&saga);
         let deadline = deadline_of(&saga);
-        let inserted = self.sagas.insert(at, saga);
+        let inserted = self.sagas.insert(position, saga);
         if inserted.is_err() {
             return Reply::Full;
         }
@@ -178,8 +183,8 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
 
         self.schedule(item);
         if let Some(deadline) = deadline {
-            let at = self.deadlines.partition_point(|earlier| *earlier < deadline);
-            let inserted = self.deadlines.insert(at, deadline);
+            let position = self.deadlines.partition_point(|earlier| *earlier < deadline);
+            let inserted = self.deadlines.insert(position, deadline);
             assert!(inserted.is_ok(), "a saga has at most one deadline");
         }
         Reply::Started
@@ -193,8 +198,8 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
         name: &T,
         change: impl FnOnce(&mut Saga<S, T, LENGTH>) -> R,
     ) -> Option<R> {
-        let at = self.find(name).ok()?;
-        let saga = self.sagas.get_mut(at)?;
+        let saga_index = self.find(name).ok()?;
+        let saga = self.sagas.get_mut(saga_index)?;
         let old_item = AgendaItem::of(saga);
         let old_deadline = deadline_of(saga);
 
@@ -219,7 +224,7 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
             let _ = self.agenda.remove(position);
         }
         if is_due_for_removal {
-            let _ = self.sagas.remove(at);
+            let _ = self.sagas.remove(saga_index);
             self.step_count -= step_count;
         } else {
             self.schedule(new_item);
@@ -239,14 +244,14 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
         assert!(inserted.is_ok(), "there are as many places as sagas");
     }
 
-    /// The saga whose step has waited longest in a queue.
+    /// The name of the saga whose step has waited longest in a queue.
     fn first_ready(&self, queue: &T) -> Option<&T> {
         let first = self.agenda.partition_point(|item| match item {
             AgendaItem::Due { .. } => true,
-            AgendaItem::Ready { queue: listed, .. } => listed < queue,
+            AgendaItem::Ready { queue: item_queue, .. } => item_queue < queue,
         });
         match self.agenda.get(first)? {
-            AgendaItem::Ready { queue: found, saga, .. } if found == queue => Some(saga),
+            AgendaItem::Ready { queue: item_queue, saga, .. } if item_queue == queue => Some(saga),
             AgendaItem::Ready { .. } | AgendaItem::Due { .. } => None,
         }
     }
@@ -255,14 +260,19 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
         self.sagas.binary_search_by(|saga| saga.name.cmp(name))
     }
 
+    /// Up to `PAGE_LEN` summaries of the sagas whose names sort after `after`. If `status` is set, only sagas
+    /// with that status are included.
     fn page(
         &self,
         status: Option<SagaStatus>,
         after: Option<&T>,
     ) -> Vec<SagaSummary<T>, { super::PAGE_LEN }> {
         let first = after.map_or(0, |after| self.sagas.partition_point(|saga| saga.name <= *after));
-        let rest = self.sagas.iter().skip(first).map(Saga::summary);
-        rest.filter(|saga| status.is_none_or(|status| saga.status == status)).take(super::PAGE_LEN).collect()
+        let summaries = self.sagas.iter().skip(first).map(Saga::summary);
+        summaries
+            .filter(|saga| status.is_none_or(|status| saga.status == status))
+            .take(super::PAGE_LEN)
+            .collect()
     }
 }
 
@@ -278,18 +288,18 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
     fn tick(&mut self, now: EntryMeta) {
         self.ready.clear();
 
-        while let Some((at, saga)) = self.deadlines.first()
-            && *at <= now.time
+        while let Some((due_at, saga)) = self.deadlines.first()
+            && *due_at <= now.time
         {
-            let saga = saga.clone();
-            self.update(now, &saga, |saga| saga.on_deadline(now));
+            let name = saga.clone();
+            self.update(now, &name, |saga| saga.on_deadline(now));
         }
 
-        while let Some(AgendaItem::Due { at, saga }) = self.agenda.first()
-            && *at <= now.time
+        while let Some(AgendaItem::Due { at: due_at, saga }) = self.agenda.first()
+            && *due_at <= now.time
         {
-            let saga = saga.clone();
-            self.update(now, &saga, |saga| saga.on_due(now));
+            let name = saga.clone();
+            self.update(now, &name, |saga| saga.on_due(now));
         }
     }
 
@@ -334,17 +344,18 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
     }
 
     fn deadline(&self) -> Option<Timestamp> {
-        let due = match self.agenda.first()? {
+        let next_timer = match self.agenda.first()? {
             AgendaItem::Due { at, .. } => Some(*at),
             AgendaItem::Ready { .. } => None,
         };
-        due.into_iter().chain(self.deadlines.first().map(|(at, _)| *at)).min()
+        let next_timeout = self.deadlines.first().map(|(deadline, _)| *deadline);
+        next_timer.into_iter().chain(next_timeout).min()
     }
 
     fn query(&self, _: Timestamp, query: &Query<T>) -> QueryReply<T, LENGTH> {
         match query {
             Query::Saga { saga } => {
-                let found = self.find(saga).ok().and_then(|at| self.sagas.get(at));
+                let found = self.find(saga).ok().and_then(|position| self.sagas.get(position));
                 QueryReply::Saga(found.map(|saga| (saga.summary(), saga.steps.iter().cloned().collect())))
             }
             Query::Sagas { status, after } => QueryReply::Sagas(self.page(*status, after.as_ref())),
