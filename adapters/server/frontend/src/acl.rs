@@ -43,30 +43,31 @@ use std::time::Duration;
 const USERS_GROUP: GroupId = GroupId::new(0);
 /// Maximum number of attempts at a change that conflicts with changes from other nodes.
 const MAX_ATTEMPTS: usize = 10;
-/// Interval at which a node rereads the list.
+/// Interval at which a node rereads the list of users.
 pub(crate) const FOLLOW_INTERVAL: Duration = Duration::from_millis(250);
-/// Longest time for which a login waits for the latest list.
+/// Longest time for which a login waits for the latest list of users.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
-/// A client gets no reply to a wrong password before this time is over.
+/// Minimum delay of the reply to a wrong password.
 const WRONG_PASSWORD_PAUSE: Duration = Duration::from_secs(1);
-/// The user of clients that name none. It has all permissions and no password until that is changed.
+/// The user that a client logs in as if it gives no user name. By default, this user has all permissions and
+/// no password.
 const DEFAULT_USER: &str = "default";
 const DEFAULT_RULES: &str = "on nopass ~* &* +@all";
-/// The user of a client that presents a node's certificate. It may only join the cluster and read its state.
-/// The name has a space, so no other user can have it.
+/// The user that a client logs in as if it presents a node's certificate. This user may only join the cluster
+/// and read the cluster's state. The name contains a space, so `ACL SETUSER` cannot create it.
 const NODE_USER: &str = "a node";
 const NODE_RULES: &str =
     "on +quorate.join +quorate.status +quorate.members +quorate.nodes +quorate.transactions +info +ping";
 static NODE: LazyLock<Arc<User>> = LazyLock::new(|| Arc::new(User::parse(NODE_RULES)));
 
-/// The list as it is stored: the rules of each user.
+/// The list of users in its stored form: the ACL rules of each user, by user name.
 type StoredUsers = BTreeMap<String, String>;
 
 /// The users, as a node knows them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct UserList {
     users: BTreeMap<String, Arc<User>>,
-    /// A majority has confirmed the list since the node has started.
+    /// Since its start, the node has read the list of users from a majority at least once.
     is_confirmed: bool,
     /// The node has restarted, and has not yet loaded the snapshot with its users. No request starts
     /// meanwhile.
@@ -74,7 +75,7 @@ pub(crate) struct UserList {
 }
 
 impl UserList {
-    /// The user with this name, if it may log in.
+    /// The user with this name, unless the user is switched off.
     fn find(&self, name: &str) -> Option<Arc<User>> {
         self.users.get(name).filter(|user| user.is_on).cloned()
     }
@@ -126,18 +127,19 @@ impl Users {
         Some(())
     }
 
-    /// Adopts the latest list in a restored machine, whether or not that list is committed. Returns false if
-    /// the machine has not loaded its snapshot yet.
+    /// Adopts the latest list of users that a restored machine contains, even if that list is not committed.
+    /// Returns false if the machine has not loaded its snapshot yet.
     pub(crate) fn on_restored(&self, machine: &Machine) -> bool {
         let Some(group) = machine.groups().get(USERS_GROUP) else { return true };
-        let logged = group.unapplied().filter_map(|command| match command {
+        let unapplied_records = group.unapplied().filter_map(|command| match command {
             transaction::Command::Application(Command::SetUsers(record)) => Some(record),
             _ => None,
         });
-        // Of two records with one revision, the earlier one takes effect. `max_by_key` returns the last
-        // maximum, and the records come newest first.
-        let latest =
-            logged.chain([&group.application().application().users]).max_by_key(|record| record.revision);
+        // If two records have the same revision, only the earlier record takes effect. The iterator yields
+        // the newest record first, so the earlier record is the last maximum, which `max_by_key` returns.
+        let latest = unapplied_records
+            .chain([&group.application().application().users])
+            .max_by_key(|record| record.revision);
 
         let mut source = self.source.lock();
         // If a restarted node ignored the list on its disk, it would begin with the default user, who needs
@@ -159,8 +161,8 @@ impl Users {
         self.list.lock().users.contains_key(name)
     }
 
-    /// Returns a function that names the user of an account: null for the administrators, and a number for a
-    /// user who was deleted.
+    /// Returns a function that maps an account to its user's name. The function returns null for the
+    /// administrators' account, and `deleted user <number>` if the user no longer exists.
     pub(crate) fn account_names(&self) -> impl Fn(Account) -> Value {
         let entry = |name: &String| (SessionOwner::new(name).account(), Value::text(name));
         let names: BTreeMap<_, _> =
@@ -172,31 +174,33 @@ impl Users {
         }
     }
 
-    /// Returns true if this node has read the list from a majority.
+    /// Returns true if this node has read the list of users from a majority.
     pub(crate) fn is_confirmed(&self) -> bool {
         self.list.lock().is_confirmed
     }
 
-    /// Reads the latest list.
+    /// Reads the latest list of users with a linearizable read, and applies it to the connections.
     ///
     /// # Errors
     /// No majority answers.
     pub(crate) async fn refresh(&self) -> Result<(), Unavailable> {
         self.node.catch_up(USERS_GROUP).await?;
         if !self.is_confirmed() {
-            // Keys may have expired while the cluster was off. All requests for keys wait for the first
-            // confirmation of the users, so this is the moment to remove those keys.
+            // Keys may have expired while the cluster was down, and no client must read them. All requests
+            // for keys wait until the list of users is first confirmed, so the expired keys are removed
+            // before that.
             self.node.timers.timeout(REFRESH_TIMEOUT, self.node.await_expiries()).await;
         }
         self.read_applied().await
     }
 
-    /// Picks up a change that another node has just made. Without a majority, the list stays as it is.
+    /// Rereads the list of users, in case another node has just changed it. If no majority answers in time,
+    /// this node continues with its current list.
     async fn catch_up(&self) {
         self.node.timers.timeout(FOLLOW_INTERVAL, self.refresh()).await;
     }
 
-    /// Reads the list as this node has applied it.
+    /// Adopts the list of users that this node has applied, without contacting other nodes.
     pub(crate) async fn read_applied(&self) -> Result<(), Unavailable> {
         self.confirm(self.applied().await?);
         Ok(())
@@ -206,9 +210,9 @@ impl Users {
         self.node.inspect_group(USERS_GROUP, |service, _| service.users.clone()).await
     }
 
+    /// Adopts a committed list of users, unless this node has already confirmed the same or a later revision.
     fn confirm(&self, record: UserRecord) {
         let mut source = self.source.lock();
-        // Another task may have read a newer record meanwhile.
         if !source.is_confirmed || record.revision > source.record.revision {
             source.record = record;
             source.is_confirmed = true;
@@ -234,28 +238,29 @@ impl Users {
         self.node.waits.notify_all(&Topic::Connections, WaitEvent::Changed);
     }
 
-    /// Checks a name and a password. Returns the user.
+    /// Checks the user name and password of a login. Returns the name and the user.
     ///
     /// # Errors
-    /// The reply to the client, after a pause.
+    /// The error reply for the client. A wrong password is reported only after a pause.
     pub(crate) async fn log_in(&self, login: &Login, client: &Client) -> Result<(String, Arc<User>), Value> {
         let name = login.user.as_ref().map_or(DEFAULT_USER.into(), |name| String::from_utf8_lossy(name));
         self.catch_up().await;
 
-        let find = || self.list().find(&name);
-        if login.user.is_none() && find().is_some_and(|user| user.is_open) {
+        let find_user = || self.list().find(&name);
+        if login.user.is_none() && find_user().is_some_and(|user| user.is_open) {
             return Err(Value::error(
                 "ERR AUTH <password> called without any password configured for the default user. \
                  Are you sure your configuration is correct?",
             ));
         }
 
-        let refused_at = self.node.timers.after(WRONG_PASSWORD_PAUSE);
-        let mut checked = None;
+        let refuse_at = self.node.timers.after(WRONG_PASSWORD_PAUSE);
+        let mut checked_user = None;
         for _ in 0..2 {
-            let user = find();
-            // The second round verifies the password again only if the user has changed.
-            if checked.as_ref() != Some(&user)
+            let user = find_user();
+            // The first round may have used an outdated list of users. The second round verifies the password
+            // again only if the user has changed since the first round.
+            if checked_user.as_ref() != Some(&user)
                 && let Some(user) = &user
             {
                 let is_valid = user.is_open
@@ -264,17 +269,18 @@ impl Users {
                     return Ok((name.into_owned(), Arc::clone(user)));
                 }
             }
-            checked = Some(user);
+            checked_user = Some(user);
 
             // Another node may have changed the user just now.
             self.node.timers.timeout(REFRESH_TIMEOUT, self.refresh()).await;
         }
 
         self.log_failed_login(&name, client);
-        self.node.timers.sleep_until(refused_at).await;
+        self.node.timers.sleep_until(refuse_at).await;
         Err(Value::error("WRONGPASS invalid username-password pair or user is disabled."))
     }
 
+    /// Records a failed login in `ACL LOG`, and logs a warning at most once a second.
     fn log_failed_login(&self, name: &str, client: &Client) {
         let user = escaped_excerpt(name.as_bytes());
         let client = client.describe();
@@ -294,8 +300,8 @@ impl Users {
         });
     }
 
-    /// Changes the list by compare-and-swap on its revision. Retries if another node has changed the list
-    /// meanwhile.
+    /// Changes the list of users by compare-and-swap on its revision. Retries if another node has changed the
+    /// list meanwhile.
     async fn change<T>(&self, change: impl Fn(&mut StoredUsers) -> Result<T, Value>) -> Result<T, Value> {
         for _ in 0..MAX_ATTEMPTS {
             self.node.catch_up(USERS_GROUP).await?;
@@ -303,15 +309,16 @@ impl Users {
             let mut users = parse_list(stored.list.as_deref());
             let result = change(&mut users)?;
 
-            let value = serde_json::to_string(&users).expect("a map of strings has a JSON form");
-            if value.len() > VALUE_BYTES {
+            let json = serde_json::to_string(&users).expect("a map of strings has a JSON form");
+            if json.len() > VALUE_BYTES {
                 return Err(Value::error("OOM there are too many users and rules; delete some"));
             }
 
             let next =
-                UserRecord { revision: stored.revision.saturating_add(1), list: Some(value.as_str().into()) };
-            let is_stored = next.list == stored.list
-                || self.node.administer(USERS_GROUP, Command::SetUsers(next)).await?;
+                UserRecord { revision: stored.revision.saturating_add(1), list: Some(json.as_str().into()) };
+            let is_unchanged = next.list == stored.list;
+            let is_stored =
+                is_unchanged || self.node.administer(USERS_GROUP, Command::SetUsers(next)).await?;
             if is_stored {
                 self.refresh().await?;
                 return Ok(result);
@@ -321,7 +328,8 @@ impl Users {
     }
 }
 
-/// The rules of each user in the stored list.
+/// Parses the stored list of users. If the list is damaged, the result contains only a default user who
+/// cannot log in.
 fn parse_list(stored: Option<&[u8]>) -> StoredUsers {
     let Some(value) = stored else { return StoredUsers::new() };
     serde_json::from_slice(value).unwrap_or_else(|error| {

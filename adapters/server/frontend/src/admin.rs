@@ -78,20 +78,22 @@ pub(crate) async fn execute(node: &Node, users: &Users, clients: &ClientList, co
     }
 }
 
-/// The reply to `WAIT`. Every acknowledged write is on a majority of the voters. So the reply is the size of
-/// the smallest majority of any group, minus one.
+/// The reply to `WAIT`: the number of replicas, besides one master, that are sure to store each acknowledged
+/// write. Such a write is on a majority of its group's voters, so the result is the smallest majority of any
+/// group, minus one.
 async fn count_replicas(node: &Node) -> Result<u64, Unavailable> {
     let count_voters = |members: Vec<Member>| {
         members.iter().filter(|member| member.role == MemberRole::Voter).count() as u64
     };
     let groups = members::applied(node).await?.into_iter();
-    // A majority of `n` voters is `n / 2 + 1`.
+    // A majority of `n` voters is `n / 2 + 1`, which leaves `n / 2` without the master.
     Ok(groups.map(|(_, members)| count_voters(members) / 2).min().unwrap_or(0))
 }
 
+/// The reply to `INFO`, with the fields that Redis clients expect.
 async fn info(node: &Node, clients: &ClientList) -> Result<Value, Unavailable> {
     let groups = status(node).await?;
-    // From local state, so that `INFO` works without a quorum.
+    // The sizes are read from local state, so that `INFO` works without a quorum.
     let sizes =
         try_join_all(node.placement.groups().map(|group| node.query_local(group, Query::Stats))).await?;
 
@@ -107,8 +109,8 @@ async fn info(node: &Node, clients: &ClientList) -> Result<Value, Unavailable> {
 
     let id = groups.first().map_or(0, |(_, status)| status.id.get());
     let cluster = members::cluster_name(&node.cluster());
-    let count = groups.len();
-    let led = groups.iter().filter(|(_, status)| status.role == Role::Leader).count();
+    let group_count = groups.len();
+    let led_count = groups.iter().filter(|(_, status)| status.role == Role::Leader).count();
     let role = if node.can_serve() { "master" } else { "slave" };
 
     let version = env!("CARGO_PKG_VERSION");
@@ -128,7 +130,8 @@ async fn info(node: &Node, clients: &ClientList) -> Result<Value, Unavailable> {
          # Persistence\r\nloading:0\r\n\r\n\
          # Replication\r\nrole:{role}\r\nconnected_slaves:0\r\n\r\n\
          # Cluster\r\ncluster_enabled:0\r\n\r\n\
-         # Quorate\r\nnode:{id}\r\ncluster:{cluster}\r\ngroups:{count}\r\ngroups_led:{led}\r\n\r\n\
+         # Quorate\r\nnode:{id}\r\ncluster:{cluster}\r\n\
+         groups:{group_count}\r\ngroups_led:{led_count}\r\n\r\n\
          # Keyspace\r\ndb0:keys={keys}\r\n",
     )))
 }
@@ -215,14 +218,15 @@ impl ProblemLists {
                 Problem::Diverged(node) => lists.diverged.push(node_value(*node)),
                 Problem::OtherCluster { address, .. } => lists.other_clusters.push(Value::text(address)),
                 Problem::OtherHistory { address } => lists.other_histories.push(Value::text(address)),
-                // These need no field: the nodes involved report the difference as `Differs`.
+                // These problems need no field, because the nodes involved also report `Problem::Differs`.
                 Problem::Outvoted { .. } | Problem::Quarantined { .. } | Problem::Disputed { .. } => {}
-                // The field `stalls` has these already. It is filled directly from the groups, which know
-                // sooner.
+                // The field `stalls` already reports these problems. That field comes directly from the
+                // groups, which detect a stall before the cluster status shows it.
                 Problem::Stalled { .. } | Problem::TooOld { .. } => {}
                 // Only an application with its own storage can lose its state; the server has none.
                 Problem::LostState => {}
-                // A node with these problems has no ID, and reports them when it is asked for the members.
+                // Only a node without an ID has these problems. It lists them in its error reply to
+                // `QUORATE.MEMBERS`.
                 Problem::AwaitsNodes(_)
                 | Problem::NoCluster
                 | Problem::Unanswered
@@ -254,8 +258,8 @@ fn format_in_doubt(transactions: Vec<(InDoubt, Duration)>) -> Value {
     Value::Array(transactions.into_iter().map(entry).collect())
 }
 
-/// Resolves a transaction in each group where this node knows it to be in doubt. Returns the number of
-/// resolved groups, or an error that names the groups without a quorum.
+/// Forces a transaction to commit or abort in each group where it is in doubt, according to this node's
+/// state. Returns the number of resolved groups, or an error that names the groups without a quorum.
 async fn decide_heuristically(node: &Node, tx: TxId, commit: bool) -> Result<Value, Unavailable> {
     let in_doubt = node.inspect_or_default(in_doubt).await?;
     let prepared = in_doubt.into_iter().map(|(prepared, _)| prepared).filter(|prepared| prepared.tx == tx);

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 /// Maximum number of entries.
 const ENTRIES: usize = 128;
-/// The same refusal within this time only raises the count of its entry.
+/// For this time after an entry was created, a repetition of its refusal increments the entry's count instead
+/// of adding a new entry.
 const MERGE_TIME: Duration = Duration::from_secs(60);
 
 /// A refused command or login.
@@ -65,6 +66,7 @@ impl AccessLog {
         Self { entries: Mutex::default(), timers }
     }
 
+    /// Records a refusal as the newest entry. A repeated refusal updates its existing entry.
     pub(crate) fn add(&self, refusal: Refusal) {
         let Refusal { reason, object, user, client, .. } = &refusal;
         tracing::debug!(reason, object, user, client, "refused");
@@ -73,8 +75,8 @@ impl AccessLog {
         let now_millis = self.timers.unix_millis().cast_signed();
         let mut entries = self.entries.lock();
         let position = entries.latest.iter().position(|entry| entry.absorbs(&refusal, now));
-        let earlier = position.and_then(|at| entries.latest.remove(at));
-        let mut entry = match earlier {
+        let repeated_entry = position.and_then(|index| entries.latest.remove(index));
+        let mut entry = match repeated_entry {
             Some(entry) => Entry { refusal, ..entry },
             None => {
                 let number = entries.count;
@@ -97,8 +99,8 @@ impl AccessLog {
     }
 
     /// The reply to `ACL LOG`.
-    pub(crate) fn show(&self, count: usize) -> Value {
-        let entry = |entry: &Entry| {
+    pub(crate) fn show(&self, max_entries: usize) -> Value {
+        let format_entry = |entry: &Entry| {
             let Refusal { reason, context, object, user, client } = &entry.refusal;
             let age = self.timers.now().since(entry.created_at);
             Value::map([
@@ -114,7 +116,7 @@ impl AccessLog {
                 ("timestamp-last-updated", Value::Integer(entry.updated_at_millis)),
             ])
         };
-        Value::Array(self.entries.lock().latest.iter().take(count).map(entry).collect())
+        Value::Array(self.entries.lock().latest.iter().take(max_entries).map(format_entry).collect())
     }
 
     pub(crate) fn reset(&self) {

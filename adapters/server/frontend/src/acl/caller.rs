@@ -38,7 +38,7 @@ pub(crate) enum Place {
     Script,
 }
 
-/// The inputs from the node that the meaning of a request can depend on.
+/// The state of the node that parsing a request can depend on.
 pub(crate) struct ParseInputs<'s> {
     pub(crate) scripts: &'s ScriptCache,
     /// The time of day on this node, since 1970.
@@ -58,8 +58,10 @@ pub(crate) fn parse(
     let row =
         row.ok_or_else(|| Value::error(format!("ERR unknown command '{}'", excerpt(request.part(0)))))?;
     let (min, max) = row.arity;
-    // As in Redis, only a fixed arity is checked here. Other maximums count as errors in the arguments.
-    if request.len() < min || min == max && request.len() > max {
+    // As in Redis, the maximum is checked here only if the command has a fixed arity. Other commands with too
+    // many parts fail further below, after the permission check, like commands with an invalid argument.
+    let exceeds_fixed_arity = min == max && request.len() > max;
+    if request.len() < min || exceeds_fixed_arity {
         return Err(wrong_arity(row.command()));
     }
 
@@ -81,8 +83,9 @@ pub(crate) fn parse(
         if request.len() > max { Err(wrong_arity(row.command())) } else { (row.parse)(request, &context) };
 
     match parsed {
-        // As in Redis, a wrong argument lets only this command of the transaction fail. The only error of
-        // `PUBLISH` is an exceeded limit, which aborts the whole transaction.
+        // As in Redis, an invalid argument inside `MULTI` does not abort the transaction: the error becomes
+        // the command's reply in `EXEC`. An unknown subcommand does abort the transaction, and so does a
+        // `PUBLISH` that exceeds a limit.
         Err(error)
             if place == Place::Multi && error != unknown_subcommand(request) && row.name != "publish" =>
         {
@@ -106,6 +109,8 @@ impl Caller {
         }
     }
 
+    /// Checks that the user may run the command, and may access each key or channel of the request. Also
+    /// writes audited commands to the audit log.
     fn check(&self, request: &Request<'_>, row: &Row, place: Place) -> Result<(), Value> {
         if !self.user.allows_command(row, request.part(1)) {
             let name = excerpt(self.name.as_bytes());
@@ -124,19 +129,19 @@ impl Caller {
             tracing::info!(target: "audit", user = self.name, client, "{}", describe(request));
         }
 
-        let mut checked = Ok(());
-        row.keys.visit(request, &mut |at, access| {
-            if checked.is_ok() {
-                let name = (at != EVERY_KEY).then(|| request.part(at));
-                checked = self.check_name(row, name, access, place);
+        let mut result = Ok(());
+        row.keys.visit(request, &mut |position, access| {
+            if result.is_ok() {
+                let name = (position != EVERY_KEY).then(|| request.part(position));
+                result = self.check_name(row, name, access, place);
             }
         });
-        checked
+        result
     }
 
     /// Checks the permission for one key or channel of a request. `None` stands for all keys.
     fn check_name(&self, row: &Row, name: Option<&[u8]>, access: Access, place: Place) -> Result<(), Value> {
-        let (what, is_allowed) = match (row.keys.kind, name) {
+        let (object_kind, is_allowed) = match (row.keys.kind, name) {
             (_, None) => ("key", self.user.allows_all_keys()),
             (NameKind::Key | NameKind::Name, Some(key)) => ("key", self.allows_key(key, access)),
             (kind, Some(channel)) => {
@@ -145,8 +150,8 @@ impl Caller {
         };
         let name = name.unwrap_or(b"*");
         if !is_allowed {
-            self.log_refusal(what, place, name);
-            return Err(Value::error(format!("NOPERM No permissions to access a {what}")));
+            self.log_refusal(object_kind, place, name);
+            return Err(Value::error(format!("NOPERM No permissions to access a {object_kind}")));
         }
 
         let writes_key = row.keys.kind == NameKind::Key && row.categories.intersects(Categories::WRITE);
@@ -162,7 +167,7 @@ impl Caller {
         self.user.allows_all_keys() || !key.starts_with(RESERVED_PREFIX) && self.user.allows_key(key, access)
     }
 
-    /// Returns true if no command of a script could be refused.
+    /// Returns true if the user may run every command of a known lock script, and may read and write `keys`.
     fn may_run(&self, script: LockScript, keys: &[Blob]) -> bool {
         let is_allowed = |name: &str| {
             Row::find(name.as_bytes(), b"").is_some_and(|row| self.user.allows_command(row, b""))
@@ -197,17 +202,19 @@ impl Caller {
     }
 }
 
-/// A request without passwords, for the audit log.
+/// Formats a request for the audit log. Hides passwords, and truncates long requests.
 fn describe(request: &Request<'_>) -> String {
     /// Length of the longest rule of a user.
     const PART_BYTES: usize = 256;
-    /// More than the rules that a user can have, so that `ACL SETUSER` is logged in full.
+    /// Maximum number of logged parts. A user has fewer rules than this, so `ACL SETUSER` is logged in full.
     const PARTS: usize = 512;
 
     let is_setting = request.is(0, "config");
-    let part = |index| match request.part(index) {
-        // The value of a setting. Clients of Redis set passwords in this way.
+    let format_part = |index| match request.part(index) {
+        // `CONFIG SET` has its values at positions 3, 5 and so on. They are hidden, because Redis clients set
+        // passwords with this command.
         _ if is_setting && index > 2 && index % 2 == 1 => "(value)".to_owned(),
+        // An ACL rule that adds or removes a password or a password hash.
         [b'>' | b'<' | b'#' | b'!', ..] => "(password)".to_owned(),
         part => match part.split_at_checked(PART_BYTES) {
             Some((start, [_, ..])) => format!("{}...", start.escape_ascii()),
@@ -215,7 +222,7 @@ fn describe(request: &Request<'_>) -> String {
         },
     };
 
-    let mut parts: Vec<_> = (0..request.len().min(PARTS)).map(part).collect();
+    let mut parts: Vec<_> = (0..request.len().min(PARTS)).map(format_part).collect();
     if request.len() > PARTS {
         parts.push(format!("... ({} more)", request.len() - PARTS));
     }

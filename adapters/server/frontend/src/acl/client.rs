@@ -22,7 +22,7 @@ pub(crate) struct Client {
     pub(crate) id: i64,
     pub(crate) address: Option<SocketAddr>,
     pub(crate) certificate: Option<Certificate>,
-    /// The client waits for an element, a lock or a step.
+    /// The client is waiting in a blocking command: for an element, a lock or a saga step.
     pub(crate) is_blocked: AtomicBool,
     /// The client has received a part of a backup, and asks for each further block with the same command.
     pub(crate) is_backing_up: AtomicBool,
@@ -53,7 +53,7 @@ impl Client {
         *self.name.lock() = name;
     }
 
-    /// As in the `CLIENT LIST` of Redis.
+    /// Formats the client's ID and address like `CLIENT LIST` in Redis.
     pub(crate) fn describe(&self) -> String {
         let address = self.address.map_or_else(|| "-".to_owned(), |address| address.to_string());
         format!("id={} addr={address}", self.id)
@@ -74,14 +74,15 @@ impl ClientList {
         client
     }
 
-    /// The number of clients, and of those that are blocked.
+    /// Returns the number of connected clients, and the number of blocked clients.
     pub(crate) fn count(&self) -> (usize, usize) {
         let clients: Vec<_> = self.0.lock().iter().filter_map(Weak::upgrade).collect();
         let blocked = clients.iter().filter(|client| client.is_blocked.load(Ordering::Relaxed)).count();
         (clients.len(), blocked)
     }
 
-    /// Marks the selected clients, whose connections end when they are polled. Returns their number.
+    /// Marks the clients that match `filter` as killed, and returns how many were newly marked. The
+    /// connection of a killed client closes at its next poll.
     pub(crate) fn kill(&self, filter: &ClientFilter) -> usize {
         let is_selected = |client: &Arc<Client>| match filter {
             ClientFilter::Id(id) => client.id == *id,
@@ -99,7 +100,7 @@ impl ClientList {
         count
     }
 
-    /// A line for each client.
+    /// The reply to `CLIENT LIST`: one line for each client.
     pub(crate) fn describe(&self) -> String {
         let clients = self.0.lock();
         let describe = |client: Arc<Client>| {

@@ -8,7 +8,7 @@ use crate::resp::Value;
 use quorate_kv::keyspace::Blob;
 use std::fmt::Write;
 
-/// Maximum length of a name.
+/// Maximum length of a user name.
 const NAME_BYTES: usize = 64;
 
 impl Users {
@@ -57,6 +57,7 @@ impl Users {
         }
     }
 
+    /// `ACL SETUSER`: applies `rules` to a user, and creates the user if necessary.
     async fn set_user(&self, name: &Blob, rules: Vec<Blob>) -> Result<(), Value> {
         let is_valid = |name: &&str| {
             (1..=NAME_BYTES).contains(&name.len())
@@ -73,40 +74,41 @@ impl Users {
             Value::error(format!("ERR Error in ACL SETUSER modifier '{rule}': {reason}"))
         };
 
-        // Passwords are replaced by their hashes first, so that only hashes reach the log.
-        let mut hashed = Vec::new();
+        // Passwords are replaced by their hashes first, so that no plaintext password reaches the Raft log.
+        // The rule `>password` becomes `#hash`, and `<password` becomes `!hash`.
+        let mut hashed_rules = Vec::new();
         for rule in &rules {
             let rule = str::from_utf8(rule).map_err(|_| Value::error("ERR rules are texts in UTF-8"))?;
-            hashed.push(match rule.as_bytes() {
+            hashed_rules.push(match rule.as_bytes() {
                 [b'>', password @ ..] => {
                     let hash = self.passwords.hash(password).await;
                     format!("#{}", hash.ok_or_else(|| refuse(rule, "its hash cannot be computed"))?)
                 }
                 [b'<', password @ ..] => {
-                    let known = self.list().users.get(name).map(|user| user.passwords.clone());
-                    let hash = self.passwords.find(password, &known.unwrap_or_default()).await;
+                    let user_hashes = self.list().users.get(name).map(|user| user.passwords.clone());
+                    let hash = self.passwords.find(password, &user_hashes.unwrap_or_default()).await;
                     format!("!{}", hash.unwrap_or_default())
                 }
                 _ => rule.to_owned(),
             });
         }
 
-        let set = |users: &mut StoredUsers| {
-            if let Some(other) = find_user_with_same_owner(users, name) {
+        let update_user = |users: &mut StoredUsers| {
+            if let Some(colliding_user) = find_user_with_same_owner(users, name) {
                 return Err(Value::error(format!(
-                    "ERR choose another name: '{name}' could use the lock sessions of '{other}'"
+                    "ERR choose another name: '{name}' could use the lock sessions of '{colliding_user}'"
                 )));
             }
 
-            let default = if name == DEFAULT_USER { DEFAULT_RULES } else { "" };
-            let mut user = User::parse(users.get(name).map_or(default, String::as_str));
-            for rule in &hashed {
+            let initial_rules = if name == DEFAULT_USER { DEFAULT_RULES } else { "" };
+            let mut user = User::parse(users.get(name).map_or(initial_rules, String::as_str));
+            for rule in &hashed_rules {
                 user.apply(rule).map_err(|reason| refuse(rule, &reason))?;
             }
             users.insert(name.to_owned(), user.rules());
             Ok(())
         };
-        self.change(set).await
+        self.change(update_user).await
     }
 }
 
@@ -122,16 +124,16 @@ fn delete_users(users: &mut StoredUsers, names: &[Blob]) -> i64 {
     count
 }
 
-/// Finds an existing user with the same [`SessionOwner`] as a new user. The two could use each other's lock
-/// sessions.
+/// Finds an existing user whose name hashes to the same [`SessionOwner`] as the new user `name`. Two such
+/// users could use each other's lock sessions. Returns `None` if `name` is not a new user.
 fn find_user_with_same_owner<'u>(users: &'u StoredUsers, name: &str) -> Option<&'u str> {
     if name == DEFAULT_USER || users.contains_key(name) {
         return None;
     }
 
     let owner = SessionOwner::new(name);
-    let known = users.keys().map(String::as_str);
-    known.chain([DEFAULT_USER]).find(|known| SessionOwner::new(known) == owner)
+    let existing_names = users.keys().map(String::as_str);
+    existing_names.chain([DEFAULT_USER]).find(|existing_name| SessionOwner::new(existing_name) == owner)
 }
 
 /// The reply to `ACL GETUSER`.
@@ -147,7 +149,7 @@ fn describe(user: &User) -> Value {
     ])
 }
 
-/// Random hexadecimal digits.
+/// Generates a password of hexadecimal digits with at least `bits` random bits.
 fn generate_password(node: &Node, bits: usize) -> String {
     let digits = bits.div_ceil(4);
     let mut password = String::new();

@@ -9,17 +9,18 @@ use std::sync::atomic::Ordering;
 pub(crate) struct LoginState {
     users: Arc<Users>,
     /// The list of users at the last refresh.
-    seen: Option<Arc<UserList>>,
+    last_list: Option<Arc<UserList>>,
     client: Arc<Client>,
     caller: Option<Arc<Caller>>,
-    /// The client was logged in by default before this node knew the users.
+    /// The automatic login used a list of users that no majority had confirmed. It is repeated when the list
+    /// changes.
     is_provisional: bool,
 }
 
 /// The change of a connection's permissions since its last request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Permissions {
-    /// The client may do all that it could before.
+    /// The client has lost no permission.
     Kept,
     Reduced,
     /// The user was removed or switched off, or an administrator has ended the connection.
@@ -28,7 +29,7 @@ pub(crate) enum Permissions {
 
 impl LoginState {
     pub(crate) fn new(users: Arc<Users>, client: Arc<Client>) -> Self {
-        let mut login = Self { users, seen: None, client, caller: None, is_provisional: false };
+        let mut login = Self { users, last_list: None, client, caller: None, is_provisional: false };
         login.reset();
         login
     }
@@ -46,7 +47,7 @@ impl LoginState {
         self.client.user.lock().clear();
         self.caller = user.map(|(name, user)| self.new_caller(name.to_owned(), user));
         self.is_provisional = !users.is_confirmed;
-        self.seen = Some(users);
+        self.last_list = Some(users);
     }
 
     fn new_caller(&self, name: String, user: Arc<User>) -> Arc<Caller> {
@@ -57,9 +58,9 @@ impl LoginState {
     /// Logs the client in as a user whose password was checked. The next request applies any changes to that
     /// user since the check.
     pub(crate) fn log_in(&mut self, name: String, user: Arc<User>) {
-        // The password may have been checked against an older list than the last one seen. Clearing `seen`
-        // makes the next refresh compare the user again.
-        self.seen = None;
+        // The password may have been checked against an older list of users than `last_list`. Clearing
+        // `last_list` makes the next refresh compare the user with the current list.
+        self.last_list = None;
         self.is_provisional = false;
         self.caller = Some(self.new_caller(name, user));
     }
@@ -74,11 +75,13 @@ impl LoginState {
 
     /// Returns true if a majority had confirmed the list of users at the last refresh.
     pub(crate) fn is_confirmed(&self) -> bool {
-        self.seen.as_ref().is_some_and(|users| users.is_confirmed)
+        self.last_list.as_ref().is_some_and(|users| users.is_confirmed)
     }
 
+    /// Returns true if, at the last refresh, this node was still loading the snapshot that contains the
+    /// users.
     pub(crate) fn awaits_users(&self) -> bool {
-        self.seen.as_ref().is_some_and(|users| users.is_loading)
+        self.last_list.as_ref().is_some_and(|users| users.is_loading)
     }
 
     /// Applies changes of the user's permissions. A client whose permissions are withdrawn is logged out.
@@ -86,7 +89,7 @@ impl LoginState {
         if self.client.is_killed.load(Ordering::Relaxed) {
             return Permissions::Withdrawn;
         }
-        if self.seen.as_ref().is_some_and(|seen| Arc::ptr_eq(seen, &self.users.list.lock())) {
+        if self.last_list.as_ref().is_some_and(|last_list| Arc::ptr_eq(last_list, &self.users.list.lock())) {
             return Permissions::Kept;
         }
         if self.is_provisional {
@@ -95,26 +98,29 @@ impl LoginState {
         }
 
         let was_confirmed = self.is_confirmed();
-        let users = self.seen.insert(self.users.list());
+        let users = self.last_list.insert(self.users.list());
         let Some(caller) = &mut self.caller else { return Permissions::Kept };
         let user =
             if caller.name == NODE_USER { Some(Arc::clone(&super::NODE)) } else { users.find(&caller.name) };
 
-        // Before this node knew the users, it may have accepted any password, or one that was removed.
-        let has_passwords =
+        // A login against an unconfirmed list of users may have accepted any password, or a removed password.
+        // Such a login stays valid only if the current user needs no password, or still has every password
+        // that the login could have used.
+        let has_old_passwords =
             |user: &User| caller.user.passwords.iter().all(|hash| user.passwords.contains(hash));
-        let was_checked =
-            |user: &Arc<User>| was_confirmed || user.is_open || (!caller.user.is_open && has_passwords(user));
+        let is_login_valid = |user: &Arc<User>| {
+            was_confirmed || user.is_open || (!caller.user.is_open && has_old_passwords(user))
+        };
 
-        match user.filter(was_checked) {
+        match user.filter(is_login_valid) {
             None => {
                 self.caller = None;
                 Permissions::Withdrawn
             }
             Some(user) if user == caller.user => Permissions::Kept,
             Some(user) => {
-                let before = std::mem::replace(&mut Arc::make_mut(caller).user, user);
-                if caller.user.includes(&before) { Permissions::Kept } else { Permissions::Reduced }
+                let old_user = std::mem::replace(&mut Arc::make_mut(caller).user, user);
+                if caller.user.includes(&old_user) { Permissions::Kept } else { Permissions::Reduced }
             }
         }
     }

@@ -1,9 +1,9 @@
 //! Checks passwords. By design, each hash takes some milliseconds of a core and some memory.
 //!
-//! Behind a load balancer, an attacker and the legitimate clients have the same address. They wait in one
-//! queue, so a guess must not hold that queue for long. Once a node has seen the right password for a hash,
-//! it refuses all other passwords without computing the hash. The pause before a refusal is spent outside the
-//! queue.
+//! Behind a load balancer, an attacker and the legitimate clients have the same address. Their logins wait in
+//! one queue, so a wrong guess must not occupy that queue for long. A node therefore remembers the correct
+//! password of a hash after the first successful login, and then refuses wrong passwords without hashing
+//! them. The delay of the error reply happens outside the queue.
 
 use crate::node::Node;
 use crate::sync::{Mutex, Semaphore, Timers};
@@ -24,7 +24,7 @@ const SALT_BYTES: usize = 16;
 const HASHERS: usize = 2;
 /// Time from a wrong password to the next check for the same user and address.
 const GUESS_INTERVAL: Duration = Duration::from_millis(10);
-/// With more queues than this, the idle ones are removed.
+/// If there are more login queues than this, the idle queues are removed.
 const KEPT_QUEUES: usize = 64;
 /// Maximum number of remembered passwords, and the time for which each is remembered after its last use.
 const REMEMBERED: usize = 1024;
@@ -40,7 +40,8 @@ pub(super) fn is_hash(text: &str) -> bool {
 pub(super) struct Passwords {
     node: Arc<Node>,
     hashers: Semaphore,
-    /// By network, and by the hashes of a user.
+    /// One login queue for each pair of client network and user. The user is identified by its concatenated
+    /// password hashes.
     queues: Mutex<BTreeMap<(IpAddr, String), Arc<Queue>>>,
     remembered: Remembered,
 }
@@ -50,15 +51,15 @@ pub(super) struct Passwords {
 struct Queue {
     turn: Semaphore,
     /// The next check does not begin before this time, even if the last client has disconnected.
-    next: Mutex<Instant>,
+    next_check_at: Mutex<Instant>,
 }
 
-/// The correct passwords of some hashes, in a form that only this process can check.
+/// A cache of verified passwords. Each is stored as an HMAC tag, under a key that only this process knows.
 #[derive(Debug)]
 struct Remembered {
     key: hmac::Key,
     timers: Timers,
-    /// By hash, with the time of the last use.
+    /// For each password hash, the tag of the correct password and the time of its last use.
     tags: Mutex<BTreeMap<String, (hmac::Tag, Instant)>>,
 }
 
@@ -90,33 +91,38 @@ impl Passwords {
         Self { node, hashers: Semaphore::new(HASHERS), queues: Mutex::default(), remembered }
     }
 
-    /// Compares a password from an address with the hashes of a user.
+    /// Returns true if `password` matches one of a user's `hashes`. Checks for the same user from the same
+    /// network run one at a time, with a pause after each wrong password.
     pub(super) async fn verify(&self, from: IpAddr, password: &[u8], hashes: &[String]) -> bool {
         let queue = self.queue(from, hashes);
         let timers = &self.node.timers;
         let _turn = queue.turn.acquire(1).await;
-        let next = *queue.next.lock();
-        timers.sleep_until(next).await;
+        let allowed_at = *queue.next_check_at.lock();
+        timers.sleep_until(allowed_at).await;
 
         // The pause is set before the check, so that a client cannot avoid it by disconnecting.
-        *queue.next.lock() = timers.after(GUESS_INTERVAL);
+        *queue.next_check_at.lock() = timers.after(GUESS_INTERVAL);
         let begun_at = timers.now();
         let is_correct = self.find(password, hashes).await.is_some();
 
-        // The pause is twice the time of the check, so guesses that need hashing get half of a core. A longer
-        // pause would delay clients with the right password.
+        // After a wrong password, the next check starts no earlier than twice the duration of this check
+        // after its start. Guesses that need hashing therefore use at most half of a core. A longer pause
+        // would delay clients with the correct password.
         let pause = GUESS_INTERVAL.max(2 * timers.now().since(begun_at));
-        *queue.next.lock() = if is_correct { next } else { begun_at.after(pause) };
+        *queue.next_check_at.lock() = if is_correct { allowed_at } else { begun_at.after(pause) };
         is_correct
     }
 
+    /// Returns the login queue for an address and a user's hashes, and creates the queue if necessary.
     fn queue(&self, from: IpAddr, hashes: &[String]) -> Arc<Queue> {
         let mut queues = self.queues.lock();
         if queues.len() > KEPT_QUEUES {
-            queues.retain(|_, queue| !queue.turn.is_unused() || *queue.next.lock() > self.node.timers.now());
+            queues.retain(|_, queue| {
+                !queue.turn.is_unused() || *queue.next_check_at.lock() > self.node.timers.now()
+            });
         }
 
-        let new = || Arc::new(Queue { turn: Semaphore::new(1), next: Mutex::default() });
+        let new = || Arc::new(Queue { turn: Semaphore::new(1), next_check_at: Mutex::default() });
         Arc::clone(queues.entry((network(from), hashes.concat())).or_insert_with(new))
     }
 
@@ -129,31 +135,34 @@ impl Passwords {
         Some(self.compute(hash).await??.to_string())
     }
 
-    /// The hash of this password, if the list has one.
+    /// Returns the element of `hashes` that matches `password`, if any. Runs Argon2 only for the hashes whose
+    /// correct password is not cached.
     pub(super) async fn find(&self, password: &[u8], hashes: &[String]) -> Option<String> {
-        let mut unknown = Vec::new();
+        let mut uncached = Vec::new();
         for hash in hashes {
             match self.remembered.check(password, hash) {
                 Some(true) => return Some(hash.clone()),
                 Some(false) => {}
-                None => unknown.push(hash.clone()),
+                None => uncached.push(hash.clone()),
             }
         }
-        if unknown.is_empty() {
+        if uncached.is_empty() {
             return None;
         }
 
-        let copy = password.to_vec();
-        let found = self.compute(move || unknown.into_iter().find(|hash| matches(&copy, hash))).await?;
+        let owned_password = password.to_vec();
+        let found =
+            self.compute(move || uncached.into_iter().find(|hash| matches(&owned_password, hash))).await?;
         if let Some(hash) = &found {
             self.remembered.add(password, hash);
         }
         found
     }
 
+    /// Runs a hash computation as a job, once fewer than `HASHERS` computations are running.
     async fn compute<T: Send + 'static>(&self, compute: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         let permit = self.hashers.acquire(1).await;
-        // The job holds the permit, because it continues even if the client disconnects.
+        // The permit moves into the job, because the job continues even if the client disconnects.
         self.node
             .run_job(move |_| {
                 let output = compute();
@@ -168,7 +177,8 @@ fn matches(password: &[u8], hash: &str) -> bool {
     PasswordHash::new(hash).is_ok_and(|hash| Argon2::default().verify_password(password, &hash).is_ok())
 }
 
-/// The network whose logins share a queue. Anybody with an IPv6 address has at least a whole /64 network.
+/// The network whose logins share a queue: a single IPv4 address, or the /64 prefix of an IPv6 address. An
+/// attacker with one IPv6 address controls at least that whole prefix.
 fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),

@@ -3,7 +3,7 @@
 use quorate_kv::Account;
 use sha1::{Digest, Sha1};
 
-/// Bits of a client number that remain random. They tell the sessions of one user apart.
+/// Number of low bits of a client number that the client chooses. They distinguish the sessions of one user.
 const RANDOM_BITS: u32 = 43;
 
 /// The user of a lock session: a 20-bit hash of the user's name, stored in the client number with which the
@@ -14,17 +14,18 @@ pub(crate) struct SessionOwner(u64);
 impl SessionOwner {
     pub(crate) fn new(user: &str) -> Self {
         let [first, second, third, ..] = <[u8; 20]>::from(Sha1::digest(user));
+        // The first 20 bits of the digest.
         Self(u64::from(u32::from_be_bytes([0, first, second, third]) >> 4))
     }
 
-    /// The account of this user as a tenant. It is unique, because `ACL SETUSER` refuses a name whose hash
-    /// another user has.
+    /// The account to which this user's entries are billed if the user is a tenant. No two users share an
+    /// account, because `ACL SETUSER` refuses a name with the same hash as an existing user.
     pub(crate) const fn account(self) -> Account {
         // Account 0 is that of the administrators.
         Account(self.0 as u32 + 1)
     }
 
-    /// Marks the client number that a client has chosen for a new session.
+    /// Replaces the high bits of a new session's client number by the hash of this owner.
     pub(crate) const fn mark(self, client: u64) -> u64 {
         self.0 << RANDOM_BITS | client & ((1 << RANDOM_BITS) - 1)
     }

@@ -9,12 +9,13 @@ use std::time::Duration;
 
 /// Longest lease of a session or a claim, and longest delay of a lock.
 const MAX_LEASE: Duration = Duration::from_secs(3600);
-/// Longest timeout of a saga, and longest time to keep it. Compensations can use the rest of the saga's
-/// [lifetime](quorate_kv::service::SAGA_LIFETIME).
+/// Upper limit for a saga's `TIMEOUT`, and for its `KEEP` time. After the timeout, compensations can use the
+/// rest of the saga's [lifetime](quorate_kv::service::SAGA_LIFETIME).
 const MAX_SAGA_TIME: Duration = Duration::from_secs(7 * 86_400);
 
-/// Refuses a time beyond its limit. If the time were shortened instead, the client would rely on a lease that
-/// it does not have. A saga without a timeout gets the longest one.
+/// Refuses a tenant's command if its TTL, delay or timeout exceeds the limit for tenants. The duration is not
+/// silently shortened, because the client would then rely on a lease that has already expired. A saga without
+/// a timeout is given the maximum timeout.
 pub(super) fn limit_times(mut command: ParsedCommand) -> ParseResult {
     match &mut command {
         ParsedCommand::Lock(LockCommand::Open { ttl, .. })

@@ -8,7 +8,7 @@ use std::fmt::Write;
 const MAX_RULES: usize = 128;
 /// Maximum number of passwords of a user. A login may have to compute the hash for each of them.
 const MAX_PASSWORDS: usize = 4;
-/// Maximum length of a pattern, since each key is compared with it.
+/// Maximum length of a rule. It limits the cost of comparing each key of a request with a pattern.
 const MAX_PATTERN_BYTES: usize = 256;
 
 /// A user and its permissions.
@@ -36,16 +36,17 @@ struct CommandRule {
     allows: bool,
     /// `get`, `config|get` or `@read`.
     scope: String,
-    /// What the scope names, if it begins with `@`.
+    /// The categories that `scope` names, if `scope` begins with `@`.
     categories: Option<Categories>,
 }
 
 impl CommandRule {
+    /// Returns true if the rule's scope includes this command and subcommand.
     fn covers(&self, row: &Row, subcommand: &[u8]) -> bool {
         match (self.categories, self.scope.split_once('|')) {
             (Some(categories), _) => row.categories.intersects(categories),
-            (None, Some((name, part))) => {
-                name == row.command() && subcommand.eq_ignore_ascii_case(part.as_bytes())
+            (None, Some((rule_command, rule_subcommand))) => {
+                rule_command == row.command() && subcommand.eq_ignore_ascii_case(rule_subcommand.as_bytes())
             }
             (None, None) => self.scope == row.command(),
         }
@@ -57,15 +58,15 @@ impl User {
     /// not know one of the rules, because that rule may have withdrawn a right.
     pub(crate) fn parse(rules: &str) -> Self {
         let mut user = Self::default();
-        let mut is_known = true;
+        let mut all_rules_valid = true;
         for rule in rules.split(' ').filter(|rule| !rule.is_empty()) {
             if let Err(error) = user.apply(rule) {
                 tracing::warn!(code = "Q406", "a user cannot log in, because of the rule '{rule}': {error}");
-                is_known = false;
+                all_rules_valid = false;
             }
         }
 
-        if !is_known {
+        if !all_rules_valid {
             user.is_on = false;
         }
         user
@@ -153,6 +154,8 @@ impl User {
         Ok(())
     }
 
+    /// Applies the rule `+scope` or `-scope`, where the scope is a command, `command|subcommand` or
+    /// `@category`.
     fn set_commands(&mut self, allows: bool, scope: &str) -> Result<(), String> {
         let categories = scope.strip_prefix('@').and_then(Categories::named);
         let (command, subcommand) =
@@ -170,12 +173,13 @@ impl User {
         }
 
         // Earlier rules that the new one overrides are dropped.
-        let is_covered = |old: &str| {
+        let is_overridden = |old_scope: &str| {
             scope == "@all"
-                || old == scope
-                || old.split_once('|').is_some_and(|(command, _)| command == scope)
+                || old_scope == scope
+                || old_scope.split_once('|').is_some_and(|(command, _)| command == scope)
         };
-        self.commands.retain(|rule| !is_covered(&rule.scope));
+        self.commands.retain(|rule| !is_overridden(&rule.scope));
+        // `-@all` is not stored, because an empty list already denies every command.
         if allows || scope != "@all" {
             self.commands.push(CommandRule { allows, scope: scope.to_owned(), categories });
         }
@@ -185,6 +189,7 @@ impl User {
         Ok(())
     }
 
+    /// Grants `access` to the keys that match `pattern`. Full access to `*` replaces all other key patterns.
     fn add_keys(&mut self, access: Access, pattern: &str) -> Result<(), String> {
         if self.allows_all_keys() && (access, pattern) != (Access::FULL, "*") {
             return Err(
@@ -194,22 +199,24 @@ impl User {
             );
         }
 
-        match self.keys.iter_mut().find(|(_, known)| known == pattern) {
-            Some((known, _)) => {
-                *known = Access { reads: known.reads || access.reads, writes: known.writes || access.writes };
+        match self.keys.iter_mut().find(|(_, existing)| existing == pattern) {
+            Some((granted, _)) => {
+                *granted =
+                    Access { reads: granted.reads || access.reads, writes: granted.writes || access.writes };
             }
             None => self.keys.push((access, pattern.to_owned())),
         }
 
-        let is_all = |(access, pattern): &(Access, String)| *access == Access::FULL && pattern == "*";
-        if self.keys.iter().any(is_all) {
-            self.keys.retain(is_all);
+        let grants_all_keys =
+            |(access, pattern): &(Access, String)| *access == Access::FULL && pattern == "*";
+        if self.keys.iter().any(grants_all_keys) {
+            self.keys.retain(grants_all_keys);
         }
         Ok(())
     }
 
-    /// Returns true if this user certainly has all permissions of another user. May return false even if it
-    /// has.
+    /// Returns true if this user has every permission that `other` has. The check is conservative: patterns
+    /// are compared as text, so it can return false for a user who does have all those permissions.
     pub(crate) fn includes(&self, other: &Self) -> bool {
         let has_keys = |(access, pattern): &(Access, String)| {
             self.keys.iter().any(|(own_access, own_pattern)| {
@@ -218,6 +225,8 @@ impl User {
         };
         let has_channels = |pattern: &String| self.allows_channel(pattern.as_bytes(), true);
 
+        // The two users are compared on every known command, and on every subcommand that one of their rules
+        // names.
         let rules = self.commands.iter().chain(&other.commands);
         let scopes = rules.map(|rule| &*rule.scope).chain(ROWS.iter().map(|row| row.name));
         let mut commands = scopes.map(|scope| scope.split_once('|').unwrap_or((scope, "")));
@@ -237,8 +246,8 @@ impl User {
         last.is_some_and(|rule| rule.allows)
     }
 
-    /// Returns true if the user is limited to a share of the common resources. A user who may run `ACL
-    /// SETUSER` could lift any limit, and so is not a tenant.
+    /// Returns true if the user is a tenant, which means that it is limited to a share of the common
+    /// resources. A user who may run `ACL SETUSER` is not a tenant, because that user could lift any limit.
     pub(crate) const fn is_tenant(&self) -> bool {
         !self.is_administrator
     }
@@ -257,7 +266,8 @@ impl User {
         })
     }
 
-    /// A client that subscribes to a pattern needs the right to the same pattern, or to all channels.
+    /// Returns true if the user may use a channel, or subscribe to a pattern. A pattern is allowed only if
+    /// the user's rules contain exactly that pattern, or `*`.
     pub(crate) fn allows_channel(&self, name: &[u8], is_pattern: bool) -> bool {
         self.channels.iter().any(|channel| {
             channel == "*"
@@ -271,6 +281,7 @@ impl User {
         if self.is_open { vec![state, "nopass"] } else { vec![state] }
     }
 
+    /// Formats the rules for commands. The text always begins with `+@all` or `-@all`.
     pub(crate) fn command_rules(&self) -> String {
         let mut text = String::new();
         if self.commands.first().is_none_or(|first| first.scope != "@all") {
@@ -296,7 +307,7 @@ impl User {
         self.channels.iter().map(|pattern| format!("&{pattern}")).collect::<Vec<_>>().join(" ")
     }
 
-    /// All rules, for [`parse`](Self::parse).
+    /// Formats all rules of the user as the text that [`parse`](Self::parse) reads.
     pub(crate) fn rules(&self) -> String {
         let passwords = self.passwords.iter().map(|hash| format!("#{hash}"));
         let mut rules: Vec<_> = self.flags().into_iter().map(str::to_owned).chain(passwords).collect();

@@ -60,7 +60,7 @@ pub(crate) fn cluster_name(status: &Status) -> String {
 
 /// The nodes that have not been removed, with their client addresses if known.
 pub fn addresses(status: &Status) -> impl Iterator<Item = (NodeId, Option<String>)> {
-    present(status).map(|node| (node.row.id, client_address(node)))
+    unremoved_nodes(status).map(|node| (node.row.id, client_address(node)))
 }
 
 /// `QUORATE.MEMBERS`.
@@ -74,17 +74,17 @@ pub(crate) fn list(status: &Status) -> Value {
     if status.member.is_some() {
         Value::Array(addresses(status).map(member).collect())
     } else {
-        no_member(status)
+        not_member_error(status)
     }
 }
 
 /// `QUORATE.JOIN`.
 pub(crate) fn seed_nodes(status: &Status) -> Value {
-    let Some((cluster, _)) = status.member else { return no_member(status) };
+    let Some((cluster, _)) = status.member else { return not_member_error(status) };
     if status.nodes.is_empty() {
-        return no_member(status);
+        return not_member_error(status);
     }
-    let peers = present(status).map(|node| node.row.node.address.clone()).collect();
+    let peers = unremoved_nodes(status).map(|node| node.row.node.address.clone()).collect();
     json(&SeedNodes { cluster, groups: status.groups, peers })
 }
 
@@ -100,16 +100,17 @@ pub(crate) async fn describe(node: &Node) -> Result<Value, Unavailable> {
     let groups = applied(node).await?;
     let status = node.cluster();
     if status.member.is_none() {
-        return Ok(no_member(&status));
+        return Ok(not_member_error(&status));
     }
 
     let nodes: Vec<_> = status.nodes.iter().map(|node| membership(node, &status, &groups)).collect();
     Ok(json(&nodes))
 }
 
+/// Summarizes a node's state and its roles in the groups, for `QUORATE.NODES`.
 fn membership(node: &NodeStatus, status: &Status, groups: &[(GroupId, Vec<Member>)]) -> NodeMembership {
     let NodeStatus { row, state, settled_groups, .. } = node;
-    let count = |roles: &[MemberRole]| {
+    let count_groups_with_role = |roles: &[MemberRole]| {
         let members = groups.iter().flat_map(|(_, members)| members);
         members.filter(|member| member.id == row.id && roles.contains(&member.role)).count()
     };
@@ -124,8 +125,8 @@ fn membership(node: &NodeStatus, status: &Status, groups: &[(GroupId, Vec<Member
         removed: row.removal.is_some(),
         spare: row.role == Role::Spare,
         groups: groups.len(),
-        voter_in: count(&[MemberRole::Voter, MemberRole::Incoming]),
-        learner_in: count(&[MemberRole::Learner]),
+        voter_in: count_groups_with_role(&[MemberRole::Voter, MemberRole::Incoming]),
+        learner_in: count_groups_with_role(&[MemberRole::Learner]),
         leaving,
     }
 }
@@ -145,11 +146,11 @@ fn state_name(NodeStatus { row, state, settled_groups, .. }: &NodeStatus, groups
     }
 }
 
-/// Changes the members.
+/// Executes a membership change, and returns the reply for the client.
 pub(crate) async fn operate(node: &Node, operation: Operation) -> Value {
     match node.operate(operation).await {
         Ok(()) => Value::OK,
-        Err(Reason::NotMember) => no_member(&node.cluster()),
+        Err(Reason::NotMember) => not_member_error(&node.cluster()),
         Err(Reason::Busy) => Value::from(Unavailable::Busy),
         Err(reason @ Reason::Rejected(Rejection::Unconfirmed)) => {
             Value::error(format!("CLUSTERDOWN {reason}"))
@@ -158,7 +159,7 @@ pub(crate) async fn operate(node: &Node, operation: Operation) -> Value {
     }
 }
 
-fn present(status: &Status) -> impl Iterator<Item = &NodeStatus> {
+fn unremoved_nodes(status: &Status) -> impl Iterator<Item = &NodeStatus> {
     status.nodes.iter().filter(|node| node.state != NodeState::Removed)
 }
 
@@ -167,7 +168,7 @@ fn client_address(node: &NodeStatus) -> Option<String> {
 }
 
 /// The error reply of a node without an ID. It lists the problems that keep the node from joining.
-fn no_member(status: &Status) -> Value {
+fn not_member_error(status: &Status) -> Value {
     let problems: String = status.problems.iter().map(|problem| format!("; {problem}")).collect();
     Value::error(format!("CLUSTERDOWN this node is not a member of a cluster yet{problems}"))
 }

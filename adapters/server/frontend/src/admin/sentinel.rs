@@ -9,16 +9,20 @@ use crate::command::{SERVICE, SentinelQuery};
 use crate::node::Node;
 use crate::resp::Value;
 
+/// Answers a `SENTINEL` subcommand. The master is this node if it can serve clients, or else the first node
+/// that can.
 pub(crate) async fn query(node: &Node, query: SentinelQuery) -> Value {
     // If no node can serve, the reply is null and not an error. Clients then ask the next sentinel, whereas
     // some would give up after an error.
-    let mut others = shards(node, 1).await;
-    others.sort_by_key(|shard| !shard.is_own);
-    let master_shard = if others.is_empty() { None } else { Some(others.remove(0)) };
-    let master = master_shard.as_ref().map(|shard| state(shard, SERVICE, "master", others.len()));
+    let mut replicas = shards(node, 1).await;
+    replicas.sort_by_key(|shard| !shard.is_own);
+    let master_shard = if replicas.is_empty() { None } else { Some(replicas.remove(0)) };
+    let master = master_shard.as_ref().map(|shard| describe_node(shard, SERVICE, "master", replicas.len()));
     let list = |kind| {
         let name = |shard: &Shard| format!("{}:{}", shard.host, shard.port);
-        Value::Array(others.iter().map(|shard| state(shard, &name(shard), kind, others.len())).collect())
+        Value::Array(
+            replicas.iter().map(|shard| describe_node(shard, &name(shard), kind, replicas.len())).collect(),
+        )
     };
 
     match query {
@@ -32,7 +36,8 @@ pub(crate) async fn query(node: &Node, query: SentinelQuery) -> Value {
     }
 }
 
-/// Clients check the role of the node that a sentinel has named.
+/// The reply to `ROLE`, which clients send to verify the node that a sentinel has named. A node that cannot
+/// serve clients presents itself as a replica of a node that can.
 pub(crate) async fn role(node: &Node) -> Value {
     let shards = shards(node, 1).await;
     if node.can_serve() {
@@ -44,16 +49,17 @@ pub(crate) async fn role(node: &Node) -> Value {
     Value::Array(vec![role, host, Value::integer((*port).into()), link, Value::Integer(-1)])
 }
 
-fn state(shard: &Shard, name: &str, kind: &str, others: usize) -> Value {
+/// Describes a node with the fields that Redis Sentinel returns.
+fn describe_node(shard: &Shard, name: &str, flags: &str, replica_count: usize) -> Value {
     let fields = [
         ("name", name),
         ("ip", &shard.host),
         ("port", &shard.port.to_string()),
         ("runid", &shard.id),
-        ("flags", kind),
+        ("flags", flags),
         ("master-link-status", "ok"),
-        ("num-slaves", &others.to_string()),
-        ("num-other-sentinels", &others.to_string()),
+        ("num-slaves", &replica_count.to_string()),
+        ("num-other-sentinels", &replica_count.to_string()),
     ];
     Value::map(fields.map(|(name, value)| (name, Value::text(value))))
 }

@@ -20,7 +20,7 @@ const MAX_WAIT: Duration = Duration::from_secs(2);
 pub(super) const NO_NODE: &str =
     "CLUSTERDOWN this node knows no node that can serve clients; ask another one, or see `quorate status`";
 
-/// A node and its slots, from the first to the last.
+/// A node, and the inclusive range of hash slots that is assigned to it.
 pub(crate) struct Shard {
     pub(crate) id: String,
     pub(crate) host: String,
@@ -29,7 +29,7 @@ pub(crate) struct Shard {
     pub(crate) is_own: bool,
 }
 
-/// IDs have 40 hexadecimal digits.
+/// Formats a node ID as Redis Cluster does, with 40 hexadecimal digits.
 fn format_id(node: NodeId) -> String {
     format!("{:040x}", node.get())
 }
@@ -60,17 +60,17 @@ pub(crate) async fn query(node: &Node, query: ClusterQuery) -> Value {
     }
 }
 
-/// Returns the shards. Waits up to [`MAX_WAIT`] until there are `wanted` shards, or as many as the cluster
-/// has nodes.
+/// Returns one shard for each node that can serve clients. Waits up to [`MAX_WAIT`] until there are `wanted`
+/// shards, or one for each member if the cluster is smaller.
 pub(super) async fn shards(node: &Node, wanted: usize) -> Vec<Shard> {
     let changes = node.waits.subscribe(Topic::Cluster);
     let ends_at = node.timers.after(MAX_WAIT);
     loop {
         let cluster = node.cluster();
-        let settled =
+        let stable_members =
             cluster.nodes.iter().filter(|peer| peer.row.joining.is_none() && peer.row.removal.is_none());
         let shards = current_shards(node, &cluster);
-        if shards.len() >= settled.count().clamp(1, wanted) {
+        if shards.len() >= stable_members.count().clamp(1, wanted) {
             return shards;
         }
 
@@ -91,15 +91,15 @@ fn current_shards(node: &Node, cluster: &Status) -> Vec<Shard> {
         let host = host.trim_matches(['[', ']']).to_owned();
         let is_own = id == members::own_id(cluster);
         let shard = Shard { id: format_id(id), host, port: port.parse().ok()?, slots: (0, 0), is_own };
-        // The status of a killed process still says for a while that it can serve, but its connection is lost
-        // at once.
+        // After a process is killed, the cluster status still reports for a while that the node can serve.
+        // Its peer connection closes at once, so the connection is checked as well.
         (is_own || node.host.is_connected(id)).then_some(shard)
     });
     let mut shards: Vec<_> = nodes.collect();
 
     let count = shards.len() as u64;
-    for (at, shard) in (0..).zip(&mut shards) {
-        shard.slots = (at * SLOTS / count, (at + 1) * SLOTS / count - 1);
+    for (index, shard) in (0..).zip(&mut shards) {
+        shard.slots = (index * SLOTS / count, (index + 1) * SLOTS / count - 1);
     }
     shards
 }

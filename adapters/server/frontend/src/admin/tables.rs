@@ -30,9 +30,9 @@ pub(super) async fn usage(node: &Node, users: &Users) -> Result<Value, Unavailab
         }
     }
 
-    let name = users.account_names();
+    let user_name = users.account_names();
     let rows = rows.into_iter().map(|((account, table), (sum, max))| {
-        Value::Array(vec![name(account), Value::text(table), Value::integer(sum), Value::integer(max)])
+        Value::Array(vec![user_name(account), Value::text(table), Value::integer(sum), Value::integer(max)])
     });
     Ok(Value::Array(rows.collect()))
 }
@@ -43,12 +43,13 @@ pub(super) async fn sessions(node: &Node, users: &Users, after: u64) -> Result<V
     users.read_applied().await?;
 
     let numbering = node.numbering();
-    let count = node.placement.count();
+    let group_count = node.placement.count();
     let mut sessions = BTreeMap::new();
     for group in node.placement.groups() {
         let read = move |service: &Service, now| {
             let listed = service.locks.leases(now).filter_map(|(id, lease)| {
-                let number = numbering.to_client(client_session((group, count), id, lease.client).get());
+                let number =
+                    numbering.to_client(client_session((group, group_count), id, lease.client).get());
                 let is_listed = number > after && !is_subsession(lease.client);
                 is_listed.then(|| (number, (service.session_account(id), lease)))
             });
@@ -57,11 +58,11 @@ pub(super) async fn sessions(node: &Node, users: &Users, after: u64) -> Result<V
         sessions.extend(node.inspect_group(group, read).await?);
     }
 
-    let name = users.account_names();
+    let user_name = users.account_names();
     let rows =
         sessions.into_iter().take(MAX_LISTED).map(|(number, (account, Lease { ttl, remaining, .. }))| {
             let [ttl, remaining] = [ttl, remaining].map(|time| Value::integer(time.as_millis() as u64));
-            Value::Array(vec![Value::integer(number), name(account), ttl, remaining])
+            Value::Array(vec![Value::integer(number), user_name(account), ttl, remaining])
         });
     Ok(Value::Array(rows.collect()))
 }
@@ -69,7 +70,8 @@ pub(super) async fn sessions(node: &Node, users: &Users, after: u64) -> Result<V
 pub(super) async fn break_lock(node: &Node, name: Name) -> Result<Value, Unavailable> {
     let group = node.placement.group(&name);
     let was_held = node.administer(group, Command::BreakLock(name)).await?;
-    // The next waiter gets the lock only with the next log entry. An empty transaction provides that entry.
+    // The lock table grants the lock to the next waiter only when it applies another log entry. An empty
+    // transaction provides that entry.
     node.command(group, keyspace::Command::Transaction(Transaction::default())).await?;
     Ok(Value::Integer(was_held.into()))
 }
