@@ -47,7 +47,7 @@ pub(crate) struct Context<'c> {
     pub(crate) unix: std::time::Duration,
     /// A random number for this request.
     pub(crate) random: u64,
-    /// Returns true if the client may do all that a known script does with these keys.
+    /// Returns true if the client has the permissions for all commands of a known lock script on these keys.
     pub(crate) may_run: &'c dyn Fn(LockScript, &[Blob]) -> bool,
 }
 

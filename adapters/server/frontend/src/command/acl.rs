@@ -25,6 +25,7 @@ const SUBCOMMANDS: [(&str, usize, usize); 10] = [
     ("help", 2, 2),
 ];
 
+/// Parses `ACL` and its subcommands.
 pub(super) fn acl(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let Some((name, min, max)) = SUBCOMMANDS.into_iter().find(|(name, ..)| request.is(1, name)) else {
         return Err(unknown_subcommand(request));
@@ -60,6 +61,7 @@ pub(super) fn acl(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
         }
         "log" => AclCommand::Log(LOG_ENTRIES),
         "whoami" => return Ok(ParsedCommand::Connection(ConnectionCommand::WhoAmI)),
+        // `ACL HELP`.
         _ => {
             let names =
                 SUBCOMMANDS.map(|(name, ..)| Value::text(&format!("ACL {}", name.to_ascii_uppercase())));

@@ -8,7 +8,7 @@ use quorate_kv::keyspace::{
 };
 use std::time::Duration;
 
-/// The arguments after the key, followed by `added`.
+/// Copies the request's arguments after the key, and appends the extra arguments in `added`.
 fn arguments(request: &Request<'_>, added: &[&str]) -> Vec<Blob> {
     let added = added.iter().map(|text| Blob::from(*text));
     (2..request.len()).map(|at| request.blob(at)).chain(added).collect()
@@ -25,8 +25,8 @@ pub(super) fn write(
     Ok(ParsedCommand::Write(WriteOperation::Collection { key, command, arguments }, format))
 }
 
-/// `XADD`. Clients may put `NOMKSTREAM` after the trimming options. The keyspace expects it before them, so
-/// it is moved there.
+/// Parses `XADD`. Clients may put `NOMKSTREAM` after the trimming options, but the keyspace expects it first.
+/// So `NOMKSTREAM` is moved to the front of the arguments.
 pub(super) fn add_entry(
     request: &Request<'_>,
     command: CollectionCommand,
@@ -34,6 +34,7 @@ pub(super) fn add_entry(
     added: &[&str],
 ) -> ParseResult {
     let mut arguments = arguments(request, added);
+    // The trimming options are `MAXLEN|MINID [=|~] threshold [LIMIT count]`.
     if request.is(2, "maxlen") || request.is(2, "minid") {
         let threshold_at = if request.is(3, "=") || request.is(3, "~") { 4 } else { 3 };
         let has_limit = request.is(threshold_at + 1, "limit");
@@ -78,13 +79,14 @@ pub(super) fn pop(
     write(request, command, if request.len() == 2 { AnswerFormat::SingleScore } else { format }, added)
 }
 
-/// A random seed as an argument, so that all nodes choose the same members.
+/// Returns a random seed to append to a command's arguments. The seed is replicated with the command, so all
+/// nodes choose the same members.
 pub(super) fn random(context: &Context<'_>) -> String {
     // The keyspace parses the seed as an `i64`, so it has 63 bits.
     (context.random >> 1).to_string()
 }
 
-/// The time of day as an argument.
+/// Returns the Unix time in milliseconds, to append to a command's arguments.
 pub(super) fn now(context: &Context<'_>) -> String {
     context.unix_millis().to_string()
 }
@@ -94,18 +96,20 @@ pub(super) fn lmove(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     Ok(ParsedCommand::Write(WriteOperation::Move(parse_move(request)?), AnswerFormat::Plain))
 }
 
+/// Parses `source destination [LEFT|RIGHT LEFT|RIGHT]`. `RPOPLPUSH` and `BRPOPLPUSH` name no ends: they move
+/// from the back to the front.
 fn parse_move(request: &Request<'_>) -> Result<ListMove, Value> {
-    let end = |at| match (request.is(at, "left"), request.is(at, "right")) {
+    let parse_end = |position| match (request.is(position, "left"), request.is(position, "right")) {
         (true, _) => Ok(ListEnd::Front),
         (_, true) => Ok(ListEnd::Back),
         _ => Err(syntax_error()),
     };
     let (source, target) =
-        if request.len() > 4 { (end(3)?, end(4)?) } else { (ListEnd::Back, ListEnd::Front) };
+        if request.len() > 4 { (parse_end(3)?, parse_end(4)?) } else { (ListEnd::Back, ListEnd::Front) };
     Ok(ListMove { from: request.blob(1), to: request.blob(2), source, target })
 }
 
-/// A command that waits until it finds an element. Its last argument is the timeout.
+/// Parses a blocking pop or move, such as `BLPOP` or `BLMOVE`. The last argument is the timeout.
 pub(super) fn wait(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let taking = parse_taking(request)?;
     let mut call = procedure::call(request, element::take);
@@ -118,6 +122,7 @@ pub(super) fn wait(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     Ok(ParsedCommand::Wait(Awaited::Element(taking, call), timeout))
 }
 
+/// Determines from a blocking command's name whether it pops or moves an element.
 pub(super) fn parse_taking(request: &Request<'_>) -> Result<Taking, Value> {
     let pops = [
         ("blpop", CollectionCommand::List(ListCommand::PopFront)),
@@ -130,7 +135,7 @@ pub(super) fn parse_taking(request: &Request<'_>) -> Result<Taking, Value> {
     }
 }
 
-/// Parses a number of seconds. `None` stands for 0, which waits without a limit.
+/// Parses a timeout in seconds. Returns `None` for 0, which means no time limit.
 fn parse_timeout(text: &[u8]) -> Result<Option<Duration>, Value> {
     let seconds = str::from_utf8(text).ok().and_then(|text| text.parse::<f64>().ok());
     match seconds {

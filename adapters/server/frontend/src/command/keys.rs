@@ -14,6 +14,7 @@ use quorate_kv::keyspace::{
 /// Maximum of the `COUNT` of a `SCAN`.
 const MAX_COUNT: u32 = 1_000;
 
+/// Parses `SET`. With `IFEQ` or `IFNE`, it must read the key first, and so runs as a procedure.
 pub(super) fn set(request: &Request<'_>, context: &Context<'_>) -> ParseResult {
     match parse_set(request, context.unix_millis())? {
         (write, None) => Ok(ParsedCommand::Write(write, AnswerFormat::Plain)),
@@ -21,15 +22,15 @@ pub(super) fn set(request: &Request<'_>, context: &Context<'_>) -> ParseResult {
     }
 }
 
-/// The operation of a `SET`, and the position of its option `IFEQ` or `IFNE`.
+/// Parses `SET`. Returns the write, and the position of the option `IFEQ` or `IFNE` if the request has one.
 pub(super) fn parse_set(
     request: &Request<'_>,
     unix_millis: u64,
 ) -> Result<(WriteOperation, Option<usize>), Value> {
     let mut condition = None;
     let mut expiry = None;
-    let mut get = false;
-    let mut comparison = None;
+    let mut return_previous = false;
+    let mut comparison_position = None;
 
     let mut at = 3;
     while at < request.len() {
@@ -40,10 +41,12 @@ pub(super) fn parse_set(
         } else if is_option("xx") {
             set_option(&mut condition, Condition::IfPresent)?;
         } else if is_option("get") {
-            get = true;
+            return_previous = true;
         } else if (is_option("ifeq") || is_option("ifne")) && has_argument {
+            // The caller evaluates the comparison. Setting `condition` rejects a combination with `NX` or
+            // `XX`.
             set_option(&mut condition, Condition::Always)?;
-            comparison = Some(at);
+            comparison_position = Some(at);
             at += 1;
         } else if is_option("keepttl") {
             set_option(&mut expiry, Expiry::Keep)?;
@@ -58,11 +61,13 @@ pub(super) fn parse_set(
         at += 1;
     }
 
-    let write = set_operation(request, 2, condition.unwrap_or_default(), expiry.unwrap_or_default(), get);
-    Ok((write, comparison))
+    let write =
+        set_operation(request, 2, condition.unwrap_or_default(), expiry.unwrap_or_default(), return_previous);
+    Ok((write, comparison_position))
 }
 
-/// Sets an option. Repeating it, or giving another one that excludes it, is a syntax error.
+/// Stores the value of an option. Fails with a syntax error if the request has already set this option, or a
+/// mutually exclusive one.
 fn set_option<T>(option: &mut Option<T>, value: T) -> Result<(), Value> {
     match option.replace(value) {
         None => Ok(()),
@@ -70,17 +75,17 @@ fn set_option<T>(option: &mut Option<T>, value: T) -> Result<(), Value> {
     }
 }
 
-/// A `Set` of the request's first key to the part at position `value`.
+/// Builds a `Set` of the request's first key. The new value is the part at `value_position`.
 fn set_operation(
     request: &Request<'_>,
-    value: usize,
+    value_position: usize,
     condition: Condition,
     expiry: Expiry,
     return_previous: bool,
 ) -> WriteOperation {
     WriteOperation::Set {
         key: request.blob(1),
-        value: request.blob(value),
+        value: request.blob(value_position),
         condition,
         expiry,
         return_previous,
@@ -97,10 +102,9 @@ pub(super) fn mset(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
 }
 
 pub(super) fn setnx(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    Ok(ParsedCommand::Write(
-        set_operation(request, 2, Condition::IfAbsent, Expiry::Never, false),
-        AnswerFormat::WasSet,
-    ))
+    let return_previous = false;
+    let set = set_operation(request, 2, Condition::IfAbsent, Expiry::Never, return_previous);
+    Ok(ParsedCommand::Write(set, AnswerFormat::WasSet))
 }
 
 /// `SETEX` and `PSETEX`.
@@ -108,7 +112,9 @@ pub(super) fn setex(request: &Request<'_>, context: &Context<'_>) -> ParseResult
     let (name, unit) =
         if request.is(0, "setex") { ("setex", Unit::Seconds) } else { ("psetex", Unit::Millis) };
     let expiry = unit.positive(name, request.integer(2), context.unix_millis())?;
-    Ok(ParsedCommand::Write(set_operation(request, 3, Condition::Always, expiry, false), AnswerFormat::Plain))
+    let return_previous = false;
+    let set = set_operation(request, 3, Condition::Always, expiry, return_previous);
+    Ok(ParsedCommand::Write(set, AnswerFormat::Plain))
 }
 
 pub(super) fn delifeq(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
@@ -117,15 +123,15 @@ pub(super) fn delifeq(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
 }
 
 pub(super) fn getset(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    Ok(ParsedCommand::Write(
-        set_operation(request, 2, Condition::Always, Expiry::Never, true),
-        AnswerFormat::Plain,
-    ))
+    let return_previous = true;
+    let set = set_operation(request, 2, Condition::Always, Expiry::Never, return_previous);
+    Ok(ParsedCommand::Write(set, AnswerFormat::Plain))
 }
 
-/// Replaces the value by one that expires at once, and returns the previous value.
+/// Parses `GETDEL` as a `Set` that returns the previous value, and whose new value expires immediately.
 pub(super) fn getdel(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    let change = set_operation(request, 2, Condition::IfPresent, Expiry::In { millis: 0 }, true);
+    let return_previous = true;
+    let change = set_operation(request, 2, Condition::IfPresent, Expiry::In { millis: 0 }, return_previous);
     Ok(ParsedCommand::Write(change, AnswerFormat::Plain))
 }
 
@@ -149,7 +155,7 @@ pub(super) fn type_of(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     Ok(ParsedCommand::Query(Query::Kind { key: request.blob(1) }, AnswerFormat::TypeName))
 }
 
-/// Values of a `DUMP` begin with the number of their kind.
+/// The kinds of values. The first byte of a `DUMP` payload is an index into this array.
 const KINDS: [ValueKind; 6] = [
     ValueKind::String,
     ValueKind::Hash,
@@ -161,8 +167,8 @@ const KINDS: [ValueKind; 6] = [
 
 /// The reply to `DUMP` for a value.
 pub(super) fn dump_value(kind: ValueKind, value: &[u8]) -> Value {
-    let number = KINDS.iter().position(|known| known.name() == kind.name()).unwrap_or_default();
-    Value::Bulk([&[number as u8], value].concat().into())
+    let kind_number = KINDS.iter().position(|candidate| candidate.name() == kind.name()).unwrap_or_default();
+    Value::Bulk([&[kind_number as u8], value].concat().into())
 }
 
 /// `DUMP key [FROM position]`. With a position, the reply has the next position, the revision of the key, and
@@ -188,14 +194,15 @@ pub(super) fn restore(request: &Request<'_>, context: &Context<'_>) -> ParseResu
     }
 }
 
+/// Parses `RESTORE` into a write that overwrites the key. The caller handles the absence of `REPLACE`.
 pub(super) fn parse_restore(request: &Request<'_>, unix_millis: u64) -> Result<WriteOperation, Value> {
-    let has = |option| (4..request.len()).any(|at| request.is(at, option));
+    let has_option = |option| (4..request.len()).any(|at| request.is(at, option));
     if (4..request.len()).any(|at| !request.is(at, "replace") && !request.is(at, "absttl")) {
         return Err(syntax_error());
     }
 
     let invalid_ttl = || Value::error("ERR Invalid TTL value, must be >= 0");
-    let unit = if has("absttl") { Unit::UnixMillis } else { Unit::Millis };
+    let unit = if has_option("absttl") { Unit::UnixMillis } else { Unit::Millis };
     let expiry = match request.integer(2).filter(|number| *number >= 0).ok_or_else(invalid_ttl)? {
         0 => Expiry::Never,
         number => unit.expiry(number, unix_millis).ok_or_else(invalid_ttl)?,
@@ -257,8 +264,8 @@ fn scan_command(kind: ScanKind) -> ParsedCommand {
     ParsedCommand::Scan(Scan { database: Database::default(), kind })
 }
 
-/// `FENCE key [value]`. With a value, the client gets a token only if the key holds that value. Without one,
-/// the reply is the token of the current holder.
+/// `FENCE key [value]` returns the fencing token of a key. If the request has a value, the token is returned
+/// only if the key holds that value.
 pub(super) fn fence(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let key = request.blob(1);
     if request.len() == 3 {
@@ -306,11 +313,13 @@ pub(super) fn expire(request: &Request<'_>, context: &Context<'_>) -> ParseResul
             super::escaped_excerpt(request.part(at))
         )));
     }
+    // The flags below are, in order: NX, XX, GT, LT.
     let condition = match options.map(|option| (3..request.len()).any(|at| request.is(at, option))) {
         [false, false, false, false] => None,
         [true, false, false, false] => Some(DeadlineCondition::IfNone),
         [false, true, false, false] => Some(DeadlineCondition::IfAny),
-        // A key without a deadline counts as expiring later than any other.
+        // A key without a deadline counts as expiring last. `GT` never applies to such a key, so `XX` makes
+        // no difference.
         [false, _, true, false] => Some(DeadlineCondition::IfLater),
         [false, false, false, true] => Some(DeadlineCondition::IfEarlier),
         [false, true, false, true] => Some(DeadlineCondition::IfAnyAndEarlier),
@@ -327,7 +336,7 @@ pub(super) fn expire(request: &Request<'_>, context: &Context<'_>) -> ParseResul
     Ok(ParsedCommand::Write(set_expiry(request.blob(1), expiry, condition), AnswerFormat::Plain))
 }
 
-/// The operation that gives a key another expiry.
+/// Returns the operation that sets or removes the expiry of a key.
 pub(super) fn set_expiry(key: Blob, expiry: Expiry, condition: Option<DeadlineCondition>) -> WriteOperation {
     match (expiry, condition) {
         (Expiry::At(time), condition) => WriteOperation::ExpireAt { key, time, condition },
@@ -380,23 +389,25 @@ impl Unit {
         unit.map(|(_, unit)| unit)
     }
 
-    /// The expiry for a number of this unit, at a Unix time. `None` on overflow.
+    /// Converts a number in this unit to an expiry. `now_millis` is the current Unix time. A negative number
+    /// counts as 0. Returns `None` on overflow.
     fn expiry(self, number: i64, now_millis: u64) -> Option<Expiry> {
         let millis = match self {
             Self::Millis | Self::UnixMillis => number,
             Self::Seconds | Self::UnixSeconds => number.checked_mul(1_000)?,
         };
-        let positive = u64::try_from(millis).unwrap_or(0);
+        let clamped_millis = u64::try_from(millis).unwrap_or(0);
 
         Some(match self {
             Self::Seconds | Self::Millis => {
                 // As in Redis, the absolute time of expiry must not overflow either.
                 millis.checked_add_unsigned(now_millis)?;
-                Expiry::In { millis: positive }
+                Expiry::In { millis: clamped_millis }
             }
-            Self::UnixSeconds | Self::UnixMillis => {
-                Expiry::At(TimeOfDay { unix_millis: positive, millis: positive.saturating_sub(now_millis) })
-            }
+            Self::UnixSeconds | Self::UnixMillis => Expiry::At(TimeOfDay {
+                unix_millis: clamped_millis,
+                millis: clamped_millis.saturating_sub(now_millis),
+            }),
         })
     }
 

@@ -11,7 +11,7 @@ use quorate_kv::service::{LOCKS, LockCommand as Command, SESSIONS, WAITERS};
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-/// Words that follow the wait time of a request.
+/// The option keywords of `LOCK.ACQUIRE`. They distinguish an option from the optional wait time.
 const OPTIONS: [&str; 5] = ["shared", "limit", "value", "delay", "detect"];
 
 /// A query about the holders of locks.
@@ -19,11 +19,11 @@ const OPTIONS: [&str; 5] = ["shared", "limit", "value", "delay", "detect"];
 pub(crate) enum LockQuery {
     /// `LOCK.LIST`.
     List { prefix: Name, after: Option<Name> },
-    /// `LOCK.OBSERVE`; waits for a change without limit if there is no time.
+    /// `LOCK.OBSERVE`. If `wait` is `None`, the query waits for a change without a time limit.
     Observe { name: Name, seen: Revision, wait: Option<Duration> },
 }
 
-/// Several locks that a session gets together, or none of them.
+/// Several locks that a session acquires together: either all of them or none.
 #[derive(Clone, Debug)]
 pub(crate) struct LockSet {
     pub(crate) session: SessionId,
@@ -31,14 +31,14 @@ pub(crate) struct LockSet {
     pub(crate) wait: Duration,
 }
 
-/// A lock that is held.
+/// A held lock, as `LOCK.LIST` and `LOCK.OBSERVE` report it.
 pub(crate) struct ListedLock {
     pub(crate) name: Name,
     pub(crate) holder_count: usize,
-    /// The first holders.
+    /// The holders, truncated to the limit of the reply.
     pub(crate) holders: Vec<Participant>,
     pub(crate) waiter_count: usize,
-    /// The first waiters.
+    /// The waiters, truncated to the limit of the reply.
     pub(crate) waiters: Vec<Participant>,
 }
 
@@ -120,7 +120,8 @@ pub(super) fn acquire_all(request: &Request<'_>, _: &Context<'_>) -> ParseResult
 /// `LOCK.LIST [prefix] [AFTER name]`
 pub(super) fn list(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let after = find_after(request)?.map(|at| name(request, at)).transpose()?;
-    // `LOCK.LIST AFTER name` has no prefix. Its part 3 does not exist, and reads as empty.
+    // `LOCK.LIST AFTER name` has no prefix. In that case the prefix is read from position 3, which is past
+    // the end of the request and so yields an empty name.
     let prefix = name(request, if request.len() == 3 { 3 } else { 1 })?;
     Ok(ParsedCommand::LockQuery(LockQuery::List { prefix, after }))
 }
@@ -140,7 +141,8 @@ pub(super) fn break_lock(request: &Request<'_>, _: &Context<'_>) -> ParseResult 
     Ok(ParsedCommand::Node(NodeCommand::BreakLock(name(request, 1)?)))
 }
 
-/// The position of the entry after which a listing continues, in `command [filter] [AFTER entry]`.
+/// For a request of the form `command [filter] [AFTER entry]`, returns the position of `entry`. Returns
+/// `None` if the request has no `AFTER`.
 pub(super) fn find_after(request: &Request<'_>) -> Result<Option<usize>, Value> {
     match request.len() {
         ..3 => Ok(None),
@@ -168,7 +170,7 @@ pub(crate) fn reply_value(reply: &Reply, account: Account) -> Value {
         Reply::Opened { session } => Value::integer(session.get()),
         Reply::Granted { token } => Value::integer(token.get()),
         Reply::Renewed | Reply::Closed => Value::OK,
-        // A queued session gets its reply at the end of its wait.
+        // `Queued` is not sent as such: the client receives its reply only when the wait ends.
         Reply::Held | Reply::Cancelled | Reply::Queued { .. } => Value::Null,
         Reply::Released | Reply::Updated => Value::Integer(1),
         Reply::NotHeld => Value::Integer(0),
@@ -218,6 +220,8 @@ pub(crate) fn lock_value(lock: ListedLock) -> Value {
     ])
 }
 
+/// Formats each holder or waiter as `[session, token, holder limit, value, age in ms]`. The limit is null for
+/// a `SHARED` lock, which has no limit.
 fn participants_value(participants: Vec<Participant>) -> Value {
     let value = |Participant { session, token, options, age }| {
         let limit = Some(options.max_holders).filter(|limit| *limit != NonZeroU32::MAX);
@@ -241,18 +245,18 @@ fn limit_error(limit: Limit, account: Account) -> Value {
         Limit::Locks => ("held or awaited locks", LOCKS, "release locks or let sessions expire"),
         Limit::Waiters => ("waiting lock sessions", WAITERS, "try again later"),
     };
-    // The waiters of a tenant count as its locks.
+    // A tenant has no separate share of the waiters: its waiters count towards its share of the locks.
     full_error(what, capacity, account.is_tenant() && limit != Limit::Waiters, remedy)
 }
 
 /// The error reply when a table is full, or a tenant has used up its share of the table.
-pub(super) fn full_error(what: &str, capacity: usize, is_share: bool, remedy: &str) -> Value {
+pub(super) fn full_error(entries: &str, capacity: usize, is_share: bool, remedy: &str) -> Value {
     let (limit, scope) = match is_share {
         true => (share(capacity as u64), " (the share of this user in a group; less if that is nearly full)"),
         false => (capacity as u64, ""),
     };
     Value::error(format!(
-        "OOM limit of {limit} {what} reached{scope}; {remedy}; an administrator sees the shares with \
+        "OOM limit of {limit} {entries} reached{scope}; {remedy}; an administrator sees the shares with \
          QUORATE.USAGE, and frees entries with LOCK.CLOSE, LOCK.BREAK and SAGA.DELETE"
     ))
 }

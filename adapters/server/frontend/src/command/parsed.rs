@@ -40,26 +40,26 @@ pub(crate) enum ParsedCommand {
 }
 
 impl ParsedCommand {
-    /// Translates the key names of a database to keys of the keyspace. For `PUBLISH`, counts the receivers on
-    /// this node instead.
+    /// Prefixes the command's keys for the selected database. `PUBLISH` has no keys: for it, this function
+    /// counts the subscribers on this node, which become the reply.
     pub(crate) fn locate(&mut self, database: Database, channels: &Channels) {
-        let mut locate = |key: &mut Blob| *key = database.key(key);
+        let mut add_prefix = |key: &mut Blob| *key = database.key(key);
         match self {
             Self::Write(WriteOperation::Publish(message), format) => {
                 *format = AnswerFormat::Receivers(channels.count_receivers(message))
             }
             _ if database == Database::default() => {}
-            Self::Write(write, _) => write.map_keys(&mut locate),
-            Self::Query(query, _) => query.map_keys(&mut locate),
-            Self::Fence(fence) => locate(&mut fence.key),
+            Self::Write(write, _) => write.map_keys(&mut add_prefix),
+            Self::Query(query, _) => query.map_keys(&mut add_prefix),
+            Self::Fence(fence) => add_prefix(&mut fence.key),
             Self::Connection(ConnectionCommand::Watch(keys)) => {
                 for key in keys {
-                    locate(key);
+                    add_prefix(key);
                 }
             }
             // The keys of each command in a script are translated when that command runs.
             Self::Script(call) | Self::Wait(Awaited::Element(_, call), _) => call.database = database,
-            Self::Wait(Awaited::Entries(read), _) => locate(&mut read.key),
+            Self::Wait(Awaited::Entries(read), _) => add_prefix(&mut read.key),
             Self::Scan(scan) => scan.database = database,
             Self::Lock(_)
             | Self::LockQuery(_)
@@ -75,14 +75,14 @@ impl ParsedCommand {
 /// What a client waits for.
 #[derive(Debug)]
 pub(crate) enum Awaited {
-    /// An element of the first of the call's keys that has one. The call itself runs only inside `MULTI` or a
-    /// script, where nothing waits.
+    /// An element from the first non-empty key of the `ScriptCall`. The call's code runs only inside `MULTI`
+    /// or a script, where blocking commands return immediately.
     Element(Taking, ScriptCall),
     /// Entries of a stream.
     Entries(StreamRead),
 }
 
-/// How a client takes an element.
+/// How a blocking command removes an element.
 #[derive(Clone, Debug)]
 pub(crate) enum Taking {
     /// Pops from a list or a sorted set with this command.
@@ -97,7 +97,7 @@ impl Taking {
     pub(crate) fn reply(name: &Blob, popped: OperationReply) -> Option<Value> {
         let element = match AnswerFormat::SingleScore.value(popped) {
             Value::Null => Vec::new(),
-            Value::Array(member) => member,
+            Value::Array(member_and_score) => member_and_score,
             error @ Value::Error(_) => return Some(error),
             element => vec![element],
         };
@@ -113,18 +113,19 @@ pub(crate) struct OwnFence {
 }
 
 impl OwnFence {
-    /// Two queries that must run as one transaction: between them, another client could acquire the lock.
+    /// Returns the query that compares the value, and the query that reads the token. They must run in one
+    /// transaction, or another client could acquire the lock between them.
     pub(crate) fn steps(self) -> [Operation; 2] {
         let Self { key, value } = self;
         [Query::RemainingIfEqual { key: key.clone(), value }.into(), Query::FencingToken { key }.into()]
     }
 
-    /// The reply to the client, from the replies to both queries.
-    pub(crate) fn value(held: OperationReply, fence: OperationReply) -> Value {
-        match held {
+    /// The reply to `FENCE key value`: the token if the key held the value, otherwise null or an error.
+    pub(crate) fn value(comparison: OperationReply, token: OperationReply) -> Value {
+        match comparison {
             OperationReply::Remaining(Remaining::Absent) => Value::Null,
             OperationReply::Remaining(Remaining::Unlimited | Remaining::Millis(_) | Remaining::Until(_)) => {
-                AnswerFormat::Plain.value(fence)
+                AnswerFormat::Plain.value(token)
             }
             refused => AnswerFormat::Plain.value(refused),
         }
@@ -252,7 +253,7 @@ pub(crate) struct Scan {
 
 #[derive(Clone, Debug)]
 pub(crate) enum ScanKind {
-    /// `SCAN`: some keys from a cursor on.
+    /// `SCAN`: one page of keys, starting at `cursor`.
     Some { cursor: u64, count: u32, pattern: Option<Blob>, kind: Option<ValueKind> },
     /// `KEYS`.
     All { pattern: Blob },
@@ -282,7 +283,7 @@ pub(crate) enum ClusterQuery {
     Slots,
 }
 
-/// Name of the service, as in the documentation of Redis.
+/// The master name that `SENTINEL` commands accept. The Redis documentation uses the same name.
 pub(crate) const SERVICE: &str = "mymaster";
 
 /// A subcommand of `SENTINEL`.

@@ -15,7 +15,7 @@ use quorate_kv::keyspace::{Blob, Item, Operation, OperationReply, Query, WriteOp
 pub(crate) type Procedure = fn(&mut Keys<'_>, &Request<'_>) -> Outcome;
 type Outcome<T = Value> = Result<T, Failure>;
 
-/// The reply of a transaction that must not change anything.
+/// An error that aborts the whole script or transaction, so that none of its writes take effect.
 #[derive(Debug)]
 pub(crate) struct Aborted(pub(crate) Value);
 
@@ -24,7 +24,7 @@ pub(crate) struct Aborted(pub(crate) Value);
 pub(crate) enum Failure {
     /// This command fails, and has changed nothing.
     Refused(Value),
-    /// The script or the transaction around it fails, too.
+    /// The command fails, and aborts the enclosing script or transaction.
     Aborted(Aborted),
 }
 
@@ -38,6 +38,8 @@ pub(super) fn run(request: &Request<'_>, procedure: Procedure) -> ParseResult {
     Ok(ParsedCommand::Script(call(request, procedure)))
 }
 
+/// Wraps a request and its procedure in a `ScriptCall`, with the keys that the command table finds in the
+/// request.
 pub(super) fn call(request: &Request<'_>, procedure: Procedure) -> ScriptCall {
     let mut keys = Vec::new();
     if let Some(row) = Row::of(request) {
@@ -46,7 +48,8 @@ pub(super) fn call(request: &Request<'_>, procedure: Procedure) -> ScriptCall {
     ScriptCall { database: Database::default(), keys, code: Code::Procedure(procedure, request.to_parts()) }
 }
 
-/// The keys of a database, by the names that its clients use.
+/// A procedure's access to the keys of one database. It accepts key names as clients write them, without the
+/// database prefix.
 pub(crate) struct Keys<'k> {
     database: Database,
     unix_millis: u64,
@@ -70,6 +73,8 @@ impl<'k> Keys<'k> {
         }
     }
 
+    /// Adds the database prefix to an operation's keys, and executes the operation. An error reply becomes
+    /// `Failure::Refused`.
     fn execute(&mut self, operation: impl Into<Operation>) -> Outcome<OperationReply> {
         let database = self.database;
         let mut operation = operation.into();
@@ -123,10 +128,13 @@ fn bulk(value: Option<Blob>) -> Value {
     value.map_or(Value::Null, Value::Bulk)
 }
 
-/// The positions from `first` to `last` in a string of this length, as `GETRANGE` counts them.
+/// Converts the inclusive indexes of `GETRANGE` to a byte range in a string of `length` bytes. A negative
+/// index counts from the end.
 fn positions(first: i64, last: i64, length: usize) -> std::ops::Range<usize> {
     let position =
         |index: i64| usize::try_from(index).unwrap_or_else(|_| length.saturating_add_signed(index as isize));
     let end = position(last).saturating_add(1).min(length);
-    if first < 0 && last < 0 && first > last { 0..0 } else { position(first).min(end)..end }
+    // Both indexes may be clamped to 0, which would turn a reversed range into a range of one byte.
+    let is_reversed_from_end = first < 0 && last < 0 && first > last;
+    if is_reversed_from_end { 0..0 } else { position(first).min(end)..end }
 }

@@ -24,13 +24,13 @@ pub(crate) enum ReplyFormat {
 /// Reply to a request inside `MULTI`, sent by `EXEC`.
 #[derive(Debug)]
 pub(crate) enum QueuedReply {
-    /// Independent of the transaction.
+    /// A reply that was already known when the request was queued.
     Fixed(Value),
     /// Converted from the reply to the next operation.
     Answer(AnswerFormat),
     /// Converted from the replies to both operations of an [`OwnFence`].
     Fence,
-    /// Converted from the reply to the query of this read.
+    /// The reply to `XREAD`, converted from the reply to the next operation.
     Stream(StreamRead),
     /// Result of a script, which the interpreter runs with the other requests.
     Script(ScriptCall),
@@ -39,7 +39,8 @@ pub(crate) enum QueuedReply {
 }
 
 impl QueuedReply {
-    /// Returns true if the groups cannot execute the request independently.
+    /// Returns true for a script or a listing of keys. Such a request makes the whole transaction run in the
+    /// interpreter, instead of directly in the groups.
     pub(crate) fn needs_interpreter(&self) -> bool {
         matches!(self, Self::Script(_) | Self::Scan(_))
     }
@@ -58,7 +59,7 @@ impl ReplyFormat {
             (Self::Transaction(queue), Ok(Reply::Transaction(answers))) => exec_value(queue, answers),
             (Self::Fence, Ok(Reply::Transaction(answers))) => {
                 match <[OperationReply; 2]>::try_from(answers) {
-                    Ok([held, fence]) => OwnFence::value(held, fence),
+                    Ok([comparison, token]) => OwnFence::value(comparison, token),
                     Err(answers) => unreachable!("two operations have two replies: {answers:?}"),
                 }
             }
@@ -70,21 +71,21 @@ impl ReplyFormat {
 /// The reply to `EXEC`. Each queued request consumes the replies to its operations.
 fn exec_value(queue: Vec<QueuedReply>, answers: Vec<OperationReply>) -> Value {
     let mut answers = answers.into_iter();
-    let mut next = || answers.next().unwrap_or(OperationReply::ConditionFailed);
-    let value = |queued| match queued {
+    let mut next_answer = || answers.next().unwrap_or(OperationReply::ConditionFailed);
+    let format_reply = |queued| match queued {
         QueuedReply::Fixed(value) => value,
-        QueuedReply::Answer(format) => format.value(next()),
+        QueuedReply::Answer(format) => format.value(next_answer()),
         QueuedReply::Fence => {
-            let held = next();
-            let fence = next();
-            OwnFence::value(held, fence)
+            let comparison = next_answer();
+            let token = next_answer();
+            OwnFence::value(comparison, token)
         }
-        QueuedReply::Stream(read) => read.value(next()),
+        QueuedReply::Stream(read) => read.value(next_answer()),
         QueuedReply::Script(_) | QueuedReply::Scan(_) => {
             unreachable!("the interpreter runs these transactions")
         }
     };
-    Value::Array(queue.into_iter().map(value).collect())
+    Value::Array(queue.into_iter().map(format_reply).collect())
 }
 
 /// Reply format of an operation. Replies that a format does not convert use [`default_value`].
@@ -122,9 +123,9 @@ pub(crate) enum AnswerFormat {
     DumpFrom(usize),
     /// `PUBLISH`: number of clients of this node that get the message.
     Receivers(usize),
-    /// Script that deletes one key: -1 if it was absent.
+    /// For a lock script that deletes one key: the number of deleted keys, or -1 if the key was absent.
     EqualOrAbsent,
-    /// Script that counts keys: 1 if there are any, 0 otherwise.
+    /// For a lock script on one key: 1 if the operation counted any key, 0 otherwise.
     AnyCount,
     /// Script that returns the remaining milliseconds of a lock: 0 if it is free or never expires.
     HeldMillis,
@@ -137,13 +138,13 @@ impl AnswerFormat {
             (Self::WasSet, OperationReply::Done) => Value::Integer(1),
             (Self::WasSet, OperationReply::ConditionFailed) => Value::Integer(0),
             (Self::TimeToLive { unit_millis, unix_millis }, OperationReply::Remaining(remaining)) => {
-                in_unit(remaining, unit_millis, |millis, end| {
-                    end.map_or(millis, |end| millis.min(end.saturating_sub(unix_millis)))
+                in_unit(remaining, unit_millis, |millis, deadline| {
+                    deadline.map_or(millis, |deadline| millis.min(deadline.saturating_sub(unix_millis)))
                 })
             }
             (Self::Deadline { unit_millis, unix_millis }, OperationReply::Remaining(remaining)) => {
-                in_unit(remaining, unit_millis, |millis, end| {
-                    end.unwrap_or(unix_millis.saturating_add(millis))
+                in_unit(remaining, unit_millis, |millis, deadline| {
+                    deadline.unwrap_or(unix_millis.saturating_add(millis))
                 })
             }
             (Self::Length, OperationReply::Value(value)) => {
@@ -164,7 +165,7 @@ impl AnswerFormat {
                 Value::Array(pairs.flat_map(|(member, score)| [member, score]).collect())
             }
             (Self::Entries, OperationReply::Values(values)) => entries_value(values),
-            // `RESTORE` could not accept so large a value.
+            // The value is not dumped, because `RESTORE` would reject a value of this size.
             (Self::Dump, OperationReply::Item(Some(item))) if item.value.len() > VALUE_BYTES => {
                 refusal_error(OperationError::ValueTooLong)
             }
@@ -205,13 +206,14 @@ fn entries_value(values: Vec<Option<Blob>>) -> Value {
     Value::Array(entries.map(entry).collect())
 }
 
-/// Formats a time, rounded to a unit. `to_millis` computes that time from the time to live, and from the Unix
-/// deadline if the key has one.
+/// Formats a key's TTL or deadline, rounded to the nearest multiple of `unit_millis`. As in Redis, the result
+/// is -2 for an absent key, and -1 for a key without expiry. `to_millis` computes the time to report from the
+/// key's remaining milliseconds, and from its Unix deadline if it has one.
 fn in_unit(remaining: Remaining, unit_millis: u64, to_millis: impl Fn(u64, Option<u64>) -> u64) -> Value {
     let millis = match remaining {
         Remaining::Absent => return Value::Integer(-2),
         Remaining::Unlimited => return Value::Integer(-1),
-        Remaining::Millis(left) => to_millis(left, None),
+        Remaining::Millis(ttl_millis) => to_millis(ttl_millis, None),
         Remaining::Until(time) => to_millis(time.millis, Some(time.unix_millis)),
     };
     Value::integer(millis.saturating_add(unit_millis / 2) / unit_millis)
@@ -225,12 +227,13 @@ fn double(score: Option<Blob>) -> Value {
     score.map_or(Value::Null, Value::Double)
 }
 
-/// Converts alternating names and values. `second` converts the latter.
-fn pairs(values: Vec<Option<Blob>>, second: fn(Option<Blob>) -> Value) -> Vec<(Value, Value)> {
+/// Groups alternating names and values into pairs. `convert_value` converts the second item of each pair.
+fn pairs(values: Vec<Option<Blob>>, convert_value: fn(Option<Blob>) -> Value) -> Vec<(Value, Value)> {
     let mut values = values.into_iter();
-    std::iter::from_fn(|| Some((value(values.next()?), second(values.next()?)))).collect()
+    std::iter::from_fn(|| Some((value(values.next()?), convert_value(values.next()?)))).collect()
 }
 
+/// Converts a reply of the keyspace for which the command has no special format.
 fn default_value(answer: OperationReply) -> Value {
     match answer {
         OperationReply::Done => Value::OK,

@@ -3,7 +3,7 @@
 use super::{Context, ParseResult};
 use crate::resp::{Request, Value};
 
-/// All that the server knows about a command, or about a subcommand that differs from its command.
+/// One row of the command table. It describes a command, or a subcommand that differs from its command.
 #[derive(Debug)]
 pub(crate) struct Row {
     /// Such as `get` or `acl|setuser`.
@@ -26,9 +26,9 @@ pub(crate) struct Access {
 impl Access {
     pub(crate) const READ: Self = Self { reads: true, writes: false };
     pub(crate) const WRITE: Self = Self { reads: false, writes: true };
-    /// Changes a value, and reveals something of it.
+    /// Read and write access, as for a command that changes a value and also reveals some of it.
     pub(crate) const FULL: Self = Self { reads: true, writes: true };
-    /// Only names a key.
+    /// The user needs a pattern that matches the key, but neither read nor write access.
     pub(crate) const NONE: Self = Self { reads: false, writes: false };
 
     pub(crate) const fn includes(self, needed: Self) -> bool {
@@ -36,7 +36,7 @@ impl Access {
     }
 }
 
-/// Replaces the position of a key if a command may use any key.
+/// A special key position, which means that the command may access any key.
 pub(crate) const EVERY_KEY: usize = usize::MAX;
 
 /// Visits the position of each key of a request, with the access that it needs.
@@ -47,9 +47,10 @@ type FindKeys = fn(&Request<'_>, &mut dyn FnMut(usize, Access));
 pub(crate) struct Keys {
     pub(crate) kind: NameKind,
     pub(super) positions: Positions,
-    /// The access to the first name, and to the others.
+    /// The access that the first name needs, and the access that all further names need.
     pub(super) access: (Access, Access),
-    /// Replaces `positions` and `access`, if options or numbers in the request matter.
+    /// Finds the names instead of `positions` and `access`, for a command whose names or access depend on its
+    /// arguments.
     pub(super) find: Option<FindKeys>,
 }
 
@@ -58,7 +59,7 @@ pub(crate) struct Keys {
 pub(super) struct Positions {
     /// Zero if the request has no names at fixed positions.
     pub(super) first: usize,
-    /// Counts from the end if it is negative.
+    /// Position of the last name. A negative position counts from the end of the request.
     pub(super) last: isize,
     pub(super) step: usize,
 }
@@ -78,6 +79,7 @@ pub(crate) enum NameKind {
 }
 
 impl Keys {
+    /// Calls `visit` with the position of each key or name in the request, and with the access that it needs.
     pub(crate) fn visit(&self, request: &Request<'_>, visit: &mut dyn FnMut(usize, Access)) {
         match (self.find, self.positions) {
             (Some(find), _) => find(request, visit),
@@ -86,7 +88,8 @@ impl Keys {
                 let last =
                     usize::try_from(last).unwrap_or_else(|_| request.len().saturating_add_signed(last));
                 for at in (first..request.len().min(last + 1)).step_by(step) {
-                    visit(at, if at == first { self.access.0 } else { self.access.1 });
+                    let (first_access, later_access) = self.access;
+                    visit(at, if at == first { first_access } else { later_access });
                 }
             }
         }
@@ -107,7 +110,8 @@ macro_rules! categories {
     };
 }
 
-// The last three have no commands here, but rules for Redis name them.
+// No command of this server is in `bitmap`, `geo` or `hyperloglog`. These categories exist so that ACL rules
+// written for Redis remain valid.
 categories! {
     READ "read" WRITE "write" STRING "string" KEYSPACE "keyspace" LOCK "lock" SAGA "saga"
     TRANSACTION "transaction" SCRIPTING "scripting" CONNECTION "connection" ADMIN "admin"
@@ -122,12 +126,12 @@ impl Categories {
         NAMES.iter().map(|(name, _)| *name)
     }
 
-    /// The category with this name, or all.
+    /// Looks up a category by name. The name `all` stands for all categories.
     pub(crate) fn named(name: &str) -> Option<Self> {
         let all = [("all", u32::MAX)];
         all.iter()
             .chain(NAMES)
-            .find(|(known, _)| name.eq_ignore_ascii_case(known))
+            .find(|(candidate, _)| name.eq_ignore_ascii_case(candidate))
             .map(|(_, bits)| Self(*bits))
     }
 
@@ -136,30 +140,30 @@ impl Categories {
     }
 }
 
-/// Flags that say when a connection may handle a command. The [class](crate::connection) of its call then
-/// decides which requests may run beside it.
+/// Flags that determine when a connection may handle a command. Which other requests may run concurrently is
+/// decided separately, by the [class](crate::connection) of the call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Order(pub(super) u8);
 
 /// The default: the command runs once this node knows the users of the cluster, and the client is logged in.
 pub(super) const USUAL: u8 = 0;
-/// The command needs no majority, and also runs before this node knows the users. The node's list may be
-/// outdated then, so the reply must reveal no keys, settings or other clients.
+/// The command needs no majority, and also runs before a majority has confirmed this node's list of users.
+/// The permissions may be outdated at that time, so the reply must reveal no keys, settings or other clients.
 pub(super) const LOCAL: u8 = 1;
-/// The command also runs before the client is logged in.
+/// The command may run before the client is logged in.
 pub(super) const GUEST: u8 = 1 << 1;
-/// The command also runs while a RESP2 client is subscribed.
+/// The command may run while a RESP2 client is subscribed.
 pub(super) const SUBSCRIBED: u8 = 1 << 2;
-/// The command takes effect, or reads what other requests change, as soon as it is handled. So it waits until
-/// the earlier requests have completed.
+/// Handling the request already has an effect, or reads state that other requests change. The connection
+/// therefore handles the request only after all earlier requests have completed.
 pub(super) const AT_ONCE: u8 = 1 << 3;
-/// The command also runs while earlier subscriptions wait for their confirmations.
+/// The command may run while earlier subscriptions wait for their confirmations.
 pub(super) const SUBSCRIBES: u8 = 1 << 4;
 /// The command is not allowed in a script. It would act before the script's writes commit, and again at each
 /// retry.
 pub(super) const NO_SCRIPT: u8 = 1 << 5;
-/// Like `NO_SCRIPT`, and the command is written to the audit log. It changes the cluster or its users, or
-/// needs all keys.
+/// The command is written to the audit log, and is not allowed in a script. This flag marks commands that
+/// change the cluster or its users, or that access all keys.
 pub(super) const AUDITED: u8 = 1 << 6 | NO_SCRIPT;
 
 impl Order {
@@ -178,19 +182,20 @@ impl Row {
         Self::find(request.part(0), request.part(1))
     }
 
-    /// The row of a subcommand if it has its own, and otherwise the row of its command.
+    /// Returns the row of the subcommand if the table has one, and otherwise the row of the command.
     pub(crate) fn find(command: &[u8], subcommand: &[u8]) -> Option<&'static Self> {
-        let at = super::ROWS
+        let command_index = super::ROWS
             .iter()
             .position(|row| command.eq_ignore_ascii_case(row.name.as_bytes()) && !row.is_subcommand())?;
 
+        // In the table, the subcommands directly follow their command.
         let mut subcommands =
-            super::ROWS[at + 1..].iter().map_while(|row| Some((row, row.name.split_once('|')?.1)));
+            super::ROWS[command_index + 1..].iter().map_while(|row| Some((row, row.name.split_once('|')?.1)));
         let found = subcommands.find(|(_, name)| subcommand.eq_ignore_ascii_case(name.as_bytes()));
-        Some(found.map_or(&super::ROWS[at], |(row, _)| row))
+        Some(found.map_or(&super::ROWS[command_index], |(row, _)| row))
     }
 
-    /// The name without that of a subcommand.
+    /// The name of the command without the subcommand: `acl` for `acl|setuser`.
     pub(crate) fn command(&self) -> &'static str {
         self.name.split_once('|').map_or(self.name, |(command, _)| command)
     }
@@ -206,6 +211,7 @@ impl Row {
     /// The entry in the reply to `COMMAND`. Clients choose a node by its flags and positions.
     pub(super) fn describe(&self) -> Value {
         let (min, max) = self.arity;
+        // In Redis, a negative arity means "at least this many parts".
         let arity = if min == max { min as i64 } else { -(min as i64) };
 
         let Keys { kind, positions, find, .. } = self.keys;

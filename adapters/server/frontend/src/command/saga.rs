@@ -16,7 +16,7 @@ use std::time::Duration;
 const NAME_BYTES: usize = 64;
 /// Maximum length of a payload, a result or a reason.
 const TEXT_BYTES: usize = 1024;
-/// Time for which an ended saga is kept, unless `KEEP` sets another.
+/// Time for which a finished saga stays in the table, unless the option `KEEP` overrides it.
 const DEFAULT_KEEP: Duration = Duration::from_secs(600);
 /// Longest time for which a claim waits.
 const MAX_WAIT: Duration = Duration::from_secs(86_400);
@@ -50,18 +50,18 @@ pub(super) fn start(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
 
     let mut at = 2;
     while at < request.len() {
-        let arguments = request.len() - at - 1;
-        if request.is(at, "step") && arguments >= 2 {
+        let remaining_parts = request.len() - at - 1;
+        if request.is(at, "step") && remaining_parts >= 2 {
             let queue = name(request, at + 1, "queue name")?;
             steps.push(Step { queue, payload: text(request, at + 2, "payload")? });
             at += 3;
         } else if request.is(at, "pivot") && !steps.is_empty() && pivot.is_none() {
             pivot = u32::try_from(steps.len() - 1).ok();
             at += 1;
-        } else if request.is(at, "timeout") && arguments >= 1 {
+        } else if request.is(at, "timeout") && remaining_parts >= 1 {
             timeout = Some(millis(request, at + 1, "timeout")?);
             at += 2;
-        } else if request.is(at, "keep") && arguments >= 1 {
+        } else if request.is(at, "keep") && remaining_parts >= 1 {
             keep = millis(request, at + 1, "time to keep the saga")?;
             at += 2;
         } else {
@@ -69,7 +69,8 @@ pub(super) fn start(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
         }
     }
 
-    // In other commands, 0 means no limit. Here it would undo the saga at once.
+    // A timeout of 0 is rejected. Clients may expect it to mean "no limit", as in other commands, but it
+    // would undo the saga immediately.
     if timeout == Some(Duration::ZERO) {
         return Err(Value::error("ERR timeout must be positive; leave TIMEOUT out for no deadline"));
     }
@@ -145,7 +146,9 @@ pub(super) fn delete(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
 pub(super) fn list(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     use SagaStatus::{Compensating, Done, Running, Stuck, Undone};
     let after = find_after(request)?.map(|at| name(request, at, "saga name")).transpose()?;
-    if matches!(request.len(), 1 | 3) {
+    // `SAGA.LIST` has one part, and `SAGA.LIST AFTER saga` has three.
+    let has_status = !matches!(request.len(), 1 | 3);
+    if !has_status {
         return Ok(ParsedCommand::Saga(SagaRequest::List(None, after)));
     }
 
@@ -262,6 +265,7 @@ fn optional_text(request: &Request<'_>, index: usize, what: &str) -> Result<Blob
     if index < request.len() { text(request, index, what) } else { Ok("".into()) }
 }
 
+/// Copies the part at `index`. Fails if it is longer than `max` bytes; `what` names the part in the error.
 fn limited(request: &Request<'_>, index: usize, what: &str, max: usize) -> Result<Blob, Value> {
     match request.part(index).len() {
         length if length <= max => Ok(request.blob(index)),

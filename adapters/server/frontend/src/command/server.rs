@@ -70,8 +70,8 @@ pub(super) fn hello(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     Ok(ParsedCommand::Connection(ConnectionCommand::Hello { version, name, login }))
 }
 
-/// Checks a client name. It has the length limit of keys, because the connection keeps it. It has no spaces,
-/// because spaces separate the fields of `CLIENT LIST`.
+/// Parses a client name. The length is limited like that of a key, because the connection stores the name.
+/// Spaces are not allowed, because they separate the fields of `CLIENT LIST`.
 fn client_name(request: &Request<'_>, index: usize) -> Result<Blob, Value> {
     match request.part(index) {
         name if name.len() > KEY_BYTES => {
@@ -85,28 +85,28 @@ fn client_name(request: &Request<'_>, index: usize) -> Result<Blob, Value> {
 }
 
 pub(super) fn client(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    let exactly =
-        |parts, action| if request.len() == parts { Ok(action) } else { Err(wrong_arity("client")) };
+    let with_arity =
+        |arity, command| if request.len() == arity { Ok(command) } else { Err(wrong_arity("client")) };
     if request.is(1, "id") {
-        exactly(2, ParsedCommand::Connection(ConnectionCommand::ClientId))
+        with_arity(2, ParsedCommand::Connection(ConnectionCommand::ClientId))
     } else if request.is(1, "setname") {
-        exactly(3, ParsedCommand::Connection(ConnectionCommand::SetName(client_name(request, 2)?)))
+        with_arity(3, ParsedCommand::Connection(ConnectionCommand::SetName(client_name(request, 2)?)))
     } else if request.is(1, "getname") {
-        exactly(2, ParsedCommand::Connection(ConnectionCommand::GetName))
+        with_arity(2, ParsedCommand::Connection(ConnectionCommand::GetName))
     } else if request.is(1, "list") {
-        exactly(2, ParsedCommand::Node(NodeCommand::Clients))
+        with_arity(2, ParsedCommand::Node(NodeCommand::Clients))
     } else if request.is(1, "kill") {
         let filter = match request.integer(3) {
             Some(id) if request.is(2, "id") => ClientFilter::Id(id),
             _ if request.is(2, "user") => ClientFilter::User(request.blob(3)),
             _ => return Err(Value::error("ERR use CLIENT KILL ID id, or CLIENT KILL USER name")),
         };
-        exactly(4, ParsedCommand::Node(NodeCommand::Kill(filter)))
+        with_arity(4, ParsedCommand::Node(NodeCommand::Kill(filter)))
     } else if request.is(1, "setinfo") {
-        exactly(4, ParsedCommand::Reply(Value::OK))
+        with_arity(4, ParsedCommand::Reply(Value::OK))
     } else if request.is(1, "no-evict") || request.is(1, "no-touch") {
-        // No key is ever evicted.
-        exactly(3, ParsedCommand::Reply(Value::OK))
+        // These options are accepted and ignored, because this server never evicts a key.
+        with_arity(3, ParsedCommand::Reply(Value::OK))
     } else {
         Err(unknown_subcommand(request))
     }
@@ -125,7 +125,7 @@ pub(super) fn command(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     }
 }
 
-/// `COMMAND GETKEYS`, of the request that follows these words.
+/// The reply to `COMMAND GETKEYS`. `request` is the inner command, without the words `COMMAND GETKEYS`.
 fn find_keys(request: &Request<'_>) -> ParseResult {
     let row = Row::of(request).ok_or_else(|| Value::error("ERR Invalid command specified"))?;
     let mut keys = Vec::new();
@@ -135,16 +135,18 @@ fn find_keys(request: &Request<'_>) -> ParseResult {
         }
     });
 
-    if request.len() < row.arity.0 {
+    let (min_parts, _) = row.arity;
+    let takes_keys = row.keys.kind == NameKind::Key && (row.keys.find.is_some() || !keys.is_empty());
+    if request.len() < min_parts {
         Err(Value::error("ERR Invalid arguments specified for command"))
-    } else if row.keys.kind == NameKind::Key && (row.keys.find.is_some() || !keys.is_empty()) {
+    } else if takes_keys {
         Ok(ParsedCommand::Reply(Value::Array(keys)))
     } else {
         Err(Value::error("ERR The command has no key arguments"))
     }
 }
 
-/// The subcommands that clients of a Redis Cluster use to find its nodes.
+/// Parses the `CLUSTER` subcommands that clients of Redis Cluster use to find the nodes.
 pub(super) fn cluster(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let queries = [
         ("slots", ClusterQuery::Slots),
@@ -158,7 +160,7 @@ pub(super) fn cluster(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     Ok(ParsedCommand::Node(NodeCommand::Cluster(query)))
 }
 
-/// The subcommands that clients use to find the nodes.
+/// Parses the `SENTINEL` subcommands that clients use to find the nodes.
 pub(super) fn sentinel(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let queries = [
         ("get-master-addr-by-name", SentinelQuery::MasterAddress),
@@ -171,6 +173,7 @@ pub(super) fn sentinel(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let query = queries.into_iter().find(|(name, _)| request.is(1, name));
     let (_, query) = query.ok_or_else(|| unknown_subcommand(request))?;
 
+    // Every subcommand except `MASTERS` names a master, and only the name `SERVICE` exists.
     match query {
         SentinelQuery::Masters => {}
         _ if request.part(2) == SERVICE.as_bytes() => {}

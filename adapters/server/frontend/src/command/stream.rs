@@ -35,7 +35,8 @@ impl StreamRead {
     }
 }
 
-/// The position after the word `STREAMS`. Each option before it has one argument.
+/// The position of the stream's key in `XREAD`, which follows the word `STREAMS`. Each option before
+/// `STREAMS` has one argument, so only every second part is checked.
 pub(super) fn key_position(request: &Request<'_>) -> Option<usize> {
     (2..request.len()).step_by(2).find(|at| request.is(at - 1, "streams"))
 }
@@ -44,6 +45,7 @@ pub(super) fn key_position(request: &Request<'_>) -> Option<usize> {
 pub(super) fn read(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let key_at = key_position(request).ok_or_else(syntax_error)?;
 
+    // Without `BLOCK`, the read does not wait. `BLOCK 0` waits without a time limit, which is `None`.
     let mut timeout = Some(Duration::ZERO);
     let mut limit = Blob::from("0");
     for at in (1..key_at - 1).step_by(2) {

@@ -1,5 +1,5 @@
-//! One row for each command. Parsing, permissions, the order of a pipeline, `COMMAND` and the documentation
-//! come from it.
+//! The command table, with one row for each command. Parsing, permission checks, the ordering of pipelined
+//! requests, the reply to `COMMAND` and the documentation are all derived from this table.
 
 use super::AnswerFormat::{Done, Double, Entries, Length, Map, Members, Plain, Scores};
 use super::ParsedCommand::{Connection, Node, Reply};
@@ -27,10 +27,10 @@ const RW: Access = Access::FULL;
 /// subcommands follow their command.
 #[rustfmt::skip]
 pub(crate) static ROWS: &[Row] = &[
-    row("set", (3, ANY), found(1, of_set), WRITE | STRING, USUAL, keys::set),
+    row("set", (3, ANY), found(1, visit_set_key), WRITE | STRING, USUAL, keys::set),
     row("get", (2, 2), key(R), READ | STRING, USUAL, keys::get),
-    row("evalsha", (3, ANY), found(0, of_script), SCRIPTING, USUAL, script::eval),
-    row("eval", (3, ANY), found(0, of_script), SCRIPTING, USUAL, script::eval),
+    row("evalsha", (3, ANY), found(0, visit_eval_keys), SCRIPTING, USUAL, script::eval),
+    row("eval", (3, ANY), found(0, visit_eval_keys), SCRIPTING, USUAL, script::eval),
     row("del", (2, ANY), keys(1, -1, W, W), WRITE | KEYSPACE, USUAL, keys::del),
     row("incr", (2, 2), key(RW), WRITE | STRING, USUAL, keys::incr),
     row("fence", (2, 3), key(R), READ | STRING, USUAL, keys::fence),
@@ -96,8 +96,8 @@ pub(crate) static ROWS: &[Row] = &[
     row("client", (2, ANY), NONE, CONNECTION, LOCAL | AT_ONCE, server::client),
     row("client|kill", (2, ANY), NONE, CONNECTION | ADMIN | DANGEROUS, AT_ONCE | AUDITED, server::client),
     row("client|list", (2, ANY), NONE, CONNECTION | ADMIN | DANGEROUS, AT_ONCE, server::client),
-    row("eval_ro", (3, ANY), found(0, of_script), READ | SCRIPTING, USUAL, script::eval),
-    row("evalsha_ro", (3, ANY), found(0, of_script), READ | SCRIPTING, USUAL, script::eval),
+    row("eval_ro", (3, ANY), found(0, visit_eval_keys), READ | SCRIPTING, USUAL, script::eval),
+    row("evalsha_ro", (3, ANY), found(0, visit_eval_keys), READ | SCRIPTING, USUAL, script::eval),
     row("script", (2, ANY), NONE, SCRIPTING, AT_ONCE | NO_SCRIPT, script::script),
     row("cluster", (2, 2), NONE, CONNECTION, USUAL, server::cluster),
     row("sentinel", (2, 3), NONE, CONNECTION, LOCAL, server::sentinel),
@@ -190,7 +190,7 @@ pub(crate) static ROWS: &[Row] = &[
     row("scard", (2, 2), key(R), READ | SET, USUAL, |r, _| read(r, Set(S::Length), Plain, &[])),
     row("smembers", (2, 2), key(R), READ | SET, USUAL, |r, _| read(r, Set(S::Members), Members, &[])),
     row("spop", (2, 3), key(RW), WRITE | SET, USUAL, |r, c| write(r, Set(S::Pop), Members, &[&random(c)])),
-    row("zadd", (4, ANY), found(1, of_zadd), WRITE | SORTEDSET, USUAL,
+    row("zadd", (4, ANY), found(1, visit_zadd_key), WRITE | SORTEDSET, USUAL,
         |r, _| write(r, SortedSet(Z::Add), Double, &[])),
     row("zincrby", (4, 4), key(RW), WRITE | SORTEDSET, USUAL,
         |r, _| write(r, SortedSet(Z::Increment), Double, &[])),
@@ -226,7 +226,7 @@ pub(crate) static ROWS: &[Row] = &[
         |r, _| read(r, Stream(X::ReverseRange), Entries, &[])),
     row("xdel", (3, ANY), key(W), WRITE | STREAM, USUAL, |r, _| write(r, Stream(X::Delete), Plain, &[])),
     row("xtrim", (4, 7), key(W), WRITE | STREAM, USUAL, |r, _| write(r, Stream(X::Trim), Plain, &[])),
-    row("xread", (4, ANY), found(0, of_streams), READ | BLOCKING | STREAM, USUAL, stream::read),
+    row("xread", (4, ANY), found(0, visit_xread_key), READ | BLOCKING | STREAM, USUAL, stream::read),
     row("hscan", (3, ANY), key(R), READ | HASH, USUAL, |r, _| run(r, element::scan)),
     row("sscan", (3, ANY), key(R), READ | SET, USUAL, |r, _| run(r, element::scan)),
     row("zscan", (3, ANY), key(R), READ | SORTEDSET, USUAL, |r, _| run(r, element::scan)),
@@ -253,16 +253,16 @@ const fn row(
 const NONE: Keys = Keys { kind: NameKind::Key, positions: Positions::NONE, access: (R, R), find: None };
 /// The command reveals or changes keys that it does not name.
 const ALL_KEYS: Keys = found(0, |_, visit| visit(EVERY_KEY, RW));
-/// Keys, each before its value.
+/// The arguments are alternating keys and values.
 const PAIRS: Keys = Keys { positions: Positions { first: 1, last: -1, step: 2 }, access: (W, W), ..NONE };
-const SAGA_STEPS: Keys = Keys { kind: NameKind::Name, ..found(0, of_saga) };
+const SAGA_STEPS: Keys = Keys { kind: NameKind::Name, ..found(0, visit_saga_names) };
 
 const fn key(access: Access) -> Keys {
     keys(1, 1, access, access)
 }
 
-const fn keys(first: usize, last: isize, of_first: Access, of_others: Access) -> Keys {
-    Keys { positions: Positions { first, last, step: 1 }, access: (of_first, of_others), ..NONE }
+const fn keys(first: usize, last: isize, first_access: Access, later_access: Access) -> Keys {
+    Keys { positions: Positions { first, last, step: 1 }, access: (first_access, later_access), ..NONE }
 }
 
 const fn names(first: usize, last: isize, access: Access) -> Keys {
@@ -273,43 +273,47 @@ const fn channels(kind: NameKind, last: isize) -> Keys {
     Keys { kind, ..keys(1, last, R, R) }
 }
 
-/// Keys whose positions `find` determines from the request. `first` is the position of a key that is always
-/// there, or 0.
+/// Describes keys whose positions or access `find` determines from the request. `first` is the position that
+/// `COMMAND` reports, or 0 if no key has a fixed position.
 const fn found(first: usize, find: fn(&Request<'_>, &mut Visit<'_>)) -> Keys {
     Keys { positions: Positions { first, last: first as isize, step: first }, find: Some(find), ..NONE }
 }
 
 type Visit<'v> = dyn FnMut(usize, Access) + 'v;
 
-fn of_set(request: &Request<'_>, visit: &mut Visit<'_>) {
+/// Visits the key of `SET`. The options `GET`, `IFEQ` and `IFNE` reveal the old value, and so need read
+/// access.
+fn visit_set_key(request: &Request<'_>, visit: &mut Visit<'_>) {
     let reveals = |at| ["get", "ifeq", "ifne"].iter().any(|option| request.is(at, option));
     visit(1, if (3..request.len()).any(reveals) { RW } else { W });
 }
 
-/// `ZADD` reveals a score only with `INCR`. Its options precede the first score.
-fn of_zadd(request: &Request<'_>, visit: &mut Visit<'_>) {
+/// Visits the key of `ZADD`. Only the option `INCR` reveals a score, and so needs read access. The options
+/// precede the first score.
+fn visit_zadd_key(request: &Request<'_>, visit: &mut Visit<'_>) {
     let is_option =
         |at: &usize| ["nx", "xx", "gt", "lt", "ch", "incr"].iter().any(|option| request.is(*at, option));
     let increments = (2..request.len()).take_while(is_option).any(|at| request.is(at, "incr"));
     visit(1, if increments { RW } else { W });
 }
 
-/// The declared keys need no particular access here, because each command of the script is checked when it
-/// runs.
-fn of_script(request: &Request<'_>, visit: &mut Visit<'_>) {
+/// Visits the keys of `EVAL script numkeys key ...`. They need neither read nor write access here, because
+/// each command of the script is checked when it runs.
+fn visit_eval_keys(request: &Request<'_>, visit: &mut Visit<'_>) {
     let count = request.integer(2).and_then(|count| usize::try_from(count).ok()).unwrap_or(0);
     for at in 3..request.len().min(count.saturating_add(3)) {
         visit(at, Access::NONE);
     }
 }
 
-fn of_streams(request: &Request<'_>, visit: &mut Visit<'_>) {
+fn visit_xread_key(request: &Request<'_>, visit: &mut Visit<'_>) {
     if let Some(at) = stream::key_position(request) {
         visit(at, R);
     }
 }
 
-fn of_saga(request: &Request<'_>, visit: &mut Visit<'_>) {
+/// Visits the names in `SAGA.START`: the saga, and the queue of each `STEP queue payload`.
+fn visit_saga_names(request: &Request<'_>, visit: &mut Visit<'_>) {
     visit(1, RW);
     let mut at = 2;
     while at + 1 < request.len() {

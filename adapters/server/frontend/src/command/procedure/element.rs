@@ -10,8 +10,9 @@ use quorate_kv::keyspace::{
     HashCommand, OperationReply, Query, SetCommand, SortedSetCommand, WriteOperation,
 };
 
-/// `HSCAN`, `SSCAN` and `ZSCAN`. Building a page iterates over the whole collection, so it runs as a
-/// procedure and not on the node's thread. The size of a page does not depend on `COUNT`.
+/// `HSCAN`, `SSCAN` and `ZSCAN`. Building a page iterates over the whole collection, which would block the
+/// node's thread. These commands therefore run as procedures, in a job. `COUNT` is validated, but does not
+/// affect the size of a page.
 pub(crate) fn scan(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
     if request.integer(2).is_none_or(i64::is_negative) {
         return Err(error("invalid cursor"));
@@ -48,19 +49,20 @@ pub(crate) fn scan(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
 
     // A pattern that is too long matches nothing.
     let compiled = pattern.filter(|pattern| pattern.len() <= MAX_PATTERN_BYTES).map(Pattern::new);
-    let is_found =
+    let matches_pattern =
         |name: &[u8]| pattern.is_none() || compiled.as_ref().is_some_and(|compiled| compiled.is_match(name));
-    let found = parts
+    let matching_parts = parts
         .chunks_exact(parts_per_element)
-        .filter(|record| is_found(&record[0]))
-        .flat_map(|record| &record[..shown_parts]);
+        .filter(|element| matches_pattern(&element[0]))
+        .flat_map(|element| &element[..shown_parts]);
     Ok(Value::Array(vec![
         Value::Bulk(cursor.clone()),
-        Value::Array(found.cloned().map(Value::Bulk).collect()),
+        Value::Array(matching_parts.cloned().map(Value::Bulk).collect()),
     ]))
 }
 
-/// `BLPOP` and its relatives inside `MULTI` or a script, where they return at once.
+/// Executes a blocking pop or move inside `MULTI` or a script, where it returns immediately instead of
+/// waiting.
 pub(crate) fn take(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
     let command = match parse_taking(request)? {
         Taking::Move(list_move) => {
@@ -69,6 +71,7 @@ pub(crate) fn take(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
         Taking::Pop(command) => command,
     };
 
+    // The last part of the request is the timeout.
     for key in (1..request.len() - 1).map(|at| request.blob(at)) {
         let pop = WriteOperation::Collection { key: key.clone(), command, arguments: Vec::new() };
         let popped = keys.execute(pop)?;

@@ -27,10 +27,11 @@ pub(crate) fn rename(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
     Ok(Value::OK)
 }
 
-/// The operation that gives a key the value and the deadline of another one.
+/// Returns the operation that copies `from` to `to`, with its expiry. The `Item` is the current state of
+/// `from`.
 fn copy_of(Item { value, remaining, .. }: Item, from: Blob, to: Blob) -> WriteOperation {
-    // Such a value does not fit into a log entry. `Copy` does not carry the value, but needs both keys in one
-    // group.
+    // `Restore` carries the value in its log entry, so it cannot copy a value above the size limit. `Copy`
+    // does not carry the value, but works only if both keys are in one group.
     if value.len() > VALUE_BYTES {
         return WriteOperation::Copy { from, to };
     }

@@ -23,11 +23,12 @@ pub(crate) fn getex(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
     Ok(Value::Bulk(value))
 }
 
+/// `MSETNX`: sets all keys and returns 1, or sets no key and returns 0 if any of them is taken.
 pub(crate) fn msetnx(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
     if request.len().is_multiple_of(2) {
         return Err(wrong_arity("msetnx").into());
     }
-    // The last value of a key counts.
+    // If the request repeats a key, the last value wins.
     let items: BTreeMap<_, _> =
         (1..request.len()).step_by(2).map(|at| (request.blob(at), request.blob(at + 1))).collect();
     let existing = keys.execute(Query::Exists { keys: items.keys().cloned().collect() })?;
@@ -36,7 +37,8 @@ pub(crate) fn msetnx(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
     }
 
     let mut created = Vec::new();
-    // The keys are absent, but a session may hold one of the names.
+    // All keys are absent, but creating a key still fails if a lock session holds a lock of the same name. In
+    // that case, the keys created so far are deleted again.
     for (key, value) in items {
         let create = WriteOperation::Set {
             key: key.clone(),
@@ -81,34 +83,34 @@ pub(crate) fn getrange(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
     Ok(Value::Bulk(value[positions(first, last, value.len())].into()))
 }
 
-/// Returns whether the option `IFEQ value` or `IFNE value` at this position holds.
-fn holds(present: Option<&Blob>, request: &Request<'_>, at: usize) -> bool {
-    let is_equal = present.is_some_and(|present| **present == *request.part(at + 1));
+/// Evaluates the option `IFEQ value` or `IFNE value` at position `at` against the key's current value.
+fn comparison_holds(current: Option<&Blob>, request: &Request<'_>, at: usize) -> bool {
+    let is_equal = current.is_some_and(|current| **current == *request.part(at + 1));
     is_equal == request.is(at, "ifeq")
 }
 
 /// `DELEX key [IFEQ value | IFNE value]`
 pub(crate) fn delex(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
-    let is_met = match request.len() {
+    let should_delete = match request.len() {
         2 => true,
         4 if request.is(2, "ifeq") || request.is(2, "ifne") => {
-            holds(keys.string(&request.blob(1))?.as_ref(), request, 2)
+            comparison_holds(keys.string(&request.blob(1))?.as_ref(), request, 2)
         }
         _ => return Err(syntax_error().into()),
     };
 
     let delete = WriteOperation::Delete { keys: vec![request.blob(1)] };
-    Ok(if is_met { AnswerFormat::Plain.value(keys.execute(delete)?) } else { Value::Integer(0) })
+    Ok(if should_delete { AnswerFormat::Plain.value(keys.execute(delete)?) } else { Value::Integer(0) })
 }
 
 /// `SET` with `IFEQ` or `IFNE`.
 pub(crate) fn set_if(keys: &mut Keys<'_>, request: &Request<'_>) -> Outcome {
     let (set, comparison) = parse_set(request, keys.unix_millis)?;
-    let present = keys.string(&request.blob(1))?;
-    if comparison.is_none_or(|at| holds(present.as_ref(), request, at)) {
+    let current = keys.string(&request.blob(1))?;
+    if comparison.is_none_or(|at| comparison_holds(current.as_ref(), request, at)) {
         return Ok(AnswerFormat::Plain.value(keys.execute(set)?));
     }
 
     let returns_previous = matches!(set, WriteOperation::Set { return_previous: true, .. });
-    Ok(if returns_previous { bulk(present) } else { Value::Null })
+    Ok(if returns_previous { bulk(current) } else { Value::Null })
 }

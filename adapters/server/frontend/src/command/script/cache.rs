@@ -29,11 +29,13 @@ pub(crate) enum Script {
     Lua(Blob),
 }
 
-/// The scripts that clients have sent, by SHA-1. All users can call all scripts. But each tenant has its own
-/// partition, so it cannot evict or flush the scripts of another user.
+/// The scripts that clients have sent, by SHA-1. Every user can call every script. Each tenant stores its
+/// scripts in a separate partition, so a tenant cannot evict or flush the scripts of another user.
 #[derive(Debug)]
 pub(crate) struct ScriptCache {
+    /// The partition to which this user's scripts are added.
     own: Arc<Partition>,
+    /// The partitions of all users, for look-ups.
     all: Arc<Mutex<Vec<Weak<Partition>>>>,
 }
 
@@ -48,8 +50,8 @@ impl Default for ScriptCache {
 #[derive(Debug, Default)]
 struct Partition {
     is_tenant: bool,
-    /// The scripts from `SCRIPT LOAD`. Their clients may never send them again, so `EVAL` must not evict
-    /// them.
+    /// The scripts from `SCRIPT LOAD`. They are stored separately so that `EVAL` cannot evict them, because a
+    /// client may load a script only once.
     loaded: Mutex<Scripts>,
     /// The scripts from `EVAL`.
     evaluated: Mutex<Scripts>,
@@ -68,7 +70,8 @@ impl Scripts {
         }
 
         if self.by_digest.len() == MAX_LOADED || self.bytes + body.len() > MAX_LOADED_BYTES {
-            // Clients send a script again if it is missing.
+            // The cache is full, so all its scripts are evicted. A client resends its script after a
+            // `NOSCRIPT` error.
             *self = Self::default();
         }
 
@@ -79,7 +82,7 @@ impl Scripts {
 }
 
 impl ScriptCache {
-    /// The cache of a tenant.
+    /// Creates the cache for a tenant: it has a new partition, and can look up scripts in all partitions.
     pub(crate) fn share(&self) -> Self {
         let own = Arc::new(Partition { is_tenant: true, ..Partition::default() });
         let mut all = self.all.lock();
@@ -88,16 +91,18 @@ impl ScriptCache {
         Self { own, all: Arc::clone(&self.all) }
     }
 
-    /// The script with this SHA-1.
+    /// Looks up a script by its SHA-1: among the known lock scripts, then in this user's partition, then in
+    /// all partitions.
     pub(crate) fn find(&self, digest: &[u8]) -> Option<Script> {
         let digest = str::from_utf8(digest).ok()?.to_ascii_lowercase();
-        let get = |scripts: &Mutex<Scripts>| scripts.lock().by_digest.get(&digest).cloned();
-        let find = |partition: &Partition| get(&partition.loaded).or_else(|| get(&partition.evaluated));
+        let find_in_scripts = |scripts: &Mutex<Scripts>| scripts.lock().by_digest.get(&digest).cloned();
+        let find_in_partition = |partition: &Partition| {
+            find_in_scripts(&partition.loaded).or_else(|| find_in_scripts(&partition.evaluated))
+        };
 
-        known::by_digest(&digest)
-            .map(Script::Lock)
-            .or_else(|| find(&self.own))
-            .or_else(|| self.all.lock().iter().find_map(|partition| find(&*partition.upgrade()?)))
+        known::by_digest(&digest).map(Script::Lock).or_else(|| find_in_partition(&self.own)).or_else(|| {
+            self.all.lock().iter().find_map(|partition| find_in_partition(&*partition.upgrade()?))
+        })
     }
 
     /// Stores a script of `SCRIPT LOAD`, and returns its SHA-1.
@@ -112,7 +117,8 @@ impl ScriptCache {
         self.own.evaluated.lock().add(&digest(body), body)
     }
 
-    /// Removes the scripts of a tenant, or for an administrator those of all users.
+    /// `SCRIPT FLUSH`. A tenant removes only its own scripts. An administrator removes the scripts of all
+    /// users.
     pub(super) fn flush(&self) {
         for partition in self.all.lock().iter().filter_map(Weak::upgrade) {
             if !self.own.is_tenant || Arc::ptr_eq(&partition, &self.own) {

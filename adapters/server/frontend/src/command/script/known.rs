@@ -151,7 +151,7 @@ const KNOWN: &[KnownScript] = &[
         redis.call('pexpire', KEYS[1], ARGV[2])
         return 1",
     ),
-    // pottery, redlock-py, rslock, Laravel, and this very text
+    // pottery, redlock-py, rslock, Laravel, and the exact text below
     single_key(
         ScriptKind::Delete,
         &[
