@@ -3,10 +3,10 @@
 //! Several requests are in flight together, as far as their [order](ordering) allows. Messages for a
 //! subscriber are sent between the replies.
 //!
-//! The memory of all connections together is bounded by permits of the server. While a client does not read,
-//! the connection buffers its further requests as long as it gets permits for them. Large requests and large
-//! replies need permits too. A query acquires its permit before its reply is kept. Other requests cannot be
-//! repeated, so their connection ends if there is no capacity for their replies.
+//! The server's permits bound the total memory of all connections. While a client does not read its replies,
+//! the connection buffers further requests as long as it can acquire permits for them. Large requests and
+//! large replies also need permits. A query whose reply is too large is repeated once it has a permit. Other
+//! requests cannot be repeated, so the connection closes if there is no capacity for their replies.
 
 mod call;
 mod dispatch;
@@ -45,14 +45,14 @@ use std::time::Duration;
 
 /// Size of one read.
 const READ_BYTES: usize = 16 * 1024;
-/// Maximum number of rounds in one poll. After that, the connection yields to others.
+/// Maximum number of rounds in one poll, after which the connection yields to other connections.
 const MAX_ROUNDS: usize = 64;
 /// Maximum number of pub/sub messages that move to the output in one round.
 const MAX_MESSAGES: usize = 256;
 /// Time in which a client has to send the rest of a request, or to read a reply.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time in which a client has to ask for the next block of a backup. Meanwhile the node cannot start another
-/// backup, and keeps old values in memory.
+/// Time in which a client has to ask for the next block of a backup. The limit is needed because an open
+/// backup blocks other backups on the node, and keeps old values in memory.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time in which a client has to log in.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -64,9 +64,9 @@ const BACKLOG_INTERVAL: Duration = Duration::from_millis(50);
 /// Why a connection has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// The client or the server has closed it, and the client has all its replies.
+    /// The client or the server has closed the connection, and all replies were sent.
     Closed,
-    /// Its socket has failed.
+    /// The socket has failed.
     Failed,
     /// The client took too long to log in, to send a request, or to read a reply.
     TimedOut,
@@ -84,15 +84,16 @@ pub struct Connection {
     /// The share of the server that belongs to the logged-in user.
     server: Arc<Server>,
     /// A clone of [`Server::connections`], whose reference count includes this connection.
-    counted: Arc<()>,
+    connection_counter: Arc<()>,
     state: ConnectionState,
     /// Wakes the connection if the users change, or the server stops.
     changes: Subscription,
     input: Input,
     output: Output,
     pace: Pace,
-    /// The request that waits for the earlier ones.
+    /// The next request, which waits until the requests in flight allow it to start.
     next: Option<Next>,
+    /// The asynchronous work that must complete before the next request starts.
     step: Option<Step>,
     replies: FuturesOrdered<PendingReply>,
     /// Queries that have not been sent yet.
@@ -100,10 +101,10 @@ pub struct Connection {
     /// The class of the requests in `replies` and `batch`.
     in_flight: InFlight,
     pipeline: Pipeline,
-    /// A request has failed, and may still take effect.
+    /// An earlier request has failed with `CLUSTERDOWN`, and may still take effect.
     has_unknown_outcome: bool,
-    /// The cluster could not be reached. The remaining requests in the buffer fail at once, instead of each
-    /// waiting for its own timeout.
+    /// The error of the last attempt to reach the cluster. Until the client sends more bytes, buffered
+    /// requests fail immediately with this error, instead of each waiting for its own timeout.
     outage: Option<Unavailable>,
     /// The permissions of the user were reduced while the step ran.
     has_reduced_permissions: bool,
@@ -117,10 +118,10 @@ pub struct Connection {
     active_at: Instant,
     /// The last time at which the client was seen to be logged in. Initially the time at which it connected.
     logged_in_at: Instant,
-    /// Since when the connection has waited for the rest of a request, or has been unable to notice a
-    /// disconnect.
+    /// The time since which the connection has waited for the rest of a request, or has had a full input
+    /// buffer that would hide a disconnect.
     input_stalled_at: Option<Instant>,
-    /// Since when the connection has waited for the client to read.
+    /// The time since which the connection has waited for the client to read its replies.
     output_stalled_at: Option<Instant>,
     timer: Option<Sleep>,
 }
@@ -141,7 +142,7 @@ struct Input {
 }
 
 enum Next {
-    /// A request that is parsed only when no other one is in flight.
+    /// An unparsed request, which is handled only when no other request is in flight.
     Request(Parts),
     Call(Call),
 }
@@ -177,7 +178,7 @@ impl Connection {
             input_stalled_at: None,
             output_stalled_at: None,
             timer: None,
-            counted: Arc::default(),
+            connection_counter: Arc::default(),
             server,
             servers,
         }
@@ -194,8 +195,9 @@ impl Connection {
         Some(buffer)
     }
 
-    /// Bytes were appended to the input.
+    /// Notifies the connection that the driver has appended bytes to the input.
     pub fn on_received(&mut self, now: Instant) {
+        // The number of received bytes is not known here, so only the fixed cost of a read is charged.
         self.charge_transfer(0);
 
         self.input.is_starved = false;
@@ -204,19 +206,20 @@ impl Connection {
 
         self.received_at = now;
         self.active_at = now;
-        // A client that is still sending its pipeline is not expected to read yet.
+        // The timeout for reading replies restarts, because a client may send its whole pipeline before it
+        // reads.
         self.output_stalled_at = None;
     }
 
-    /// The client has closed its side. It still gets the replies to its requests, up to the first request
-    /// that has to wait.
+    /// Notifies the connection that the client has closed its side of the socket. The client still receives
+    /// the replies to its requests, up to the first blocking request.
     pub fn on_end_of_input(&mut self) {
         self.input.has_ended = true;
         self.input.accepts_bytes = false;
     }
 
-    /// The socket has failed. The driver continues to poll, so that the client's session leaves the wait
-    /// queues of locks.
+    /// Notifies the connection that its socket has failed. The driver must continue to poll, so that the
+    /// connection can remove the client's session from the wait queues of locks.
     pub fn on_failure(&mut self) {
         self.fail(End::Failed);
     }
@@ -250,14 +253,15 @@ impl Connection {
 
         for _ in 0..MAX_ROUNDS {
             if let Some(end) = self.failure {
-                // A step that is left, such as abandoning a wait for a lock, runs to its end first.
+                // The connection ends only after its remaining step has completed. That step may be
+                // abandoning a wait for a lock.
                 let Some(step) = &mut self.step else { return Poll::Ready(end) };
                 return step.future.poll_unpin(context).map(|_| end);
             }
 
-            let result = self.round(context);
+            let has_progressed = self.round(context);
             self.charge_stopwatch();
-            match result {
+            match has_progressed {
                 Ok(true) => {}
                 Ok(false) if self.is_closing && self.is_idle() && self.output.is_empty() => {
                     return Poll::Ready(End::Closed);
@@ -288,8 +292,9 @@ impl Connection {
             self.take_messages();
         }
 
-        // A few bytes of requests can produce megabytes of replies. Only their first portion is encoded
-        // without a turn.
+        // A few bytes of requests can produce megabytes of replies, so encoding is rate-limited too. Replies
+        // that were left over from an earlier round are encoded only when the rate limit gives the connection
+        // a turn.
         let has_encoded = if has_turn || !has_waiting_replies {
             self.output.encode(&self.server.large_replies, &self.server.node.timers, context)?
         } else {
@@ -315,7 +320,7 @@ impl Connection {
         }
     }
 
-    /// Returns true if the current step has completed.
+    /// Polls the current step, and handles its result. Returns true if the step has completed.
     fn poll_step(&mut self, context: &mut Context<'_>) -> bool {
         let Some(step) = &mut self.step else { return false };
         let Poll::Ready(done) = step.future.poll_unpin(context) else { return false };
@@ -334,8 +339,8 @@ impl Connection {
         }
     }
 
-    /// Reacts to changed permissions, to a stopping server, and to the end of the input. Returns true if that
-    /// has interrupted a long wait.
+    /// Reacts to changed permissions, to a stopping server, and to the end of the input. Returns true if one
+    /// of these events has interrupted a blocking request.
     fn follow_changes(&mut self) -> bool {
         let permissions = self.refresh_permissions();
         let is_stopping = self.servers.is_stopping.load(Ordering::Relaxed);
@@ -347,7 +352,7 @@ impl Connection {
         self.state.client().is_blocked.store(wait.is_some(), Ordering::Relaxed);
         let Some(wait) = wait else { return false };
 
-        // The user may have lost the permission for the waiting request.
+        // The blocking request was authorized with the old permissions, so any reduction must end it.
         if permissions != Permissions::Kept {
             self.has_reduced_permissions = true;
         }
@@ -360,19 +365,20 @@ impl Connection {
         must_end
     }
 
-    /// Applies changes of the user's permissions. Also moves the connection to another share of the server if
-    /// the user has logged in, or has become or ceased to be a tenant.
+    /// Applies changes of the user's permissions. If the connection now belongs to a different tenant, or to
+    /// none, moves the connection to the matching share of the server's resources.
     fn refresh_permissions(&mut self) -> Permissions {
         let permissions = self.state.refresh_permissions();
 
         let tenant = self.state.caller().filter(|caller| caller.user.is_tenant()).map(|caller| &*caller.name);
-        if tenant != self.server.node.tenant.as_ref().map(|tenant| &*tenant.name) {
+        let previous_tenant = self.server.node.tenant.as_ref().map(|tenant| &*tenant.name);
+        if tenant != previous_tenant {
             self.server = self.servers.of(tenant);
-            self.counted = Arc::clone(&self.server.connections);
+            self.connection_counter = Arc::clone(&self.server.connections);
 
             let limit = self.servers.tenant_connections.load(Ordering::Relaxed);
             // One of the references belongs to the server itself.
-            let connections = Arc::strong_count(&self.counted) - 1;
+            let connections = Arc::strong_count(&self.connection_counter) - 1;
             if tenant.is_some() && connections > limit {
                 let error = format!("OOM a tenant has at most {limit} connections to a node: close some");
                 self.next = Some(Next::Call(Call::Close(Value::error(error))));
@@ -381,8 +387,10 @@ impl Connection {
         permissions
     }
 
+    /// Returns true if pub/sub messages are waiting, and may be moved to the output now.
     fn can_take_messages(&self) -> bool {
-        // The confirmation of `SUBSCRIBE` precedes the messages, and that of `UNSUBSCRIBE` follows them.
+        // Messages are held back while a confirmation is pending. The client must receive the confirmation of
+        // `SUBSCRIBE` before the first message, and the confirmation of `UNSUBSCRIBE` after the last message.
         let is_confirming = || {
             self.is_subscribing()
                 || matches!(self.next, Some(Next::Call(Call::Subscribe(..) | Call::Push(_))))
@@ -397,7 +405,8 @@ impl Connection {
         self.in_flight.class == Some(CallClass::Subscriptions) && !self.replies.is_empty()
     }
 
-    /// Handles or starts the next request. Returns false if it has to wait.
+    /// Decodes, handles or starts the next request. Returns false if nothing could start. `has_turn` is true
+    /// if the rate limit allows decoding a new request.
     fn advance(&mut self, has_turn: bool) -> bool {
         let next = match self.next.take() {
             Some(next @ Next::Call(Call::Close(_))) => Some(next),
@@ -419,9 +428,11 @@ impl Connection {
         }
     }
 
-    /// Starts a call if it may run beside the requests in flight. If the call has to wait, sends the
-    /// collected queries instead. Returns true if the call or the queries have started.
+    /// Starts a call if it may run concurrently with the requests in flight. Otherwise the call stays queued,
+    /// and the collected batch of queries is sent. Returns true if the call or the batch has started.
     fn try_start(&mut self, call: Call) -> bool {
+        // An earlier request with an unknown outcome could take effect after this call. So the call waits
+        // until the connection is idle, and then until that request is settled.
         let must_settle = self.has_unknown_outcome && ordering::uses_cluster(&call);
         let in_flight = if self.is_idle() {
             Some(InFlight::of(&call))
@@ -444,28 +455,29 @@ impl Connection {
         true
     }
 
-    /// Decodes the next request from the input. Also handles it, unless that has to wait for earlier requests
-    /// or for the list of users.
+    /// Decodes the next request from the input, and converts it to a call. A request that must first wait for
+    /// earlier requests or for the list of users is returned unparsed.
     fn decode(&mut self) -> Option<Next> {
-        // `RESET` logs the client out, and the login timeout then counts from here.
+        // The next request may be `RESET`, which logs the client out. The login timeout must then count from
+        // now.
         if self.state.caller().is_some() {
             self.logged_in_at = self.server.node.timers.now();
         }
 
         let is_idle = self.is_idle();
         let is_subscribing = self.is_subscribing();
-        let next = self.input.requests.next(|request| {
+        let decoded = self.input.requests.next(|request| {
             let row = Row::of(request);
-            let has = |order| row.is_some_and(|row| row.has(order));
-            let is_next = is_idle || (is_subscribing && has(Order::SUBSCRIBES));
-            if self.state.needs_users(row) || (has(Order::AT_ONCE) && !is_next) {
+            let has_flag = |flag| row.is_some_and(|row| row.has(flag));
+            let can_handle_now = is_idle || (is_subscribing && has_flag(Order::SUBSCRIBES));
+            if self.state.needs_users(row) || (has_flag(Order::AT_ONCE) && !can_handle_now) {
                 Next::Request(request.to_parts())
             } else {
                 Next::Call(self.state.handle(request, row, &self.server))
             }
         });
 
-        let error = match next {
+        let error = match decoded {
             Ok(Some(next)) => {
                 self.input_stalled_at = None;
                 self.pace.requests += 1;
@@ -491,32 +503,34 @@ impl Connection {
         let Input { requests, is_starved, accepts_bytes, has_ended, large_request, backlog } =
             &mut self.input;
         let server = &self.server;
-        let length = requests.len();
+        let buffered_bytes = requests.len();
 
-        if length < SMALL_BYTES {
+        if buffered_bytes < SMALL_BYTES {
             *large_request = LargePermit::None;
             if !backlog.is_empty() {
                 *backlog = Vec::new();
-                // Copying the remaining bytes frees the large buffer that the permits stood for.
+                // The released permits accounted for a large buffer. Copying the remaining bytes to a new
+                // buffer frees that memory.
                 *requests.buffer() = BytesMut::from(&requests.buffer()[..]);
             }
         }
 
         *accepts_bytes = if *has_ended || self.is_closing {
             false
-        } else if length < READ_BYTES || (*is_starved && length < SMALL_BYTES) {
+        } else if buffered_bytes < READ_BYTES || (*is_starved && buffered_bytes < SMALL_BYTES) {
             true
         } else if *is_starved {
+            // The buffer holds the beginning of a large request.
             large_request.acquire(&server.large_requests, &server.node.timers, context)?
         } else if !self.output.has_capacity() && self.state.caller().is_some() {
             // Many clients send a whole pipeline before they read. If the connection stopped reading too,
             // each side would wait for the other.
-            let needed = length / SMALL_BYTES + 1;
-            while backlog.len() < needed {
+            let needed_permits = buffered_bytes / SMALL_BYTES + 1;
+            while backlog.len() < needed_permits {
                 let Some(permit) = server.backlogs.try_acquire(1) else { break };
                 backlog.push(permit);
             }
-            backlog.len() >= needed
+            backlog.len() >= needed_permits
         } else {
             false
         };
@@ -537,8 +551,8 @@ impl Connection {
         let retry_at = is_backlogged.then(|| now.after(BACKLOG_INTERVAL));
         let Some(wake_at) = deadline.into_iter().chain(retry_at).min() else { return Ok(()) };
 
-        // An earlier timer is kept: most deadlines are lifted before they are reached, and an early wake-up
-        // is harmless.
+        // The timer is replaced only if it has expired, or would fire too late. A timer that fires too early
+        // is harmless, and most deadlines are cancelled before they are reached.
         if self.timer.as_ref().is_some_and(|timer| timer.until <= now || timer.until > wake_at) {
             self.timer = None;
         }
@@ -547,14 +561,16 @@ impl Connection {
         Ok(())
     }
 
-    /// Notes since when the connection has waited for its client, in each direction.
+    /// Starts or stops the timeouts for a client that does not complete its request, or does not read its
+    /// replies.
     fn track_stalls(&mut self, now: Instant) {
-        let length = self.input.requests.len();
-        let has_partial_request = self.awaits_input() && length > 0;
-        // A client that waits for a lock may have filled the input buffer. Then the socket is not read, and a
-        // disconnect would go unnoticed. So such a wait gets a time limit.
+        let buffered_bytes = self.input.requests.len();
+        let has_partial_request = self.awaits_input() && buffered_bytes > 0;
+        // A client that waits for a lock may have filled the input buffer. The driver then stops reading the
+        // socket, and would not notice a disconnect. So a wait with a full buffer is subject to the input
+        // timeout.
         let hides_disconnect =
-            length >= READ_BYTES && self.step.as_ref().is_some_and(|step| step.wait.is_some());
+            buffered_bytes >= READ_BYTES && self.step.as_ref().is_some_and(|step| step.wait.is_some());
         let is_input_stalled = has_partial_request || hides_disconnect;
         let is_output_stalled = !self.output.bytes().is_empty();
 
@@ -600,14 +616,15 @@ impl Connection {
             return;
         }
 
-        // A closing connection keeps its step, which may be abandoning a wait for a lock.
+        // An ordinary step is dropped, and `interrupt` below ends a blocking request. The step of a closing
+        // connection continues, because it may be abandoning a wait for a lock.
         if !self.is_closing && self.step.as_ref().is_some_and(|step| step.wait.is_none()) {
             self.step = None;
         }
         self.interrupt(None);
 
-        // These futures are never polled again. If they kept their places in the queues of semaphores, they
-        // would block other connections.
+        // The pending futures are dropped, because they are never polled again. If they stayed in the queues
+        // of semaphores, they would block other connections.
         self.pace = Pace::default();
         self.replies = FuturesOrdered::new();
         self.input = Input::default();

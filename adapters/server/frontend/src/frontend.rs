@@ -67,7 +67,7 @@ pub struct Frontend {
     maintenance_waker: Arc<TaskWaker>,
     /// The first step has run.
     has_started: AtomicBool,
-    /// The users on the node's disk have been read, or the node has none to restore.
+    /// The list of users has been read from the restored machine, or the node has no machine to restore.
     has_restored_users: AtomicBool,
     last_client_id: AtomicI64,
 }
@@ -139,8 +139,9 @@ impl Frontend {
         }
 
         let had_started = self.has_started.swap(true, Ordering::Relaxed);
-        // The status of a member that has stopped still names its former ID, until the next machine is
-        // restored. That machine reports its status in an event.
+        // After a node has stopped being a member, the cluster status still contains its former ID until the
+        // next machine is restored. So the status is read here only if a machine exists. A machine that is
+        // restored later reports its status in an event.
         // Rule frontend.replace.id: A new frontend does not adopt the ID that its node has given up.
         let is_member = cluster.machine().is_some();
         if !had_started && is_member {
@@ -301,7 +302,8 @@ impl Frontend {
     }
 }
 
-/// Waiting tasks refer to the node, which holds their wakers. Ending the waits breaks that cycle.
+/// Waiting tasks hold references to the node, and the node holds their wakers. Dropping the frontend ends all
+/// waits, which breaks this reference cycle.
 impl Drop for Frontend {
     fn drop(&mut self) {
         self.end();

@@ -15,47 +15,48 @@ pub(crate) fn is_match(pattern: &[u8], text: &[u8]) -> bool {
 #[derive(Debug)]
 pub(crate) struct Pattern {
     pub(crate) bytes: Box<[u8]>,
-    /// The automaton for the pattern from its first star on. `None` if there is no star, or nothing follows
-    /// it.
-    rest: Option<Automaton>,
+    /// The automaton for the part of the pattern that begins at the first `*`. `None` if the pattern has no
+    /// `*`, or only a final one.
+    suffix: Option<Automaton>,
 }
 
 impl Pattern {
     pub(crate) fn new(bytes: &[u8]) -> Self {
-        let mut rest = bytes;
-        while let Some((_, others)) = split(rest).filter(|(element, _)| *element != Element::Star) {
-            rest = others;
+        let mut suffix = bytes;
+        // Skip the elements before the first `*`, which are matched without an automaton.
+        while let Some((_, after_element)) = split(suffix).filter(|(element, _)| *element != Element::Star) {
+            suffix = after_element;
         }
-        Self { bytes: bytes.into(), rest: (rest.len() > 1).then(|| Automaton::new(rest)) }
+        Self { bytes: bytes.into(), suffix: (suffix.len() > 1).then(|| Automaton::new(suffix)) }
     }
 
-    /// As [`is_match`].
+    /// Returns true if `text` matches the pattern, by the rules of [`is_match`].
     pub(crate) fn is_match(&self, text: &[u8]) -> bool {
-        compare(&self.bytes, text, |_, text| self.rest.as_ref().is_some_and(|rest| rest.accepts(text)))
+        compare(&self.bytes, text, |_, text| self.suffix.as_ref().is_some_and(|suffix| suffix.accepts(text)))
     }
 
     /// Returns true if a comparison goes through the whole text, and not only through its beginning.
     pub(crate) const fn searches(&self) -> bool {
-        self.rest.is_some()
+        self.suffix.is_some()
     }
 }
 
-/// Matches a pattern up to its first star, and leaves the rest to `compare_rest`. That function gets the
-/// pattern from its first star on, and the text that is left.
+/// Matches a text against the part of a pattern before its first `*`. If more than a final `*` remains, calls
+/// `compare_rest` with the remaining pattern and the remaining text.
 fn compare(mut pattern: &[u8], mut text: &[u8], compare_rest: impl Fn(&[u8], &[u8]) -> bool) -> bool {
     if text.is_empty() {
         // In Redis, not even `**` matches the empty text.
         return matches!(pattern, [] | [b'*']);
     }
 
-    // Up to the first star there is one way to match, and most patterns end there.
-    while let Some((element, others)) = split(pattern)
+    // Before the first `*`, each element matches exactly one byte, so no search is needed.
+    while let Some((element, remaining_pattern)) = split(pattern)
         && element != Element::Star
     {
         match text {
-            [byte, rest @ ..] if element.accepts(*byte) => {
-                pattern = others;
-                text = rest;
+            [byte, remaining_text @ ..] if element.accepts(*byte) => {
+                pattern = remaining_pattern;
+                text = remaining_text;
             }
             _ => return false,
         }
@@ -94,8 +95,11 @@ impl Element<'_> {
     }
 }
 
-/// Removes the next member of a set from a pattern, and returns its bytes. Returns `None` at a `]` or at the
-/// end. As in Redis, a `]` can be the end of a range, the ends can come in any order, and bytes are signed.
+/// Removes the next member of a set such as `[a-cx]` from the front of `pattern`, and returns the range of
+/// bytes that the member matches. Returns `None` at the closing `]`, or at the end of the pattern.
+///
+/// As in Redis, `]` can be the upper end of a range, a range can be reversed, and bytes are compared as
+/// signed.
 fn take_member(pattern: &mut &[u8]) -> Option<RangeInclusive<i8>> {
     let (range, rest) = match *pattern {
         [] | [b']', ..] => return None,
@@ -118,6 +122,7 @@ fn split(pattern: &[u8]) -> Option<(Element<'_>, &[u8])> {
         [b'[', set @ ..] => {
             let members = set.strip_prefix(b"^").unwrap_or(set);
             let mut rest = members;
+            // Skip the members, up to the closing `]`.
             while take_member(&mut rest).is_some() {}
 
             let element = Element::Set { members, is_negated: members.len() < set.len() };
@@ -128,8 +133,9 @@ fn split(pattern: &[u8]) -> Option<(Element<'_>, &[u8])> {
 }
 
 /// Matches a pattern with stars in linear time, by the shift-and algorithm (Baeza-Yates and Gonnet, *A new
-/// approach to text searching*, 1992). It follows all ways to match at once: bit `n` is set if the first `n`
-/// elements match the text so far. So no pattern takes more than a few steps for each byte.
+/// approach to text searching*, 1992). The algorithm tracks all partial matches at once: bit `n` of its state
+/// is set if the first `n` elements match the text read so far. Each byte of the text therefore costs a
+/// constant number of steps.
 #[derive(Debug)]
 struct Automaton {
     /// For each byte, the elements that accept it.
@@ -143,6 +149,7 @@ struct Automaton {
 type Bits = [u64; MAX_PATTERN_BYTES / 64];
 
 impl Automaton {
+    /// Compiles a pattern. Each element other than `*` is assigned one bit, in order.
     fn new(mut pattern: &[u8]) -> Self {
         let mut accepting = Box::new([Bits::default(); 256]);
         let mut after_star = Bits::default();
@@ -171,19 +178,25 @@ impl Automaton {
         Self { accepting, after_star, count }
     }
 
+    /// Returns true if the whole text matches. `matching` has bit `n` set if the first `n` elements match the
+    /// text read so far.
     fn accepts(&self, text: &[u8]) -> bool {
         let mut matching = Bits::default();
         matching[0] = 1;
 
         for byte in text {
             let mut carry = 0;
-            for (word, matching) in matching.iter_mut().enumerate() {
-                let accepted = *matching & self.accepting[usize::from(*byte)][word];
-                *matching = *matching & self.after_star[word] | accepted << 1 | carry;
+            for (word, bits) in matching.iter_mut().enumerate() {
+                // A partial match advances by one bit if its next element accepts the byte. It also stays at
+                // its bit if a `*` consumes the byte.
+                let accepted = *bits & self.accepting[usize::from(*byte)][word];
+                let consumed_by_star = *bits & self.after_star[word];
+                *bits = consumed_by_star | accepted << 1 | carry;
                 carry = accepted >> 63;
             }
         }
 
+        // Bit `count` is set if all elements have matched.
         matching.get(self.count / 64).is_some_and(|word| word >> (self.count % 64) & 1 == 1)
     }
 }

@@ -63,8 +63,8 @@ impl FrontendService {
         Builder::with_service(Setup::new(settings), self).limits(limits)
     }
 
-    /// Creates the next frontend, and runs its first step. That step reads the users, so no client may
-    /// reach the frontend earlier.
+    /// Replaces the ended frontend by a new one. The new frontend runs its first step before clients can
+    /// reach it, because that step loads the users and their passwords.
     fn replace_frontend(&mut self, time: Time, cluster: &mut Cluster<Machine>) {
         let mut config = self.config;
         // Rule frontend.replace.groups: A new frontend has the cluster's number of groups, if that is known.
@@ -80,7 +80,7 @@ impl FrontendService {
 
 impl Service for FrontendService {
     type Machine = Machine;
-    /// The frontend has a queue of its own.
+    /// The service accepts no requests through the driver, because the frontend has its own request queue.
     type Request = Infallible;
     type Job = Infallible;
 
@@ -133,7 +133,8 @@ impl Service for FrontendService {
         space.largest_state_bytes = sizes.into_iter().max().unwrap_or(0);
     }
 
-    /// If the node only gives up its ID, an event has already ended the frontend.
+    /// Ends the frontend if the node stops for good. If the node only gives up its ID, a cluster event has
+    /// already ended the frontend.
     fn on_stop(&mut self, _: &StopReason, is_final: bool) {
         // No further step runs, so the requests of the frontend would wait forever.
         // Rule frontend.stop: The frontend ends when its node stops.
@@ -162,7 +163,7 @@ impl Frontends {
     /// # Errors
     /// The node has stopped.
     pub async fn ready(&self, node: &NodeHandle) -> Result<Arc<Frontend>, StopReason> {
-        // Each round causes a step, which replaces a frontend that has ended.
+        // Each iteration makes the node run a step, and that step replaces a frontend that has ended.
         loop {
             let frontend = self.current();
             if frontend.inspect(|_| ()).await.is_ok() {
@@ -179,7 +180,8 @@ impl Frontends {
     /// Begins a shutdown: transfers the leadership of all groups to other nodes, for six election timeouts at
     /// most, and then [closes](Frontend::close) the connections. Shut the node down when they have ended.
     pub async fn resign(&self, node: &NodeHandle) {
-        // Clients that move to another node should find it served by leaders that stay.
+        // Leadership moves first, so that clients that reconnect to another node do not then have to wait for
+        // an election.
         // Rule frontend.resign: A node hands over its leaderships before it disconnects its clients.
         node.hand_over().await;
         self.current().close();

@@ -15,7 +15,7 @@ use std::time::Duration;
 /// The call that executes a request, on the node or on the connection itself.
 #[derive(Debug)]
 pub(crate) enum Call {
-    /// The reply is known.
+    /// A reply that needs no further work.
     Reply(Value),
     /// A command for one group.
     Command(GroupId, Command, ReplyFormat),
@@ -35,8 +35,8 @@ pub(crate) enum Call {
     Node(NodeCommand),
     /// A call that completes before the next request is handled.
     Blocking(BlockingCall),
-    /// Subscriptions that have started, and their confirmations. The confirmations wait until this node has
-    /// caught up.
+    /// New subscriptions, and their confirmations. The confirmations are sent once this node has applied all
+    /// earlier messages.
     Subscribe(Start, Vec<Value>),
     /// The unread messages of a subscriber, followed by the confirmations of `UNSUBSCRIBE`.
     Push(Vec<Value>),
@@ -56,11 +56,11 @@ pub(crate) enum BlockingCall {
     Saga(SagaRequest),
     /// Check and store a script.
     LoadScript(Blob),
-    /// Query the revisions of these keys and pass them to the state.
+    /// Query the revisions of these keys for `WATCH`, and store them in the connection's state.
     Watch(Vec<Blob>),
     /// The next block of a backup.
     Backup,
-    /// Check a login. If it succeeds, pass it to the state.
+    /// Check a password. If it is correct, log the connection in, and apply the arguments of `HELLO`.
     LogIn(Login, Option<Hello>),
 }
 

@@ -46,7 +46,7 @@ pub(super) struct QueryBatch {
     formats: Vec<(AnswerFormat, RequestInfo)>,
 }
 
-/// The step that has to complete before the next request begins.
+/// Asynchronous work that must complete before the connection starts its next request.
 pub(super) struct Step {
     pub(super) future: BoxFuture<'static, Done>,
     /// Set for a step that may wait without a time limit.
@@ -56,8 +56,8 @@ pub(super) struct Step {
 /// A request that ends early if its client disconnects or loses permissions, or if the server stops.
 pub(super) struct LongWait {
     info: RequestInfo,
-    /// True while an element is being removed for the client. The server does not interrupt the request then,
-    /// since nobody would get the element.
+    /// True while the request is removing an element for the client. The server does not interrupt the
+    /// request during that time, because the removed element would be lost.
     is_taking: Option<Arc<AtomicBool>>,
     /// The attempt to abandon if the wait is interrupted.
     attempt: Option<LockAttempt>,
@@ -78,14 +78,16 @@ impl LongWait {
 
 /// The result of a [`Step`].
 pub(super) enum Done {
-    /// This node has tried to read the users, if the request needs them.
+    /// A request is ready to be handled. The result tells whether this node could read the list of users.
     Prepared(Parts, Result<(), Unavailable>),
-    /// No earlier request can take effect any more.
+    /// The wait for earlier requests with an unknown outcome has ended. On success, they can no longer take
+    /// effect, and the call may start.
     Settled(Box<Call>, Result<(), Unavailable>),
     /// A command was submitted, which fixes its position in the order of its group.
     Submitted(PendingReply),
     Replied(Value, RequestInfo),
-    /// The replies to a prefix of a batch, and the remaining queries.
+    /// The result of a batch of queries: the replies to its first queries, and the queries that were not
+    /// executed.
     Queried(Vec<(AnswerFormat, RequestInfo)>, Result<(Vec<OperationReply>, Vec<Query>), Unavailable>),
     /// A reply, and the permit to send it.
     RepliedLarge(Value, Permit, RequestInfo),
@@ -121,7 +123,7 @@ impl Connection {
         self.begin(None, |server| async move { Done::Settled(call, keyspace::settle(&server.node).await) });
     }
 
-    /// Starts a call that may run beside those in flight.
+    /// Starts a call. The caller has checked that it may run concurrently with the requests in flight.
     pub(super) fn start(&mut self, call: Call) {
         let info = RequestInfo {
             protocol: self.state.protocol(),
@@ -201,7 +203,9 @@ impl Connection {
         }
     }
 
-    /// Begins the step that submits a command. The reply then waits among the others in flight.
+    /// Begins the step that submits a command. Once it is submitted, the connection can start further
+    /// requests while the reply is pending. `is_listing` is true if the reply can have many elements, which
+    /// needs a permit.
     fn start_command(
         &mut self,
         group: GroupId,
@@ -227,11 +231,12 @@ impl Connection {
         });
     }
 
-    /// Sends the confirmations of new subscriptions once this node has caught up.
+    /// Sends the confirmations of new subscriptions once this node has applied all earlier messages.
     fn confirm(&mut self, start: Start, confirmations: Vec<Value>, info: RequestInfo) {
         let node = Arc::clone(&self.server.node);
         let confirmed = async move {
-            // Until the node has caught up, it may apply old messages.
+            // A lagging node may still apply messages that were published before the subscription. Once the
+            // node has caught up, the subscription no longer needs to filter messages by timestamp.
             keyspace::await_decisions(&node).await?;
             start.admit_all();
             Ok::<_, Unavailable>(Value::Array(confirmations))
@@ -239,6 +244,8 @@ impl Connection {
         self.replies.push_back(confirmed.map(move |reply| (reply.unwrap_or_else(Value::from), info)).boxed());
     }
 
+    /// Starts a call that must complete before the next request. A call that can wait for long is given a
+    /// `LongWait`, so that it can be interrupted.
     fn start_blocking(&mut self, call: BlockingCall, info: RequestInfo) {
         let caller = self.state.caller().cloned();
         let wait = LongWait { info, is_taking: None, attempt: None };
@@ -253,7 +260,8 @@ impl Connection {
                 });
                 let command = match command {
                     LockCommand::Acquire { wait: Wait::No, .. } => command,
-                    // If the lock is granted while the client disconnects, the session keeps it.
+                    // The attempt ID lets an interrupted wait be abandoned. The grant is final: if the lock
+                    // is granted while the client disconnects, the session keeps the lock.
                     command => with_attempt(command, Attempt { id, grant: Grant::Final }),
                 };
                 let wait = attempt.is_some().then_some(LongWait { attempt, ..wait });
@@ -272,7 +280,8 @@ impl Connection {
             BlockingCall::LockQuery(query) => self.run(info, Some(wait), |server| async move {
                 lock::queries::execute(&server.node, caller, query).await
             }),
-            // If the client disconnects after it has claimed a saga step, the claim's lease expires.
+            // An interrupted claim needs no cleanup: if the client has already claimed a saga step, the
+            // claim's lease expires.
             BlockingCall::Saga(request) => self.run(info, Some(wait), |server| async move {
                 saga::execute(&server.node, request, caller).await
             }),
@@ -298,8 +307,9 @@ impl Connection {
             BlockingCall::Backup => {
                 let stream = self.backup.take();
                 self.begin(Some(wait), |server| async move {
-                    let (block, rest) = server.next_block(stream).await.unwrap_or_else(|error| (error, None));
-                    Done::Block(block, rest, info)
+                    let (block, remaining_stream) =
+                        server.next_block(stream).await.unwrap_or_else(|error| (error, None));
+                    Done::Block(block, remaining_stream, info)
                 });
             }
             BlockingCall::LoadScript(body) => self.run(info, None, |server| async move {
@@ -343,6 +353,7 @@ impl Connection {
         });
     }
 
+    /// Handles the result of a completed step.
     pub(super) fn on_done(&mut self, done: Done) {
         match done {
             Done::Prepared(parts, result) => self.on_prepared(&parts, result),
@@ -356,14 +367,14 @@ impl Connection {
             }
             Done::Submitted(reply) => self.replies.push_back(reply),
             Done::Replied(value, info) => self.reply(value, info),
-            Done::Queried(mut formats, Ok((answers, rest))) => {
+            Done::Queried(mut formats, Ok((answers, remaining_queries))) => {
                 // A batch returns no replies only if its first reply is too large.
                 let is_first_too_large = answers.is_empty();
                 for ((format, info), answer) in formats.drain(..answers.len()).zip(answers) {
                     self.reply(format.value(answer), info);
                 }
 
-                self.batch.queries = rest;
+                self.batch.queries = remaining_queries;
                 self.batch.formats = formats;
                 if is_first_too_large {
                     self.start_large_query();
@@ -389,9 +400,9 @@ impl Connection {
                 }
                 self.reply(Value::OK, info);
             }
-            Done::Block(block, rest, info) => {
-                self.state.client().is_backing_up.store(rest.is_some(), Ordering::Relaxed);
-                self.backup = rest;
+            Done::Block(block, remaining_stream, info) => {
+                self.state.client().is_backing_up.store(remaining_stream.is_some(), Ordering::Relaxed);
+                self.backup = remaining_stream;
                 self.reply(block, info);
             }
             Done::Abandoned => {}
@@ -416,10 +427,11 @@ impl Connection {
         self.next = Some(Next::Call(call));
     }
 
-    /// Ends a long wait, and then closes the connection.
+    /// Interrupts the current blocking request, if there is one, and then closes the connection.
     ///
-    /// With a `reason`, the client gets that error and reconnects to another node, so its session stays in
-    /// the wait queue of the lock. Without one, the session's attempt is abandoned.
+    /// With a `reason`, the client receives that error and is expected to reconnect to another node. Its
+    /// session therefore stays in the wait queue of the lock. Without a `reason`, the session's attempt to
+    /// acquire the lock is abandoned.
     pub(super) fn interrupt(&mut self, reason: Option<Unavailable>) {
         let Some(Step { wait: Some(wait), .. }) = self.step.take_if(|step| step.wait.is_some()) else {
             return;
@@ -429,7 +441,8 @@ impl Connection {
         match (reason, wait.attempt) {
             (Some(reason), _) => self.reply(reason.into(), wait.info),
             (None, Some(LockAttempt { session, names, id })) => self.begin(None, |server| async move {
-                // If this fails, the session waits until its request times out, or until the session ends.
+                // If abandoning fails, the session stays in the wait queue until its request times out or the
+                // session ends.
                 let session = lock::table_session(&server.node, session);
                 let _ = lock::sessions(&server.node).abandon(session, &names, id).await;
                 Done::Abandoned
@@ -438,14 +451,15 @@ impl Connection {
         }
     }
 
+    /// Appends a reply to the output, and records it in the metrics.
     pub(super) fn reply(&mut self, value: Value, info: RequestInfo) {
         let node = &self.server.node;
         let now = node.timers.now();
         node.host.on_reply(info.kind, now.since(info.received_at), &value);
         self.active_at = now;
 
-        // A write that failed with `CLUSTERDOWN` may still be applied. If the next request started now, that
-        // write could take effect after it, against the order in which the client sent them.
+        // A write that failed with `CLUSTERDOWN` may still be applied. If the next request started now, the
+        // failed write could take effect after that request, although the client sent the write first.
         //
         // Rule connection.unknown: No request begins while an earlier one may still take effect.
         if matches!(&value, Value::Error(text) if text.starts_with("CLUSTERDOWN")) {
@@ -460,8 +474,8 @@ impl Connection {
             }
             value => {
                 self.output.push(value, info.protocol, info.origin);
-                // The subscription has failed but is still registered, and the client does not expect its
-                // messages.
+                // An error reply to `SUBSCRIBE` closes the connection. The subscription is still registered,
+                // so the client would otherwise receive messages that it does not expect.
                 if info.subscribes {
                     self.is_closing = true;
                 }
@@ -469,7 +483,7 @@ impl Connection {
         }
     }
 
-    /// Replies after the requests in flight.
+    /// Queues a reply that is already known behind the replies to the requests in flight.
     fn reply_in_turn(&mut self, value: Value, info: RequestInfo) {
         if self.replies.is_empty() {
             self.reply(value, info)
@@ -488,6 +502,8 @@ impl Connection {
         self.begin(wait, |server| reply(server).map(move |value| Done::Replied(value, info)));
     }
 
+    /// Makes the future that `step` returns the current step. `wait` is `None` if the step is not a blocking
+    /// request.
     fn begin<F: Future<Output = Done> + Send + 'static>(
         &mut self,
         wait: Option<LongWait>,
@@ -497,14 +513,15 @@ impl Connection {
     }
 }
 
-/// The result of a step that has submitted a request. It carries the future of the formatted reply.
+/// Builds the `Done::Submitted` result of a step. `submission` is the future of the request's outcome, or the
+/// error that prevented the submission.
 fn submitted<T>(
-    outcome: Result<impl Future<Output = T> + Send + 'static, Unavailable>,
+    submission: Result<impl Future<Output = T> + Send + 'static, Unavailable>,
     format: impl FnOnce(T) -> Value + Send + 'static,
     info: RequestInfo,
 ) -> Done {
-    Done::Submitted(match outcome {
-        Ok(outcome) => outcome.map(move |outcome| (format(outcome), info)).boxed(),
+    Done::Submitted(match submission {
+        Ok(pending) => pending.map(move |outcome| (format(outcome), info)).boxed(),
         Err(unavailable) => ready((unavailable.into(), info)).boxed(),
     })
 }
@@ -514,7 +531,9 @@ async fn revisions(node: &Node, keys: Vec<Blob>) -> Result<Vec<(Blob, Option<Ind
     let mut revisions = Vec::new();
     for key in keys {
         match node.query(node.placement.group(&key), Query::Revision { key: key.clone() }).await? {
-            OperationReply::Revision(revision) => revisions.push((key, revision.map(|at| at.modified))),
+            OperationReply::Revision(revision) => {
+                revisions.push((key, revision.map(|revision| revision.modified)))
+            }
             OperationReply::Error(refused) => return Err(refusal_error(refused)),
             _ => unreachable!("a revision query returns a revision"),
         }

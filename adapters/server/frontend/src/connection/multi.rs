@@ -43,6 +43,8 @@ impl QueuedTransaction {
         }
     }
 
+    /// Queues a command's operations and the format of its reply. Fails if the command is not allowed inside
+    /// `MULTI`, or if the transaction would exceed a limit.
     fn try_enqueue(&mut self, command: ParsedCommand, placement: &Placement) -> Result<(), Value> {
         let reply = match command {
             ParsedCommand::Connection(_)
@@ -73,7 +75,7 @@ impl QueuedTransaction {
                 self.bytes += value.weight();
                 QueuedReply::Fixed(value)
             }
-            // As in Redis, nothing waits inside a transaction.
+            // As in Redis, blocking commands return immediately inside a transaction.
             ParsedCommand::Wait(Awaited::Entries(read), _) => {
                 self.push(vec![read.query().into()])?;
                 QueuedReply::Stream(read)
@@ -89,7 +91,8 @@ impl QueuedTransaction {
             ParsedCommand::Node(command) if has_effect(&command) => {
                 return Err(Value::error(NOT_INSIDE_MULTI));
             }
-            // The command only reads, so the transaction can run without it.
+            // A node command that only reads does not abort the transaction. `EXEC` returns an error in its
+            // place.
             ParsedCommand::Node(_) => QueuedReply::Fixed(Value::error(NOT_INSIDE_MULTI)),
         };
 
@@ -100,15 +103,17 @@ impl QueuedTransaction {
         Ok(())
     }
 
+    /// Appends the operations of one request, if they are within the limits.
     fn push(&mut self, steps: Vec<Operation>) -> Result<(), Value> {
         if self.steps.len() + steps.len() > OPERATIONS {
             return Err(refusal_error(OperationError::TooManyOperations));
         }
 
-        let alone = Command::Transaction(Transaction { watched: Vec::new(), operations: steps.clone() });
-        alone.check_limits().map_err(refusal_error)?;
+        // The operations are wrapped in a command only to check their limits and to measure their size.
+        let command = Command::Transaction(Transaction { watched: Vec::new(), operations: steps.clone() });
+        command.check_limits().map_err(refusal_error)?;
 
-        self.bytes += alone.size_bytes();
+        self.bytes += command.size_bytes();
         self.steps.extend(steps);
         Ok(())
     }

@@ -5,7 +5,7 @@
 //! preserves their order. Different groups have no common order, so a class never spans two groups.
 //!
 //! A request that has timed out may still take effect. So the next request that uses the cluster waits until
-//! the earlier one is [settled](crate::operation::keyspace::settle), and is refused if settling fails.
+//! the timed-out request is [settled](crate::operation::keyspace::settle), and is refused if settling fails.
 
 use super::call::{BlockingCall, Call};
 use crate::node::RequestKind;
@@ -15,14 +15,15 @@ use quorate_kv::keyspace::{Command, Operation, Query, Transaction, WriteOperatio
 
 /// Maximum number of concurrent requests of a connection.
 const IN_FLIGHT: usize = 128;
-/// A request for the elements of a collection counts as this many requests: its reply can take some MiB.
+/// A request that lists a collection's elements counts as this many requests, because its reply can take
+/// several MiB.
 const LIST_WEIGHT: usize = 16;
-/// A command that searches a collection counts as this many requests, so that two are never in flight
-/// together. Their group would apply both without a pause. Queries need no such limit, because the group cuts
-/// their batch short.
+/// A command that searches a collection counts as this many requests, so a connection never has two such
+/// commands in flight. The group would apply both without serving other clients in between. Queries need no
+/// such limit, because a group executes only as much of a batch as its budget allows.
 const SEARCH_WEIGHT: usize = IN_FLIGHT / 2 + 1;
-/// A query counts as one more request for each this many bytes of keys. The keys of a batch then fit into a
-/// log entry, in case the batch has to lock them.
+/// A query counts as one additional request for each multiple of this many bytes of keys. This ensures that
+/// the keys of a batch fit into one log entry, which is needed if the batch has to lock them.
 const KEY_BYTES_PER_WEIGHT: usize = 4096;
 
 /// Requests that may be in flight together.
@@ -34,11 +35,11 @@ pub(super) enum CallClass {
     SagaStarts(GroupId),
     /// Queries are sent as one batch.
     Queries(GroupId),
-    /// The order of renewals makes no difference.
+    /// Renewals of lock sessions, which may take effect in any order.
     Renewals,
     /// Subscriptions have already taken effect, in order. Only their confirmations are pending.
     Subscriptions,
-    /// The reply is known, and only has to wait for the earlier ones.
+    /// The reply is already known, and only waits for the replies to earlier requests.
     Reply,
     /// The request completes before the connection handles the next one.
     Alone,
@@ -68,13 +69,14 @@ impl CallClass {
 /// The requests in flight.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct InFlight {
-    /// `None` if there are only known replies.
+    /// The class that all requests in flight share. `None` if they all have the class `Reply`.
     pub(super) class: Option<CallClass>,
-    /// The number of ordinary requests that these count as, towards [`IN_FLIGHT`].
+    /// The total weight of the requests, which [`IN_FLIGHT`] limits. An ordinary request weighs 1.
     weight: usize,
 }
 
 impl InFlight {
+    /// The class and weight of a single call.
     pub(super) fn of(call: &Call) -> Self {
         let mut key_bytes = 0;
         if let Call::Query(_, query, _) = call {
@@ -94,15 +96,17 @@ impl InFlight {
         Self { class: Some(CallClass::of(call)).filter(|class| *class != CallClass::Reply), weight }
     }
 
-    /// Adds the next request to those in flight. Returns `None` if it has to wait for them.
+    /// Returns the combined class and weight if `next` may run concurrently with the requests in flight.
+    /// Returns `None` if `next` has to wait for them.
     pub(super) fn join(self, next: Self) -> Option<Self> {
         let class = match (self.class, next.class) {
             (Some(CallClass::Alone), _) | (_, Some(CallClass::Alone)) => return None,
-            // The replies to a batch are written after all others.
+            // A known reply must wait for a batch of queries. The batch's replies bypass the queue of pending
+            // replies, so the known reply would overtake them.
             (Some(CallClass::Queries(_)), None) => return None,
             (class, None) => class,
-            // Nothing orders two groups, or a query and a command. A later request could overtake an earlier
-            // one.
+            // Requests to different groups have no common order, and neither have a query and a command. If
+            // such requests ran concurrently, the later request could overtake the earlier request.
             //
             // Rule connection.order: Requests of different classes or groups are not in flight together.
             (Some(class), Some(next)) if class != next => return None,
@@ -126,8 +130,8 @@ pub(super) const fn kind(call: &Call) -> RequestKind {
     }
 }
 
-/// Returns true if a request has to wait for earlier ones whose outcome is unknown. The other requests
-/// concern only this node, or serve to inspect and repair a cluster that does not work.
+/// Returns true if a call must wait for earlier requests whose outcome is unknown. A call need not wait if it
+/// concerns only this node, or if operators need it to inspect and repair a broken cluster.
 pub(super) const fn uses_cluster(call: &Call) -> bool {
     match call {
         Call::Node(command) => command.changes_cluster(),
@@ -164,10 +168,10 @@ fn searches(command: &Command) -> bool {
     }
 }
 
-/// Returns true if the reply can have many elements. An element takes more memory in a reply than in its
-/// collection.
+/// Returns true if the reply to a pipelined call can have many elements. Such a reply needs more memory than
+/// the collection that it lists.
 pub(super) fn lists_elements(call: &Call) -> bool {
-    let any = |transaction: &Transaction| {
+    let any_operation_lists = |transaction: &Transaction| {
         transaction.operations.iter().any(|operation| match operation {
             Operation::Write(WriteOperation::Collection { command, arguments, .. })
             | Operation::Query(Query::Collection { command, arguments, .. }) => {
@@ -181,16 +185,16 @@ pub(super) fn lists_elements(call: &Call) -> bool {
         | Call::Command(_, Command::Write(WriteOperation::Collection { command, arguments, .. }), _) => {
             command.returns_elements(arguments)
         }
-        // The copy of a large value.
+        // `DUMP` copies a whole value, which may be large.
         Call::Query(_, Query::Item { .. }, _) => true,
-        Call::Command(_, Command::Transaction(transaction), _) => any(transaction),
+        Call::Command(_, Command::Transaction(transaction), _) => any_operation_lists(transaction),
         Call::Command(..)
         | Call::Query(..)
         | Call::Renew(_)
         | Call::StartSaga(..)
         | Call::Subscribe(..)
         | Call::Reply(_)
-        // These run alone.
+        // The calls below are never in flight together with other calls, so their weight does not matter.
         | Call::Transaction(_)
         | Call::Node(_)
         | Call::Move(_)

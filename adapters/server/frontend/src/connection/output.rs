@@ -10,7 +10,8 @@ use quorate_kv::keyspace::limits::BATCH_REPLY_BYTES;
 use std::collections::VecDeque;
 use std::task::{Context, Poll};
 
-/// Largest request and reply that need no permit. Encoding pauses while this much is unsent.
+/// Maximum size of a request or reply that needs no permit. Encoding also pauses while this many bytes are
+/// unsent.
 pub(super) const SMALL_BYTES: usize = 64 * 1024;
 
 /// A connection's claim on the permit for one large request or reply. All connections share these permits.
@@ -23,7 +24,8 @@ pub(super) enum LargePermit {
 }
 
 impl LargePermit {
-    /// Returns true if the connection has the permit. Fails if it has waited too long.
+    /// Polls for the permit, and joins the queue for it on the first call. Returns true once the connection
+    /// holds the permit. Fails if the connection has waited too long.
     pub(super) fn acquire(
         &mut self,
         permits: &Semaphore,
@@ -33,12 +35,12 @@ impl LargePermit {
         if let Self::None = self {
             let permits = permits.clone();
             let timers = timers.clone();
-            let permit = async move { timers.timeout(REQUEST_TIMEOUT, permits.acquire(1)).await };
-            *self = Self::Queued(permit.boxed());
+            let acquisition = async move { timers.timeout(REQUEST_TIMEOUT, permits.acquire(1)).await };
+            *self = Self::Queued(acquisition.boxed());
         }
 
-        if let Self::Queued(permit) = self {
-            let Poll::Ready(permit) = permit.poll_unpin(context) else { return Ok(false) };
+        if let Self::Queued(acquisition) = self {
+            let Poll::Ready(permit) = acquisition.poll_unpin(context) else { return Ok(false) };
             *self = permit.map_or(Self::None, Self::Held);
         }
 
@@ -49,12 +51,12 @@ impl LargePermit {
 /// The replies and messages that have not been sent to a client yet.
 #[derive(Default)]
 pub(super) struct Output {
-    /// The replies to the requests that were in flight, or one inbox of messages.
+    /// The replies and pub/sub messages that are not encoded yet.
     values: VecDeque<Waiting>,
     /// Total size of the waiting values whose origin is [`Origin::Copy`].
     copied_bytes: usize,
-    /// One permit for each [`SMALL_BYTES`] of copies beyond the replies to one batch of queries.
-    copies: Vec<Permit>,
+    /// One permit for each [`SMALL_BYTES`] by which `copied_bytes` exceeds `BATCH_REPLY_BYTES`.
+    copy_permits: Vec<Permit>,
     bytes: BytesMut,
     /// The socket has accepted only a part of the bytes. Nothing more is encoded until all of them are sent.
     is_congested: bool,
@@ -96,10 +98,10 @@ impl Output {
     /// free.
     pub(super) fn reserve(&mut self, permits: &Semaphore) -> Result<(), End> {
         let needed = self.copied_bytes.saturating_sub(BATCH_REPLY_BYTES) / SMALL_BYTES;
-        self.copies.truncate(needed);
-        while self.copies.len() < needed {
+        self.copy_permits.truncate(needed);
+        while self.copy_permits.len() < needed {
             let permit = permits.try_acquire(1).ok_or(End::Overloaded)?;
-            self.copies.push(permit);
+            self.copy_permits.push(permit);
         }
         Ok(())
     }
@@ -117,7 +119,7 @@ impl Output {
         self.values.is_empty() && self.accepts_bytes()
     }
 
-    /// Returns true if values wait, and the client is ready for them.
+    /// Returns true if values are waiting to be encoded, and the send buffer has space.
     pub(super) fn can_encode(&self) -> bool {
         !self.values.is_empty() && self.accepts_bytes()
     }
@@ -133,7 +135,7 @@ impl Output {
         timers: &Timers,
         context: &mut Context<'_>,
     ) -> Result<bool, End> {
-        let count = self.values.len();
+        let waiting_before = self.values.len();
         while self.accepts_bytes()
             && let Some(Waiting { value, protocol, weight, origin }) = self.values.front()
         {
@@ -150,7 +152,7 @@ impl Output {
             }
             self.values.pop_front();
         }
-        Ok(self.values.len() < count)
+        Ok(self.values.len() < waiting_before)
     }
 
     pub(super) fn on_sent(&mut self, count: usize) {

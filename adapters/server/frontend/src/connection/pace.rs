@@ -1,5 +1,5 @@
-//! Limits the connections of a tenant to the tenant's share of the thread. All guests, the clients that are
-//! not logged in, have one share together.
+//! Rate limiting: limits the processor time that a tenant's connections use on the node's thread. Clients
+//! that are not logged in (guests) share one limit.
 
 use super::Connection;
 use crate::node::Meter;
@@ -9,25 +9,34 @@ use std::time::Duration;
 
 /// Estimated time of one read or write of a socket. Each byte adds a nanosecond.
 const TRANSFER: Duration = Duration::from_micros(5);
-/// Number of requests of a new connection that do not wait for other guests. They suffice for a login.
+/// The first requests of a connection, up to this number, are exempt from the rate limit for clients that are
+/// not logged in. This is enough to log in.
 const FREE_REQUESTS: u64 = 4;
 
 /// The state of a connection's rate limiting.
 #[derive(Default)]
 pub(super) struct Pace {
-    /// Completes when the connection has its turn at the meter.
+    /// The wait for the rate limiter, if the connection is throttled. The future completes when the
+    /// connection may do its next piece of work.
     turn: Option<BoxFuture<'static, ()>>,
-    /// The processor time up to which this poll is charged.
+    /// The thread's processor time at the start of the poll, or at the last charge. Time after this reading
+    /// has not been charged to the rate limiter yet. `None` if the connection is not rate-limited.
     charged_to: Option<Duration>,
+    /// The number of requests that the connection has decoded.
     pub(super) requests: u64,
 }
 
 impl Connection {
-    /// Returns true if the connection may now accept a request or messages, or encode waiting replies.
-    /// `has_waiting_replies` says that such replies exist. An unused turn lapses.
+    /// Returns true if the rate limit lets the connection work now: decode a request, take pub/sub messages,
+    /// or encode replies. `has_waiting_replies` is true if replies are ready to be encoded.
+    ///
+    /// A throttled connection with work to do queues for a turn at the rate limiter. A turn is valid only for
+    /// the call that returns true.
     pub(super) fn has_turn(&mut self, has_waiting_replies: bool, context: &mut Context<'_>) -> bool {
         if self.pace.turn.is_none() {
-            let Some(meter) = self.meter().filter(|meter| meter.is_exhausted()).cloned() else { return true };
+            let exhausted_meter = self.meter().filter(|meter| meter.is_exhausted()).cloned();
+            let Some(meter) = exhausted_meter else { return true };
+
             let is_exempt = self.state.caller().is_none() && self.pace.requests < FREE_REQUESTS;
             let has_input = !self.input.is_starved && self.input.requests.len() > 0;
             let has_output = has_waiting_replies || self.can_take_messages();
@@ -49,20 +58,20 @@ impl Connection {
         is_ready
     }
 
-    /// Begins to measure a poll.
+    /// Reads the thread's processor time, so that the next charge counts from now.
     pub(super) fn start_stopwatch(&mut self) {
         self.pace.charged_to = self.meter().map(|_| self.server.node.host.processor_time());
     }
 
     /// Charges the processor time that this poll has used since the last charge.
     pub(super) fn charge_stopwatch(&mut self) {
-        let earlier = self.pace.charged_to;
+        let previous_reading = self.pace.charged_to;
         self.start_stopwatch();
-        if let Some(earlier) = earlier
-            && let Some(now) = self.pace.charged_to
+        if let Some(previous_reading) = previous_reading
+            && let Some(current_reading) = self.pace.charged_to
             && let Some(meter) = self.meter()
         {
-            meter.charge(now.saturating_sub(earlier));
+            meter.charge(current_reading.saturating_sub(previous_reading));
         }
     }
 
@@ -72,6 +81,8 @@ impl Connection {
         }
     }
 
+    /// The rate limiter of the connection's tenant, or the shared limiter of clients that are not logged in.
+    /// `None` for an administrator.
     fn meter(&self) -> Option<&Meter> {
         let guests = || self.state.caller().is_none().then_some(&self.servers.guests);
         self.server.node.tenant.as_ref().map(|tenant| &tenant.meter).or_else(guests)

@@ -29,15 +29,15 @@ const WAITING_BYTES: usize = 256 << 20;
 /// Maximum size of the pipelines whose clients do not read yet.
 const BACKLOGS_BYTES: usize = 128 << 20;
 
-/// The server as each user sees it.
+/// The resources of a node's server: the whole, and the share of each tenant.
 #[derive(Debug)]
 pub(crate) struct Servers {
-    /// The server of all clients who are not tenants.
+    /// The resources of the whole server, which clients use directly unless they are tenants.
     pub(crate) whole: Arc<Server>,
     /// The share of each tenant, by name. A share outlasts its connections, so a tenant gains nothing by
     /// reconnecting.
     tenants: Mutex<BTreeMap<String, Arc<Server>>>,
-    /// The work of all clients who are not logged in.
+    /// The rate limiter that all clients share while they are not logged in.
     pub(super) guests: Meter,
     pub(crate) is_stopping: AtomicBool,
     /// Maximum number of connections of one tenant.
@@ -61,7 +61,7 @@ impl Servers {
 
         let mut tenants = self.tenants.lock();
         if !tenants.contains_key(name) {
-            // A new share is the occasion to remove those of deleted users.
+            // The shares of deleted users are cleaned up whenever a new share is created.
             tenants.retain(|name, _| self.whole.users.contains(name));
         }
         Arc::clone(tenants.entry(name.to_owned()).or_insert_with(|| self.whole.share(name).into()))
@@ -117,6 +117,7 @@ impl Server {
         }
     }
 
+    /// Creates a tenant's view of the server, which can use only a fraction of each pool of permits.
     fn share(&self, tenant: &str) -> Self {
         let node = Arc::new(self.node.for_tenant(tenant, SessionOwner::new(tenant).account()));
         Self {
@@ -144,9 +145,9 @@ impl Server {
         query: Query,
     ) -> Result<(OperationReply, Permit), Unavailable> {
         let permits = async { (self.large_replies.acquire(1).await, self.large_queries.acquire(1).await) };
-        let (permit, _in_flight) =
+        let (reply_permit, _query_permit) =
             self.node.timers.timeout(REQUEST_TIMEOUT, permits).await.ok_or(Unavailable::Busy)?;
-        Ok((self.node.query(group, query).await?, permit))
+        Ok((self.node.query(group, query).await?, reply_permit))
     }
 
     /// Waits for the permit for a command whose reply can have many elements.
@@ -175,14 +176,16 @@ impl Server {
         }
     }
 
+    /// Copies the state of all groups, and starts to encode it. Returns `None` if another backup is running,
+    /// or if this node does not lead all groups.
     async fn begin_backup(&self) -> Result<Option<BackupStream>, Unavailable> {
         let Some(permit) = self.backups.try_acquire(1) else { return Ok(None) };
         let Some(groups) = freeze_groups(&self.node).await? else { return Ok(None) };
 
         let cluster = self.node.cluster();
-        let members = members::applied(&self.node).await?;
-        let members = members.iter().flat_map(|(_, members)| members).map(|member| member.id);
-        let nodes = cluster.nodes.iter().map(|node| node.row.id).chain(members).collect();
+        let members_by_group = members::applied(&self.node).await?;
+        let member_ids = members_by_group.iter().flat_map(|(_, members)| members).map(|member| member.id);
+        let nodes = cluster.nodes.iter().map(|node| node.row.id).chain(member_ids).collect();
 
         let backup = Backup {
             cluster: members::cluster_name(&cluster),

@@ -37,19 +37,20 @@ pub(crate) struct ConnectionState {
     database: Database,
     watched: WatchedKeys,
     transaction: Option<QueuedTransaction>,
-    /// The preconditions that have not succeeded. While there are any, no transaction takes effect.
-    unmet: BTreeSet<Precondition>,
+    /// The `MULTI`, `SELECT` and `WATCH` requests that were sent but have not succeeded. While this set is
+    /// not empty, `EXEC` aborts.
+    unmet_preconditions: BTreeSet<Precondition>,
     subscriber: Subscriber,
 }
 
-/// A request on which a transaction relies. Client libraries send it in one pipeline with the transaction, so
-/// they learn too late that it was refused. The transaction would then run without its atomicity, in the
-/// wrong database, or with unwatched keys.
+/// A request on which a later transaction relies. Client libraries pipeline this request with the
+/// transaction, so they learn too late if it was refused. Unless the server aborted the transaction, it would
+/// run without atomicity, in the wrong database, or with unwatched keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Precondition {
     Multi,
     Select,
-    /// The hash of a key.
+    /// A `WATCH` of the key with this hash.
     Watch(u64),
 }
 
@@ -67,7 +68,7 @@ impl ConnectionState {
             database: Database::default(),
             watched: Vec::new(),
             transaction: None,
-            unmet: BTreeSet::new(),
+            unmet_preconditions: BTreeSet::new(),
             subscriber: Subscriber::new(channels),
         }
     }
@@ -99,7 +100,8 @@ impl ConnectionState {
         self.login.caller()
     }
 
-    /// Applies changes of the user's permissions.
+    /// Applies changes of the user's permissions. Reduced permissions abort an open transaction, and count as
+    /// withdrawn if they no longer allow one of the client's subscriptions.
     pub(crate) fn refresh_permissions(&mut self) -> Permissions {
         let permissions = self.login.refresh();
         if permissions != Permissions::Reduced {
@@ -120,15 +122,17 @@ impl ConnectionState {
     /// Completes an `AUTH` or `HELLO`.
     pub(crate) fn log_in(&mut self, name: String, user: Arc<User>, hello: Option<Hello>) -> Value {
         self.login.log_in(name, user);
-        // A client that was refused with `NOAUTH` repeats its requests after the login.
-        self.unmet.clear();
+        // Earlier refusals must not abort later transactions: a client that received `NOAUTH` repeats the
+        // refused requests after its login.
+        self.unmet_preconditions.clear();
         hello.map_or(Value::OK, |hello| self.hello(hello))
     }
 
     /// Returns true if a request cannot be handled before this node has read the users of the cluster.
     pub(crate) fn needs_users(&self, row: Option<&Row>) -> bool {
-        // A client with a certificate may be logged in only once the users are known. If its `SELECT` were
-        // refused before that, its next commands would succeed in the wrong database.
+        // `SELECT` normally runs without the list of users, but waits for the list if the client is not
+        // logged in. A client with a certificate may be logged in automatically once the list arrives. If its
+        // `SELECT` had been refused, its next commands would succeed in the wrong database.
         let is_refused_select =
             || self.login.caller().is_none() && row.is_some_and(|row| row.name == "select");
         let is_local = || row.is_some_and(|row| row.has(Order::LOCAL));
@@ -195,7 +199,7 @@ impl ConnectionState {
             (command, Some(transaction)) => Call::Reply(transaction.enqueue(Ok(command), placement)),
             (ParsedCommand::Query(query, format), None) => route_query(query, format, placement),
             (ParsedCommand::Reply(value), None) => Call::Reply(value),
-            (_, None) if self.unmet.contains(&Precondition::Multi) => {
+            (_, None) if self.unmet_preconditions.contains(&Precondition::Multi) => {
                 Call::Reply(Value::error(MULTI_REFUSED))
             }
             (ParsedCommand::Write(WriteOperation::Move(list_move), _), None) => Call::Move(list_move),
@@ -225,16 +229,17 @@ impl ConnectionState {
 
     /// Adds a key with its current revision to the watched keys.
     pub(crate) fn watch(&mut self, key: Blob, revision: Option<Index>) {
-        self.unmet.remove(&Precondition::watch(&key));
+        self.unmet_preconditions.remove(&Precondition::watch(&key));
         self.watched.push((key, revision));
     }
 
-    /// Notes that the client relies on these keys being watched.
+    /// Records that the client has sent `WATCH` for these keys. `EXEC` aborts unless each of the keys is then
+    /// actually watched.
     fn expect_watched(&mut self, keys: &[Blob]) {
-        // The set is bounded at twice the number of keys that a client can watch. If keys are left out here,
-        // the set has more keys than can ever be watched, so the transaction fails anyway.
-        let free = (2 * KEYS).saturating_sub(self.unmet.len());
-        self.unmet.extend(keys.iter().take(free).map(|key| Precondition::watch(key)));
+        // The set is limited to twice the number of keys that a client can watch. Omitting further keys is
+        // safe: a full set contains more keys than can ever be watched, so `EXEC` aborts in any case.
+        let free_slots = (2 * KEYS).saturating_sub(self.unmet_preconditions.len());
+        self.unmet_preconditions.extend(keys.iter().take(free_slots).map(|key| Precondition::watch(key)));
     }
 
     /// Replies to a request that is not executed. If the request belongs to a transaction, no part of that
@@ -251,13 +256,14 @@ impl ConnectionState {
 
         match &mut self.transaction {
             Some(transaction) => transaction.abort(),
-            // As in Redis, an invalid request counts as not sent.
+            // As in Redis, a request that fails with `ERR` outside a transaction has no effect on later
+            // requests. Other refusals, such as `NOPERM` or `CLUSTERDOWN`, are recorded below.
             None if reason.starts_with("ERR") => {}
             None if request.is(0, "multi") => {
-                self.unmet.insert(Precondition::Multi);
+                self.unmet_preconditions.insert(Precondition::Multi);
             }
             None if request.is(0, "select") => {
-                self.unmet.insert(Precondition::Select);
+                self.unmet_preconditions.insert(Precondition::Select);
             }
             None if request.is(0, "watch") => {
                 let keys: Vec<_> = request.blobs(1).iter().map(|name| self.database.key(name)).collect();
@@ -273,19 +279,21 @@ impl ConnectionState {
 
     /// Returns true after `MULTI`, even if `MULTI` was refused.
     fn is_in_transaction(&self) -> bool {
-        self.transaction.is_some() || self.unmet.contains(&Precondition::Multi)
+        self.transaction.is_some() || self.unmet_preconditions.contains(&Precondition::Multi)
     }
 
     /// Ends the transaction. Returns it with its watched keys, or `None` if it must not take effect.
     fn end_transaction(&mut self) -> Option<(QueuedTransaction, WatchedKeys)> {
         let watched = std::mem::take(&mut self.watched);
-        let unmet = std::mem::take(&mut self.unmet);
+        let unmet_preconditions = std::mem::take(&mut self.unmet_preconditions);
         let transaction = self.transaction.take()?;
 
-        let is_valid = !transaction.has_errors && unmet.is_empty();
+        let is_valid = !transaction.has_errors && unmet_preconditions.is_empty();
         is_valid.then_some((transaction, watched))
     }
 
+    /// Executes a command that reads or changes the state of the connection. Returns its reply, or the call
+    /// that does the remaining work.
     fn handle_connection_command(&mut self, command: ConnectionCommand, node: &Node) -> Call {
         let is_in_transaction = self.is_in_transaction();
         let placement = &*node.placement;
@@ -294,7 +302,7 @@ impl ConnectionState {
             (ConnectionCommand::Multi, Some(_)) => Value::error("ERR MULTI calls can not be nested"),
             (ConnectionCommand::Multi, transaction @ None) => {
                 *transaction = Some(QueuedTransaction::default());
-                self.unmet.remove(&Precondition::Multi);
+                self.unmet_preconditions.remove(&Precondition::Multi);
                 Value::OK
             }
             (ConnectionCommand::Exec, _) if is_in_transaction => return self.exec(placement),
@@ -318,7 +326,8 @@ impl ConnectionState {
             }
             (ConnectionCommand::Unwatch, None) => {
                 self.watched.clear();
-                self.unmet.retain(|unmet| !matches!(unmet, Precondition::Watch(_)));
+                self.unmet_preconditions
+                    .retain(|precondition| !matches!(precondition, Precondition::Watch(_)));
                 Value::OK
             }
             (ConnectionCommand::Reset, _) => {
@@ -376,7 +385,7 @@ impl ConnectionState {
             }
             (ConnectionCommand::Select(database), None) => {
                 self.database = database;
-                self.unmet.remove(&Precondition::Select);
+                self.unmet_preconditions.remove(&Precondition::Select);
                 Value::OK
             }
             (ConnectionCommand::LoadScript(body), None) => {
@@ -387,6 +396,7 @@ impl ConnectionState {
         })
     }
 
+    /// Ends the open transaction, and returns the call that executes its queued commands.
     fn exec(&mut self, placement: &Placement) -> Call {
         let Some((QueuedTransaction { steps: operations, replies, .. }, watched)) = self.end_transaction()
         else {
@@ -398,12 +408,14 @@ impl ConnectionState {
             replies.iter().any(QueuedReply::needs_interpreter) || operations.iter().any(is_move);
         let transaction = Transaction { watched, operations };
         if needs_interpreter {
-            let write_set = WriteSet::new(transaction, false);
+            let requires_all = false;
+            let write_set = WriteSet::new(transaction, requires_all);
             return Call::Script(ScriptTransaction::Multi { write_set, replies });
         }
         route_command(Command::Transaction(transaction), ReplyFormat::Transaction(replies), placement)
     }
 
+    /// Applies the protocol version and the client name of `HELLO`, and returns its reply.
     fn hello(&mut self, Hello { version, name }: Hello) -> Value {
         match version {
             Some(3) => self.protocol = Protocol::Resp3,
@@ -414,14 +426,14 @@ impl ConnectionState {
             self.client().rename(name);
         }
 
-        let version = match self.protocol {
+        let active_version = match self.protocol {
             Protocol::Resp2 => 2,
             Protocol::Resp3 => 3,
         };
         Value::map([
             ("server", Value::text("quorate")),
             ("version", Value::text(env!("CARGO_PKG_VERSION"))),
-            ("proto", Value::Integer(version)),
+            ("proto", Value::Integer(active_version)),
             ("id", Value::Integer(self.client().id)),
             ("mode", Value::text("standalone")),
             ("role", Value::text("master")),

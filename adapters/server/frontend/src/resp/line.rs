@@ -9,6 +9,8 @@ const MAX_LINE_BYTES: usize = 64 * 1024;
 
 /// Removes the line at the start of `buffer`, and returns its words. `None` if it is incomplete.
 pub(super) fn take(buffer: &mut BytesMut) -> Result<Option<Parts>, ProtocolError> {
+    // An inline command begins with a letter or white space. Any other byte is reported as a malformed RESP
+    // array.
     if let Some(&got) =
         buffer.first().filter(|first| !first.is_ascii_alphabetic() && !first.is_ascii_whitespace())
     {
@@ -21,8 +23,8 @@ pub(super) fn take(buffer: &mut BytesMut) -> Result<Option<Parts>, ProtocolError
     let line = buffer.split_to(end + 1);
     let words = split(&line).ok_or(ProtocolError::UnbalancedQuotes)?;
 
-    // A web page can make a browser send an HTTP request whose body is a list of commands. The connection
-    // must end before that body is reached.
+    // A malicious web page can make a browser send an HTTP request whose body contains commands. An HTTP line
+    // therefore closes the connection before the body is executed.
     let is_http = |name: &[u8]| name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:");
     if is_http(words.request().part(0)) {
         return Err(ProtocolError::Http);

@@ -1,8 +1,8 @@
 //! Decodes requests, which are arrays of bulk strings, or lines of text.
 //!
-//! The codec starts at the first byte of a frame on every call and accepts frames of any depth. A scanner
-//! therefore reads the headers first, each byte once, and hands the codec only complete requests of a bounded
-//! size.
+//! The `redis_protocol` codec reparses a frame from its first byte on every call, and accepts frames of any
+//! depth. So a scanner first reads the headers incrementally, and passes the codec only complete requests of
+//! a bounded size.
 
 use super::line;
 use bytes::{Buf, BytesMut};
@@ -85,6 +85,7 @@ impl RequestDecoder {
         &mut self,
         parse: impl FnOnce(&Request<'_>) -> T,
     ) -> Result<Option<T>, ProtocolError> {
+        // A request that does not begin with `*` is an inline command. Empty lines are skipped.
         while self.scanner.remaining_parts.is_none()
             && self.buffer.first().is_some_and(|first| *first != b'*')
         {
@@ -133,6 +134,7 @@ impl Scanner {
             let Some((length, start)) = header(buffer, self.at, b'$', ProtocolError::InvalidLength)? else {
                 return Ok(None);
             };
+            // The content of a part is followed by `\r\n`.
             let end = start.saturating_add(length).saturating_add(2);
             if end > MAX_REQUEST_BYTES {
                 return Err(ProtocolError::InvalidLength);
@@ -143,7 +145,7 @@ impl Scanner {
             if buffer.get(end - 2..end) != Some(b"\r\n") {
                 return Err(ProtocolError::InvalidLength);
             }
-            *self = Self { at: end, remaining_parts: self.remaining_parts.map(|left| left - 1) };
+            *self = Self { at: end, remaining_parts: self.remaining_parts.map(|count| count - 1) };
         }
 
         let length = self.at;
@@ -152,7 +154,9 @@ impl Scanner {
     }
 }
 
-/// Number in the header at `at`, and the offset of its end. `None` if the header is incomplete.
+/// Parses a header such as `*3\r\n` or `$5\r\n` at offset `at`. `kind` is the expected first byte, and
+/// `error` is returned for an invalid number. Returns the number and the offset after the header, or `None`
+/// if the header is incomplete.
 fn header(
     buffer: &[u8],
     at: usize,
@@ -166,21 +170,20 @@ fn header(
         return Err(ProtocolError::Unexpected { expected: kind, got });
     }
 
-    let Some(digits) = rest.iter().take(MAX_HEADER_BYTES).position(|byte| *byte == b'\r') else {
+    let Some(digit_count) = rest.iter().take(MAX_HEADER_BYTES).position(|byte| *byte == b'\r') else {
         return if rest.len() < MAX_HEADER_BYTES { Ok(None) } else { Err(error) };
     };
-    let (number, end) = rest.split_at(digits);
-    match end.get(1) {
+    let (digits, line_end) = rest.split_at(digit_count);
+    match line_end.get(1) {
         None => return Ok(None),
         Some(b'\n') => (),
         Some(_) => return Err(error),
     }
 
-    let number =
-        str::from_utf8(number).ok().filter(|number| number.bytes().all(|byte| byte.is_ascii_digit()));
-    let number = number.and_then(|number| number.parse().ok()).ok_or(error)?;
+    let text = str::from_utf8(digits).ok().filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
+    let number = text.and_then(|text| text.parse().ok()).ok_or(error)?;
     // The header is the type byte, the digits, and `\r\n`.
-    Ok(Some((number, at + 1 + digits + 2)))
+    Ok(Some((number, at + 1 + digit_count + 2)))
 }
 
 /// A command and its arguments, borrowed from the receive buffer.

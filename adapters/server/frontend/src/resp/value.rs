@@ -67,7 +67,7 @@ impl Value {
         Self::Bulk(text.into())
     }
 
-    /// An integer, or the largest one if the number is greater.
+    /// An integer reply. Numbers above `i64::MAX` are clamped.
     pub(crate) fn integer(number: u64) -> Self {
         Self::Integer(i64::try_from(number).unwrap_or(i64::MAX))
     }
@@ -146,8 +146,9 @@ impl Value {
                 unreachable!("these are encoded item by item")
             }
         };
-        let end = resp2::encode::extend_encode_borrowed(out, &frame, false);
-        // The codec reserves too many bytes for some integers.
+        let integer_as_string = false;
+        let end = resp2::encode::extend_encode_borrowed(out, &frame, integer_as_string);
+        // For some integers, the codec grows the buffer by more bytes than it writes. The excess is cut off.
         out.truncate(end.expect("the codec grows the buffer"));
     }
 
@@ -168,7 +169,8 @@ impl Value {
             | Self::Pairs(_)
             | Self::Streams(_) => unreachable!("the codec does not encode these"),
         };
-        let end = resp3::encode::complete::extend_encode_borrowed(out, &frame, false);
+        let integer_as_string = false;
+        let end = resp3::encode::complete::extend_encode_borrowed(out, &frame, integer_as_string);
         out.truncate(end.expect("the codec grows the buffer"));
     }
 }

@@ -10,8 +10,9 @@ use std::task::{Poll, Waker};
 #[derive(Clone, Debug)]
 pub(crate) struct Semaphore {
     state: Arc<Mutex<State>>,
-    /// The semaphore of which this one is a [share](Self::share).
-    whole: Option<Arc<Self>>,
+    /// The parent semaphore, if this semaphore is a [share](Self::share). Each permit is then also acquired
+    /// from the parent.
+    parent: Option<Arc<Self>>,
 }
 
 #[derive(Debug, Default)]
@@ -39,30 +40,33 @@ impl State {
 
 impl Semaphore {
     pub(crate) fn new(capacity: usize) -> Self {
-        Self { state: Arc::new(Mutex::new(State { capacity, ..State::default() })), whole: None }
+        Self { state: Arc::new(Mutex::new(State { capacity, ..State::default() })), parent: None }
     }
 
-    /// Returns a semaphore that can hold at most `capacity` of this one's permits. The tasks of a share queue
-    /// behind each other first, so only few of them are ever ahead of a task from outside the share.
+    /// Returns a child semaphore that can hold at most `capacity` of this semaphore's permits. A task
+    /// acquires the child's permits before it queues at the parent. So the child's tasks can put only a few
+    /// entries ahead of other tasks in the parent's queue.
     pub(crate) fn share(&self, capacity: usize) -> Self {
-        Self { whole: Some(self.clone().into()), ..Self::new(capacity) }
+        Self { parent: Some(self.clone().into()), ..Self::new(capacity) }
     }
 
-    /// Takes permits, unless that would have to wait.
+    /// Acquires `count` permits if that is possible without waiting.
     pub(crate) fn try_acquire(&self, count: usize) -> Option<Permit> {
-        let own = self.try_acquire_own(count)?;
-        let Some(whole) = &self.whole else { return Some(own) };
-        Some(whole.try_acquire_own(count)?.with_share(own))
+        let permit = self.try_acquire_local(count)?;
+        let Some(parent) = &self.parent else { return Some(permit) };
+        Some(parent.try_acquire_local(count)?.with_share(permit))
     }
 
     /// Waits for permits.
     pub(crate) async fn acquire(&self, count: usize) -> Permit {
-        let own = self.acquire_own(count).await;
-        let Some(whole) = &self.whole else { return own };
-        whole.acquire_own(count).await.with_share(own)
+        let permit = self.acquire_local(count).await;
+        let Some(parent) = &self.parent else { return permit };
+        parent.acquire_local(count).await.with_share(permit)
     }
 
-    fn try_acquire_own(&self, count: usize) -> Option<Permit> {
+    /// Acquires permits from this semaphore only, not from its parent. Fails if too few are free, or other
+    /// tasks are queued.
+    fn try_acquire_local(&self, count: usize) -> Option<Permit> {
         let mut state = self.state.lock();
         if !state.queue.is_empty() || !state.has_capacity(count) {
             return None;
@@ -70,8 +74,9 @@ impl Semaphore {
         Some(self.take(&mut state, count))
     }
 
-    async fn acquire_own(&self, count: usize) -> Permit {
-        if let Some(permit) = self.try_acquire_own(count) {
+    /// Waits in arrival order for permits of this semaphore only, not of its parent.
+    async fn acquire_local(&self, count: usize) -> Permit {
+        if let Some(permit) = self.try_acquire_local(count) {
             return permit;
         }
 

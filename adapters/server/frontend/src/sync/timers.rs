@@ -33,9 +33,10 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
+    /// The sleeping tasks, by wake-up time and a unique number.
     sleeping: BTreeMap<(Instant, u64), Waker>,
     count: u64,
-    /// The deadline that the driver knows.
+    /// The deadline that was last reported to the driver. An earlier timer has to wake the driver.
     reported: Option<Instant>,
     /// The driver will never report the time again, so every sleep completes at once.
     is_stopped: bool,
@@ -79,12 +80,13 @@ impl Timers {
     pub(crate) fn expire(&self) {
         let now = self.now();
         let mut state = self.0.state.lock();
-        while let Some(due) = state.sleeping.first_entry().filter(|first| first.key().0 <= now) {
-            due.remove().wake();
+        while let Some(expired) = state.sleeping.first_entry().filter(|first| first.key().0 <= now) {
+            expired.remove().wake();
         }
     }
 
-    /// Returns the time of the earliest timer, and notes that the driver knows it.
+    /// Returns the time of the earliest timer. The driver is woken if an even earlier timer is set
+    /// afterwards.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let mut state = self.0.state.lock();
         state.reported = state.sleeping.keys().next().map(|(time, _)| *time);
@@ -148,6 +150,8 @@ impl Future for Sleep {
         let number = *number.get_or_insert(state.count);
         state.sleeping.insert((*until, number), context.waker().clone());
 
+        // If this timer is earlier than the driver's deadline, wake the driver so that it asks for the new
+        // deadline.
         if state.reported.is_none_or(|reported| *until < reported) {
             state.reported = Some(*until);
             timers.0.driver.wake_by_ref();
