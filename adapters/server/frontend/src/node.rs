@@ -53,8 +53,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Wake, Waker};
 use waits::{Topic, Waits};
 
-/// A handle to one running node of a cluster, under one ID. Each tenant has its own handle, which holds the
-/// tenant's share of the node's resources. All other users share one handle.
+/// A handle to a running node, valid for as long as the node keeps its ID. Each tenant (a user with limited
+/// resources) has a separate handle, which holds that tenant's share of the node's resources. All other users
+/// share one handle.
 pub(crate) struct Node {
     shared: Arc<Shared>,
     pub(crate) tenant: Option<Tenant>,
@@ -80,7 +81,8 @@ pub(crate) struct Shared {
     pub(crate) waits: Waits,
     pub(crate) channels: Arc<Channels>,
     pub(crate) subsessions: Mutex<SubsessionCache>,
-    /// Random, and shown by `INFO`. Clients compare it to detect that two addresses are the same node.
+    /// A random number that `INFO` shows. Clients compare it to detect that two addresses lead to the same
+    /// node.
     pub(crate) run_id: u64,
     pub(crate) view: Mutex<View>,
     release: Release,
@@ -88,13 +90,15 @@ pub(crate) struct Shared {
     requests: Mutex<Requests>,
     driver: Arc<Driver>,
     secret: hmac::Key,
-    /// Seed of [`Node::random_number`]. It differs from `run_id`, so clients do not know it.
+    /// Seed of [`Node::random_number`]. It is separate from `run_id`, so that clients cannot learn the seed
+    /// from `INFO`.
     seed: u64,
     /// Counts the calls of [`Node::random_number`] and [`Node::secret_bytes`].
     numbers: AtomicU64,
 }
 
-/// Asks the host for a step. Further wake-ups are ignored until that step begins.
+/// The waker that asks the host to run a step of the node. Further wake-ups are ignored until that step
+/// begins.
 struct Driver {
     host: Arc<dyn Host>,
     is_awake: AtomicBool,
@@ -117,8 +121,9 @@ impl Node {
     pub(crate) fn new(host: Arc<dyn Host>, groups: u64, secret: &[u8; 32], release: Release) -> Self {
         let driver = Arc::new(Driver { host: Arc::clone(&host), is_awake: AtomicBool::new(false) });
         let secret = hmac::Key::new(hmac::HMAC_SHA256, secret);
-        let derive_number = |name: &[u8]| {
-            hmac::sign(&secret, name).as_ref().iter().fold(0, |all, byte| all << 8 | u64::from(*byte))
+        // Derives a number from the secret: the last eight bytes of the label's HMAC.
+        let derive_number = |label: &[u8]| {
+            hmac::sign(&secret, label).as_ref().iter().fold(0, |number, byte| number << 8 | u64::from(*byte))
         };
 
         let shared = Shared {
@@ -175,8 +180,9 @@ impl Node {
         Arc::clone(&self.view.lock().status)
     }
 
-    /// Returns true while the disks of the cluster have no space for more data. Reads, deletes and lock
-    /// renewals continue. The remaining space suffices for them, because snapshots keep replacing the log.
+    /// Returns true while writes that add data are refused, because the cluster's disks are almost full.
+    /// Reads, deletes and lock renewals continue. They fit into the remaining space, because snapshots keep
+    /// truncating the log.
     pub(crate) fn refuses_data(&self) -> bool {
         self.view.lock().status.refuses_data
     }
@@ -197,14 +203,16 @@ impl Node {
         self.id()
     }
 
-    pub(crate) async fn wait_for(&self, is_met: impl Fn(&View) -> bool) {
+    /// Waits until `condition` holds for this node's view of the cluster.
+    pub(crate) async fn wait_for(&self, condition: impl Fn(&View) -> bool) {
         let changes = self.waits.subscribe(Topic::Cluster);
-        while !is_met(&self.view.lock()) {
+        while !condition(&self.view.lock()) {
             changes.notified().await;
         }
     }
 
-    /// A random number that this node returns once. Other nodes are unlikely to return it.
+    /// Returns a random number that this node has not returned before. Other nodes are unlikely to return the
+    /// same number.
     pub(crate) fn random_number(&self) -> u64 {
         let count = self.numbers.fetch_add(1, Ordering::Relaxed);
         Rng::new(self.seed.wrapping_add(count)).next()
@@ -232,7 +240,8 @@ impl Node {
         result.await.ok()
     }
 
-    /// A stopwatch for one of the meters of the tenant.
+    /// Returns a stopwatch that charges the tenant's meter that `meter` selects. It measures nothing if this
+    /// handle has no tenant.
     fn stopwatch(&self, meter: fn(&Tenant) -> &Meter) -> Stopwatch {
         Stopwatch(self.tenant.as_ref().map(|tenant| (meter(tenant).clone(), Arc::clone(&self.host))))
     }

@@ -18,22 +18,25 @@ const SLOW: Duration = Duration::from_secs(1);
 /// Slow requests never reduce a lane to fewer permits than this.
 const MIN_PERMITS: usize = 8;
 
-/// Maximum number of client commands in flight in a group. The machine reserves a quarter of its capacity for
-/// commands of transactions, and refuses clients beyond the rest. This limit also leaves capacity for two
-/// commands of each transaction: its current command, and one of the transaction before it. So admission
-/// control queues a request before the machine would refuse it.
+/// Maximum number of client commands in flight in a group. The limit is chosen so that a request queues in
+/// admission control before the machine would refuse it.
+///
+/// The machine reserves a quarter of `IN_FLIGHT` for the commands of transactions, and refuses client
+/// commands beyond the other three quarters. A further two commands are subtracted for each concurrent
+/// transaction: its current command, and a remaining command of the previous transaction.
 const MAX_COMMANDS: usize = IN_FLIGHT - IN_FLIGHT / 4 - 2 * MAX_TRANSACTIONS;
 /// The part of [`MAX_COMMANDS`] that is reserved for commands that add no data: see [`has_priority`].
 const MAX_PRIORITY: usize = MAX_COMMANDS / 4;
 /// Maximum number of queries in flight in a group.
 const MAX_QUERIES: usize = REQUESTS - REQUESTS / 4;
-/// Maximum size of client commands in flight in a group, and of transactions in flight on a node. Together
-/// they are the three quarters that the machine allows in the smallest log window. Large transactions
-/// therefore queue before they start: if all started at once, none would finish in time.
+/// Maximum total size of the client commands in flight in a group; `TRANSACTIONS_BYTES` is the same limit for
+/// the transactions on a node. The two limits add up to three quarters of the smallest log window, which is
+/// what the machine accepts. Large transactions therefore queue before they start. If they all started at
+/// once, none would finish in time.
 const COMMANDS_BYTES: usize = MIN_WINDOW_BYTES as usize / 8 * 3;
 const TRANSACTIONS_BYTES: usize = COMMANDS_BYTES;
 
-/// The permits of a node, in one lane for each class of requests.
+/// The admission permits of a node. Each class of requests has a separate pool of permits, called a lane.
 #[derive(Debug)]
 pub(super) struct Admissions {
     groups: Vec<GroupLanes>,
@@ -47,11 +50,12 @@ struct GroupLanes {
     queries: Lane,
 }
 
-/// Permits for one class of requests. A request takes one, and one more for each `bytes_per_permit` of its
-/// size.
+/// The permits for one class of requests. A request needs one permit, plus one for each `bytes_per_permit` of
+/// its size.
 ///
-/// A lane has fewer permits while requests are slow. An overloaded node therefore queues requests here, where
-/// each class has its own queue. In the log, all classes would wait behind each other.
+/// A lane shrinks while its requests are slow. On an overloaded node, requests therefore wait in the lanes,
+/// where one class cannot delay another class. If they waited in the log instead, all classes would share one
+/// queue.
 #[derive(Debug)]
 struct Lane {
     permits: Semaphore,
@@ -74,10 +78,11 @@ impl Lane {
 pub(super) struct Admitted {
     permit: Permit,
     max_permits: usize,
-    pub(super) at: Instant,
-    /// Deadline of a request that had to queue. `None` if it was admitted at once: then the machine's own
-    /// timeout applies.
+    pub(super) admitted_at: Instant,
+    /// Deadline of a request that had to queue. `None` if the request was admitted immediately, in which case
+    /// only the machine's timeout applies.
     pub(super) deadline: Option<Instant>,
+    /// For a tenant's request, the cost that is charged when the outcome arrives.
     pub(super) unpaid: Option<Box<Unpaid>>,
 }
 
@@ -111,17 +116,23 @@ impl Admissions {
         timers: &Timers,
     ) -> Result<Admitted, Unavailable> {
         let (lane, bytes) = self.lane(request);
-        let count = (1 + bytes / lane.bytes_per_permit).min(lane.max_permits);
+        let permit_count = (1 + bytes / lane.bytes_per_permit).min(lane.max_permits);
 
-        let (permit, deadline) = match lane.permits.try_acquire(count) {
+        let (permit, deadline) = match lane.permits.try_acquire(permit_count) {
             Some(permit) => (permit, None),
             None => {
                 let deadline = timers.after(REQUEST_TIMEOUT);
-                let permit = timers.timeout_at(deadline, lane.permits.acquire(count)).await;
+                let permit = timers.timeout_at(deadline, lane.permits.acquire(permit_count)).await;
                 (permit.ok_or(Unavailable::Busy)?, Some(deadline))
             }
         };
-        Ok(Admitted { permit, max_permits: lane.max_permits, at: timers.now(), deadline, unpaid: None })
+        Ok(Admitted {
+            permit,
+            max_permits: lane.max_permits,
+            admitted_at: timers.now(),
+            deadline,
+            unpaid: None,
+        })
     }
 
     /// The lane of a request, and its size in bytes.
@@ -145,9 +156,9 @@ impl Admissions {
 impl Admitted {
     /// Releases the permits of a request that was in flight for `time`, and adapts the capacity of its lane.
     ///
-    /// A slow request removes its permits from the lane, down to half the capacity at its admission. A fast
-    /// request adds one permit. So a full lane of slow requests halves the capacity, and a full lane of fast
-    /// requests doubles it.
+    /// A slow request shrinks the lane by its number of permits, but not below half the capacity that the
+    /// lane had when the request was admitted. A fast request grows the lane by one permit. So a full lane of
+    /// slow requests halves the capacity, and a full lane of fast requests doubles the capacity.
     pub(super) fn release(self, time: Duration) {
         let count = self.permit.count;
         let min_capacity = MIN_PERMITS.max(self.permit.capacity_at_acquire / 2);
@@ -160,8 +171,8 @@ impl Admitted {
     }
 }
 
-/// Commands that renew or release something have permits of their own, so that a flood of others does not
-/// delay them.
+/// Returns true if a command uses the priority lane. Commands that renew, release or delete something have
+/// separate permits, so that a flood of commands that add data cannot delay them.
 fn has_priority(command: &Command) -> bool {
     match command {
         Command::Keyspace(command, _) | Command::Pipelined(_, command, _) => !command.adds_data(),

@@ -14,22 +14,24 @@ use quorate_kv::service::{self, Command, QueryReply, Service};
 use std::time::Duration;
 
 /// Nanoseconds for a request about keys, for one about locks or sagas, and for each group of a transaction.
-const REQUEST: usize = 1_000;
-const TABLE_REQUEST: usize = 10_000;
-const PARTICIPANT: usize = 10_000;
+const REQUEST_NANOS: usize = 1_000;
+const TABLE_REQUEST_NANOS: usize = 10_000;
+const PARTICIPANT_NANOS: usize = 10_000;
 /// Nanoseconds for each key that is read, and for each key or argument that is written.
-const READ: usize = 300;
-const WRITE: usize = 2_000;
-/// Nanoseconds for each byte of a command. The network and the disk are scarcer than the processor here.
-const LOGGED_BYTE: usize = 16;
-/// Nanoseconds for each byte of the name of a channel, which all patterns are compared with.
-const CHANNEL_BYTE: usize = 50;
+const READ_NANOS: usize = 300;
+const WRITE_NANOS: usize = 2_000;
+/// Nanoseconds for each byte of a command. This rate reflects the network and the disk, which limit logging
+/// more than the processor does.
+const LOGGED_BYTE_NANOS: usize = 16;
+/// Nanoseconds for each byte of a channel name in `PUBLISH`. The name is compared with all subscribed
+/// patterns.
+const CHANNEL_BYTE_NANOS: usize = 50;
 /// Nanoseconds for each byte of a collection that is searched, and for each element of a reply.
-const SEARCHED_BYTE: usize = 2;
-const LISTED: usize = 100;
+const SEARCHED_BYTE_NANOS: usize = 2;
+const LISTED_NANOS: usize = 100;
 /// Nanoseconds for each member of a range that is removed. If the range is large, the set is rebuilt instead.
-const REMOVED: usize = 10_000;
-const REBUILT_BYTE: usize = 4;
+const REMOVED_NANOS: usize = 10_000;
+const REBUILT_BYTE_NANOS: usize = 4;
 const MIN_ELEMENT_BYTES: usize = 4;
 
 /// The cost of a request, as far as it is known before the request runs.
@@ -39,7 +41,7 @@ pub(super) struct Cost {
     /// The number of keys and arguments.
     items: usize,
     /// The number of members that `SPOP` asks for.
-    drawn: usize,
+    spop_count: usize,
     /// The request commits the writes of a script. Running the script has already been charged.
     is_script: bool,
     /// The keys of the collections whose sizes determine the remaining cost.
@@ -47,101 +49,109 @@ pub(super) struct Cost {
     searches: usize,
     removals: usize,
     /// The number of queries, if the request is a batch.
-    batched: usize,
+    batch_len: usize,
     /// The request lists keys of the keyspace.
     pub(super) is_scan: bool,
 }
 
 impl Cost {
+    /// Estimates the cost of a request from its keys, arguments and size.
     pub(super) fn of(request: &Request<Service>) -> Self {
-        let mut cost = Self { nanos: REQUEST, ..Self::default() };
+        let mut cost = Self { nanos: REQUEST_NANOS, ..Self::default() };
         match request {
             Request::Command { command, .. } => {
-                cost.nanos += command.size_bytes() * LOGGED_BYTE;
+                cost.nanos += command.size_bytes() * LOGGED_BYTE_NANOS;
                 match command {
                     Command::Keyspace(command, _) | Command::Pipelined(_, command, _) => match command {
                         keyspace::Command::Write(write) => cost.add_write(write),
                         keyspace::Command::Transaction(transaction) => cost.add_transaction(transaction),
                     },
-                    _ => cost.nanos += TABLE_REQUEST,
+                    _ => cost.nanos += TABLE_REQUEST_NANOS,
                 }
             }
             Request::Transact { write_sets } => {
                 for (_, part) in write_sets {
-                    cost.nanos += PARTICIPANT + part.size_bytes() * LOGGED_BYTE;
+                    cost.nanos += PARTICIPANT_NANOS + part.size_bytes() * LOGGED_BYTE_NANOS;
                     cost.add_transaction(&part.transaction);
                     cost.is_script = part.requires_all;
                 }
                 // Each key is locked, prepared and released.
-                cost.nanos += cost.items * 2 * WRITE;
+                cost.nanos += cost.items * 2 * WRITE_NANOS;
             }
             Request::Query { query: service::Query::Keyspace(query), .. } => cost.add_query(query),
             Request::Query { query: service::Query::Batch(queries), .. } => {
-                cost.batched = queries.len();
+                cost.batch_len = queries.len();
                 for query in queries {
                     cost.add_query(query);
                 }
             }
-            Request::Query { .. } | Request::DecideHeuristically { .. } => cost.nanos += TABLE_REQUEST,
+            Request::Query { .. } | Request::DecideHeuristically { .. } => cost.nanos += TABLE_REQUEST_NANOS,
         }
         cost
     }
 
-    /// The number of keys, arguments and drawn members, if the largest collection has this size.
+    /// The number of keys, arguments, and members that `SPOP` can remove. `largest_bytes` is the size of the
+    /// request's largest collection.
     pub(super) fn items(&self, largest_bytes: usize) -> usize {
-        self.items + self.drawn.min(self.max_elements(largest_bytes))
+        self.items + self.spop_count.min(self.max_elements(largest_bytes))
     }
 
     const fn max_elements(&self, largest_bytes: usize) -> usize {
         self.collections.len().saturating_mul(largest_bytes / MIN_ELEMENT_BYTES)
     }
 
-    /// The estimated time of the request, given the size of its largest collection. Each search counts with
-    /// that size, because a transaction can copy the largest collection to any of its keys.
+    /// The time that is charged before the request runs. `largest_bytes` is the size of the request's largest
+    /// collection. Every search is assumed to cover that size, because a transaction can copy the largest
+    /// collection to any of its keys.
     pub(super) fn time(&self, largest_bytes: usize) -> Duration {
         let searched_bytes =
             self.searches.saturating_mul(largest_bytes).min(TENANT_COLLECTION_BYTES.max(largest_bytes));
-        Duration::from_nanos((self.nanos + searched_bytes * SEARCHED_BYTE) as u64)
+        Duration::from_nanos((self.nanos + searched_bytes * SEARCHED_BYTE_NANOS) as u64)
     }
 
-    /// The additional time, which is known only once the request has its replies.
+    /// The time that is charged after the request has run. It covers the work that only the outcome reveals:
+    /// listing elements, removing ranges, and popping members.
     pub(super) fn time_of(&self, outcome: &Outcome<Service>, largest_bytes: usize) -> Duration {
         /// The most elements that fit into a reply.
         const MAX_REPLY_ELEMENTS: usize = REPLY_BYTES / MIN_ELEMENT_BYTES;
 
         let mut listed = 0;
         // The sum of the integer replies, which include the numbers of removed members.
-        let mut counted = 0_usize;
-        let mut add = |reply: &OperationReply| match reply {
+        let mut integer_sum = 0_usize;
+        let mut count_reply = |reply: &OperationReply| match reply {
             OperationReply::Values(values) => listed += values.len(),
             OperationReply::Keys { keys, .. } => listed += keys.len(),
             OperationReply::Error(OperationError::ReplyTooLarge) => listed += MAX_REPLY_ELEMENTS,
-            OperationReply::Integer(count) => counted = counted.saturating_add(count.unsigned_abs() as usize),
+            OperationReply::Integer(count) => {
+                integer_sum = integer_sum.saturating_add(count.unsigned_abs() as usize)
+            }
             _ => {}
         };
         match outcome {
             _ if self.hides_work(outcome) => listed = self.max_elements(largest_bytes),
             Outcome::Applied { reply: service::Reply::Keyspace(Reply::Operation(reply)), .. }
-            | Outcome::Queried(QueryReply::Keyspace(reply)) => add(reply),
+            | Outcome::Queried(QueryReply::Keyspace(reply)) => count_reply(reply),
             Outcome::Applied { reply: service::Reply::Keyspace(Reply::Transaction(replies)), .. }
             | Outcome::Queried(QueryReply::Batch(replies, _)) => {
                 for reply in replies {
-                    add(reply);
+                    count_reply(reply);
                 }
             }
             Outcome::Committed { results } => {
                 for reply in results.iter().flatten() {
-                    add(reply);
+                    count_reply(reply);
                 }
             }
             _ => {}
         }
 
-        let listing = listed.min(2 * MAX_REPLY_ELEMENTS) * LISTED;
-        let removing = counted.saturating_add(listed).saturating_mul(REMOVED);
-        let rebuilding = self.removals.saturating_mul(largest_bytes * REBUILT_BYTE);
-        let drawing = self.drawn.min(listed) * WRITE;
-        Duration::from_nanos((listing + removing.min(rebuilding) + drawing) as u64)
+        let listing_nanos = listed.min(2 * MAX_REPLY_ELEMENTS) * LISTED_NANOS;
+        let removal_nanos = integer_sum.saturating_add(listed).saturating_mul(REMOVED_NANOS);
+        let rebuild_nanos = self.removals.saturating_mul(largest_bytes * REBUILT_BYTE_NANOS);
+        let spop_nanos = self.spop_count.min(listed) * WRITE_NANOS;
+        // A range is removed either member by member or by rebuilding the set, so the cheaper estimate is
+        // charged.
+        Duration::from_nanos((listing_nanos + removal_nanos.min(rebuild_nanos) + spop_nanos) as u64)
     }
 
     /// Returns true if the machine may have dropped replies: those of a transaction that was rolled back, or
@@ -153,13 +163,13 @@ impl Cost {
                 matches!(reply, OperationReply::Error(_))
             }
             Outcome::Aborted { .. } => !self.is_script,
-            Outcome::Queried(QueryReply::Batch(replies, _)) => replies.len() < self.batched,
+            Outcome::Queried(QueryReply::Batch(replies, _)) => replies.len() < self.batch_len,
             _ => false,
         }
     }
 
     fn add_transaction(&mut self, transaction: &Transaction) {
-        self.add_items(transaction.watched.len(), READ);
+        self.add_items(transaction.watched.len(), READ_NANOS);
         for operation in &transaction.operations {
             match operation {
                 Operation::Write(write) => self.add_write(write),
@@ -169,21 +179,21 @@ impl Cost {
     }
 
     fn add_write(&mut self, write: &WriteOperation) {
-        write.keys(&mut |_| self.add_items(1, WRITE));
+        write.keys(&mut |_| self.add_items(1, WRITE_NANOS));
         match write {
             WriteOperation::Collection { key, command, arguments } => {
                 self.add_collection(key, *command, arguments)
             }
             WriteOperation::Copy { from, .. } => self.collections.push(from.clone()),
             WriteOperation::Publish(message) => {
-                self.add_items(1, WRITE + message.channel.len() * CHANNEL_BYTE)
+                self.add_items(1, WRITE_NANOS + message.channel.len() * CHANNEL_BYTE_NANOS)
             }
             _ => {}
         }
     }
 
     fn add_query(&mut self, query: &Query) {
-        query.keys(&mut |_| self.add_items(1, READ));
+        query.keys(&mut |_| self.add_items(1, READ_NANOS));
         match query {
             Query::Collection { key, command, arguments } => self.add_collection(key, *command, arguments),
             Query::Scan { .. } => self.is_scan = true,
@@ -191,14 +201,16 @@ impl Cost {
         }
     }
 
+    /// Adds the cost of a command on a collection. Records the key if the cost depends on the collection's
+    /// size.
     fn add_collection(&mut self, key: &Blob, command: CollectionCommand, arguments: &[Blob]) {
-        self.add_items(arguments.len(), WRITE);
+        self.add_items(arguments.len(), WRITE_NANOS);
 
         if let CollectionCommand::Set(SetCommand::Pop) = command
             && let [count, _seed] = arguments
         {
             let count = str::from_utf8(count).ok().and_then(|count| count.parse().ok());
-            self.drawn = self.drawn.saturating_add(count.unwrap_or(0));
+            self.spop_count = self.spop_count.saturating_add(count.unwrap_or(0));
         }
 
         let removes_many = command.removes_many(arguments);

@@ -20,7 +20,7 @@ impl Database {
         format!("quorate:db{}:", self.0)
     }
 
-    /// The key in the keyspace for the name that clients of this database use.
+    /// Converts a client's key name to the stored key, by adding the prefix of this database.
     pub(crate) fn key(self, name: &Blob) -> Blob {
         match self.0 {
             0 => name.clone(),
@@ -39,7 +39,8 @@ impl Database {
         self.name(key).is_some()
     }
 
-    /// The name of a key for clients of this database. `None` if the key is not in it.
+    /// Converts a stored key to the name that clients of this database use. `None` if the key is not in this
+    /// database.
     pub(crate) fn name(self, key: &Blob) -> Option<Blob> {
         match self.0 {
             0 => (!key.starts_with(b"quorate:")).then(|| key.clone()),

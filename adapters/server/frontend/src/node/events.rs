@@ -24,7 +24,8 @@ pub(crate) struct View {
     leaders: BTreeMap<GroupId, NodeId>,
     pub(crate) leader_changes: u64,
     pub(crate) expired_sessions: u64,
-    /// The numbering of the cluster, once this node is a member.
+    /// Translates session numbers and tokens between the tables and clients. It is set when this node becomes
+    /// a member.
     pub(super) numbering: Numbering,
     /// Approximately the highest index that any group has applied.
     pub(super) last_index: Option<Index>,
@@ -72,7 +73,8 @@ impl Node {
                 );
             }
             Event::Group(event) => match event.inner {
-                // The entries that a snapshot covers are not applied, so their notifications are missing.
+                // The entries that a snapshot covers are never applied here, so they produce no
+                // notifications. All waiting tasks therefore have to query the state again.
                 replicated::Event::SnapshotLoaded { .. } => self.waits.notify_everyone(),
                 replicated::Event::Status(status) => self.on_group_status(event.group, status),
                 replicated::Event::RequestCompleted { .. }
@@ -91,7 +93,7 @@ impl Node {
         match event {
             cluster::Event::Status(status) => self.on_status(status),
             cluster::Event::Completed(ticket, result) => self.on_operated(*ticket, result),
-            // The next machine has no ID, or another one.
+            // The node continues without an ID or under a new ID, so this frontend loses its membership.
             cluster::Event::Stopped(_) => self.on_status(&cluster::Status::default()),
             cluster::Event::Machine(_)
             | cluster::Event::Table(_)
@@ -101,6 +103,8 @@ impl Node {
         }
     }
 
+    /// Stores a new status of the cluster, and wakes the tasks that wait for it. Ends the frontend if the
+    /// node has lost or changed its ID, or if the cluster has an unexpected number of groups.
     pub(crate) fn on_status(&self, status: &cluster::Status) {
         let membership = match status.member {
             None => Membership::WithoutId,
@@ -123,10 +127,10 @@ impl Node {
             view.numbering = status.member.map(|(cluster, _)| Numbering::of(cluster)).unwrap_or_default();
         }
         // A frontend serves under one ID only.
-        let has_ended = view.membership != membership || membership == Membership::Ended;
+        let must_end = view.membership != membership || membership == Membership::Ended;
         drop(view);
 
-        if has_ended { self.end() } else { self.waits.notify_all(&Topic::Cluster, WaitEvent::Changed) }
+        if must_end { self.end() } else { self.waits.notify_all(&Topic::Cluster, WaitEvent::Changed) }
     }
 
     /// Fails all requests and ends all waits, including future ones.
@@ -189,6 +193,7 @@ impl Node {
         }
     }
 
+    /// Logs and counts the changes of a group's leader.
     fn on_group_status(&self, group: GroupId, status: Status) {
         let Some(leader) = status.leader else { return };
 

@@ -1,8 +1,8 @@
 //! Expiry of keys whose deadline is a time of day.
 //!
-//! Like all keys, they expire in cluster time. Cluster time stops while a group has no leader, so a key can
-//! outlive its deadline. A leader that finds such an overdue key therefore [logs the time of
-//! day](Command::TimeOfDay).
+//! These keys expire in cluster time, like all other keys. Cluster time stops while a group has no leader, so
+//! a key can outlive its time of day. A leader that finds such an overdue key [writes the time of day to the
+//! log](Command::TimeOfDay), which expires the key.
 
 use super::machine::Machine;
 use super::{Node, Unavailable};

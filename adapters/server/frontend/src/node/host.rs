@@ -12,7 +12,7 @@ use std::time::Duration;
 
 /// The driver of a [`Frontend`](crate::Frontend). Its methods must not block, or call the frontend.
 pub trait Host: Send + Sync + 'static {
-    /// Asks for a step soon.
+    /// Asks the driver to run a step of the node soon.
     fn wake(&self);
 
     /// Runs a job soon, where it delays neither the machine nor a connection. The frontend limits the number
@@ -67,7 +67,8 @@ impl fmt::Debug for Job {
 #[derive(Debug)]
 pub struct Worker {
     pub(crate) stopwatch: fn() -> Duration,
-    /// The interpreter of the last script. Starting one takes longer than most scripts.
+    /// The Lua interpreter of the previous script. It is reused, because starting an interpreter takes longer
+    /// than running most scripts.
     pub(crate) interpreter: Option<Box<dyn Any>>,
 }
 
@@ -121,7 +122,7 @@ pub struct DiskStatus {
     pub total_bytes: u64,
     /// Free space.
     pub free_bytes: u64,
-    /// The next snapshots may not fit.
+    /// True if the free space may not suffice for the next snapshots.
     pub almost_full: bool,
 }
 

@@ -5,8 +5,8 @@ use super::{Node, Unavailable};
 use quorate::{GroupId, Index};
 use quorate_kv::numbering::{Issuer, Numbering};
 
-/// An index that is at most this far beyond the last known one is attributed to this cluster. So only few
-/// requests have to inspect the machine.
+/// A log index at most this far beyond the cached last applied index is assumed to come from this cluster.
+/// The margin lets most requests skip reading the current index from the machine.
 const LOOKAHEAD: u64 = 1 << 16;
 
 impl Node {
@@ -15,11 +15,13 @@ impl Node {
         self.view.lock().numbering
     }
 
-    /// The cluster that issued a log index of a group.
+    /// Determines which cluster issued a session number or claim token, from the log index at which it was
+    /// created. Tries the cached last index first, then the group's applied index, and finally catches up
+    /// with the leader.
     pub(crate) async fn issuer(&self, group: GroupId, index: Index) -> Result<Issuer, Unavailable> {
         let numbering = self.numbering();
-        let seen = self.view.lock().last_index;
-        let lookahead_end = seen.map(|last| Index::new(last.get().saturating_add(LOOKAHEAD)));
+        let cached_last_index = self.view.lock().last_index;
+        let lookahead_end = cached_last_index.map(|last| Index::new(last.get().saturating_add(LOOKAHEAD)));
         if lookahead_end.is_some_and(|last| numbering.issuer(index, last) == Issuer::This) {
             return Ok(Issuer::This);
         }
@@ -28,19 +30,20 @@ impl Node {
             return Ok(Issuer::This);
         }
 
-        // This node may be behind.
+        // The index may look foreign only because this node lags behind the leader.
         self.catch_up(group).await?;
         Ok(numbering.issuer(index, self.applied(group).await?))
     }
 
-    /// The last entry of a group that this node has applied.
+    /// Returns the index of the last entry that this node has applied in a group, and updates the cached last
+    /// index.
     async fn applied(&self, group: GroupId) -> Result<Index, Unavailable> {
         let applied = move |machine: &Machine| machine.groups().get(group).map(|group| group.applied());
         let last = self.inspect(applied).await?.ok_or(Unavailable::Stopped)?;
 
         let mut view = self.view.lock();
-        // Index 0 is ignored: a group that has applied nothing does not show yet whether the cluster was
-        // bootstrapped from existing data.
+        // Index 0 is not cached. A group that has applied nothing may still load restored data, whose indexes
+        // start higher.
         view.last_index = view.last_index.max(Some(last).filter(|last| last.get() > 0));
         Ok(last)
     }

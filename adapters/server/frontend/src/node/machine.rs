@@ -13,7 +13,8 @@ use std::time::Duration;
 
 /// Maximum number of members of a cluster.
 pub const MAX_MEMBERS: usize = 9;
-/// Maximum number of nodes that a node knows: members, those that replace them, and one that has left.
+/// Maximum number of peers that a node tracks. It allows for the members, their replacements, and a node that
+/// has left.
 const PEERS: usize = 2 * MAX_MEMBERS;
 /// Maximum number of log entries of a group in memory.
 const WINDOW_ENTRIES: usize = 1 << 18;
@@ -21,12 +22,13 @@ const WINDOW_ENTRIES: usize = 1 << 18;
 const TRAILING_ENTRIES: u32 = 1 << 12;
 /// Maximum number of pending requests of a group on a node, of clients and transactions.
 pub(crate) const REQUESTS: usize = 65_536;
-/// Maximum size of a snapshot chunk. The receiver syncs each one before it requests the next.
+/// Maximum size of a snapshot chunk. The receiver syncs each chunk to disk before it requests the next chunk.
 const CHUNK_BYTES: usize = 1 << 20;
 /// Maximum size of the log entries of all groups in memory. With many groups, [`MIN_WINDOW_BYTES`] takes
 /// precedence. The longer the log, the fewer snapshots are written.
 const ALL_WINDOWS_BYTES: u64 = 256 << 20;
-/// Minimum share of one group. A checkpoint may hold all entries that its group has in memory.
+/// Lower bound for the size limit of one group's log entries in memory. A checkpoint may hold all entries
+/// that its group has in memory.
 pub(crate) const MIN_WINDOW_BYTES: u64 = 8 << 20;
 /// Maximum size of the log entries of a group in memory.
 pub const MAX_WINDOW_BYTES: u64 = 64 << 20;
@@ -50,8 +52,8 @@ pub type MachineEvent<'e> = transaction::Event<'e, Service, Space, SESSIONS, IN_
 /// The state of a group apart from its cluster.
 pub type GroupState = DetachedState<Participant<Service>, Space, SESSIONS, IN_FLIGHT>;
 
-/// The settings of all groups of a node. `election_timeout` is the shortest one. The groups share
-/// `log_bytes` on the disk.
+/// The settings of all groups of a node. `election_timeout` is the lower bound of the randomized timeout.
+/// `log_bytes` is the disk space for logs, which is divided among the groups.
 #[must_use]
 pub fn group_settings(
     identity: &Identity,
@@ -59,7 +61,7 @@ pub fn group_settings(
     log_bytes: u64,
 ) -> transaction::Settings<Space> {
     let id = identity.id;
-    // A joining node gets the number of groups from a peer, which may send any value.
+    // The number is clamped, because a joining node receives it from a peer, which may send any value.
     let groups = identity.groups.clamp(1, GROUPS);
 
     let raft = raft::Config {
@@ -79,7 +81,8 @@ pub fn group_settings(
         ..Settings::with_raft(raft.for_node(identity))
     };
 
-    // The cluster rebalances the leaders once this node knows the voters.
+    // The preferred leaders are initially spread over the founders. A node that joins later prefers itself,
+    // until it knows the voters and the cluster rebalances the leaders.
     let founders = identity.founders.iter().map(|founder| founder.id);
     let leaders: Vec<_> = if identity.founders.is_empty() { vec![id] } else { founders.collect() };
     transaction::spread_leaders(groups, &leaders, &settings)
@@ -91,13 +94,14 @@ pub fn cluster_settings(mut config: Config, release: Release, log_bytes: u64) ->
     config.node.version = release.version;
     config.max_members = MAX_MEMBERS;
 
-    let example = Identity::first(ClusterId::new(0), NodeId::new(1), &[].into(), 1, release.version);
-    let machine = group_settings(&example, config.election_timeout, log_bytes);
+    // The real identity is not known yet. These single-group settings only carry the election timeout and
+    // `log_bytes` to `configure`, which builds the real settings.
+    let placeholder = Identity::first(ClusterId::new(0), NodeId::new(1), &[].into(), 1, release.version);
+    let machine = group_settings(&placeholder, config.election_timeout, log_bytes);
     cluster::Settings::<Machine> {
-        // The example has a single group. The real number of groups comes with the identity.
-        configure: |example, identity| {
-            let example = &example.groups[0].1;
-            group_settings(identity, example.raft.election_timeout, example.log_bytes)
+        configure: |template, identity| {
+            let (_, group) = &template.groups[0];
+            group_settings(identity, group.raft.election_timeout, group.log_bytes)
         },
         version_of: release.version_of,
         ..cluster::Settings::managed(config, machine)

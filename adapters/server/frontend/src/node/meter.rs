@@ -6,16 +6,16 @@ use quorate::Instant;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A user gets the time of one thread divided by this number.
+/// Each user may use the fraction `1 / SHARES` of one thread's time.
 const SHARES: u32 = 6;
-/// Time by which work may be ahead of its share.
+/// How far a user's charged time may run ahead of the clock before the user is paused.
 const BURST: Duration = Duration::from_millis(30);
-/// The shortest pause. It turns a trickle of small writes, which would keep the disks busy all the time, into
-/// batches.
+/// Minimum length of a pause. Without a minimum, a throttled user would send a steady trickle of small
+/// writes, which keeps the disks busy. With it, the writes form batches.
 const PAUSE: Duration = Duration::from_millis(15);
 
-/// Accounts for the work of one user. Work is never interrupted: the user pays afterwards, with a pause.
-/// Clones share the account.
+/// A rate limiter for the processor time of one user. Running work is never interrupted. Instead, a user who
+/// has exceeded the limit is paused before the next piece of work. Clones share the same state.
 #[derive(Clone, Debug)]
 pub(crate) struct Meter {
     timers: Timers,
@@ -25,7 +25,7 @@ pub(crate) struct Meter {
 
 #[derive(Debug, Default)]
 struct Debt {
-    /// The time at which the user's share has covered all work so far.
+    /// The time at which all work charged so far is paid off, at the user's allowed rate.
     paid_at: Instant,
     /// The end of the last pause.
     resumes_at: Instant,
@@ -61,8 +61,9 @@ impl Meter {
         }
     }
 
-    /// Waits for a permit, and then for a turn. Work that is charged only afterwards needs the permit.
-    /// Without it, all connections would start their work before the first one has been charged.
+    /// Waits for one of `permits`, and then until the rate limit allows work. Use this for work that is
+    /// charged only after it has run. Without the permit, all connections could start such work before any of
+    /// it is charged.
     pub(crate) async fn turn_with(&self, permits: &Semaphore) -> Permit {
         let permit = permits.acquire(1).await;
         self.turn().await;

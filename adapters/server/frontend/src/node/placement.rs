@@ -6,7 +6,8 @@ use quorate::space::Heap;
 
 /// Maximum number of groups.
 pub const GROUPS: u64 = 64;
-/// Points of each group on the hash ring; enough for shares that differ by less than a fifth.
+/// Number of points of each group on the hash ring. With this many, the groups' shares of the keys differ by
+/// less than 20%.
 const POINTS_PER_GROUP: u32 = 1024;
 
 type GroupRing =
@@ -82,8 +83,8 @@ fn hash_tag(key: &[u8]) -> &[u8] {
     non_empty_tag().unwrap_or(key)
 }
 
-fn split(bytes: &[u8], at: u8) -> Option<(&[u8], &[u8])> {
-    let position = bytes.iter().position(|byte| *byte == at)?;
+fn split(bytes: &[u8], separator: u8) -> Option<(&[u8], &[u8])> {
+    let position = bytes.iter().position(|byte| *byte == separator)?;
     Some((bytes.get(..position)?, bytes.get(position + 1..)?))
 }
 

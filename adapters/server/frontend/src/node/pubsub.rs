@@ -4,9 +4,9 @@
 //! applies the entry, so clients can publish and subscribe at any node, and all messages have one order. As
 //! in Redis, clients miss the messages that are sent while they are not connected.
 //!
-//! A subscription starts when the node reads the request. The node may lag, and later apply messages whose
-//! publishers already have their replies. Until the node has caught up, it uses [timestamps](Start) to filter
-//! out those old messages.
+//! A subscription starts when the node reads the request. A lagging node may afterwards apply old messages,
+//! whose publishers have already received their replies. Until the node has caught up, it filters out those
+//! old messages by their [timestamps](Start).
 
 mod subscriber;
 
@@ -55,6 +55,7 @@ impl Subscriptions {
     fn deliver(&mut self, pattern: Option<&Blob>, message: &Message) {
         let kind = Value::text(if pattern.is_some() { "pmessage" } else { "message" });
         let names = pattern.into_iter().chain([&message.channel, &message.payload]);
+        // The message is built at most once, and all receivers share it.
         let value = LazyCell::new(|| {
             Arc::new(Value::Push([kind].into_iter().chain(names.cloned().map(Value::Bulk)).collect()))
         });
@@ -66,8 +67,8 @@ impl Subscriptions {
     }
 }
 
-/// The Unix time of a `SUBSCRIBE` in microseconds, while older messages may still arrive. Afterwards it is
-/// zero. Clones share the value.
+/// A filter for messages that were published before a subscription. It holds the Unix time of the `SUBSCRIBE`
+/// in microseconds, or zero once no older message can arrive. Clones share the value.
 #[derive(Clone, Debug)]
 pub(crate) struct Start(Arc<AtomicU64>);
 
@@ -76,8 +77,8 @@ impl Start {
         Self(Arc::new(AtomicU64::new(unix.as_micros() as u64)))
     }
 
-    /// Admits all further messages, whatever their timestamps. A publisher whose clock is behind therefore
-    /// loses no more messages.
+    /// Turns the filter off, so that all further messages are delivered. If the filter stayed on, it would
+    /// keep dropping new messages from a publisher whose clock is behind.
     pub(crate) fn admit_all(&self) {
         self.0.store(0, Ordering::Relaxed);
     }
@@ -151,12 +152,15 @@ impl Channels {
         }
     }
 
-    /// The number of clients of this node that would receive a message. Scripts call this on other threads.
-    /// So the patterns are copied first, and compared without the lock that the node's thread needs.
+    /// The number of clients of this node that would receive a message. Scripts call this function on other
+    /// threads. It copies the patterns and matches them outside the lock, so that it does not block the
+    /// node's thread.
     pub(crate) fn count_receivers(&self, message: &Message) -> usize {
-        let copy = |all: &Subscriptions| Some((all.pattern.clone()?, all.receivers.len()));
+        let pattern_with_count = |subscriptions: &Subscriptions| {
+            Some((subscriptions.pattern.clone()?, subscriptions.receivers.len()))
+        };
         let patterns: Vec<_> =
-            self.0.lock()[ChannelKind::Pattern as usize].values().filter_map(copy).collect();
+            self.0.lock()[ChannelKind::Pattern as usize].values().filter_map(pattern_with_count).collect();
 
         let matching = patterns.iter().filter(|(pattern, _)| is_selected(pattern, &message.channel));
         self.count(&message.channel) + matching.map(|(_, count)| count).sum::<usize>()
@@ -183,7 +187,9 @@ impl Channels {
     }
 
     fn count(&self, channel: &Blob) -> usize {
-        self.0.lock()[ChannelKind::Channel as usize].get(channel).map_or(0, |all| all.receivers.len())
+        self.0.lock()[ChannelKind::Channel as usize]
+            .get(channel)
+            .map_or(0, |subscriptions| subscriptions.receivers.len())
     }
 }
 

@@ -22,8 +22,8 @@ use std::time::Duration;
 /// Interval at which [`Node::settle`] checks the requests whose clients have stopped waiting.
 const SETTLE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// With this many requests in flight, new ones are [collected](Requests::is_collecting) into a batch, for at
-/// most `MAX_COLLECTING`.
+/// With at least this many requests in flight, new requests are [collected](Requests::is_collecting) into a
+/// batch for up to `MAX_COLLECTING`.
 const BUSY_REQUESTS: usize = 8;
 const MAX_COLLECTING: Duration = Duration::from_millis(2);
 
@@ -36,8 +36,9 @@ pub(crate) enum TransactionOutcome {
     Aborted(AbortReason),
 }
 
-/// The queued work for the machine. Admission control bounds the number of requests, and each connection has
-/// few items of the other kinds. An item that is dropped fails with [`Unavailable::Stopped`].
+/// The work that waits for the machine. Its size is bounded: admission control limits the requests, and each
+/// connection has only a few inspections and operations. Dropping an item fails its task with
+/// [`Unavailable::Stopped`].
 #[derive(Default)]
 pub(super) struct Requests {
     queue: Vec<Work>,
@@ -50,9 +51,10 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    /// Returns true if the queue should grow before it goes to the machine. Each batch costs messages and a
-    /// sync on every node, whatever its size. So a busy node has few batches in flight, as in Nagle's
-    /// algorithm (RFC 896).
+    /// Returns true if the queued requests should wait for more requests before they are submitted. Each
+    /// batch costs messages and a disk sync on every node, regardless of its size. So a busy node holds the
+    /// queue back until it is as large as the number of requests in flight, similar to Nagle's algorithm (RFC
+    /// 896).
     fn is_collecting(&self) -> bool {
         let is_busy = self.in_flight.len() >= BUSY_REQUESTS;
         is_busy && !self.queue.is_empty() && self.queue.len() < self.in_flight.len()
@@ -96,18 +98,21 @@ impl Node {
             Some(tenant) => self.admit_metered(tenant, &request).boxed().await?,
         };
 
-        let (reply, outcome) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         let timeout = admitted.deadline.map(|time| self.timers.sleep_until(time));
         self.enqueue(Work::Request(request, Some(Client { reply, admitted })));
 
         Ok(async move {
             let outcome = match timeout {
-                None => outcome.await,
+                None => receiver.await,
                 Some(timeout) => {
-                    let timeout = timeout.map(|()| Ok(Err(Unavailable::Unconfirmed)));
-                    futures_util::future::select(outcome, timeout).await.factor_first().0
+                    let timed_out = timeout.map(|()| Ok(Err(Unavailable::Unconfirmed)));
+                    let (first_ready, _) =
+                        futures_util::future::select(receiver, timed_out).await.factor_first();
+                    first_ready
                 }
             };
+            // The first `?` handles a dropped request, and the second a refusal or a timeout.
             match outcome.map_err(|_| Unavailable::Stopped)?? {
                 Outcome::Failed(Failure::TimedOut) => Err(Unavailable::Unconfirmed),
                 Outcome::Failed(Failure::LockTimeout) => Err(Unavailable::Aborted),
@@ -137,7 +142,8 @@ impl Node {
         command: Command,
     ) -> Result<impl Future<Output = Result<Reply, Unavailable>> + use<>, Unavailable> {
         let command = match self.placement.single_group() {
-            // Only transactions over several groups make commands wait.
+            // A single group needs no pipeline: commands can be reordered only while they wait for the locks
+            // of a transaction over several groups.
             Some(_) => service::Command::Keyspace(command, self.account),
             None => service::Command::Pipelined(pipeline, command, self.account),
         };
@@ -169,8 +175,8 @@ impl Node {
         Ok(matches!(outcome, Outcome::Applied { reply: service::Reply::Changed(true), .. }))
     }
 
-    /// Executes a transaction with one write set for each of its groups. It commits in all of them or in
-    /// none, and others see it as a whole.
+    /// Executes a transaction with one write set for each of its groups. The transaction commits in all
+    /// groups or in none, and other requests never see a part of it.
     pub(crate) async fn transact(
         &self,
         mut write_sets: Vec<(GroupId, WriteSet)>,
@@ -201,9 +207,12 @@ impl Node {
     /// Waits until the commands of this node that ended with [`Unavailable::Unconfirmed`] have taken effect,
     /// or never will. A transaction over several groups may remain in doubt.
     pub(crate) async fn settle(&self) -> Result<(), Unavailable> {
-        let if_abandoned =
+        // First wait for the requests that are still in the machine although their clients have stopped
+        // waiting.
+        let ticket_if_abandoned =
             |(ticket, client): (&Ticket, &Client)| client.reply.is_canceled().then_some(*ticket);
-        let abandoned: Vec<_> = self.requests.lock().in_flight.iter().filter_map(if_abandoned).collect();
+        let abandoned: Vec<_> =
+            self.requests.lock().in_flight.iter().filter_map(ticket_if_abandoned).collect();
         for ticket in abandoned {
             while self.requests.lock().in_flight.contains_key(&ticket) {
                 self.timers.sleep(SETTLE_INTERVAL).await;
@@ -295,15 +304,17 @@ impl Node {
         self.inspect_group(group, move |service, now| service.keyspace.query_committed(now, &query)).await
     }
 
+    /// Calls a function with the applied state of a group on this node, and with the group's time. The state
+    /// may be stale.
     pub(crate) async fn inspect_group<T: Send + 'static>(
         &self,
         group: GroupId,
         read: impl FnOnce(&Service, Timestamp) -> T + Send + 'static,
     ) -> Result<T, Unavailable> {
-        let read = move |machine: &Machine| {
+        let read_group = move |machine: &Machine| {
             machine.groups().get(group).map(|group| read(group.application().application(), group.time()))
         };
-        self.inspect(read).await?.ok_or(Unavailable::Stopped)
+        self.inspect(read_group).await?.ok_or(Unavailable::Stopped)
     }
 
     /// Calls a function with the machine, which pauses during the call.
@@ -316,16 +327,16 @@ impl Node {
             Some(tenant) => Some(tenant.meter.turn_with(&tenant.inspections).boxed().await),
         };
 
-        let (sender, seen) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let stopwatch = self.stopwatch(|tenant| &tenant.meter);
-        let read = |machine: &Machine| stopwatch.measure(|| read(machine));
+        let measured_read = |machine: &Machine| stopwatch.measure(|| read(machine));
         self.change_requests(|requests| {
             requests.inspections.push(Box::new(|machine| {
-                let _ = sender.send(machine.map(read));
+                let _ = sender.send(machine.map(measured_read));
             }));
         });
 
-        seen.await.unwrap_or(Err(Unavailable::Stopped))
+        receiver.await.unwrap_or(Err(Unavailable::Stopped))
     }
 
     /// Like [`inspect`](Self::inspect), but returns the default while the node has no ID.
@@ -335,7 +346,7 @@ impl Node {
     ) -> Result<T, Unavailable> {
         match self.inspect(read).await {
             Err(Unavailable::NotMember) => Ok(T::default()),
-            seen => seen,
+            result => result,
         }
     }
 
@@ -359,6 +370,8 @@ impl Node {
         self.change_requests(|requests| requests.queue.push(work));
     }
 
+    /// Applies `change` to the queued work, and wakes the driver. If the node has ended, `change` is dropped
+    /// instead.
     fn change_requests(&self, change: impl FnOnce(&mut Requests)) {
         let mut requests = self.requests.lock();
         if !requests.has_ended {
@@ -370,7 +383,7 @@ impl Node {
 
 /// Methods that the driver calls.
 impl Node {
-    /// Passes the queued work to the machine.
+    /// Passes the queued work to the machine, unless the queue is still collecting a batch.
     pub(crate) fn submit_all(&self, now: Instant, cluster: &mut Cluster<Machine>) {
         let requests = &mut *self.requests.lock();
         if requests.is_collecting() {
@@ -411,14 +424,14 @@ impl Node {
         }
     }
 
-    /// The time at which the next timer expires, or the queue is due.
+    /// The time at which the next timer expires, or at which the queued requests must be submitted.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let collects_until = self.requests.lock().collects_until;
         collects_until.into_iter().chain(self.timers.deadline()).min()
     }
 
-    /// Runs the inspections. Asks for another step if enough requests have completed that the queue is now
-    /// due.
+    /// Ends a step of the driver: runs the queued functions that read the machine. Also asks for another step
+    /// if the queued requests were held back for batching, and can now be submitted.
     pub(crate) fn end_step(&self, cluster: &Cluster<Machine>) {
         let mut requests = self.requests.lock();
         if requests.collects_until.is_some() && !requests.is_collecting() {
@@ -433,19 +446,21 @@ impl Node {
         }
     }
 
+    /// Delivers a request's outcome to the waiting task, releases the request's permits, and charges any
+    /// remaining cost.
     pub(super) fn on_outcome(&self, ticket: Ticket, outcome: Outcome<Service>) {
         let Some(Client { reply, mut admitted }) = self.requests.lock().in_flight.remove(&ticket) else {
             return;
         };
 
-        let time = self.timers.now().since(admitted.at);
+        let latency = self.timers.now().since(admitted.admitted_at);
         if !matches!(outcome, Outcome::Queried(_) | Outcome::Failed(_)) {
-            self.host.on_commit(time);
+            self.host.on_commit(latency);
         }
         if let Some(unpaid) = admitted.unpaid.take() {
             unpaid.charge(&outcome);
         }
-        admitted.release(time);
+        admitted.release(latency);
 
         // The task may have stopped waiting.
         let _ = reply.send(Ok(outcome));
@@ -462,11 +477,12 @@ impl Node {
     pub(super) fn end_requests(&self) {
         let ended =
             mem::replace(&mut *self.requests.lock(), Requests { has_ended: true, ..Requests::default() });
-        // Dropping the requests wakes their tasks, which happens here without the lock.
+        // Dropping the requests wakes their tasks, so they are dropped after the lock is released.
         drop(ended);
     }
 }
 
+/// Converts the cluster's refusal of a request to the error for the client.
 fn refused(refusal: <Cluster<Machine> as quorate::Machine>::Refusal) -> Unavailable {
     match refusal {
         cluster::Refusal::Cluster(_) => Unavailable::NotMember,

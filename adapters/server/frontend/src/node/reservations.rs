@@ -4,9 +4,9 @@
 //! script could starve: plain writes need only one attempt, and scripts on the group's leader are faster than
 //! those on other nodes.
 //!
-//! A script therefore gets priority after a conflict. Its refused commit is a log entry, so all nodes learn
-//! which keys had changed, and reserve them. A node starts no other write to a reserved key until a script
-//! has committed on that key, or the reservation has expired. Only liveness depends on reservations, not
+//! A script therefore gets priority after a conflict. Its failed commit is a log entry, so every node learns
+//! which keys had changed, and reserves those keys. A node starts no other write to a reserved key until a
+//! script has committed on that key, or the reservation has expired. Reservations affect only liveness, not
 //! safety.
 
 use super::waits::{Topic, WaitEvent};
@@ -21,7 +21,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::Range;
 use std::time::Duration;
 
-/// Time in which a script has to commit after a conflict.
+/// Maximum duration of a reservation: the time that a script has to commit after a conflict.
 const MAX_TIME: Duration = Duration::from_millis(500);
 /// Maximum number of reserved keys.
 const MAX_RESERVED: usize = 1024;
@@ -32,8 +32,9 @@ const QUEUES: usize = 64;
 /// The keys that are reserved for scripts of any node.
 pub(super) type Reservations = Mutex<BTreeMap<Blob, Range<Instant>>>;
 
-/// Scripts with the same first key run one after the other, so that they do not conflict. Different keys can
-/// share a queue, so each tenant has its own queues.
+/// Queues that make scripts with the same first key run one at a time, so that they do not conflict. Keys are
+/// hashed to queues, so unrelated scripts can delay each other. Each tenant therefore has a separate set of
+/// queues.
 pub(super) struct ScriptQueues(Vec<Semaphore>);
 
 impl ScriptQueues {
@@ -43,26 +44,27 @@ impl ScriptQueues {
 }
 
 impl Node {
-    /// Reserves keys that others have changed while a script ran.
+    /// Reserves the keys on which a script had a conflict, so that other writes wait while the script
+    /// retries.
     pub(super) fn reserve(&self, keys: &[Blob]) {
         let now = self.timers.now();
         let mut reserved = self.reservations.lock();
-        reserved.retain(|_, time| time.end > now);
+        reserved.retain(|_, period| period.end > now);
 
-        let free = MAX_RESERVED - reserved.len();
-        reserved.extend(keys.iter().take(free).map(|key| (key.clone(), now..now.after(MAX_TIME))));
+        let free_slots = MAX_RESERVED - reserved.len();
+        reserved.extend(keys.iter().take(free_slots).map(|key| (key.clone(), now..now.after(MAX_TIME))));
     }
 
-    /// Shortens the reservations of the keys of a script that has committed. Other scripts may have retried
-    /// on the same keys at the same time, and will now conflict again. They need about as long as this one
-    /// took, so the keys stay reserved for that time.
+    /// Shortens the reservations of the keys on which a script has committed. The reservations do not end at
+    /// once, because other scripts may be retrying on the same keys and will now conflict again. Each key
+    /// stays reserved for as long as it has been so far, which estimates the duration of one more retry.
     pub(super) fn shorten_reservations(&self, keys: &[Blob]) {
         let now = self.timers.now();
         let mut reserved = self.reservations.lock();
         for key in keys {
-            if let Some(time) = reserved.get_mut(key) {
-                let elapsed = now.since(time.start);
-                time.end = time.end.min(now.after(elapsed));
+            if let Some(period) = reserved.get_mut(key) {
+                let elapsed = now.since(period.start);
+                period.end = period.end.min(now.after(elapsed));
             }
         }
 
@@ -72,25 +74,27 @@ impl Node {
     /// Waits until the keys that a request writes are no longer reserved, but at most for [`MAX_TIME`].
     /// `keys` visits the keys of the request, each with its lock mode.
     pub(crate) async fn await_reservations(&self, keys: impl Fn(&mut dyn FnMut(&[u8], Mode))) {
-        let limit = self.timers.after(MAX_TIME);
-        let next_end = || {
+        let give_up_at = self.timers.after(MAX_TIME);
+        // Returns the time at which the last reservation of a written key ends, or `None` if the request need
+        // not wait.
+        let reserved_until = || {
             let reserved = self.reservations.lock();
             let mut end = None;
             if !reserved.is_empty() {
                 keys(&mut |key, mode| {
                     if mode == Mode::Exclusive
-                        && let Some(time) = reserved.get(key)
+                        && let Some(period) = reserved.get(key)
                     {
-                        end = end.max(Some(time.end));
+                        end = end.max(Some(period.end));
                     }
                 });
             }
-            let end = end?.min(limit);
+            let end = end?.min(give_up_at);
             let must_wait = end > self.timers.now() && self.id().is_ok();
             must_wait.then_some(end)
         };
 
-        while let Some(end) = next_end() {
+        while let Some(end) = reserved_until() {
             self.timers.timeout_at(end, self.waits.subscribe(Topic::Reservations).notified()).await;
         }
     }
@@ -102,7 +106,8 @@ pub(crate) struct Attempts<'n> {
     node: &'n Node,
     /// Time limit of the request.
     pub(crate) ends_at: Instant,
-    /// The keys of the last attempt, if it had a conflict. Some of them are reserved.
+    /// The keys of the last attempt, if that attempt had a conflict. The keys that caused the conflict are
+    /// reserved.
     conflicted: Vec<Blob>,
 }
 
@@ -111,7 +116,8 @@ impl<'n> Attempts<'n> {
         Self { node, ends_at: node.timers.after(REQUEST_TIMEOUT), conflicted: Vec::new() }
     }
 
-    /// Waits until this node attempts no other change with the same first key.
+    /// Waits until no other script or move with the same first key is running on this node. The permit
+    /// excludes such changes until it is dropped.
     pub(crate) async fn queue(&self, key: &Blob) -> Result<Permit, Unavailable> {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(key) as usize;
         let group = group_index(self.node.placement.group(key));
@@ -140,7 +146,8 @@ impl<'n> Attempts<'n> {
         self.conflicted = keys.into_iter().cloned().collect();
     }
 
-    /// The change has committed, which has ended the reservations.
+    /// Records that the change has committed, so that dropping these attempts need not release any
+    /// reservations.
     pub(crate) fn on_committed(&mut self) {
         self.conflicted.clear();
     }
@@ -160,8 +167,9 @@ impl Drop for Attempts<'_> {
         for (group, keys) in by_group {
             let transaction =
                 Transaction { watched: Vec::new(), operations: vec![Query::Exists { keys }.into()] };
+            let requires_all = true;
             node.submit_and_forget(Request::Transact {
-                write_sets: vec![(group, WriteSet::new(transaction, true))],
+                write_sets: vec![(group, WriteSet::new(transaction, requires_all))],
             });
         }
     }

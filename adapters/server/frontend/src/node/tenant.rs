@@ -16,12 +16,12 @@ use quorate_kv::keyspace::{Blob, OperationReply, Query};
 use quorate_kv::service::Service;
 use std::sync::Arc;
 
-/// A tenant gets the permits of each kind divided by this number.
+/// A tenant may use the fraction `1 / SHARES` of each pool of permits.
 pub(crate) const SHARES: usize = 4;
 /// Maximum number of keys and arguments in one request. The machine does nothing else while it applies them.
 pub(super) const MAX_ITEMS: usize = 10_000;
-/// Maximum number of requests in flight whose cost is known only afterwards. Such a request runs alone if its
-/// collections may exceed `LARGE_BYTES`.
+/// Maximum number of a tenant's requests in flight whose full cost is known only from their outcome. A
+/// request takes all of these permits if its collections may exceed `LARGE_BYTES`.
 const MAX_UNPAID: usize = 8;
 const LARGE_BYTES: usize = 64 << 10;
 /// Maximum number of inspections of the machine in one step.
@@ -31,10 +31,10 @@ const MAX_INSPECTIONS: usize = 2;
 #[derive(Debug)]
 pub(crate) struct Tenant {
     pub(crate) name: String,
-    /// Work on the thread of the node.
+    /// The rate limiter for work on the node's thread.
     pub(crate) meter: Meter,
-    /// Work on other threads. It has its own meter, so that a long script delays further scripts, but no
-    /// lease renewal.
+    /// The rate limiter for jobs on other threads. It is separate from `meter`, so that a long script delays
+    /// the tenant's next scripts but not its lease renewals.
     pub(crate) jobs: Meter,
     pub(crate) subscribers: Arc<Quota>,
     pub(super) inspections: Semaphore,
@@ -73,7 +73,8 @@ impl Unpaid {
 }
 
 impl Node {
-    /// Waits for the turn of a tenant's request, charges it, and waits for its permits.
+    /// Admits a tenant's request: waits for the tenant's rate limit, charges the estimated cost, and then
+    /// waits for admission permits.
     pub(super) async fn admit_metered(
         &self,
         tenant: &Tenant,
@@ -81,15 +82,19 @@ impl Node {
     ) -> Result<Admitted, Unavailable> {
         let cost = Cost::of(request);
         let is_query = matches!(request, Request::Query { .. });
+        // A query runs only on this node, but every member applies a write.
         let nodes = if is_query { 1 } else { self.member_count() };
 
+        // The cost of a scan or of a collection command is fully known only afterwards. A permit limits how
+        // many such requests the tenant can start before it is charged.
         let mut largest_bytes = 0;
-        let mut permit = None;
+        let mut unpaid_permit = None;
         if cost.is_scan || !cost.collections.is_empty() {
             largest_bytes = self.largest_bytes(cost.collections.clone()).await?;
             let is_large = cost.is_scan || largest_bytes.saturating_mul(cost.collections.len()) > LARGE_BYTES;
-            let acquired = tenant.unpaid.acquire(if is_large { MAX_UNPAID } else { 1 });
-            permit = Some(self.timers.timeout(REQUEST_TIMEOUT, acquired).await.ok_or(Unavailable::Busy)?);
+            let acquisition = tenant.unpaid.acquire(if is_large { MAX_UNPAID } else { 1 });
+            unpaid_permit =
+                Some(self.timers.timeout(REQUEST_TIMEOUT, acquisition).await.ok_or(Unavailable::Busy)?);
         }
         if cost.items(largest_bytes) > MAX_ITEMS && !is_query {
             return Err(Unavailable::TooManyItems);
@@ -98,12 +103,12 @@ impl Node {
         // Rule meter.machine: A tenant's request reaches the machine only within its share.
         self.timers.timeout(REQUEST_TIMEOUT, tenant.meter.turn()).await.ok_or(Unavailable::Busy)?;
         tenant.meter.charge(cost.time(largest_bytes) * nodes);
-        let unpaid =
+        let new_unpaid =
             |_permit| Box::new(Unpaid { meter: tenant.meter.clone(), nodes, cost, largest_bytes, _permit });
 
         // Admission comes last: a tenant that held its permits during a pause would delay other users.
         let mut admitted = self.admissions.admit(request, &self.timers).await?;
-        admitted.unpaid = permit.map(unpaid);
+        admitted.unpaid = unpaid_permit.map(new_unpaid);
         Ok(admitted)
     }
 
@@ -113,7 +118,7 @@ impl Node {
         members.count().max(1) as u32
     }
 
-    /// The size of the largest of these values, as this node has applied them.
+    /// The size of the largest value among `keys`, in the state that this node has applied.
     async fn largest_bytes(&self, keys: Vec<Blob>) -> Result<usize, Unavailable> {
         let placement = Arc::clone(&self.placement);
         let size = move |machine: &Machine, key: Blob| {

@@ -1,9 +1,9 @@
 //! Upgrades of a cluster node by node.
 //!
-//! The [cluster](quorate::cluster) knows which version of the [commands](quorate_kv::VERSION) it uses, and
-//! raises it only while all members can read it. The first command of a later version requests the upgrade.
-//! From then on, earlier releases neither start nor join. Before that, a node can go back to its previous
-//! release.
+//! The [cluster](quorate::cluster) records which version of the [commands](quorate_kv::VERSION) is active,
+//! and raises that version only if all members can read the new one. The first command of a later version
+//! triggers the upgrade. Until the upgrade, a node can be rolled back to its previous release. After the
+//! upgrade, earlier releases can neither start nor join.
 
 use super::{Node, REQUEST_TIMEOUT, Unavailable};
 use futures_util::future::{BoxFuture, FutureExt};
@@ -12,12 +12,13 @@ use quorate::transaction::Request;
 use quorate_kv::VERSION;
 use quorate_kv::service::Service;
 
-/// The versions of the commands that a release knows. Tests run nodes of a later release beside this one.
+/// The command versions that a release of the server supports. Tests use other values to simulate nodes of a
+/// later release.
 #[derive(Clone, Copy, Debug)]
 pub struct Release {
     /// The latest version that the release can read.
     pub version: u8,
-    /// Returns the first version that has the commands of a request.
+    /// Returns the lowest version that supports all commands of a request.
     pub version_of: fn(&Request<Service>) -> u8,
 }
 

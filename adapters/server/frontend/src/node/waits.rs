@@ -2,8 +2,9 @@
 //! saga step.
 //!
 //! A node that loads a snapshot misses the notifications of the entries that the snapshot covers. A
-//! notification is therefore only a hint: the task queries the state, unless the event is conclusive. The
-//! task also queries periodically, and so notices if this node is cut off from the others.
+//! notification is therefore only a hint: a woken task queries the state again, unless the event itself gives
+//! the final result. A task also queries periodically, which detects if this node is cut off from the
+//! cluster.
 
 use crate::sync::Mutex;
 use quorate::lock_service::{Name, SessionId, Token};
@@ -30,9 +31,9 @@ pub(crate) enum Topic {
     Reservations,
     /// A change of the holders of a lock.
     Holders(Name),
-    /// Elements of a key.
+    /// New elements in the collection under a key.
     Key(Blob, Reader),
-    /// A step in a queue of sagas.
+    /// A saga step that becomes ready in a queue.
     Queue(Blob),
     /// The end of a session's wait for a lock. The name is `None` only in the bounds of a range.
     Grant(GroupId, SessionId, Option<Name>),
@@ -45,13 +46,14 @@ impl Topic {
         (Bound::Excluded(Self::Reservations), Bound::Excluded(Self::Key("".into(), Reader::Taker)))
     }
 
-    /// All waits of a session.
+    /// The range of the `Grant` topics of one session.
     pub(super) fn grants_of(group: GroupId, session: SessionId) -> Range<Self> {
         Self::Grant(group, session, None)
             ..Self::Grant(group, SessionId::new(session.get().saturating_add(1)), None)
     }
 
-    /// Returns true if each element goes to one task only.
+    /// Returns true if only one waiting task can consume each new element or step, so that one wake-up
+    /// suffices.
     const fn is_exclusive(&self) -> bool {
         matches!(self, Self::Queue(_) | Self::Key(_, Reader::Taker | Reader::MemberTaker))
     }
@@ -101,7 +103,7 @@ struct Waiter {
     waker: Option<Waker>,
     /// The event that the task has not taken yet.
     event: Option<WaitEvent>,
-    /// The task was the only one to be notified, and has not waited again since.
+    /// The task was woken as the single consumer of an exclusive topic, and has not waited again since.
     is_chosen: bool,
     /// The task has received an event other than a grant.
     was_interrupted: bool,
@@ -136,7 +138,7 @@ impl Waits {
         Subscription { waits: self.clone(), topic, number: *count, waiter }
     }
 
-    /// Wakes the first task that waits for a topic and is not awake.
+    /// Wakes the longest-waiting task of a topic that has not been woken already.
     pub(super) fn notify_one(&self, topic: &Topic) {
         let table = self.0.lock();
         if let Some(waiters) = table.topics.get(topic) {
@@ -151,7 +153,8 @@ impl Waits {
         }
     }
 
-    /// Wakes one task of each exclusive topic in a range, and all tasks of the other topics.
+    /// Notifies the waiters of all topics in a range. For a topic whose elements go to a single consumer,
+    /// only one task is woken.
     pub(super) fn notify_range(&self, topics: impl RangeBounds<Topic>, event: WaitEvent) {
         let table = self.0.lock();
         for (topic, waiters) in table.topics.range(topics) {
@@ -185,17 +188,21 @@ fn notify_each(waiters: &Waiters, event: WaitEvent) {
     }
 }
 
-/// Wakes the first waiter that is asleep. If all are awake, the first one is notified again.
+/// Wakes the first waiter that has not been woken already. If all waiters have been woken, notifies the first
+/// waiter again.
 fn notify_first(waiters: &Waiters) {
     let asleep = waiters.values().find(|waiter| !waiter.lock().is_chosen);
-    if let Some(mut waiter) = asleep.or_else(|| waiters.values().next()).map(|waiter| waiter.lock()) {
+    let chosen = asleep.or_else(|| waiters.values().next());
+    if let Some(mut waiter) = chosen.map(|waiter| waiter.lock()) {
         waiter.is_chosen = true;
         waiter.notify(WaitEvent::Changed);
     }
 }
 
-/// One wait. A push of several elements wakes only one task. So when the wait of that task ends, the next
-/// task is woken to look for the rest.
+/// A task's registration for the events of one topic.
+///
+/// A push of several elements wakes only one task. When that task drops its subscription, the next task is
+/// woken to look for the remaining elements.
 #[derive(Debug)]
 pub(crate) struct Subscription {
     waits: Waits,
@@ -211,7 +218,7 @@ impl Subscription {
         poll_fn(|context| self.poll_notified(context))
     }
 
-    /// Registers the task for the next notification, even if this call returns one.
+    /// Returns the pending notification, if any. Always registers the task's waker for the next notification.
     pub(crate) fn poll_notified(&self, context: &mut Context<'_>) -> Poll<WaitEvent> {
         let mut waiter = self.waiter.lock();
         if !waiter.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
@@ -227,8 +234,9 @@ impl Subscription {
         }
     }
 
-    /// Returns true if the wait may have ended without a grant. A later grant may then be the tentative one
-    /// of another attempt, whose token the client must not get.
+    /// Returns true if an event other than a grant has arrived, so the session's wait for the lock may have
+    /// ended. A later grant may then be a tentative grant for a different acquire attempt, and the client
+    /// must not receive its token.
     pub(crate) fn was_interrupted(&self) -> bool {
         self.waiter.lock().was_interrupted
     }
@@ -243,6 +251,7 @@ impl Drop for Subscription {
         if waiters.is_empty() {
             topics.remove(&self.topic);
         } else if self.waiter.lock().is_chosen {
+            // Only this task was woken for the new elements, and it may not have consumed them all.
             notify_first(waiters);
         }
     }

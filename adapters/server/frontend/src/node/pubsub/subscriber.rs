@@ -17,7 +17,7 @@ const INBOX_BYTES: usize = 8 << 20;
 const MAX_SUBSCRIPTIONS: usize = 4096;
 /// Maximum size of the different patterns on a node. Each message is compared with all of them.
 const PATTERNS_BYTES: usize = 16 * 1024;
-/// A tenant's pattern counts as at least this many bytes.
+/// Minimum size that each pattern is charged against a tenant's share of `PATTERNS_BYTES`.
 const MIN_PATTERN_BYTES: usize = 32;
 /// Maximum number of subscriptions of a tenant at a node, and of messages that its clients have not read.
 const TENANT_SUBSCRIPTIONS: usize = 8192;
@@ -30,7 +30,8 @@ const DELIVERY: Duration = Duration::from_nanos(200);
 pub(crate) struct Quota {
     meter: Meter,
     subscriptions: Semaphore,
-    /// One permit for each unread message. The permits also bound the deliveries in one step.
+    /// One permit for each unread message. The permits also limit how many messages one step of the node
+    /// delivers to the tenant.
     messages: Semaphore,
 }
 
@@ -130,21 +131,23 @@ impl Subscriber {
         start: &Start,
         quota: Option<&Arc<Quota>>,
     ) -> Vec<Value> {
-        let word = ["subscribe", "psubscribe"][kind as usize];
+        let command_name = ["subscribe", "psubscribe"][kind as usize];
         let mut replies = Vec::with_capacity(names.len());
-        let mut added = Ok(());
+        let mut result = Ok(());
         for name in names {
-            if added.is_ok() {
-                added = self.add(kind, &name, start, quota);
+            if result.is_ok() {
+                result = self.add(kind, &name, start, quota);
             }
-            replies.push(match &added {
-                Ok(()) => self.confirmation(word, Value::Bulk(name)),
+            replies.push(match &result {
+                Ok(()) => self.confirmation(command_name, Value::Bulk(name)),
                 Err(error) => Value::error(error.clone()),
             });
         }
         replies
     }
 
+    /// Subscribes to one channel or pattern, unless the client is already subscribed to it. Fails if a limit
+    /// of the client, the tenant or the node would be exceeded.
     fn add(
         &mut self,
         kind: ChannelKind,
@@ -162,15 +165,16 @@ impl Subscriber {
 
         let _permit = quota.map(|quota| quota.permit()).transpose()?;
         let pattern = (kind == ChannelKind::Pattern).then(|| Arc::new(Pattern::new(name)));
-        let all = &mut self.channels.0.lock()[kind as usize];
+        let node_subscriptions = &mut self.channels.0.lock()[kind as usize];
         if let Some(pattern) = &pattern {
-            check_capacity(all, pattern, quota)?;
+            check_capacity(node_subscriptions, pattern, quota)?;
         }
 
         let receiver =
             Receiver { inbox: Arc::clone(&self.inbox), start: start.clone(), quota: quota.cloned(), _permit };
-        let subscriptions =
-            all.entry(name.clone()).or_insert(Subscriptions { pattern, receivers: Vec::new() });
+        let subscriptions = node_subscriptions
+            .entry(name.clone())
+            .or_insert(Subscriptions { pattern, receivers: Vec::new() });
         subscriptions.receivers.push(receiver);
         self.names[kind as usize].insert(name.clone());
         Ok(())
@@ -179,39 +183,45 @@ impl Subscriber {
     /// Ends the subscriptions to these names, or all subscriptions of this kind if `names` is empty. Returns
     /// the unread messages, followed by a confirmation for each name.
     pub(crate) fn unsubscribe(&mut self, kind: ChannelKind, mut names: Vec<Blob>) -> Vec<Value> {
-        let word = ["unsubscribe", "punsubscribe"][kind as usize];
+        let command_name = ["unsubscribe", "punsubscribe"][kind as usize];
         if names.is_empty() {
             names = self.names[kind as usize].iter().cloned().collect();
         }
 
         let mut confirmations = Vec::new();
         if names.is_empty() {
-            confirmations.push(self.confirmation(word, Value::Null));
+            // A client without subscriptions still receives one confirmation, with a null name.
+            confirmations.push(self.confirmation(command_name, Value::Null));
         }
         for name in names {
             let was_subscribed = self.names[kind as usize].remove(&name);
             if was_subscribed {
                 self.remove(kind, &name);
             }
-            confirmations.push(self.confirmation(word, Value::Bulk(name)));
+            confirmations.push(self.confirmation(command_name, Value::Bulk(name)));
         }
 
         std::iter::from_fn(|| self.take_message()).chain(confirmations).collect()
     }
 
+    /// Removes this client from the node's receivers of a channel or pattern.
     fn remove(&self, kind: ChannelKind, name: &Blob) {
-        let all = &mut self.channels.0.lock()[kind as usize];
-        if let Some(Subscriptions { receivers, .. }) = all.get_mut(name) {
+        let node_subscriptions = &mut self.channels.0.lock()[kind as usize];
+        if let Some(Subscriptions { receivers, .. }) = node_subscriptions.get_mut(name) {
             receivers.retain(|receiver| !Arc::ptr_eq(&receiver.inbox, &self.inbox));
             if receivers.is_empty() {
-                all.remove(name);
+                node_subscriptions.remove(name);
             }
         }
     }
 
     /// The confirmation of a change, with the number of subscriptions after it.
-    fn confirmation(&self, word: &str, name: Value) -> Value {
-        Value::Push(vec![Value::text(word), name, Value::integer(self.counts().iter().sum::<usize>() as u64)])
+    fn confirmation(&self, command_name: &str, name: Value) -> Value {
+        Value::Push(vec![
+            Value::text(command_name),
+            name,
+            Value::integer(self.counts().iter().sum::<usize>() as u64),
+        ])
     }
 
     pub(crate) fn has_messages(&self) -> bool {
@@ -250,13 +260,13 @@ impl Drop for Subscriber {
 
 /// Fails if a new pattern would exceed the limit for the patterns of the node, or for those of the tenant.
 fn check_capacity(
-    all: &BTreeMap<Blob, Subscriptions>,
-    new: &Pattern,
+    node_patterns: &BTreeMap<Blob, Subscriptions>,
+    new_pattern: &Pattern,
     quota: Option<&Arc<Quota>>,
 ) -> Result<(), String> {
-    let others = all.iter().filter(|(name, _)| ***name != *new.bytes);
-    let others_bytes: usize = others.clone().map(|(name, _)| name.len()).sum();
-    if others_bytes + new.bytes.len() > PATTERNS_BYTES {
+    let other_patterns = node_patterns.iter().filter(|(name, _)| ***name != *new_pattern.bytes);
+    let other_bytes: usize = other_patterns.clone().map(|(name, _)| name.len()).sum();
+    if other_bytes + new_pattern.bytes.len() > PATTERNS_BYTES {
         return Err(format!(
             "ERR the patterns of all clients of this node exceed {PATTERNS_BYTES} bytes: \
              subscribe to channels"
@@ -264,13 +274,16 @@ fn check_capacity(
     }
 
     let Some(quota) = quota else { return Ok(()) };
-    let own = others.filter(|(_, other)| other.receivers.iter().any(|receiver| receiver.belongs_to(quota)));
-    let own = own.filter_map(|(_, other)| other.pattern.as_deref()).chain([new]);
-    let size = |pattern: &Pattern| {
+    let tenant_entries =
+        other_patterns.filter(|(_, entry)| entry.receivers.iter().any(|receiver| receiver.belongs_to(quota)));
+    let tenant_patterns =
+        tenant_entries.filter_map(|(_, entry)| entry.pattern.as_deref()).chain([new_pattern]);
+    // A pattern that searches the whole channel name is slower to match, and is charged the maximum size.
+    let charged_bytes = |pattern: &Pattern| {
         pattern.bytes.len().max(if pattern.searches() { MAX_PATTERN_BYTES } else { MIN_PATTERN_BYTES })
     };
     let share = PATTERNS_BYTES / SHARES;
-    if own.map(size).sum::<usize>() > share {
+    if tenant_patterns.map(charged_bytes).sum::<usize>() > share {
         return Err(format!(
             "OOM the patterns of a tenant have at most {share} bytes at a node, where each counts \
              {MIN_PATTERN_BYTES} at least, and {MAX_PATTERN_BYTES} with a * before its end: \
