@@ -36,8 +36,8 @@ pub(crate) async fn freeze_groups(node: &Node) -> Result<Option<Vec<FrozenGroup>
     Err(Unavailable::Busy)
 }
 
-/// The term of each group, if this node leads all of them and a majority of each has confirmed that since the
-/// call.
+/// Confirms with a majority of each group that this node leads the group, and returns the terms. Returns
+/// `None` if this node does not lead all groups, or if a term changes during the confirmation.
 async fn confirm_leaderships(node: &Node) -> Result<Option<Vec<Term>>, Unavailable> {
     let Some(before) = node.inspect(led_terms).await? else { return Ok(None) };
     node.catch_up_all().await?;
@@ -52,8 +52,8 @@ fn led_terms(machine: &Machine) -> Option<Vec<Term>> {
 /// Copies all groups, unless a group has committed entries that it has not applied yet.
 fn freeze(machine: &Machine) -> Option<Vec<FrozenGroup>> {
     let groups = machine.groups();
-    // Another node may know that such an entry is committed, and may have acted on it in another group. The
-    // copy would then contain the effect without its cause.
+    // The copy must include every committed entry. Another node may already have applied such an entry, and
+    // acted on it in another group. A copy without the entry would contain that effect but not its cause.
     let has_unapplied = groups
         .iter()
         .map(|(_, group)| Replicated::status(group))

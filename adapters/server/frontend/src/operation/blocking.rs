@@ -19,8 +19,9 @@ use std::time::Duration;
 fn topics(awaited: &Awaited) -> Vec<Topic> {
     let (keys, reader) = match awaited {
         Awaited::Element(taking, call) => {
-            // Only one waiter of a topic is woken. If `BZPOPMIN` were woken for a list, it would find nothing
-            // while `BLPOP` sleeps on. So each type has its own topic.
+            // Lists and sorted sets use separate topics, because a new element wakes only one waiter of a
+            // topic. With a shared topic, a push to a list could wake a `BZPOPMIN`, which finds nothing, and
+            // leave a `BLPOP` asleep.
             let reader = if let Taking::Pop(CollectionCommand::SortedSet(_)) = taking {
                 Reader::MemberTaker
             } else {
@@ -33,8 +34,9 @@ fn topics(awaited: &Awaited) -> Vec<Topic> {
     keys.into_iter().map(|key| Topic::Key(key, reader.clone())).collect()
 }
 
-/// Repeats a command until it finds something for the client, or until the timeout. `is_taking` is true
-/// during each attempt, because an attempt may remove an element.
+/// Executes a blocking command: retries it until it returns an element or entry, or until the time limit.
+/// Sets `is_taking` during each attempt, so that the server does not interrupt the command while it removes
+/// an element.
 pub(crate) async fn execute(
     node: &Node,
     mut awaited: Awaited,
@@ -82,10 +84,12 @@ async fn begin_after_last(node: &Node, read: &mut StreamRead) -> Result<(), Unav
     let StreamRead { key, id, .. } = read;
     if **id == *b"$" {
         let command = CollectionCommand::Stream(StreamCommand::LastId);
-        let last = Query::Collection { key: key.clone(), command, arguments: Vec::new() };
-        // If the key is not a stream, the read itself reports that.
-        if let OperationReply::Value(Some(last)) = node.query(node.placement.group(key), last).await? {
-            *id = last;
+        let last_id_query = Query::Collection { key: key.clone(), command, arguments: Vec::new() };
+        // An error for a key that is not a stream is ignored here, because the read that follows reports it.
+        if let OperationReply::Value(Some(last_id)) =
+            node.query(node.placement.group(key), last_id_query).await?
+        {
+            *id = last_id;
         }
     }
     Ok(())
@@ -100,11 +104,13 @@ async fn take_first(
     has_waited: bool,
 ) -> Result<Value, Unavailable> {
     for name in &call.keys {
-        // A query comes first, so that the polls of an idle client add no entries to the log.
+        // The key is checked with a query before the pop, so that polling empty keys adds no entries to the
+        // log.
         let key = call.database.key(name);
-        if node.query(node.placement.group(&key), Query::Exists { keys: vec![key.clone()] }).await?
-            == OperationReply::Integer(0)
-        {
+        let is_absent =
+            node.query(node.placement.group(&key), Query::Exists { keys: vec![key.clone()] }).await?
+                == OperationReply::Integer(0);
+        if is_absent {
             continue;
         }
 

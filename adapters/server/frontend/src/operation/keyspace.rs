@@ -16,7 +16,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Interval at which a request for all keys checks whether transactions have ended.
 const DECISION_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Queries keys of any groups at one moment.
+/// Executes a query as one atomic read, even if its keys are in several groups.
 pub(crate) async fn read(node: &Node, query: Query) -> Result<OperationReply, Unavailable> {
     match query.split(|key| node.placement.group(key)) {
         Split::SingleGroup(group, query) => node.query(group, query).await,
@@ -63,7 +63,8 @@ pub(crate) async fn commit_all(
 ) -> Result<TransactionOutcome, Unavailable> {
     let mut parts = match Command::Transaction(transaction).split(|key| node.placement.group(key)) {
         Ok(Split::SingleGroup(group, Command::Transaction(transaction))) => {
-            vec![(group, WriteSet::new(transaction, true))]
+            let requires_all = true;
+            vec![(group, WriteSet::new(transaction, requires_all))]
         }
         Ok(Split::SingleGroup(_, Command::Write(_))) => {
             unreachable!("a transaction does not split into a write")
@@ -78,6 +79,7 @@ pub(crate) async fn commit_all(
     transact_with_retry(node, parts).await
 }
 
+/// Executes a transaction over several groups, and merges the groups' results into one reply.
 async fn transact_merged(
     node: &Node,
     parts: Vec<(GroupId, WriteSet)>,
@@ -91,13 +93,16 @@ async fn transact_merged(
     })
 }
 
+/// Executes a transaction over several groups. Retries a limited number of times if it aborts because a key
+/// is expiring.
 async fn transact_with_retry(
     node: &Node,
     parts: Vec<(GroupId, WriteSet)>,
 ) -> Result<TransactionOutcome, Unavailable> {
     for _ in 0..MAX_RETRIES {
         match node.transact(parts.clone()).await? {
-            // An expired key stays until the transaction that has locked it is decided.
+            // An expired key cannot be removed while another transaction has locked it. The retry waits for
+            // that transaction to be decided.
             TransactionOutcome::Aborted(AbortReason::Error(OperationError::Expiring)) => {
                 node.timers.sleep(RETRY_DELAY).await
             }
@@ -109,8 +114,9 @@ async fn transact_with_retry(
 
 /// Waits until this node has applied the transactions that ended before the call.
 ///
-/// A query that names its keys waits for their locks. A query without keys, such as `SCAN`, does not. It
-/// would miss a committed transaction in a group that has not received the decision yet.
+/// A query that names its keys waits for the transactions that have locked them. A query without keys, such
+/// as `SCAN`, cannot wait for locks, and so calls this function first. It would otherwise miss a committed
+/// transaction in a group that has not received the decision yet.
 pub(crate) async fn await_decisions(node: &Node) -> Result<(), Unavailable> {
     // Catch up first, so that this node knows every transaction that the groups had prepared.
     node.catch_up_all().await?;
@@ -119,6 +125,7 @@ pub(crate) async fn await_decisions(node: &Node) -> Result<(), Unavailable> {
     let decisions = async {
         while !awaited.is_empty() {
             node.timers.sleep(DECISION_INTERVAL).await;
+            // The intersection ignores transactions that were prepared after the call.
             awaited = &awaited & &in_doubt(node).await?;
         }
         Ok(())

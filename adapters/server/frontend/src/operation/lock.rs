@@ -79,8 +79,8 @@ async fn check_session(
     let (group, index) = sessions(node).opened_at(session);
     let is_usable = match (node.issuer(group, index).await?, effect) {
         (Issuer::This, _) => true,
-        // The session was restored from a backup, and its client may still use the old cluster. So it cannot
-        // be renewed or get further locks here.
+        // `Issuer::Earlier` means that the session was restored from a backup. Its client may still be using
+        // the old cluster, so the session can neither be renewed nor acquire further locks here.
         (Issuer::Earlier, Effect::Extends) => false,
         (Issuer::Earlier, Effect::Acquires(name)) => holds(node, session, name).await?,
         (Issuer::Earlier, Effect::ReleasesOrChanges) => sessions(node).client(session).await?.is_some(),
@@ -91,22 +91,31 @@ async fn check_session(
     }
 
     let Some(owner) = caller.and_then(Caller::session_owner) else { return Ok(()) };
-    let is_own = sessions(node).client(session).await?.is_some_and(|client| owner.has_marked(client));
-    if is_own { Ok(()) } else { Err(command::lock::reply_value(&Reply::SessionExpired, node.account)) }
+    let belongs_to_caller =
+        sessions(node).client(session).await?.is_some_and(|client| owner.has_marked(client));
+    if belongs_to_caller {
+        Ok(())
+    } else {
+        Err(command::lock::reply_value(&Reply::SessionExpired, node.account))
+    }
 }
 
+/// Returns true if a session holds the lock `name`, according to a linearizable read.
 async fn holds(node: &Node, session: SessionId, name: &Name) -> Result<bool, Unavailable> {
     let group = node.placement.group(name);
     let name = name.clone();
     let Some(session) = sessions(node).session_in(group, session).await? else { return Ok(false) };
-    node.read_locks(group, move |table, _| table.holders(&name).iter().any(|held| held.session == session))
-        .await
+    node.read_locks(group, move |table, _| {
+        table.holders(&name).iter().any(|holder| holder.session == session)
+    })
+    .await
 }
 
-/// Executes a command of the lock table.
+/// Executes a client's lock command. Checks that the caller may use the session, and translates session
+/// numbers between the client and the lock tables.
 pub(crate) async fn execute(node: &Node, caller: Option<&Caller>, mut command: LockCommand) -> Value {
     let owner = caller.and_then(Caller::session_owner);
-    let used = match &mut command {
+    let session_use = match &mut command {
         LockCommand::Open { client, .. } => {
             *client = owner.map_or(*client, |owner| owner.mark(*client));
             None
@@ -122,7 +131,7 @@ pub(crate) async fn execute(node: &Node, caller: Option<&Caller>, mut command: L
         | LockCommand::Abandon { session, .. } => Some((session, Effect::ReleasesOrChanges)),
     };
 
-    if let Some((session, effect)) = used {
+    if let Some((session, effect)) = session_use {
         *session = table_session(node, *session);
         if let Err(refusal) = check_session(node, caller, *session, effect).await {
             return refusal;
@@ -130,7 +139,8 @@ pub(crate) async fn execute(node: &Node, caller: Option<&Caller>, mut command: L
     }
 
     match sessions(node).execute(command.clone()).await {
-        // The cycle names locks of other users, so only a user with access to all names sees it.
+        // The cycle may name locks of other users. It is explained only to a caller with access to all names,
+        // for whom `owner` is `None`.
         Ok(Reply::Deadlock) if owner.is_none() => queries::explain_deadlock(node, command).await,
         Ok(Reply::Opened { session }) => {
             let session = client_number(node.numbering(), session);

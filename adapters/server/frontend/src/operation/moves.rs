@@ -1,9 +1,9 @@
 //! Moves of elements between lists: `LMOVE`, `RPOPLPUSH`, and the commands that wait for an element to move.
 //!
-//! If both lists are in one group, a move is one log entry. Otherwise the node reads an element. Then one
-//! transaction removes that element from the first list and adds it to the second. The transaction removes
-//! the element even if it is no longer at the end of the list. So the move is retried only if another client
-//! takes the same element, and not if clients add elements.
+//! If both lists are in one group, a move is one log entry. If they are in different groups, the node first
+//! reads the element to move. One transaction then removes that element from the source list and adds it to
+//! the target list. The removal succeeds even if the element is no longer at the end of the list. So a move
+//! is retried only if another client removes the same element, and not if clients add elements.
 
 use super::keyspace::{commit, commit_all};
 use crate::command::{AnswerFormat, ReplyFormat, refusal_error};
@@ -29,11 +29,13 @@ pub(crate) async fn execute(node: &Node, list_move: ListMove) -> Value {
     }
 }
 
+/// Moves an element between lists in different groups: reads the element, and then moves it in a transaction.
+/// Retries if another client removes the element first.
 async fn move_between_groups(
     node: &Node,
     ListMove { from, to, source, target }: &ListMove,
 ) -> Result<Value, Unavailable> {
-    let change = |key: &Blob, command, arguments| WriteOperation::Collection {
+    let list_write = |key: &Blob, command, arguments| WriteOperation::Collection {
         key: key.clone(),
         command: CollectionCommand::List(command),
         arguments,
@@ -41,7 +43,8 @@ async fn move_between_groups(
 
     // This node's moves from one list run one at a time, so they do not conflict.
     let mut attempts = Attempts::new(node);
-    // A timeout counts as a conflict, after which a blocking command continues to wait.
+    // A timeout in the queue is reported as a conflict, because a blocking command retries after a conflict
+    // instead of failing.
     let _turn = attempts.queue(from).await.map_err(|_| Unavailable::Conflict)?;
     loop {
         attempts.next(slice::from_ref(from)).await?;
@@ -54,8 +57,8 @@ async fn move_between_groups(
             return Ok(AnswerFormat::Plain.value(reply));
         };
 
-        let take = change(from, source.take(), vec![element.clone()]);
-        let add = change(to, target.push(), vec![element.clone()]);
+        let take = list_write(from, source.take(), vec![element.clone()]);
+        let add = list_write(to, target.push(), vec![element.clone()]);
         let operations = vec![add.into(), take.into()];
         match commit_all(node, Transaction { watched: Vec::new(), operations }).await? {
             TransactionOutcome::Committed(_) => {

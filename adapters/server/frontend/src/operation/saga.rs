@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// Maximum number of sagas in the reply to `SAGA.LIST`.
 const MAX_LISTED: usize = 1_000;
-/// A claim asks each group whether it has a step, and ignores a group that does not answer within this time.
+/// Time for which a claim waits for each group to report whether it has a step. A slower group is skipped.
 const GROUP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval at which a waiting claim looks for a step even without a notification, since notifications can be
 /// lost.
@@ -43,7 +43,7 @@ pub(crate) async fn execute(node: &Node, request: SagaRequest, caller: Option<Ar
     executed.unwrap_or_else(Value::from)
 }
 
-/// Executes a command. If the command has a token, checks first which cluster issued it.
+/// Executes a saga command. Refuses a claim token that a different cluster has issued.
 async fn change(node: &Node, group: GroupId, mut command: Box<SagaCommand>) -> Result<Value, Unavailable> {
     let issuer = if let Command::Renew { token, .. } | Command::Answer { token, .. } = &mut *command {
         *token = Token::new(node.numbering().to_table(token.get()));
@@ -58,6 +58,8 @@ async fn change(node: &Node, group: GroupId, mut command: Box<SagaCommand>) -> R
         return Ok(wrong_cluster());
     }
     Ok(match node.saga_command(group, command).await?.await? {
+        // The token predates the restore and matches no claim here, so its claim may exist only in the old
+        // cluster.
         Reply::Stale if issuer == Issuer::Earlier => wrong_cluster(),
         reply => client_reply(node, reply),
     })
@@ -79,20 +81,20 @@ async fn claim(
     ttl: Ttl,
     wait: Duration,
 ) -> Result<Value, Unavailable> {
-    let until = node.timers.after(wait);
+    let deadline = node.timers.after(wait);
     let subscription = node.waits.subscribe(Topic::Queue(queue.clone()));
-    let has_step = async |group| {
-        let asked = node.saga_query(group, Query::Ready { queue: queue.clone() });
-        (group, node.timers.timeout(GROUP_TIMEOUT, asked).await.unwrap_or(Err(Unavailable::Unconfirmed)))
+    let query_readiness = async |group| {
+        let query = node.saga_query(group, Query::Ready { queue: queue.clone() });
+        (group, node.timers.timeout(GROUP_TIMEOUT, query).await.unwrap_or(Err(Unavailable::Unconfirmed)))
     };
 
     loop {
-        let mut groups: Vec<(GroupId, _)> = join_all(node.placement.groups().map(has_step)).await;
+        let mut groups: Vec<(GroupId, _)> = join_all(node.placement.groups().map(query_readiness)).await;
         // Each claim starts at a random group, so that the steps of no group starve.
         let first = node.random_number() as usize % groups.len();
         groups.rotate_left(first);
 
-        let mut unavailable = None;
+        let mut last_error = None;
         for (group, has_step) in groups {
             match has_step {
                 Ok(QueryReply::Ready(true)) => {
@@ -107,17 +109,17 @@ async fn claim(
                     }
                 }
                 Ok(_) => {}
-                Err(error) => unavailable = Some(error),
+                Err(error) => last_error = Some(error),
             }
         }
 
         let now = node.timers.now();
-        if now >= until {
-            return unavailable.map_or(Ok(Value::Null), Err);
+        if now >= deadline {
+            return last_error.map_or(Ok(Value::Null), Err);
         }
         // Stop waiting if the node has ended, or has no ID.
         node.id()?;
-        node.timers.timeout_at(until.min(now.after(RECHECK_INTERVAL)), subscription.notified()).await;
+        node.timers.timeout_at(deadline.min(now.after(RECHECK_INTERVAL)), subscription.notified()).await;
     }
 }
 
@@ -139,6 +141,7 @@ async fn list(
     Ok(Value::Array(sagas.into_iter().take(MAX_LISTED).map(summary_value).collect()))
 }
 
+/// Lists the sagas of one group that the caller may see, page by page, until it has at least `MAX_LISTED`.
 async fn list_group(
     node: &Node,
     group: GroupId,

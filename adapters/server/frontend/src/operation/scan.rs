@@ -16,10 +16,10 @@ const BATCH: u32 = 1_000;
 /// Maximum number of queries for one `SCAN`, which may have to skip the keys of other databases and of the
 /// cluster.
 const QUERIES: usize = 16;
-/// Minimum number of keys in a query for `SCAN`. Some client libraries mistake an empty first reply for an
-/// empty database.
+/// Minimum number of keys that a query for `SCAN` reads. Reading fewer would make an empty first reply more
+/// likely, which some client libraries mistake for an empty database.
 const MIN_BATCH: u32 = 100;
-/// A cursor is a position in the keys of a group, plus this number for each group before it.
+/// Number of cursor positions in each group. A cursor is `group * POSITIONS + position`.
 const POSITIONS: u64 = 1 << 32;
 
 /// Executes a command that goes through the keys.
@@ -34,17 +34,19 @@ pub(crate) async fn execute(
         return Value::error(format!("ERR the pattern is longer than {MAX_PATTERN_BYTES} bytes"));
     }
 
+    // A new scan first waits for undecided transactions, so that it sees their keys. Later pages of a `SCAN`
+    // need not wait again.
     let is_continued = matches!(kind, ScanKind::Some { cursor: 1.., .. });
     if !is_continued && let Err(unavailable) = await_decisions(node).await {
         return Value::from(unavailable);
     }
 
-    let sees = |name: &Blob| caller.as_ref().is_some_and(|caller| caller.sees(name));
+    let is_visible = |name: &Blob| caller.as_ref().is_some_and(|caller| caller.sees(name));
     let result = match kind {
         ScanKind::Some { cursor, count, pattern, kind } => {
-            scan_page(node, database, sees, cursor, count, pattern, kind).await
+            scan_page(node, database, is_visible, cursor, count, pattern, kind).await
         }
-        ScanKind::All { pattern } => all_names(node, database, sees, &Pattern::new(&pattern)).await,
+        ScanKind::All { pattern } => all_names(node, database, is_visible, &Pattern::new(&pattern)).await,
         ScanKind::Count => count(node, database).await,
         ScanKind::Delete { in_all_databases: false } => delete(node, |key| database.contains(key)).await,
         ScanKind::Delete { in_all_databases: true } => {
@@ -58,7 +60,7 @@ pub(crate) async fn execute(
 async fn scan_page(
     node: &Node,
     database: Database,
-    sees: impl Fn(&Blob) -> bool,
+    is_visible: impl Fn(&Blob) -> bool,
     mut cursor: u64,
     count: u32,
     pattern: Option<Blob>,
@@ -66,9 +68,9 @@ async fn scan_page(
 ) -> Result<Value, Unavailable> {
     let mut names = Vec::new();
     for _ in 0..QUERIES {
-        let (keys, next) = next_keys(node, cursor, count.clamp(MIN_BATCH, BATCH), kind).await?;
-        names.extend(keys.iter().filter_map(|key| database.name(key)).filter(&sees));
-        cursor = next;
+        let (keys, next_cursor) = next_keys(node, cursor, count.clamp(MIN_BATCH, BATCH), kind).await?;
+        names.extend(keys.iter().filter_map(|key| database.name(key)).filter(&is_visible));
+        cursor = next_cursor;
         if cursor == 0 || names.len() >= count as usize {
             break;
         }
@@ -85,23 +87,23 @@ async fn scan_page(
 async fn all_names(
     node: &Node,
     database: Database,
-    sees: impl Fn(&Blob) -> bool,
+    is_visible: impl Fn(&Blob) -> bool,
     pattern: &Pattern,
 ) -> Result<Value, Unavailable> {
     let mut names = Vec::new();
     let mut bytes = 0;
     let mut cursor = 0;
     loop {
-        let (keys, next) = next_keys(node, cursor, BATCH, None).await?;
+        let (keys, next_cursor) = next_keys(node, cursor, BATCH, None).await?;
         let matching = keys
             .iter()
             .filter_map(|key| database.name(key))
-            .filter(|name| pattern.is_match(name) && sees(name));
+            .filter(|name| pattern.is_match(name) && is_visible(name));
         for name in matching.map(Value::Bulk) {
             bytes += name.weight();
             names.push(name);
         }
-        cursor = next;
+        cursor = next_cursor;
         if bytes > REPLY_BYTES {
             return Ok(Value::error("ERR too many keys for one reply: use SCAN"));
         }
@@ -111,15 +113,16 @@ async fn all_names(
     }
 }
 
+/// `DBSIZE`: counts the keys of a database by scanning all groups.
 async fn count(node: &Node, database: Database) -> Result<Value, Unavailable> {
-    let mut number = 0;
+    let mut key_count = 0;
     let mut cursor = 0;
     loop {
-        let (keys, next) = next_keys(node, cursor, BATCH, None).await?;
-        number += keys.iter().filter(|key| database.contains(key)).count();
-        cursor = next;
+        let (keys, next_cursor) = next_keys(node, cursor, BATCH, None).await?;
+        key_count += keys.iter().filter(|key| database.contains(key)).count();
+        cursor = next_cursor;
         if cursor == 0 {
-            return Ok(Value::integer(number as u64));
+            return Ok(Value::integer(key_count as u64));
         }
     }
 }
@@ -128,7 +131,7 @@ async fn count(node: &Node, database: Database) -> Result<Value, Unavailable> {
 async fn delete(node: &Node, is_selected: impl Fn(&Blob) -> bool) -> Result<Value, Unavailable> {
     let mut cursor = 0;
     loop {
-        let (mut keys, next) = next_keys(node, cursor, BATCH, None).await?;
+        let (mut keys, next_cursor) = next_keys(node, cursor, BATCH, None).await?;
         keys.retain(&is_selected);
         for keys in keys.chunks(BATCH as usize) {
             let delete = Command::Write(WriteOperation::Delete { keys: keys.to_vec() });
@@ -136,14 +139,15 @@ async fn delete(node: &Node, is_selected: impl Fn(&Blob) -> bool) -> Result<Valu
                 return Ok(refusal_error(refused));
             }
         }
-        cursor = next;
+        cursor = next_cursor;
         if cursor == 0 {
             return Ok(Value::OK);
         }
     }
 }
 
-/// Returns keys from a cursor on, and the next cursor, which is 0 at the end.
+/// Returns about `count` keys starting at `cursor`, and the next cursor. The groups are scanned in order, and
+/// the next cursor is 0 after the last group.
 async fn next_keys(
     node: &Node,
     cursor: u64,
@@ -160,7 +164,7 @@ async fn next_keys(
         OperationReply::Keys { keys, next: Some(part) } => Ok((keys, group * POSITIONS + u64::from(part))),
         OperationReply::Keys { keys, next: None } if group + 1 == node.placement.count() => Ok((keys, 0)),
         OperationReply::Keys { keys, next: None } => Ok((keys, (group + 1) * POSITIONS)),
-        // The keys of one part are too large for a reply.
+        // The group has refused the query, because the keys at one cursor position do not fit into a reply.
         _ => Err(Unavailable::Busy),
     }
 }

@@ -34,7 +34,8 @@ pub(crate) struct Scripts {
     node: Arc<Node>,
     pub(crate) cache: ScriptCache,
     limits: ScriptLimits,
-    /// The job itself holds the permit, because it continues even if the client disconnects.
+    /// Limits the scripts that run concurrently. A script's job holds the permit, because the job continues
+    /// even if the client disconnects.
     interpreters: Semaphore,
 }
 
@@ -42,16 +43,16 @@ pub(crate) struct Scripts {
 #[derive(Default)]
 struct Needs {
     keys: Vec<Blob>,
-    only_reads: bool,
+    is_read_only: bool,
     /// The script lists the names of keys.
-    lists: bool,
+    lists_keys: bool,
 }
 
 /// The result of the job that runs a script.
 struct Run {
     reply: Result<Value, Aborted>,
     /// The script has listed the names of keys.
-    lists: bool,
+    lists_keys: bool,
     /// The keys that the script has read, and its writes.
     transaction: Transaction,
     permit: Permit,
@@ -62,10 +63,10 @@ enum Attempt {
     /// The reply is final, and nothing was written.
     Ended(Value),
     Committed(Value),
-    /// The script has written nothing. Its reply is valid if the copies of its keys were one consistent
-    /// state.
+    /// The script has written nothing. Its reply is valid only if the keys that it has read still have these
+    /// revisions.
     Read(Value, Revisions),
-    /// Others changed a key before the script could commit, or its copy was stale.
+    /// The commit has failed, because a key had changed since the script's copy of it was current.
     Conflict(Revisions),
     /// The script has to run again on a new copy.
     Stale,
@@ -106,42 +107,43 @@ impl Scripts {
     ) -> Result<Value, Aborted> {
         let mut attempts = Attempts::new(&self.node);
         let mut needs = Needs { keys: script.keys(), ..Needs::default() };
-        let mut turn = match needs.keys.first() {
+        let mut queue_permit = match needs.keys.first() {
             Some(key) => Some(attempts.queue(key).await?),
             None => None,
         };
 
         loop {
             // A script that only reads causes no conflicts, so it does not wait for reservations.
-            attempts.next(if needs.only_reads { &[] } else { &needs.keys }).await?;
+            attempts.next(if needs.is_read_only { &[] } else { &needs.keys }).await?;
 
-            let read = match self.attempt(&script, caller.clone(), &mut needs, attempts.ends_at).await? {
+            let revisions = match self.attempt(&script, caller.clone(), &mut needs, attempts.ends_at).await? {
                 Attempt::Ended(value) => return Ok(value),
                 Attempt::Committed(value) => {
                     attempts.on_committed();
                     return Ok(value);
                 }
-                Attempt::Read(value, read) => {
-                    drop(turn.take());
+                Attempt::Read(value, revisions) => {
+                    // A read-only script cannot cause a conflict, so the next script on this key may start.
+                    drop(queue_permit.take());
                     // The copy comes from this node, which may lag. Without this check, the client could miss
                     // a write that was already acknowledged.
                     //
                     // Rule script.read: The reply of a read-only script is valid only if its keys have not
                     // changed.
-                    if are_unchanged(&self.node, &read).await? {
+                    if are_unchanged(&self.node, &revisions).await? {
                         return Ok(value);
                     }
-                    needs.only_reads = true;
-                    read
+                    needs.is_read_only = true;
+                    revisions
                 }
-                Attempt::Conflict(read) => {
-                    attempts.on_conflict(read.iter().map(|(key, _)| key));
-                    needs.only_reads = false;
-                    read
+                Attempt::Conflict(revisions) => {
+                    attempts.on_conflict(revisions.iter().map(|(key, _)| key));
+                    needs.is_read_only = false;
+                    revisions
                 }
                 Attempt::Stale => continue,
             };
-            needs.keys = read.into_iter().map(|(key, _)| key).collect();
+            needs.keys = revisions.into_iter().map(|(key, _)| key).collect();
         }
     }
 
@@ -165,18 +167,19 @@ impl Scripts {
         ends_at: Instant,
     ) -> Result<Attempt, Aborted> {
         let node = &*self.node;
-        if needs.lists {
+        if needs.lists_keys {
             await_decisions(node).await?;
         }
 
-        // If the last attempt only read, this one gets all its keys at one moment. It needs no check
-        // afterwards, so writers cannot make it retry for ever.
-        let latest = if needs.only_reads { read_at_once(node, &needs.keys).await? } else { Vec::new() };
-        let latest_count = latest.len();
+        // If the previous attempt was read-only, this attempt reads all its keys atomically. The result then
+        // needs no validation, so concurrent writers cannot make the script retry forever.
+        let atomic_reads =
+            if needs.is_read_only { read_at_once(node, &needs.keys).await? } else { Vec::new() };
+        let atomic_read_count = atomic_reads.len();
         let permit = self.permit(ends_at).await?;
         // The copy is taken after the wait for the permit, so that it is as fresh as possible.
-        let (mut keys, held) = self.copy(latest, &needs.keys).await?;
-        if has_changed_watched_key(script, &keys) {
+        let (mut read_set, locked_names) = self.copy(atomic_reads, &needs.keys).await?;
+        if has_changed_watched_key(script, &read_set) {
             return Ok(Attempt::Ended(Value::NullArray));
         }
 
@@ -184,39 +187,40 @@ impl Scripts {
         let mut environment = Environment::new(node, caller, self.limits);
         let run = move |worker: &mut Worker| {
             environment.time = RunTime::start(worker.stopwatch);
-            let reply = interpreter::run(worker, &environment, &script, &mut keys);
+            let reply = interpreter::run(worker, &environment, &script, &mut read_set);
             Run {
                 reply,
-                lists: !keys.patterns.is_empty(),
-                transaction: keys.transaction.into_transaction(),
+                lists_keys: !read_set.patterns.is_empty(),
+                transaction: read_set.transaction.into_transaction(),
                 permit,
             }
         };
-        let Run { reply, lists, transaction, permit } =
+        let Run { reply, lists_keys, transaction, permit } =
             node.run_job(run).await.ok_or(Aborted(Value::error(INTERPRETER_FAILED)))?;
         // The interpreter is released before the commit, which can take long if its group has no quorum.
         drop(permit);
         let value = reply?;
 
-        // A listing is valid only on a copy that was taken after `await_decisions`.
-        if lists && !needs.lists {
-            needs.lists = true;
+        // A listing of keys could miss a committed transaction, unless the copy was taken after
+        // `await_decisions`. The first attempt that lists keys is therefore repeated.
+        if lists_keys && !needs.lists_keys {
+            needs.lists_keys = true;
             return Ok(Attempt::Stale);
         }
-        if !are_held(node, held).await? {
+        if !are_still_locked(node, locked_names).await? {
             return Ok(Attempt::Stale);
         }
 
         if !transaction.operations.is_empty() {
             return commit_writes(node, value, transaction).await;
         }
-        // The copies are one state if the script has read only the keys that `read_at_once` returned.
-        let is_one_state = !lists && transaction.watched.len() == latest_count;
-        Ok(if is_one_state { Attempt::Ended(value) } else { Attempt::Read(value, transaction.watched) })
+        // The reply needs no validation if the script has read only keys that `read_at_once` read atomically.
+        let was_atomic = !lists_keys && transaction.watched.len() == atomic_read_count;
+        Ok(if was_atomic { Attempt::Ended(value) } else { Attempt::Read(value, transaction.watched) })
     }
 
-    /// Copies the keyspaces, and loads `keys` from the copy unless `latest` has them. Also returns those of
-    /// the keys that lock sessions hold.
+    /// Copies the keyspaces of this node, and builds a read set that contains `keys`. Items in `latest` take
+    /// precedence over the copies. Also returns the keys whose names are held as locks by lock sessions.
     async fn copy(
         &self,
         latest: Vec<(Blob, Option<Item>)>,
@@ -224,7 +228,7 @@ impl Scripts {
     ) -> Result<(ReadSet, Vec<Blob>), Aborted> {
         let mut names: Vec<_> =
             keys.iter().map(|key| (self.node.placement.group(key), key.clone())).collect();
-        let copy = move |machine: &Machine| {
+        let copy_keyspaces = move |machine: &Machine| {
             let groups = machine.groups();
             names.retain(|(group, name)| {
                 groups
@@ -235,17 +239,18 @@ impl Scripts {
                 groups.iter().map(|(_, group)| group.application().application().keyspace.copy(group.time()));
             (keyspaces.collect(), names.into_iter().map(|(_, name)| name).collect())
         };
-        let (keyspaces, held): (Vec<KeyspaceCopy>, Vec<Blob>) = self.node.inspect(copy).await?;
+        let (keyspaces, locked_names): (Vec<KeyspaceCopy>, Vec<Blob>) =
+            self.node.inspect(copy_keyspaces).await?;
 
-        let mut read = ReadSet::new(keyspaces, Arc::clone(&self.node.placement));
+        let mut read_set = ReadSet::new(keyspaces, Arc::clone(&self.node.placement));
         for (key, item) in latest {
-            read.add(key, item)?;
+            read_set.add(key, item)?;
         }
-        read.load(keys.to_vec())?;
-        for name in &held {
-            read.transaction.hold(name.clone());
+        read_set.load(keys.to_vec())?;
+        for name in &locked_names {
+            read_set.transaction.hold(name.clone());
         }
-        Ok((read, held))
+        Ok((read_set, locked_names))
     }
 }
 
@@ -255,35 +260,36 @@ fn has_changed_watched_key(script: &ScriptTransaction, keys: &ReadSet) -> bool {
     write_set.transaction.watched.iter().any(|(key, revision)| keys.transaction.revision(key) != *revision)
 }
 
+/// Commits a script's writes, provided that no key that it has read has changed. `value` is the script's
+/// reply.
 async fn commit_writes(node: &Node, value: Value, transaction: Transaction) -> Result<Attempt, Aborted> {
     if transaction.adds_data() && node.refuses_data() {
         return Err(Aborted(Value::error(DISKS_FULL)));
     }
     transaction.check_limits().map_err(|refused| Aborted(refusal_error(refused)))?;
 
-    let read = transaction.watched.clone();
+    let revisions = transaction.watched.clone();
     // Either all writes commit or none, so that `LMOVE` cannot remove an element for which its target has no
     // space.
     Ok(match commit_all(node, transaction).await? {
         TransactionOutcome::Committed(_) => Attempt::Committed(value),
         TransactionOutcome::Aborted(AbortReason::Error(refused)) => Attempt::Ended(refusal_error(refused)),
-        // This node has applied the change by now.
+        // This node has now applied the conflicting write, so the next attempt sees it.
         TransactionOutcome::Aborted(AbortReason::Conflict | AbortReason::ConditionFailed(_)) => {
-            Attempt::Conflict(read)
+            Attempt::Conflict(revisions)
         }
     })
 }
 
-/// Returns true if lock sessions still hold these names. The script was then right to treat them as
-/// unavailable for keys.
-async fn are_held(node: &Node, names: Vec<Blob>) -> Result<bool, Unavailable> {
+/// Returns true if lock sessions still hold locks with all these names, according to a linearizable read. The
+/// script has assumed this when it refused to create keys with those names.
+async fn are_still_locked(node: &Node, names: Vec<Blob>) -> Result<bool, Unavailable> {
     let check =
         |name: Blob| node.read_locks(node.placement.group(&name), move |table, _| is_held(table, &name));
     Ok(!try_join_all(names.into_iter().map(check)).await?.contains(&false))
 }
 
-/// Reads the latest state of these keys, all at one moment. Leaves out those that are too large for one
-/// reply.
+/// Reads the latest state of these keys atomically. Omits the keys whose values do not fit into the reply.
 async fn read_at_once(node: &Node, keys: &[Blob]) -> Result<Vec<(Blob, Option<Item>)>, Unavailable> {
     let item = |key: &Blob| Query::Item { key: key.clone() };
     let replies = if let [key] = keys {
@@ -302,15 +308,15 @@ async fn read_at_once(node: &Node, keys: &[Blob]) -> Result<Vec<(Blob, Option<It
     Ok(keys.iter().zip(replies).filter_map(found).collect())
 }
 
-/// Returns true if the copies of these keys are one consistent state, which was the latest one after the
-/// script had begun.
+/// Validates a read-only script. Returns true if all keys had the given revisions at a single moment after
+/// the script began.
 async fn are_unchanged(node: &Node, revisions: &Revisions) -> Result<bool, Aborted> {
     let (absent, present): (Revisions, Revisions) =
         revisions.iter().cloned().partition(|(_, revision)| revision.is_none());
     if !absent.is_empty() {
-        // An absent key has no revision, and may have been created and deleted since it was read. So all
-        // absent keys are checked at one moment. The later check of the others shows that they were unchanged
-        // at that moment, too.
+        // An absent key has no revision, so separate checks could miss that it was created and deleted again.
+        // All absent keys are therefore checked in one atomic read. The present keys are checked afterwards:
+        // if their revisions are unchanged then, they were also unchanged during that read.
         match read(node, Query::Exists { keys: absent.into_iter().map(|(key, _)| key).collect() }).await? {
             OperationReply::Integer(0) => {}
             OperationReply::Error(refused) => return Err(Aborted(refusal_error(refused))),
@@ -321,8 +327,8 @@ async fn are_unchanged(node: &Node, revisions: &Revisions) -> Result<bool, Abort
     let query =
         |(key, _): &(Blob, _)| node.query(node.placement.group(key), Query::Revision { key: key.clone() });
     let latest = try_join_all(present.iter().map(query)).await?;
-    Ok(latest.into_iter().zip(&present).all(|(reply, (_, read))| match reply {
-        OperationReply::Revision(Some(revision)) => Some(revision.modified) == *read,
+    Ok(latest.into_iter().zip(&present).all(|(reply, (_, expected))| match reply {
+        OperationReply::Revision(Some(revision)) => Some(revision.modified) == *expected,
         _ => false,
     }))
 }

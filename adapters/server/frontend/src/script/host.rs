@@ -1,7 +1,8 @@
 //! The functions that `library.lua` gets from the host.
 //!
-//! Each function takes at most three values, and returns a result, or nil and the reason. A function raises
-//! an error only to abort the script: a Rust error becomes a Lua object whose memory no limit counts.
+//! Each function takes at most three values, and returns either a result, or nil and an error message. A
+//! function raises a Lua error only to abort the script. Ordinary errors are returned instead, because a
+//! raised Rust error becomes a Lua object that the memory limit does not count.
 
 use super::limits::{self, NO_MEMORY};
 use super::pattern::{self, Captured};
@@ -14,14 +15,15 @@ use mlua::{
     Value,
 };
 
-/// Maximum length of the name of compiled code. Lua shows less.
+/// Maximum length of the chunk name of compiled code. Lua's error messages show only a shorter prefix.
 const MAX_NAME_BYTES: usize = 256;
 
-/// The arguments of each function. Their number is fixed, because `mlua` takes a reference for each while the
-/// memory is still limited.
+/// The arguments of every host function. The number is fixed, because `mlua` allocates a reference for each
+/// argument before the memory limit is suspended.
 pub(super) type Arguments = (Value, Value, Value);
 
-/// Wraps a function for Lua. Its body runs while the limit of the allocator is suspended.
+/// Wraps a Rust function for Lua. The wrapper suspends the allocator's memory limit while `body` runs, and
+/// returns `(result, nil)` or `(nil, error message)`.
 pub(super) fn function<A: FromLuaMulti, R: IntoLua>(
     body: impl Fn(&Lua, A) -> Result<R>,
 ) -> impl Fn(&Lua, Arguments) -> Result<(Value, Value)> {
@@ -64,7 +66,8 @@ fn define<A: FromLuaMulti + 'static, R: IntoLua + 'static>(
     host.set(name, lua.create_function(function(body))?)
 }
 
-/// The functions that need nothing of the server.
+/// Creates the table of host functions for `library.lua`. It lacks `execute`, which the interpreter adds for
+/// each script.
 pub(super) fn functions(lua: &Lua) -> Result<Table> {
     let host = lua.create_table()?;
     define(lua, &host, "check", check)?;
@@ -105,7 +108,8 @@ pub(super) fn compile(lua: &Lua, body: &[u8], name: &str) -> Result<Function> {
         )));
     }
 
-    // The parser of Lua 5.1 keeps a name that the garbage collector may free.
+    // The garbage collector is stopped during compilation, because it could free a name that the parser of
+    // Lua 5.1 still uses.
     lua.gc_stop();
     // Only text is accepted. Lua does not verify bytecode, which could read any memory.
     let compiled = lua.load(body).set_name(name).set_mode(ChunkMode::Text).into_function();
@@ -113,7 +117,8 @@ pub(super) fn compile(lua: &Lua, body: &[u8], name: &str) -> Result<Function> {
     compiled
 }
 
-/// Ends trusted code. Aborts the script if the caught error is an out-of-memory error.
+/// Returns from trusted library code to the limits for script code. `caught` is the error that the library
+/// has caught, if any. An out-of-memory error aborts the script.
 fn check(lua: &Lua, caught: Value) -> Result<bool> {
     if caught.as_string().is_some_and(|reason| *reason == NO_MEMORY) {
         limits::abort(lua, limits::out_of_memory())?;
@@ -121,20 +126,22 @@ fn check(lua: &Lua, caught: Value) -> Result<bool> {
     limits::set_trusted(lua, false).map(|()| true)
 }
 
+/// Applies the LuaBitOp operation `name` to two numbers. Returns `None` for an unknown operation.
 fn operate_on_bits(_: &Lua, (name, left, right): (LuaString, f64, f64)) -> Result<Option<i32>> {
+    // The cast through `i64` wraps to 32 bits. A direct cast to `i32` would saturate.
     let left = left as i64 as i32;
     let right = right as i64 as i32;
-    let count = right as u32 % 32;
+    let shift = right as u32 % 32;
 
     Ok(match &*name.as_bytes() {
         b"band" => Some(left & right),
         b"bor" => Some(left | right),
         b"bxor" => Some(left ^ right),
-        b"lshift" => Some(left << count),
-        b"rshift" => Some((left as u32 >> count) as i32),
-        b"arshift" => Some(left >> count),
-        b"rol" => Some(left.rotate_left(count)),
-        b"ror" => Some(left.rotate_right(count)),
+        b"lshift" => Some(left << shift),
+        b"rshift" => Some((left as u32 >> shift) as i32),
+        b"arshift" => Some(left >> shift),
+        b"rol" => Some(left.rotate_left(shift)),
+        b"ror" => Some(left.rotate_right(shift)),
         _ => None,
     })
 }
@@ -142,7 +149,8 @@ fn operate_on_bits(_: &Lua, (name, left, right): (LuaString, f64, f64)) -> Resul
 /// Returns the bounds of the first match, counted from 1, and its captures.
 fn search(lua: &Lua, (text, pattern, from): (LuaString, LuaString, f64)) -> Result<Option<Table>> {
     let text = text.as_bytes();
-    // Counted from the end if negative. The conversion saturates.
+    // Convert Lua's 1-based position to an offset. A negative position counts from the end, and the cast
+    // clamps at 0.
     let from = if from < 0.0 { (text.len() as f64 + from) as usize } else { (from - 1.0) as usize };
     let found = pattern::find(&text, &pattern.as_bytes(), from.min(text.len())).map_err(Error::runtime)?;
     let Some(found) = found else { return Ok(None) };

@@ -25,8 +25,8 @@ use std::time::Duration;
 const TRANSACTION_TIME_LIMIT: Duration = Duration::from_secs(5);
 /// Maximum size of the replies of a transaction in memory.
 const REPLIES_BYTES: usize = 8 << 20;
-/// Maximum memory of an interpreter between two scripts. The next script can allocate a megabyte before it is
-/// checked after each instruction.
+/// Maximum memory of an interpreter that is reused for another script. It is 1 MiB below `SMALL_BYTES`, so
+/// the next script can allocate that much before the slower check after each instruction begins.
 const MAX_RETAINED_BYTES: usize = SMALL_BYTES - (1 << 20);
 /// Maximum number of compiled scripts in an interpreter.
 const MAX_COMPILED: usize = 64;
@@ -80,12 +80,12 @@ impl Environment {
 fn split_shebang(body: &[u8]) -> mlua::Result<(&[u8], bool)> {
     const FLAGS: [&str; 6] =
         ["", "no-writes", "allow-oom", "allow-stale", "no-cluster", "allow-cross-slot-keys"];
-    // The compiler refuses a text that is too long.
+    // A body that is too long is returned unchanged, so that the compiler refuses it.
     if !body.starts_with(b"#!") || body.len() > MAX_SOURCE_BYTES {
         return Ok((body, false));
     }
 
-    // The code keeps the end of the line, so errors have the right line numbers.
+    // The code keeps the line break after the shebang, so that errors have the right line numbers.
     let (line, code) = body.split_at(body.iter().position(|byte| *byte == b'\n').unwrap_or(body.len()));
     let mut words = str::from_utf8(line).unwrap_or_default().split_ascii_whitespace();
     let is_lua = words.next() == Some("#!lua") && words.clone().all(|word| word.starts_with("flags="));
@@ -105,8 +105,8 @@ pub(super) fn check_syntax(body: &[u8]) -> Result<(), Value> {
         .map_err(|error| error_value("ERR Error compiling script: ", error.to_string().as_bytes()))
 }
 
-/// Runs a script or a transaction on copies of its keys. Returns its reply, and leaves its writes in the
-/// transaction.
+/// Runs a script, or a `MULTI` transaction with scripts, on copies of its keys. Returns the reply. The writes
+/// are buffered in `transaction`, and the caller commits them.
 pub(super) fn run(
     worker: &mut Worker,
     environment: &Environment,
@@ -131,6 +131,7 @@ pub(super) fn run(
                 Some(operation) => format.value(transaction.execute(operation.clone())?),
             },
             QueuedReply::Stream(read) => {
+                // Skip the queued query of this read, which is rebuilt below.
                 operations.next();
                 read.value(transaction.execute(read.query().into())?)
             }
@@ -153,6 +154,7 @@ pub(super) fn run(
     Ok(Value::Array(values))
 }
 
+/// Runs one Lua script or procedure. Reuses the worker's Lua interpreter if it has one.
 fn run_call(
     worker: &mut Worker,
     environment: &Environment,
@@ -165,8 +167,9 @@ fn run_call(
     let mut interpreter = idle.map_or_else(|| Interpreter::new().map(Box::new), Ok).map_err(aborted_by)?;
     let result = interpreter.evaluate(environment, call, lua_call, transaction);
 
-    // An interpreter whose script was aborted is not used again. As in Redis, an error of the script itself
-    // is a reply, and the writes before it take effect.
+    // If a limit has aborted the script, the interpreter is dropped, and no write takes effect. An error that
+    // the script itself raises is different: as in Redis, it is an ordinary reply, and the earlier writes
+    // take effect.
     if let Some(aborted) = limits::finish(&interpreter.lua) {
         return Err(aborted);
     }
@@ -221,6 +224,8 @@ impl Interpreter {
         Ok(Self { lua, host, start, compiled: HashMap::new() })
     }
 
+    /// Compiles and runs a Lua script, and converts its result or error to a reply. The script's commands
+    /// execute on `transaction`.
     fn evaluate(
         &mut self,
         environment: &Environment,
@@ -229,7 +234,8 @@ impl Interpreter {
         transaction: &mut ReadSet,
     ) -> mlua::Result<Value> {
         let script = match self.compile(&lua_call.body) {
-            // The script has written nothing, so only this command of a transaction fails.
+            // A syntax error is an ordinary reply and not an abort. The script has written nothing, so the
+            // other commands of a transaction can still run.
             Err(error @ Error::SyntaxError { .. }) => {
                 return Ok(error_value("ERR ", error.to_string().as_bytes()));
             }
@@ -252,7 +258,7 @@ impl Interpreter {
                 Err(aborted) => limits::abort(lua, aborted).map(|()| LuaValue::Nil),
             }
         };
-        let table = |texts: &[Blob]| {
+        let to_table = |texts: &[Blob]| {
             let table = lua.create_table_with_capacity(texts.len(), 0)?;
             for text in texts {
                 table.raw_push(limits::create_string(lua, text)?)?;
@@ -263,11 +269,12 @@ impl Interpreter {
         lua.scope(|scope| {
             host.set("execute", scope.create_function(host::function(execute))?)?;
             let seed = environment.rng.borrow_mut().next() as u32;
-            // `redis.call` raises tables, which only Lua can catch. So the library runs the script.
-            let ended = start.call((script, table(&call.keys)?, table(&lua_call.arguments)?, seed));
+            // The script is called through the library's `start` function, because `redis.call` raises tables
+            // as errors, which only Lua code can catch.
+            let outcome = start.call((script, to_table(&call.keys)?, to_table(&lua_call.arguments)?, seed));
             limits::suspend(lua)?;
 
-            let (has_returned, result): (bool, LuaValue) = ended?;
+            let (has_returned, result): (bool, LuaValue) = outcome?;
             if has_returned {
                 let mut free_bytes = REPLY_BYTES;
                 to_reply(lua, &result, REPLY_DEPTH, &mut free_bytes)
@@ -290,7 +297,8 @@ impl Interpreter {
         Ok(script)
     }
 
-    /// Collects garbage if there is much. Returns whether the interpreter is small enough for another script.
+    /// Collects garbage if the interpreter exceeds `MAX_RETAINED_BYTES`. Returns true if the interpreter is
+    /// small enough to be reused.
     fn shrink(&self) -> bool {
         let is_small = || self.lua.used_memory() <= MAX_RETAINED_BYTES;
         if is_small() {
@@ -302,14 +310,16 @@ impl Interpreter {
     }
 }
 
-/// The request for the first `count` values of a table, or the reply that refuses them.
+/// Converts the first `count` values of a Lua table to a request. The inner error is the reply to the script
+/// if an argument has the wrong type, or if the request is too large.
 fn to_parts(arguments: &Table, count: usize) -> mlua::Result<Result<Parts, Value>> {
     let mut parts = Parts::default();
     let mut bytes = 0;
     for index in 1..=count {
         match arguments.raw_get(index)? {
             LuaValue::String(text) => {
-                // The arguments can be one large string many times, which Lua stores only once.
+                // The script's memory limit does not bound the request: the arguments can repeat one large
+                // string, which Lua stores only once.
                 bytes += text.as_bytes().len();
                 if bytes > MAX_REQUEST_BYTES {
                     let error = format!("ERR a command in a script has at most {MAX_REQUEST_BYTES} bytes");
@@ -350,7 +360,8 @@ fn request(
         || row.is_some_and(|row| row.categories.intersects(Categories::WRITE));
     let (operation, format) = match command {
         Ok(_) if writes && is_read_only => return Ok(Value::error(READ_ONLY)),
-        // Scripts cannot call scripts. The name is checked, since a known script parses as a plain write.
+        // Scripts cannot call scripts. The check uses the command's name, because `EVAL` of a known lock
+        // script is parsed as a plain write.
         _ if row.is_some_and(|row| row.name.starts_with("eval")) => return Ok(Value::error(NOT_ALLOWED)),
         Ok(ParsedCommand::Script(call) | ParsedCommand::Wait(Awaited::Element(_, call), _)) => {
             return run_procedure(environment, &call, transaction);
@@ -377,7 +388,8 @@ fn request(
     transaction.execute(operation).map(|reply| format.value(reply))
 }
 
-/// `KEYS`, `DBSIZE`, and `SCAN`, which returns all names at once.
+/// Executes `KEYS`, `DBSIZE` or `SCAN` in a script or transaction. `SCAN` ignores its cursor, and returns all
+/// names in one page.
 fn list_names(
     Scan { database, kind }: Scan,
     environment: &Environment,
@@ -385,7 +397,7 @@ fn list_names(
 ) -> Result<Value, Aborted> {
     let is_count = matches!(kind, ScanKind::Count);
     let is_scan = matches!(kind, ScanKind::Some { .. });
-    let (pattern, wanted) = match kind {
+    let (pattern, wanted_type) = match kind {
         ScanKind::All { pattern } => (pattern, None),
         ScanKind::Count => ("*".into(), None),
         ScanKind::Some { pattern, kind, .. } => (pattern.unwrap_or_else(|| "*".into()), kind),
@@ -406,7 +418,7 @@ fn list_names(
     let keys = transaction
         .transaction
         .keys()
-        .filter(|(_, kind)| wanted.is_none_or(|wanted| wanted.name() == kind.name()));
+        .filter(|(_, key_type)| wanted_type.is_none_or(|wanted_type| wanted_type.name() == key_type.name()));
     let mut names = Vec::new();
     for name in keys.filter_map(|(key, _)| database.name(key)) {
         if is_selected(&name)? {
@@ -421,6 +433,7 @@ fn list_names(
     Ok(if is_scan { Value::Array(vec![Value::text("0"), names]) } else { names })
 }
 
+/// Converts a command's reply to a Lua value, by the rules of Redis for RESP2.
 fn to_lua(lua: &Lua, value: &Value) -> mlua::Result<LuaValue> {
     let table = |name: &str, text: &str| lua.create_table_from([(name, text)]).map(LuaValue::Table);
     let sequence = |values: &mut dyn Iterator<Item = &Value>| {
@@ -448,15 +461,16 @@ fn to_lua(lua: &Lua, value: &Value) -> mlua::Result<LuaValue> {
     }
 }
 
-/// Converts the result of a script to a reply, and subtracts the reply's size from `free_bytes`.
+/// Converts the result of a script to a reply, and subtracts the reply's size from `free_bytes`. Fails if the
+/// reply exceeds `free_bytes`, or has more than `depth` levels of tables.
 fn to_reply(lua: &Lua, result: &LuaValue, depth: usize, free_bytes: &mut usize) -> mlua::Result<Value> {
-    let mut take = |text: Option<&mlua::String>| {
+    let mut charge_size = |text: Option<&mlua::String>| {
         let bytes = size_of::<Value>() + text.map_or(0, |text| text.as_bytes().len());
         *free_bytes =
             free_bytes.checked_sub(bytes).ok_or_else(|| Error::runtime("the reply is too large"))?;
         Ok::<_, Error>(())
     };
-    take(result.as_string())?;
+    charge_size(result.as_string())?;
 
     let table = match result {
         LuaValue::Boolean(true) => return Ok(Value::Integer(1)),
@@ -467,14 +481,14 @@ fn to_reply(lua: &Lua, result: &LuaValue, depth: usize, free_bytes: &mut usize) 
         _ => return Ok(Value::Null),
     };
 
-    // A look-up is slow in a table whose keys collide.
+    // The time limit is checked before the look-ups below, which are slow in a table whose keys collide.
     limits::check(lua)?;
     if let LuaValue::String(text) = table.raw_get("err")? {
-        take(Some(&text))?;
+        charge_size(Some(&text))?;
         return Ok(to_error(result));
     }
     if let LuaValue::String(text) = table.raw_get("ok")? {
-        take(Some(&text))?;
+        charge_size(Some(&text))?;
         return Ok(Value::Simple(first_line(&text.as_bytes()).into()));
     }
 
@@ -486,7 +500,7 @@ fn to_reply(lua: &Lua, result: &LuaValue, depth: usize, free_bytes: &mut usize) 
         .map(Value::Array)
 }
 
-/// The reply for the error that ended a script, or that it returned.
+/// Converts an error that a script has raised or returned to an error reply.
 fn to_error(error: &LuaValue) -> Value {
     match error {
         LuaValue::Table(table) => match table.raw_get::<mlua::String>("err") {
@@ -502,7 +516,8 @@ fn error_value(kind: &str, text: &[u8]) -> Value {
     Value::error(format!("{kind}{}", first_line(text)))
 }
 
-/// The first line of a text: errors have stack traces after it, and a reply must not contain a line end.
+/// Returns the first line of an error or status text. The further lines hold a stack trace, and such a reply
+/// must not contain a line break.
 fn first_line(text: &[u8]) -> String {
     let text = &text[..text.len().min(REPLY_BYTES)];
     let line = text.split(|byte| matches!(byte, b'\r' | b'\n')).next().unwrap_or_default();

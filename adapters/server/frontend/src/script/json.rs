@@ -9,7 +9,7 @@ use std::io::Write;
 /// Maximum depth of tables.
 const MAX_DEPTH: usize = 128;
 /// An array whose highest index exceeds this is refused unless at least half of its elements exist.
-const DENSE: usize = 10;
+const MAX_SPARSE_LEN: usize = 10;
 
 pub(super) fn encode(lua: &Lua, value: &Value) -> Result<Vec<u8>> {
     let mut text = Vec::new();
@@ -29,6 +29,7 @@ pub(super) fn decode(lua: &Lua, text: &[u8]) -> Result<Value> {
     Ok(value)
 }
 
+/// Appends a value as JSON to `text`. `depth` is the number of further levels of tables that are allowed.
 fn append(lua: &Lua, value: &Value, depth: usize, text: &mut Vec<u8>) -> Result<()> {
     limits::check(lua)?;
     check_size(text.len())?;
@@ -90,23 +91,24 @@ fn append_object(lua: &Lua, table: &Table, depth: usize, text: &mut Vec<u8>) -> 
     Ok(())
 }
 
-/// The length of a table whose keys are positive integers. `None` if it is an object.
+/// Returns the highest index of a table whose keys are all positive integers. Returns `None` if the table is
+/// empty or has other keys, and so becomes a JSON object. Fails for an array that is too sparse.
 fn array_len(lua: &Lua, table: &Table) -> Result<Option<usize>> {
-    let mut len = 0;
+    let mut highest_index = 0;
     let mut count = 0;
     for pair in table.pairs::<Value, Value>() {
         limits::check(lua)?;
         match pair?.0 {
-            Value::Integer(index) if index > 0 => len = len.max(index as usize),
+            Value::Integer(index) if index > 0 => highest_index = highest_index.max(index as usize),
             _ => return Ok(None),
         }
         count += 1;
     }
 
-    if len > DENSE && len > 2 * count {
+    if highest_index > MAX_SPARSE_LEN && highest_index > 2 * count {
         return Err(Error::runtime("Cannot serialise table: excessively sparse array"));
     }
-    Ok((count > 0).then_some(len))
+    Ok((count > 0).then_some(highest_index))
 }
 
 fn check_size(bytes: usize) -> Result<()> {
@@ -116,6 +118,7 @@ fn check_size(bytes: usize) -> Result<()> {
     Ok(())
 }
 
+/// Appends a string in quotes, with JSON escapes.
 fn append_string(string: &[u8], text: &mut Vec<u8>) -> Result<()> {
     check_size(text.len() + string.len())?;
     text.push(b'"');
@@ -191,6 +194,7 @@ impl<'de> Visitor<'de> for Decoder<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Decoded<A::Error> {
         let table = self.0.create_table().map_err(de::Error::custom)?;
+        // The extra iteration finds the end of an object with exactly the maximum number of keys.
         for _ in 0..=MAX_TABLE_KEYS {
             let Some((key, value)) = entries.next_entry_seed(self, self)? else {
                 return Ok(Value::Table(table));

@@ -4,9 +4,10 @@
 -- that error, so each function that catches errors calls `host.check` afterwards, which raises the error
 -- again.
 --
--- Nothing can interrupt a function of Lua's own library. A script gets only those that take linear time in
--- the size of their arguments; the others are replaced or limited here. From `host.trust` to the next
--- `host.check`, a step may take all memory, and no code of the script may run.
+-- Nothing can interrupt a function of Lua's standard library. A script therefore gets only the functions that
+-- take linear time in the size of their arguments. The other functions are replaced or limited here. Code
+-- between `host.trust` and the next `host.check` is trusted: it may allocate all of the script's memory at
+-- once, and must not run any code of the script.
 --
 -- Many scripts run after each other, and none can change what the next one sees: each has global variables of
 -- its own, with copies of the tables.
@@ -20,7 +21,8 @@ local format, match, rep = string.format, string.match, string.rep
 local concat, getn, insert, remove, sort = table.concat, table.getn, table.insert, table.remove, table.sort
 local floor, max, min = math.floor, math.max, math.min
 
--- The `pcall` of Lua itself does not grow the stack for the results of the function.
+-- Like `pcall`, but a script that the host has aborted stays aborted. The results pass through a table,
+-- because Lua's own `pcall` does not grow the stack for them.
 local function protect(call, ...)
     local results, count
     local function keep(...) results, count = { ... }, select("#", ...) end
@@ -30,7 +32,7 @@ local function protect(call, ...)
     return false, reason
 end
 
--- The result of a function of the host.
+-- Returns the result of a host function, or raises its error message.
 local function checked(result, reason)
     if reason then error(reason, 0) end
     return result
@@ -100,7 +102,7 @@ function bit.tohex(number, digits)
     return (digits < 0 and "%08X" or "%08x"):format(number % 2 ^ 32):sub(-math.abs(digits))
 end
 
--- As in Redis, it returns the text of an error that a command has raised.
+-- As in Redis, `pcall` returns the message of a failed command, and not the error table.
 _G.pcall = function(...)
     local function finish(succeeded, reason, ...)
         if not succeeded and type(reason) == "table" and reason.err then return false, reason.err end
@@ -134,7 +136,8 @@ function table.concat(list, separator, first, last)
     return distrust(concat(list, separator, first, last))
 end
 
--- Many arguments can be the same large string, and Lua reads all of it to convert it to a number.
+-- Limits the total size of string arguments. A call can repeat one large string many times, and Lua reads the
+-- whole string each time it converts it to a number.
 local function check_size(...)
     local values, bytes = { ... }, 0
     for at = 1, select("#", ...) do
@@ -148,7 +151,8 @@ function string.format(...) if select("#", ...) > 8 then check_size(...) end ret
 function math.max(...) if select("#", ...) > 8 then check_size(...) end return max(...) end
 function math.min(...) if select("#", ...) > 8 then check_size(...) end return min(...) end
 
--- Gives each position the element that is a step further. A table with 30 elements can have the length 2^29.
+-- Sets `list[at] = list[at + step]` for each position from `first` to `last`. The loop is written in Lua so
+-- that it can be interrupted: a table with 30 elements can have the length 2^29.
 local function shift(list, first, last, step)
     if getmetatable(list) == nil then
         for at = first, last, step do list[at] = list[at + step] end
@@ -186,7 +190,8 @@ function table.foreachi(list, visit)
     end
 end
 
--- `next` goes through all keys that collide with the last one.
+-- Written in Lua so that it can be interrupted: each call of `next` walks all keys that collide with the
+-- previous key.
 function table.foreach(list, visit)
     for key, value in pairs(list) do
         local result = visit(key, value)
@@ -227,8 +232,9 @@ function string.find(text, pattern, from, is_plain)
     return search(text, pattern, from or 1)
 end
 
--- The comparison is a function of Lua, which can be interrupted. It cannot reach the copy, so it cannot make
--- `sort` add a key right after the garbage collector has freed memory for a larger table.
+-- Sorts with a comparison written in Lua, so that the sort can be interrupted. It sorts a copy, which the
+-- script's comparison cannot modify. Otherwise the comparison could make `sort` add a key right after the
+-- garbage collector has freed memory for a larger table.
 function table.sort(list, is_less)
     local copy, length = {}, getn(list)
     for at = 1, length do copy[at] = rawget(list, at) end
@@ -239,7 +245,7 @@ function table.sort(list, is_less)
     for at = 1, length do rawset(list, at, copy[at]) end
 end
 
--- The captures of a match, or all of it if there are none.
+-- Returns the captures of a match, or the whole match if the pattern has no captures.
 local function captures(text, first, last, ...)
     if not first then return nil end
     if select("#", ...) == 0 then return text:sub(first, last) end
@@ -313,6 +319,7 @@ function string.gsub(text, pattern, replacement, limit)
             parts[#parts + 1] = text:sub(first, first)
             position = first + 1
         end
+        -- A pattern that begins with `^` (byte 94) matches only once.
         return position <= #text + 1 and byte(pattern) ~= 94
     end
     while (not limit or count < limit) and step(search(text, pattern, position)) do end

@@ -5,9 +5,9 @@
 //! between two checks. Nothing can interrupt a step, so the memory that one step may allocate is limited as
 //! well.
 //!
-//! The allocator refuses memory only while Lua code runs. The host uses Lua in places where nothing catches
-//! an error, and an uncaught error ends the process. So the host runs between [`suspend`] and [`resume`], and
-//! calls [`check`] itself.
+//! The allocator enforces the memory limit only while Lua code runs. Rust code (the host) calls into Lua in
+//! places where a failed allocation would not be caught, and would end the process. So the host runs between
+//! [`suspend`] and [`resume`], and calls [`check`] itself.
 
 use super::read_set::RunTime;
 use crate::command::procedure::Aborted;
@@ -17,21 +17,23 @@ use std::time::Duration;
 
 /// Maximum memory of a script.
 const MEMORY_BYTES: usize = 32 << 20;
-/// Maximum growth of the memory in a step. Lua rehashes a table in one instruction, which takes quadratic
-/// time if the keys collide. This limit allows a table of [`MAX_TABLE_KEYS`], but not one twice as large.
+/// Maximum growth of the memory between two checks of the limits. Lua rehashes a table in one uninterruptible
+/// instruction, which takes quadratic time if the keys collide. This limit bounds that time: it allows a
+/// table of [`MAX_TABLE_KEYS`] keys, but not a table twice as large.
 const STEP_BYTES: usize = 9 << 19;
 /// Maximum number of keys in a table, besides those of its array.
 pub(super) const MAX_TABLE_KEYS: usize = 1 << 16;
-/// An interpreter with more memory is checked after each instruction. There are two reasons. An instruction
-/// that compares or converts large strings is slow. And an instruction that frees memory would leave that
-/// memory to the other instructions of its step.
+/// If an interpreter uses more memory than this, its limits are checked after every instruction. One reason
+/// is that an instruction that compares or converts large strings is slow. The other is that memory freed by
+/// one instruction would let the next instructions allocate more than `STEP_BYTES` before a check.
 pub(super) const SMALL_BYTES: usize = 5 << 19;
-/// Instructions in a step of a small interpreter.
+/// Number of instructions between two checks, while the interpreter uses at most `SMALL_BYTES`.
 const STEP_INSTRUCTIONS: u32 = 10;
-/// Instructions in a step once a quarter of the time limit has passed. An instruction can repeat a rehash
-/// that has taken most of the time so far.
+/// Number of instructions between two checks, once a quarter of the time limit has passed. Checks become more
+/// frequent, because the time so far may have gone into one slow rehash, which each further instruction could
+/// repeat.
 const LATE_STEP_INSTRUCTIONS: u32 = 3;
-/// Instructions in a step of trusted code.
+/// Number of instructions between two checks, while only library code runs.
 const TRUSTED_STEP_INSTRUCTIONS: u32 = 100;
 /// Maximum size of what a script encodes or decodes.
 pub(super) const MAX_ENCODED_BYTES: usize = 1 << 20;
@@ -43,7 +45,8 @@ pub(super) const NO_MEMORY: &str = "not enough memory";
 pub struct ScriptLimits {
     /// Time limit, as measured by the stopwatch of the [`Worker`](crate::Worker).
     pub time: Duration,
-    /// Number of checks of the limits. Unlike the time, it does not depend on the machine.
+    /// Maximum number of limit checks, which happen every few Lua instructions. Unlike `time`, this limit
+    /// does not depend on the speed of the computer.
     pub steps: u64,
 }
 
@@ -57,7 +60,7 @@ impl ScriptLimits {
     }
 }
 
-/// What the running script has used.
+/// The limits of the running script, and the resources that it has used.
 struct Meter {
     limits: ScriptLimits,
     time: RunTime,
@@ -65,7 +68,7 @@ struct Meter {
     steps: u64,
     /// The limit for the memory of the whole interpreter.
     max_bytes: usize,
-    /// The interval of the installed hook.
+    /// The number of instructions between two calls of the installed Lua hook.
     step_instructions: Option<u32>,
     is_trusted: bool,
     aborted: Option<Aborted>,
@@ -81,8 +84,8 @@ impl Meter {
         self.steps += 1;
         let elapsed = self.time.elapsed().saturating_sub(self.started);
 
-        let aborted = if let Some(earlier) = self.aborted.take() {
-            earlier
+        let aborted = if let Some(earlier_abort) = self.aborted.take() {
+            earlier_abort
         } else if used_bytes > self.max_bytes {
             out_of_memory()
         } else if elapsed > self.limits.time {
@@ -128,28 +131,30 @@ pub(super) fn create_string(lua: &Lua, bytes: &[u8]) -> Result<mlua::Value> {
     lua.create_string(bytes).map(mlua::Value::String)
 }
 
-/// Aborts the script at the next check, so that it changes nothing. If it is aborted twice, the first reply
-/// counts.
+/// Makes the next check abort the script, so that none of its writes take effect. If the script is aborted
+/// twice, the client receives the first reply.
 pub(super) fn abort(lua: &Lua, reply: Aborted) -> Result<()> {
     Meter::of(lua)?.aborted.get_or_insert(reply);
     Ok(())
 }
 
-/// Sets whether only library code runs. A step of such code may take all memory: its tables have string keys,
-/// so a rehash takes no longer than the insertions took.
+/// Sets whether only trusted code of `library.lua` is running. Trusted code may allocate all of the script's
+/// memory between two checks. That is safe because its tables have string keys, so a rehash takes no longer
+/// than the insertions took.
 pub(super) fn set_trusted(lua: &Lua, is_trusted: bool) -> Result<()> {
     Meter::of(lua)?.is_trusted = is_trusted;
     Ok(())
 }
 
-/// Lets the allocator grant all requests, for the host.
+/// Lifts the allocator's memory limit while Rust code of the host runs.
 pub(super) fn suspend(lua: &Lua) -> Result<()> {
     // The limit is raised and not removed, because `mlua` catches the errors of its calls only while a limit
     // is set.
     lua.set_memory_limit(isize::MAX as usize).map(drop)
 }
 
-/// Checks the limits, and sets those of the next step of Lua code.
+/// Checks the script's limits before Lua code continues. Also sets how many instructions may run, and how
+/// much memory may be allocated, until the next check.
 pub(super) fn resume(lua: &Lua) -> Result<()> {
     let mut meter = Meter::of(lua)?;
     let used_bytes = lua.used_memory();
@@ -157,7 +162,7 @@ pub(super) fn resume(lua: &Lua) -> Result<()> {
     // garbage collector could fail to shrink a stack.
     let elapsed = meter.check(used_bytes)?;
 
-    let (instructions, bytes) = if meter.is_trusted {
+    let (instructions, max_growth_bytes) = if meter.is_trusted {
         (TRUSTED_STEP_INSTRUCTIONS, MEMORY_BYTES)
     } else if used_bytes > SMALL_BYTES {
         (1, STEP_BYTES)
@@ -172,7 +177,7 @@ pub(super) fn resume(lua: &Lua) -> Result<()> {
         let triggers = HookTriggers::new().every_nth_instruction(instructions);
         lua.set_global_hook(triggers, |lua, _| resume(lua).map(|()| VmState::Continue))?;
     }
-    lua.set_memory_limit(meter.max_bytes.min(used_bytes + bytes)).map(drop)
+    lua.set_memory_limit(meter.max_bytes.min(used_bytes + max_growth_bytes)).map(drop)
 }
 
 /// The reply of a script that is out of memory.

@@ -37,6 +37,7 @@ pub(super) fn decode(lua: &Lua, mut bytes: &[u8]) -> Result<Table> {
     Ok(values)
 }
 
+/// Appends a value as MessagePack. `depth` is the number of further levels of tables that are allowed.
 fn append(lua: &Lua, value: &LuaValue, depth: usize, bytes: &mut Vec<u8>) -> Result<()> {
     limits::check(lua)?;
     if bytes.len() + value.as_string().map_or(0, |text| text.as_bytes().len()) > MAX_ENCODED_BYTES {
@@ -64,12 +65,13 @@ fn append(lua: &Lua, value: &LuaValue, depth: usize, bytes: &mut Vec<u8>) -> Res
     write_value(bytes, &scalar).map_err(Error::runtime)
 }
 
-/// A table whose keys are the numbers from 1 on becomes an array.
+/// Appends a table: as an array if its keys are exactly 1 to n, and otherwise as a map.
 fn append_table(lua: &Lua, table: &Table, depth: usize, bytes: &mut Vec<u8>) -> Result<()> {
     let mut count = 0;
     let mut highest = 0;
     for pair in table.pairs::<LuaValue, LuaValue>() {
-        // Any key other than a positive integer rules out an array.
+        // A key that is not a positive integer rules out an array. `i64::MAX` makes `highest` differ from
+        // `count`.
         let index = if let LuaValue::Integer(index @ 1..) = pair?.0 { index } else { i64::MAX };
         highest = highest.max(index);
         limits::check(lua)?;
@@ -143,7 +145,7 @@ fn check_keys(count: u32) -> Result<()> {
     Ok(())
 }
 
-/// The depth that is left inside a table.
+/// Returns the nesting depth that remains inside a table. Fails if none remains.
 fn descend(depth: usize) -> Result<usize> {
     depth.checked_sub(1).ok_or_else(|| Error::runtime("too many nested tables"))
 }

@@ -3,7 +3,7 @@
 
 /// Maximum number of steps of a search. They take well below a second.
 const MAX_STEPS: usize = 5_000_000;
-/// Number of bytes of a set or a capture that a step compares.
+/// Comparing this many bytes of a set or a capture counts as one step.
 const STEP_BYTES: usize = 16;
 /// Maximum number of captures and repetitions that are open at the same time.
 const MAX_DEPTH: u32 = 200;
@@ -76,89 +76,98 @@ struct Search<'t, 'p> {
 }
 
 impl Search<'_, '_> {
-    /// Counts a step, and more if it compares many bytes.
+    /// Counts one step, plus one for each `STEP_BYTES` of `bytes` compared. Fails once the search has taken
+    /// too many steps.
     fn count_step(&mut self, bytes: usize) -> Result<(), &'static str> {
         self.steps += 1 + bytes / STEP_BYTES;
         if self.steps > MAX_STEPS { Err("the search for this pattern takes too long") } else { Ok(()) }
     }
 
-    /// Matches the rest of the pattern, and returns the end of the match.
-    fn match_rest(&mut self, at: usize, item: usize) -> Result<Option<usize>, &'static str> {
+    /// Calls `match_items` with a limit on the recursion depth. Returns the end of the match in the text.
+    fn match_rest(&mut self, text_pos: usize, pattern_pos: usize) -> Result<Option<usize>, &'static str> {
         self.depth += 1;
         if self.depth > MAX_DEPTH {
             return Err("pattern too complex");
         }
-        let end = self.match_items(at, item);
+        let end = self.match_items(text_pos, pattern_pos);
         self.depth -= 1;
         end
     }
 
-    /// Matches the pattern from position `item` against the text from position `at`.
-    fn match_items(&mut self, mut at: usize, mut item: usize) -> Result<Option<usize>, &'static str> {
+    /// Matches the pattern from `pattern_pos` against the text from `text_pos`. Returns the end of the match
+    /// in the text, or `None` if there is no match.
+    fn match_items(
+        &mut self,
+        mut text_pos: usize,
+        mut pattern_pos: usize,
+    ) -> Result<Option<usize>, &'static str> {
         loop {
             self.count_step(0)?;
-            match self.pattern.get(item..).unwrap_or_default() {
-                [] => return Ok(Some(at)),
-                [b'(', b')', ..] => return self.open_capture(at, item + 2, Extent::Position),
-                [b'(', ..] => return self.open_capture(at, item + 1, Extent::Open),
-                [b')', ..] => return self.close_capture(at, item + 1),
-                [b'$'] => return Ok((at == self.text.len()).then_some(at)),
+            match self.pattern.get(pattern_pos..).unwrap_or_default() {
+                [] => return Ok(Some(text_pos)),
+                [b'(', b')', ..] => return self.open_capture(text_pos, pattern_pos + 2, Extent::Position),
+                [b'(', ..] => return self.open_capture(text_pos, pattern_pos + 1, Extent::Open),
+                [b')', ..] => return self.close_capture(text_pos, pattern_pos + 1),
+                [b'$'] => return Ok((text_pos == self.text.len()).then_some(text_pos)),
+                // `%bxy`: a balanced run from `x` to `y`.
                 [b'%', b'b', rest @ ..] => {
                     let [open, close, ..] = *rest else { return Err("unbalanced pattern") };
-                    let Some(end) = self.balanced(at, open, close)? else { return Ok(None) };
-                    at = end;
-                    item += 4;
+                    let Some(end) = self.balanced(text_pos, open, close)? else { return Ok(None) };
+                    text_pos = end;
+                    pattern_pos += 4;
                 }
+                // `%f[set]`: a frontier, where the previous byte is not in the set and the next byte is.
                 [b'%', b'f', rest @ ..] => {
                     if rest.first() != Some(&b'[') {
                         return Err("missing '[' after '%f' in pattern");
                     }
-                    let set = item + 2;
+                    let set = pattern_pos + 2;
                     let end = self.item_end(set)?;
                     self.steps += (end - set) / STEP_BYTES;
 
-                    let before = at.checked_sub(1).map_or(0, |before| self.text[before]);
-                    let after = self.text.get(at).copied().unwrap_or(0);
+                    let before = text_pos.checked_sub(1).map_or(0, |before| self.text[before]);
+                    let after = self.text.get(text_pos).copied().unwrap_or(0);
                     if self.is_in_item(before, set, end) || !self.is_in_item(after, set, end) {
                         return Ok(None);
                     }
-                    item = end;
+                    pattern_pos = end;
                 }
+                // `%1` to `%9`: the same text as an earlier capture.
                 [b'%', digit @ b'0'..=b'9', ..] => {
                     let capture =
-                        usize::from(digit - b'0').checked_sub(1).and_then(|at| self.captures.get(at));
+                        usize::from(digit - b'0').checked_sub(1).and_then(|index| self.captures.get(index));
                     let Some(Capture { start, extent: Extent::Closed(end) }) = capture else {
                         return Err("invalid capture index");
                     };
 
                     let captured = &self.text[*start..*end];
-                    let pairs = captured.iter().zip(&self.text[at..]);
-                    let equal = pairs.take_while(|(expected, found)| expected == found).count();
-                    self.count_step(equal)?;
-                    if equal < captured.len() {
+                    let pairs = captured.iter().zip(&self.text[text_pos..]);
+                    let equal_bytes = pairs.take_while(|(expected, found)| expected == found).count();
+                    self.count_step(equal_bytes)?;
+                    if equal_bytes < captured.len() {
                         return Ok(None);
                     }
-                    at += captured.len();
-                    item += 2;
+                    text_pos += captured.len();
+                    pattern_pos += 2;
                 }
                 _ => {
-                    let end = self.item_end(item)?;
-                    self.steps += (end - item) / STEP_BYTES;
+                    let end = self.item_end(pattern_pos)?;
+                    self.steps += (end - pattern_pos) / STEP_BYTES;
                     match self.pattern.get(end) {
                         Some(b'?') => {
-                            if self.matches(at, item, end)
-                                && let Some(found) = self.match_rest(at + 1, end + 1)?
+                            if self.matches(text_pos, pattern_pos, end)
+                                && let Some(found) = self.match_rest(text_pos + 1, end + 1)?
                             {
                                 return Ok(Some(found));
                             }
-                            item = end + 1;
+                            pattern_pos = end + 1;
                         }
-                        Some(b'*') => return self.longest(at, item, end, 0),
-                        Some(b'+') => return self.longest(at, item, end, 1),
-                        Some(b'-') => return self.shortest(at, item, end),
-                        _ if self.matches(at, item, end) => {
-                            at += 1;
-                            item = end;
+                        Some(b'*') => return self.longest(text_pos, pattern_pos, end, 0),
+                        Some(b'+') => return self.longest(text_pos, pattern_pos, end, 1),
+                        Some(b'-') => return self.shortest(text_pos, pattern_pos, end),
+                        _ if self.matches(text_pos, pattern_pos, end) => {
+                            text_pos += 1;
+                            pattern_pos = end;
                         }
                         _ => return Ok(None),
                     }
@@ -171,12 +180,12 @@ impl Search<'_, '_> {
     /// match.
     fn open_capture(
         &mut self,
-        at: usize,
-        item: usize,
+        text_pos: usize,
+        pattern_pos: usize,
         extent: Extent,
     ) -> Result<Option<usize>, &'static str> {
-        self.captures.push(Capture { start: at, extent });
-        let end = self.match_rest(at, item)?;
+        self.captures.push(Capture { start: text_pos, extent });
+        let end = self.match_rest(text_pos, pattern_pos)?;
         if end.is_none() {
             self.captures.pop();
         }
@@ -185,110 +194,121 @@ impl Search<'_, '_> {
 
     /// Ends the innermost open capture, and matches the rest of the pattern. Reopens the capture if the rest
     /// does not match.
-    fn close_capture(&mut self, at: usize, item: usize) -> Result<Option<usize>, &'static str> {
+    fn close_capture(&mut self, text_pos: usize, pattern_pos: usize) -> Result<Option<usize>, &'static str> {
         let open = self.captures.iter().rposition(|capture| capture.extent == Extent::Open);
         let open = open.ok_or("invalid pattern capture")?;
 
-        self.captures[open].extent = Extent::Closed(at);
-        let end = self.match_rest(at, item)?;
+        self.captures[open].extent = Extent::Closed(text_pos);
+        let end = self.match_rest(text_pos, pattern_pos)?;
         if end.is_none() {
             self.captures[open].extent = Extent::Open;
         }
         Ok(end)
     }
 
-    /// Repeats an item as often as possible, but at least `least` times.
+    /// Matches the greedy quantifiers `*` and `+`. Repeats the pattern item as often as possible, and then
+    /// backtracks, down to `min_count` repetitions, until the rest of the pattern matches. The quantifier is
+    /// at `item_end`.
     fn longest(
         &mut self,
-        at: usize,
-        item: usize,
-        end: usize,
-        least: usize,
+        text_pos: usize,
+        item_start: usize,
+        item_end: usize,
+        min_count: usize,
     ) -> Result<Option<usize>, &'static str> {
         let mut count = 0;
-        while self.matches(at + count, item, end) {
-            self.count_step(end - item)?;
+        while self.matches(text_pos + count, item_start, item_end) {
+            self.count_step(item_end - item_start)?;
             count += 1;
         }
 
-        for count in (least..=count).rev() {
-            if let Some(found) = self.match_rest(at + count, end + 1)? {
+        for count in (min_count..=count).rev() {
+            if let Some(found) = self.match_rest(text_pos + count, item_end + 1)? {
                 return Ok(Some(found));
             }
         }
         Ok(None)
     }
 
-    /// Repeats an item as rarely as possible.
-    fn shortest(&mut self, mut at: usize, item: usize, end: usize) -> Result<Option<usize>, &'static str> {
+    /// Matches the lazy quantifier `-`, which is at `item_end`. Adds one repetition of the pattern item at a
+    /// time, until the rest of the pattern matches.
+    fn shortest(
+        &mut self,
+        mut text_pos: usize,
+        item_start: usize,
+        item_end: usize,
+    ) -> Result<Option<usize>, &'static str> {
         loop {
-            if let Some(found) = self.match_rest(at, end + 1)? {
+            if let Some(found) = self.match_rest(text_pos, item_end + 1)? {
                 return Ok(Some(found));
             }
-            if !self.matches(at, item, end) {
+            if !self.matches(text_pos, item_start, item_end) {
                 return Ok(None);
             }
-            self.steps += (end - item) / STEP_BYTES;
-            at += 1;
+            self.steps += (item_end - item_start) / STEP_BYTES;
+            text_pos += 1;
         }
     }
 
-    /// The end of a text that begins with `open` and ends with the `close` that belongs to it.
-    fn balanced(&mut self, at: usize, open: u8, close: u8) -> Result<Option<usize>, &'static str> {
-        if self.text.get(at) != Some(&open) {
+    /// Matches `%b`. If the text has `open` at `text_pos`, returns the position after the `close` that
+    /// balances it.
+    fn balanced(&mut self, text_pos: usize, open: u8, close: u8) -> Result<Option<usize>, &'static str> {
+        if self.text.get(text_pos) != Some(&open) {
             return Ok(None);
         }
 
         let mut level = 1;
-        for next in at + 1..self.text.len() {
+        for position in text_pos + 1..self.text.len() {
             self.count_step(0)?;
-            if self.text[next] == close {
+            if self.text[position] == close {
                 level -= 1;
                 if level == 0 {
-                    return Ok(Some(next + 1));
+                    return Ok(Some(position + 1));
                 }
-            } else if self.text[next] == open {
+            } else if self.text[position] == open {
                 level += 1;
             }
         }
         Ok(None)
     }
 
-    /// The end of the item for one byte: a character, a class or a set.
-    fn item_end(&self, item: usize) -> Result<usize, &'static str> {
-        match self.pattern.get(item) {
-            Some(b'%') if item + 1 == self.pattern.len() => Err("malformed pattern (ends with '%')"),
-            Some(b'%') => Ok(item + 2),
+    /// Returns the position in the pattern after the single-byte item that begins at `item_start`. An item is
+    /// a character, a class such as `%d`, or a set such as `[a-z]`.
+    fn item_end(&self, item_start: usize) -> Result<usize, &'static str> {
+        match self.pattern.get(item_start) {
+            Some(b'%') if item_start + 1 == self.pattern.len() => Err("malformed pattern (ends with '%')"),
+            Some(b'%') => Ok(item_start + 2),
             Some(b'[') => {
-                let is_negated = self.pattern.get(item + 1) == Some(&b'^');
-                let mut at = if is_negated { item + 2 } else { item + 1 };
+                let is_negated = self.pattern.get(item_start + 1) == Some(&b'^');
+                let mut position = if is_negated { item_start + 2 } else { item_start + 1 };
                 loop {
                     // The first member may be `]`.
-                    let member = self.pattern.get(at).ok_or("malformed pattern (missing ']')")?;
-                    if at - item > MAX_SET_BYTES {
+                    let member = self.pattern.get(position).ok_or("malformed pattern (missing ']')")?;
+                    if position - item_start > MAX_SET_BYTES {
                         return Err("pattern too complex");
                     }
-                    at += if *member == b'%' { 2 } else { 1 };
-                    if self.pattern.get(at) == Some(&b']') {
-                        return Ok(at + 1);
+                    position += if *member == b'%' { 2 } else { 1 };
+                    if self.pattern.get(position) == Some(&b']') {
+                        return Ok(position + 1);
                     }
                 }
             }
-            _ => Ok(item + 1),
+            _ => Ok(item_start + 1),
         }
     }
 
-    fn matches(&self, at: usize, item: usize, end: usize) -> bool {
-        self.text.get(at).is_some_and(|byte| self.is_in_item(*byte, item, end))
+    fn matches(&self, text_pos: usize, item_start: usize, item_end: usize) -> bool {
+        self.text.get(text_pos).is_some_and(|byte| self.is_in_item(*byte, item_start, item_end))
     }
 
-    fn is_in_item(&self, byte: u8, item: usize, end: usize) -> bool {
-        match &self.pattern[item..end] {
+    /// Returns true if `byte` matches the single-byte item at `item_start..item_end` in the pattern.
+    fn is_in_item(&self, byte: u8, item_start: usize, item_end: usize) -> bool {
+        match &self.pattern[item_start..item_end] {
             [b'.'] => true,
             [b'%', class] => is_in_class(byte, *class),
             [b'[', b'^', members @ .., b']'] => !is_in_set(byte, members),
             [b'[', members @ .., b']'] => is_in_set(byte, members),
-            item => *item == [byte],
+            literal => *literal == [byte],
         }
     }
 }
@@ -308,7 +328,8 @@ fn is_in_set(byte: u8, mut members: &[u8]) -> bool {
     }
 }
 
-/// An upper-case letter stands for all bytes that are not in the class.
+/// Returns true if `byte` is in the Lua character class `%<class>`. An upper-case letter negates the class.
+/// Any character that names no class matches only itself.
 fn is_in_class(byte: u8, class: u8) -> bool {
     let is_member = match class.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),

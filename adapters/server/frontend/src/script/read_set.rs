@@ -11,9 +11,9 @@ use quorate_kv::keyspace::{
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum size of the keys of a script.
+/// Maximum total size of the string values that a script reads.
 const COPIES_BYTES: usize = 8 << 20;
-/// Maximum number of patterns for names of keys.
+/// Maximum number of different `KEYS` or `SCAN` patterns in one script or transaction.
 const MAX_PATTERNS: usize = 64;
 
 impl From<Unavailable> for Aborted {
@@ -44,13 +44,13 @@ impl RunTime {
 #[derive(Debug)]
 pub(super) struct ReadSet {
     pub(super) transaction: OptimisticTransaction,
-    /// By group.
+    /// The copy of each group's keyspace, in the order of the group IDs.
     keyspaces: Vec<KeyspaceCopy>,
     placement: Arc<Placement>,
     count: usize,
     bytes: usize,
-    /// The patterns whose keys were all loaded. The commit does not check whether other keys match these
-    /// patterns by then.
+    /// The patterns for which all matching keys were loaded. The commit does not detect matching keys that
+    /// were created after the copy.
     pub(super) patterns: Vec<(Database, Blob)>,
 }
 
@@ -66,7 +66,8 @@ impl ReadSet {
         }
     }
 
-    /// Adds a key, unless it was read before.
+    /// Adds a key and its item to the read set, unless the key was read before. Fails if the script has read
+    /// too many keys or bytes.
     pub(super) fn add(&mut self, key: Blob, item: Option<Item>) -> Result<(), Aborted> {
         if self.transaction.contains(&key) {
             return Ok(());
@@ -88,6 +89,7 @@ impl ReadSet {
         Ok(())
     }
 
+    /// Adds keys to the read set, with their items from the copied keyspaces.
     pub(super) fn load(&mut self, keys: Vec<Blob>) -> Result<(), Aborted> {
         for key in keys {
             let keyspace = self.keyspaces.get(group_index(self.placement.group(&key)));
@@ -99,7 +101,8 @@ impl ReadSet {
 
     /// Executes an operation on the copies.
     pub(super) fn execute(&mut self, operation: Operation) -> Result<OperationReply, Aborted> {
-        // The first attempt may report missing keys. The second one has all of them.
+        // The first attempt may fail with the keys that are not loaded yet. After they are loaded, the second
+        // attempt succeeds.
         loop {
             match self.transaction.execute(operation.clone()) {
                 Ok(reply) => return Ok(reply),
@@ -118,7 +121,7 @@ impl ReadSet {
         if self.patterns.contains(&(database, pattern.clone())) {
             return Ok(());
         }
-        // Each pattern iterates over all keys of the cluster.
+        // The number of patterns is limited, because each pattern is compared with all keys of the cluster.
         if self.patterns.len() == MAX_PATTERNS {
             return Err(Aborted(Value::error("ERR too many patterns in one script or transaction")));
         }

@@ -11,7 +11,7 @@ enum Kind {
     Signed,
     Unsigned,
     Float,
-    /// A text whose length is the size; with size 0, all of it.
+    /// A string of `size` bytes. With size 0, the string has a variable length.
     Text,
     /// A text that ends with a zero byte.
     Terminated,
@@ -25,7 +25,7 @@ struct Field {
     padding: usize,
 }
 
-/// A format that is read from the start.
+/// A parser for a format string. `rest` is the part that has not been parsed yet.
 struct Format<'f> {
     rest: &'f [u8],
     is_big_endian: bool,
@@ -37,7 +37,8 @@ impl<'f> Format<'f> {
         Self { rest, is_big_endian: false, alignment: 1 }
     }
 
-    /// Returns the next field, which is aligned for this position in the data.
+    /// Parses the next field of the format. `position` is the current offset in the data, which determines
+    /// the field's padding.
     fn next(&mut self, position: usize) -> Result<Option<Field>, String> {
         while let [letter, rest @ ..] = self.rest {
             self.rest = rest;
@@ -72,15 +73,15 @@ impl<'f> Format<'f> {
 
             let is_text = matches!(kind, Kind::Text | Kind::Terminated);
             let unit = if is_text { 1 } else { size.min(self.alignment) };
-            // The bytes up to the next multiple of `unit`. As in Redis, this formula is also used for a unit
-            // that is not a power of 2, where it gives another result.
+            // `padding` is the distance to the next multiple of `unit`. The formula is exact only if `unit`
+            // is a power of 2, but Redis uses it for other units as well.
             let padding = (unit - (position & (unit - 1))) & (unit - 1);
             return Ok(Some(Field { kind, size, padding }));
         }
         Ok(None)
     }
 
-    /// The number after a letter.
+    /// Parses the number that follows a format letter, as in `i4`. Returns `default` if there is none.
     fn number(&mut self, default: usize) -> Result<usize, String> {
         let digits = self.rest.iter().take_while(|byte| byte.is_ascii_digit()).count();
         let (number, rest) = self.rest.split_at(digits);
@@ -176,7 +177,8 @@ pub(super) fn unpack(lua: &Lua, format: &[u8], data: &[u8], from: usize) -> mlua
         position += padding;
         let rest = data.get(position..).ok_or_else(|| Error::runtime(TOO_SHORT))?;
         if kind == Kind::Text && size == 0 {
-            // The value before it is the length.
+            // For `c0`, the previously unpacked value is the length of the string. The string replaces that
+            // value in the results.
             let length = values.raw_get::<Option<f64>>(count).ok().flatten();
             let length = length.ok_or_else(|| Error::runtime("format 'c0' needs a previous size"))?;
             size = if length < 0.0 { usize::MAX } else { length as usize };
@@ -220,7 +222,7 @@ pub(super) fn unpack(lua: &Lua, format: &[u8], data: &[u8], from: usize) -> mlua
     Ok(values)
 }
 
-/// The number of bytes of a format without texts of unknown length.
+/// Returns the packed size of a format in bytes. Fails if the format contains a string of variable length.
 pub(super) fn size(format: &[u8]) -> mlua::Result<usize> {
     let mut format = Format::new(format);
     let mut position = 0;

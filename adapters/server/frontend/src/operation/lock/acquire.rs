@@ -1,7 +1,8 @@
 //! Waits for a lock.
 //!
-//! A session has at most one entry in the wait queue of a lock, with the timeout of its first request. Each
-//! request tracks its own timeout here, and asks again if the session's wait ends earlier.
+//! A session has at most one entry in the wait queue of a lock, and that entry has the timeout of the
+//! session's first request. Each request therefore tracks its own deadline here, and repeats its command if
+//! the session's entry times out earlier.
 
 use crate::node::waits::{RECHECK_INTERVAL, Subscription, Topic, WaitEvent};
 use crate::node::{Node, Unavailable};
@@ -14,7 +15,8 @@ use std::time::Duration;
 
 /// Grace period in which the lock table is expected to report that a wait has timed out.
 const REPORT_TIME: Duration = Duration::from_secs(1);
-/// Interval at which a name that is held as a key is checked again. Keys have no wait queue.
+/// Interval at which an acquire polls while a key with the lock's name exists. Such a key blocks the lock,
+/// and has no wait queue.
 const KEY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Executes a command of the lock table of a group. For an acquire that may wait, returns [`Reply::Granted`],
@@ -34,8 +36,8 @@ pub(super) async fn execute(node: &Node, group: GroupId, command: LockCommand) -
     Acquire { node, group, session, name, ends_at, command }.run().await
 }
 
-/// Executes a command. Returns the reply of the lock table and the index of the log entry, or `None` if the
-/// name is held as a key.
+/// Executes a lock command. Returns the reply of the lock table and the index of the log entry. Returns
+/// `None` if a key with the lock's name blocks the command.
 async fn apply(
     node: &Node,
     group: GroupId,
@@ -48,7 +50,7 @@ async fn apply(
     }
 }
 
-/// A request that may wait.
+/// An acquire request that may wait for its lock.
 struct Acquire<'n> {
     node: &'n Node,
     group: GroupId,
@@ -59,13 +61,16 @@ struct Acquire<'n> {
 }
 
 impl Acquire<'_> {
+    /// Submits the acquire command, and waits until the lock is granted, the request is refused, or its time
+    /// is up.
     async fn run(mut self) -> Result<Reply, Unavailable> {
         let node = self.node;
         let begun_at = node.timers.now();
 
-        // The request is repeated when an earlier wait of the session has ended, or a key has freed the name.
+        // The command is repeated if the session's entry in the wait queue ends before this request's
+        // deadline, or after a key with the lock's name has blocked it.
         loop {
-            // Subscribes before the command, so that no notification is missed.
+            // Subscribe before submitting the command, so that no notification is missed.
             let events = node
                 .waits
                 .subscribe_at(Topic::Grant(self.group, self.session, Some(self.name.clone())), begun_at);
@@ -78,7 +83,8 @@ impl Acquire<'_> {
             };
 
             match reply {
-                // The grant may be the tentative one of another attempt, so the request is repeated.
+                // The wait was interrupted, so this may be a tentative grant for a different acquire attempt.
+                // The command is repeated instead of returning that token.
                 Some(Reply::Granted { .. }) if events.was_interrupted() => {}
                 Some(reply) => return Ok(reply),
                 None => {}
@@ -95,7 +101,7 @@ impl Acquire<'_> {
     ) -> Result<Option<Reply>, Unavailable> {
         let timers = &self.node.timers;
         let report_deadline = self.ends_at.map(|end| end.after(REPORT_TIME));
-        let has_time = || self.ends_at.is_none_or(|end| timers.now() < end);
+        let has_time_left = || self.ends_at.is_none_or(|end| timers.now() < end);
 
         loop {
             let recheck_at = timers.after(RECHECK_INTERVAL);
@@ -104,26 +110,29 @@ impl Acquire<'_> {
                 events.notified(),
             );
             match event.await.unwrap_or(WaitEvent::Changed) {
-                // A token up to the index of the request belongs to an earlier grant.
+                // A token is the log index of its grant. A token that is not above the index of this request
+                // therefore belongs to an earlier grant.
                 WaitEvent::Granted(token) if token.get() > requested_at.get() => {
                     return Ok(Some(Reply::Granted { token }));
                 }
                 WaitEvent::SessionEnded => return Ok(Some(Reply::SessionExpired)),
                 // Another request of the session had a shorter timeout, or was abandoned.
-                WaitEvent::TimedOut if has_time() => return Ok(None),
+                WaitEvent::TimedOut if has_time_left() => return Ok(None),
                 WaitEvent::Granted(_) | WaitEvent::TimedOut | WaitEvent::Changed => {}
             }
 
             if let Some(reply) = self.result(requested_at).await? {
-                // The wait of another request can also time out while the result is queried.
+                // The session's entry may have timed out during the query, with the shorter timeout of
+                // another request. If this request has time left, it must be repeated instead of failing.
                 let has_timed_out = matches!(events.notified().now_or_never(), Some(WaitEvent::TimedOut));
-                let must_repeat = reply == Reply::Held && has_timed_out && has_time();
+                let must_repeat = reply == Reply::Held && has_timed_out && has_time_left();
                 return Ok(if must_repeat { None } else { Some(reply) });
             }
 
-            // This request has timed out, but the session still waits on behalf of another request. The
-            // client of that request may be gone, and this client no longer expects the lock. So the attempt
-            // is abandoned. If the other request is still alive, it asks again.
+            // This request has timed out, but the session is still queued on behalf of another request. That
+            // request's client may have disconnected, and this client no longer expects the lock. The attempt
+            // is abandoned, so that the session does not receive a lock that nobody uses. If the other
+            // request is still running, it repeats its command.
             if report_deadline.is_some_and(|time| timers.now() >= time) {
                 if let LockCommand::AcquireWith { options, .. } = &self.command
                     && let Some(Attempt { id: attempt, .. }) = options.attempt
@@ -137,7 +146,8 @@ impl Acquire<'_> {
         }
     }
 
-    /// The result of the session's wait, or `None` while it continues.
+    /// Queries the result of the session's wait for the lock. Returns `None` if the session is still queued,
+    /// and `Reply::Held` if the wait has ended without a grant.
     async fn result(&self, requested_at: Index) -> Result<Option<Reply>, Unavailable> {
         let session = self.session;
         let query = |query| self.node.lock_query(self.group, query);
@@ -154,7 +164,8 @@ impl Acquire<'_> {
         }
     }
 
-    /// Waits while the name is held as a key. Returns `None` if the request has to be repeated.
+    /// Waits while a key with the lock's name exists. Returns `Reply::Held` if the request times out, and
+    /// `None` if its command has to be repeated.
     async fn wait_for_key(&mut self) -> Result<Option<Reply>, Unavailable> {
         let timers = &self.node.timers;
         let recheck_at = timers.after(RECHECK_INTERVAL);

@@ -16,7 +16,7 @@ use quorate_kv::service::{BilledOptions, LockCommand, LockTable};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum number of locks in a list, and of holders that an observer gets.
+/// Maximum number of locks in the reply to `LOCK.LIST`, and of holders in the reply to `LOCK.OBSERVE`.
 const MAX_LISTED: usize = 1_000;
 /// Maximum number of holders, and of waiters, of each lock in a list.
 const MAX_SESSIONS: usize = 16;
@@ -36,12 +36,13 @@ impl Group {
 
     /// The number by which the client knows a session. `None` if the session has expired.
     fn client_number(self, table: &LockTable, session: SessionId) -> Option<SessionId> {
-        let whole = client_session((self.id, self.count), session, table.client(session)?);
-        Some(client_number(self.numbering, whole))
+        let cluster_wide_id = client_session((self.id, self.count), session, table.client(session)?);
+        Some(client_number(self.numbering, cluster_wide_id))
     }
 }
 
 impl ListedLock {
+    /// Reads a lock from a table, with at most `max` of its holders and `max` of its waiters.
     fn new(table: &LockTable, now: Timestamp, group: Group, name: &Name, max: usize) -> Self {
         let participant = |session, token, since, options: &Option<BilledOptions>| Participant {
             session: group.client_number(table, session),
@@ -52,23 +53,23 @@ impl ListedLock {
 
         let holders = table.holders(name);
         let waiters = table.waiters(name);
-        let held = holders.iter().take(max);
-        let waiting = waiters.iter().take(max);
+        let listed_holders = holders.iter().take(max);
+        let listed_waiters = waiters.iter().take(max);
         Self {
             name: name.clone(),
             holder_count: holders.len(),
-            holders: held
-                .map(|held| participant(held.session, Some(held.token), held.since, &held.options))
+            holders: listed_holders
+                .map(|holder| participant(holder.session, Some(holder.token), holder.since, &holder.options))
                 .collect(),
             waiter_count: waiters.len(),
-            waiters: waiting
+            waiters: listed_waiters
                 .map(|waiter| participant(waiter.session, None, waiter.since, &waiter.options))
                 .collect(),
         }
     }
 }
 
-/// Executes a query. An observer waits for a change.
+/// Executes `LOCK.LIST` or `LOCK.OBSERVE`.
 pub(crate) async fn execute(node: &Node, caller: Option<Arc<Caller>>, query: LockQuery) -> Value {
     let executed = match query {
         LockQuery::List { prefix, after } => list(node, caller, &prefix, after).await,
@@ -104,7 +105,8 @@ async fn list(
     Ok(Value::Array(locks.into_iter().take(MAX_LISTED).map(lock_value).collect()))
 }
 
-/// Waits until the holders of a lock are not those that the client has seen.
+/// `LOCK.OBSERVE`: waits until the holders of a lock have changed since the revision `seen`, and returns
+/// them. Returns null if `wait` passes first.
 async fn observe(
     node: &Node,
     name: &Name,
@@ -112,7 +114,7 @@ async fn observe(
     wait: Option<Duration>,
 ) -> Result<Value, Unavailable> {
     let group = Group::new(node, node.placement.group(name));
-    let until = wait.map(|wait| node.timers.after(wait));
+    let deadline = wait.map(|wait| node.timers.after(wait));
     let changes = node.waits.subscribe(Topic::Holders(name.clone()));
 
     loop {
@@ -126,15 +128,17 @@ async fn observe(
         }
 
         let recheck_at = node.timers.after(RECHECK_INTERVAL);
-        let wake_at = until.map_or(recheck_at, |until| until.min(recheck_at));
+        let wake_at = deadline.map_or(recheck_at, |deadline| deadline.min(recheck_at));
         let event = node.timers.timeout_at(wake_at, changes.notified()).await;
-        if event.is_none() && until == Some(wake_at) {
+        let has_timed_out = event.is_none() && deadline == Some(wake_at);
+        if has_timed_out {
             return Ok(Value::Null);
         }
     }
 }
 
-/// Names the sessions that wait for each other, after the lock table has refused a request.
+/// Builds the error reply for an acquire that was refused as a deadlock. The reply names the sessions in the
+/// cycle.
 pub(crate) async fn explain_deadlock(node: &Node, refused: LockCommand) -> Value {
     let (session, name, options) = match refused {
         LockCommand::AcquireWith { options, session, name, .. } => (session, name, options),
@@ -143,18 +147,18 @@ pub(crate) async fn explain_deadlock(node: &Node, refused: LockCommand) -> Value
     };
 
     let group = Group::new(node, node.placement.group(&name));
-    let cycle = async {
+    let find_cycle = async {
         let Some(session) = sessions(node).session_in(group.id, session).await? else {
             return Ok(Vec::new());
         };
         let read = move |table: &LockTable, _| {
-            let cycle = table.cycle(session, &name, &BilledOptions(options, Account::ADMIN));
-            let cycle = cycle.iter().filter_map(|waiter| {
+            let waiters = table.cycle(session, &name, &BilledOptions(options, Account::ADMIN));
+            let cycle = waiters.iter().filter_map(|waiter| {
                 Some((group.client_number(table, waiter.session)?, waiter.name.clone()))
             });
             cycle.collect()
         };
         node.read_locks(group.id, read).await
     };
-    cycle.await.map_or_else(Value::from, cycle_error)
+    find_cycle.await.map_or_else(Value::from, cycle_error)
 }

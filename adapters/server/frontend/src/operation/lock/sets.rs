@@ -17,11 +17,11 @@ pub(crate) async fn acquire(node: &Node, caller: Option<&Caller>, set: &LockSet,
         return refusal;
     }
 
-    let wait = || match set.wait.saturating_sub(node.timers.now().since(started)) {
+    let remaining_wait = || match set.wait.saturating_sub(node.timers.now().since(started)) {
         Duration::ZERO => Wait::No,
-        rest => Wait::AtMost(rest),
+        remaining => Wait::AtMost(remaining),
     };
-    match sessions(node).acquire_all(session, &set.names, attempt, wait).await {
+    match sessions(node).acquire_all(session, &set.names, attempt, remaining_wait).await {
         Ok(Ok(tokens)) => Value::Array(tokens.into_iter().map(|token| Value::integer(token.get())).collect()),
         Ok(Err(refusal)) => reply_value(&refusal, node.account),
         Err(unavailable) => Value::from(unavailable),
