@@ -3,9 +3,9 @@
 //! A *resource* is a database that prepares transactions itself, as PostgreSQL does with `PREPARE
 //! TRANSACTION`. The part of a transaction at one resource is a *branch*. The [`Coordinator`] is a replicated
 //! [`State`](crate::State) with all branches, votes and decisions. A [`Participant`] runs beside each
-//! resource, and stores nothing. It compares the resource with its node's copy of the coordinator, then calls
-//! the resource or reports to the coordinator. `Transactions` of `quorate-tokio` and of `quorate-threads`
-//! runs both.
+//! resource, and stores nothing. The participant compares the resource with its node's copy of the
+//! coordinator, then calls the resource or reports to the coordinator. `Transactions` of `quorate-tokio` and
+//! of `quorate-threads` runs both.
 //!
 //! Sources: The Open Group, *The XA Specification*, 1991, section 2.3 and `xa_recover`; J. Gray, L. Lamport,
 //! *Consensus on Transaction Commit*, ACM TODS 31(1), 2006, section 4.2.
@@ -17,8 +17,8 @@
 //! - A resource prepares a transaction at most once. One process never has two calls for the same transaction
 //!   in progress.
 //! - **No abort is presumed.** A transaction is in the log before any resource prepares it. So if a prepared
-//!   transaction has no record, its log was lost. The transaction stays prepared, *in doubt*, until an
-//!   operator decides it.
+//!   transaction has no record, the log with that record was lost. The transaction stays prepared, *in
+//!   doubt*, until an operator decides it.
 //! - **A new cluster trusts only the decisions that were known to be committed.** Any other transaction of
 //!   the old log is in doubt too, whatever that log says: see [`Coordinator::doubt_decisions_after`].
 //! - Of the transactions with one key, at most one commits, as long as the coordinator remembers the key.
@@ -60,5 +60,5 @@ pub use status::{Abort, Decision, Outcome, Status};
 pub const MAX_WRITE_BYTES: usize = 64 << 10;
 /// The longest key of a transaction.
 pub const MAX_KEY_BYTES: usize = 128;
-/// The most branches of one resource, with those in doubt.
+/// The maximum number of branches of one resource, including those in doubt.
 pub const MAX_BRANCHES: usize = 4096;

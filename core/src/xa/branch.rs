@@ -44,7 +44,8 @@ pub(super) enum Step {
     Cancelling,
     /// The resource has prepared the transaction, and must not lose it.
     Prepared,
-    /// Like `Prepared`, and the listing in progress has to show the transaction.
+    /// The resource has prepared the transaction, and is listing its prepared transactions. If that list
+    /// lacks this transaction, the resource has lost it.
     Checking,
     /// The resource may or may not have prepared the transaction.
     Uncertain,
@@ -52,7 +53,8 @@ pub(super) enum Step {
     Due(Decision, Instant),
     /// The call that applies the decision is in progress.
     Ending(Decision),
-    /// The resource does not have the transaction. If there is a decision, this process has applied it.
+    /// The resource does not have the transaction. The variant holds the decision if this process has applied
+    /// one.
     Ended(Option<Decision>),
 }
 
@@ -61,7 +63,9 @@ impl Branch {
         Self { step, demand: None, failure: None }
     }
 
-    /// Advances to the next step, if the coordinator's demand allows one.
+    /// Advances the branch to match what the coordinator expects. A queued prepare is dropped if no vote is
+    /// needed any more, and a known decision is scheduled. The commit of a `Prepared` branch is scheduled by
+    /// `on_listing` instead.
     pub(super) fn follow(&mut self, now: Instant) {
         self.step = match (&self.step, self.demand) {
             (Step::Queued(..), Some(Demand::Vote)) => return,
@@ -80,13 +84,15 @@ impl Branch {
         self.step == Step::Preparing && self.demand == Some(Demand::Apply(Decision::Abort))
     }
 
-    /// Returns true if a commit waits for a listing. Committing a transaction that the resource has lost
-    /// succeeds without an effect, so only a listing before the commit can show the loss.
+    /// Returns true if the transaction is to commit, but the resource first has to list its prepared
+    /// transactions. Committing a transaction that the resource has lost succeeds without an effect, so only
+    /// a listing before the commit can reveal the loss.
     pub(super) fn awaits_listing(&self) -> bool {
         self.step == Step::Prepared && self.demand == Some(Demand::Apply(Decision::Commit))
     }
 
-    /// Processes the end of a listing. `is_listed` is `None` if the listing failed.
+    /// Updates the branch after the resource has listed its prepared transactions. `is_listed` tells whether
+    /// the list contains this transaction, and is `None` if the call failed.
     pub(super) fn on_listing(&mut self, now: Instant, is_listed: Option<bool>) {
         self.step = match (&self.step, is_listed, self.demand) {
             (Step::Checking, Some(false), _) => {

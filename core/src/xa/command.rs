@@ -24,8 +24,8 @@ pub enum Command {
     /// Stops new transactions at the resource of an incarnation, until the incarnation registers again.
     Close(Incarnation),
     /// Decides a transaction on behalf of an operator, and abandons the branches that cannot apply the
-    /// decision. Those are the mixed branches, and the branches at the given addresses, whose nodes have left
-    /// the cluster.
+    /// decision. The abandoned branches are those that were lost or contradicted the decision (*mixed*), and
+    /// the branches at the given addresses, whose nodes have left the cluster.
     Resolve(TxId, Decision, Vec<String>),
 }
 
@@ -46,8 +46,9 @@ pub struct Limits {
     /// The number of transactions that this resource prepares at a time. The coordinator accepts this many
     /// unfinished transactions for the resource, times the number of resources.
     pub branches: u32,
-    /// The number of finished transactions with a key that the coordinator remembers. It remembers as many
-    /// without a key. The largest value among all resources applies.
+    /// The number of finished transactions with a key that the coordinator remembers. The coordinator
+    /// remembers the same number of transactions without a key. The largest value among all resources
+    /// applies.
     pub outcomes: u32,
 }
 
@@ -75,9 +76,10 @@ pub enum Report {
     Ended,
     /// The resource has lost the transaction, or has ended it against the decision.
     Mixed,
-    /// The resource has prepared a transaction for which the coordinator has no branch there: an *orphan*.
+    /// The resource has prepared a transaction that the coordinator does not list for this resource: an
+    /// *orphan*.
     Found,
-    /// The votes take too long. Any participant may report this.
+    /// The transaction's votes have not arrived within the timeout. Any participant may report this.
     Overdue,
 }
 

@@ -62,8 +62,8 @@ pub(super) struct Resource {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Access {
     Open,
-    /// The node may be down. A new transaction would probably time out, and hold locks in the other resources
-    /// until then.
+    /// The resource accepts no new transactions, because its node may be down. A new transaction would
+    /// probably time out, and hold locks in the other resources until the timeout.
     Silent,
     /// The node is about to stop.
     Closed,
@@ -85,8 +85,8 @@ struct Record {
     outcome: Outcome,
     key: Option<String>,
     began_at: WallTime,
-    /// The entry that decided the transaction. Zero if there is none, or if the record is from a snapshot,
-    /// which covers only committed entries.
+    /// The index of the entry that decided the transaction, or zero if there is none. Snapshots omit the
+    /// index: it serves to find uncommitted decisions, and a snapshot covers only committed entries.
     #[serde(skip)]
     decided_in: Index,
 }
@@ -131,8 +131,8 @@ impl State for Coordinator {
 }
 
 impl Coordinator {
-    /// Marks each transaction as in doubt that was decided by an entry after `committed`. Recovery calls this
-    /// after applying the whole log of a survivor, which is [known to be
+    /// Puts each transaction in doubt that was decided by an entry after `committed`. Recovery calls this
+    /// after applying the whole log of a surviving node. That log is [known to be
     /// committed](crate::replicated::DetachedState::known_commit) only up to that index.
     ///
     /// The survivor may be a deposed leader. A last vote or timeout may then decide a transaction in the
@@ -146,6 +146,9 @@ impl Coordinator {
         }
     }
 
+    /// Registers an incarnation as the participant of the resource at `address`. If the node or the address
+    /// was registered before, the incarnation takes over that resource's branches, and the transactions in
+    /// which the previous incarnation has not voted are aborted.
     fn register(
         &mut self,
         entry: EntryMeta,
@@ -154,7 +157,8 @@ impl Coordinator {
         limits: Limits,
     ) -> Result<(), Rejection> {
         // A cluster that was bootstrapped from a backup or from survivors may lack the last decisions. The
-        // old cluster may have committed a transaction that looks undecided here, so it must not be aborted.
+        // old cluster may have committed a transaction that looks undecided here, so that transaction must
+        // not be aborted.
         // Rule xa.recovered: A new cluster puts the undecided transactions of the old one in doubt.
         let is_new_cluster =
             self.resources.last().is_some_and(|latest| latest.incarnation.cluster != incarnation.cluster);
@@ -171,26 +175,27 @@ impl Coordinator {
             resource.incarnation.cluster == incarnation.cluster
                 && resource.incarnation.node == incarnation.node
         };
-        let earlier = self.resources.iter().position(is_same_node).or_else(|| self.position(address));
-        if earlier.is_none() && self.resources.len() >= MAX_RESOURCES {
-            let idle = self.resources.iter().position(|resource| resource.branches.is_empty());
-            self.resources.remove(idle.ok_or(Rejection::Full)?);
+        let previous_position =
+            self.resources.iter().position(is_same_node).or_else(|| self.position(address));
+        if previous_position.is_none() && self.resources.len() >= MAX_RESOURCES {
+            let idle_position = self.resources.iter().position(|resource| resource.branches.is_empty());
+            self.resources.remove(idle_position.ok_or(Rejection::Full)?);
         }
 
         // Rule xa.session.once: A new incarnation prepares nothing that an earlier one may have prepared.
-        if let Some(replaced) = earlier.and_then(|at| self.resources.get(at))
+        if let Some(replaced) = previous_position.and_then(|position| self.resources.get(position))
             && replaced.incarnation != incarnation
         {
-            let requested: Vec<_> =
+            let awaiting_vote: Vec<_> =
                 replaced.branches.keys().copied().filter(|tx| replaced.owes_vote(*tx)).collect();
-            for tx in requested {
+            for tx in awaiting_vote {
                 self.decide(entry, tx, Outcome::Aborted(Abort::Restarted(address.into())));
             }
         }
 
-        let (first_address, branches) = match earlier {
-            Some(at) => {
-                let resource = self.resources.remove(at);
+        let (first_address, branches) = match previous_position {
+            Some(position) => {
+                let resource = self.resources.remove(position);
                 (resource.first_address, resource.branches)
             }
             None => (address.into(), BTreeMap::new()),
@@ -206,6 +211,9 @@ impl Coordinator {
         Ok(())
     }
 
+    /// Starts a transaction, and asks each of its resources to prepare a write. Returns the ID of the
+    /// transaction that carries the writes, which is an earlier transaction if the command repeats an ID or a
+    /// key.
     fn begin(&mut self, entry: EntryMeta, begin: &Begin) -> Result<TxId, Rejection> {
         let &Begin { tx, ref key, repeats, ref writes } = begin;
         begin.check()?;
@@ -214,18 +222,18 @@ impl Coordinator {
         }
 
         let hash = if key.is_some() { Some(self.hash_of(writes)) } else { None };
-        if let Some(&(earlier, earlier_hash)) = key.as_ref().and_then(|key| self.keys.get(key)) {
+        if let Some(&(earlier_tx, earlier_hash)) = key.as_ref().and_then(|key| self.keys.get(key)) {
             // Rule xa.key.writes: A key stands for one set of writes.
             if hash != Some(earlier_hash) {
-                return Err(Rejection::KeyConflict(earlier));
+                return Err(Rejection::KeyConflict(earlier_tx));
             }
             // Rule xa.key.once: A key begins another transaction only after an abort.
-            if !matches!(self.outcome(earlier), Some(Outcome::Aborted(_))) {
-                return Ok(earlier);
+            if !matches!(self.outcome(earlier_tx), Some(Outcome::Aborted(_))) {
+                return Ok(earlier_tx);
             }
             // Rule xa.key.late: A delayed command does not commit a key whose abort a later caller has seen.
-            if repeats != Some(earlier) {
-                return Err(Rejection::Aborted(earlier));
+            if repeats != Some(earlier_tx) {
+                return Err(Rejection::Aborted(earlier_tx));
             }
         }
 
@@ -234,7 +242,9 @@ impl Coordinator {
         }
 
         for (address, write) in writes {
-            if let Some(resource) = self.position(address).and_then(|at| self.resources.get_mut(at)) {
+            if let Some(resource) =
+                self.position(address).and_then(|position| self.resources.get_mut(position))
+            {
                 resource.branches.insert(tx, BranchState::Requested(entry.index, write.clone()));
             }
         }
@@ -247,6 +257,8 @@ impl Coordinator {
         Ok(tx)
     }
 
+    /// Applies a participant's report about one transaction. The report is ignored unless its incarnation is
+    /// registered.
     fn on_report(&mut self, entry: EntryMeta, incarnation: Incarnation, tx: TxId, report: &Report) {
         let was_unfinished = self.is_unfinished(tx);
         let is_undecided = self.outcome(tx) == Some(&Outcome::Undecided);
@@ -285,7 +297,8 @@ impl Coordinator {
                     }
                 }
 
-                // The record may have been in a lost log, and other resources may have committed.
+                // A transaction without a record is put in doubt. Its record may have been in a lost log, and
+                // other resources may have committed the transaction.
                 // Rule xa.orphan: A missing record is no proof of an abort.
                 let outcome = Outcome::InDoubt;
                 self.records.entry(tx).or_insert(Record::new(outcome, None, entry));
@@ -294,13 +307,15 @@ impl Coordinator {
         }
     }
 
+    /// Aborts a transaction whose votes have timed out. The resources that have not voted accept no new
+    /// transactions until they register again.
     fn on_overdue(&mut self, entry: EntryMeta, tx: TxId) {
         let mut reason = None;
-        for late in self.resources.iter_mut().filter(|resource| resource.owes_vote(tx)) {
-            if late.access != Access::Closed {
-                late.access = Access::Silent;
+        for late_resource in self.resources.iter_mut().filter(|resource| resource.owes_vote(tx)) {
+            if late_resource.access != Access::Closed {
+                late_resource.access = Access::Silent;
             }
-            reason = Some(Abort::TimedOut(late.address.clone()));
+            reason = Some(Abort::TimedOut(late_resource.address.clone()));
         }
 
         if let Some(reason) = reason {
@@ -308,6 +323,8 @@ impl Coordinator {
         }
     }
 
+    /// Applies an operator's decision, unless it contradicts the recorded one or commits before all votes are
+    /// in. Then abandons the transaction's mixed branches, and its branches at the `departed` addresses.
     fn resolve(
         &mut self,
         entry: EntryMeta,
@@ -328,7 +345,8 @@ impl Coordinator {
         }
 
         if self.is_unfinished(tx) {
-            // Only the latest resource at an address is still there. Earlier ones count as departed.
+            // Several resources may have registered at one address. All but the latest of them are treated as
+            // departed.
             let mut seen_addresses = BTreeSet::new();
             for Resource { address, branches, .. } in self.resources.iter_mut().rev() {
                 let is_latest = seen_addresses.insert(&*address);
@@ -342,7 +360,8 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Ends the voting on a transaction.
+    /// Records the outcome of an undecided transaction, and ends the voting at all its resources. Does
+    /// nothing unless the transaction is `Undecided`.
     fn decide(&mut self, entry: EntryMeta, tx: TxId, outcome: Outcome) {
         let Some(record) = self.records.get_mut(&tx) else { return };
         // Rule xa.decision.final: A decision never changes.
@@ -393,7 +412,7 @@ impl Coordinator {
             (resource.limits.branches as usize).saturating_mul(self.resources.len()).min(MAX_BRANCHES)
         };
         match self.resource_at(address).filter(|resource| resource.access == Access::Open) {
-            Some(open) if open.branches.len() < limit(open) => Ok(()),
+            Some(resource) if resource.branches.len() < limit(resource) => Ok(()),
             Some(_) => Err(Rejection::Busy(address.into())),
             None => Err(Rejection::Unavailable(address.into())),
         }
@@ -444,14 +463,16 @@ impl Coordinator {
         self.records.get(&tx).map(|record| &record.outcome)
     }
 
+    /// Hashes the writes of a transaction, to recognise a retry with the same key. Each resource is named by
+    /// its first address, so that the hash stays the same after a node has moved.
     fn hash_of(&self, writes: &[(String, Bytes)]) -> u64 {
-        let named = writes.iter().map(|(address, write)| {
+        let writes_by_first_address = writes.iter().map(|(address, write)| {
             let first_address = self.resource_at(address).map_or(address, |resource| &resource.first_address);
             (first_address, write)
         });
 
         let mut bytes = Vec::new();
-        let is_encoded = codec::encode(&BTreeSet::from_iter(named), &mut bytes).is_ok();
+        let is_encoded = codec::encode(&BTreeSet::from_iter(writes_by_first_address), &mut bytes).is_ok();
         assert!(is_encoded, "a vector takes all bytes");
         SnapshotId::of(Position::ORIGIN, &bytes).digest
     }
@@ -464,8 +485,8 @@ impl Coordinator {
         self.resources.get(self.position(address)?)
     }
 
-    /// Finds the resource at an address. A node may have moved to the former address of another one, so the
-    /// latest registration counts.
+    /// Finds the resource at an address. A node may have moved to the former address of another node, so the
+    /// resource that has registered last is returned.
     fn position(&self, address: &str) -> Option<usize> {
         self.resources.iter().rposition(|resource| resource.address == address)
     }

@@ -13,7 +13,8 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use core::time::Duration;
 
-/// The pause after a call that has failed, and between two listings for which no commit waits.
+/// The pause before a failed call to the resource is repeated. It is also the interval at which the resource
+/// lists its prepared transactions, unless a commit waits for that list.
 const PAUSE: Duration = Duration::from_millis(400);
 /// Limit on the prepares in progress. Decisions have a separate limit of the same size, because a prepare may
 /// wait for the locks that a decision releases.
@@ -51,8 +52,8 @@ pub struct Counters {
     pub in_doubt: u64,
 }
 
-/// The participant of one resource. It stores nothing. After a restart, it works out what is left to do from
-/// the coordinator and the resource.
+/// The participant of one resource. The participant stores nothing. After a restart, it derives its remaining
+/// work from the coordinator and the resource.
 ///
 /// Call [`observe`](Self::observe) after each change of the coordinator, and several times a second. Then
 /// start the [`calls`](Self::calls), and submit the [`command`](Self::command). Submit only one command at a
@@ -72,7 +73,8 @@ pub struct Participant {
     is_closing: bool,
     /// The last log entry whose write this incarnation has queued for a prepare.
     requested_through: Index,
-    /// The coordinator's limits bound this map, `unfinished` and `overdue`.
+    /// The transactions at this resource. The coordinator's limits bound the sizes of this map, `unfinished`
+    /// and `overdue`.
     branches: BTreeMap<TxId, Branch>,
     /// The unfinished transactions of all resources, and when each was first seen.
     unfinished: BTreeMap<TxId, Instant>,
@@ -91,7 +93,8 @@ pub struct Participant {
 #[derive(Debug)]
 struct Listing {
     is_running: bool,
-    /// The end of the last listing, and its error.
+    /// The time at which the last listing ended. Before the first listing has ended, it is the start of that
+    /// listing.
     ended_at: Option<Instant>,
     failure: Option<Failure>,
 }
@@ -100,7 +103,7 @@ impl Participant {
     /// Creates the participant of the resource at `address`.
     ///
     /// `process` is a random number, which has to be new at each start. `timeout` is the time limit for a
-    /// call. A transaction is aborted if its votes take a quarter longer than that.
+    /// call. A transaction is aborted if its votes take longer than 1.25 times `timeout`.
     pub fn new(address: String, process: u64, limits: Limits, timeout: Duration) -> Self {
         Self {
             address,
@@ -148,7 +151,7 @@ impl Participant {
         coordinator: &Coordinator,
     ) -> Result<(), Rejection> {
         // Rule xa.heuristic.known: An operator cannot contradict a decision that the node has.
-        if coordinator.outcome(tx).and_then(Outcome::decision).is_some_and(|known| known != decision) {
+        if coordinator.outcome(tx).and_then(Outcome::decision).is_some_and(|recorded| recorded != decision) {
             return Err(Rejection::Decided);
         }
 
@@ -158,8 +161,10 @@ impl Participant {
         }
         let branch = self.branches.get_mut(&tx).ok_or(Rejection::Unknown)?;
         match branch.step {
-            Step::Due(earlier, _) | Step::Ending(earlier) | Step::Ended(Some(earlier)) => {
-                return if earlier == decision { Ok(()) } else { Err(Rejection::Decided) };
+            Step::Due(earlier_decision, _)
+            | Step::Ending(earlier_decision)
+            | Step::Ended(Some(earlier_decision)) => {
+                return if earlier_decision == decision { Ok(()) } else { Err(Rejection::Decided) };
             }
             Step::Queued(..) | Step::Preparing | Step::Cancelling | Step::Ended(None) => {
                 return Err(Rejection::Unknown);
@@ -184,14 +189,15 @@ impl Participant {
 
         // Rule xa.session.current: A copy without this incarnation is from the past, or is meant for another
         // process.
-        let own = coordinator.resources.iter().find(|resource| Some(resource.incarnation) == incarnation);
-        let Some(own) = own else {
+        let own_resource =
+            coordinator.resources.iter().find(|resource| Some(resource.incarnation) == incarnation);
+        let Some(own_resource) = own_resource else {
             self.access = None;
             return;
         };
-        let has_access_changed = self.access.is_none_or(|(access, _)| access != own.access);
+        let has_access_changed = self.access.is_none_or(|(access, _)| access != own_resource.access);
         if has_access_changed {
-            self.access = Some((own.access, now));
+            self.access = Some((own_resource.access, now));
         }
 
         let with_seen_at = |tx| (tx, self.unfinished.get(&tx).copied().unwrap_or(now));
@@ -202,18 +208,20 @@ impl Participant {
         };
         self.overdue = self.unfinished.iter().filter(is_overdue).map(|(tx, _)| *tx).collect();
 
-        self.observe_branches(now, own, coordinator);
+        self.observe_branches(now, own_resource, coordinator);
     }
 
-    fn observe_branches(&mut self, now: Instant, own: &Resource, coordinator: &Coordinator) {
+    /// Updates what the coordinator expects of each branch of this resource. Adds the new branches, drops
+    /// those that are no longer needed, and advances the others.
+    fn observe_branches(&mut self, now: Instant, own_resource: &Resource, coordinator: &Coordinator) {
         for branch in self.branches.values_mut() {
             branch.demand = None;
         }
 
         let queued_through = self.requested_through;
-        let mut in_doubt = 0;
-        for (&tx, state) in &own.branches {
-            let (demand, first_step) = match (state, coordinator.outcome(tx)) {
+        let mut in_doubt_count = 0;
+        for (&tx, state) in &own_resource.branches {
+            let (demand, initial_step) = match (state, coordinator.outcome(tx)) {
                 // Rule xa.prepare.once: A copy of the coordinator that has gone back repeats no prepare.
                 (BranchState::Requested(index, write), _) if *index > queued_through => {
                     self.requested_through = self.requested_through.max(*index);
@@ -226,14 +234,14 @@ impl Participant {
                     (decision.map_or(Demand::Keep, Demand::Apply), Step::Uncertain)
                 }
                 (BranchState::Mixed, _) => {
-                    in_doubt += 1;
+                    in_doubt_count += 1;
                     continue;
                 }
             };
             if demand == Demand::Keep {
-                in_doubt += 1;
+                in_doubt_count += 1;
             }
-            let branch = self.branches.entry(tx).or_insert(Branch::new(first_step));
+            let branch = self.branches.entry(tx).or_insert(Branch::new(initial_step));
             branch.demand = Some(demand);
         }
 
@@ -242,8 +250,8 @@ impl Participant {
             branch.follow(now);
         }
 
-        self.counters.unfinished = own.branches.len() as u64;
-        self.counters.in_doubt = in_doubt;
+        self.counters.unfinished = own_resource.branches.len() as u64;
+        self.counters.in_doubt = in_doubt_count;
     }
 
     /// Processes the result of a [`Call::Prepare`] or a [`Call::End`]. A call that has failed may still have
@@ -311,20 +319,20 @@ impl Participant {
 
     /// Starts the commits and aborts that are due, those that have been due longest first.
     fn start_decisions(&mut self, now: Instant, calls: &mut Vec<Call>) {
-        let ending = self.count_branches(|step| matches!(step, Step::Ending(_)));
-        let limit = MAX_CALLS.saturating_sub(ending);
+        let decisions_in_progress = self.count_branches(|step| matches!(step, Step::Ending(_)));
+        let limit = MAX_CALLS.saturating_sub(decisions_in_progress);
 
-        let mut due = Vec::new();
+        let mut due_decisions = Vec::new();
         for (&tx, branch) in &self.branches {
             if let Step::Due(_, due_at) = branch.step
                 && due_at <= now
             {
-                due.push((due_at, tx));
+                due_decisions.push((due_at, tx));
             }
         }
-        due.sort_by_key(|(due_at, _)| *due_at);
+        due_decisions.sort_by_key(|(due_at, _)| *due_at);
 
-        for (_, tx) in due.into_iter().take(limit) {
+        for (_, tx) in due_decisions.into_iter().take(limit) {
             if let Some(branch) = self.branches.get_mut(&tx)
                 && let Step::Due(decision, _) = branch.step
             {
@@ -336,10 +344,11 @@ impl Participant {
 
     /// Starts as many of the queued prepares as the limits allow.
     fn start_prepares(&mut self, calls: &mut Vec<Call>) {
-        let held = self.count_branches(|step| !matches!(step, Step::Queued(..) | Step::Ended(_)));
-        let free_capacity = (self.limits.branches as usize).saturating_sub(held);
-        let preparing = self.count_branches(|step| matches!(step, Step::Preparing | Step::Cancelling));
-        let limit = MAX_CALLS.saturating_sub(preparing).min(free_capacity);
+        let active_count = self.count_branches(|step| !matches!(step, Step::Queued(..) | Step::Ended(_)));
+        let free_capacity = (self.limits.branches as usize).saturating_sub(active_count);
+        let prepares_in_progress =
+            self.count_branches(|step| matches!(step, Step::Preparing | Step::Cancelling));
+        let limit = MAX_CALLS.saturating_sub(prepares_in_progress).min(free_capacity);
 
         let mut queued = Vec::new();
         for (&tx, branch) in &self.branches {
@@ -371,18 +380,20 @@ impl Participant {
         }
     }
 
-    /// Starts a listing after the pause, or at once if a commit waits for one and the last listing succeeded.
+    /// Asks the resource to list its prepared transactions, once `PAUSE` has passed since the last listing.
+    /// The pause is skipped if a commit waits for a listing and the last listing succeeded.
     fn start_listing(&mut self, now: Instant, calls: &mut Vec<Call>) {
         let listing = &mut self.listing;
         let is_urgent = listing.failure.is_none() && self.branches.values().any(Branch::awaits_listing);
-        let is_paused = listing.ended_at.is_some_and(|at| now < at.after(PAUSE));
+        let is_paused = listing.ended_at.is_some_and(|ended_at| now < ended_at.after(PAUSE));
         if listing.is_running || (is_paused && !is_urgent) {
             return;
         }
 
         listing.is_running = true;
         if listing.ended_at.is_none() {
-            // `failure` measures from this time, so it also notices a first listing that hangs.
+            // `Self::failure` detects a hanging listing by the time since `ended_at`. Setting the field now
+            // lets it detect that the very first listing hangs.
             listing.ended_at = Some(now);
         }
         for branch in self.branches.values_mut() {
@@ -397,8 +408,8 @@ impl Participant {
         self.branches.values().filter(|branch| is_counted(&branch.step)).count()
     }
 
-    /// Returns the next command for the coordinator. The command stays due until an observation shows its
-    /// effect.
+    /// Returns the next command for the coordinator. The same command is returned again until
+    /// [`observe`](Self::observe) sees its effect. Only an orphan is reported just once for each listing.
     pub fn command(&mut self, now: Instant) -> Option<Command> {
         let incarnation = self.incarnation?;
 
@@ -411,17 +422,18 @@ impl Participant {
             Some((Access::Silent, _)) => true,
             // An operator has closed the resource to remove this node. If the node is still here after six
             // timeouts, the removal counts as abandoned, and the resource opens again.
-            Some((Access::Closed, since)) => !self.is_closing && now.since(since) / 6 >= self.timeout,
+            Some((Access::Closed, closed_at)) => !self.is_closing && now.since(closed_at) / 6 >= self.timeout,
         };
         if must_register {
             return Some(Command::Register(incarnation, self.address.clone(), self.limits));
         }
 
-        let own = self.branches.iter().filter_map(|(tx, branch)| Some((*tx, branch.report()?)));
-        let overdue = self.overdue.iter().map(|tx| (*tx, Report::Overdue));
-        let found =
+        let branch_reports = self.branches.iter().filter_map(|(tx, branch)| Some((*tx, branch.report()?)));
+        let overdue_reports = self.overdue.iter().map(|tx| (*tx, Report::Overdue));
+        let orphan_reports =
             self.found.drain(..).filter(|tx| !self.branches.contains_key(tx)).map(|tx| (tx, Report::Found));
-        let reports = Vec::from_iter(own.chain(overdue).chain(found).take(MAX_REPORTS));
+        let reports =
+            Vec::from_iter(branch_reports.chain(overdue_reports).chain(orphan_reports).take(MAX_REPORTS));
         (!reports.is_empty()).then_some(Command::Report(incarnation, reports))
     }
 
@@ -438,16 +450,16 @@ impl Participant {
     /// Returns true after [`close`](Self::close), once the resource has applied all decisions, and the recent
     /// transactions of this process have finished everywhere.
     pub fn has_finished(&self, now: Instant) -> bool {
-        let is_recent = |(tx, at): (&TxId, &Instant)| {
-            tx.coordinator.get() == self.process && now.since(*at) < self.vote_timeout()
+        let is_recent = |(tx, seen_at): (&TxId, &Instant)| {
+            tx.coordinator.get() == self.process && now.since(*seen_at) < self.vote_timeout()
         };
         matches!(self.access, Some((Access::Closed, _)))
             && self.branches.values().all(|branch| branch.demand == Some(Demand::Keep))
             && !self.unfinished.iter().any(is_recent)
     }
 
-    /// Returns true if the resource has not applied the decision on a transaction that this participant
-    /// knows.
+    /// Returns true if this participant has a branch of the transaction, and that branch has not ended at the
+    /// resource yet.
     pub fn is_pending(&self, tx: TxId) -> bool {
         self.branches.get(&tx).is_some_and(|branch| !matches!(branch.step, Step::Ended(_)))
     }
@@ -486,7 +498,12 @@ impl Participant {
 
     /// The error of the resource, while it cannot list its transactions or apply a decision.
     pub fn failure(&self, now: Instant) -> Option<&str> {
-        let hangs = self.listing.ended_at.is_some_and(|at| now.since(at.after(PAUSE)) > self.vote_timeout());
+        // A listing starts at most `PAUSE` after the previous listing has ended. The resource counts as
+        // hanging if that listing takes longer than the vote timeout.
+        let hangs = self
+            .listing
+            .ended_at
+            .is_some_and(|ended_at| now.since(ended_at.after(PAUSE)) > self.vote_timeout());
         let failure =
             self.listing.failure.as_ref().or(self.last_failure.as_ref().map(|(_, failure)| failure));
         failure.map(Failure::message).or(hangs.then_some("it does not answer"))
@@ -497,8 +514,8 @@ impl Participant {
         self.counters
     }
 
-    /// Time limit for the votes. It is longer than the limit for a call, so that the caller gets the error of
-    /// a resource that hangs instead of a plain timeout.
+    /// Time limit for the votes. It is longer than the limit for a call, so that a call which hangs fails
+    /// first. The caller then gets that resource's error instead of a plain timeout.
     fn vote_timeout(&self) -> Duration {
         self.timeout.saturating_add(self.timeout / 4)
     }
