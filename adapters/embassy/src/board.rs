@@ -65,7 +65,8 @@ pub(crate) enum Wake<Q> {
     Time,
 }
 
-/// Sends a frame if one is due. If not, waits for a frame, a request or the deadline in `receiver`.
+/// Sends a frame if one is due. Otherwise waits for a frame, for a request of another task, or for the
+/// deadline `receiver.until`. The radio sleeps during the wait unless `receiver.is_on`.
 pub(crate) async fn exchange<R: Radio, Q, A>(
     radio: &mut R,
     link: &mut BoardLink,
@@ -85,7 +86,7 @@ pub(crate) async fn exchange<R: Radio, Q, A>(
     if !receiver.is_on {
         radio.sleep(on_clock(receiver.until)).await;
     }
-    // A flood of frames must not keep other tasks from running.
+    // Yield once. During a flood of frames `receive` is always ready, and other tasks would never run.
     embassy_futures::yield_now().await;
 
     let receive =

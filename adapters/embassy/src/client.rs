@@ -60,6 +60,7 @@ impl<A: Bounded> Client<A> {
         &self.handle
     }
 
+    /// Counts this boot in flash, and then runs the main loop of the client. Returns only if the start fails.
     async fn try_run<R: Radio, F: NorFlash, const START: u32, const END: u32>(
         &self,
         mut board: Board<R, F, START, END>,

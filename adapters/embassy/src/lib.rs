@@ -2,8 +2,8 @@
 //!
 //! A [`Voter`] holds a copy of a [`State`], and a [`Client`] only sends commands. Each is a `static` whose
 //! `run` takes a [`Board`]: a [`Radio`], a region of flash and an ID. Any task can then send commands, or
-//! acquire a [`Lock`]. Chips that cannot afford a log keep a [`Register`] instead, which can have a
-//! [`RegisterLock`].
+//! acquire a [`Lock`]. Chips that are too small for a log can replicate a single [`Register`] instead, which
+//! can have a [`RegisterLock`].
 //!
 //! ```
 //! use postcard::experimental::max_size::MaxSize;

@@ -43,18 +43,18 @@ pub struct Lock<'h, A: Application = Locks, const NAME: usize = 16> {
     handle: &'h Handle<A>,
     name: &'h str,
     ttl: Ttl,
-    /// A turn lasts from `acquire` until its guard is dropped.
+    /// Lets one task of this board use the lock at a time, from `acquire` until the guard is dropped.
     turns: Turns,
     shared: Shared,
 }
 
-/// State shared between the task that runs a lock and the task that has its turn.
+/// State shared between the task that runs a lock and the task that acquires or holds the lock.
 struct Shared {
     /// The holder of the latest request.
     holder: CriticalSectionMutex<RefCell<Option<LeaseHolder>>>,
     /// Wakes the task that runs the lock.
     requested: Signal<CriticalSectionRawMutex, ()>,
-    /// Wakes the task that has its turn.
+    /// Wakes the task that acquires or holds the lock.
     owner: AtomicWaker,
 }
 
@@ -82,7 +82,7 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
             // Wait until the session of the previous attempt or guard is over.
             shared.until(|status| matches!(status, Status::Closed(_) | Status::Abandoned(_))).await;
             let Some(client) = self.handle.mailbox.unique() else {
-                // The board does not run.
+                // The board is not running, so there is no random client ID yet. Try again later.
                 wait_until(now().after(PAUSE)).await;
                 continue;
             };
@@ -98,7 +98,8 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
                 }
             }
 
-            // The table may be full. Each attempt is a write on all voters, so pause before the next.
+            // The attempt has failed, for example because the lock table is full. Each attempt causes a flash
+            // write on all voters, so pause before the next attempt.
             wait_until(now().after(PAUSE.max(self.ttl.duration() / 16))).await;
         }
     }
@@ -152,7 +153,8 @@ impl<'h, A: Application<Command = Command<NAME>, Reply = Reply>, const NAME: usi
 }
 
 impl Shared {
-    /// Calls the holder, if there is one, and wakes the owner if the status changes.
+    /// Calls `call` with the lease holder and the current time, if there is a holder. Wakes the acquiring
+    /// task if the holder's status has changed.
     ///
     /// The clock is read inside the critical section. Otherwise a renewal with an earlier time could revive a
     /// lease that a guard has already seen expire.

@@ -15,7 +15,7 @@ pub(crate) struct Mailbox<Q, R> {
     shared: CriticalSectionMutex<RefCell<Shared<Q, R>>>,
     /// Wakes the task that runs the board.
     board: AtomicWaker,
-    /// Wakes the task that has its turn.
+    /// Wakes the task whose call is in progress.
     caller: AtomicWaker,
 }
 
@@ -82,11 +82,13 @@ impl<Q, R> Mailbox<Q, R> {
 
     /// Seeds [`unique`](Self::unique), once the board knows its incarnation.
     pub(crate) fn on_started(&self, mut rng: Rng) {
-        // The board draws from an equal generator, so derive another sequence.
+        // The board itself uses a generator with the same seed. Derive a new seed, so that the two sequences
+        // differ.
         let rng = Rng::new(!rng.next());
         self.with(|shared| shared.rng = Some(rng));
     }
 
+    /// Waits until a task has put a request into the mailbox, and takes the request out.
     pub(crate) fn next_request(&self) -> impl Future<Output = Q> {
         poll_fn(|context| {
             self.board.register(context.waker());
@@ -107,7 +109,8 @@ impl<Q, R> Mailbox<Q, R> {
     pub(crate) fn respond(&self, response: Option<R>) {
         let Some(response) = response else { return };
         self.with(|shared| {
-            // If the slot holds the next request already, the caller of this response was cancelled.
+            // If the slot holds the next request already, the caller of this response was cancelled, and the
+            // response is dropped.
             if let Slot::Empty = shared.slot {
                 shared.slot = Slot::Response(response);
             }

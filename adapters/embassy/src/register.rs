@@ -55,7 +55,8 @@ pub struct RegisterStatus {
     pub malformed_messages: u32,
 }
 
-/// A value that `NODES` fixed boards keep on Paxos, in about half the code of a [`Voter`](crate::Voter).
+/// A value that a fixed set of `NODES` boards replicates with Paxos, in about half the code of a
+/// [`Voter`](crate::Voter).
 ///
 /// The initial value is the default of `T`. Reads and changes are linearizable, and need a majority of the
 /// boards. A board executes its calls one at a time, in order. Calls wait until the board runs.
@@ -117,7 +118,8 @@ impl<T: RegisterValue, const NODES: usize, L: Change<Value: MaxSize>> Register<T
 
     /// Runs one of the `boards` until it has to stop, and returns why. Call it in one task.
     ///
-    /// The IDs are at most 65,535, and never change. The register is available once all boards have met.
+    /// The IDs are at most 65,535, and never change. The register first becomes available when each board has
+    /// heard from all others.
     pub async fn run<R: Radio, F: NorFlash, const START: u32, const END: u32>(
         &self,
         mut board: Board<R, F, START, END>,
@@ -201,6 +203,8 @@ impl<T: RegisterValue, const NODES: usize, L: Change<Value: MaxSize>> Register<T
         self.status.lock(Cell::get)
     }
 
+    /// Applies `update`, or reads the value for `None`. The inner result is `Ok` with the new value after a
+    /// change, and otherwise `Err` with the current value.
     async fn call(&self, update: Option<Update<T>>) -> Result<Result<T, T>, CommandError> {
         match self.mailbox.call(update.map(Edit::Value)).await.ok_or(CommandError::Stopped)? {
             Outcome::Applied((value, _)) => Ok(Ok(value)),

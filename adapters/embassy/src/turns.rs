@@ -1,7 +1,8 @@
 //! Lets tasks take turns, in the order in which they have asked.
 //!
-//! The mutex of embassy-sync has one waker, so two waiting tasks wake each other without end, and a busy one
-//! starves the others. Its fair semaphore loses a wake-up if the first waiter is cancelled.
+//! The primitives of embassy-sync do not fit. Its mutex has one waker, so two waiting tasks wake each other
+//! endlessly, and a busy task starves the others. Its fair semaphore loses a wake-up if the first waiter is
+//! cancelled.
 
 use core::cell::RefCell;
 use core::future::poll_fn;
@@ -19,7 +20,7 @@ pub(crate) struct Turns(CriticalSectionMutex<RefCell<WaitQueue>>);
 
 struct WaitQueue {
     last_number: u32,
-    /// The first waiter has its turn.
+    /// The first entry holds the mutex, and the others wait in order.
     waiters: heapless::Vec<Waiter, MAX_WAITERS>,
 }
 
@@ -67,8 +68,9 @@ impl WaitQueue {
         Some(self.last_number)
     }
 
-    /// Is ready once the waiter with this number is the first.
+    /// Returns `Ready` if the waiter with this number is first in the queue. Otherwise stores its waker.
     fn poll(&mut self, number: u32, waker: &Waker) -> Poll<()> {
+        // The waiter is in the queue, so it is the first if it is not among the others.
         let Some(waiter) = self.waiters.iter_mut().skip(1).find(|waiter| waiter.number == number) else {
             return Poll::Ready(());
         };

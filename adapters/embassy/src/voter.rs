@@ -59,8 +59,9 @@ impl Published {
 
 /// A board with a copy of the state `A`, in a cluster of up to `NODES` members.
 ///
-/// With `CHANGES`, boards can join as [learners or replacements](Membership). That takes more code, and one
-/// more of the `NODES`. `BUFFER` must hold the log or a snapshot. If it does not, the voter does not compile:
+/// With `CHANGES`, boards can join as [learners or replacements](Membership). This needs more code, and one
+/// of the `NODES` has to stay free for the joining board. `BUFFER` must hold the log or a snapshot. If it
+/// does not, the voter does not compile:
 ///
 /// ```compile_fail,E0080
 /// # use quorate_embassy::{Locks, Voter};

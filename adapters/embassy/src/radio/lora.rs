@@ -10,9 +10,8 @@ use quorate_radio::Phy;
 const PREAMBLE_SYMBOLS: u8 = 8;
 const MTU: u8 = 127;
 
-/// A LoRa transceiver of lora-phy, which looks for activity before it sends. Set the legal
-/// [duty cycle](crate::Config::duty_cycle) of its band. Its SPI device must tolerate a transfer that is
-/// cancelled.
+/// A LoRa transceiver of lora-phy, which checks that the channel is free before it sends. Set the legal [duty
+/// cycle](crate::Config::duty_cycle) of its band. Its SPI device must tolerate a transfer that is cancelled.
 pub struct Lora<K: RadioKind, D: DelayNs> {
     chip: LoRa<K, D>,
     modulation: ModulationParams,
@@ -34,12 +33,14 @@ impl<K: RadioKind, D: DelayNs> Lora<K, D> {
         power_dbm: i32,
     ) -> Result<Self, mod_params::RadioError> {
         let modulation = chip.create_modulation_params(rate.sf, rate.bw, rate.cr, frequency_hz)?;
+        // The flags of both directions select an explicit header, a CRC, and no inversion of I and Q.
         let sending =
             chip.create_tx_packet_params(PREAMBLE_SYMBOLS.into(), false, true, false, &modulation)?;
         let receiving =
             chip.create_rx_packet_params(PREAMBLE_SYMBOLS.into(), false, MTU, true, false, &modulation)?;
 
-        // LoRa's airtime grows in steps of a few bytes, but `Phy` is linear. Choose a line above all steps.
+        // LoRa's airtime grows in steps of a few bytes, but `Phy` is linear. The slope is the average time
+        // per byte, and the offset is the smallest one at which the line never underestimates the airtime.
         let airtime = |bytes| rate.time_on_air_us(Some(PREAMBLE_SYMBOLS), true, bytes);
         let byte_micros = (airtime(255) - airtime(0)).div_ceil(255);
         let preamble_micros =
@@ -77,7 +78,8 @@ impl<K: RadioKind, D: DelayNs> Radio for Lora<K, D> {
     }
 
     async fn sleep(&mut self, _: embassy_time::Instant) {
-        // An error is ignored, because a chip that stays awake only costs energy.
+        // `true` asks for a warm start, which keeps the chip's configuration. An error is ignored, because a
+        // chip that stays awake only costs energy.
         let _ = self.chip.sleep(true).await;
     }
 }

@@ -33,7 +33,8 @@ impl Radio for Ieee802154<'_> {
 
     async fn receive(&mut self, buffer: &mut [u8]) -> Result<usize, RadioError> {
         loop {
-            // The driver trusts the length of a packet, which a sender can set below that of the checksum.
+            // The driver does not validate the length field, and a sender can make the length shorter than
+            // the checksum. Such a packet appears longer than the capacity here, and is dropped.
             if self.radio.receive(&mut self.packet).await.is_ok()
                 && self.packet.len() <= Packet::CAPACITY
                 && let Some(len) = copy_frame(&self.packet, buffer)
@@ -44,7 +45,8 @@ impl Radio for Ieee802154<'_> {
     }
 
     async fn sleep(&mut self, _: embassy_time::Instant) {
-        // After `receive`, the driver leaves the receiver powered. The driver can start again from any state.
+        // After `receive`, the driver leaves the receiver powered, so this disables the radio through its
+        // register. That is safe, because the driver can start again from any state.
         if RADIO.state().read().state() != State::Disabled {
             RADIO.tasks_disable().write_value(1);
         }

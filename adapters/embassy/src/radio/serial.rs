@@ -34,6 +34,7 @@ impl<P: Read + Write> Radio for Serial<P> {
     }
 
     async fn send(&mut self, frame: &[u8]) -> Result<(), RadioError> {
+        // The first byte and the byte after the encoded frame stay zero. They are the two delimiters.
         let mut line = [0; ENCODED_BYTES + 2];
         let len = cobs::try_encode(frame, &mut line[1..=ENCODED_BYTES]).map_err(|_| RadioError)?;
         self.port.write_all(line.get(..len + 2).ok_or(RadioError)?).await.map_err(|_| RadioError)?;
@@ -41,13 +42,14 @@ impl<P: Read + Write> Radio for Serial<P> {
     }
 
     async fn receive(&mut self, buffer: &mut [u8]) -> Result<usize, RadioError> {
-        // Endless noise must not keep other tasks from running.
+        // The loop gives up after the length of eight frames. Otherwise endless noise would keep other tasks
+        // from running.
         for _ in 0..8 * ENCODED_BYTES {
             let mut byte = [0];
             self.port.read_exact(&mut byte).await.map_err(|_| RadioError)?;
             if byte != [0] {
-                if let Some(place) = self.received.get_mut(self.len) {
-                    *place = byte[0];
+                if let Some(stored_byte) = self.received.get_mut(self.len) {
+                    *stored_byte = byte[0];
                 }
                 self.len = self.len.saturating_add(1);
                 continue;

@@ -38,17 +38,17 @@ const PAUSE_MILLIS: u32 = 50;
 pub struct RegisterLock<'r, T: RegisterValue, const NODES: usize> {
     register: &'r Register<T, NODES, WithLock>,
     ttl_millis: u32,
-    /// A turn lasts from `acquire` until its guard is dropped.
+    /// Lets one task of this board use the lock at a time, from `acquire` until the guard is dropped.
     turns: Turns,
     shared: Shared,
 }
 
-/// State shared between the task that runs a lock and the task that has its turn.
+/// State shared between the task that runs a lock and the task that acquires or holds the lock.
 struct Shared {
     state: CriticalSectionMutex<RefCell<State>>,
     /// Wakes the task that runs the lock.
     runner: AtomicWaker,
-    /// Wakes the task that has its turn.
+    /// Wakes the task that acquires or holds the lock.
     owner: AtomicWaker,
 }
 
@@ -58,12 +58,13 @@ struct State {
     holder: Holder,
 }
 
-/// The stage of the task that has its turn.
+/// Whether a task of this board wants the lock, or has been granted the lock.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Demand {
     Idle,
     Wanted,
-    /// The grant of the holder belongs to this turn. No later turn gets the same grant, and its token.
+    /// The holder's grant belongs to the current call of `acquire`. A later call never reuses this grant or
+    /// its token.
     Granted,
 }
 
@@ -104,31 +105,34 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
     /// Acquires, renews and releases the lock for [`acquire`](Self::acquire). Call it in one task.
     pub async fn run(&self) -> ! {
         let mut observer = Observer::default();
-        let pause = PAUSE_MILLIS.max(self.ttl_millis / 128);
+        let pause_millis = PAUSE_MILLIS.max(self.ttl_millis / 128);
 
         loop {
             self.shared.until(&self.shared.runner, |state| state.demand == Demand::Wanted).await;
 
-            let asked = embassy_time::Instant::now();
+            let read_started_at = embassy_time::Instant::now();
+            // Read the register, to see whether the lock can be acquired.
             let acquisition = match self.register.mailbox.call(None).await {
                 Some(Outcome::Current((_, lock))) => self.start_attempt(&lock, &mut observer),
                 _ => None,
             };
 
-            let millis = if let Some(acquisition) = acquisition {
-                let read_millis = (asked.elapsed().as_millis() as u32).min(self.ttl_millis / 32);
+            let wait_millis = if let Some(acquisition) = acquisition {
+                let read_millis = (read_started_at.elapsed().as_millis() as u32).min(self.ttl_millis / 32);
                 self.serve(acquisition).await;
-                // Another waiter needs a pause and some round trips to acquire the lock first.
-                2 * pause + 8 * read_millis
+                // This board has had its attempt. Wait for two pauses and some round trips, so that another
+                // waiting board can acquire the lock first.
+                2 * pause_millis + 8 * read_millis
             } else {
-                pause + self.register.mailbox.unique().unwrap_or_default() as u32 % (pause / 2)
+                // Read again after a pause with random jitter.
+                pause_millis + self.register.mailbox.unique().unwrap_or_default() as u32 % (pause_millis / 2)
             };
-            Timer::after_millis(millis.into()).await;
+            Timer::after_millis(wait_millis.into()).await;
         }
     }
 
-    /// Makes a new holder, and returns its change. Returns `None` if the lock is held, or if the board has
-    /// stopped.
+    /// Creates a holder with a new ID, and returns the change that acquires the lock. Returns `None` if the
+    /// lock is held, or if the board has stopped.
     fn start_attempt(&self, lock: &Lock, observer: &mut Observer) -> Option<LockChange> {
         let id = self.register.mailbox.unique()?;
         self.shared.update(|state| {
@@ -179,8 +183,8 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
 }
 
 impl State {
-    /// The grant of the present turn. The clock is read here, inside the critical section, so that no renewal
-    /// happens between reading the state and reading the time.
+    /// The valid grant of the task that holds the lock, if any. The clock is read here, inside the critical
+    /// section, so that no renewal happens between reading the state and reading the time.
     fn grant(&self) -> Option<Grant> {
         let grant = self.holder.grant(now());
         if self.demand == Demand::Granted { grant } else { None }
