@@ -29,7 +29,8 @@ use tracing_subscriber::EnvFilter;
 
 /// Time that blocking threads get to finish when the command ends.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time limit for `quorate upgrade`. It is longer than the node's own timeout, so that its error arrives.
+/// Time limit for `quorate upgrade`. It is longer than the node's own timeout, so that the user sees the
+/// node's error message.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) fn main() -> ExitCode {
@@ -39,7 +40,7 @@ pub(crate) fn main() -> ExitCode {
 
     match run_to_end(arguments.command, screen) {
         Ok(code) => code,
-        // Nobody reads the output any more.
+        // A closed standard output, as in `quorate status | head`, is not a failure.
         Err(error) if is_broken_pipe(&*error) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("quorate: {error}");
@@ -51,7 +52,8 @@ pub(crate) fn main() -> ExitCode {
 fn init_logging(command: &Command, screen: Option<LiveText>) {
     let level = match command {
         Command::Serve(_) => "info",
-        // `dev` shows killed nodes and a lost majority already, so nothing has to warn about them.
+        // The screen of `dev` already shows killed nodes and a lost majority, so the warnings about them are
+        // suppressed.
         Command::Dev(_) => {
             "warn,quorate_driver::network=error,quorate_driver::node::reason=off,\
              quorate_frontend::admin::maintenance=error"
@@ -79,7 +81,7 @@ fn is_broken_pipe(error: &(dyn Error + 'static)) -> bool {
 fn run_to_end(command: Command, screen: Option<LiveText>) -> Result<ExitCode, BoxError> {
     let runtime = Runtime::new()?;
     let ended = runtime.block_on(run(command, screen));
-    // A script may still run on a thread of its own.
+    // A client's Lua script may still be running on a blocking thread, so the shutdown has a time limit.
     runtime.shutdown_timeout(BLOCKED_TIMEOUT);
     ended
 }

@@ -358,9 +358,9 @@ impl FromStr for ClusterMembers {
             }
         }
 
-        let most = quorate_frontend::MAX_MEMBERS;
-        if nodes.len() > most {
-            return Err(format!("{} nodes are too many; a cluster has at most {most}", nodes.len()));
+        let max_members = quorate_frontend::MAX_MEMBERS;
+        if nodes.len() > max_members {
+            return Err(format!("{} nodes are too many; a cluster has at most {max_members}", nodes.len()));
         }
         Ok(Self(nodes))
     }
@@ -391,6 +391,7 @@ fn peer_address(address: &str) -> Result<String, String> {
     host_port(address)
 }
 
+/// Validates a transaction ID of the form `n1.17`: a node ID and a number.
 fn transaction(name: &str) -> Result<String, String> {
     let numbers = name.strip_prefix('n').and_then(|numbers| numbers.split_once('.'));
     match numbers.map(|(node, number)| (node.parse::<u64>(), number.parse::<u64>())) {

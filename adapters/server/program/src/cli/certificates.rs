@@ -19,9 +19,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 const DAY: Duration = Duration::from_secs(86_400);
 const EXPIRES_SOON_STATUS: u8 = 3;
 
-/// A line of the list.
+/// A certificate, as one line in the output of `quorate certificates`.
 #[derive(Debug, Serialize)]
-struct Listed {
+struct ListedCertificate {
     file: PathBuf,
     owner: String,
     hosts: Vec<String>,
@@ -32,7 +32,7 @@ struct Listed {
 }
 
 /// A certificate to issue.
-struct Wanted {
+struct CertificateRequest {
     subdirectory: String,
     hosts: Vec<String>,
     role: Role,
@@ -50,18 +50,20 @@ pub(crate) fn run(arguments: &CertificatesArgs) -> Result<ExitCode, BoxError> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Issues a certificate for each of the nodes and users. If both lists are empty, renews all existing
+/// certificates.
 fn issue(dir: &Path, nodes: &[String], users: &[String], days: u32, cluster: &str) -> Result<(), BoxError> {
     let authority = Authority::open(dir, cluster)?;
 
-    let mut wanted = Vec::new();
+    let mut requests = Vec::new();
     for node in nodes {
         let hosts: Vec<_> = node.split(',').map(str::to_owned).collect();
         let subdirectory = name(&hosts[0].replace(':', "-"))?;
-        wanted.push(Wanted { subdirectory, hosts, role: Role::Node });
+        requests.push(CertificateRequest { subdirectory, hosts, role: Role::Node });
     }
     for user in users {
         let user = name(user)?;
-        wanted.push(Wanted {
+        requests.push(CertificateRequest {
             subdirectory: format!("user-{user}"),
             hosts: Vec::new(),
             role: Role::User(user),
@@ -69,39 +71,43 @@ fn issue(dir: &Path, nodes: &[String], users: &[String], days: u32, cluster: &st
     }
 
     // Without names, renew all existing certificates.
-    if wanted.is_empty() {
+    if requests.is_empty() {
         for (subdirectory, certificate) in issued(dir)? {
             let role =
                 certificate.owner.map(|owner| owner.role).ok_or("a certificate was not made by quorate")?;
-            wanted.push(Wanted { subdirectory, hosts: certificate.hosts, role });
+            requests.push(CertificateRequest { subdirectory, hosts: certificate.hosts, role });
         }
     }
-    if wanted.is_empty() {
+    if requests.is_empty() {
         return Err(
             "name the hosts of the nodes, such as `quorate certificates issue host1 host2 host3`".into()
         );
     }
 
-    for Wanted { subdirectory, hosts, role } in wanted {
+    for CertificateRequest { subdirectory, hosts, role } in requests {
         let path = authority.issue(&subdirectory, hosts, role, days)?;
         println!("{}: for {days} days", path.display());
     }
     Ok(())
 }
 
+/// Creates a new certificate authority, and writes the new and the old authority certificates into each
+/// `ca.crt`.
 fn add_authority(dir: &Path) -> Result<(), BoxError> {
-    let old = read(dir, AUTHORITY_FILE)?;
-    let owner = Certificate::read_all(&old)?.swap_remove(0).owner;
+    let old_authorities = read(dir, AUTHORITY_FILE)?;
+    let owner = Certificate::read_all(&old_authorities)?.swap_remove(0).owner;
     let cluster = owner.ok_or("the authority was not made by quorate")?.cluster;
 
     let mut authorities = Authority::replace_key(dir, &cluster)?;
-    authorities.extend(old);
+    authorities.extend(old_authorities);
     distribute(dir, &authorities)?;
 
     println!("copy each {AUTHORITY_FILE} to its node or client; then `quorate certificates issue`");
     Ok(())
 }
 
+/// Removes the old authority from each `ca.crt`. Fails while any issued certificate is still signed by the
+/// old authority.
 fn remove_old_authority(dir: &Path) -> Result<(), BoxError> {
     let authorities = read(dir, AUTHORITY_FILE)?;
     let newest = Certificate::read_all(&authorities)?.swap_remove(0);
@@ -116,9 +122,9 @@ fn remove_old_authority(dir: &Path) -> Result<(), BoxError> {
     }
 
     // Keep only the first certificate, which belongs to the new authority.
-    let end = "-----END CERTIFICATE-----\n";
+    let end_marker = "-----END CERTIFICATE-----\n";
     let text = str::from_utf8(&authorities)?;
-    let length = text.find(end).map_or(text.len(), |at| at + end.len());
+    let length = text.find(end_marker).map_or(text.len(), |offset| offset + end_marker.len());
     distribute(dir, &authorities[..length])?;
 
     println!("copy each {AUTHORITY_FILE} to its node or client");
@@ -127,10 +133,11 @@ fn remove_old_authority(dir: &Path) -> Result<(), BoxError> {
 
 /// Writes the certificates of the authorities into the directory and all its subdirectories.
 fn distribute(dir: &Path, authorities: &[u8]) -> Result<(), BoxError> {
+    let is_private = false;
     for (subdirectory, _) in issued(dir)? {
-        write_file(&dir.join(subdirectory).join(AUTHORITY_FILE), authorities, false)?;
+        write_file(&dir.join(subdirectory).join(AUTHORITY_FILE), authorities, is_private)?;
     }
-    Ok(write_file(&dir.join(AUTHORITY_FILE), authorities, false)?)
+    Ok(write_file(&dir.join(AUTHORITY_FILE), authorities, is_private)?)
 }
 
 /// The subdirectories of nodes and users, with their certificates.
@@ -149,9 +156,11 @@ fn issued(dir: &Path) -> Result<Vec<(String, Certificate)>, BoxError> {
     Ok(found)
 }
 
+/// Prints all certificates in a directory with their expiry dates. The exit code tells whether a certificate
+/// expires soon.
 fn list(dir: &Path, output: Option<Output>) -> Result<ExitCode, BoxError> {
     let now = SystemTime::now();
-    let line = |file: PathBuf, certificate: Certificate| Listed {
+    let line = |file: PathBuf, certificate: Certificate| ListedCertificate {
         file,
         owner: certificate.owner.map_or(certificate.subject, |owner| owner.to_string()),
         hosts: certificate.hosts,
@@ -173,7 +182,7 @@ fn list(dir: &Path, output: Option<Output>) -> Result<ExitCode, BoxError> {
         Some(Output::Json) => println!("{}", serde_json::to_string(&lines)?),
         None => {
             println!("{:<28}  {:<10}  {:>9}  owner", "file", "expires", "days left");
-            for Listed { file, owner, hosts, expires_at, days_left, .. } in &lines {
+            for ListedCertificate { file, owner, hosts, expires_at, days_left, .. } in &lines {
                 let expiry = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(*expires_at))
                     .to_string();
                 println!(

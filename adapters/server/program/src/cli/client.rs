@@ -71,8 +71,8 @@ impl Client {
         Ok(client)
     }
 
-    /// Sends a request and returns its reply. If the future is dropped before that, the connection cannot be
-    /// used again.
+    /// Sends a request and returns its reply. If the future is dropped before the reply arrives, the
+    /// connection cannot be used again.
     pub(crate) async fn request<P: AsRef<[u8]>>(&mut self, parts: &[P]) -> Result<OwnedFrame> {
         self.send(parts).await?;
         self.receive().await
@@ -145,15 +145,15 @@ pub(crate) async fn fetch_members(
 ) -> std::result::Result<Vec<(u64, Option<String>)>, String> {
     let reply = send_request(node, &["QUORATE.MEMBERS"]).await.map_err(|error| format!("{node}: {error}"))?;
     let member = |member: &OwnedFrame| match items(member)? {
-        [id, listens] => Some((number(id)?, text(listens))),
+        [id, client_address] => Some((number(id)?, text(client_address))),
         _ => None,
     };
     let members = items(&reply).and_then(|members| members.iter().map(member).collect());
     members.ok_or_else(|| format!("{node}: unexpected reply; is this a quorate node?"))
 }
 
-/// The error for a `contact` that answers, although no member answers at the address that [`fetch_members`]
-/// returned for it.
+/// The error message for the case that `contact` answers, but no member answers at the client address that
+/// [`fetch_members`] has returned for that member.
 pub(crate) fn no_member_answers(contact: &Endpoint, members: &[(u64, Option<String>)]) -> String {
     let addresses: Vec<_> = members.iter().filter_map(|(_, address)| address.as_deref()).collect();
     format!(
@@ -167,7 +167,7 @@ pub(crate) fn no_member_answers(contact: &Endpoint, members: &[(u64, Option<Stri
 pub(crate) async fn transfer_leaderships(contact: &Endpoint, to: u64) -> std::result::Result<(), String> {
     for (_, address) in fetch_members(contact).await?.into_iter().filter(|(id, _)| *id != to) {
         if let Some(address) = address {
-            // A node that is down leads no group.
+            // Ignore errors: a node that is down has no leadership to transfer.
             let _ = send_request(&contact.at(&address), &["QUORATE.TRANSFER", &to.to_string()]).await;
         }
     }

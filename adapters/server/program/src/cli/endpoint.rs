@@ -18,8 +18,8 @@ pub(crate) const DEFAULT_ENDPOINT: &str = "127.0.0.1:7411";
 /// The form of a URL, for help and errors.
 pub(crate) const FORM: &str = "redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]";
 const DEFAULT_PORT: u16 = 6379;
-/// Environment variable with the password for addresses that have none. Unlike an argument, it does not
-/// appear in the list of processes.
+/// Environment variable with the password for addresses that contain none. Unlike a command-line argument,
+/// the variable does not appear in the list of processes.
 pub(crate) const PASSWORD_VARIABLE: &str = "QUORATE_PASSWORD";
 /// The user for clients that do not name one.
 const DEFAULT_USER: &str = "default";
@@ -38,11 +38,11 @@ pub(crate) struct Endpoint {
 
 #[derive(Clone)]
 enum Encryption {
-    /// `redis://`
+    /// The connection is never encrypted, as with `redis://`.
     Never,
-    /// `HOST:PORT`, until the certificates are known.
+    /// The address had the form `HOST:PORT`. Becomes `Tls` if certificates are supplied.
     IfPossible,
-    /// `rediss://`, until the certificates are known.
+    /// The address began with `rediss://`. Becomes `Tls` when the required certificates are supplied.
     Needed,
     Tls(TlsConnector, TlsCertificates),
 }
@@ -103,8 +103,9 @@ impl Endpoint {
         self.resolver.look_up(&self.address).await
     }
 
-    /// The endpoint of another node of the same cluster. If this node has answered without encryption, the
-    /// cluster uses none, so the other node is contacted in the same way.
+    /// The endpoint of another node of the same cluster, with the same login and certificates. If `self` has
+    /// answered without encryption, the cluster does not use TLS, so an unencrypted connection to the other
+    /// node is allowed.
     pub(crate) fn at(&self, address: &str) -> Self {
         Self { address: address.to_owned(), ..self.clone().on_trusted_network() }
     }
@@ -158,7 +159,7 @@ impl Endpoint {
         Ok(Self { encryption, ..self })
     }
 
-    /// The endpoint for the client library.
+    /// Converts the endpoint to a `redis::Client`, as the client library needs it.
     ///
     /// # Errors
     /// The certificates are not valid, or the password would be sent without encryption.

@@ -16,7 +16,7 @@ pub(crate) struct Scalability {
     coherency: f64,
 }
 
-/// The costs that a fit includes. The others are fixed at zero.
+/// Selects the coefficients that a fit determines. A coefficient that is not selected is fixed at zero.
 #[derive(Clone, Copy)]
 struct Costs {
     contention: bool,
@@ -25,7 +25,7 @@ struct Costs {
 
 /// Number of different loads that a fit needs.
 const MIN_LOADS: usize = 6;
-/// The fit converges by about a digit in each round.
+/// Number of iterations of a fit. Each iteration gains about one digit of precision.
 const ROUNDS: usize = 50;
 
 impl Scalability {
@@ -115,8 +115,8 @@ impl Scalability {
         self.throughput_of_one * load / (1.0 + costs)
     }
 
-    /// The highest throughput, and the load that reaches it. Without costs of coherency the throughput
-    /// approaches a limit, which no load reaches.
+    /// Returns the highest throughput, and the load that reaches it. If `coherency` is zero, the throughput
+    /// only approaches a limit, and the load is `None`.
     pub(crate) fn peak(&self) -> (f64, Option<f64>) {
         if self.coherency == 0.0 {
             return (self.throughput_of_one / self.contention.min(1.0), None);
@@ -125,33 +125,35 @@ impl Scalability {
         (self.throughput(load), Some(load))
     }
 
-    /// The lowest load with this throughput, if there is one.
+    /// The lowest load at which the curve reaches `throughput`, or `None` if it never does.
     pub(crate) fn load_for(&self, throughput: f64) -> Option<f64> {
         // `X(n) = throughput` is a quadratic equation in `n`. This is its smaller solution.
-        let one_alone = 1.0 - self.contention;
+        let parallel_fraction = 1.0 - self.contention;
         let slope = self.throughput_of_one - throughput * (self.contention - self.coherency);
-        let discriminant = slope.powi(2) - 4.0 * throughput.powi(2) * self.coherency * one_alone;
-        let load = (2.0 * throughput * one_alone / (slope + discriminant.sqrt())).max(1.0);
-        (slope > 0.0 && discriminant >= 0.0 && self.throughput(load) > 0.999 * throughput).then_some(load)
+        let discriminant = slope.powi(2) - 4.0 * throughput.powi(2) * self.coherency * parallel_fraction;
+        let load = (2.0 * throughput * parallel_fraction / (slope + discriminant.sqrt())).max(1.0);
+        let has_solution = slope > 0.0 && discriminant >= 0.0;
+        // The factor allows for rounding errors.
+        (has_solution && self.throughput(load) > 0.999 * throughput).then_some(load)
     }
 }
 
 /// Solves three linear equations by Gauss-Jordan elimination with partial pivoting.
 fn solve(mut equations: [[f64; 4]; 3]) -> [f64; 3] {
-    for at in 0..3 {
-        let size = |row: &usize| equations[*row][at].abs();
-        let largest = (at..3).max_by(|one, other| size(one).total_cmp(&size(other)));
-        equations.swap(at, largest.unwrap_or(at));
+    for column in 0..3 {
+        let magnitude = |row: &usize| equations[*row][column].abs();
+        let largest = (column..3).max_by(|left, right| magnitude(left).total_cmp(&magnitude(right)));
+        equations.swap(column, largest.unwrap_or(column));
 
-        let pivot = equations[at];
-        for row in (0..3).filter(|row| *row != at) {
-            let factor = equations[row][at] / pivot[at];
-            for (value, pivot) in equations[row].iter_mut().zip(pivot) {
-                *value -= factor * pivot;
+        let pivot = equations[column];
+        for row in (0..3).filter(|row| *row != column) {
+            let factor = equations[row][column] / pivot[column];
+            for (value, pivot_value) in equations[row].iter_mut().zip(pivot) {
+                *value -= factor * pivot_value;
             }
         }
     }
-    [0, 1, 2].map(|at| equations[at][3] / equations[at][at])
+    [0, 1, 2].map(|column| equations[column][3] / equations[column][column])
 }
 
 #[cfg(test)]

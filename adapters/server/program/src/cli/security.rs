@@ -62,8 +62,8 @@ impl Security {
 
     /// The endpoint of a node that this node contacts to join a cluster.
     ///
-    /// With TLS, the certificate is the login. Without TLS, the password travels in the clear. It is then
-    /// sent beyond loopback only if the address begins with `redis://`, or if this node `is_insecure`.
+    /// With TLS, the node logs in with its certificate. Without TLS, the password travels in the clear, so it
+    /// is sent to a remote address only if the address begins with `redis://` or `is_insecure` is set.
     pub(crate) fn contact(&self, address: &str, is_insecure: bool) -> Result<Endpoint, String> {
         let password = if self.tls.is_some() { None } else { self.password()? };
         let plain = address.strip_prefix("redis://");

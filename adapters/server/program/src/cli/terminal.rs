@@ -8,9 +8,10 @@ use rustix::termios::{
 use std::io::{self, IsTerminal, Read, Write};
 use tokio::sync::mpsc;
 
-/// Keys that were pressed and not handled yet. The terminal buffers any further ones.
+/// Maximum number of key presses that wait to be handled. The terminal buffers further key presses.
 const MAX_PENDING_KEYS: usize = 16;
-/// Ctrl-C as a byte: the terminal does not turn it into a signal while [`Keyboard`] exists.
+/// The byte that Ctrl-C produces. While [`Keyboard`] exists, the terminal delivers this byte instead of a
+/// signal.
 const CTRL_C: u8 = 3;
 /// Terminal height if the terminal does not report one.
 const DEFAULT_HEIGHT: usize = 24;

@@ -3,8 +3,8 @@
 //! The [first block](quorate_tokio::backup) is a [`BackupHeader`]. The state of each group follows, in the
 //! order of the groups. A client gets the blocks one by one from `QUORATE.BACKUP`.
 //!
-//! The groups are copied at one moment. So a backup contains a transaction over several groups completely, or
-//! as undecided, or not at all.
+//! All groups are copied at the same moment. So a transaction over several groups is in the backup either
+//! completely, or as an undecided transaction, or not at all.
 
 use futures_util::stream::{self, BoxStream, StreamExt};
 use quorate::codec::{BufferFull, Sink};

@@ -53,29 +53,32 @@ impl ConfigFile {
 }
 
 impl Entry {
+    /// Converts one key and value of the file to a command-line option, and validates the option with
+    /// `command`. `source` is the text of the file.
     fn parse(
         key: &str,
         value: &Spanned<DeValue<'_>>,
         source: &str,
         command: &Command,
     ) -> Result<Self, String> {
-        let known = command.get_arguments().find(|argument| argument.get_long() == Some(key));
-        let known = known.ok_or_else(|| unknown(key, command))?;
+        let definition = command.get_arguments().find(|argument| argument.get_long() == Some(key));
+        let definition = definition.ok_or_else(|| unknown(key, command))?;
         let value = value_text(value, source)
             .ok_or("the value must be a text, a number, true or false, or a list")?;
         let argument = match value.as_str() {
-            "false" if is_flag(known) => None,
-            "true" if is_flag(known) => Some(format!("--{key}")),
+            "false" if is_flag(definition) => None,
+            "true" if is_flag(definition) => Some(format!("--{key}")),
             _ => Some(format!("--{key}={value}")),
         };
 
         match check(command, argument.as_deref()) {
-            // This option may require another one, which can come from elsewhere. That is not an error here.
+            // A missing required option is not an error here, because that option can come from the command
+            // line or the environment.
             Err(error) if error.kind() != ErrorKind::MissingRequiredArgument => {
                 let reason = error.source().map(|reason| format!(": {reason}")).unwrap_or_default();
                 Err(format!("invalid value '{value}' for `{key}`{reason}"))
             }
-            Ok(()) | Err(_) => Ok(Self { id: known.get_id().to_string(), value, argument }),
+            Ok(()) | Err(_) => Ok(Self { id: definition.get_id().to_string(), value, argument }),
         }
     }
 }
@@ -104,6 +107,7 @@ fn value_text(value: &Spanned<DeValue<'_>>, source: &str) -> Option<String> {
     }
 }
 
+/// The error message for an unknown option, with clap's suggestion of a similar option if there is one.
 fn unknown(key: &str, command: &Command) -> String {
     let error = check(command, [&*format!("--{key}")]).err();
     let similar = error.as_ref().and_then(|error| error.get(ContextKind::SuggestedArg));

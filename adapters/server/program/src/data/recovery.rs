@@ -14,7 +14,7 @@ use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The election timeout of groups that are loaded but never run, so its value does not matter.
+/// A placeholder election timeout for groups that are loaded but never run.
 const ANY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reads the directories of nodes of one cluster.
@@ -37,15 +37,15 @@ pub fn read_survivors(directories: &[PathBuf]) -> Result<Survivors<Group>, Stora
 /// The clock is behind the old data, or the new directory cannot be written.
 pub fn recover(survivors: Survivors<Group>, address: &str, directory: &Path) -> Result<NodeId, StorageError> {
     let clock = wall_clock(Duration::ZERO);
-    let index = index_after(clock, survivors.last_entries().map(|(_, last)| last))?;
-    let identity = survivors.first_identity(|old| old.successor(index), address);
+    let first_index = index_after(clock, survivors.last_entries().map(|(_, last)| last))?;
+    let identity = survivors.first_identity(|old_cluster| old_cluster.successor(first_index), address);
 
-    let mut first = FirstNode::create(identity, directory, log_options())?;
+    let mut first_node = FirstNode::create(identity, directory, log_options())?;
     for log in survivors.into_logs() {
         let (id, machine) = log?;
-        write_group(&mut first, id, machine, clock)?;
+        write_group(&mut first_node, id, machine, clock)?;
     }
-    first.finish()
+    first_node.finish()
 }
 
 /// Checks that [`restore_backup`] can load all groups.
@@ -70,20 +70,20 @@ pub fn restore_backup(
 ) -> Result<NodeId, StorageError> {
     let header = backup.header().clone();
     let clock = wall_clock(Duration::from_secs(header.created));
-    let old = u64::from_str_radix(&header.cluster, 16)
+    let old_cluster_id = u64::from_str_radix(&header.cluster, 16)
         .map_err(|_| StorageError::new("the backup names no cluster"))?;
-    let index = index_after(clock, header.groups.iter().map(|group| group.last))?;
-    let cluster = ClusterId::new(old).successor(index);
+    let first_index = index_after(clock, header.groups.iter().map(|group| group.last))?;
+    let cluster = ClusterId::new(old_cluster_id).successor(first_index);
     let identity = first_identity(header.nodes, cluster, address, header.groups.len() as u64, header.version);
 
-    let mut first = FirstNode::create(identity, directory, log_options())?;
+    let mut first_node = FirstNode::create(identity, directory, log_options())?;
     // One group at a time, because each may be large.
     for (id, group) in (0..).map(GroupId::new).zip(header.groups) {
         let machine = load_next(&mut backup, &group).map_err(StorageError::new)?;
-        write_group(&mut first, id, machine, clock)?;
+        write_group(&mut first_node, id, machine, clock)?;
     }
     backup.finish().map_err(StorageError::new)?;
-    first.finish()
+    first_node.finish()
 }
 
 /// The first index of a cluster that is bootstrapped now. `entries` are the last entries of the old logs.
@@ -101,6 +101,7 @@ fn load_next(backup: &mut BackupReader<impl Read>, group: &GroupHeader) -> io::R
 
 /// Builds a group from `state`, a snapshot that includes the entries up to `last`.
 fn load(last: Position, groups: u64, state: Vec<u8>) -> Result<Group, StorageError> {
+    // A placeholder identity, which is needed only to derive the settings of a group.
     let identity = Identity::first(ClusterId::new(0), NodeId::new(1), &[].into(), groups, 0);
     let settings = group_settings(&identity, ANY_TIMEOUT, LOG_BYTES);
     let (_, settings) = settings.groups.first().ok_or_else(|| StorageError::new("there are no groups"))?;
@@ -109,13 +110,13 @@ fn load(last: Position, groups: u64, state: Vec<u8>) -> Result<Group, StorageErr
 
 /// Applies the whole log of a group, and writes the result.
 fn write_group(
-    first: &mut FirstNode<MultiRaft<Group>>,
+    first_node: &mut FirstNode<MultiRaft<Group>>,
     group: GroupId,
     machine: Group,
     clock: WallClock,
 ) -> Result<(), StorageError> {
     let state = GroupState::new(machine, clock, drop).map_err(StorageError::new)?;
-    first.write_group(group, &state, None, |inner| WithGroup { group, inner })
+    first_node.write_group(group, &state, None, |inner| WithGroup { group, inner })
 }
 
 #[cfg(test)]

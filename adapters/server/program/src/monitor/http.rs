@@ -93,6 +93,7 @@ async fn serve_connection(
     let _ = timeout(CONNECTION_TIMEOUT, serving).await;
 }
 
+/// Routes a request to its page. `large_pages` limits how many expensive pages are produced at a time.
 async fn answer(
     monitor: &Monitor<impl Service>,
     large_pages: &Semaphore,
@@ -113,6 +114,7 @@ async fn answer(
         "/" => reply(StatusCode::OK, HTML, include_str!("status.html")),
         "/status" => match monitor.observe().await {
             Ok(mut observation) => {
+                // The names of locks are shown only to clients on this machine.
                 if !is_local(from, request) {
                     observation.node.locks.clear();
                 }
@@ -131,33 +133,38 @@ async fn answer(
     }
 }
 
-/// Returns true if the request comes directly from this machine. A request through a proxy is not local.
-/// Neither is one from a web page whose host name resolves to this machine (DNS rebinding).
+/// Returns true if the request comes directly from this machine. A request through a proxy is not local. A
+/// request from a web page whose host name resolves to this machine (DNS rebinding) is not local either.
 fn is_local<B>(from: SocketAddr, request: &Request<B>) -> bool {
     let host = request.headers().get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
-    let is_own_name =
+    let is_localhost_or_ip =
         |host: &str| host == "localhost" || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
     let is_relayed =
         ["forwarded", "x-forwarded-for"].iter().any(|name| request.headers().contains_key(*name));
 
-    from.ip().to_canonical().is_loopback() && !is_relayed && host.is_some_and(|host| is_own_name(host.host()))
+    from.ip().to_canonical().is_loopback()
+        && !is_relayed
+        && host.is_some_and(|host| is_localhost_or_ip(host.host()))
 }
 
-/// Liveness does not depend on other nodes, because a restart of this node would not bring back a majority.
+/// Checks that the node responds and that its disk does not hang. Liveness does not depend on other nodes,
+/// because a restart of this node would not bring back a majority.
 async fn check_liveness(monitor: &Monitor<impl Service>) -> Vec<Check> {
     let observed = timeout(LIVENESS_TIMEOUT, monitor.observe_node()).await;
     let limit = LIVENESS_TIMEOUT.as_secs();
-    let node = match &observed {
+    let node_failure = match &observed {
         Ok(Ok(_)) => None,
         Ok(Err(error)) => Some(error.to_string()),
         Err(_) => Some(format!("no answer within {limit} s")),
     };
 
-    let sync = observed.ok().and_then(Result::ok).unwrap_or_default().counters.sync_running_for;
-    let disk = (sync > LIVENESS_TIMEOUT).then(|| format!("a sync has taken {} s so far", sync.as_secs()));
-    vec![("node".to_owned(), node), ("disk".to_owned(), disk)]
+    let sync_duration = observed.ok().and_then(Result::ok).unwrap_or_default().counters.sync_running_for;
+    let disk_failure = (sync_duration > LIVENESS_TIMEOUT)
+        .then(|| format!("a sync has taken {} s so far", sync_duration.as_secs()));
+    vec![("node".to_owned(), node_failure), ("disk".to_owned(), disk_failure)]
 }
 
+/// Checks that a majority confirms a read in each group, and that this node can serve writes.
 async fn check_readiness(monitor: &Monitor<impl Service>) -> Vec<Check> {
     let mut checks = Vec::new();
     for (group, is_readable) in monitor.readable_groups().await {

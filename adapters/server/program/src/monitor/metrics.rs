@@ -105,13 +105,13 @@ pub static METRICS: &[Metric<Observation>] = &[
         |all| one(all.refused_connections)),
 ];
 
-fn groups(all: &Observation, read: impl Fn(&ObservedGroup) -> f64) -> Samples {
-    let groups = all.node.groups.iter();
+fn groups(observation: &Observation, read: impl Fn(&ObservedGroup) -> f64) -> Samples {
+    let groups = observation.node.groups.iter();
     groups.map(|group| (group.status.group.to_string(), Sample::Number(read(group)))).collect()
 }
 
-fn peers(all: &Observation, read: impl Fn(&ObservedPeer) -> Option<f64>) -> Samples {
-    let peers = all.node.peers.iter();
+fn peers(observation: &Observation, read: impl Fn(&ObservedPeer) -> Option<f64>) -> Samples {
+    let peers = observation.node.peers.iter();
     peers.filter_map(|peer| Some((peer.node.to_string(), Sample::Number(read(peer)?)))).collect()
 }
 
@@ -136,7 +136,7 @@ impl Collector for Observation {
 
 /// The label of each [`RequestKind`].
 const KINDS: [&str; 5] = ["read", "write", "transaction", "wait", "local"];
-/// The errors that have their own counters. All other errors count as the last one, `ERR`.
+/// The error codes that have their own counters. All other errors are counted as `ERR`, the last code.
 const ERRORS: [&str; 4] = ["TRYAGAIN", "CLUSTERDOWN", "OOM", "ERR"];
 
 /// The live metrics of the clients of a node.
@@ -155,8 +155,8 @@ impl ClientMetrics {
     pub(crate) fn on_reply(&self, kind: RequestKind, time: Duration, reply: &Value) {
         self.requests[kind as usize].record(time);
         if let Value::Error(text) = reply {
-            let known = ERRORS.iter().position(|error| text.starts_with(error));
-            self.errors[known.unwrap_or(ERRORS.len() - 1)].add(1);
+            let error_index = ERRORS.iter().position(|error| text.starts_with(error));
+            self.errors[error_index.unwrap_or(ERRORS.len() - 1)].add(1);
         }
     }
 

@@ -35,7 +35,7 @@ pub struct Observation {
     /// The members to which clients are sent.
     serving: Vec<u64>,
     traffic: VecDeque<Interval>,
-    /// Groups and nodes whose data differ.
+    /// Number of reported problems in which the data of replicas differ.
     pub(crate) differences: u64,
     pub(crate) in_doubt: u64,
     #[serde(serialize_with = "as_seconds")]
@@ -107,6 +107,8 @@ impl<S: Service> Monitor<S> {
         Ok(ObservedNode { longest_wait: frontend.longest_wait, counters, ..observed })
     }
 
+    /// Collects everything that the metrics and the status page show. Performs a linearizable read in each
+    /// group.
     pub(crate) async fn observe(&self) -> Result<Observation, Unavailable> {
         // These reads also measure the round trips to the peers.
         let readable = self.readable_groups().await;

@@ -132,8 +132,8 @@ pub struct HeldLock {
     pub waiters: usize,
 }
 
-/// The first locks, ordered by their number of waiters and then by the time for which they were held. Keys
-/// come last.
+/// Lists a limited number of held locks for display. Session locks come first, ordered by their number of
+/// waiters and then by how long they have been held, both descending. Keys that serve as locks come last.
 #[must_use]
 pub fn held_locks(machine: &Machine) -> Vec<HeldLock> {
     let mut locks = Vec::new();
@@ -183,6 +183,7 @@ pub fn held_locks(machine: &Machine) -> Vec<HeldLock> {
 }
 
 impl ObservedNode {
+    /// Reads the status of each group and the replication progress of each peer from the state machine.
     pub(crate) fn of(machine: &Machine) -> Self {
         let mut groups = Vec::new();
         let mut peers = BTreeMap::new();

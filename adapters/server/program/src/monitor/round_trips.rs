@@ -18,10 +18,10 @@ pub(crate) type RoundTrips = Arc<Mutex<BTreeMap<NodeId, Histogram>>>;
 /// Records the latest round trip to each follower, in each group that this node leads. Returns when the node
 /// stops.
 pub(crate) async fn measure(node: Handle<impl Service<Machine = Machine>>, round_trips: RoundTrips) {
-    let mut before = BTreeMap::<_, FollowerStatus>::new();
+    let mut previous = BTreeMap::<_, FollowerStatus>::new();
     loop {
         let (members, followers) = match node.inspect(members_and_followers).await {
-            Ok(seen) => seen,
+            Ok(sample) => sample,
             Err(StopReason::NotMember) => Default::default(),
             Err(_) => return,
         };
@@ -31,14 +31,14 @@ pub(crate) async fn measure(node: Handle<impl Service<Machine = Machine>>, round
             round_trips.retain(|id, _| members.contains(id));
             for (key, follower) in &followers {
                 // An idle group sends no heartbeats, so its latest round trip may have been recorded already.
-                let is_new = before.get(key).is_none_or(|before| before.round != follower.round);
+                let is_new = previous.get(key).is_none_or(|previous| previous.round != follower.round);
                 if is_new && let Some(time) = follower.round_trip {
                     round_trips.entry(follower.id).or_default().record(time);
                 }
             }
         }
 
-        before = followers;
+        previous = followers;
         sleep(INTERVAL).await;
     }
 }

@@ -19,19 +19,23 @@ pub(crate) struct Interval {
     requests: u64,
     /// The mean time of reads, writes and transactions, in seconds. `None` if there were none.
     mean: Option<f64>,
-    /// Upper bound of the bucket with their 99th percentile. `None` if there were none, or for the last
-    /// bucket.
+    /// Upper bound, in seconds, of the histogram bucket with the 99th percentile of reads, writes and
+    /// transactions. `None` if there were no such requests, or if the percentile is in the last bucket, which
+    /// is unbounded.
     p99: Option<f64>,
 }
 
 impl Interval {
+    /// Summarizes an interval from the cumulative histograms of each request kind at its start and at its
+    /// end.
     fn between(before: &[(&str, Durations)], after: &[(&str, Durations)], length: Duration) -> Self {
         let mut requests = 0;
         let mut timed = Durations::default();
         for ((kind, before), (_, after)) in before.iter().zip(after) {
             let counts = std::array::from_fn(|bucket| after.counts[bucket] - before.counts[bucket]);
             requests += counts.iter().sum::<u64>();
-            // Neither the wait for a lock nor a `PING` shows how fast the cluster is.
+            // Exclude waits for locks and local requests such as `PING` from the latency, because they do not
+            // show how fast the cluster is.
             if !["wait", "local"].contains(kind) {
                 timed += Durations { counts, sum: after.sum.saturating_sub(before.sum) };
             }
@@ -60,7 +64,8 @@ fn p99_bucket(counts: &[u64]) -> Option<usize> {
     None
 }
 
-/// Keeps the latest intervals, oldest first, until the future is dropped.
+/// Appends a summary of the traffic to `intervals` every few seconds, and drops the oldest summaries. Runs
+/// until the future is dropped.
 pub(crate) async fn record(metrics: &ClientMetrics, intervals: &Mutex<VecDeque<Interval>>) {
     loop {
         let before = metrics.requests();

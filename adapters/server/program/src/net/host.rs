@@ -13,7 +13,7 @@ use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::runtime;
 
-/// The host of all frontends of a node.
+/// Implements `Host` for all frontends of a node: provides clocks, worker threads and metrics.
 #[derive(Debug)]
 pub(super) struct Program {
     pub(super) node: OnceLock<NodeHandle>,

@@ -83,7 +83,8 @@ impl Replica {
             let node = starting.await.map_err(|_| StartError::RestorePanicked)??;
 
             let handle = program.node.get_or_init(|| node.handle().clone());
-            // The frontend may have asked for a step before it had the handle.
+            // A wake-up that the frontend requested before the handle was set has been lost, so wake the node
+            // once now.
             handle.wake();
             let round_trips = RoundTrips::default();
             tokio::spawn(round_trips::measure(handle.clone(), Arc::clone(&round_trips)));
@@ -101,7 +102,7 @@ impl Replica {
         self.frontends.current()
     }
 
-    /// Waits until a frontend of this node ends. Returns the reason if the node has stopped, or `None` once
+    /// Waits until `frontend` stops serving. Returns the reason if the whole node has stopped, or `None` once
     /// the node has a new [frontend](Self::frontend).
     pub async fn ended(&self, frontend: &Frontend) -> Option<StopReason> {
         frontend.ended().await;
@@ -136,7 +137,8 @@ impl Replica {
 /// ready, so all requests that have arrived share one step of a machine.
 pub(super) fn node_runtime() -> &'static runtime::Handle {
     static RUNTIME: LazyLock<runtime::Handle> = LazyLock::new(|| {
-        // By default, tokio runs up to 61 tasks of busy clients before it polls the sockets of the peers.
+        // Poll the sockets more often than by default. With the default interval, tokio would run up to 61
+        // tasks of busy clients before it reads messages from peers.
         let runtime = runtime::Builder::new_current_thread()
             .event_interval(8)
             .enable_all()

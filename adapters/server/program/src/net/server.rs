@@ -1,8 +1,9 @@
 //! Accepts clients.
 //!
-//! Connections run on the thread of the node, so the only other thread that a request crosses is the one that
-//! writes the log. Connections take turns with the machine, so heartbeats do not wait for thousands of
-//! clients. Encrypted connections need more processor time, and run on other threads.
+//! Connections run on the thread of the node, so the only other thread that a request crosses is the thread
+//! that writes the log. Connections and the node's state machine alternate in time slices, so heartbeats do
+//! not wait for thousands of clients. Encrypted connections need more processor time, and run on other
+//! threads.
 
 use super::host::Program;
 use super::replica::{Replica, node_runtime};
@@ -28,7 +29,7 @@ use tokio::task::{JoinHandle, JoinSet, unconstrained};
 use tokio::time::Instant;
 
 /// Time after which the client connections yield, so that the machine can take a step.
-const TURN_MICROS: u64 = 1_000;
+const TIME_SLICE_MICROS: u64 = 1_000;
 /// Default limit of client connections.
 pub const MAX_CONNECTIONS: usize = 4096;
 /// Idle time before the first TCP keepalive probe.
@@ -62,8 +63,9 @@ impl Server {
         Self { replica, frontend, max_connections: MAX_CONNECTIONS, http: Vec::new(), tls: None }
     }
 
-    /// The frontend that this server serves. Set the password on this one: the node may replace its
-    /// frontend at any time, and a new frontend has no password.
+    /// The frontend that this server serves. Set the password on this frontend rather than on
+    /// `Replica::frontend`: the node may replace its frontend at any time, and a new frontend has no
+    /// password.
     #[must_use]
     pub fn frontend(&self) -> Arc<Frontend> {
         Arc::clone(&self.frontend)
@@ -121,17 +123,19 @@ impl Server {
         let listener = TcpListener::from_std(listener.into_std()?)?;
         Ok(runtime.spawn(unconstrained(async move {
             let _pages = pages;
-            let turn = Turn::new();
-            let mut serving = pin!(self.serve(listener, stop, &turn));
+            let time_slice = TimeSlice::new();
+            let mut serving = pin!(self.serve(listener, stop, &time_slice));
             poll_fn(|context| {
-                turn.begin();
+                time_slice.begin();
                 serving.as_mut().poll(context)
             })
             .await;
         })))
     }
 
-    async fn serve(&self, listener: TcpListener, mut stop: watch::Receiver<bool>, turn: &Turn) {
+    /// Accepts clients and polls their connections until `stop` becomes true. Then waits a limited time for
+    /// the clients to receive their outstanding replies.
+    async fn serve(&self, listener: TcpListener, mut stop: watch::Receiver<bool>, time_slice: &TimeSlice) {
         let frontend = self.frontend();
         let program = &self.replica.program;
         frontend.set_max_connections(self.max_connections);
@@ -174,7 +178,7 @@ impl Server {
                         socket,
                         from,
                     );
-                    clients.push(turn.run(client));
+                    clients.push(time_slice.run(client));
                 }
                 // The client closed the connection before it was accepted: no reason to pause.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
@@ -188,7 +192,7 @@ impl Server {
                 }
             }
 
-            if turn.is_over() {
+            if time_slice.is_over() {
                 tokio::task::yield_now().await;
             }
         }
@@ -203,12 +207,12 @@ impl Server {
 }
 
 /// The time slice that all clients share, before the other tasks of their thread run.
-struct Turn {
+struct TimeSlice {
     origin: Instant,
     ends_at_micros: AtomicU64,
 }
 
-impl Turn {
+impl TimeSlice {
     fn new() -> Self {
         Self { origin: Instant::now(), ends_at_micros: AtomicU64::new(0) }
     }
@@ -218,20 +222,21 @@ impl Turn {
     }
 
     fn begin(&self) {
-        self.ends_at_micros.store(self.now_micros() + TURN_MICROS, Ordering::Relaxed);
+        self.ends_at_micros.store(self.now_micros() + TIME_SLICE_MICROS, Ordering::Relaxed);
     }
 
     fn is_over(&self) -> bool {
         self.now_micros() > self.ends_at_micros.load(Ordering::Relaxed)
     }
 
-    /// Runs a client's connection, and yields when the turn is over. A panic ends only this connection.
+    /// Runs a client's connection, and yields when the time slice is over. A panic ends only this connection.
     async fn run(&self, client: impl Future<Output = io::Result<End>>) {
         let mut client = pin!(AssertUnwindSafe(client).catch_unwind());
         let ended = poll_fn(|context| {
             let polled = client.as_mut().poll(context);
-            // `FuturesUnordered` yields when its futures wake themselves. Clients that were not polled in
-            // this turn keep their places in its queue.
+            // When the time slice is over, wake this future at once. `FuturesUnordered` takes that as a
+            // request to yield to the runtime. Clients that were not polled in this time slice keep their
+            // places in its queue.
             if self.is_over() {
                 context.waker().wake_by_ref();
             }
@@ -252,7 +257,8 @@ struct LogThrottle {
 }
 
 impl LogThrottle {
-    /// Counts one event. Returns the number since the last log line if another line is due.
+    /// Counts one event. If enough time has passed for another log line, returns the number of events since
+    /// the last line.
     fn log(&mut self) -> Option<u64> {
         self.count += 1;
         if self.logged.is_some_and(|logged| logged.elapsed() < LOG_PAUSE) {
@@ -264,6 +270,7 @@ impl LogThrottle {
     }
 }
 
+/// Serves one client until its connection ends. A TLS connection runs in a separate task.
 async fn serve_client(
     frontend: Arc<Frontend>,
     program: Arc<Program>,

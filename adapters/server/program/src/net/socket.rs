@@ -1,4 +1,4 @@
-//! Moves the bytes of one client between its socket and its connection.
+//! Moves the bytes of one client between its socket and its protocol state machine, the `Connection`.
 
 use super::host::Program;
 use quorate::Instant;
@@ -50,9 +50,9 @@ fn receive(
     context: &mut Context<'_>,
 ) -> Poll<io::Result<()>> {
     let Some(input) = connection.input() else { return Poll::Pending };
-    let count = ready!(pin!(socket.read_buf(input)).poll(context))?;
+    let read_bytes = ready!(pin!(socket.read_buf(input)).poll(context))?;
 
-    if count == 0 {
+    if read_bytes == 0 {
         connection.on_end_of_input();
     } else {
         connection.on_received(now);
@@ -62,8 +62,8 @@ fn receive(
 
 /// Writes the output of the connection.
 ///
-/// The last byte is reported as sent only after the socket is flushed, so that the connection cannot end
-/// while its last reply is still in the buffer of TLS.
+/// The last byte is reported to the connection as sent only after the socket is flushed. Otherwise the
+/// connection could end while its last reply is still in the TLS buffer.
 fn send(
     socket: &mut (impl AsyncWrite + Unpin),
     connection: &mut Connection,
@@ -72,17 +72,21 @@ fn send(
 ) -> Poll<io::Result<()>> {
     let mut socket = Pin::new(socket);
     if *is_flushed {
-        let length = connection.output().len();
-        if length == 0 {
+        let output_bytes = connection.output().len();
+        if output_bytes == 0 {
             return Poll::Pending;
         }
 
-        let count = ready!(socket.as_mut().poll_write(context, connection.output()))?;
-        if count < length {
-            connection.on_sent(count);
-            return Poll::Ready(if count == 0 { Err(io::ErrorKind::WriteZero.into()) } else { Ok(()) });
+        let written_bytes = ready!(socket.as_mut().poll_write(context, connection.output()))?;
+        if written_bytes < output_bytes {
+            connection.on_sent(written_bytes);
+            return Poll::Ready(if written_bytes == 0 {
+                Err(io::ErrorKind::WriteZero.into())
+            } else {
+                Ok(())
+            });
         }
-        connection.on_sent(count - 1);
+        connection.on_sent(written_bytes - 1);
         *is_flushed = false;
     }
 

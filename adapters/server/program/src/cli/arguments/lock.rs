@@ -9,7 +9,7 @@ use quorate_server_client::Request;
 use std::ffi::OsString;
 use std::time::Duration;
 
-/// Default of `quorate lock --wait`. With `--on`, a long lease raises it.
+/// Default of `quorate lock --wait`. With `--on`, the default is at least 1.25 times the lease duration.
 const DEFAULT_WAIT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
@@ -64,7 +64,8 @@ pub(crate) struct LockArgs {
 }
 
 impl LockArgs {
-    /// Maximum time to wait for the lock.
+    /// Maximum time to wait for the lock. With `--on`, the default exceeds a full lease, because only after
+    /// that time can a client take over the lock of a holder that has died.
     pub(crate) fn wait(&self) -> Duration {
         let lease = if self.on.is_empty() { Duration::ZERO } else { self.ttl.duration() };
         self.wait.unwrap_or(DEFAULT_WAIT.max(lease + lease / 4))
@@ -170,8 +171,8 @@ fn lock_name(name: &str) -> Result<String, String> {
 
 fn ttl(duration: &str) -> Result<Ttl, String> {
     let duration = humantime::parse_duration(duration).map_err(|error| error.to_string())?;
-    // Round down to the milliseconds that `LOCK.OPEN` takes, so that the lease here does not outlive the one
-    // in the cluster.
+    // Round down to whole milliseconds, the unit of `LOCK.OPEN`. Otherwise the client would assume a longer
+    // lease than the cluster grants.
     let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     Ttl::new(Duration::from_millis(millis))
         .ok_or_else(|| "a lease duration must be between 1ms and 1day".to_owned())

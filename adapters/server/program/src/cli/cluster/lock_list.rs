@@ -65,7 +65,8 @@ fn participant_json(participant: &Participant) -> Value {
     json!({ "session": session, "token": token, "limit": limit, "value": value, "age_ms": age_ms })
 }
 
-/// One row for each holder and waiter.
+/// Formats one table row for each listed holder and waiter of a lock, and a summary row for those that the
+/// reply omits.
 fn rows(lock: &HeldLock) -> Vec<String> {
     let row = |participant: &Participant| {
         let state = if participant.token.is_some() { "holds" } else { "waits" };
@@ -78,19 +79,19 @@ fn rows(lock: &HeldLock) -> Vec<String> {
         let name = format!("{}  {}", lock.name, participant.value);
         format_row([state, &mode, &token, &session, &short_duration(participant.age), name.trim_end()])
     };
-    let more = |count: u64, listed: &[Participant], what| {
+    let summary_row = |count: u64, listed: &[Participant], verb| {
         let hidden = count.saturating_sub(listed.len() as u64);
-        (hidden > 0).then(|| format!("and {hidden} more that {what} {}", lock.name))
+        (hidden > 0).then(|| format!("and {hidden} more that {verb} {}", lock.name))
     };
 
     let mut rows: Vec<_> = lock.holders.iter().map(row).collect();
-    rows.extend(more(lock.holder_count, &lock.holders, "hold"));
+    rows.extend(summary_row(lock.holder_count, &lock.holders, "hold"));
     rows.extend(lock.waiters.iter().map(row));
-    rows.extend(more(lock.waiter_count, &lock.waiters, "wait for"));
+    rows.extend(summary_row(lock.waiter_count, &lock.waiters, "wait for"));
     rows
 }
 
-/// A row fits 80 columns with a name and a value of 29 bytes together.
+/// Formats a table row. The row fits 80 columns if the name and the value have at most 29 bytes together.
 fn format_row([state, mode, token, session, since, lock]: [&str; 6]) -> String {
     format!("{state}  {mode:<9} {token:>11} {session:>14} {since:>5}  {lock}")
 }

@@ -8,7 +8,8 @@ use quorate::NodeId;
 use quorate_frontend::NodeMembership;
 use std::time::{Duration, Instant};
 
-/// Time limit for a change of the list; longer than the node's own timeout, so that its error arrives.
+/// Time limit for a membership change. It is longer than the node's own timeout, so that the user sees the
+/// node's error message.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time that a command waits for all groups to apply a change.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -70,40 +71,40 @@ async fn list(arguments: &StatusArgs) -> Result<(), BoxError> {
 /// Sends a request that changes a node, and waits until the node has the state `goal` in all groups. Prints
 /// the progress.
 async fn change(connect: &Endpoint, request: &[&str], changed: NodeId, goal: &str) -> Result<(), BoxError> {
-    let staying_contacts = |nodes: &[NodeMembership]| -> Vec<Endpoint> {
-        let staying = nodes.iter().filter(|node| node.id != changed.get() && !node.removed);
-        staying.filter_map(|node| Some(connect.at(node.address.as_ref()?))).collect()
+    let unaffected_contacts = |nodes: &[NodeMembership]| -> Vec<Endpoint> {
+        let unaffected = nodes.iter().filter(|node| node.id != changed.get() && !node.removed);
+        unaffected.filter_map(|node| Some(connect.at(node.address.as_ref()?))).collect()
     };
-    let mut others = staying_contacts(&fetch(connect).await?);
+    let mut fallback_contacts = unaffected_contacts(&fetch(connect).await?);
     request_change(connect, request).await?;
 
     let mut contact = connect.clone();
-    let mut printed = String::new();
+    let mut printed_state = String::new();
     let started = Instant::now();
     loop {
         let nodes = match fetch(&contact).await {
             Ok(nodes) => nodes,
             // The contact may be the removed node, which has stopped. Ask another node.
             Err(error) => {
-                let unseen =
+                let no_contact_error =
                     || format!("the change continues, and `quorate members` shows how far it is: {error}");
-                contact = others.pop().ok_or_else(unseen)?;
+                contact = fallback_contacts.pop().ok_or_else(no_contact_error)?;
                 continue;
             }
         };
         // Refresh the other contacts, because the first list may be outdated: a node that has just started
         // lists the members of its snapshot until it has applied its log.
-        others = staying_contacts(&nodes);
+        fallback_contacts = unaffected_contacts(&nodes);
 
         // A removed node is no longer listed after a while.
         let node = nodes.iter().find(|node| node.id == changed.get());
         let state = node.map_or_else(|| REMOVED.to_owned(), |node| node.state.clone());
-        if state != printed {
+        if state != printed_state {
             println!("node {}: {state}", changed.get());
-            printed = state;
+            printed_state = state;
         }
 
-        if printed == goal {
+        if printed_state == goal {
             return Ok(());
         }
         if started.elapsed() > COMPLETION_TIMEOUT {
@@ -122,14 +123,15 @@ async fn request_change(connect: &Endpoint, request: &[&str]) -> Result<(), Stri
     changed.map(drop).map_err(|error| format!("{connect}: {error}"))
 }
 
-/// Asks all nodes to transfer the leadership of their groups to one node.
+/// Asks all nodes to transfer the leadership of their groups to the node `to`, until that node leads all
+/// groups or the time limit has passed. Prints how many groups the node leads.
 async fn transfer(to: NodeId, connect: &Endpoint) -> Result<(), BoxError> {
     let nodes = fetch(connect).await?;
     let number = to.get().to_string();
-    let target = nodes.iter().find(|node| node.id == to.get() && node.state == MEMBER);
-    let target =
-        target.ok_or_else(|| format!("node {number} does not vote; `quorate members` lists the members"))?;
-    let address = target.address.as_deref();
+    let voter = nodes.iter().find(|node| node.id == to.get() && node.state == MEMBER);
+    let voter =
+        voter.ok_or_else(|| format!("node {number} does not vote; `quorate members` lists the members"))?;
+    let address = voter.address.as_deref();
     let target = connect.at(address.ok_or_else(|| format!("the address of node {number} is unknown"))?);
 
     let started = Instant::now();
@@ -137,10 +139,10 @@ async fn transfer(to: NodeId, connect: &Endpoint) -> Result<(), BoxError> {
         let status =
             send_request(&target, &["QUORATE.STATUS"]).await.map_err(|error| format!("{target}: {error}"))?;
         let groups = field(&status, "groups").and_then(items).unwrap_or_default();
-        let leads = |group: &&_| field(group, "role").and_then(text).as_deref() == Some("leader");
-        let led = groups.iter().filter(leads).count();
-        if led == groups.len() || started.elapsed() > TRANSFER_TIMEOUT {
-            println!("node {number} leads {led} of {} groups", groups.len());
+        let is_leader = |group: &&_| field(group, "role").and_then(text).as_deref() == Some("leader");
+        let led_groups = groups.iter().filter(is_leader).count();
+        if led_groups == groups.len() || started.elapsed() > TRANSFER_TIMEOUT {
+            println!("node {number} leads {led_groups} of {} groups", groups.len());
             return Ok(());
         }
 

@@ -23,21 +23,21 @@ struct Catalog {
 /// Explains a code, or lists all of them.
 pub(crate) fn explain(arguments: &ExplainArgs) -> Result<(), String> {
     let ExplainArgs { code, output } = arguments;
-    let is_asked = |problem: &&Problem| {
+    let matches_code = |problem: &&Problem| {
         let names = [&problem.code, &problem.alert];
         code.as_ref().is_none_or(|code| names.iter().any(|name| code.eq_ignore_ascii_case(name)))
     };
     let catalog: Catalog = toml::from_str(include_str!("problems.toml")).expect("a test lists all codes");
-    let found: Vec<_> = catalog.problem.iter().filter(is_asked).collect();
+    let matching: Vec<_> = catalog.problem.iter().filter(matches_code).collect();
 
-    match (output, &found[..]) {
+    match (output, &matching[..]) {
         (_, []) => return Err("unknown code; `quorate explain` lists all codes".to_owned()),
-        (Some(Output::Json), _) => println!("{}", serde_json::json!(found)),
+        (Some(Output::Json), _) => println!("{}", serde_json::json!(matching)),
         (None, [Problem { code, summary, cause, remedy, .. }]) => {
             println!("{code}: {summary}\n\nCause:      {cause}\nWhat to do: {remedy}");
         }
         (None, _) => {
-            for problem in &found {
+            for problem in &matching {
                 println!("{}  {}", problem.code, problem.summary);
             }
         }

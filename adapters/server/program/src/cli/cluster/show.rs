@@ -13,7 +13,8 @@ pub(crate) struct NodeStatus {
     /// Address for clients, if known.
     pub(crate) address: Option<String>,
     pub(crate) reachable: bool,
-    /// The node restarted without data that its peers remember. It neither votes nor counts.
+    /// True if the node has restarted without data that its peers know it had. Such a node neither votes nor
+    /// counts towards a majority.
     pub(crate) data_lost: bool,
     /// The disk, if known.
     pub(crate) disk: Option<DiskStatus>,
@@ -27,7 +28,8 @@ impl NodeStatus {
         Self { id, address, reachable: false, data_lost: false, disk: None, groups: Vec::new() }
     }
 
-    /// A node of this process that does not run, with the status it had before.
+    /// The status of a stopped node of `quorate dev`. `groups` is the last status from before the stop, and
+    /// `role` replaces the role in each group.
     pub(crate) fn stopped(id: NodeId, role: &str, groups: &[(GroupId, Status)], address: &str) -> Self {
         let mut node = Self::of(id, groups, address);
         for group in &mut node.groups {
@@ -37,7 +39,7 @@ impl NodeStatus {
         node
     }
 
-    /// A node of this process.
+    /// The status of a running node of `quorate dev`.
     pub(crate) fn of(id: NodeId, groups: &[(GroupId, Status)], address: &str) -> Self {
         Self {
             id: id.get(),
@@ -55,7 +57,8 @@ pub(crate) fn table_heading() -> String {
     format_row(["group", "node", "role", "term", "leader", "commit", "applied", "address"])
 }
 
-/// One row for each group of each node, by group; then one for each node that cannot be reached.
+/// Formats one table row for each group on each node, sorted by group. A row for each unreachable node
+/// follows.
 pub(crate) fn status_rows(nodes: &[NodeStatus]) -> Vec<String> {
     let mut rows: Vec<_> =
         nodes.iter().flat_map(|node| node.groups.iter().map(move |group| (group, node))).collect();

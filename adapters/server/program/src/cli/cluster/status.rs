@@ -44,7 +44,8 @@ struct Findings {
     diverged_nodes: BTreeSet<u64>,
     /// Peer addresses at which nodes of other clusters run.
     other_clusters: BTreeSet<String>,
-    /// Peer addresses of nodes that descend from other copies of this cluster's data directories.
+    /// Peer addresses of nodes whose history has diverged, because they were started from copies of this
+    /// cluster's data directories.
     other_histories: BTreeSet<String>,
     stalls: Vec<Stall>,
     /// Writes that add data are refused, because disks are almost full.
@@ -86,7 +87,7 @@ impl Redundancy {
         Self { voters, running, tolerated_failures: running.checked_sub(voters / 2 + 1) }
     }
 
-    /// `None` if all voters run.
+    /// A sentence that says how many voters run and how many more can fail. `None` if all voters run.
     pub(crate) fn summary(self) -> Option<String> {
         let Self { voters, running, tolerated_failures } = self;
         let consequence = match tolerated_failures {
@@ -119,8 +120,8 @@ struct GroupLeader {
 /// The status as it is printed.
 struct Report {
     text: String,
-    /// Set if the cluster works although some voters are down. It goes to standard error, so that scripts get
-    /// only the table.
+    /// A warning that some voters are down although the cluster works. The warning goes to standard error, so
+    /// that scripts read only the table.
     warning: Option<String>,
     /// Success if all groups can be used.
     exit_code: ExitCode,
@@ -167,12 +168,12 @@ async fn collect(contact: &Endpoint) -> Result<(Vec<NodeStatus>, Findings), BoxE
             field(reply, "id").and_then(number) == Some(*id)
                 && field(reply, "cluster").and_then(text) == cluster
         };
-        let silent = NodeStatus::unreachable(*id, address.clone());
-        let answered = match reply {
-            Some(reply) if is_member(&reply) => parse_node_status(&reply, &silent, &mut findings),
+        let unreachable_status = NodeStatus::unreachable(*id, address.clone());
+        let reported_status = match reply {
+            Some(reply) if is_member(&reply) => parse_node_status(&reply, &unreachable_status, &mut findings),
             Some(_) | None => None,
         };
-        nodes.push(answered.unwrap_or(silent));
+        nodes.push(reported_status.unwrap_or(unreachable_status));
     }
     if !nodes.iter().any(|node| node.reachable) {
         return Err(no_member_answers(contact, &members).into());
@@ -184,6 +185,7 @@ async fn collect(contact: &Endpoint) -> Result<(Vec<NodeStatus>, Findings), BoxE
     Ok((nodes, findings))
 }
 
+/// Collects the status of all nodes, formats it as a table or as JSON, and derives the exit code.
 async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
     let StatusArgs { contact, output } = arguments;
     let (nodes, findings) = collect(&contact.node()?).await?;
@@ -221,7 +223,7 @@ async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
     Ok(Report { text: lines.join("\n"), warning, exit_code })
 }
 
-/// What an operator should know, and what to do about it.
+/// Describes each problem of the cluster for an operator, with its remedy.
 fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) -> Vec<String> {
     let mut lines = Vec::new();
     if !leaderless.is_empty() {
@@ -298,13 +300,13 @@ fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) ->
     lines
 }
 
-/// The leader of each group. If several nodes claim to lead, the one with the latest term counts.
+/// The leader of each group. If several nodes claim to lead a group, the node with the latest term is chosen.
 fn group_leaders(nodes: &[NodeStatus]) -> Vec<GroupLeader> {
     let mut leaders = BTreeMap::<u64, Option<(u64, u64)>>::new();
     for (node, group) in nodes.iter().flat_map(|node| node.groups.iter().map(move |group| (node, group))) {
         let leader = leaders.entry(group.group).or_default();
-        let leads = (group.role == "leader").then_some((group.term, node.id));
-        *leader = (*leader).max(leads);
+        let claim = (group.role == "leader").then_some((group.term, node.id));
+        *leader = (*leader).max(claim);
     }
 
     leaders
@@ -340,7 +342,8 @@ fn parse_node_status(reply: &OwnedFrame, node: &NodeStatus, findings: &mut Findi
     Some(NodeStatus { reachable: true, disk, groups, ..node.clone() })
 }
 
-/// `None` if the node has no disk or has not measured it yet.
+/// Parses the disk status of a node. Returns `None` if the node has no disk or has not measured its free
+/// space yet.
 fn parse_disk_status(reply: &OwnedFrame) -> Option<DiskStatus> {
     let number_of = |name| number(field(reply, name)?);
     Some(DiskStatus {

@@ -13,7 +13,8 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// Time limit for a forced decision; longer than the node's own timeout, so that its error arrives.
+/// Time limit for a forced decision. It is longer than the node's own timeout, so that the user sees the
+/// node's error message.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(15);
 
 const SOME_IN_DOUBT: u8 = 3;
@@ -51,24 +52,24 @@ pub(crate) async fn run(arguments: &TransactionsArgs) -> Result<ExitCode, BoxErr
 
 async fn list(arguments: &StatusArgs) -> Result<ExitCode, BoxError> {
     let StatusArgs { contact, output } = arguments;
-    let found = collect_in_doubt(&contact.node()?).await?;
+    let in_doubt = collect_in_doubt(&contact.node()?).await?;
     match output {
-        Some(Output::Json) => println!("{}", serde_json::to_string(&found)?),
+        Some(Output::Json) => println!("{}", serde_json::to_string(&in_doubt)?),
         None => {
             println!("{}", format_row(["transaction", "group", "decided in", "in doubt for", "state"]));
-            for entry in &found.transactions {
+            for entry in &in_doubt.transactions {
                 let InDoubtTransaction { transaction, group, commit_group, since_ms, state, .. } = entry;
                 let since = humantime::format_duration(Duration::from_millis(*since_ms)).to_string();
                 let [group, commit_group] = [group, commit_group].map(u64::to_string);
                 println!("{}", format_row([transaction, &group, &commit_group, &since, state]));
             }
-            for node in &found.unreachable {
+            for node in &in_doubt.unreachable {
                 println!("node {node} cannot be reached");
             }
         }
     }
 
-    Ok(if found.transactions.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(SOME_IN_DOUBT) })
+    Ok(if in_doubt.transactions.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(SOME_IN_DOUBT) })
 }
 
 fn format_row([transaction, group, commit_group, since, state]: [&str; 5]) -> String {
@@ -89,7 +90,7 @@ async fn collect_in_doubt(node: &Endpoint) -> Result<TransactionList, BoxError> 
         (*id, reported)
     });
 
-    let mut found = BTreeMap::<(String, u64), InDoubtTransaction>::new();
+    let mut longest_reports = BTreeMap::<(String, u64), InDoubtTransaction>::new();
     let mut unreachable = Vec::new();
     for (id, reported) in join_all(requests).await {
         let Some(reported) = reported else {
@@ -98,8 +99,8 @@ async fn collect_in_doubt(node: &Endpoint) -> Result<TransactionList, BoxError> 
         };
         for entry in reported {
             let key = (entry.transaction.clone(), entry.group);
-            if found.get(&key).is_none_or(|known| known.since_ms < entry.since_ms) {
-                found.insert(key, entry);
+            if longest_reports.get(&key).is_none_or(|earlier| earlier.since_ms < entry.since_ms) {
+                longest_reports.insert(key, entry);
             }
         }
     }
@@ -107,7 +108,7 @@ async fn collect_in_doubt(node: &Endpoint) -> Result<TransactionList, BoxError> 
     if unreachable.len() == members.len() {
         return Err(no_member_answers(node, &members).into());
     }
-    Ok(TransactionList { transactions: found.into_values().collect(), unreachable })
+    Ok(TransactionList { transactions: longest_reports.into_values().collect(), unreachable })
 }
 
 fn parse_in_doubt(reply: &OwnedFrame) -> Option<InDoubtTransaction> {

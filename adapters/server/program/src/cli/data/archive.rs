@@ -53,11 +53,12 @@ pub(crate) async fn run(arguments: &BackupArgs) -> Result<(), BoxError> {
     }
 }
 
+/// Downloads a backup from a node block by block into a new file, and shows the progress.
 async fn create(connect: &Endpoint, path: &Path, key: &Key) -> Result<(), BoxError> {
     let mut file = NewBackup::create(path, key.0.as_ref())?;
-    let (mut client, first) = first_block(connect).await?;
-    let header: BackupHeader = serde_json::from_slice(&first)?;
-    file.blocks.write_block(&first)?;
+    let (mut client, header_block) = first_block(connect).await?;
+    let header: BackupHeader = serde_json::from_slice(&header_block)?;
+    file.blocks.write_block(&header_block)?;
 
     let style = ProgressStyle::with_template("{bar:40} {bytes} of about {total_bytes}, {bytes_per_sec}")?;
     let progress = ProgressBar::new(header.groups.iter().map(|group| group.bytes).sum()).with_style(style);
@@ -73,7 +74,8 @@ async fn create(connect: &Endpoint, path: &Path, key: &Key) -> Result<(), BoxErr
     Ok(())
 }
 
-/// Gets the first block. Waits while the node starts, joins, or becomes the leader of all groups.
+/// Requests the first block of a backup, and returns it with the connection for the other blocks. Retries
+/// while the node starts, joins its cluster, or becomes the leader of all groups.
 async fn first_block(connect: &Endpoint) -> Result<(Client, Vec<u8>), BoxError> {
     let started = Instant::now();
     loop {
@@ -95,12 +97,13 @@ async fn first_block(connect: &Endpoint) -> Result<(Client, Vec<u8>), BoxError> 
     }
 }
 
-/// Requests the first block. If the node does not lead all groups, asks the other nodes to hand theirs over.
+/// Requests the first block of a backup once. If the node does not lead all groups, asks the other nodes to
+/// transfer their leaderships to it, and fails.
 async fn try_first_block(connect: &Endpoint) -> Result<(Client, Vec<u8>), BoxError> {
     let nodes = membership::fetch(connect).await?;
     let status = send_request(connect, &["QUORATE.STATUS"]).await?;
     let id = field(&status, "id").and_then(number).ok_or("this is no quorate node")?;
-    // A voter counts as joining until it has applied its log.
+    // A voter is listed as joining until it has applied its log, so that state is accepted too.
     let is_voter = |state: &str| state == "member" || state.starts_with("joining");
     if nodes.iter().any(|node| node.id == id && !is_voter(&node.state)) {
         return Err(format!("node {id} {NO_VOTE}").into());
@@ -114,7 +117,7 @@ async fn try_first_block(connect: &Endpoint) -> Result<(Client, Vec<u8>), BoxErr
     Ok((client, first?.ok_or("the node sent an empty backup")?))
 }
 
-/// Returns `None` after the last block.
+/// Requests the next block of a backup. Returns `None` after the last block.
 async fn next_block(client: &mut Client) -> Result<Option<Vec<u8>>, BoxError> {
     match with_timeout(BLOCK_TIMEOUT, client.request(&["QUORATE.BACKUP"])).await? {
         OwnedFrame::BulkString(block) => Ok(Some(block)),

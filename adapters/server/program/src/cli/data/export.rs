@@ -15,7 +15,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 const BATCH: usize = 32;
 /// Number of databases.
 const DATABASES: u8 = 16;
-/// Maximum length of a line: a key and a value that consist of control characters.
+/// Maximum length of an input line. It suffices for a key and a value that consist of control characters,
+/// which JSON escapes.
 const MAX_LINE_BYTES: u64 = 4 << 20;
 /// Maximum number of attempts at a write that a busy node refuses.
 const MAX_ATTEMPTS: usize = 100;
@@ -31,11 +32,12 @@ const MAX_RESTARTS: usize = 3;
 
 type Request = Vec<Vec<u8>>;
 
-/// How a line of the input is written.
+/// The requests that import one line of the input.
 enum Entry {
     /// One request, which can be pipelined with those of other lines.
     Key(Request),
-    /// Requests that add elements to a collection. They must follow the previous line.
+    /// Requests that add elements to a collection. They must be sent after the requests of the previous line
+    /// have completed.
     Elements(Vec<Request>),
 }
 
@@ -64,6 +66,8 @@ pub(crate) async fn export(ExportArgs { contact }: &ExportArgs) -> Result<(), Bo
     Ok(output.flush()?)
 }
 
+/// Reads the values and expiry times of a batch of keys, and prints a JSON line for each key. A collection is
+/// read with `DUMP`, and printed as several lines if it is too large for one reply.
 async fn print_values(
     client: &mut Client,
     database: u8,
@@ -79,9 +83,9 @@ async fn print_values(
         received.push((*key, client.receive().await?, client.receive().await?));
     }
 
-    for (key, mut value, remaining) in received {
-        let dump = matches!(&value, OwnedFrame::Error(error) if error.starts_with("WRONGTYPE"));
-        if dump {
+    for (key, mut value, ttl) in received {
+        let is_collection = matches!(&value, OwnedFrame::Error(error) if error.starts_with("WRONGTYPE"));
+        if is_collection {
             value = client.request(&[b"DUMP".as_slice(), key]).await?;
         }
         let is_large = matches!(&value, OwnedFrame::Error(error) if error.contains("value is longer"));
@@ -95,17 +99,24 @@ async fn print_values(
             },
         };
 
-        let expires_at = match reply(remaining)? {
+        let expires_at = match reply(ttl)? {
             OwnedFrame::Integer(-1) => None,
-            OwnedFrame::Integer(remaining @ 0..) => Some(unix_millis().saturating_add_signed(remaining)),
+            OwnedFrame::Integer(ttl @ 0..) => Some(unix_millis().saturating_add_signed(ttl)),
             _ => continue,
         };
 
-        let key = ExportedKey { database, key: key.to_vec(), value, dump, continues: false, expires_at };
+        let exported = ExportedKey {
+            database,
+            key: key.to_vec(),
+            value,
+            dump: is_collection,
+            continues: false,
+            expires_at,
+        };
         if is_large {
-            print_elements(client, key, output).await?;
+            print_elements(client, exported, output).await?;
         } else {
-            print(&key, output)?;
+            print(&exported, output)?;
         }
     }
     Ok(())
@@ -116,8 +127,9 @@ fn print(key: &ExportedKey, output: &mut impl Write) -> Result<(), BoxError> {
     Ok(output.write_all(b"\n")?)
 }
 
-/// Prints a large collection as several lines. If the collection changes meanwhile, the lines restart from
-/// the first element, and an import replaces the earlier lines by the later ones.
+/// Prints a large collection as several lines. If the collection changes meanwhile, the output restarts from
+/// the first element. An import then replaces the elements of the earlier lines with those of the later
+/// lines.
 async fn print_elements(
     client: &mut Client,
     mut key: ExportedKey,
@@ -131,7 +143,8 @@ async fn print_elements(
         let dumped =
             reply(client.request(&[b"DUMP".as_slice(), &key.key[..], b"FROM", from.as_bytes()]).await?)?;
         let Some([next, revision, OwnedFrame::BulkString(value)]) = items(&dumped) else {
-            // The key was deleted meanwhile, so an import has to delete the elements that were printed.
+            // The key was deleted meanwhile. Print it as expired, so that an import deletes the elements that
+            // were already printed.
             key.expires_at = Some(0);
             return print(&key, output);
         };
@@ -177,19 +190,19 @@ pub(crate) async fn import(ImportArgs { file, contact }: &ImportArgs) -> Result<
     };
     let mut client = connect(&contact.node()?).await?;
 
-    let mut number = 0_u64;
-    let mut keys = 0;
+    let mut line_number = 0_u64;
+    let mut written_keys = 0;
     let mut selected_database = 0;
     // The batch of requests that are not sent yet, and the number of its first line.
     let mut requests = Vec::new();
-    let mut first = 1;
+    let mut first_batch_line = 1;
     loop {
-        let entry = next_entry(&mut input, &mut number);
+        let entry = next_entry(&mut input, &mut line_number);
         let joins_batch = match &entry {
             // Refused requests are retried after the others, which would reorder two writes to one key. So a
             // batch has each key once.
             Ok(Some((database, Entry::Key(request)))) => {
-                let is_new = requests.iter().all(|other: &Request| other.get(1) != request.get(1));
+                let is_new = requests.iter().all(|batched: &Request| batched.get(1) != request.get(1));
                 *database == selected_database && requests.len() < BATCH && is_new
             }
             _ => false,
@@ -197,15 +210,18 @@ pub(crate) async fn import(ImportArgs { file, contact }: &ImportArgs) -> Result<
         // An invalid line also flushes the batch, so that all lines before it are written.
         if !joins_batch {
             write(&mut client, &requests).await.map_err(|error| {
-                format!("{error}; of the lines from {first} to {}, some were not written", number - 1)
+                format!(
+                    "{error}; of the lines from {first_batch_line} to {}, some were not written",
+                    line_number - 1
+                )
             })?;
-            keys += requests.len();
+            written_keys += requests.len();
             requests.clear();
-            first = number;
+            first_batch_line = line_number;
         }
 
-        let entry =
-            entry.map_err(|error| format!("line {number}: {error}; all lines before it were written"))?;
+        let entry = entry
+            .map_err(|error| format!("line {line_number}: {error}; all lines before it were written"))?;
         let Some((database, entry)) = entry else { break };
         if database != selected_database {
             reply(client.request(&["SELECT", &database.to_string()]).await?)?;
@@ -214,23 +230,24 @@ pub(crate) async fn import(ImportArgs { file, contact }: &ImportArgs) -> Result<
 
         match entry {
             Entry::Key(request) => requests.push(request),
-            Entry::Elements(requests) => {
-                for requests in requests.chunks(MAX_ADDED) {
-                    let written = write_at_once(&mut client, requests).await;
-                    written.map_err(|error| format!("{error}; line {number} was not written completely"))?;
+            Entry::Elements(additions) => {
+                for transaction in additions.chunks(MAX_ADDED) {
+                    let written = write_at_once(&mut client, transaction).await;
+                    written
+                        .map_err(|error| format!("{error}; line {line_number} was not written completely"))?;
                 }
             }
         }
     }
 
-    println!("{keys} keys written");
+    println!("{written_keys} keys written");
     Ok(())
 }
 
-/// Reads the next line that is not blank, and counts all lines in `number`. Returns `None` at the end.
-fn next_entry(input: &mut impl BufRead, number: &mut u64) -> Result<Option<(u8, Entry)>, BoxError> {
+/// Reads the next line that is not blank, and counts all lines in `line_number`. Returns `None` at the end.
+fn next_entry(input: &mut impl BufRead, line_number: &mut u64) -> Result<Option<(u8, Entry)>, BoxError> {
     loop {
-        *number += 1;
+        *line_number += 1;
         let mut line = String::new();
         if input.take(MAX_LINE_BYTES).read_line(&mut line)? == 0 {
             return Ok(None);
@@ -241,28 +258,31 @@ fn next_entry(input: &mut impl BufRead, number: &mut u64) -> Result<Option<(u8, 
     }
 }
 
+/// Parses one exported line. Returns the number of its database, and the requests that import the key. A key
+/// that has expired since the export is deleted.
 fn parse(line: &str) -> Result<(u8, Entry), BoxError> {
     let ExportedKey { database, key, value, dump, continues, expires_at } = serde_json::from_str(line)?;
     let delete = vec![b"DEL".to_vec(), key.clone()];
     let request = match expires_at {
-        Some(at) if at <= unix_millis() => delete,
-        // One element can be longer than a value for `RESTORE`.
-        at if continues || (dump && value.len() > MAX_VALUE_BYTES) => {
+        Some(expiry) if expiry <= unix_millis() => delete,
+        // `RESTORE` cannot append to a collection, and limits the size of its value. So the elements of a
+        // continuation line or of a large dump are added with ordinary commands.
+        expiry if continues || (dump && value.len() > MAX_VALUE_BYTES) => {
             let added = add_elements(&key, &value).ok_or("the value is no collection")?;
             let mut requests = if continues { Vec::new() } else { vec![delete] };
             requests.extend(added);
             // If the key has expired since the previous line, this last request deletes the elements.
-            if let Some(at) = at {
-                requests.push(vec![b"PEXPIREAT".to_vec(), key, at.to_string().into_bytes()]);
+            if let Some(expiry) = expiry {
+                requests.push(vec![b"PEXPIREAT".to_vec(), key, expiry.to_string().into_bytes()]);
             }
             return Ok((database, Entry::Elements(requests)));
         }
-        at if dump => {
-            let at = at.unwrap_or(0).to_string().into_bytes();
-            vec![b"RESTORE".to_vec(), key, at, value, b"REPLACE".to_vec(), b"ABSTTL".to_vec()]
+        expiry if dump => {
+            let expiry = expiry.unwrap_or(0).to_string().into_bytes();
+            vec![b"RESTORE".to_vec(), key, expiry, value, b"REPLACE".to_vec(), b"ABSTTL".to_vec()]
         }
-        Some(at) => {
-            vec![b"SET".to_vec(), key, value, b"PXAT".to_vec(), at.to_string().into_bytes()]
+        Some(expiry) => {
+            vec![b"SET".to_vec(), key, value, b"PXAT".to_vec(), expiry.to_string().into_bytes()]
         }
         None => vec![b"SET".to_vec(), key, value],
     };
@@ -272,15 +292,16 @@ fn parse(line: &str) -> Result<(u8, Entry), BoxError> {
 /// The requests that add the elements of a dumped collection to a key. `None` if it is malformed.
 fn add_elements(key: &[u8], dump: &[u8]) -> Option<Vec<Request>> {
     let (kind, encoded) = dump.split_first()?;
-    let mut all: Vec<_> = parts(encoded).map(<[u8]>::to_vec).collect();
+    let mut elements: Vec<_> = parts(encoded).map(<[u8]>::to_vec).collect();
 
+    // The first byte of a dump is the type: 1 for a hash, 2 a list, 3 a set, 4 a sorted set, 5 a stream.
     let command = match kind {
         1 => "HSET",
         2 => "RPUSH",
         3 => "SADD",
         4 => {
             // `ZADD` takes the score as text, and before the member.
-            for [member, score] in all.as_chunks_mut().0 {
+            for [member, score] in elements.as_chunks_mut().0 {
                 *score = format!("{:e}", f64::from_le_bytes(score.as_slice().try_into().ok()?)).into();
                 std::mem::swap(member, score);
             }
@@ -293,37 +314,37 @@ fn add_elements(key: &[u8], dump: &[u8]) -> Option<Vec<Request>> {
                 let fields = parts(fields).map(<[u8]>::to_vec);
                 Some([b"XADD".to_vec(), key.to_vec(), id].into_iter().chain(fields).collect())
             };
-            // The first part describes the stream.
-            return all.get(1..)?.as_chunks().0.iter().map(add).collect();
+            // Skip the first part, which holds the last ID of the stream and is not an entry.
+            return elements.get(1..)?.as_chunks().0.iter().map(add).collect();
         }
         _ => return None,
     };
 
     let request = |added: &[Vec<u8>]| [&[command.into(), key.to_vec()], added].concat();
-    Some(all.chunks(MAX_ADDED).map(request).collect())
+    Some(elements.chunks(MAX_ADDED).map(request).collect())
 }
 
 /// Sends all requests in a pipeline, and retries those that a busy node refuses.
 async fn write(client: &mut Client, requests: &[Vec<Vec<u8>>]) -> Result<(), BoxError> {
-    let mut refused: Vec<_> = requests.iter().collect();
+    let mut pending: Vec<_> = requests.iter().collect();
     for _ in 0..MAX_ATTEMPTS {
-        for request in &refused {
+        for request in &pending {
             client.send(request).await?;
         }
 
-        let mut again = Vec::new();
-        for request in refused {
+        let mut refused = Vec::new();
+        for request in pending {
             match reply(client.receive().await?) {
-                Err(error) if error.to_string().starts_with("TRYAGAIN") => again.push(request),
+                Err(error) if error.to_string().starts_with("TRYAGAIN") => refused.push(request),
                 Err(error) => return Err(error),
                 Ok(_) => (),
             }
         }
-        if again.is_empty() {
+        if refused.is_empty() {
             return Ok(());
         }
 
-        refused = again;
+        pending = refused;
         tokio::time::sleep(RETRY_DELAY).await;
     }
     Err("the node is busy".into())
@@ -338,7 +359,7 @@ async fn write_at_once(client: &mut Client, requests: &[Request]) -> Result<(), 
         }
         client.send(&["EXEC"]).await?;
 
-        // `MULTI` and each queued request have a reply before that of `EXEC`.
+        // Consume the replies to `MULTI` and to each queued request. The reply to `EXEC` follows them.
         for _ in 0..=requests.len() {
             reply(client.receive().await?)?;
         }

@@ -18,8 +18,8 @@ const LAST_WRITTEN_FILE: &str = "mark";
 /// Shows what is left of a cluster. With `--accept-data-loss`, bootstraps a new cluster from those data.
 pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
     let RecoverArgs { from, data, accept_data_loss, peer_address, listen } = arguments;
-    let state = read_survivors(from)?;
-    if state.last_entries().all(|(_, last)| last == Position::default()) {
+    let survivors = read_survivors(from)?;
+    if survivors.last_entries().all(|(_, last)| last == Position::default()) {
         return Err(format!(
             "{} has no data; choose the directory of a node that still has them",
             join(from)
@@ -27,7 +27,7 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
         .into());
     }
 
-    print_assessment(from, &state);
+    print_assessment(from, &survivors);
     if !accept_data_loss {
         return Err(format!(
             "nothing was changed. If a majority of the nodes can still be started with their data, start \
@@ -39,15 +39,16 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
     }
     check_unused(data)?;
 
-    // Not every directory has settings: they may be lost, and the directory of an earlier ID has none.
+    // Use the first settings that can be read. A directory may have lost its settings, and a directory that
+    // holds the data of a node's earlier ID has none.
     let old =
         from.iter().find_map(|directory| NodeSettings::read(directory).ok().flatten()).unwrap_or_default();
-    let required = |given: &Option<String>, old: String, flag| {
-        let value = given.clone().or(Some(old)).filter(|value| !value.is_empty());
+    let required = |argument: &Option<String>, old_value: String, flag| {
+        let value = argument.clone().or(Some(old_value)).filter(|value| !value.is_empty());
         value.ok_or_else(|| format!("{flag} is required: the old settings do not have it"))
     };
     let settings = NodeSettings {
-        // The old advertised address belongs to the old `--listen`.
+        // The old advertised address is valid only together with the old `--listen` address.
         advertise: if listen.is_none() { old.advertise } else { None },
         listen: required(listen, old.listen, "--listen")?,
         peer_address: required(peer_address, old.peer_address, "--peer-address")?,
@@ -57,7 +58,7 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
         ..NodeSettings::default()
     };
 
-    let id = recover(state, &settings.peer_address, data)?;
+    let id = recover(survivors, &settings.peer_address, data)?;
     finish_bootstrap(data, id, &settings)?;
     println!(
         "\nNever start the nodes of the old cluster again. Keep {} until you have checked the data.",
@@ -72,7 +73,7 @@ pub(crate) fn finish_bootstrap(data: &Path, id: NodeId, settings: &NodeSettings)
 
     let NodeSettings { peer_address, listen, advertise, security, .. } = settings;
     let is_local = is_loopback(peer_address) && is_loopback(listen);
-    let (own_option, join_option) = match (security.tls.is_some(), is_local) {
+    let (serve_option, join_option) = match (security.tls.is_some(), is_local) {
         (true, _) => ("", " --tls DIR"),
         (false, true) => ("", ""),
         (false, false) => (" --insecure", " --insecure"),
@@ -88,7 +89,7 @@ pub(crate) fn finish_bootstrap(data: &Path, id: NodeId, settings: &NodeSettings)
     }
     println!(
         "\nThe new cluster has one node, {id}, with its data in {data}. Start it, then let new nodes join:\n\
-         \n  quorate serve --data {data}{own_option}\
+         \n  quorate serve --data {data}{serve_option}\
          \n  quorate serve --join {contact} --peer-address HOST:PORT --listen HOST:PORT --data \
          NEW_DIR{join_option}{password}",
         id = id.get(),
@@ -98,6 +99,8 @@ pub(crate) fn finish_bootstrap(data: &Path, id: NodeId, settings: &NodeSettings)
     Ok(())
 }
 
+/// Prints where the surviving log of each group ends, which files are damaged, and when each directory was
+/// last written.
 fn print_assessment(from: &[PathBuf], state: &Survivors<Group>) {
     println!("The data in {} end with these entries:\n\n group  last entry  term", join(from));
     for (group, last) in state.last_entries() {

@@ -137,9 +137,10 @@ enum NodeState {
     Running(RunningNode),
     /// Both ports are reserved, and connections to them are refused.
     Killed(Ports),
-    /// A task starts or kills the node and returns its next state. The text describes it in the table.
+    /// A task is starting or killing the node, and returns the node's next state. The status table shows the
+    /// text as the node's role meanwhile.
     Changing(&'static str, JoinHandle<Result<NodeState, BoxError>>),
-    /// The last change failed, which ends the cluster.
+    /// Starting or killing the node has failed, which stops the whole cluster.
     Failed,
 }
 
@@ -192,16 +193,21 @@ enum Event {
 }
 
 impl Cluster {
+    /// Binds the ports of all nodes, prepares their data directories, and starts the nodes.
     async fn start(arguments: &DevArgs) -> Result<Self, BoxError> {
         let DevArgs { nodes: count, groups, data, port } = arguments;
-        let running = usize::from(*count);
-        let max_connections = open_files::connections(MAX_CONNECTIONS, running, running, *groups, true)?;
+        let local_nodes = usize::from(*count);
+        let cluster_size = local_nodes;
+        let serves_http = true;
+        let max_connections =
+            open_files::connections(MAX_CONNECTIONS, local_nodes, cluster_size, *groups, serves_http)?;
 
         let mut peer_addresses = BTreeMap::new();
         let mut client_addresses = BTreeMap::new();
         let mut listeners = Vec::new();
-        for (number, port) in (1..=*count).zip(*port..) {
-            let ports = Ports::reserve((Ipv4Addr::LOCALHOST, 0).into(), (Ipv4Addr::LOCALHOST, port).into())?;
+        for (number, client_port) in (1..=*count).zip(*port..) {
+            let ports =
+                Ports::reserve((Ipv4Addr::LOCALHOST, 0).into(), (Ipv4Addr::LOCALHOST, client_port).into())?;
             let id = NodeId::new(number.into());
             peer_addresses.insert(id, ports.peers.local_addr()?);
             client_addresses.insert(id, ports.clients.local_addr()?);
@@ -228,6 +234,8 @@ impl Cluster {
         Ok(Self { settings, nodes, events: Events::new() })
     }
 
+    /// Handles key presses and refreshes the status until the user stops the cluster or a node fails. Without
+    /// a screen, prints only the rows that have changed.
     async fn run(
         &mut self,
         screen: Option<&LiveText>,
@@ -349,7 +357,7 @@ impl Cluster {
         nodes
     }
 
-    /// The locks as the first running node knows them.
+    /// The held locks, according to the first running node.
     async fn locks(&self) -> Vec<HeldLock> {
         let running = self.nodes.iter().find_map(|node| {
             if let NodeState::Running(running) = &node.state { Some(running) } else { None }
@@ -358,8 +366,8 @@ impl Cluster {
         running.replica.frontend().inspect(held_locks).await.unwrap_or_default()
     }
 
-    /// The table, the state of the cluster, its locks and events, the keys, and the legend if the terminal
-    /// is tall enough.
+    /// The lines of the screen: the status table, the legend if the terminal is tall enough, the health of
+    /// the cluster, its locks and events, and the help for the keys.
     fn screen_lines(&self, nodes: &[NodeStatus], locks: &[HeldLock], has_keys: bool) -> Vec<String> {
         let running = self.nodes.iter().filter(|node| matches!(node.state, NodeState::Running(_))).count();
         let redundancy = Redundancy::new(self.nodes.len(), running);
@@ -369,20 +377,20 @@ impl Cluster {
             (Some(summary), None) => paint(Colour::Red, &summary),
         };
 
-        let mut below = vec![String::new(), health];
-        below.extend(locks.iter().take(MAX_LOCKS).map(lock_line));
-        below.extend(self.events.lines().map(|line| paint(Colour::Faint, line)));
+        let mut footer = vec![String::new(), health];
+        footer.extend(locks.iter().take(MAX_LOCKS).map(lock_line));
+        footer.extend(self.events.lines().map(|line| paint(Colour::Faint, line)));
         if has_keys {
             let numbers = match self.nodes.len() {
                 1 => "1".to_owned(),
                 count => format!("1-{count}"),
             };
-            below.push(format!("Keys: {numbers} kill or restart that node, q stops the cluster"));
+            footer.push(format!("Keys: {numbers} kill or restart that node, q stops the cluster"));
         }
 
         let mut lines = vec![table_heading()];
         lines.extend(status_rows(nodes).iter().map(|row| paint_row(row)));
-        let available_lines = LiveText::height().saturating_sub(below.len() + 1).max(2);
+        let available_lines = LiveText::height().saturating_sub(footer.len() + 1).max(2);
         if lines.len() > available_lines {
             let hidden = lines.len() - (available_lines - 1);
             lines.truncate(available_lines - 1);
@@ -390,7 +398,7 @@ impl Cluster {
         } else if lines.len() + LEGEND.len() <= available_lines {
             lines.extend(LEGEND.map(|line| paint(Colour::Faint, line)));
         }
-        lines.extend(below);
+        lines.extend(footer);
         lines
     }
 
@@ -418,7 +426,8 @@ impl DevNode {
     async fn finish_change(&mut self) -> Result<(), BoxError> {
         if let NodeState::Changing(_, change) = &mut self.state {
             let changed = change.await;
-            // The node stays in this state if the next line returns an error.
+            // If the change has failed, the `?` below returns early and leaves the node in the state
+            // `Failed`.
             self.state = NodeState::Failed;
             self.state = changed??;
         }
@@ -435,6 +444,7 @@ impl NodeState {
     }
 }
 
+/// Starts a node from its data directory, with a server for its clients.
 async fn start_node(
     settings: Arc<Settings>,
     id: NodeId,
@@ -453,7 +463,8 @@ async fn start_node(
     cluster.node.client_address = socket.local_addr()?.to_string();
     let replica = Arc::new(Replica::start(ReplicaConfig::new(cluster, listener, disk)).await?);
 
-    // All nodes accept on the same socket, so the page is there as long as any of them runs.
+    // All nodes accept HTTP connections on the same socket, so the status page is available as long as any
+    // node runs.
     let http = settings.page.as_ref().map(|page| TcpListener::from_std(page.try_clone()?)).transpose()?;
     let server = Server::new(Arc::clone(&replica)).with_max_connections(*max_connections).with_http(http);
     let frontend = server.frontend();
@@ -483,6 +494,7 @@ fn paint_row(row: &str) -> String {
     }
 }
 
+/// Describes a held lock in one line of the screen. The name and the holder are cut to 16 characters.
 fn lock_line(HeldLock { name, value, token, held_for, key_expires_in, waiters, .. }: &HeldLock) -> String {
     let [name, holder] = [name, value].map(|text| {
         let text = text.escape_debug();
@@ -501,17 +513,17 @@ fn lock_line(HeldLock { name, value, token, held_for, key_expires_in, waiters, .
 /// Each node with only those groups whose role or term has changed since `previous`.
 fn changed_groups(previous: &[NodeStatus], nodes: &[NodeStatus]) -> Vec<NodeStatus> {
     let changed = nodes.iter().map(|node| {
-        let previous_node = previous.iter().find(|was| was.id == node.id);
-        let same = |group: &quorate_server::GroupStatus| {
+        let previous_node = previous.iter().find(|old| old.id == node.id);
+        let is_unchanged = |group: &quorate_server::GroupStatus| {
             previous_node
                 .into_iter()
-                .flat_map(|was| &was.groups)
-                .any(|was| was.group == group.group && was.role == group.role && was.term == group.term)
+                .flat_map(|old| &old.groups)
+                .any(|old| old.group == group.group && old.role == group.role && old.term == group.term)
         };
-        let groups = node.groups.iter().filter(|group| !same(group)).cloned().collect();
-        // A node that stays unreachable is printed only once. Afterwards it is marked as reachable, and has
-        // no groups, so it gets no row.
-        let reachable = node.reachable || previous_node.is_some_and(|was| !was.reachable);
+        let groups = node.groups.iter().filter(|group| !is_unchanged(group)).cloned().collect();
+        // A node that stays unreachable should be printed only once. From the second time on, it is marked as
+        // reachable. A reachable node without groups produces no row.
+        let reachable = node.reachable || previous_node.is_some_and(|old| !old.reachable);
         NodeStatus { groups, reachable, ..node.clone() }
     });
     changed.collect()

@@ -6,8 +6,8 @@
 use quorate_tokio::node::Limits;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Open files of a node besides those counted in [`reserved`]: standard streams, listeners, the runtime, the
-/// log's lock, segments and directory, and some inherited ones.
+/// Fixed allowance for the open files that [`reserved`] does not count individually: standard streams,
+/// listeners, the runtime, the log's lock file, segments and directory, and inherited files.
 const OTHERS: u64 = 32;
 
 /// Maximum number of files that a node opens besides client connections.
@@ -31,20 +31,20 @@ fn raise_limit() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Connection limit for each of the `running` nodes in this process: `wanted`, or less if the limit of open
-/// files requires it.
+/// Returns the limit of client connections for each of the `local_nodes` nodes in this process: `wanted`, or
+/// less if the limit of open files requires it. `cluster_size` is the size of the cluster.
 ///
 /// # Errors
 /// The limit of open files leaves none for clients.
 pub(crate) fn connections(
     wanted: usize,
-    running: usize,
-    nodes: usize,
+    local_nodes: usize,
+    cluster_size: usize,
     groups: u64,
     serves_http: bool,
 ) -> Result<usize, String> {
     let limit = raise_limit();
-    let connections = share(limit, wanted, running, reserved(nodes, groups, serves_http))?;
+    let connections = share(limit, wanted, local_nodes, reserved(cluster_size, groups, serves_http))?;
     if connections < wanted {
         tracing::warn!(
             code = "Q501",
@@ -55,14 +55,16 @@ pub(crate) fn connections(
     Ok(connections)
 }
 
-fn share(limit: u64, wanted: usize, running: usize, reserved: u64) -> Result<usize, String> {
-    let running = running.max(1) as u64;
-    match (limit / running).saturating_sub(reserved) {
+/// Divides the limit of open files among the nodes of this process. Returns the number of files that each
+/// node has left for clients after its `reserved` files, but at most `wanted`.
+fn share(limit: u64, wanted: usize, local_nodes: usize, reserved: u64) -> Result<usize, String> {
+    let local_nodes = local_nodes.max(1) as u64;
+    match (limit / local_nodes).saturating_sub(reserved) {
         0 => Err(format!(
             "the limit of open files is {limit}, but at least {} are needed; raise it with `ulimit -n`",
-            running * (reserved + 1)
+            local_nodes * (reserved + 1)
         )),
-        left => Ok(wanted.min(usize::try_from(left).unwrap_or(usize::MAX))),
+        available => Ok(wanted.min(usize::try_from(available).unwrap_or(usize::MAX))),
     }
 }
 

@@ -74,12 +74,12 @@ pub(crate) async fn look_up(join: &JoinSettings, settings: &NodeSettings) -> Res
     let mut is_refused = false;
     for contact in &join.contacts {
         let reply = send_request(&security.contact(contact, *insecure)?, &["QUORATE.JOIN"]).await;
-        let found = reply.and_then(|reply| {
-            let found = text(&reply).and_then(|text| serde_json::from_str(&text).ok());
-            found.ok_or_else(|| io::Error::other("unexpected reply; is this a quorate node?"))
+        let seeds = reply.and_then(|reply| {
+            let seeds = text(&reply).and_then(|text| serde_json::from_str(&text).ok());
+            seeds.ok_or_else(|| io::Error::other("unexpected reply; is this a quorate node?"))
         });
-        match found {
-            Ok(found) => return Ok(Lookup::Found(found)),
+        match seeds {
+            Ok(seeds) => return Ok(Lookup::Found(seeds)),
             Err(error) => {
                 is_refused |= is_refusal(&error);
                 errors.push(format!("{contact}: {error}"));
@@ -99,7 +99,8 @@ fn is_refusal(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::Other | ErrorKind::InvalidData) && !is_temporary
 }
 
-/// The identity of the node in a data directory, if its file names one.
+/// The identity of the node in a data directory. `None` unless the identity file exists and describes a
+/// cluster member.
 pub(crate) fn stored_identity(data: &Path) -> Result<Option<Identity>, BoxError> {
     match read_identity(data)? {
         Some(IdentityFile::Member(identity)) => Ok(Some(identity)),
@@ -127,18 +128,19 @@ pub(crate) fn check_unused(data: &Path) -> Result<(), BoxError> {
 
 /// Refuses a directory in which a node would overwrite a file of another program.
 pub(crate) fn check_no_foreign_file(data: &Path) -> Result<(), quorate_disk::Error> {
-    check_own::<IdentityFile>(data, IDENTITY_FILE)?;
-    check_own::<NodeSettings>(data, SETTINGS_FILE)
+    check_not_foreign::<IdentityFile>(data, IDENTITY_FILE)?;
+    check_not_foreign::<NodeSettings>(data, SETTINGS_FILE)
 }
 
 /// Fails if the file `name` belongs to another program.
 ///
-/// A file that does not parse as `T` may also be a damaged file of the node. It is taken as such if the
-/// directory has a log, or the spare file that [`quorate_disk::replace_file`] leaves.
-fn check_own<T: DeserializeOwned>(data: &Path, name: &str) -> Result<(), quorate_disk::Error> {
+/// A file that does not parse as `T` is either foreign, or a damaged file of the node. The file is assumed to
+/// be the node's if the directory also has a log, or the spare file that [`quorate_disk::replace_file`]
+/// leaves.
+fn check_not_foreign<T: DeserializeOwned>(data: &Path, name: &str) -> Result<(), quorate_disk::Error> {
     let file = data.join(name);
-    let is_other = |bytes: Vec<u8>| !bytes.is_empty() && serde_json::from_slice::<T>(&bytes).is_err();
-    let is_foreign = std::fs::read(&file).is_ok_and(is_other)
+    let is_unparsable = |bytes: Vec<u8>| !bytes.is_empty() && serde_json::from_slice::<T>(&bytes).is_err();
+    let is_foreign = std::fs::read(&file).is_ok_and(is_unparsable)
         && !data.join(format!("{name}.new")).exists()
         && matches!(quorate_disk::owner(data), Ok(None));
     if is_foreign { Err(quorate_disk::Error::ForeignFile { file }) } else { Ok(()) }

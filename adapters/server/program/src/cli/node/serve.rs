@@ -28,7 +28,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Exit status of a node that was removed from its cluster.
 const REMOVED_STATUS: u8 = 5;
 
-/// The settings and sockets of the process. They stay when the node gets a new ID.
+/// The settings and sockets of the process. They are reused when the node restarts with a new ID.
 struct Process {
     arguments: ServeArgs,
     settings: NodeSettings,
@@ -47,7 +47,7 @@ enum End {
     Requested,
     /// The node has stopped by itself.
     Stopped(StopReason),
-    /// The node has a new frontend, for example because it has given up its data.
+    /// The node has replaced its frontend, for example because it has discarded its data.
     FrontendReplaced,
     /// The node knows no address of the cluster that it should join.
     Isolated,
@@ -65,7 +65,7 @@ pub(crate) async fn run(arguments: ServeArgs) -> Result<ExitCode, BoxError> {
     };
 
     match reason {
-        // A node without data does not know that it was removed.
+        // A removed node that has no data is rejected as an unknown address, so both rejections mean removal.
         StopReason::Rejected(Rejection::Removed | Rejection::UnknownAddress) => {
             tracing::info!("to take part again, start this node with `--rejoin`, or empty and with `--join`");
             Ok(ExitCode::from(REMOVED_STATUS))
@@ -85,6 +85,7 @@ pub(crate) async fn run(arguments: ServeArgs) -> Result<ExitCode, BoxError> {
 }
 
 impl Process {
+    /// Loads and checks the settings, installs the signal handler, and binds the sockets.
     async fn new(arguments: ServeArgs) -> Result<Self, BoxError> {
         check_no_foreign_file(&arguments.data)?;
         let settings = NodeSettings::of(&arguments)?;
@@ -105,10 +106,11 @@ impl Process {
             requested.send_replace(true)
         });
 
+        let local_nodes = 1;
         Ok(Self {
             max_connections: open_files::connections(
                 arguments.connections,
-                1,
+                local_nodes,
                 MAX_MEMBERS,
                 groups,
                 settings.http.is_some(),
@@ -140,6 +142,7 @@ impl Process {
         let config = ReplicaConfig {
             tls: self.tls.clone(),
             idle_timeout: self.arguments.idle_timeout,
+            // The option is in MiB.
             log_bytes: self.arguments.log_on_disk << 20,
             ..ReplicaConfig::new(cluster, clone_listener(&self.peers)?, disk)
         };
@@ -162,7 +165,8 @@ impl Process {
         }
     }
 
-    /// The addresses of the node, and what it does while it has no data.
+    /// Builds the cluster configuration of the node: its addresses, and whether it bootstraps a cluster,
+    /// joins a cluster or waits while it has no data.
     async fn cluster_config(&self) -> Result<Config, BoxError> {
         let ServeArgs { id, cluster, data, groups, .. } = &self.arguments;
         let settings = &self.settings;
@@ -207,8 +211,8 @@ impl Process {
                 config.groups = found.groups.clamp(1, quorate_frontend::GROUPS);
                 Some(found.cluster)
             }
-            // The node starts anyway. It can still rejoin and copy the data if the cluster knows its address
-            // and these contacts.
+            // The node starts although no contact has answered. If the cluster already knows the node's
+            // address and these contacts, the node can still rejoin and copy the data.
             Lookup::Unanswered(error) => {
                 tracing::warn!(code = "Q108", "cannot join yet: {error}");
                 None
@@ -231,7 +235,8 @@ impl Process {
             return Ok(());
         }
 
-        // A member starts whether or not its first contacts still run.
+        // The check is optional: a member starts even if the nodes through which it once joined no longer
+        // run.
         let lookup = timeout(CHECK_TIMEOUT, look_up(join, &self.settings)).await;
         let Ok(Ok(Lookup::Found(found))) = lookup else { return Ok(()) };
         if found.cluster != identity.cluster {
@@ -250,6 +255,8 @@ impl Process {
         Ok(())
     }
 
+    /// Serves clients with the current frontend of the node, and returns why that has ended. `has_no_contact`
+    /// is true for a joining node that has not found its cluster yet.
     async fn serve_clients(&self, replica: &Arc<Replica>, has_no_contact: bool) -> Result<End, BoxError> {
         let NodeSettings { security, listen, .. } = &self.settings;
         let server = Server::new(Arc::clone(replica))
@@ -295,7 +302,7 @@ impl Process {
     }
 
     async fn stop_requested(&self) {
-        // The sender ends only after a signal.
+        // The wait cannot fail early, because the sender is dropped only after a signal has arrived.
         let _ = self.is_stop_requested.clone().wait_for(|is_requested| *is_requested).await;
     }
 }
@@ -307,10 +314,10 @@ const fn role(join: &JoinSettings) -> Role {
 /// Refuses arguments that were meant for another directory.
 fn check_identity(arguments: &ServeArgs, identity: &Identity) -> Result<(), String> {
     let data = arguments.data.display();
-    let stored = identity.groups;
+    let stored_groups = identity.groups;
 
-    // Only the ID of a founder is checked. A node that has lost its data and rejoined has another ID than at
-    // its first start.
+    // `--id` is checked only for a node that bootstrapped the cluster. A node that has lost its data and
+    // rejoined has a different ID than at its first start.
     if arguments.id.is_some_and(|id| id != identity.id && !identity.founders.is_empty()) {
         return Err(format!(
             "{data} belongs to node {0}; start with --id {0} or choose another --data",
@@ -319,10 +326,10 @@ fn check_identity(arguments: &ServeArgs, identity: &Identity) -> Result<(), Stri
     }
 
     match arguments.groups {
-        Some(groups) if groups != stored && arguments.cluster.is_some() => Err(format!(
-            "data directory belongs to a cluster with {stored} group{} but --groups is {groups}; \
-             the number cannot change: start with --groups {stored} or choose another --data",
-            if stored == 1 { "" } else { "s" }
+        Some(groups) if groups != stored_groups && arguments.cluster.is_some() => Err(format!(
+            "data directory belongs to a cluster with {stored_groups} group{} but --groups is {groups}; \
+             the number cannot change: start with --groups {stored_groups} or choose another --data",
+            if stored_groups == 1 { "" } else { "s" }
         )),
         Some(_) | None => Ok(()),
     }
@@ -350,7 +357,8 @@ fn reachable_address(bound: SocketAddr, peer_address: &str) -> String {
     }
 }
 
-/// Binds a listener. If there is a `refusal`, only a loopback address is allowed.
+/// Binds a listener. `refusal` is the reason, if any, why the node must not be reachable from other machines.
+/// Only a loopback address is then allowed.
 async fn bind(address: &str, refusal: Option<&str>) -> Result<std::net::TcpListener, BoxError> {
     let addresses: Vec<_> =
         lookup_host(address).await.map_err(|error| format!("{address}: {error}"))?.collect();

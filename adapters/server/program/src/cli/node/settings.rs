@@ -49,17 +49,18 @@ impl NodeSettings {
     /// The stored settings, overridden by those on the command line.
     pub(crate) fn of(arguments: &ServeArgs) -> Result<Self, BoxError> {
         let ServeArgs { id, cluster, join, data, .. } = arguments;
-        let listed = match (cluster, id) {
+        let listed_address = match (cluster, id) {
             (Some(cluster), Some(id)) => Some(
                 cluster.0.get(id).ok_or_else(|| format!("--id {} is not listed in --cluster", id.get()))?,
             ),
             (Some(_), None) => return Err("--cluster needs --id, the ID of this node in that list".into()),
             (None, _) => None,
         };
-        let peer_address = listed.or(arguments.peer_address.as_ref());
+        let peer_address = listed_address.or(arguments.peer_address.as_ref());
 
         let stored = match Self::read(data) {
-            // The arguments of the first start replace damaged settings.
+            // Ignore damaged settings if the command line has the peer address, as it does at the first
+            // start. The arguments then replace the settings.
             Err(error) if peer_address.is_some() => {
                 tracing::info!("{error}");
                 None
@@ -68,8 +69,8 @@ impl NodeSettings {
         };
         let stored = stored.unwrap_or_default();
 
-        let required = |given: Option<&String>, stored: String, flags| {
-            given.cloned().or(Some(stored)).filter(|value| !value.is_empty()).ok_or_else(|| {
+        let required = |argument: Option<&String>, stored_value: String, flags| {
+            argument.cloned().or(Some(stored_value)).filter(|value| !value.is_empty()).ok_or_else(|| {
                 format!(
                     "{} contains no node (is the volume mounted?); its first start needs {flags}, or use \
                      `quorate init` or `quorate join`",

@@ -9,8 +9,8 @@ use std::time::Duration;
 /// Fraction of the time that cores may be busy. Above it, waiting times rise steeply.
 const MAX_UTILIZATION: f64 = 0.8;
 const MAX_CORES: u32 = 64;
-/// The highest rate of writes that this project has measured. More cores raise it only up to a point, because
-/// a node runs consensus on one core.
+/// The highest rate of writes per second that this project has measured. More cores raise the rate only up to
+/// a point, because a node runs consensus on one core.
 const MEASURED_WRITES: f64 = 62_000.0;
 /// Common links in Mbit/s. Half of a link is left for headers, snapshots and bursts.
 const LINKS: [u32; 5] = [100, 1_000, 10_000, 25_000, 100_000];
@@ -32,12 +32,13 @@ pub(super) struct Estimate {
     pub(super) sent_mbit: f64,
     /// `None` if no common link suffices.
     pub(super) link_mbit: Option<u32>,
-    /// The longest time of a sync that meets the target; not positive if none is short enough.
+    /// The longest sync time with which the latency target is met. Zero or negative if no disk could be fast
+    /// enough.
     pub(super) longest_sync: f64,
     pub(super) mean_latency: f64,
     pub(super) requests_in_flight: f64,
     pub(super) p99: Latency,
-    /// From the measurements, if there are any.
+    /// The scalability curve that was fitted to `--measured`, if that option is given.
     pub(super) measured: Option<Scaling>,
 }
 
@@ -50,18 +51,20 @@ pub(super) struct Latency {
     pub(super) total: f64,
 }
 
-/// The fitted curve.
+/// Key figures of the scalability curve that was fitted to the user's measurements.
 #[derive(Debug, Serialize)]
 pub(super) struct Scaling {
     pub(super) peak_rate: f64,
-    /// `None` if the rate is a limit that is not reached.
+    /// Number of clients at the peak rate. `None` if the rate only approaches `peak_rate` as clients are
+    /// added.
     pub(super) peak_clients: Option<f64>,
-    /// Clients that reach the planned rate, if any number does.
+    /// Number of clients that is needed to reach the planned rate. `None` if the rate cannot be reached.
     pub(super) clients: Option<f64>,
 }
 
 impl Estimate {
-    /// Assumes that one node serves all clients and leads all groups, which can happen after failures.
+    /// Estimates the hardware for a load. Assumes that one node serves all clients and leads all groups,
+    /// which can happen after failures.
     pub(super) fn new(load: &PlanArgs, sync_time: Duration) -> Self {
         let PlanArgs { rate, writes, .. } = *load;
         let [target, network, sync, write_time, read_time] =
@@ -70,7 +73,8 @@ impl Estimate {
         let nodes = 2 * load.survive + 1;
 
         let network = if nodes > 1 { network } else { 0.0 };
-        // The log is a batch server: a write waits for the sync in progress, and then for its own.
+        // The log syncs writes in batches. In the worst case, a write waits for the whole sync in progress,
+        // and then for its own sync.
         let disk = if writes > 0.0 { 2.0 * sync } else { 0.0 };
         let service_time = writes * write_time + (1.0 - writes) * read_time;
         let busy_cores = rate * service_time;
@@ -108,6 +112,7 @@ impl Estimate {
         estimate
     }
 
+    /// Lists the reasons why the load cannot be served in time, each with a remedy.
     fn find_problems(&self, load: &PlanArgs) -> Vec<String> {
         let target = load.p99.as_secs_f64();
         let mut problems = Vec::new();
@@ -151,8 +156,8 @@ impl Estimate {
     }
 }
 
-/// The queue with the fewest cores that stay within [`MAX_UTILIZATION`], or with up to seven more if that
-/// meets the target.
+/// Chooses the number of cores, and returns the queueing model for it. Starts with the fewest cores that stay
+/// within [`MAX_UTILIZATION`], and adds up to seven cores if that brings the 99th percentile within `target`.
 fn choose_queue(busy_cores: f64, service_time: f64, target: f64) -> Queue {
     let fewest = (busy_cores / MAX_UTILIZATION).ceil().max(1.0) as u32;
     let queue =

@@ -14,8 +14,10 @@ pub(super) struct Queue {
 impl Queue {
     /// Returns `None` if the servers are too few, so that the queue grows without limit.
     pub(super) fn new(servers: u32, load: f64, service_time: f64) -> Option<Self> {
-        let blocked = erlang_b(servers, load);
-        let waiting_probability = blocked / (1.0 - load / f64::from(servers) * (1.0 - blocked));
+        let blocking_probability = erlang_b(servers, load);
+        // The Erlang C formula, expressed through Erlang B.
+        let waiting_probability =
+            blocking_probability / (1.0 - load / f64::from(servers) * (1.0 - blocking_probability));
         (load < f64::from(servers)).then_some(Self { servers, load, service_time, waiting_probability })
     }
 
@@ -59,15 +61,17 @@ impl Queue {
     /// Probability that a request takes longer than `seconds`. The response time is the service time plus any
     /// waiting time. The waiting time is exponential, with the rate of the free capacity.
     fn probability_of_more_than(&self, seconds: f64) -> f64 {
-        let services = seconds / self.service_time;
+        let service_times = seconds / self.service_time;
         let spare = f64::from(self.servers) - self.load - 1.0;
-        // (1 - exp(-services * spare)) / spare, which has a limit at 0.
-        let waits = if spare.abs() < 1e-9 { services } else { -(-services * spare).exp_m1() / spare };
-        (-services).exp() * (1.0 + self.waiting_probability * waits)
+        // The term is `(1 - exp(-service_times * spare)) / spare`. Near `spare = 0`, its limit
+        // `service_times` is used to avoid a division by zero.
+        let waiting_term =
+            if spare.abs() < 1e-9 { service_times } else { -(-service_times * spare).exp_m1() / spare };
+        (-service_times).exp() * (1.0 + self.waiting_probability * waiting_term)
     }
 }
 
-/// Probability that all servers are busy if nobody waits (Erlang B).
+/// Probability that all servers are busy in a system without a queue (Erlang B).
 fn erlang_b(servers: u32, load: f64) -> f64 {
     (1..=servers).fold(1.0, |blocked, server| load * blocked / (f64::from(server) + load * blocked))
 }

@@ -10,6 +10,8 @@ pub(crate) fn fit(text: &str) -> Result<Scalability, String> {
     Scalability::fit(&read(text)?)
 }
 
+/// Reads measurements from a list of `CLIENTS=RATE` entries or, if `text` has no `=`, from the CSV file with
+/// that name.
 fn read(text: &str) -> Result<Vec<Measurement>, String> {
     if text.contains('=') {
         return text.split(',').map(|entry| parse(entry, '=')).collect();
@@ -18,11 +20,11 @@ fn read(text: &str) -> Result<Vec<Measurement>, String> {
     let lines = std::fs::read_to_string(text).map_err(|error| format!("cannot read {text}: {error}"))?;
     let is_heading = |line: &str| line.starts_with(|first: char| first.is_alphabetic() || first == '"');
     let mut measurements = Vec::new();
-    for (at, line) in lines.lines().enumerate() {
-        if line.trim().is_empty() || (at == 0 && is_heading(line)) {
+    for (line_index, line) in lines.lines().enumerate() {
+        if line.trim().is_empty() || (line_index == 0 && is_heading(line)) {
             continue;
         }
-        measurements.push(parse(line, ',').map_err(|error| format!("line {}: {error}", at + 1))?);
+        measurements.push(parse(line, ',').map_err(|error| format!("line {}: {error}", line_index + 1))?);
     }
     Ok(measurements)
 }

@@ -21,9 +21,9 @@ impl Events {
     }
 
     /// The user has killed or restarted a node.
-    pub(super) fn on_change(&mut self, node: NodeId, what: &str) {
+    pub(super) fn on_change(&mut self, node: NodeId, action: &str) {
         self.changed_at = Instant::now();
-        self.add(format!("node {} {what}", node.get()));
+        self.add(format!("node {} {action}", node.get()));
     }
 
     /// Records the leaders that were elected since the last call.
