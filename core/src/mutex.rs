@@ -77,7 +77,7 @@ pub struct RicartAgrawala<S: Space> {
     /// Lamport clock: the greatest time in any request so far.
     clock: u64,
     state: State,
-    /// In the order of the nodes. The entry of this node is not used.
+    /// The state of each node, in the order of `config.nodes`. The item for this node is not used.
     peers: S::PeerList<Peer>,
     /// Peers to which the request has to be sent.
     unasked: NodeSet,
@@ -113,15 +113,15 @@ pub enum Request {
     Acquire,
     /// Gives the resource back.
     Release,
-    /// Reports that a silent peer has stopped, and no longer uses the resource. The caller must verify that
-    /// after getting this value from [`RicartAgrawala::silent_peers`], not before.
+    /// Reports that a silent peer has stopped, and no longer uses the resource. The caller must first get
+    /// this value from [`RicartAgrawala::silent_peers`], and only then verify that the peer has stopped.
     Gone(SilentPeer),
 }
 
 /// A peer whose agreement is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SilentPeer {
-    /// May have crashed, be slow, or hold the resource.
+    /// The peer, which may have crashed, be slow, or hold the resource.
     pub node: NodeId,
     /// The peer's latest known incarnation; 0 if this node has not heard from the peer since this node
     /// started.
@@ -193,7 +193,7 @@ impl<S: Space> RicartAgrawala<S> {
     /// Returns true once the incarnation is durable. Only then may the node reveal it.
     const fn is_incarnation_durable(&self) -> bool {
         // Rule mutex.incarnation: An incarnation is durable before anyone sees it, so no two starts use the
-        // same.
+        // same incarnation.
         self.ledger.is_durable(self.ledger.epoch())
     }
 
@@ -251,6 +251,8 @@ impl<S: Space> RicartAgrawala<S> {
         Ok(Ticket::Done)
     }
 
+    /// Stops waiting for a peer that the application reports as stopped. Rejects the report if either node
+    /// has restarted since, or if this node is not waiting for the peer.
     fn on_gone(&mut self, silent: SilentPeer) -> Result<Ticket, Reason> {
         let index = self.config.peer_index(silent.node).ok_or(Reason::Outdated)?;
         // If the peer has restarted since, the new incarnation may hold the resource.
@@ -275,8 +277,8 @@ impl<S: Space> RicartAgrawala<S> {
         };
 
         let is_outdated = incarnation < peer.incarnation || (incarnation == peer.incarnation && peer.is_gone);
-        // No real clock gets this high. Adopting such a value could make the next request of this node
-        // overflow the clock.
+        // A Lamport time above half the range of `u64` cannot come from a correct peer. Adopting such a time
+        // could make this node's clock overflow at a later request.
         let is_malformed = matches!(body, Body::Request { clock } if clock > u64::MAX / 2);
         if is_outdated || is_malformed {
             self.dropped_messages += 1;
@@ -291,8 +293,9 @@ impl<S: Space> RicartAgrawala<S> {
 
         match body {
             Body::Request { clock } => {
-                // Suppose this node agreed to the peer's request, and then made its own with an earlier time.
-                // The waiting peer would agree to that too, and both nodes could hold the resource.
+                // Without this update, this node could agree to the peer's request, and then make a request
+                // with an earlier time. The waiting peer would agree to the earlier request, and both nodes
+                // could hold the resource.
                 // Rule mutex.clock: A later request of this node has a later time than those that it has
                 // agreed to.
                 self.clock = self.clock.max(clock);
@@ -318,7 +321,8 @@ impl<S: Space> RicartAgrawala<S> {
         }
     }
 
-    /// Takes the next request of a peer that this node agrees to.
+    /// Finds a pending request of a peer that this node can agree to now. Removes the request, and returns
+    /// the peer and the reply.
     fn next_agreement(&mut self) -> Option<(NodeId, Body)> {
         for index in 0..self.peers.len() {
             let node = self.config.node(index);
@@ -340,7 +344,7 @@ impl<S: Space> Machine for RicartAgrawala<S> {
     type Ticket = Ticket;
     type Refusal = Refusal;
     type Message<'a> = Message;
-    /// The incarnation. It replaces the earlier one.
+    /// A record is the node's incarnation, and replaces the previous record.
     type Record<'a> = u64;
     type Event<'a> = Acquired;
 

@@ -162,8 +162,8 @@ impl<S: Space> ThreePhase<S> {
     }
 
     fn begin(&mut self) -> Result<TxId, Reason> {
-        let own = self.config.own_index();
-        let last = self.transaction(own);
+        let own_index = self.config.own_index();
+        let last = self.transaction(own_index);
         if last.phase != Phase::Following {
             return Err(Reason::Busy);
         }
@@ -172,8 +172,8 @@ impl<S: Space> ThreePhase<S> {
         *last = Transaction { number, state: State::Voting, ..Transaction::default() };
         let tx = TxId { coordinator: self.config.id, number };
 
-        self.save(own, State::Prepared);
-        self.lead(own, Phase::Preparing);
+        self.save(own_index, State::Prepared);
+        self.lead(own_index, Phase::Preparing);
         Ok(tx)
     }
 
@@ -205,10 +205,12 @@ impl<S: Space> ThreePhase<S> {
     /// Waits for the node that leads. The nodes take over in turn, beginning with the one after the
     /// coordinator.
     fn follow(&mut self, coordinator: usize) {
-        let nodes = self.config.nodes.len();
-        let own = self.config.own_index();
-        // The turn is less than 64, so the cast is exact. A leader spends at most one timeout in a phase.
-        let turn = ((own + nodes - coordinator) % nodes) as u32;
+        let node_count = self.config.nodes.len();
+        let own_index = self.config.own_index();
+        // The turn is this node's distance from the coordinator in the list of nodes. It is less than 64, so
+        // the cast is exact. Each turn lasts two timeouts, while a leader spends at most one timeout in a
+        // phase.
+        let turn = ((own_index + node_count - coordinator) % node_count) as u32;
         let deadline = self.now.after(self.config.timeout.saturating_mul(2 * turn));
 
         let transaction = self.transaction(coordinator);
@@ -217,6 +219,8 @@ impl<S: Space> ThreePhase<S> {
         }
     }
 
+    /// Starts a phase that this node leads: schedules the phase's message for all peers, and sets the
+    /// timeout.
     fn lead(&mut self, coordinator: usize, phase: Phase) {
         let peers = self.config.peers(|_| true);
         let deadline = self.now.after(self.config.timeout);
@@ -228,6 +232,8 @@ impl<S: Space> ThreePhase<S> {
         transaction.unanswered = peers;
     }
 
+    /// Saves the decision, and schedules its event. If this node leads the transaction, it also announces the
+    /// decision to all peers.
     fn decide(&mut self, coordinator: usize, commit: bool) {
         self.save(coordinator, if commit { State::Committed } else { State::Aborted });
 
@@ -287,10 +293,11 @@ impl<S: Space> ThreePhase<S> {
             return;
         };
 
-        let is_own = tx.coordinator == self.config.id;
+        let is_coordinator = tx.coordinator == self.config.id;
         let transaction = self.transaction(coordinator);
         // A coordinator begins a transaction only when all nodes know the decision on the previous one.
-        let is_new = tx.number > transaction.number && transaction.state.decision().is_some() && !is_own;
+        let is_new =
+            tx.number > transaction.number && transaction.state.decision().is_some() && !is_coordinator;
         if is_new {
             *transaction = Transaction {
                 number: tx.number,
@@ -325,7 +332,8 @@ impl<S: Space> ThreePhase<S> {
         self.transaction(coordinator).unreported.insert(peer);
     }
 
-    /// A peer has answered with its state.
+    /// Handles a peer's report of its state. A leading node adopts a reported decision, or counts the report
+    /// as an answer if the state is one that the current phase waits for.
     fn on_state(&mut self, coordinator: usize, peer: usize, state: State) {
         let transaction = self.transaction(coordinator);
         let is_answer = match (transaction.phase, state) {

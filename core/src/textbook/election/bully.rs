@@ -16,7 +16,7 @@ pub struct Bully {
     owed_answers: NodeSet,
     /// Peers to which `Leader` has yet to be sent.
     unannounced: NodeSet,
-    /// True if a node with a greater ID has answered. It is expected to announce a leader.
+    /// True if a node with a greater ID has answered. That node is expected to announce a leader.
     has_answer: bool,
 }
 
@@ -35,12 +35,13 @@ impl Algorithm for Bully {
     type Message = BullyMessage;
 
     fn elect<S: Space>(&mut self, node: &mut Context<S>) {
+        // A deadline means that an election is already running.
         if node.deadline.is_some() {
             return;
         }
 
-        let own = node.config.id;
-        self.unasked = node.config.peers(|peer| peer > own);
+        let own_id = node.config.id;
+        self.unasked = node.config.peers(|peer| peer > own_id);
         self.has_answer = false;
 
         if self.unasked.is_empty() {
@@ -77,9 +78,9 @@ impl Algorithm for Bully {
             return;
         }
 
-        let own = node.config.id;
-        self.unannounced = node.config.peers(|peer| peer < own);
-        node.set_leader(own);
+        let own_id = node.config.id;
+        self.unannounced = node.config.peers(|peer| peer < own_id);
+        node.set_leader(own_id);
     }
 
     fn next_message<S: Space>(&mut self, _: &Context<S>) -> Option<(usize, BullyMessage)> {

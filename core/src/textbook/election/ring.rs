@@ -35,7 +35,8 @@ pub enum RingMessage {
 impl Ring {
     /// Passes a message to the successor of `after`, which is this node or a silent one.
     fn pass<S: Space>(&mut self, node: &mut Context<S>, message: RingMessage, after: usize) {
-        // Of two pending messages only the greater one is kept, because a later node would discard the other.
+        // If a message is still unconfirmed, only the greater of the two messages is passed on. A later node
+        // would discard the smaller message anyway.
         let message = self.passing.take().map_or(message, |pending| pending.max(message));
 
         self.next = (after + 1) % node.config.nodes.len();
@@ -49,19 +50,21 @@ impl Ring {
         node.wait(1);
     }
 
+    /// Applies the ring algorithm's rule to a message that has reached this node. A greater ID is forwarded,
+    /// a smaller ID is replaced by this node's, and this node's own ID makes it the leader.
     fn receive<S: Space>(&mut self, node: &mut Context<S>, message: RingMessage) {
-        let own = node.config.id;
-        let index = node.config.own_index();
+        let own_id = node.config.id;
+        let own_index = node.config.own_index();
         match message {
-            RingMessage::Election(id) if id == own => {
-                node.set_leader(own);
-                self.pass(node, RingMessage::Leader(own), index);
+            RingMessage::Election(id) if id == own_id => {
+                node.set_leader(own_id);
+                self.pass(node, RingMessage::Leader(own_id), own_index);
             }
-            RingMessage::Election(id) if id > own => self.pass(node, message, index),
+            RingMessage::Election(id) if id > own_id => self.pass(node, message, own_index),
             RingMessage::Election(_) => self.elect(node),
-            RingMessage::Leader(id) if id != own => {
+            RingMessage::Leader(id) if id != own_id => {
                 node.set_leader(id);
-                self.pass(node, message, index);
+                self.pass(node, message, own_index);
             }
             RingMessage::Leader(_) | RingMessage::Received => {}
         }
@@ -81,7 +84,7 @@ impl Algorithm for Ring {
         match message {
             RingMessage::Election(id) | RingMessage::Leader(id) => {
                 self.unconfirmed.insert(from);
-                // An unknown ID would circulate for ever.
+                // A message with an unknown ID is dropped, because it could circulate for ever.
                 if node.config.index_of(id).is_some() {
                     self.receive(node, message);
                 }
@@ -97,7 +100,8 @@ impl Algorithm for Ring {
     fn on_timeout<S: Space>(&mut self, node: &mut Context<S>) {
         let silent = node.config.node(self.next);
         match self.passing {
-            // The message names the silent node, so it would circulate for ever if it skipped that node.
+            // The message is dropped, because it carries the ID of the silent node. If the message skipped
+            // that node, it could circulate for ever.
             Some(RingMessage::Election(id) | RingMessage::Leader(id)) if id == silent => self.passing = None,
             Some(message) => self.pass(node, message, self.next),
             None => {}

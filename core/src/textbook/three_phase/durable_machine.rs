@@ -37,15 +37,17 @@ impl<S: Space> DurableMachine for ThreePhase<S> {
             if states.is_empty() { Ok(()) } else { Err(Malformed::Trailing.into()) }
         })?;
 
+        // Undecided transactions are in doubt after a restart. Decisions are reported again, and the
+        // coordinator also announces them to its peers again.
         for coordinator in 0..self.transactions.len() {
-            let is_own = coordinator == self.config.own_index();
+            let is_coordinator = coordinator == self.config.own_index();
             let transaction = self.transaction(coordinator);
             if transaction.state.decision().is_none() {
                 transaction.state = State::InDoubt;
                 self.lead(coordinator, Phase::Recovering);
             } else if transaction.number > 0 {
                 transaction.event_is_due = true;
-                if is_own {
+                if is_coordinator {
                     self.lead(coordinator, Phase::Deciding);
                 }
             }

@@ -11,7 +11,7 @@ pub enum Request {
     Begin,
     /// Answers [`Event::Prepare`]. After a yes, the application must be able to commit.
     Vote {
-        /// The ID from that event.
+        /// The transaction that the `Prepare` event named.
         tx: TxId,
         /// True for yes.
         commit: bool,
@@ -36,7 +36,7 @@ pub enum Reason {
 pub struct Message {
     /// A message about an earlier transaction of this coordinator is dropped.
     pub tx: TxId,
-    /// The statement or the question.
+    /// The request or the answer.
     pub body: Body,
 }
 
