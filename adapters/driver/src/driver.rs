@@ -1,5 +1,5 @@
-//! Runs a node with the sockets, the timer and the threads of a runtime. The driver makes no decisions: it
-//! only carries out those of the node.
+//! Runs a node with the sockets, the timer and the threads of a runtime. The node makes all decisions, and
+//! the driver only carries them out.
 
 mod builder;
 mod clock;
@@ -82,7 +82,8 @@ pub trait Io {
     /// now.
     fn run(&mut self, task: Task) -> Result<(), Task>;
 
-    /// Wakes the context for another turn. That turn has to see the bytes that have arrived in the meantime.
+    /// Wakes the context, so that the driver is polled again. The runtime has to report the sockets that have
+    /// become readable before that next poll.
     fn yield_turn(&mut self, context: &mut Context<'_>) {
         context.waker().wake_by_ref();
     }
@@ -137,7 +138,7 @@ pub struct Driver<N: Drivable, I: Io> {
     retry_at: Option<Instant>,
     /// The time for which the timer is set, or `None` if it has expired.
     wake_at: Option<Instant>,
-    /// The last turn has written to a socket.
+    /// True if the last turn has written to a socket.
     has_written: bool,
     /// The reason, if an earlier turn has panicked.
     panic: Option<StopReason>,
@@ -147,7 +148,7 @@ pub struct Driver<N: Drivable, I: Io> {
     end: End<N>,
 }
 
-/// A guard that tells the handles that the node has stopped. It does so when it is dropped.
+/// A guard that, when it is dropped, reports to the handles that the node has stopped.
 struct End<N: Drivable> {
     shared: Arc<Shared<N>>,
     reason: Option<StopReason>,
@@ -156,9 +157,9 @@ struct End<N: Drivable> {
 /// The timers that the handles wait for.
 #[derive(Default)]
 struct Timers {
-    due: BTreeMap<Instant, Vec<oneshot::Sender<()>>>,
+    by_deadline: BTreeMap<Instant, Vec<oneshot::Sender<()>>>,
     /// The number of timers that may still be added before the next sweep removes the cancelled ones.
-    until_sweep: usize,
+    adds_until_sweep: usize,
 }
 
 impl<N: Drivable, I: Io> Driver<N, I> {
@@ -202,16 +203,18 @@ impl<N: Drivable, I: Io> Driver<N, I> {
         Poll::Pending
     }
 
-    /// After a first panic, further turns let the node close its files. After a second panic, the driver ends
-    /// at once, with the reason of the first.
+    /// Stops the node after a panic in a turn. After a first panic, the driver keeps running so that the node
+    /// can close its files. After a second panic, the driver ends at once, and reports the reason of the
+    /// first panic.
     fn on_panic(&mut self, reason: StopReason) {
+        // `self.panic` is `None` at the first panic. Setting `end.reason` ends the driver.
         self.end.reason = self.panic.take();
         self.panic = Some(reason.clone());
         self.node.stop(reason);
     }
 
-    /// Returns true if a job is running, or the last turn has sent bytes. A simulated clock must not skip
-    /// idle time then.
+    /// Returns true if a job is running, or if the last turn has sent bytes. A simulated clock must not jump
+    /// ahead while the driver is busy.
     pub const fn is_busy(&self) -> bool {
         self.running_tasks > 0 || self.has_written
     }
@@ -226,10 +229,11 @@ impl<N: Drivable, I: Io> Driver<N, I> {
         &mut self.io
     }
 
-    /// Returns true if another turn is due at once.
+    /// Passes requests, connections and received bytes to the node, steps the node, and carries out its
+    /// actions. Returns true if work is left, so that the driver has to be polled again at once.
     fn turn(&mut self, context: &mut Context<'_>) -> bool {
         let mut now = self.end.shared.clock.set_time_of(&mut self.node);
-        if self.retry_at.is_some_and(|at| at <= now) {
+        if self.retry_at.is_some_and(|retry_at| retry_at <= now) {
             self.retry_at = None;
         }
 
@@ -239,7 +243,8 @@ impl<N: Drivable, I: Io> Driver<N, I> {
 
         has_more |= self.node.step(|| self.end.shared.clock.now());
 
-        // A peer needs a round trip and a sync to answer, so messages go out before this node's jobs start.
+        // Messages are sent before `act` starts this node's own disk writes. A peer needs both a round trip
+        // and a sync to answer, so the peer takes longer.
         self.send(context);
         has_more |= self.act(now);
         self.timers.fire(now);
@@ -263,7 +268,8 @@ impl<N: Drivable, I: Io> Driver<N, I> {
             *now = self.end.shared.clock.set_time_of(&mut self.node);
         }
 
-        // Inputs and requests are removed one by one. If one causes a panic, the others are not lost.
+        // Inputs and requests are popped one by one, so that a panic in one handler does not lose the
+        // remaining items. The vectors are reversed first, so that `pop` returns the oldest item.
         self.inputs.reverse();
         while let Some(input) = self.inputs.pop() {
             match input {
@@ -272,7 +278,7 @@ impl<N: Drivable, I: Io> Driver<N, I> {
                     self.running_tasks -= 1;
                     self.node.on_done(done);
                 }
-                Input::Timer(at, timer) => self.timers.add(at, timer),
+                Input::Timer(deadline, timer) => self.timers.add(deadline, timer),
                 Input::Future(future) => self.futures.push(future),
             }
         }
@@ -284,7 +290,8 @@ impl<N: Drivable, I: Io> Driver<N, I> {
         has_requests_left
     }
 
-    /// Returns true if more connections may be waiting.
+    /// Accepts up to `MAX_ACCEPTS` connections, and passes them to the node. Returns true if more connections
+    /// may be waiting.
     fn accept(&mut self, context: &mut Context<'_>, now: Instant) -> bool {
         for _ in 0..MAX_ACCEPTS {
             if self.retry_at.is_some() || !self.node.can_accept() {
@@ -306,24 +313,29 @@ impl<N: Drivable, I: Io> Driver<N, I> {
         true
     }
 
-    /// Returns true if more bytes may be waiting.
+    /// Reads from each socket up to `MAX_READS` times, and passes the bytes to the node. Advances `now` after
+    /// each read. Returns true if a socket has reached that limit, so that it may have more bytes.
     fn receive(&mut self, context: &mut Context<'_>, now: &mut Instant) -> bool {
         let Self { node, sockets, io, buffer, end, .. } = self;
+        let clock = &end.shared.clock;
+
         let mut has_more = false;
         for (&id, socket) in sockets {
-            let mut reads = 0;
-            while reads < MAX_READS && node.can_receive(id) {
+            let mut read_count = 0;
+            while read_count < MAX_READS && node.can_receive(id) {
                 match io.poll_read(socket, context, buffer) {
                     Poll::Ready(Ok(0)) => {
                         node.on_disconnected(id, io::ErrorKind::UnexpectedEof.into());
                         break;
                     }
-                    Poll::Ready(Ok(bytes)) => {
-                        // The process may have been paused since the turn started. The bytes may contain a
-                        // follower's read, or a heartbeat that starts a lease. Both need the current time.
-                        *now = end.shared.clock.set_time_of(node);
-                        node.on_received(id, &buffer[..bytes]);
-                        reads += 1;
+                    Poll::Ready(Ok(length)) => {
+                        // The clock is read again, because the process may have been paused since the turn
+                        // started. The bytes may contain a read request from a follower, or a heartbeat that
+                        // starts a lease. With an outdated time, the node would misjudge when a lease
+                        // expires.
+                        *now = clock.set_time_of(node);
+                        node.on_received(id, &buffer[..length]);
+                        read_count += 1;
                     }
                     Poll::Ready(Err(error)) => {
                         node.on_disconnected(id, error);
@@ -332,11 +344,12 @@ impl<N: Drivable, I: Io> Driver<N, I> {
                     Poll::Pending => break,
                 }
             }
-            has_more |= reads == MAX_READS;
+            has_more |= read_count == MAX_READS;
         }
         has_more
     }
 
+    /// Writes the unsent bytes of each connection, until none are left or the socket would block.
     fn send(&mut self, context: &mut Context<'_>) {
         self.has_written = false;
         for (&id, socket) in &mut self.sockets {
@@ -360,7 +373,8 @@ impl<N: Drivable, I: Io> Driver<N, I> {
         }
     }
 
-    /// Carries out the actions of the node. Returns true if there is a new socket to poll.
+    /// Retries the deferred tasks, and carries out the actions of the node. Returns true if there is a new
+    /// socket to poll.
     fn act(&mut self, now: Instant) -> bool {
         if self.retry_at.is_none() {
             for task in mem::take(&mut self.deferred) {
@@ -422,14 +436,14 @@ impl<N: Drivable, I: Io> Driver<N, I> {
 
     /// Sets the timer for the next deadline. Returns true if that deadline has passed already.
     ///
-    /// A timer that is set for an earlier time stays as it is. Most deadlines are postponed before they are
-    /// reached, and an early turn is harmless.
+    /// If the timer is already set for an earlier time, it is not reset. That saves work, because most
+    /// deadlines are postponed before they are reached. Waking too early is harmless.
     fn arm_timer(&mut self, context: &mut Context<'_>, now: Instant) -> bool {
         if self.wake_at.is_some() {
             self.poll_timer(context);
         }
 
-        let deadlines = [self.node.deadline(), self.timers.due.keys().next().copied(), self.retry_at];
+        let deadlines = [self.node.deadline(), self.timers.by_deadline.keys().next().copied(), self.retry_at];
         let Some(deadline) = deadlines.into_iter().flatten().min() else { return false };
         if self.wake_at.is_some_and(|wake_at| wake_at <= deadline) {
             return false;
@@ -451,30 +465,32 @@ impl<N: Drivable, I: Io> Driver<N, I> {
 }
 
 impl Timers {
-    fn add(&mut self, at: Instant, timer: oneshot::Sender<()>) {
-        self.due.entry(at).or_default().push(timer);
-        if self.until_sweep == 0 {
+    /// Registers a timer, and from time to time removes the cancelled timers.
+    fn add(&mut self, deadline: Instant, timer: oneshot::Sender<()>) {
+        self.by_deadline.entry(deadline).or_default().push(timer);
+        if self.adds_until_sweep == 0 {
             self.sweep();
         } else {
-            self.until_sweep -= 1;
+            self.adds_until_sweep -= 1;
         }
     }
 
-    /// Removes the cancelled timers. The next sweep follows after as many new timers as remain now, so the
-    /// amortized cost of a timer is constant.
+    /// Removes the cancelled timers. If `n` timers remain, the next sweep follows after `n` new timers, so
+    /// the amortized cost of a timer is constant.
     fn sweep(&mut self) {
-        for timers in self.due.values_mut() {
+        for timers in self.by_deadline.values_mut() {
             timers.retain(|timer| !timer.is_canceled());
         }
-        self.due.retain(|_, timers| !timers.is_empty());
-        self.until_sweep = self.due.values().map(Vec::len).sum();
+        self.by_deadline.retain(|_, timers| !timers.is_empty());
+        self.adds_until_sweep = self.by_deadline.values().map(Vec::len).sum();
     }
 
+    /// Completes and removes all timers whose deadline has passed.
     fn fire(&mut self, now: Instant) {
-        while let Some(first) = self.due.first_entry()
-            && *first.key() <= now
+        while let Some(earliest) = self.by_deadline.first_entry()
+            && *earliest.key() <= now
         {
-            for timer in first.remove() {
+            for timer in earliest.remove() {
                 // This fails only if the timer was cancelled.
                 let _ = timer.send(());
             }
@@ -492,7 +508,8 @@ impl<N: Drivable> Drop for End<N> {
     fn drop(&mut self) {
         let reason = self.reason.take().unwrap_or(StopReason::Killed);
 
-        // The handles keep the inbox alive, so the caller of a request that stayed in it would wait forever.
+        // The requests in the inbox are refused here. The handles keep the inbox alive, so nothing else would
+        // drop these requests, and their callers would wait forever.
         // Rule driver.stop.requests: No request is left without an answer.
         let (inputs, requests) = self.shared.inbox.close();
         for request in requests {

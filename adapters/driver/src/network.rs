@@ -1,9 +1,9 @@
 //! The connections of a node, without their sockets.
 //!
 //! Each node dials every peer twice, once for each [`Lane`], and sends its messages over the connections that
-//! it has dialled. On those connections, the peer sends only its part of the handshake. So each direction has
-//! separate connections, and a node may close the ones that it has dialled at any time. A node with open
-//! membership dials [on demand](on_demand) instead.
+//! it has dialled. The peer sends nothing on those connections except its part of the handshake. So each
+//! direction has separate connections, and a node may close a connection that it has dialled at any time. A
+//! node with open membership dials [on demand](on_demand) instead.
 //!
 //! `docs/internals/reference/wire-format.md` describes the bytes.
 
@@ -72,7 +72,8 @@ pub(crate) struct Network {
     security: Option<Arc<dyn Security>>,
     now: Instant,
     rng: Rng,
-    /// The dialled nodes by address ID. The machine limits their number, or `MAX_LINKS` does.
+    /// The nodes that this node dials, by the ID that names them in handshakes (their *address ID*). The
+    /// machine limits their number. With open membership, `MAX_LINKS` limits it.
     peers: BTreeMap<NodeId, Peer>,
     /// Empty unless the membership is open.
     book: AddressBook,
@@ -89,11 +90,11 @@ pub(crate) struct Network {
     client_changes: Vec<(ConnectionId, bool)>,
     /// The address IDs whose names are being looked up.
     look_ups: BTreeSet<NodeId>,
-    /// The address IDs whose messages are dropped.
+    /// The address IDs of the peers that a test has cut off. Messages to and from these peers are dropped.
     cuts: BTreeSet<NodeId>,
     reported: ReportedErrors,
     actions: VecDeque<NetworkAction>,
-    /// A peer has become connected or disconnected.
+    /// True if a peer has connected or disconnected since the node last published its view.
     pub(crate) has_changed: bool,
 }
 
@@ -162,7 +163,7 @@ impl Network {
         let timed_out: Vec<_> = self
             .connections
             .iter()
-            .filter(|(_, connection)| connection.deadline.is_some_and(|at| at <= self.now))
+            .filter(|(_, connection)| connection.deadline.is_some_and(|deadline| deadline <= self.now))
             .map(|(id, _)| *id)
             .collect();
         for id in timed_out {
@@ -172,9 +173,12 @@ impl Network {
         self.begin_due_attempts();
     }
 
+    /// Handles bytes from a socket, and passes each complete message to `deliver`. An error closes the
+    /// connection.
     pub(crate) fn on_received(&mut self, id: ConnectionId, bytes: &[u8], deliver: &mut Deliver<'_>) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         match connection.role {
+            // The bytes of handshakes and of clients are counted first, for admission control.
             Role::Closed => return,
             Role::Unknown => self.handshakes.on_received(id, bytes.len()),
             Role::Client => self.intake.on_received(id, bytes.len()),
@@ -186,48 +190,54 @@ impl Network {
         }
     }
 
-    /// Decrypts new bytes and handles all that are complete. The stream keeps the rest.
+    /// Decrypts new bytes, and handles each complete handshake message or frame. The stream buffers an
+    /// incomplete remainder for the next call.
     fn receive(
         &mut self,
         id: ConnectionId,
         bytes: &[u8],
         deliver: &mut Deliver<'_>,
     ) -> Result<(), ConnectionError> {
-        let plain = self.connection(id).stream.begin_reading(bytes)?;
-        let used = self.read(id, &plain, deliver)?;
-        self.connection(id).stream.end_reading(plain, used);
+        let plaintext = self.connection(id).stream.begin_reading(bytes)?;
+        let consumed_bytes = self.read(id, &plaintext, deliver)?;
+        self.connection(id).stream.end_reading(plaintext, consumed_bytes);
         Ok(())
     }
 
-    /// Reads the handshake and then frames. Returns the number of bytes used. The remaining bytes are the
-    /// start of a hello, a reply or a frame.
+    /// Reads the handshake, if it is still in progress, and then all complete frames. Returns the number of
+    /// bytes consumed. The remaining bytes are the start of an incomplete hello, reply or frame.
     fn read(
         &mut self,
         id: ConnectionId,
         bytes: &[u8],
         deliver: &mut Deliver<'_>,
     ) -> Result<usize, ConnectionError> {
-        let used = match self.connection(id).role {
+        let handshake_bytes = match self.connection(id).role {
             Role::Dialling { peer, lane, .. } => self.read_reply(id, peer, lane, bytes)?,
             Role::Unknown => self.read_hello(id, bytes)?,
             Role::Sending(_) | Role::Receiving(_) | Role::Client | Role::Closed => 0,
         };
 
-        // A completed handshake has changed the role.
+        // The role is read again, because a completed handshake changes it.
         match self.connection(id).role {
             Role::Receiving(Caller { address_id, .. }) => {
+                // With open membership, a connection is closed when it stays silent for too long.
                 self.connection(id).deadline = self.local.is_open.then(|| self.now.after(MAX_SILENCE));
-                Ok(used + self.read_frames(address_id, &bytes[used..], deliver)?)
+                Ok(handshake_bytes + self.read_frames(address_id, &bytes[handshake_bytes..], deliver)?)
             }
             Role::Client => {
                 let deliver = |message: &[u8]| deliver(Sender::Client(id), message);
-                Ok(used + clients::read_frames(&bytes[used..], clients::MAX_REQUEST_BYTES, deliver)?)
+                let unread = &bytes[handshake_bytes..];
+                Ok(handshake_bytes + clients::read_frames(unread, clients::MAX_REQUEST_BYTES, deliver)?)
             }
-            Role::Sending(_) if bytes.len() > used => Err(ConnectionError::Unasked),
-            Role::Dialling { .. } | Role::Sending(_) | Role::Unknown | Role::Closed => Ok(used),
+            // A dialled peer must send nothing after its reply to the hello.
+            Role::Sending(_) if bytes.len() > handshake_bytes => Err(ConnectionError::Unasked),
+            Role::Dialling { .. } | Role::Sending(_) | Role::Unknown | Role::Closed => Ok(handshake_bytes),
         }
     }
 
+    /// Checks and delivers all complete frames from the peer that has dialled a connection. Returns the
+    /// number of bytes consumed.
     fn read_frames(
         &mut self,
         caller: NodeId,
@@ -235,13 +245,14 @@ impl Network {
         deliver: &mut Deliver<'_>,
     ) -> Result<usize, ConnectionError> {
         let header = self.local.frame_header(self.local.address_id);
-        let mut rest = bytes;
-        while let Some(frame) = frames::take_frame(&mut rest, self.limits.frame_bytes)? {
+        let mut unread = bytes;
+        while let Some(frame) = frames::take_frame(&mut unread, self.limits.frame_bytes)? {
             self.metrics.bytes_in.add(frames::LENGTH_BYTES + frame.len());
             let (from, mut message) =
                 codec::decode_frame_with(crc32fast::hash, frame, header.cluster, header.to)?;
 
-            // The handshake has checked only the caller, which could otherwise vote in the name of any node.
+            // The handshake has authenticated only `caller`. If a frame could name another sender, `caller`
+            // could vote in the name of any node.
             // Rule network.sender: A connection carries only the frames of the node that has opened it.
             if from != caller {
                 return Err(Malformed::Recipient(from).into());
@@ -255,7 +266,7 @@ impl Network {
                 self.metrics.frames_in.add(1);
             }
         }
-        Ok(bytes.len() - rest.len())
+        Ok(bytes.len() - unread.len())
     }
 
     /// Closes a connection that has failed, and counts and logs the error.
@@ -279,8 +290,9 @@ impl Network {
     /// Encodes a message into the buffer of its lane.
     ///
     /// Drops and counts the message if the peer is not connected, if the buffer is full, or if the message is
-    /// too long. Machines tolerate lost messages, and repeat those that still matter. Only the latest
-    /// greeting waits for a connection, so that two nodes learn of each other as early as possible.
+    /// too long. Machines tolerate lost messages, and resend those that still matter. A *greeting* is the
+    /// periodic message in which a node identifies itself. The latest greeting is queued until the peer is
+    /// connected, so that two nodes learn of each other as early as possible.
     pub(crate) fn send(
         &mut self,
         to: NodeId,
@@ -297,7 +309,9 @@ impl Network {
         peer.used_at = self.now;
 
         let may_reach_alias = is_greeting || local.is_open;
-        // A name that is out of date looks like an alias. Other messages would then go to the wrong node.
+        // A link has reached an *alias* if the node that answered advertises another address than the dialled
+        // one. That may be the wrong node, behind an outdated DNS name, so it must not receive ordinary
+        // messages.
         // Rule network.alias: A node that may be the wrong one gets only greetings.
         let link = peer.link.as_ref().filter(|link| link.reached == Reached::Peer || may_reach_alias);
         let connection = link.and_then(|link| connections.get_mut(&link.lanes[lane]));
@@ -325,8 +339,8 @@ impl Network {
                 metrics.bytes_out.add(bytes);
             }
             Err(cause) => {
-                // The machine repeats the message, which fails each time. So only the 1st, 2nd, 4th, 8th
-                // failure and so on are logged.
+                // The machine resends an oversized message, which fails each time. To avoid flooding the log,
+                // only the 1st, 2nd, 4th, 8th failure and so on are logged.
                 metrics.dropped_oversize.add(1);
                 let count = metrics.dropped_oversize.read();
                 if count.is_power_of_two() {
@@ -361,6 +375,7 @@ impl Network {
         }
     }
 
+    /// Stops dialling all peers, and closes all connections.
     pub(crate) fn close_all(&mut self) {
         self.dial(&BTreeMap::new());
 
@@ -370,6 +385,7 @@ impl Network {
         }
     }
 
+    /// Returns the next action for the driver. A closed connection is removed from the table only here.
     pub(crate) fn poll(&mut self) -> Option<NetworkAction> {
         let action = self.actions.pop_front()?;
         if let NetworkAction::Close(id) = action {
@@ -378,10 +394,11 @@ impl Network {
         Some(action)
     }
 
+    /// The earliest time at which a connection times out, an attempt to connect starts, or accepting resumes.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         let timeouts = self.connections.values().filter_map(|connection| connection.deadline);
         let attempts = self.peers.values().filter_map(Peer::deadline);
-        timeouts.chain(attempts).chain(self.accepts_at()).min()
+        timeouts.chain(attempts).chain(self.accept_resumes_at()).min()
     }
 
     /// Returns true if the connection carries messages for the machine.

@@ -50,7 +50,8 @@ use store::{LogDone, Store, Stored};
 
 /// Time after which a step applies no further entry, so that heartbeats go out in between.
 const APPLY_TIME: Duration = Duration::from_millis(2);
-/// Maximum number of entries that one step applies. This limit also holds if the clock stands still.
+/// Maximum number of entries that one step applies. Unlike `APPLY_TIME`, this limit works even if the clock
+/// stands still.
 const MAX_APPLIED: usize = 8192;
 
 /// A node without I/O: a machine with its connections, its storage and the [`Service`] for its callers. The
@@ -59,8 +60,8 @@ const MAX_APPLIED: usize = 8192;
 ///
 /// Pass in all inputs that have arrived, and call [`step`](Self::step). Then write the
 /// [`unsent`](Self::unsent) bytes, carry out the actions of [`poll`](Self::poll), and wait for the next input
-/// or the [`deadline`](Self::deadline). A node that gets a new ID replaces its machine and its data by
-/// itself.
+/// or the [`deadline`](Self::deadline). When the cluster assigns a new ID to the node, the node replaces its
+/// machine and its data without help from the driver.
 pub struct RawNode<S: Service> {
     machine: Cluster<S::Machine>,
     outputs: Outputs<S>,
@@ -86,8 +87,8 @@ pub enum Action<J> {
     Run(Queue, J),
     /// Publish this view, which replaces the previous one.
     Show(Box<View>),
-    /// The node has stopped, and no action follows. The storage is closed, unless the reason says that it
-    /// hangs.
+    /// The node has stopped, and no action follows. The storage is closed, unless the reason reports that the
+    /// storage hangs.
     Stopped(StopReason),
 }
 
@@ -131,6 +132,7 @@ impl<S: Service> RawNode<S> {
         match machine.stop() {
             Some(Stop::Lost(loss)) => return Err(StartError::DataLost(*loss)),
             Some(Stop::Rejected(rejection)) => return Err(StartError::Rejected(rejection.clone())),
+            // A machine that needs a new identity is replaced in the first step.
             Some(Stop::Restart(_)) | None => {}
         }
 
@@ -205,7 +207,8 @@ impl<S: Service> RawNode<S> {
     ) {
         let is_hand_over = matches!(request, Request::HandOver);
         let ticket = match request {
-            // The last running node of a cluster has no peer that could take over, so it must not wait.
+            // Without a connected peer, no node can take over the leadership. The hand-over then completes at
+            // once, instead of waiting for its timeout.
             Request::HandOver if !self.has_connected_peer() => Ok(Ticket::Done),
             request => self.machine.request(self.now, request),
         };
@@ -299,10 +302,12 @@ impl<S: Service> RawNode<S> {
         self.assert_invariants();
     }
 
+    /// Handles the result of a job on the storage. An error is the reason why the node has to stop.
     fn on_log_done(&mut self, done: LogDone) -> Result<(), StopReason> {
         match self.outputs.store.on_done(self.now, done) {
             Ok(stored) => self.on_stored(stored),
-            // A node with managed members survives damage: it gets a new ID and the data of its peers.
+            // A node with managed members keeps running after damage to its storage. The node rejoins under a
+            // new ID, and copies the data from its peers.
             Err(error) if error.is_damaged() && !self.outputs.network.local.has_fixed_peers() => {
                 warn!(code = "Q401", "this node has lost data: {error}");
                 self.control(Control::Report(Fact::Damage));
@@ -312,6 +317,8 @@ impl<S: Service> RawNode<S> {
         }
     }
 
+    /// Handles the result of a job that has encoded or written a snapshot. Either queues the next task on the
+    /// storage, or reports the finished snapshot to the machine.
     fn on_snapshot_done(&mut self, done: SnapshotDone) -> Result<(), StopReason> {
         match self.outputs.store.snapshots.on_done(self.now, done)? {
             Some(Progress::Task(task)) => self.outputs.store.add(task),
@@ -338,6 +345,7 @@ impl<S: Service> RawNode<S> {
                 }
             }
             Stored::Read(read @ ChunkRead { to, snapshot, offset, len }, bytes) => {
+                // A short read is treated like a missing snapshot.
                 let bytes = bytes.filter(|bytes| bytes.len() == len);
                 store.snapshots.end_read(read, bytes.is_some());
                 if let Some(bytes) = &bytes {
@@ -371,9 +379,11 @@ impl<S: Service> RawNode<S> {
         Ok(())
     }
 
+    /// Handles a new measurement of the disk. The service may correct the measurement, before the node
+    /// publishes it and reports it to the cluster.
     fn on_measured(&mut self, mut space: DiskSpace) {
         self.outputs.service.on_disk_space(&self.machine, &mut space);
-        self.outputs.store.on_assessed(self.now, &space);
+        self.outputs.store.schedule_measurement(self.now, &space);
 
         if self.disk != Some(space) {
             self.disk = Some(space);
@@ -423,12 +433,13 @@ impl<S: Service> RawNode<S> {
     /// Carries out the outputs of the machine, and lets it apply entries one by one. Returns true if entries
     /// are left for the next step.
     fn poll_machine(&mut self, read_clock: impl Fn() -> Instant) -> Result<bool, StopReason> {
-        let until = self.now.after(APPLY_TIME);
+        let apply_deadline = self.now.after(APPLY_TIME);
         for applied_entries in 0..MAX_APPLIED {
             while let Some(output) = self.machine.poll() {
                 self.outputs.carry_out(output)?;
             }
 
+            // A group whose snapshot had to wait or has failed is told to request a new snapshot.
             if let Some(group) = self.outputs.store.snapshots.poll_abandoned(self.now) {
                 self.on_snapshot(SnapshotResult::Abandoned(group))?;
                 continue;
@@ -440,6 +451,7 @@ impl<S: Service> RawNode<S> {
                 return Ok(false);
             }
 
+            // `pace` allows the machine to apply one more entry in the next poll.
             let has_next_entry = self.machine.pace();
             if !has_next_entry {
                 return Ok(false);
@@ -448,7 +460,7 @@ impl<S: Service> RawNode<S> {
             // Messages are sent only between steps. A leader that applied a long series of slow commands in
             // one step would send no heartbeat meanwhile, and its followers would start an election.
             // Rule node.apply.pace: A slow machine does not hold back the messages of its node.
-            if applied_entries > 0 && !S::HAS_STATE && read_clock() >= until {
+            if applied_entries > 0 && !S::HAS_STATE && read_clock() >= apply_deadline {
                 break;
             }
         }
@@ -462,6 +474,8 @@ impl<S: Service> RawNode<S> {
         action
     }
 
+    /// Returns the next action, by priority: connections, jobs, a changed view, and last the report that the
+    /// node has stopped.
     fn next_action(&mut self) -> Option<Action<Job<S>>> {
         if let Some(action) = self.outputs.network.poll() {
             return Some(match action {
@@ -531,6 +545,8 @@ impl<S: Service> RawNode<S> {
     #[must_use]
     pub fn capacity(&self) -> usize {
         match self.phase {
+            // While the storage is behind, requests stay in the inbox. A service with its own state (a
+            // replica) still receives them.
             Phase::Running if self.is_congested() && !S::HAS_STATE => 0,
             Phase::Running => self.outputs.service.capacity(&self.limits),
             Phase::Draining { .. } | Phase::Closing { .. } | Phase::Stopped(_) => usize::MAX,
@@ -540,7 +556,7 @@ impl<S: Service> RawNode<S> {
     /// Returns false while new connections have to wait in the queue of the listener.
     #[must_use]
     pub fn can_accept(&self) -> bool {
-        self.phase.has_machine() && self.outputs.network.accepts_at().is_none()
+        self.phase.has_machine() && self.outputs.network.accept_resumes_at().is_none()
     }
 
     /// Returns false while a connection must not be read. Peers wait while the storage is behind, and a
@@ -555,16 +571,19 @@ impl<S: Service> RawNode<S> {
     /// The current view. [`Action::Show`] reports each change.
     #[must_use]
     pub fn view(&self) -> View {
-        // The status of a member that has stopped still names its former ID.
+        // After the machine of a member has stopped, its status still names the node's former ID. An empty
+        // status is published instead.
         let is_outdated = self.machine.machine().is_none() && self.machine.status().member.is_some();
         let status = if is_outdated { Status::default() } else { self.machine.status().clone() };
 
-        let id_of = |address_id| {
+        // The network names a peer by its address ID, and the view by its node ID. With fixed members, the
+        // status lists no nodes, and the two IDs are equal.
+        let node_id_of = |address_id| {
             let listed =
                 status.nodes.iter().rfind(|node| cluster::address_id(&node.row.node.address) == address_id);
             listed.map_or(address_id, |node| node.row.id)
         };
-        let connected = self.outputs.network.connected_peers().map(id_of).collect();
+        let connected = self.outputs.network.connected_peers().map(node_id_of).collect();
 
         View { status, connected, disk: self.disk }
     }
@@ -597,10 +616,10 @@ impl<S: Service> RawNode<S> {
         listed.map_or(peer, |node| cluster::address_id(&node.row.node.address))
     }
 
-    /// Checks, in constant time, what only a bug in the node can break.
+    /// Checks the invariants that only a bug in the node can break. The checks take constant time.
     ///
-    /// This runs after each input, step and poll, but not after [`stop`](Self::stop). A driver calls `stop`
-    /// to handle a panic and when it is dropped, where a further panic would not be caught.
+    /// The checks run after each input, step and poll, but not after [`stop`](Self::stop). A driver calls
+    /// `stop` while it handles a panic and while it is dropped, and could not catch a failed assertion there.
     fn assert_invariants(&self) {
         let Outputs { network, store, .. } = &self.outputs;
         network.assert_invariants();

@@ -38,7 +38,7 @@ pub trait Runtime: Sized + 'static {
     /// sockets of the operating system.
     ///
     /// # Errors
-    /// Those of the system.
+    /// The operating system cannot bind the address.
     fn bind(address: &str) -> std::io::Result<Option<TcpListener>> {
         system::bind(address).map(Some)
     }
@@ -51,25 +51,27 @@ pub trait Runtime: Sized + 'static {
     /// Runs the driver of a node or a client until it ends.
     ///
     /// # Errors
-    /// The system lacks a thread or a descriptor for it.
+    /// The system cannot provide a thread or a file descriptor for the driver.
     fn spawn<N: Drivable>(launch: Launch<N>) -> std::io::Result<()>;
 
-    /// Runs a long job beside the node, such as writing a backup. By default it gets a thread with this name.
+    /// Runs a long job in the background, such as writing a backup. The default starts a thread called
+    /// `name`.
     ///
     /// # Errors
-    /// The system lacks a thread for it.
+    /// The system cannot start a thread.
     fn spawn_thread(name: &str, job: Box<dyn FnOnce() + Send>) -> std::io::Result<()> {
         std::thread::Builder::new().name(name.into()).spawn(job).map(drop)
     }
 
     /// Starts the node of a replica. Implement it as `launch.run::<Self>()`.
     ///
-    /// That call compiles the whole node. A default method would be compiled in each program that starts a
-    /// replica, and an implementation is compiled once, in the crate of the runtime.
+    /// This method has no default, to save compile time: `launch.run` instantiates the generic code of the
+    /// whole node. A default method would be compiled in each program that starts a replica. An
+    /// implementation is compiled only once, in the crate of the runtime.
     fn launch_replica(launch: ReplicaLaunch) -> BoxFuture<'static, Result<RunningReplica, Error>>;
 }
 
-/// A node that is restored, or a client, which waits for its driver.
+/// A restored node, or a client, that has no driver yet.
 pub struct Launch<N: Drivable> {
     /// The listener for peers, in non-blocking mode. `None` if the node receives no messages.
     pub listener: Option<TcpListener>,
@@ -112,9 +114,10 @@ impl<S: Service, R: Runtime> Builder<S, R> {
         Self { setup, service, listen, runtime: PhantomData }
     }
 
-    /// Adds the addresses of the nodes, as `host:port`. A managed cluster assigns IDs itself, so it uses only
-    /// the addresses. With [`Membership::Open`], the addresses of the first contacts are enough. An entry for
-    /// this node then sets the address that it advertises, which defaults to the address of its listener.
+    /// Adds the addresses of the nodes, as `host:port`. A managed cluster assigns IDs itself, so it ignores
+    /// the IDs given here. With [`Membership::Open`], the list needs only the nodes to contact first. An
+    /// entry with this node's own ID sets the address that the node advertises. With open membership, that
+    /// address defaults to the address of the listener.
     pub fn peers(mut self, addresses: impl IntoIterator<Item = (NodeId, String)>) -> Self {
         match &mut self.setup.settings.members {
             Members::Fixed { peers, .. } => peers.extend(addresses),
@@ -125,15 +128,16 @@ impl<S: Service, R: Runtime> Builder<S, R> {
         self
     }
 
-    /// Sets the function that returns the first version of the application that knows a request. The node
-    /// refuses the request until the cluster [uses that version](quorate::cluster::Operation::Upgrade).
+    /// Sets the function that maps a request to the first version of the application that supports the
+    /// request. The node refuses a request until the cluster [uses that
+    /// version](quorate::cluster::Operation::Upgrade).
     pub fn version_of(mut self, version_of: fn(&<S::Machine as Machine>::Request) -> u8) -> Self {
         self.setup.settings.version_of = version_of;
         self
     }
 
-    /// Sets the address on which the node listens for its peers, as `host:port`. Without one, a managed node
-    /// listens on the address in its `Config`, and any other receives no messages.
+    /// Sets the address on which the node listens for its peers, as `host:port`. By default, a managed node
+    /// listens on the address in its `Config`, and a node with fixed members receives no messages.
     pub fn listen(self, address: impl Into<String>) -> Self {
         Self { listen: Some(Listen::Address(address.into())), ..self }
     }
@@ -165,13 +169,15 @@ impl<S: Service, R: Runtime> Builder<S, R> {
         R::start(Box::pin(self.launch(|| Ok(Box::new(storage)))))
     }
 
-    /// As [`start`](Self::start), with the storage in a data directory, which is created if it does not
-    /// exist. Also fails if that is in use, or belongs to another node.
+    /// Like [`start`](Self::start), but stores the data in `directory`, which is created if it does not
+    /// exist. Also fails if the directory is in use, or belongs to another node.
     pub fn start_in(self, directory: impl Into<PathBuf>, options: quorate_disk::Options) -> R::Output
     where
         R: Start<Node<S, R>, StartError>,
     {
-        let (directory, members) = (directory.into(), self.setup.settings.members.clone());
+        let directory = directory.into();
+        let members = self.setup.settings.members.clone();
+
         R::start(Box::pin(self.launch(move || {
             Ok(Box::new(match members {
                 Members::Fixed { cluster, id, .. } => DiskStorage::open(&directory, cluster, id, options)?,
@@ -180,29 +186,40 @@ impl<S: Service, R: Runtime> Builder<S, R> {
         })))
     }
 
+    /// Binds the listener, opens the storage and restores the node, all on a thread that may block. Then
+    /// spawns the driver of the node.
     pub(crate) async fn launch(
         self,
         open: impl FnOnce() -> Result<Box<dyn Storage>, StorageError> + Send + 'static,
     ) -> Result<Node<S, R>, StartError> {
-        let (Self { mut setup, service, listen, .. }, clock) = (self, R::clock());
+        let Self { mut setup, service, listen, .. } = self;
+        let clock = R::clock();
+
         let restore = move || {
-            let (listener, limits) = (listen.map(Listen::open::<R>).transpose()?.flatten(), setup.limits);
+            let listener = listen.map(Listen::open::<R>).transpose()?.flatten();
+            let limits = setup.limits;
             let address = listener.as_ref().and_then(|listener| listener.local_addr().ok());
+
+            // With open membership, the node advertises the address of its listener, unless the settings name
+            // an address. Peers cannot dial an unspecified address such as `0.0.0.0`.
             if let (Membership::Open, Members::Fixed { id, peers, .. }) =
                 (S::Machine::MEMBERSHIP, &mut setup.settings.members)
                 && let Some(address) = address.filter(|address| !address.ip().is_unspecified())
             {
                 peers.entry(*id).or_insert_with(|| address.to_string());
             }
+
             let mut storage = open().map_err(StartError::Storage)?;
             let contents = storage.load().map_err(StartError::Storage)?;
             let node = Box::new(RawNode::new(setup, service, (storage, contents), R::seed(), clock.now())?);
             let shared = Shared::new(node.view(), &limits, clock, Arc::clone(node.metrics()), address);
             Ok(Launch { listener, limits, node, shared })
         };
+
         // Without the box, Rust 1.91 cannot prove that the future is `Send`.
         let restored = R::unblock(|| catch_unwind(AssertUnwindSafe(restore))).boxed().await;
         let launch = restored.unwrap_or(Err(StartError::RestorePanicked))?;
+
         let running = Node(Handle(Arc::clone(&launch.shared)), PhantomData);
         R::spawn(launch).map(|()| running).map_err(StartError::Thread)
     }

@@ -6,8 +6,8 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use quorate::{Instant, WallTime};
 
-/// Two clocks that are read one after the other always differ a little. A difference below this does not
-/// count as a suspension, and leases allow for that error.
+/// The smallest difference between the two system clocks that counts as a suspension of the computer. Two
+/// clocks that are read one after the other always differ a little. Leases allow for an error of this size.
 const SHORTEST_SUSPENSION: Duration = quorate::raft::MAX_CLOCK_ERROR;
 
 /// The clock of a node. Any thread can read it.
@@ -33,18 +33,20 @@ impl Clock {
     /// A clock that adds the time for which the computer was suspended to the `elapsed` time of a runtime.
     /// Leases expire during a suspension, although `std::time::Instant` may stand still.
     pub fn with_suspensions(elapsed: impl Fn() -> Duration + Send + Sync + 'static) -> Self {
-        // The clocks are read in this order here, and in the opposite order below. A pause between two
-        // readings then only makes the difference smaller, and is never mistaken for a suspension.
+        // `Instant` may stand still while the computer is suspended, but `since_boot` continues. So the
+        // difference between their elapsed times is the time of suspension. The two clocks are read in one
+        // order here, and in the opposite order in the closure. A pause between two readings therefore only
+        // makes the difference smaller, and is never mistaken for a suspension.
         let awake_start = std::time::Instant::now();
         let boot_start = since_boot();
 
         Self::new(move || {
-            let elapsed = elapsed();
-            let total = since_boot().saturating_sub(boot_start);
-            let difference = total.saturating_sub(awake_start.elapsed());
+            let runtime_elapsed = elapsed();
+            let including_suspensions = since_boot().saturating_sub(boot_start);
+            let difference = including_suspensions.saturating_sub(awake_start.elapsed());
 
             let suspended = if difference >= SHORTEST_SUSPENSION { difference } else { Duration::ZERO };
-            Instant::default().after(elapsed + suspended)
+            Instant::default().after(runtime_elapsed + suspended)
         })
     }
 
@@ -79,7 +81,8 @@ fn since_boot() -> Duration {
     clock_gettime(clock).try_into().unwrap_or_default()
 }
 
-/// On Windows, `std::time::Instant` counts a suspension itself.
+/// Always zero, so that no time is added for suspensions. On Windows, `std::time::Instant` already includes
+/// them.
 #[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
 const fn since_boot() -> Duration {
     Duration::ZERO
@@ -93,8 +96,8 @@ impl fmt::Debug for Clock {
 
 /// A seed for a node or a client, which derives all its IDs from it.
 ///
-/// Each call asks the operating system. A generator in this process would be copied by `fork`, and two
-/// child processes would then have the same client ID.
+/// Each call asks the operating system for new random bits. A generator in this process would be copied by
+/// `fork`, so two child processes would draw the same client ID.
 #[must_use]
 pub(crate) fn random_seed() -> u64 {
     getrandom::u64().expect("the operating system has random numbers")

@@ -89,13 +89,13 @@ impl<S: Service> Handle<S> {
     }
 
     /// Makes the machine replace its log by snapshots, so that old records and snapshots can be deleted. The
-    /// node does that by itself when its disk is almost full.
+    /// node also compacts its log without this call when its disk is almost full.
     pub fn free_storage(&self) {
         self.control(Control::FreeStorage);
     }
 
     /// Changes the members of a managed cluster, or its version. Returns when a majority has stored the
-    /// change. The groups apply it after that, and [`status`](Self::status) shows their progress.
+    /// change. The Raft groups apply the change later, and [`status`](Self::status) shows their progress.
     ///
     /// # Errors
     /// The change is not allowed, or no majority has confirmed it. After [`Rejection::Unconfirmed`], the
@@ -115,26 +115,28 @@ impl<S: Service> Handle<S> {
         self.control(Control::Report(fact));
     }
 
-    /// Starts to transfer the leaderships of this node to a voter, in the groups in which that voter is
-    /// ready.
+    /// Starts to transfer leadership to the voter `to`, in each group that this node leads and in which that
+    /// voter is ready to take over.
     pub fn transfer_leaderships(&self, to: NodeId) {
         self.control(Control::Transfer(to));
     }
 
-    /// Transfers the leaderships of this node to other voters, and waits up to six election timeouts for
-    /// that. The node continues to serve, but refuses to become leader [for a while](quorate::Raft::resign).
+    /// Transfers the leaderships of this node to other voters, and waits up to six election timeouts for the
+    /// transfers. The node continues to serve, but refuses to become leader [for a
+    /// while](quorate::Raft::resign).
     pub async fn hand_over(&self) {
         let (reply, result) = reply();
         self.control(Control::HandOver(reply));
-        // A node that stops or has no ID leads nothing.
+        // An error is ignored: it means that the node is stopping or has no ID, and such a node leads no
+        // group.
         let _ = result.await;
     }
 
     /// Shuts the node down, and waits until it has stopped.
     ///
-    /// The node refuses further requests, [hands over](Self::hand_over), and answers the requests in flight.
-    /// It waits up to [`Limits::shutdown_timeout`] for that. Then the node makes queued records durable, and
-    /// closes its connections and files.
+    /// The node refuses further requests, [hands over](Self::hand_over) its leaderships, and answers the
+    /// requests in flight. These steps may take up to [`Limits::shutdown_timeout`]. Then the node makes its
+    /// queued records durable, and closes its connections and files.
     ///
     /// Returns [`StopReason::Shutdown`], unless the node had already stopped, or its disk or its application
     /// hangs.
@@ -149,7 +151,7 @@ impl<S: Service> Handle<S> {
     }
 
     /// Waits until the node has an ID. Returns the IDs of the cluster and the node. A node with fixed members
-    /// always has an ID. Until a node has one, [`Status::problems`] says what it waits for.
+    /// always has an ID. While a node has no ID, [`Status::problems`] lists the reasons.
     ///
     /// # Errors
     /// The node has stopped, for example because its cluster has rejected it.
@@ -167,7 +169,8 @@ impl<S: Service> Handle<S> {
         self.0.state.read(|state| state.view.status.clone())
     }
 
-    /// The ID of the node. It changes if the node loses its data, and is zero while the node applies for one.
+    /// The ID of the node. A node that loses its data receives a new ID. The result is zero while the node
+    /// waits for an ID.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.member().map(|(_, id)| id).unwrap_or_default()
@@ -228,7 +231,7 @@ impl<S: Service> Handle<S> {
         (self.0.clock.wall_time)()
     }
 
-    /// Returns false if the node has stopped.
+    /// Sends a control request to the node. Returns false if the node has stopped.
     pub(crate) fn control(&self, control: Control<S::Machine>) -> bool {
         self.0.inbox.send(Input::Control(control)).is_ok()
     }
@@ -251,7 +254,7 @@ pub(crate) trait Tasks: Send + Sync {
     fn spawn(&self, future: BoxFuture<'static, ()>);
 
     /// Returns a future that completes at the given time, or earlier if the driver ends.
-    fn timer(&self, at: Instant) -> oneshot::Receiver<()>;
+    fn timer(&self, deadline: Instant) -> oneshot::Receiver<()>;
 }
 
 impl<N: Drivable> Tasks for Shared<N> {
@@ -263,9 +266,9 @@ impl<N: Drivable> Tasks for Shared<N> {
         drop(self.inbox.send(Input::Future(future)));
     }
 
-    fn timer(&self, at: Instant) -> oneshot::Receiver<()> {
+    fn timer(&self, deadline: Instant) -> oneshot::Receiver<()> {
         let (timer, fired) = oneshot::channel();
-        drop(self.inbox.send(Input::Timer(at, timer)));
+        drop(self.inbox.send(Input::Timer(deadline, timer)));
         fired
     }
 }
@@ -276,9 +279,9 @@ impl dyn Tasks + '_ {
         let _ = self.timer(self.now().after(span)).await;
     }
 
-    /// Waits for a future. Returns `None` if the time `at` is reached first, or if the driver ends.
-    pub(crate) async fn until<T>(&self, at: Instant, future: impl Future<Output = T>) -> Option<T> {
-        match select(pin!(future), pin!(async { self.timer(at).await })).await {
+    /// Waits for a future. Returns `None` if `deadline` passes first, or if the driver ends.
+    pub(crate) async fn until<T>(&self, deadline: Instant, future: impl Future<Output = T>) -> Option<T> {
+        match select(pin!(future), pin!(async { self.timer(deadline).await })).await {
             Either::Left((output, _)) => Some(output),
             Either::Right(_) => None,
         }

@@ -20,7 +20,8 @@ const BIND_TIMEOUT: Duration = Duration::from_millis(500);
 /// The threads that run the jobs of one node. When this value is dropped, each thread finishes its jobs and
 /// ends.
 ///
-/// The log and the application each keep one thread. Other jobs are rare, and each gets a new thread.
+/// The queues of the log and of the application each have a permanent thread. Other jobs are rare, and each
+/// of them runs on a new thread.
 #[derive(Debug, Default)]
 pub struct Workers(BTreeMap<Queue, Sender<Task>>);
 
@@ -40,6 +41,8 @@ impl Workers {
         };
         thread.send(task).map_err(|returned| returned.0)?;
 
+        // Only these two queues have permanent threads. Any other thread ends after its task, because its
+        // sender is dropped here.
         if matches!(queue, Queue::Log | Queue::Application) {
             self.0.insert(queue, thread);
         }
@@ -85,16 +88,19 @@ pub fn connect(address: SocketAddr, limits: &Limits) -> io::Result<TcpStream> {
 fn has_failed(error: &io::Error) -> bool {
     use ErrorKind::{AddrNotAvailable, ConnectionRefused, HostUnreachable, NetworkUnreachable};
     if cfg!(windows) {
-        // The socket of an attempt that has not begun would never become writable.
+        // Windows reports an attempt in progress as `WouldBlock`. After any other error the socket would
+        // never become writable, so the failure has to be reported now.
         error.kind() != ErrorKind::WouldBlock
     } else {
-        // `EINPROGRESS` has no stable kind. After any other failure, the first write fails.
+        // Unix reports an attempt in progress as `EINPROGRESS`, which has no stable `ErrorKind`. So the
+        // common failures are listed instead. Any other failure is reported by the first write.
         matches!(error.kind(), ConnectionRefused | NetworkUnreachable | HostUnreachable | AddrNotAvailable)
     }
 }
 
-/// Returns the result of a read or a write. If the connection has ended, returns the socket's pending error
-/// instead, if there is one. On Windows, neither call reports why an attempt to connect has failed.
+/// Adds the cause to the `result` of a read or a write. If the connection has ended and the socket has a
+/// pending error, returns that error instead of `result`. On Windows, a read or a write does not report why
+/// an attempt to connect has failed.
 ///
 /// # Errors
 /// The socket has an error, or the call has failed.

@@ -12,8 +12,8 @@ use super::handshake::{Caller, Hello};
 use super::stream::Stream;
 use super::{Connection, ConnectionId, Network, Role};
 
-/// Maximum number of accepted connections from nodes: two lanes from each of the 128 peers that a machine can
-/// know, and as many again for aliases and strangers.
+/// Maximum number of accepted connections from nodes. A machine has up to 128 peers, and each peer opens two
+/// connections. The other half is for peers that dial this node under another name, and for unknown nodes.
 const MAX_CALLERS: usize = 512;
 /// Time for which the same error from the same host causes no further warning.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(600);
@@ -32,7 +32,8 @@ struct ReportedError {
 }
 
 impl ReportedErrors {
-    /// Records an error. Returns true if it deserves a warning.
+    /// Records an error. Returns true if it deserves a warning: the same host has not caused the same error
+    /// recently, and the limit of warnings is not reached.
     fn record(&mut self, now: Instant, host: IpAddr, error: &ConnectionError) -> bool {
         self.0.retain(|reported| now.since(reported.at) < REPEAT_INTERVAL);
 
@@ -48,12 +49,16 @@ impl ReportedErrors {
 }
 
 impl Network {
-    /// The time until which the driver leaves new connections in the queue of its listener.
-    pub(crate) fn accepts_at(&self) -> Option<Instant> {
-        let (_, at) = self.handshakes.next_to_displace(self.limits.handshakes)?;
-        (at > self.now).then_some(at)
+    /// The time until which the driver must leave new connections in the queue of its listener. `None` if a
+    /// connection can be accepted now: either a handshake slot is free, or a handshake is old enough to be
+    /// displaced.
+    pub(crate) fn accept_resumes_at(&self) -> Option<Instant> {
+        let (_, displaceable_at) = self.handshakes.next_to_displace(self.limits.handshakes)?;
+        (displaceable_at > self.now).then_some(displaceable_at)
     }
 
+    /// Registers an accepted connection, and starts its handshake. If all handshake slots are taken, an older
+    /// handshake is closed first.
     pub(crate) fn on_accepted(&mut self, address: SocketAddr) -> ConnectionId {
         if let Some((displaced, _)) = self.handshakes.next_to_displace(self.limits.handshakes) {
             self.on_error(displaced, &ConnectionError::Displaced);
@@ -91,14 +96,16 @@ impl Network {
             self.on_error(replaced, &ConnectionError::Replaced);
         }
         if self.local.is_open {
-            // A node that has moved knows its address better than the nodes that introduce it.
-            let known_address = self.book.learn(self.now, caller.address_id, &caller.address);
-            known_address.clone_from(&caller.address);
+            // The address from the hello overwrites an address that was learned earlier. Other nodes may
+            // still pass on the previous address of a node that has moved.
+            let stored_address = self.book.learn(self.now, caller.address_id, &caller.address);
+            stored_address.clone_from(&caller.address);
         }
 
         self.handshakes.remove(id);
         self.metrics.connections.add(1);
-        // Other connections may come and go at any rate, and stay out of the log.
+        // Only connections from regular peers are logged. Other nodes may connect at any rate, and would
+        // flood the log.
         if self.is_regular_peer(&caller) {
             let address = self.connections[&id].address;
             info!(peer = caller.address, %address, lane = ?caller.lane, "accepted a connection");
@@ -113,11 +120,12 @@ impl Network {
         Ok(())
     }
 
-    /// The connection that has to be closed for a new one from `caller`.
+    /// Returns the connection that has to be closed when `caller` opens a new connection, if any.
     ///
-    /// A caller that dials again has lost its previous connection, so that one is replaced. Any other caller
-    /// replaces a connection only at [`MAX_CALLERS`]. The choice is then the oldest one, preferring
-    /// connections from strangers, and next those that were dialled under an alias.
+    /// A caller that dials again has lost its previous connection, so the previous connection is closed.
+    /// Apart from that, a connection is closed only if there are [`MAX_CALLERS`] already. Connections from
+    /// nodes that are no peers are closed first, and then connections that were dialled under an alias. Among
+    /// equals, the oldest connection is closed.
     fn connection_replaced_by(&self, caller: &Caller) -> Option<ConnectionId> {
         if let Some((previous, _)) = self.callers().find(|(_, connected)| *connected == caller) {
             return Some(previous);
@@ -126,29 +134,33 @@ impl Network {
             return None;
         }
 
-        // Nothing else closes the connection of a stranger that stays silent. Without TLS, a stranger may
-        // also claim the address of a peer, and keep dialling new aliases.
-        let priority = |caller: &Caller| (self.peers.contains_key(&caller.address_id), !caller.uses_alias);
+        // The connection with the lowest priority is evicted, because nothing else closes an idle connection
+        // from an unknown node. Aliases rank low too: without TLS, an attacker can claim the address of a
+        // peer, and keep dialling this node under new aliases.
+        let priority = |node: &Caller| (self.peers.contains_key(&node.address_id), !node.uses_alias);
         self.callers().min_by_key(|(_, connected)| priority(connected)).map(|(id, _)| id)
     }
 
     /// Closes all connections that a peer has dialled.
-    pub(super) fn close_calls_of(&mut self, peer: NodeId) {
-        let calls: Vec<_> =
+    pub(super) fn close_connections_from(&mut self, peer: NodeId) {
+        let connections: Vec<_> =
             self.callers().filter(|(_, caller)| caller.address_id == peer).map(|(id, _)| id).collect();
-        for id in calls {
+        for id in connections {
             self.close(id);
         }
     }
 
-    /// The address of a peer according to its latest connection. When a node comes back in another container,
-    /// its name leads to the previous address until the entry in the DNS expires.
+    /// The IP address from which a peer has most recently connected to this node, with the port that the peer
+    /// advertises. This address can be more recent than the DNS: after a node restarts in another container,
+    /// its name resolves to the previous address until the DNS entry expires.
     pub(super) fn calling_address(&self, peer: NodeId) -> Option<SocketAddr> {
         let (id, caller) = self.callers().filter(|(_, caller)| caller.address_id == peer).last()?;
         let port = caller.address.rsplit_once(':')?.1.parse().ok()?;
         Some(SocketAddr::new(self.connections[&id].address.ip(), port))
     }
 
+    /// Logs why the handshake of an accepted connection has failed. Repeated errors are logged only at the
+    /// debug level.
     pub(super) fn log_refusal(&mut self, address: SocketAddr, error: &ConnectionError) {
         // The dialling node has the wrong address in its settings, and logs that mistake itself.
         let is_callers_mistake = matches!(error, ConnectionError::Misaddressed { .. });
@@ -162,6 +174,8 @@ impl Network {
         }
     }
 
+    /// Logs why an accepted connection from a node has ended after its handshake. Only malformed data cause a
+    /// warning.
     pub(super) fn log_end(&mut self, caller: &Caller, address: SocketAddr, error: &ConnectionError) {
         let is_malformed = matches!(error, ConnectionError::BadLength(_) | ConnectionError::Malformed(_));
         let deserves_warning =
@@ -174,8 +188,8 @@ impl Network {
         }
     }
 
-    /// Returns true if the caller is a peer that this node dials too, and has dialled this node under its
-    /// advertised address. Always false with open membership.
+    /// Returns true if this node dials the caller too, and the caller has dialled the address that this node
+    /// advertises. Always false with open membership.
     fn is_regular_peer(&self, caller: &Caller) -> bool {
         self.peers.contains_key(&caller.address_id) && !caller.uses_alias && !self.local.is_open
     }

@@ -3,10 +3,10 @@
 //! A name may have several IP addresses, or lead to another node for a while. A node may also be dialled
 //! under an *alias*: an address other than the one that it advertises, such as a seed or a mapped port.
 //!
-//! One reply cannot tell an alias from a stale name. So if a different node answers than the one that was
-//! dialled, the connection carries only greetings and is closed after a few seconds. From the greetings, the
-//! two nodes learn each other's addresses. Once some node is known to advertise the dialled address, an
-//! answer from any other node is refused.
+//! The reply to a hello does not show whether the dialled address is an alias or an outdated name. So if the
+//! answering node advertises another address than the dialled one, the connection carries only greetings, and
+//! is closed after a few seconds. From the greetings, the two nodes learn each other's addresses. Once some
+//! node is known to advertise the dialled address, an answer from any other node is refused.
 //!
 //! ```text
 //!  Paused --> LookingUp --> Dialling --+--> a new link, which replaces an earlier one
@@ -30,8 +30,8 @@ use super::lane::{Lane, PerLane};
 use super::stream::Stream;
 use super::{Connection, ConnectionId, Network, NetworkAction, Role};
 
-/// Time between two look-ups of a connected peer. A link to an alias and an idle link on demand are also
-/// closed after this time.
+/// Time between two DNS look-ups of a connected peer. The same time limits a link that has reached an alias,
+/// and with open membership an idle link.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum number of look-ups in progress. If the resolver hangs, the look-ups of former peers pile up.
 const MAX_LOOK_UPS: usize = 256;
@@ -48,7 +48,8 @@ pub(super) struct Peer {
     pub(super) used_at: Instant,
     attempt: Attempt,
     backoff: Backoff,
-    /// The peer itself has answered an attempt, so its address is no alias.
+    /// True once a node that advertises the dialled address has answered. The address is then known not to be
+    /// an alias.
     pub(super) has_answered: bool,
     /// A connection from the peer existed when the current attempt started to dial.
     was_calling: bool,
@@ -60,8 +61,8 @@ pub(super) struct Peer {
     error: Option<String>,
 }
 
-/// The connections of both lanes to a peer. They are opened and closed together, so a peer that gets
-/// heartbeats also gets entries.
+/// The two connections to a peer, one for each lane. They are opened and closed together, so a peer that
+/// receives heartbeats also receives entries.
 pub(super) struct Link {
     pub(super) lanes: PerLane<ConnectionId>,
     pub(super) reached: Reached,
@@ -89,7 +90,7 @@ enum Attempt {
         address: SocketAddr,
         lanes: PerLane<ConnectionId>,
         answers: PerLane<Option<Reached>>,
-        /// The addresses to try if this one fails. The last one is next.
+        /// The addresses to try if `address` fails, in reverse order.
         untried: Vec<SocketAddr>,
     },
 }
@@ -114,27 +115,30 @@ impl Peer {
         self.link.as_ref().is_some_and(|link| link.reached == Reached::Peer)
     }
 
+    /// Schedules the next attempt to connect. With a link, that attempt only checks the link again. Without a
+    /// link, it follows after a backoff, which is short if the peer has connected to this node and so is
+    /// running.
     fn pause(&mut self, now: Instant) {
-        // Even the shortest delay is above zero. Without a delay, two nodes that close each other's
-        // connections would redial in a tight loop.
-        let (shortest, delay) = match self.link {
+        // Even the short delay is above zero. Without a delay, two nodes that close each other's connections
+        // would redial in a tight loop.
+        let (short_delay, regular_delay) = match self.link {
             Some(_) => (RECHECK_INTERVAL, RECHECK_INTERVAL),
             None => self.backoff.next_delays(),
         };
-        let delay = if self.has_called { shortest } else { delay };
-        self.attempt = Attempt::Paused { earliest: now.after(shortest), until: now.after(delay) };
+        let delay = if self.has_called { short_delay } else { regular_delay };
+        self.attempt = Attempt::Paused { earliest: now.after(short_delay), until: now.after(delay) };
     }
 }
 
 impl Network {
-    /// Connects to these addresses, and disconnects from all others. With open membership, the addresses are
-    /// only the first contacts.
+    /// Connects to these addresses, and disconnects from all other peers. With open membership, the addresses
+    /// are only stored as contacts, and are dialled when a message is sent to them.
     pub(crate) fn dial(&mut self, addresses: &BTreeMap<NodeId, String>) {
         let former_peers: Vec<_> =
             self.peers.keys().copied().filter(|id| !addresses.contains_key(id)).collect();
         for id in former_peers {
             self.remove_peer(id);
-            self.close_calls_of(id);
+            self.close_connections_from(id);
         }
 
         if self.local.is_open {
@@ -148,6 +152,8 @@ impl Network {
         self.begin_due_attempts();
     }
 
+    /// Returns the peer with this ID, and adds it if it is new. The first attempt to connect to a new peer
+    /// may start at once.
     pub(super) fn add_peer(&mut self, id: NodeId, address: &str) -> &mut Peer {
         self.peers.entry(id).or_insert_with(|| Peer {
             address: address.into(),
@@ -170,18 +176,21 @@ impl Network {
         self.peers.remove(&id);
     }
 
+    /// Starts an attempt to connect for each peer whose pause has ended.
     pub(super) fn begin_due_attempts(&mut self) {
-        let due: Vec<_> = self
+        let unpaused_peers: Vec<_> = self
             .peers
             .iter()
-            .filter(|(_, peer)| peer.deadline().is_some_and(|at| at <= self.now))
+            .filter(|(_, peer)| peer.deadline().is_some_and(|deadline| deadline <= self.now))
             .map(|(id, _)| *id)
             .collect();
-        for id in due {
+        for id in unpaused_peers {
             self.begin_attempt(id);
         }
     }
 
+    /// Resolves the address of a peer, in order to dial it. An idle peer of an open membership is removed
+    /// instead, and a link that has reached an alias is closed instead.
     fn begin_attempt(&mut self, id: NodeId) {
         let peer = &self.peers[&id];
         let is_idle_on_demand = self.local.is_open && self.now.since(peer.used_at) >= RECHECK_INTERVAL;
@@ -198,13 +207,16 @@ impl Network {
         peer.attempt = Attempt::LookingUp;
         peer.has_called = false;
 
-        let address = peer.address.clone();
-        match address.parse() {
+        // A numeric address needs no DNS look-up.
+        let name = peer.address.clone();
+        match name.parse() {
             Ok(address) => self.on_looked_up(id, Ok(vec![address])),
-            Err(_) => self.begin_look_up(id, address),
+            Err(_) => self.begin_look_up(id, name),
         }
     }
 
+    /// Asks the driver to resolve the name of a peer. The attempt to connect fails if too many look-ups are
+    /// in progress.
     fn begin_look_up(&mut self, id: NodeId, name: String) {
         if self.look_ups.len() >= MAX_LOOK_UPS {
             self.end_failed_attempt(id, &ConnectionError::TimedOut);
@@ -224,7 +236,7 @@ impl Network {
     /// abort every attempt before a slow name server answers.
     pub(crate) fn on_looked_up(&mut self, id: NodeId, found: io::Result<Vec<SocketAddr>>) {
         self.look_ups.remove(&id);
-        let calling = self.calling_address(id);
+        let incoming_address = self.calling_address(id);
         let Some(peer) = self.peers.get_mut(&id) else { return };
         if !matches!(peer.attempt, Attempt::LookingUp) {
             return;
@@ -236,7 +248,7 @@ impl Network {
             Err(error) => (Vec::new(), error),
         };
         addresses.truncate(MAX_ADDRESSES);
-        peer.was_calling = calling.is_some();
+        peer.was_calling = incoming_address.is_some();
 
         match &peer.link {
             // The name still leads to the address of the link, so there is nothing to dial.
@@ -244,24 +256,27 @@ impl Network {
             // The name has moved or cannot be resolved. The link stays until a new address answers.
             Some(_) => {}
             None => {
-                // An alias at the first address must not hide the peer at a later one.
+                // Each link that has reached an alias rotates the list by one more place. Otherwise a wrong
+                // node at the first address would keep this node from ever dialling the peer at a later
+                // address.
                 let skipped = peer.alias_links.checked_rem(addresses.len()).unwrap_or_default();
                 addresses.rotate_left(skipped);
 
-                // A name may be out of date, so the address from which the peer calls is tried too. A new
-                // managed node must first answer at its name, or it could join under a name that nobody can
-                // reach.
+                // The DNS may be out of date, so the address from which the peer has connected is tried too.
+                // The exception is a managed peer that has never answered at its name. Without that
+                // exception, a node could join under a name that nobody can reach.
                 let may_bypass_name =
                     (self.local.has_fixed_peers() || peer.has_answered) && !self.local.is_open;
-                if let Some(calling) = calling
+                if let Some(incoming_address) = incoming_address
                     && may_bypass_name
-                    && !addresses.contains(&calling)
+                    && !addresses.contains(&incoming_address)
                 {
-                    addresses.push(calling);
+                    addresses.push(incoming_address);
                 }
             }
         }
 
+        // `try_next` pops from the end.
         addresses.reverse();
         self.try_next(id, addresses, &error.into());
     }
@@ -302,6 +317,7 @@ impl Network {
         Ok(Stream::new(encryption))
     }
 
+    /// Queues the hello on a new connection, and asks the driver to connect it.
     fn open(&mut self, peer: NodeId, lane: Lane, address: SocketAddr, mut stream: Stream) -> ConnectionId {
         stream.buffer().extend(self.local.hello(peer, lane));
         let role = Role::Dialling { peer, lane, is_connected: false };
@@ -314,46 +330,50 @@ impl Network {
     /// Checks the reply to a hello. Returns the size of the reply, or zero while it is incomplete.
     pub(super) fn read_reply(
         &mut self,
-        connection: ConnectionId,
-        id: NodeId,
+        connection_id: ConnectionId,
+        peer_id: NodeId,
         lane: Lane,
         bytes: &[u8],
     ) -> Result<usize, ConnectionError> {
         let Some(reply) = bytes.first_chunk() else { return Ok(0) };
-        let Peer { has_answered, was_calling, .. } = self.peers[&id];
-        let reached = match self.local.check_reply(id, reply)? {
-            found if found == id => Reached::Peer,
-            found if found == self.local.address_id => return Err(ConnectionError::ReachedItself),
-            // The name is out of date or misconfigured. Trying the next address may still find the peer.
+        let Peer { has_answered, was_calling, .. } = self.peers[&peer_id];
+        let reached = match self.local.check_reply(peer_id, reply)? {
+            responder if responder == peer_id => Reached::Peer,
+            responder if responder == self.local.address_id => return Err(ConnectionError::ReachedItself),
+            // Some node is known to advertise the dialled address, but another node has answered. So the name
+            // is out of date or misconfigured. The next IP address of the name may still lead to the peer.
             // Rule handshake.destination: An address that a node advertises is no alias of another node.
             _ if has_answered || was_calling => return Err(ConnectionError::ReachedOther),
             _ => Reached::Alias,
         };
 
         self.metrics.connections.add(1);
-        let connection = self.connection(connection);
-        connection.role = Role::Sending(id);
+        let connection = self.connection(connection_id);
+        connection.role = Role::Sending(peer_id);
         connection.deadline = None;
 
-        self.on_lane_answered(id, lane, reached);
+        self.on_lane_answered(peer_id, lane, reached);
         Ok(REPLY_BYTES)
     }
 
-    /// Turns the attempt into a link once all its connections are answered. The link counts as one to an
-    /// alias if either lane has reached an alias.
+    /// Records the answer on one lane. Once all connections of the attempt are answered, they become the link
+    /// to the peer. If either lane has reached an alias, the whole link is marked as reaching an alias.
     fn on_lane_answered(&mut self, id: NodeId, lane: Lane, reached: Reached) {
         let since = self.now;
         let Attempt::Dialling { address, lanes, answers, .. } = &mut self.peer(id).attempt else { return };
         answers[lane] = Some(reached);
 
+        // `None < Some(Alias) < Some(Peer)`, so the minimum is `None` until both lanes are answered.
         let is_shared = lanes.data == lanes.urgent;
         let reached_by_all = if is_shared { answers.data } else { answers.data.min(answers.urgent) };
-        if let Some(reached) = reached_by_all {
-            let link = Link { lanes: *lanes, reached, address: *address, since };
+        if let Some(reached_by_link) = reached_by_all {
+            let link = Link { lanes: *lanes, reached: reached_by_link, address: *address, since };
             self.begin_link(id, link);
         }
     }
 
+    /// Makes `link` the link to a peer, in place of any earlier link. Sends the frames that have waited for a
+    /// connection, and schedules the next check of the link.
     fn begin_link(&mut self, id: NodeId, link: Link) {
         self.end_link(id);
         self.handshakes.on_peer_reached(link.address.ip());
@@ -366,7 +386,7 @@ impl Network {
         let is_open = self.local.is_open;
         let peer = self.peer(id);
         match link.reached {
-            // Links on demand come and go all the time, and stay out of the log.
+            // With open membership, links are opened and closed all the time, so they are not logged.
             Reached::Peer if is_open => {}
             Reached::Peer => {
                 peer.has_answered = true;
@@ -384,11 +404,12 @@ impl Network {
         self.has_changed = true;
     }
 
-    /// Handles the failure of a dialled connection, which belongs either to the link or to the attempt.
+    /// Handles the failure of a dialled connection. If the connection belongs to the established link, the
+    /// link is closed. If it belongs to an attempt to connect, the next address is tried.
     pub(super) fn on_dialled_error(&mut self, id: NodeId, connection: ConnectionId, error: &ConnectionError) {
-        let is_of_link =
+        let belongs_to_link =
             self.peer(id).link.as_ref().is_some_and(|link| link.lanes.all().contains(&connection));
-        if is_of_link {
+        if belongs_to_link {
             self.on_link_lost(id, error);
         } else {
             let untried = self.end_attempt(id);
@@ -396,6 +417,8 @@ impl Network {
         }
     }
 
+    /// Closes the link to a peer, and schedules a new attempt to connect unless one is in progress. With open
+    /// membership, the peer is removed instead, until the next message to it.
     fn on_link_lost(&mut self, id: NodeId, error: &ConnectionError) {
         if self.local.is_open {
             self.remove_peer(id);
@@ -415,7 +438,8 @@ impl Network {
         }
     }
 
-    /// Pauses before the next attempt. Warns of the error, unless it is the same as last time.
+    /// Ends a failed attempt to connect, and schedules the next attempt. Logs the error unless the peer still
+    /// has a link. The log entry is a warning only if the error differs from the previous error.
     fn end_failed_attempt(&mut self, id: NodeId, error: &ConnectionError) {
         let now = self.now;
         let peer = self.peer(id);
@@ -429,7 +453,8 @@ impl Network {
         let previous_error = peer.error.replace(error.clone());
 
         let deserves_warning = if self.local.is_open {
-            // The next message starts another attempt.
+            // With open membership, the node does not retry by itself. The next message to the peer starts
+            // another attempt.
             self.remove_peer(id);
             self.book.record_error(id, &error)
         } else {
@@ -442,6 +467,7 @@ impl Network {
         }
     }
 
+    /// Closes the connections of the link to a peer. Returns the link, if there was one.
     fn end_link(&mut self, id: NodeId) -> Option<Link> {
         let link = self.peer(id).link.take()?;
         for connection in link.lanes.all() {
@@ -476,6 +502,7 @@ impl Network {
                 errors.insert(peer.address.clone(), error.clone());
             }
         }
+        // With open membership, a peer is removed when an attempt fails, so its error is in the address book.
         for (id, error) in &self.book.errors {
             if let Some(address) = self.book.contacts.get(id) {
                 errors.insert(address.clone(), error.clone());

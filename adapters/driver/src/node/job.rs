@@ -1,7 +1,8 @@
 //! Blocking work, which a node hands to its driver as values.
 //!
-//! A job owns everything that it needs, such as the storage or the state of the application. The result
-//! returns these to the node. So no job waits for another job, and the node alone decides their order.
+//! A job owns the resources that it needs, such as the storage or the state of the application. The result of
+//! the job returns those resources to the node. So no job waits for another job, and the node alone decides
+//! the order of jobs.
 
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -42,7 +43,8 @@ pub(super) enum DoneKind<S: Service> {
     Panicked(Queue, StopReason),
 }
 
-/// A class of jobs. A runtime must not make a job wait for a job of another class, nor for any look-up.
+/// A class of jobs. A runtime must not make a job wait for a job of another class. Look-ups must not wait for
+/// each other either.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Queue {
     /// Writes and reads the storage. A node has one such job at a time.

@@ -29,10 +29,10 @@ pub(super) struct Outputs<S: Service> {
     pub(super) metrics: Arc<Metrics>,
     /// The view of the node has changed, and has to be published again.
     pub(super) has_changed: bool,
-    /// The requests to the cluster that have not completed. The machine limits the number of operations, and
-    /// a hand-over is short.
+    /// The requests to the cluster that have not completed. The list stays short, because the machine limits
+    /// the number of operations, and a hand-over ends quickly.
     pending: Vec<(TicketOf<S>, Completion)>,
-    /// The last status that was logged. Only differences from it are logged next.
+    /// The status that was logged last. When the status changes, only the differences are logged.
     logged: Status,
 }
 
@@ -71,13 +71,16 @@ impl<S: Service> Outputs<S> {
                 let handled = self.on_event(&event);
                 self.service.on_event(event);
                 if let Some(reason) = handled? {
-                    self.on_stop(&reason, false);
+                    let is_final = false;
+                    self.on_stop(&reason, is_final);
                 }
             }
         }
         Ok(())
     }
 
+    /// Encodes a message, and passes it to the network. With open membership, the addresses of the nodes that
+    /// the message names are sent along.
     fn send(&mut self, to: NodeId, message: &MessageOf<'_, S>) {
         let lane = if Cluster::<S::Machine>::is_urgent(message) { Lane::Urgent } else { Lane::Data };
         let encode = |buffer: &mut Vec<u8>| Cluster::<S::Machine>::encode_message(message, buffer);
@@ -92,11 +95,13 @@ impl<S: Service> Outputs<S> {
         }
     }
 
-    /// Does the node's own part of an event. Returns `Ok(Some(reason))` if the machine has stopped and the
-    /// node will restore a new one.
+    /// Handles the parts of an event that concern the storage, the network or the log output. Returns
+    /// `Ok(Some(reason))` if the machine has stopped, and the node will restore a new machine. Returns an
+    /// error if the whole node has to stop.
     fn on_event(&mut self, event: &service::Event<'_, S::Machine>) -> Result<Option<StopReason>, StopReason> {
         if let Some(request) = Cluster::<S::Machine>::snapshot_request(event) {
-            self.on_snapshot_request(request, matches!(event, Event::Machine(_)))?;
+            let is_for_service = matches!(event, Event::Machine(_));
+            self.on_snapshot_request(request, is_for_service)?;
         }
 
         match event {
@@ -126,18 +131,21 @@ impl<S: Service> Outputs<S> {
         Ok(None)
     }
 
-    /// `is_of_service` is false if the request is for the cluster's own group, the member table.
+    /// Starts to write, read or load a snapshot, or to read log entries, as the machine requests.
+    /// `is_for_service` is true for a snapshot of the service's machine, and false for a snapshot of the
+    /// cluster's member table.
     fn on_snapshot_request(
         &mut self,
         request: SnapshotRequest<'_>,
-        is_of_service: bool,
+        is_for_service: bool,
     ) -> Result<(), StopReason> {
         let snapshots = &mut self.store.snapshots;
         let task = match request {
             SnapshotRequest::Write { group, last_included, snapshot } => {
-                let has_body = is_of_service && S::HAS_STATE;
-                // A copy of the state for a snapshot that has to wait would end up in a later snapshot, which
-                // would then lack the entries in between.
+                let has_body = is_for_service && S::HAS_STATE;
+                // The *body* is the application's state outside the machine. It is not copied while another
+                // snapshot is being written, because this request then has to wait. The copy would end up in
+                // a later snapshot, which would lack the entries applied in between.
                 // Rule node.snapshot.body: Only a snapshot that starts now gets a body.
                 if has_body && !snapshots.is_writing() {
                     self.service.copy_body(snapshot.needs_state());
@@ -155,7 +163,7 @@ impl<S: Service> Outputs<S> {
             }
             // The request is dropped, and the machine repeats it later.
             // Rule node.load.capacity: Loaded snapshots do not pile up behind a slow application.
-            SnapshotRequest::Load { .. } if is_of_service && !self.service.has_capacity() => None,
+            SnapshotRequest::Load { .. } if is_for_service && !self.service.has_capacity() => None,
             SnapshotRequest::Load { snapshot } => {
                 let has_begun = snapshots.begin_read(ChunkRead::load(snapshot));
                 has_begun.then_some(Task::Load(snapshot))
@@ -168,20 +176,21 @@ impl<S: Service> Outputs<S> {
         Ok(())
     }
 
-    /// Reloads the storage for the successor of a machine that has stopped. Returns the reason with which the
-    /// requests in flight fail. Returns an error if there is no successor, so that the node has to stop.
+    /// Handles a machine that has stopped, by queueing a reload of the storage for a new machine. Returns the
+    /// reason with which the requests in flight fail. Returns an error if no new machine can follow, so that
+    /// the node has to stop.
     fn prepare_next_machine(&mut self, stop: Stop) -> Result<StopReason, StopReason> {
-        let (reason, file) = match stop {
+        let (reason, new_identity) = match stop {
             Stop::Rejected(rejection) => return Err(StopReason::Rejected(rejection)),
             Stop::Lost(loss) if self.network.local.has_fixed_peers() => {
                 return Err(StopReason::DataLost(loss));
             }
             Stop::Lost(loss) => (StopReason::DataLost(loss), None),
-            Stop::Restart(file) => (StopReason::NotMember, Some(file)),
+            Stop::Restart(new_identity) => (StopReason::NotMember, Some(new_identity)),
         };
 
         self.store.discard_writes();
-        self.store.finish_with(Task::Reload(file));
+        self.store.finish_with(Task::Reload(new_identity));
         Ok(reason)
     }
 

@@ -25,7 +25,8 @@ pub enum StopReason {
     /// The machine could not use its records or a snapshot.
     Restore(RestoreError),
     /// The data of the node are unusable. A node with fixed members has stopped, and must not vote. A node
-    /// with managed members applies for a new ID, and only the requests that were in flight get this reason.
+    /// with managed members keeps running and requests a new ID. In that case, only the requests that were in
+    /// flight fail with this reason.
     DataLost(Loss),
     /// The cluster rejects the node, for example because it was removed. The node's data are unchanged.
     Rejected(Rejection),
@@ -57,6 +58,7 @@ impl StopReason {
     }
 }
 
+/// Extracts the message from the payload of a panic.
 pub(crate) fn panic_message(panic: &(dyn Any + Send)) -> String {
     if let Some(text) = panic.downcast_ref::<&str>() {
         text.to_string()

@@ -28,11 +28,11 @@ impl<M> Driven for M where
 /// An event of the machine `M`, or of the cluster around it.
 pub type Event<'e, M> = <Cluster<M> as Machine>::Event<'e>;
 
-/// Turns the requests of callers into those of a machine, and its events into replies. It is part of the
-/// [`RawNode`](crate::RawNode), so no method blocks.
+/// Translates the requests of callers into requests to a machine, and the machine's events into replies. A
+/// service is part of the [`RawNode`](crate::RawNode), so its methods must not block.
 ///
 /// [`Bare`](crate::Bare) serves any machine. A [`Replica`](crate::replica::Replica), some
-/// [services](crate::services) and the frontend of the server have their own.
+/// [services](crate::services) and the frontend of the server have specialized implementations.
 #[allow(unused_variables, reason = "the names of the parameters document them")]
 pub trait Service: Sized + Send + 'static {
     /// The protocol engine. The node runs it inside a [`Cluster`].
@@ -42,8 +42,8 @@ pub trait Service: Sized + Send + 'static {
     /// Work of the application that may block. `Infallible` if there is none.
     type Job: Work;
 
-    /// The state of the application is outside the machine. Each snapshot of the machine then waits for an
-    /// [`Order::Body`].
+    /// True if the application stores its state outside the machine. Each snapshot of the machine then waits
+    /// until the service supplies that state in an [`Order::Body`].
     const HAS_STATE: bool = false;
 
     /// The number of requests that the service can accept now.
@@ -60,7 +60,7 @@ pub trait Service: Sized + Send + 'static {
         false
     }
 
-    /// Takes a message of such a client.
+    /// Handles a message from a client that has connected to the port for peers.
     ///
     /// # Errors
     /// The connection has to be closed.
@@ -77,13 +77,14 @@ pub trait Service: Sized + Send + 'static {
     /// Called in each step, before the machine is polled.
     fn before_poll(&mut self, now: Instant, machine: &mut Cluster<Self::Machine>) {}
 
-    /// Takes an event. The node has done its own part, such as the work on a snapshot.
+    /// Handles an event of the machine or the cluster. The node has already handled the parts that concern
+    /// itself, such as snapshot requests.
     fn on_event(&mut self, event: Event<'_, Self::Machine>);
 
     /// Called in each step, when the machine has no more outputs.
     fn after_poll(&mut self, machine: &Cluster<Self::Machine>, conditions: Conditions<'_>) {}
 
-    /// The next thing that the node has to do for the service.
+    /// Returns the next job or snapshot body that the service passes to the node.
     fn poll(&mut self) -> Option<Order<Self::Job>> {
         None
     }
@@ -93,7 +94,7 @@ pub trait Service: Sized + Send + 'static {
         None
     }
 
-    /// Takes the result of a job of the service.
+    /// Handles the result of a job of the service.
     ///
     /// # Errors
     /// The node has to stop for this reason.
@@ -112,21 +113,23 @@ pub trait Service: Sized + Send + 'static {
     /// that is durable anyway.
     fn copy_body(&mut self, needs_state: bool) {}
 
-    /// The machine is about to load the head of a snapshot that has this body.
+    /// Receives the application's part of a snapshot (its *body*), just before the machine loads its own part
+    /// (the *head*).
     fn on_body(&mut self, body: StoredBody) {}
 
-    /// Lets the service correct a measurement of the disk, which estimates the sizes of the state from the
-    /// last snapshots.
+    /// Lets the service correct a measurement of the disk. The measurement only estimates the size of the
+    /// state, from the sizes of the last snapshots.
     fn on_disk_space(&mut self, machine: &Cluster<Self::Machine>, space: &mut DiskSpace) {}
 
-    /// The node shuts down. No further request will come, and it stops once the service is
-    /// [idle](Self::is_idle).
+    /// Called when the node starts to shut down. No further request arrives, and the node stops once the
+    /// service is [idle](Self::is_idle).
     fn on_shutdown(&mut self) {}
 
-    /// The machine has ended, so all requests fail. Another machine follows, unless this `is_final`.
+    /// Called when the machine has stopped, so that the service fails all requests in flight. If `is_final`
+    /// is false, the node continues with a new machine.
     fn on_stop(&mut self, reason: &StopReason, is_final: bool);
 
-    /// Returns true if no caller waits, and no job is due or running.
+    /// Returns true if no caller is waiting, and no job is queued or running.
     fn is_idle(&self) -> bool {
         true
     }
@@ -137,7 +140,7 @@ pub trait Work: Send + 'static {
     /// The result, which also returns what the work has borrowed from its node.
     type Done: Send;
 
-    /// Called once, where it does not block the node.
+    /// Performs the work. The driver calls this on a separate thread, so that the node is not blocked.
     fn run(self) -> Self::Done;
 }
 
@@ -153,7 +156,8 @@ impl Work for std::convert::Infallible {
 pub enum Order<J> {
     /// Run this job in the queue of the application.
     Run(J),
-    /// Add this body to the snapshot that [waits for it](Service::copy_body), or give that snapshot up.
+    /// Add this body to the snapshot that [waits for it](Service::copy_body). After an error, the snapshot is
+    /// abandoned.
     Body(io::Result<Body>),
 }
 

@@ -62,7 +62,8 @@ pub(super) fn restore<M: Driven>(
     let stored = StoredState { records: records.iter().map(Vec::as_slice), snapshots: &snapshots };
     let mut machine = Cluster::restore(&settings, seed, now, stored)?;
 
-    // After the first call of `pace`, the machine applies an entry only when the node lets it.
+    // The first call of `pace` switches the machine to applying one entry for each further call. The node can
+    // then send heartbeats between entries.
     machine.pace();
     Ok(machine)
 }

@@ -71,7 +71,8 @@ enum Stage {
     Opening,
     /// A job is encoding or writing the snapshot.
     Working,
-    /// The write has failed. The machine is not told before this time, because it asks again at once.
+    /// The write has failed. The failure is reported to the machine only at this time, because the machine
+    /// reacts by requesting a new snapshot at once.
     Paused(Instant),
 }
 
@@ -88,7 +89,7 @@ pub(super) enum SnapshotJob {
     Write {
         writer: Box<dyn SnapshotWriter>,
         /// The ID of the snapshot before its first byte is written.
-        empty: SnapshotId,
+        empty_id: SnapshotId,
         content: Content,
         is_cancelled: Arc<AtomicBool>,
     },
@@ -132,8 +133,9 @@ impl Snapshots {
         true
     }
 
+    /// Unregisters a read that has finished, and counts it as completed or as dropped.
     pub(super) fn end_read(&mut self, read: ChunkRead, is_found: bool) {
-        self.reads.retain(|other| *other != read);
+        self.reads.retain(|in_progress| *in_progress != read);
         if is_found {
             self.metrics.snapshot_tasks.add(1);
         } else {
@@ -141,8 +143,10 @@ impl Snapshots {
         }
     }
 
-    /// Handles the request of a group to write its state. Returns the task that creates the file, unless the
-    /// snapshot first has to wait for another snapshot, for its encoding or for its body.
+    /// Handles the request of a group to write a snapshot of its state. `has_body` is true if the application
+    /// adds state from outside the machine. Returns the task that creates the file. Returns `None` if the
+    /// snapshot first has to wait: for another snapshot, for a job that encodes it, or for the application's
+    /// part.
     pub(super) fn begin_write(
         &mut self,
         group: GroupId,
@@ -160,7 +164,8 @@ impl Snapshots {
             return Ok(None);
         }
 
-        // A state that can be frozen is encoded by a job, so that the node does not wait for that.
+        // If the state supports a frozen copy, a background job encodes that copy, so that the encoding does
+        // not block the node.
         self.next_job = if has_body { None } else { state.freeze().map(SnapshotJob::Encode) };
         if self.next_job.is_some() {
             self.writing = Some(Writing { group, last_included, stage: Stage::Working });
@@ -207,8 +212,8 @@ impl Snapshots {
         };
         let Some(writing) = &mut self.writing else { unreachable!("a cancelled snapshot gets no result") };
 
-        let empty = SnapshotId::new(writing.last_included, 0).in_group(writing.group);
-        self.next_job = Some(SnapshotJob::Write { writer, empty, content, is_cancelled: Arc::default() });
+        let empty_id = SnapshotId::new(writing.last_included, 0).in_group(writing.group);
+        self.next_job = Some(SnapshotJob::Write { writer, empty_id, content, is_cancelled: Arc::default() });
         writing.stage = Stage::Working;
         Ok(())
     }
@@ -247,8 +252,8 @@ impl Snapshots {
         }
     }
 
-    /// The node keeps its log and retries if space or a file descriptor was missing. Any other error stops
-    /// it.
+    /// Handles a failure of the storage while a snapshot is written. If disk space or a file descriptor was
+    /// missing, the log stays uncompacted and the snapshot is retried later. Any other error stops the node.
     fn on_storage_error(&mut self, now: Instant, error: StorageError) -> Result<(), StopReason> {
         if !error.is_full() && !error.is_transient() {
             return Err(StopReason::Storage(error));
@@ -259,7 +264,8 @@ impl Snapshots {
         Ok(())
     }
 
-    /// The node keeps its log and retries. An error that repeats is logged only once.
+    /// Handles a failure of the application to write its part of a snapshot. The log stays uncompacted, and
+    /// the snapshot is retried later. An error that repeats is logged only once.
     fn on_body_error(&mut self, now: Instant, error: &io::Error) {
         let error = format!("no snapshot can replace the log, because {error}");
         if self.body_error.as_ref() != Some(&error) {
@@ -290,6 +296,7 @@ impl Snapshots {
         *self = Self { running_job, ..Self::new(Arc::clone(&self.metrics)) };
     }
 
+    /// Returns the next job, if there is one, and registers it as running.
     pub(super) fn poll(&mut self) -> Option<SnapshotJob> {
         let job = self.next_job.take()?;
         self.running_job = Some(match &job {
@@ -299,8 +306,9 @@ impl Snapshots {
         Some(job)
     }
 
-    /// Returns the next waiting group, if a snapshot can start now. The node answers that group's old request
-    /// with `Abandoned`, so that the group asks again with its current state.
+    /// Returns the next group that waits to write a snapshot, if a snapshot can start now. The node answers
+    /// that group's outdated request with `Abandoned`, so that the group requests a snapshot of its current
+    /// state.
     pub(super) fn poll_abandoned(&mut self, now: Instant) -> Option<GroupId> {
         match self.writing {
             None => {
@@ -376,9 +384,9 @@ impl SnapshotJob {
     pub(super) fn run(self) -> SnapshotDone {
         match self {
             Self::Encode(state) => SnapshotDone::Encoded(compress(&*state)),
-            Self::Write { writer, empty, content: Content { head, body }, is_cancelled } => {
+            Self::Write { writer, empty_id, content: Content { head, body }, is_cancelled } => {
                 let is_cancelled = || is_cancelled.load(Ordering::Relaxed);
-                SnapshotDone::Written(body::write(writer, empty, &head, body, &is_cancelled))
+                SnapshotDone::Written(body::write(writer, empty_id, &head, body, &is_cancelled))
             }
         }
     }

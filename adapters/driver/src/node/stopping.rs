@@ -49,6 +49,8 @@ impl Phase {
 }
 
 impl<S: Service> RawNode<S> {
+    /// Starts a graceful shutdown, unless the node is already stopping. The node refuses new requests from
+    /// now on, and hands over its leaderships.
     pub(super) fn shut_down(&mut self) {
         if !matches!(self.phase, Phase::Running) {
             return;
@@ -75,7 +77,8 @@ impl<S: Service> RawNode<S> {
     }
 
     /// Stops the machine, and fails all requests in flight. The node closes its files, and then returns
-    /// [`Action::Stopped`](super::Action::Stopped). Further calls have no effect, so the first reason counts.
+    /// [`Action::Stopped`](super::Action::Stopped). Only the first call has an effect, so the node reports
+    /// the first reason.
     pub fn stop(&mut self, reason: StopReason) {
         if !self.phase.has_machine() {
             return;
@@ -95,10 +98,12 @@ impl<S: Service> RawNode<S> {
         self.outputs.network.close_all();
 
         self.phase = Phase::Closing { reason: reason.clone(), since: self.now };
-        self.outputs.on_stop(&reason, true);
+        let is_final = true;
+        self.outputs.on_stop(&reason, is_final);
     }
 
-    /// The time at which the current phase times out.
+    /// The time at which the current phase of stopping times out. A closing node waits longer while its
+    /// storage is still open.
     pub(super) fn phase_deadline(&self) -> Option<Instant> {
         let timeout_count = if self.outputs.store.is_closed() { 1 } else { DISK_TIMEOUTS };
         match self.phase {
@@ -110,7 +115,8 @@ impl<S: Service> RawNode<S> {
         }
     }
 
-    /// Returns the final reason once, when the node has closed everything or the timeout has expired.
+    /// Moves a closing node to `Stopped`, when the node has closed everything or the timeout has expired.
+    /// Returns the reason for the stop at that moment, and `None` at all other times.
     pub(super) fn poll_stopped(&mut self) -> Option<StopReason> {
         let Phase::Closing { reason, .. } = &self.phase else { return None };
 
@@ -138,7 +144,7 @@ impl<S: Service> RawNode<S> {
             ))
         };
 
-        // `stop` has logged every other reason.
+        // `stop` has already logged the reason, except for a shutdown, whose result is known only now.
         if is_shutdown {
             reason.log(&self.name());
         }

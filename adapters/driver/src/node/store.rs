@@ -22,9 +22,9 @@ use crate::storage::{Contents, SnapshotWriter, Storage, StorageError};
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Time between two measurements of a disk that could fill up soon.
 const MEASURE_INTERVAL: Duration = Duration::from_millis(200);
-/// Time between two measurements of a disk with ample space. No disk fills [`AMPLE_BYTES`] faster.
+/// Time between two measurements of a disk with ample space. No disk can write [`AMPLE_BYTES`] in less time.
 const AMPLE_INTERVAL: Duration = Duration::from_secs(2);
-/// The space is ample if this much more is free than the state needs.
+/// The disk has ample space if its free space exceeds the needs of the state by this many bytes.
 const AMPLE_BYTES: u64 = 4 << 30;
 
 pub(super) struct Store {
@@ -57,10 +57,11 @@ enum Place {
     Here(Box<dyn Storage>),
     /// A job has the storage.
     Lent {
-        /// The size of the job's records if it retries some that did not fit on the disk, and otherwise zero.
+        /// The size of the job's records, if the job retries a write that did not fit on the disk. Zero for
+        /// any other job.
         retried_bytes: usize,
         /// False if the machine has stopped since the job started.
-        is_wanted: bool,
+        is_result_wanted: bool,
     },
     Closed,
 }
@@ -161,11 +162,12 @@ impl Store {
         self.writes = WriteBatch::default();
     }
 
-    /// Drops all tasks and snapshots of a machine that has stopped, and queues this task instead. Queued
-    /// records are still written before the task, if they fit on the disk.
+    /// Drops all tasks and snapshots of a machine that has stopped, and queues `task` instead. The result of
+    /// a running job will be ignored. Queued records are still written before `task`, if they fit on the
+    /// disk.
     pub(super) fn finish_with(&mut self, task: Task) {
-        if let Place::Lent { is_wanted, .. } = &mut self.storage {
-            *is_wanted = false;
+        if let Place::Lent { is_result_wanted, .. } = &mut self.storage {
+            *is_result_wanted = false;
         }
         self.snapshots.cancel();
 
@@ -175,11 +177,12 @@ impl Store {
         self.measure_at = None;
     }
 
+    /// Handles expired timers: allows failed work to be retried, and queues a measurement of the disk.
     pub(super) fn on_wake(&mut self, now: Instant) {
-        if self.retry_at.is_some_and(|at| at <= now) {
+        if self.retry_at.is_some_and(|retry_at| retry_at <= now) {
             self.retry_at = None;
         }
-        if self.measure_at.is_some_and(|at| at <= now) {
+        if self.measure_at.is_some_and(|measure_at| measure_at <= now) {
             self.measure_at = None;
             self.add(Task::Measure);
         }
@@ -187,14 +190,15 @@ impl Store {
 
     /// Takes the storage back from a job. Returns the part of the result that the node has to handle.
     pub(super) fn on_done(&mut self, now: Instant, done: LogDone) -> Result<Stored, StorageError> {
-        let is_wanted = matches!(self.storage, Place::Lent { is_wanted: true, .. });
+        let is_result_wanted = matches!(self.storage, Place::Lent { is_result_wanted: true, .. });
         self.storage = done.storage.map_or(Place::Closed, Place::Here);
 
         let mut stored = match done.result {
             Ok(stored) => stored,
             Err(error) => {
-                // The records of the failed job may be lost, so later records could follow a gap in the log.
-                // Damage is the exception, because the node still has to record its loss.
+                // The queued records are discarded. The records of the failed job may be lost, so later
+                // records could follow a gap in the log. After damage the queued records stay, because the
+                // node still has to write that it has lost data.
                 // Rule storage.failure.last: Storage that has failed gets no further record.
                 if !error.is_damaged() {
                     self.discard_writes();
@@ -203,9 +207,10 @@ impl Store {
             }
         };
 
-        // The next machine has not asked for this work, and must not take a receipt for one of its own.
+        // The machine that requested this job has stopped. The next machine must not receive the result,
+        // because it could mistake an old receipt for proof that its own records are durable.
         // Rule store.outdated: A machine gets no result of the work for an earlier machine.
-        if !is_wanted {
+        if !is_result_wanted {
             // The unwritten records are dropped here, so the queued records would follow a gap in the log.
             // Rule store.order.closing: No record is written after an earlier one was dropped.
             if matches!(&stored, Stored::Written { unwritten, .. } if !unwritten.is_empty()) {
@@ -240,7 +245,8 @@ impl Store {
         Ok(stored)
     }
 
-    /// Takes the batch back from a write. The records that are still in it are retried after a delay.
+    /// Handles the end of a write. `batch` contains the records that could not be written, which are retried
+    /// after a delay. Logs when the disk becomes full, and when it has space again.
     fn on_written(&mut self, now: Instant, mut batch: WriteBatch) {
         let is_full = batch.lacks_space();
         if is_full && !self.is_full {
@@ -248,6 +254,7 @@ impl Store {
                 code = "Q204",
                 "the disk is full: this node stores nothing more, and continues when there is space"
             );
+            // Measure the disk at once, unless a measurement is already queued or running.
             if self.measure_at.is_some() {
                 self.measure_at = Some(now);
             }
@@ -267,15 +274,15 @@ impl Store {
         self.spare = batch;
     }
 
-    /// Measures less often while the disk has much more space than the state needs.
-    pub(super) fn on_assessed(&mut self, now: Instant, space: &DiskSpace) {
+    /// Postpones the next measurement of the disk if the disk has much more space than the state needs.
+    pub(super) fn schedule_measurement(&mut self, now: Instant, space: &DiskSpace) {
         let surplus_bytes = space.free_bytes.saturating_sub(space.needed_bytes());
         if !self.is_full && surplus_bytes > AMPLE_BYTES {
             self.measure_at = Some(now.after(AMPLE_INTERVAL));
         }
     }
 
-    /// The job has dropped the storage while it was unwinding.
+    /// Marks the storage as closed, because the job that panicked has dropped it.
     pub(super) fn on_job_panicked(&mut self) {
         self.storage = Place::Closed;
     }
@@ -292,7 +299,7 @@ impl Store {
             LogWork::Write(..) | LogWork::Task(_) => 0,
         };
 
-        match mem::replace(&mut self.storage, Place::Lent { retried_bytes, is_wanted: true }) {
+        match mem::replace(&mut self.storage, Place::Lent { retried_bytes, is_result_wanted: true }) {
             Place::Here(storage) => Some(LogJob { storage, work }),
             Place::Lent { .. } | Place::Closed => unreachable!("the storage was here"),
         }
@@ -300,8 +307,8 @@ impl Store {
 
     /// Chooses the work of the next job. Writes and tasks take turns, so that neither starves.
     fn next_work(&mut self) -> Option<LogWork> {
-        // A new record does not wait for the retry. It may belong to another group, or be a checkpoint that
-        // frees space.
+        // After a failed write, the queued records wait for `retry_at`, unless a new record has arrived. The
+        // new record may belong to another group, or may be a checkpoint that frees space.
         let may_write = !self.writes.is_empty() && (self.retry_at.is_none() || self.writes.has_new_records());
         let is_turn_of_task = self.was_writing && self.ready_tasks > 0;
         // Rule store.task.order: A task follows the records that were saved before it.
@@ -314,8 +321,8 @@ impl Store {
         }
 
         let must_wait = match self.tasks.front()? {
-            // The job of a snapshot writes into the data directory without holding the storage. It must not
-            // do that once the directory belongs to another identity or another process.
+            // A snapshot job writes into the data directory without holding the storage. The job has to end
+            // before the directory passes to another node ID or to another process.
             // Rule store.snapshot.ended: The storage is reset or closed only after the snapshot job.
             Task::Reload(_) => self.snapshots.has_job() || self.retry_at.is_some(),
             Task::Close => self.snapshots.has_job(),
@@ -381,6 +388,7 @@ impl LogJob {
 }
 
 impl Task {
+    /// Performs the task on the storage. This may block.
     fn run(self, storage: &mut dyn Storage) -> Result<Stored, StorageError> {
         match self {
             Self::Read(read) => {
@@ -403,7 +411,8 @@ impl Task {
                 Ok(Stored::Begun(writer.map(|writer| (writer, content))))
             }
             Self::StoreIdentity(identity) => {
-                // A failure is harmless: the log has a copy, and the next start writes the file again.
+                // A failure is only logged. The log has a copy of the identity, and the next start writes the
+                // file again.
                 if let Err(error) = storage.store_identity(&IdentityFile::Member(identity)) {
                     info!("{error}");
                 }
@@ -416,6 +425,8 @@ impl Task {
     }
 }
 
+/// Writes a batch of records and syncs. If any records became durable, also asks the storage which groups
+/// should write a checkpoint.
 fn write_records(
     storage: &mut dyn Storage,
     mut writes: WriteBatch,
@@ -428,19 +439,20 @@ fn write_records(
 }
 
 /// Runs [`Task::Reload`]. After a transient error, only the steps that have not succeeded are repeated.
-fn reload(storage: &mut dyn Storage, file: Option<IdentityFile>) -> Result<Stored, StorageError> {
-    let postpone = |file| Ok(Stored::Postponed(Box::new(Task::Reload(file))));
+fn reload(storage: &mut dyn Storage, new_identity: Option<IdentityFile>) -> Result<Stored, StorageError> {
+    let postpone = |new_identity| Ok(Stored::Postponed(Box::new(Task::Reload(new_identity))));
 
-    if let Some(file) = file {
-        match storage.reset(&file) {
+    if let Some(new_identity) = new_identity {
+        match storage.reset(&new_identity) {
             Ok(()) => {}
-            Err(error) if error.is_transient() => return postpone(Some(file)),
+            Err(error) if error.is_transient() => return postpone(Some(new_identity)),
             Err(error) => return Err(error),
         }
     }
 
     match storage.load() {
         Ok(contents) => Ok(Stored::Reloaded(Box::new(contents))),
+        // The reset has succeeded or was not needed, so the repeated task only loads.
         Err(error) if error.is_transient() => postpone(None),
         Err(error) => Err(error),
     }

@@ -47,7 +47,7 @@ enum RecordTarget {
     Entries { first: Index },
     Checkpoint { keep: Option<SnapshotId> },
     PartialCheckpoint(Retained),
-    SnapshotChunk { of: SnapshotId, offset: u64 },
+    SnapshotChunk { snapshot: SnapshotId, offset: u64 },
 }
 
 impl WriteBatch {
@@ -63,11 +63,12 @@ impl WriteBatch {
             RecordKind::Entries { first } => RecordTarget::Entries { first },
             RecordKind::Checkpoint { snapshot } => RecordTarget::Checkpoint { keep: snapshot },
             RecordKind::PartialCheckpoint(retained) => RecordTarget::PartialCheckpoint(retained),
-            RecordKind::SnapshotChunk { snapshot: of, offset, bytes } => {
+            RecordKind::SnapshotChunk { snapshot, offset, bytes } => {
                 self.bytes.extend_from_slice(bytes);
-                RecordTarget::SnapshotChunk { of, offset }
+                RecordTarget::SnapshotChunk { snapshot, offset }
             }
         };
+        // A snapshot chunk is stored as raw bytes, which were appended above.
         if !matches!(target, RecordTarget::SnapshotChunk { .. }) {
             M::encode_record(&record, &mut self.bytes)?;
         }
@@ -80,8 +81,9 @@ impl WriteBatch {
 
     /// Writes all records and syncs once. Returns a receipt for each group, which covers all its records.
     ///
-    /// If a record does not fit on the disk, it stays in the batch with all later records of its group. That
-    /// group gets no receipt, so call this again later. After an error, the records are never acknowledged.
+    /// If a record does not fit on the disk, it stays in the batch, together with all later records of its
+    /// group. That group receives no receipt, and the caller has to call `commit` again later. After an
+    /// error, the records are never acknowledged.
     ///
     /// # Errors
     /// Storage failed.
@@ -101,6 +103,8 @@ impl WriteBatch {
             self.drop_replaced_records();
         }
 
+        // `write_records` removes the written records from the batch, so the differences in size are what it
+        // has written.
         let records_before = self.records.len();
         let bytes_before = self.bytes.len();
         let waiting_groups = self.write_records(storage)?;
@@ -121,8 +125,8 @@ impl WriteBatch {
             metrics.storage_full.add(waiting_groups.len());
         }
 
-        // A receipt covers all records of its group. With one, the group would acknowledge a vote or an entry
-        // that a crash can still lose.
+        // A receipt covers all records of its group. If a group with unwritten records received a receipt,
+        // the group would acknowledge a vote or an entry that a crash can still lose.
         // Rule storage.full.receipt: A group gets no receipt while one of its records waits for space.
         for group in waiting_groups {
             if let Some(waiting) = pending.remove(&group) {
@@ -132,13 +136,13 @@ impl WriteBatch {
         Ok(pending.into_values().map(Pending::assert_durable).collect())
     }
 
-    /// Passes the records to the storage without a sync, and keeps only those that have to be retried.
-    /// Returns the groups of the kept records.
+    /// Passes the records to the storage without a sync, and removes the written records from the batch.
+    /// Returns the groups whose records have to be retried.
     fn write_records(&mut self, storage: &mut dyn Storage) -> Result<BTreeSet<GroupId>, StorageError> {
         let mut waiting_groups = BTreeSet::new();
         let mut unwritten = Vec::new();
         let mut start = 0;
-        for (at, record) in self.records.iter().enumerate() {
+        for (position, record) in self.records.iter().enumerate() {
             let bytes = &self.bytes[start..record.end];
             start = record.end;
 
@@ -154,7 +158,7 @@ impl WriteBatch {
                     Err(error) => return Err(error),
                 }
             }
-            unwritten.push(at);
+            unwritten.push(position);
         }
 
         self.retain(&unwritten);
@@ -162,42 +166,47 @@ impl WriteBatch {
     }
 
     /// Drops the records that a later checkpoint of their group replaces. On a full disk, the checkpoint may
-    /// fit although those records do not, and it frees space. This is safe for a partial checkpoint too,
-    /// because the entries that it retains are durable already.
+    /// fit although the replaced records do not, and writing the checkpoint frees space. Dropping is also
+    /// safe before a partial checkpoint, because the entries that such a checkpoint retains are durable
+    /// already.
     fn drop_replaced_records(&mut self) {
         let mut last_checkpoints = BTreeMap::new();
-        for (at, record) in self.records.iter().enumerate() {
+        for (position, record) in self.records.iter().enumerate() {
             if let RecordTarget::Checkpoint { .. } | RecordTarget::PartialCheckpoint(_) = record.target {
-                last_checkpoints.insert(record.group, (at, record.target));
+                last_checkpoints.insert(record.group, (position, record.target));
             }
         }
 
         let mut needed = Vec::new();
-        for (at, record) in self.records.iter().enumerate() {
+        for (position, record) in self.records.iter().enumerate() {
             let is_needed = match last_checkpoints.get(&record.group) {
-                Some(&(checkpoint_at, checkpoint)) => at >= checkpoint_at || record.is_kept_by(checkpoint),
+                Some(&(checkpoint_position, checkpoint)) => {
+                    position >= checkpoint_position || record.is_kept_by(checkpoint)
+                }
                 None => true,
             };
             if is_needed {
-                needed.push(at);
+                needed.push(position);
             }
         }
         self.retain(&needed);
     }
 
-    /// Keeps only the records at these positions, which are in ascending order.
-    fn retain(&mut self, kept: &[usize]) {
-        let mut records = Vec::with_capacity(kept.len());
-        let mut end = 0;
-        for &at in kept {
-            let start = at.checked_sub(1).map_or(0, |before| self.records[before].end);
-            let record = self.records[at];
-            self.bytes.copy_within(start..record.end, end);
-            end += record.end - start;
-            records.push(BufferedRecord { end, ..record });
+    /// Keeps only the records at `positions`, which are in ascending order, and moves their bytes to the
+    /// front of the buffer.
+    fn retain(&mut self, positions: &[usize]) {
+        let mut records = Vec::with_capacity(positions.len());
+        let mut new_end = 0;
+        for &position in positions {
+            // A record starts where the previous record ends.
+            let start = position.checked_sub(1).map_or(0, |previous| self.records[previous].end);
+            let record = self.records[position];
+            self.bytes.copy_within(start..record.end, new_end);
+            new_end += record.end - start;
+            records.push(BufferedRecord { end: new_end, ..record });
         }
 
-        self.bytes.truncate(end);
+        self.bytes.truncate(new_end);
         self.bytes.shrink_to(MAX_RETAINED_BYTES);
         if records.is_empty() {
             // The next batch reuses the allocation.
@@ -252,6 +261,8 @@ impl WriteBatch {
         assert!(end == self.bytes.len(), "each byte belongs to a record");
     }
 
+    /// Adds the pending receipt of a record. Each group has only one pending receipt, so an earlier receipt
+    /// is merged with the new one.
     fn add_pending(&mut self, group: GroupId, pending: Pending) {
         let pending = match self.pending.remove(&group) {
             Some(earlier) => earlier.merge(pending),
@@ -264,7 +275,7 @@ impl WriteBatch {
 impl BufferedRecord {
     /// Returns true if this record is a chunk of a snapshot that the checkpoint keeps.
     fn is_kept_by(&self, checkpoint: RecordTarget) -> bool {
-        let RecordTarget::SnapshotChunk { of: snapshot, .. } = self.target else { return false };
+        let RecordTarget::SnapshotChunk { snapshot, .. } = self.target else { return false };
         match checkpoint {
             RecordTarget::Checkpoint { keep } => keep == Some(snapshot),
             RecordTarget::PartialCheckpoint(retained) => {
@@ -282,7 +293,9 @@ impl BufferedRecord {
                 storage.partial_checkpoint(self.group, bytes, retained)
             }
             RecordTarget::Checkpoint { keep } => storage.checkpoint(self.group, bytes, keep),
-            RecordTarget::SnapshotChunk { of, offset } => storage.write_snapshot_chunk(of, offset, bytes),
+            RecordTarget::SnapshotChunk { snapshot, offset } => {
+                storage.write_snapshot_chunk(snapshot, offset, bytes)
+            }
         }
     }
 }
