@@ -48,10 +48,10 @@ impl<R: Read> BlockReader<R> {
         Ok(block)
     }
 
-    /// Copies the next state to `to`. The state may have up to `max_bytes`.
+    /// Copies the next state of the backup to the writer `to`. The state may have up to `max_bytes`.
     ///
     /// # Errors
-    /// As [`next_block`](Self::next_block), or the state is larger, or `to` fails.
+    /// [`next_block`](Self::next_block) fails, the state exceeds `max_bytes`, or the writer fails.
     pub fn copy_state(&mut self, max_bytes: u64, to: &mut dyn io::Write) -> io::Result<()> {
         let mut copied_bytes = 0;
         while copied_bytes <= max_bytes {

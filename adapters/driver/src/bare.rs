@@ -55,12 +55,16 @@ impl<M: Driven> Service for Bare<M> {
         }
 
         self.metrics.requests.add(1);
+        // A request without an immediate outcome is answered later, by `on_event`.
         let result = match machine.request(now, Request::Machine(request)) {
             Ok(Ticket::Machine(ticket)) => match M::immediate_outcome(&ticket) {
                 Some(outcome) => Ok(outcome),
                 None => {
-                    let earlier = self.pending.insert(ticket, reply);
-                    assert!(earlier.is_none(), "the machine gave {ticket:?} to two requests in flight");
+                    let previous_reply = self.pending.insert(ticket, reply);
+                    assert!(
+                        previous_reply.is_none(),
+                        "the machine gave {ticket:?} to two requests in flight"
+                    );
                     return;
                 }
             },
@@ -99,6 +103,8 @@ impl<M: Driven> Service for Bare<M> {
                     self.metrics.unclaimed.add(1);
                 }
             }
+            // The event is no outcome. The observer receives it, unless it is a snapshot request, which the
+            // node has handled already.
             Err(event) if M::snapshot_request(&event).is_none() => (self.observer)(event),
             Err(_) => {}
         }
@@ -123,10 +129,10 @@ impl<M: Driven, R: Runtime> Node<Bare<M>, R> {
         Builder::new(Settings::fixed(cluster, id, [].into(), settings))
     }
 
-    /// Configures a node of a cluster that manages its members. The node bootstraps or joins as `config`
-    /// says. If it loses its data, it gets a new ID and a copy from its peers. The ID and the voters in
-    /// `settings` are ignored. The node starts at once, and refuses requests until it has
-    /// [joined](Handle::joined).
+    /// Configures a node of a cluster that manages its members. The node bootstraps or joins a cluster
+    /// according to `config`. A node that loses its data receives a new ID, and a copy of the data from its
+    /// peers. The ID and the voters in `settings` are ignored. The node starts at once, and refuses requests
+    /// until it has [joined](Handle::joined).
     pub fn managed(config: Config, settings: M::Settings) -> Builder<Bare<M>, R>
     where
         M::Settings: Configure,
@@ -136,8 +142,8 @@ impl<M: Driven, R: Runtime> Node<Bare<M>, R> {
 }
 
 impl<M: Driven, R: Runtime> Builder<Bare<M>, R> {
-    /// Configures a node with all settings of its cluster. [`Node::builder`] and [`Node::managed`] cover
-    /// the usual ones.
+    /// Configures a node from the complete settings of its cluster. [`Node::builder`] and [`Node::managed`]
+    /// are shortcuts for the usual settings.
     pub fn new(settings: Settings<M>) -> Self {
         let setup = Setup::new(settings);
         let service = Bare::new(Arc::clone(&setup.metrics));
@@ -155,8 +161,9 @@ impl<M: Driven, R: Runtime> Builder<Bare<M>, R> {
 impl<M: Driven> Handle<Bare<M>> {
     /// Sends a request and waits for its outcome. Also waits while the inbox of the node is full.
     ///
-    /// The future may be dropped at any time. The request has no effect if the machine has not seen it by
-    /// then. Otherwise the request continues, and its outcome is discarded.
+    /// The future may be dropped at any time. If the machine has not received the request by then, the
+    /// request has no effect. If the machine has received it, the request continues, and its outcome is
+    /// discarded.
     ///
     /// # Errors
     /// The machine refused the request, or the node stopped.
@@ -196,8 +203,8 @@ impl<M: Driven> Handle<Bare<M>> {
 
 /// The future of the outcome of a request in flight.
 ///
-/// If it is dropped before the machine has seen the request, the request has no effect. Otherwise the request
-/// continues.
+/// If the future is dropped before the machine has received the request, the request has no effect. If the
+/// future is dropped later, the request continues.
 #[must_use = "dropping it discards the outcome, and may cancel the request"]
 pub struct PendingOutcome<M: Driven>(oneshot::Receiver<RequestResult<M>>);
 

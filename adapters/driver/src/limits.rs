@@ -22,7 +22,8 @@ pub struct Limits {
     /// Maximum size of a frame in bytes, without its length prefix. Longer messages are dropped and logged. A
     /// connection that announces a longer frame is closed.
     pub frame_bytes: usize,
-    /// Bytes that are buffered for each peer and lane. Messages are dropped while their buffer is full.
+    /// Size in bytes of each send buffer. A peer has one buffer for urgent messages and one for data.
+    /// Messages are dropped while their buffer is full.
     pub outgoing_bytes: usize,
     /// Bytes of records that may wait for the storage. At this limit, the machine gets no requests or
     /// messages.
@@ -31,9 +32,9 @@ pub struct Limits {
     pub backlog_bytes: usize,
     /// Bytes of the latest events that a replica keeps for watches.
     pub event_bytes: usize,
-    /// Maximum number of accepted connections that are in their handshake. A further connection displaces one
-    /// of them. After the handshake, a peer has one connection for each lane and for each name under which it
-    /// knows this node.
+    /// Maximum number of accepted connections that are in their handshake. At this limit, a new connection
+    /// displaces an older handshake. Established connections do not count: a peer has one connection for
+    /// urgent messages and one for data, for each name under which it dials this node.
     pub handshakes: usize,
     /// Maximum number of clients that a replica accepts, if it serves any. Each needs a file descriptor.
     pub clients: usize,
@@ -49,8 +50,8 @@ pub struct Limits {
     pub min_backoff: Duration,
     /// Longest delay between attempts to connect.
     pub max_backoff: Duration,
-    /// How long a node that shuts down waits for the outcomes of its requests. The node then waits as long
-    /// again for its application, and four times as long for its disk.
+    /// How long a node that shuts down waits for the outcomes of its requests. After that, the node waits up
+    /// to one more timeout for its application to finish, and up to four timeouts for its disk.
     pub shutdown_timeout: Duration,
 }
 

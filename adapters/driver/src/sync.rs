@@ -1,7 +1,7 @@
 //! The channels between a driver and other threads. They are public for `loom-tests` and the simulator.
 //!
-//! Under `cfg(loom)` they use the mutex of loom, which runs a test in every interleaving of its threads. So
-//! `loom-tests` explores the code that runs in production.
+//! Under `cfg(loom)`, the channels use the mutex of loom, which runs a test in every interleaving of its
+//! threads. So `loom-tests` explores the same code that runs in production.
 
 mod inbox;
 mod monitor;
@@ -22,7 +22,8 @@ pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Like [`lock`], for the mutex of a channel, which may be that of loom.
+/// Locks the mutex of a channel, even if it is poisoned. Unlike [`lock`], this also accepts the mutex of
+/// loom.
 fn enter<T>(mutex: &Mutex<T>) -> impl std::ops::DerefMut<Target = T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -89,7 +89,7 @@ struct Blocks<'w, W: Write>(&'w mut BackupWriter<W>);
 
 impl<W: Write> Write for Blocks<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // An empty block would end the state.
+        // An empty write appends no block, because an empty block marks the end of a state.
         let Some(block) = bytes.chunks(BLOCK_BYTES).next() else { return Ok(0) };
         self.0.write_block(block)?;
         Ok(block.len())
@@ -136,6 +136,7 @@ impl NewBackup {
     }
 }
 
+/// The directory that contains a file. For a bare file name, this is the current directory.
 fn directory(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
@@ -148,6 +149,7 @@ struct EncryptedFile<W> {
 }
 
 impl<W: Write> EncryptedFile<W> {
+    /// Encrypts and writes the last segment, if there is a key. Returns the file.
     fn finish(mut self) -> io::Result<W> {
         if let Some(encryptor) = self.encryptor {
             let sealed = encryptor.encrypt_last(&*self.segment).map_err(|_| too_long())?;
@@ -161,17 +163,17 @@ impl<W: Write> Write for EncryptedFile<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let Some(encryptor) = &mut self.encryptor else { return self.file.write(bytes) };
 
-        // A full segment is sealed only when more bytes follow, because the last segment is sealed
-        // differently.
+        // A full segment is encrypted only when more bytes follow. Until then it may be the last segment of
+        // the file, which `finish` has to encrypt with `encrypt_last`.
         if self.segment.len() == SEGMENT_BYTES {
             let sealed = encryptor.encrypt_next(&*self.segment).map_err(|_| too_long())?;
             self.file.write_all(&sealed)?;
             self.segment.clear();
         }
 
-        let taken = bytes.len().min(SEGMENT_BYTES - self.segment.len());
-        self.segment.extend_from_slice(&bytes[..taken]);
-        Ok(taken)
+        let accepted_bytes = bytes.len().min(SEGMENT_BYTES - self.segment.len());
+        self.segment.extend_from_slice(&bytes[..accepted_bytes]);
+        Ok(accepted_bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -230,9 +232,9 @@ impl<R: Read> Read for DecryptedFile<R> {
 
 /// Reports the end of the file as invalid data.
 ///
-/// The LZ4 decoder never reads beyond a complete frame, so it reaches the end only of a truncated file. If
-/// that happened between two blocks, the decoder would mistake `UnexpectedEof` for the end mark, and would
-/// skip the checksum.
+/// The LZ4 decoder never reads beyond a complete frame, so it reaches the end of the file only if the file is
+/// truncated. If the file were truncated between two blocks, the decoder would mistake `UnexpectedEof` for
+/// the end of the frame, and would skip the checksum.
 struct WholeFrame<R>(R);
 
 impl<R: Read> Read for WholeFrame<R> {
@@ -255,6 +257,8 @@ pub fn open_blocks<'f, F: Read + 'f>(
     Ok(BlockReader::new(FrameDecoder::new(WholeFrame(decrypt(file, key)?))))
 }
 
+/// Returns a reader of the LZ4 frame in a backup file, which decrypts if the file is encrypted. Fails unless
+/// an encrypted file comes with a key, and a plain file without a key.
 fn decrypt<'f>(file: impl Read + 'f, key: Option<&BackupKey>) -> io::Result<Box<dyn Read + 'f>> {
     let mut file = BufReader::new(file);
     let first_bytes = file.fill_buf()?;

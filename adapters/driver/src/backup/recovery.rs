@@ -26,7 +26,7 @@ use crate::storage::{Contents, DiskReader, DiskStorage, Storage, StorageError};
 pub struct Survivors<G> {
     /// There is at least one node, and all nodes belong to the same cluster.
     nodes: Vec<Rc<Survivor>>,
-    /// The highest ID that any survivor has or knows of.
+    /// The highest node ID among the survivors, and among the members that their logs and snapshots name.
     highest_id: NodeId,
     /// For each group: the most up-to-date log, the node that has this log, and the snapshot that was loaded.
     pub(crate) groups: BTreeMap<GroupId, (G, Rc<Survivor>, Option<SnapshotId>)>,
@@ -40,7 +40,7 @@ pub(crate) struct Survivor {
     pub(crate) directory: PathBuf,
     pub(crate) reader: DiskReader,
     pub(crate) identity: Identity,
-    /// The groups in which the state of this node has differed from that of other nodes.
+    /// The groups in which this node's state has diverged from the state of other nodes.
     divergent_groups: Vec<GroupId>,
     extract_record: ExtractRecord,
 }
@@ -53,9 +53,9 @@ impl Survivor {
         !self.divergent_groups.contains(&group)
     }
 
-    /// Fails if the state of this node has differed in the group, and another survivor's state has not. Only
-    /// warns if there is no such survivor.
-    fn check_trust(&self, group: GroupId, all: &[Rc<Self>]) -> Result<(), StorageError> {
+    /// Fails if this node's state of the group has diverged, while another survivor has a state that has not
+    /// diverged. If the states of all survivors have diverged, this only logs a warning.
+    fn check_trust(&self, group: GroupId, survivors: &[Rc<Self>]) -> Result<(), StorageError> {
         if self.is_trusted(group) {
             return Ok(());
         }
@@ -64,7 +64,7 @@ impl Survivor {
         // The state may be corrupt, and every node of the new cluster would inherit it.
         // Rule recover.differs: A new cluster does not start from a state that has differed, if there is
         // another.
-        if all.iter().any(|other| other.is_trusted(group)) {
+        if survivors.iter().any(|survivor| survivor.is_trusted(group)) {
             return Err(StorageError::new(format!(
                 "{directory} has the latest entries, but its state has differed from that of other nodes: \
                  leave it out to lose these entries, or name it alone to accept its state"
@@ -91,7 +91,8 @@ impl Survivor {
                 )));
             }
 
-            // The log asks for the same entry again if the last read has not found it.
+            // `first` is the next entry that the log needs from the disk. If the log asks for the same entry
+            // twice in a row, the previous read has not found that entry.
             if last_read == Some(first) {
                 let directory = self.directory.display();
                 return Err(StorageError::damaged(format!("{directory} lacks entry {first}")));
@@ -117,13 +118,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// Reads the directories of nodes that ran the machine `M`. `split` divides that machine into its groups,
     /// and `extract_record` extracts the record of a group from a record of `M`.
     ///
-    /// For each group, this keeps the most up-to-date log, which would win an election. Among equal logs, it
-    /// prefers that of a node whose state has not differed.
+    /// For each group, this keeps the most up-to-date log, which is the log that would win an election. Among
+    /// equal logs, it prefers a node whose state has not diverged.
     ///
     /// # Errors
     /// No directory is given, a directory is in use or has no intact state, or the directories belong to
-    /// different clusters. Or the state of the most up-to-date node has differed, and that of another has
-    /// not.
+    /// different clusters. The call also fails if the state of the most up-to-date node has diverged, while
+    /// another survivor's state has not.
     pub fn read<M: DurableMachine, I: IntoIterator<Item = (GroupId, Replicated<A, S, SESSIONS, REPLIES>)>>(
         directories: &[PathBuf],
         split: impl Fn(M) -> I,
@@ -131,7 +132,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         settings: impl Fn(&Identity) -> M::Settings,
     ) -> Result<Self, StorageError> {
         let mut nodes = Vec::<Rc<Survivor>>::new();
-        let mut ids = Vec::new();
+        let mut node_ids = Vec::new();
         let mut groups = BTreeMap::new();
         let mut committed = BTreeMap::<_, Vec<_>>::new();
 
@@ -144,7 +145,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             }
 
             for (group, log) in split(machine) {
-                ids.extend(log.members().iter().map(|member| member.id));
+                node_ids.extend(log.members().iter().map(|member| member.id));
                 committed.entry(group).or_default().push(log.last_known_committed());
 
                 let rank = |log: &Replicated<A, S, SESSIONS, REPLIES>, node: &Survivor| {
@@ -152,23 +153,24 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
                 };
                 let best_rank =
                     groups.get(&group).map(|(log, node, _): &(_, Rc<Survivor>, _)| rank(log, node));
+                // `best_rank` is `None` for the first log of a group, and `None` is less than any rank.
                 if best_rank < Some(rank(&log, &node)) {
                     groups.insert(group, (log, Rc::clone(&node), None));
                 }
             }
 
-            ids.push(node.identity.id);
+            node_ids.push(node.identity.id);
             nodes.push(node);
         }
 
         for (group, (log, node, snapshot)) in &mut groups {
             node.check_trust(*group, &nodes)?;
-            *snapshot = load_snapshot(log, |of| node.reader.read_snapshot(of.in_group(*group)))?;
+            *snapshot = load_snapshot(log, |id| node.reader.read_snapshot(id.in_group(*group)))?;
             // The snapshot may name members that the log does not.
-            ids.extend(log.members().iter().map(|member| member.id));
+            node_ids.extend(log.members().iter().map(|member| member.id));
         }
 
-        let highest_id = ids.into_iter().max().ok_or_else(|| StorageError::new("name a directory"))?;
+        let highest_id = node_ids.into_iter().max().ok_or_else(|| StorageError::new("name a directory"))?;
         Ok(Self { nodes, highest_id, groups, committed })
     }
 
@@ -186,8 +188,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// [known to be committed](DetachedState::known_commit).
     pub(crate) fn known_commit(&self, group: GroupId) -> Index {
         let Some((log, ..)) = self.groups.get(&group) else { return Index::default() };
-        let claims = self.committed.get(&group).into_iter().flatten().copied();
-        DetachedState::known_commit(log, claims)
+        let commit_positions = self.committed.get(&group).into_iter().flatten().copied();
+        DetachedState::known_commit(log, commit_positions)
     }
 
     /// The identity of the [`FirstNode`]. Its ID and version are derived from all survivors, including those
@@ -240,7 +242,7 @@ fn read_node<M: DurableMachine>(
 
     snapshots.retain(|(snapshot, _)| snapshot.group != TABLE_GROUP);
     let stored = StoredState { records: machine_records.into_iter(), snapshots: &snapshots };
-    // The machine sends nothing, so any seed will do.
+    // The random seed is an arbitrary 1, because this machine never sends a message.
     let machine =
         M::restore(&settings(&identity), 1, Instant::default(), stored).map_err(StorageError::new)?;
 
@@ -264,8 +266,8 @@ fn load_snapshot<M: DurableMachine>(
 
 /// Polls a restored machine until it asks to load a snapshot, and discards all other outputs.
 ///
-/// These polls apply no entry. A machine with a snapshot asks for that first, and a machine without one has
-/// no committed entry in memory.
+/// Polling applies no entry here. A machine with a snapshot asks to load the snapshot before it applies
+/// entries. A machine without a snapshot has no committed entry in memory.
 fn poll_load_request<M: DurableMachine>(machine: &mut M) -> Option<SnapshotId> {
     while let Some(output) = machine.poll() {
         if let Output::Event(event) = output
@@ -286,6 +288,8 @@ pub fn from_snapshot<A: Application, S: Space, const SESSIONS: usize, const REPL
     last: Position,
     state: Vec<u8>,
 ) -> Result<Replicated<A, S, SESSIONS, REPLIES>, StorageError> {
+    // The machine is restored as if its storage contained just a checkpoint, and the snapshot that the
+    // checkpoint refers to.
     let snapshot = SnapshotId::new(last, state.len() as u64);
     let checkpoint =
         Record::Checkpoint { term: last.term, vote: None, snapshot: Some(snapshot), entries: Batch::empty() };
@@ -363,19 +367,20 @@ impl<M: DurableMachine + 'static> FirstNode<M> {
         state.snapshot(self.identity.id).write(&mut head).map_err(StorageError::new)?;
 
         let writer = self.disk.begin_snapshot(group, last_included, head.len() as u64)?;
-        let empty = SnapshotId::new(last_included, 0).in_group(group);
-        let stored = match body::write(writer, empty, &head, body, &|| false) {
-            Ok(stored) => stored,
+        let empty_id = SnapshotId::new(last_included, 0).in_group(group);
+        let is_cancelled = || false;
+        let snapshot_id = match body::write(writer, empty_id, &head, body, &is_cancelled) {
+            Ok(snapshot_id) => snapshot_id,
             Err(WriteError::Storage(error)) => return Err(error),
             Err(WriteError::Body(error)) => return Err(StorageError::new(error)),
         };
 
         // The machine of a group does not know its group ID, so its own records use the default one.
-        let checkpoint = wrap(state.checkpoint(stored.in_group(GroupId::default())));
+        let checkpoint = wrap(state.checkpoint(snapshot_id.in_group(GroupId::default())));
         let mut record = Vec::new();
         Cluster::<M>::encode_record(&cluster::Record::Machine(checkpoint), &mut record)
             .map_err(StorageError::new)?;
-        self.disk.checkpoint(group, &record, Some(stored))
+        self.disk.checkpoint(group, &record, Some(snapshot_id))
     }
 
     /// Syncs the log, stores the identity file, and returns the ID of the node. The identity comes last, so

@@ -24,8 +24,8 @@ pub enum RequestError<M: Driven> {
     Version {
         /// The unchanged request, which is safe to send again.
         request: M::Request,
-        /// The first version that knows the request.
-        /// [`Operation::Upgrade`](quorate::cluster::Operation::Upgrade) makes the cluster use it.
+        /// The first version of the application that supports the request.
+        /// [`Operation::Upgrade`](quorate::cluster::Operation::Upgrade) makes the cluster use that version.
         version: u8,
     },
     /// The node has stopped or has no ID, so the machine did not see the request. The request has no effect.

@@ -20,7 +20,7 @@ pub struct Histogram {
     shards: [Shard; SHARDS],
 }
 
-/// The alignment keeps two shards from sharing a cache line.
+/// The counters that some of the threads update. The alignment keeps two shards from sharing a cache line.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Shard {
@@ -56,9 +56,12 @@ impl AddAssign for Durations {
 impl Histogram {
     /// Counts a duration.
     pub fn record(&self, duration: Duration) {
+        // Threads are assigned to the shards round-robin, at their first call.
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local!(static SHARD: usize = THREADS.fetch_add(1, Ordering::Relaxed) % SHARDS);
 
+        // Bucket `n` holds durations up to `FIRST_LIMIT_MICROS * 2^n`, so `doublings` is a logarithm to base
+        // 2, rounded up.
         let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
         let doublings = micros.div_ceil(FIRST_LIMIT_MICROS).next_power_of_two().trailing_zeros();
         let bucket = (doublings as usize).min(BUCKETS - 1);
@@ -71,14 +74,14 @@ impl Histogram {
     /// Returns all durations so far.
     #[must_use]
     pub fn read(&self) -> Durations {
-        let mut all = Durations::default();
+        let mut total = Durations::default();
         for shard in &self.shards {
-            all += Durations {
+            total += Durations {
                 counts: array::from_fn(|bucket| shard.counts[bucket].load(Ordering::Relaxed)),
                 sum: Duration::from_micros(shard.sum_micros.load(Ordering::Relaxed)),
             };
         }
-        all
+        total
     }
 }
 

@@ -41,7 +41,7 @@ counters! {
     abandoned,
     /// Requests that the machine completed.
     outcomes,
-    /// Outcomes of requests that were dropped meanwhile.
+    /// Outcomes that were discarded, because the caller had stopped waiting.
     unclaimed,
     /// Frames passed to a connection.
     frames_out,

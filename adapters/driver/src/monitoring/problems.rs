@@ -3,6 +3,7 @@
 use quorate::cluster::{DiskState, NodeState, NodeStatus, Problem, Removal, Status};
 use tracing::{error, info, warn};
 
+/// Logs a problem of the cluster, with its code and its severity.
 pub(crate) fn log_problem(problem: &Problem) {
     match problem {
         Problem::AwaitsId(_) | Problem::LostData(_) | Problem::LostState => warn!(code = "Q401", "{problem}"),
@@ -23,20 +24,20 @@ pub(crate) fn log_problem(problem: &Problem) {
     }
 }
 
-/// Logs the changes from one status to the next.
-pub(crate) fn log_changes(before: &Status, now: &Status) {
-    if now.member != before.member
-        && let Some((cluster, node)) = now.member
+/// Logs the differences between two consecutive statuses of the cluster.
+pub(crate) fn log_changes(before: &Status, after: &Status) {
+    if after.member != before.member
+        && let Some((cluster, node)) = after.member
     {
         info!(%node, cluster = format_args!("{:016x}", cluster.get()), "started as a member");
     }
 
-    for node in &now.nodes {
+    for node in &after.nodes {
         log_node_change(before, node);
     }
 
     let was_ample = before.disk == DiskState::Ample;
-    let is_ample = now.disk == DiskState::Ample;
+    let is_ample = after.disk == DiskState::Ample;
     if was_ample && !is_ample {
         warn!(code = "Q201", "the disk is almost full: delete data, or free space on the disk");
     } else if is_ample && !was_ample {

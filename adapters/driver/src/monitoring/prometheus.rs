@@ -199,6 +199,7 @@ pub fn one(value: u64) -> Samples {
     optional(Some(value))
 }
 
+/// The samples of a metric without a label: one sample, or none if the value is unknown.
 fn optional(value: Option<u64>) -> Samples {
     value.into_iter().map(|value| (String::new(), Sample::Number(value as f64))).collect()
 }
@@ -207,6 +208,7 @@ fn histogram(durations: Durations) -> Samples {
     vec![(String::new(), Sample::Durations(durations))]
 }
 
-fn groups(all: &NodeFigures, read: fn((u64, bool, u64)) -> u64) -> Samples {
-    all.groups.iter().map(|group| (group.0.to_string(), Sample::Number(read(*group) as f64))).collect()
+/// One sample for each group, labelled with the group's ID. `read` selects the value.
+fn groups(figures: &NodeFigures, read: fn((u64, bool, u64)) -> u64) -> Samples {
+    figures.groups.iter().map(|group| (group.0.to_string(), Sample::Number(read(*group) as f64))).collect()
 }

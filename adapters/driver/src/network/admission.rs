@@ -1,9 +1,10 @@
 //! The accepted connections that are in their handshake.
 //!
-//! Any such connection may come from a peer, so none is refused. If all slots are taken, a new connection
-//! displaces the oldest handshake in the more suspect half. That handshake first gets a short time to finish,
-//! while newer connections wait in the listener's queue. So strangers that reconnect at once cannot displace
-//! a peer.
+//! A new connection is never refused, because it may come from a peer. If all handshake slots are taken, the
+//! handshakes are ranked by how suspicious they look, and the new connection displaces the oldest handshake
+//! in the more suspicious half. A handshake is displaced only after a minimum time, during which newer
+//! connections wait in the listener's queue. So other programs cannot displace a peer by reconnecting
+//! quickly.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -16,7 +17,7 @@ use super::ConnectionId;
 /// Length of the listener's queue. With the default limits, all queued connections are accepted before their
 /// peers give up.
 pub(crate) const BACKLOG: i32 = 2048;
-/// A peer opens with at least this many bytes at once, both with and without TLS.
+/// The first packet of a peer has at least this many bytes, both with and without TLS.
 const OPENING_BYTES: usize = 128;
 /// A handshake that is younger than this is not displaced.
 const MIN_AGE: Duration = Duration::from_millis(100);
@@ -31,7 +32,7 @@ enum Suspicion {
     /// This node has reached a peer on the host.
     Known,
     Unknown,
-    /// The host has more handshakes than peers need.
+    /// The host has more than `USUAL_PER_HOST` handshakes in progress.
     Crowded,
 }
 
@@ -70,33 +71,36 @@ impl Handshakes {
         self.current.len()
     }
 
+    /// Remembers that a peer runs on `host`, which makes handshakes from that host less suspicious. If the
+    /// list is full, the least recently reached host is forgotten.
     pub(super) fn on_peer_reached(&mut self, host: IpAddr) {
         let host = host.to_canonical();
-        self.peer_hosts.retain(|known| *known != host);
+        self.peer_hosts.retain(|peer_host| *peer_host != host);
         self.peer_hosts.truncate(MAX_PEER_HOSTS - 1);
         self.peer_hosts.push_front(host);
     }
 
-    /// Returns the handshake that the next connection displaces, and the earliest time for that. Returns
-    /// `None` while a slot is free.
+    /// Returns the handshake that the next accepted connection displaces, and the earliest time at which that
+    /// handshake may be displaced. Returns `None` while fewer than `slots` handshakes are in progress.
     ///
-    /// The choice is the oldest handshake in the more suspect half. With fewer candidates than a half, slots
-    /// would become free too slowly.
+    /// The handshakes are ranked by suspicion, and the oldest handshake in the more suspicious half is
+    /// chosen. With a smaller set of candidates, slots would become free too slowly.
     pub(super) fn next_to_displace(&self, slots: usize) -> Option<(ConnectionId, Instant)> {
         if self.current.len() < slots.max(1) {
             return None;
         }
 
-        let mut per_host = BTreeMap::<IpAddr, usize>::new();
+        let mut count_per_host = BTreeMap::<IpAddr, usize>::new();
         for handshake in &self.current {
-            *per_host.entry(handshake.host).or_default() += 1;
+            *count_per_host.entry(handshake.host).or_default() += 1;
         }
-        let suspicion_of_host = |host: IpAddr| match per_host[&host] {
+        let suspicion_of_host = |host: IpAddr| match count_per_host[&host] {
             count if count > USUAL_PER_HOST => Suspicion::Crowded,
             _ if self.peer_hosts.contains(&host) => Suspicion::Known,
             _ => Suspicion::Unknown,
         };
-        // A connection that has sent too little is the most suspect, whatever its host is.
+        // Tuples compare by their first field first. So a connection that has sent less than a peer would is
+        // the most suspicious, whatever its host is.
         let suspicion = |handshake: &Handshake| {
             let is_silent = handshake.received_bytes < OPENING_BYTES;
             (is_silent, suspicion_of_host(handshake.host))
@@ -109,7 +113,8 @@ impl Handshakes {
         let median = sorted[sorted.len() / 2];
         let oldest = self.current.iter().find(|handshake| suspicion(handshake) >= median)?;
 
-        // Strangers may look exactly like a peer, which then still needs the time for its round trips.
+        // The minimum age protects a peer even from connections that look exactly like a peer's. Without it,
+        // the peer's handshake could be displaced before its round trips are complete.
         // Rule handshake.time: Connections that follow each other quickly do not displace a handshake.
         Some((oldest.id, oldest.began_at.after(MIN_AGE)))
     }

@@ -22,20 +22,21 @@ impl Backoff {
         Self { min, max, current: min, rng: Rng::new(seed) }
     }
 
-    /// Resets the delay after a connection that has lasted longer than the longest delay.
+    /// Resets the delay to its minimum if the lost connection has lasted longer than the maximum delay.
     pub(super) fn on_disconnected(&mut self, lasted: Duration) {
         if lasted > self.max {
             self.current = self.min;
         }
     }
 
-    /// Returns two delays before the next attempt: a short one for a peer that is known to be running, and
-    /// the regular one.
+    /// Returns two alternative delays before the next attempt, and doubles the backoff. The first delay is
+    /// short, and applies if the peer is known to be running. The second is the regular delay.
     pub(super) fn next_delays(&mut self) -> (Duration, Duration) {
-        let full = self.current.min(self.max);
-        self.current = full.saturating_mul(2);
+        let unjittered = self.current.min(self.max);
+        self.current = unjittered.saturating_mul(2);
 
-        let micros = u64::try_from(full.as_micros()).unwrap_or(u64::MAX);
+        // The jitter draws the delay uniformly from the upper half of the range.
+        let micros = u64::try_from(unjittered.as_micros()).unwrap_or(u64::MAX);
         let delay = Duration::from_micros(micros / 2 + self.rng.below(micros / 2 + 1));
         (delay.min(self.min), delay)
     }

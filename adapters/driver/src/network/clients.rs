@@ -13,8 +13,8 @@ use super::{Connection, ConnectionId, Network, Role, frames};
 pub(crate) const MAX_REQUEST_BYTES: usize = crate::limits::MAX_COMMAND_BYTES + (4 << 10);
 /// Maximum size of a frame from a node to a client.
 pub(crate) const MAX_RESPONSE_BYTES: usize = 8 << 20;
-/// The header of all frames. It is empty, because the handshake has checked the application, and a client has
-/// no address ID.
+/// The header of all frames between a client and a node. All its fields are zero: the handshake has already
+/// checked the application, and a client has no node ID.
 const HEADER: FrameHeader =
     FrameHeader { cluster: ClusterId::new(0), from: NodeId::new(0), to: NodeId::new(0) };
 
@@ -28,8 +28,8 @@ pub(super) struct Intake {
     bytes: usize,
     /// The last client that was read in this step.
     last_read: Option<ConnectionId>,
-    /// The client at which the previous step has reached its limit. This step reads only clients with higher
-    /// IDs.
+    /// The client that was read last when the previous step reached `MAX_STEP_BYTES`. The current step reads
+    /// only from clients with higher IDs.
     resume_after: Option<ConnectionId>,
 }
 
@@ -39,17 +39,19 @@ impl Intake {
         self.last_read = Some(id);
     }
 
+    /// Returns true if the current step may still read from this client.
     pub(super) fn admits(&self, id: ConnectionId) -> bool {
         self.bytes < MAX_STEP_BYTES && Some(id) > self.resume_after
     }
 
-    /// Prepares the next step. Returns true if this step may have skipped a client.
+    /// Resets the byte count for the next step. Returns true if the ended step may have skipped a client,
+    /// because it has reached its limit or has started in the middle of the round.
     pub(super) fn end_step(&mut self) -> bool {
-        let ended = std::mem::take(self);
-        if ended.bytes >= MAX_STEP_BYTES {
-            self.resume_after = ended.last_read;
+        let ended_step = std::mem::take(self);
+        if ended_step.bytes >= MAX_STEP_BYTES {
+            self.resume_after = ended_step.last_read;
         }
-        self.resume_after.is_some() || ended.resume_after.is_some()
+        self.resume_after.is_some() || ended_step.resume_after.is_some()
     }
 }
 
@@ -68,7 +70,8 @@ impl Network {
         self.intake.admits(id) || !self.connections.get(&id).is_some_and(Connection::is_client)
     }
 
-    /// Returns true if a client has had to wait in this step, so that another step is due.
+    /// Ends a step of the node. Returns true if a client may have been skipped, so that another step has to
+    /// follow at once.
     pub(crate) fn end_step(&mut self) -> bool {
         self.intake.end_step()
     }
@@ -80,6 +83,7 @@ impl Network {
         id: ConnectionId,
         hello: &Hello<'_>,
     ) -> Result<(), ConnectionError> {
+        // A refused client also receives a reply, which names the reason.
         let capacity = match self.max_clients {
             0 => Err(ConnectionError::NoClients),
             limit if self.clients >= limit => Err(ConnectionError::Crowded),
@@ -145,26 +149,28 @@ impl NodeConnection {
         Self { id: ConnectionId(number), stream, is_accepted: false }
     }
 
+    /// Handles bytes from the node: first the reply to the hello, and then frames, whose messages go to
+    /// `deliver`.
     pub(crate) fn receive(
         &mut self,
         bytes: &[u8],
         deliver: impl FnMut(&[u8]) -> Result<(), Malformed>,
     ) -> Result<(), ConnectionError> {
-        let received = self.stream.begin_reading(bytes)?;
-        let mut used = 0;
+        let plaintext = self.stream.begin_reading(bytes)?;
+        let mut consumed_bytes = 0;
 
         if !self.is_accepted
-            && let Some(reply) = received.first_chunk()
+            && let Some(reply) = plaintext.first_chunk()
         {
             check_client_reply(reply)?;
             self.is_accepted = true;
-            used = REPLY_BYTES;
+            consumed_bytes = REPLY_BYTES;
         }
         if self.is_accepted {
-            used += read_frames(&received[used..], MAX_RESPONSE_BYTES, deliver)?;
+            consumed_bytes += read_frames(&plaintext[consumed_bytes..], MAX_RESPONSE_BYTES, deliver)?;
         }
 
-        self.stream.end_reading(received, used);
+        self.stream.end_reading(plaintext, consumed_bytes);
         Ok(())
     }
 
@@ -174,6 +180,8 @@ impl NodeConnection {
     }
 }
 
+/// Appends a message to the send buffer, as a frame of at most `limit` bytes. Returns false if the message is
+/// too long or cannot be encoded.
 fn write_frame(stream: &mut Stream, limit: usize, message: &impl Serialize) -> bool {
     frames::append_frame(stream.buffer(), HEADER, limit, |buffer| codec::encode(message, buffer)).is_ok()
 }
@@ -184,12 +192,12 @@ pub(super) fn read_frames(
     limit: usize,
     mut deliver: impl FnMut(&[u8]) -> Result<(), Malformed>,
 ) -> Result<usize, ConnectionError> {
-    let mut rest = bytes;
-    while let Some(frame) = frames::take_frame(&mut rest, limit)? {
+    let mut unread = bytes;
+    while let Some(frame) = frames::take_frame(&mut unread, limit)? {
         let (_, message) = codec::decode_frame_with(crc32fast::hash, frame, HEADER.cluster, HEADER.to)?;
         deliver(message)?;
     }
-    Ok(bytes.len() - rest.len())
+    Ok(bytes.len() - unread.len())
 }
 
 #[cfg(test)]

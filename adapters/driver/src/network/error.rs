@@ -14,8 +14,9 @@ pub(crate) enum ConnectionError {
     NotQuorate,
     /// The peer speaks this version of the handshake.
     Version(u8),
-    /// The peer belongs to another cluster with fixed members, runs another application, or only one of the
-    /// two has fixed members.
+    /// The peer names another cluster in its handshake. Either it belongs to another cluster with fixed
+    /// members, or it runs another application, or one node has fixed members and the other has managed
+    /// members.
     Cluster { theirs: ClusterId, ours: ClusterId },
     /// Another node listens on the dialled address.
     WrongNode {
@@ -24,7 +25,8 @@ pub(crate) enum ConnectionError {
         /// The node that was dialled.
         expected: NodeId,
     },
-    /// The dialled address belongs to a node with managed members, and another one has answered there.
+    /// Some node is known to advertise the dialled address, but a different node has answered at that
+    /// address.
     ReachedOther,
     /// The dialled address has led back to this node.
     ReachedItself,
@@ -38,7 +40,7 @@ pub(crate) enum ConnectionError {
     UnknownPeer(NodeId),
     /// This node is not a peer of the dialled node.
     Rejected,
-    /// The peer names this address as its own, which its credential does not cover.
+    /// The peer advertises this address, but its certificate is not valid for the address.
     WrongCredential(String),
     /// The node that a client has dialled runs another application.
     OtherApplication,
@@ -67,11 +69,13 @@ impl ConnectionError {
     pub(crate) fn is_lasting(&self) -> bool {
         let is_incompatible =
             matches!(self, Self::NotQuorate | Self::Version(_) | Self::OtherApplication | Self::NoClients);
-        // This is how the encryption reports a refused certificate.
-        let is_invalid = matches!(self, Self::Io(error) if error.kind() == io::ErrorKind::InvalidData);
-        is_incompatible || is_invalid
+        // The TLS layer reports a refused certificate as `InvalidData`.
+        let is_certificate_refused =
+            matches!(self, Self::Io(error) if error.kind() == io::ErrorKind::InvalidData);
+        is_incompatible || is_certificate_refused
     }
 
+    /// Increments the counter for this kind of error, if there is such a counter.
     pub(crate) fn count(&self, metrics: &Metrics) {
         match self {
             Self::NotQuorate | Self::Version(_) => metrics.refused_protocol.add(1),

@@ -1,9 +1,9 @@
 //! The handshake. The dialling node sends a hello that names both ends, and the dialled node accepts or
 //! refuses it.
 //!
-//! The handshake only identifies the two ends of a connection. The greetings of their
-//! [machines](quorate::cluster) decide whether the nodes belong to one cluster, and whether one has lost
-//! data. `docs/internals/reference/wire-format.md` describes the bytes.
+//! The handshake only identifies the two ends of a connection. It does not check whether the nodes belong to
+//! the same managed cluster, or whether a node has lost data. The [machines](quorate::cluster) check that
+//! later, by exchanging greetings. `docs/internals/reference/wire-format.md` describes the bytes.
 
 use std::collections::BTreeMap;
 
@@ -17,18 +17,20 @@ use super::stream::Encryption;
 
 const MAGIC: &[u8; 7] = b"quorate";
 
-/// Version of the handshake. Frames and messages have their own, `codec::VERSION`.
+/// Version of the handshake. Frames and messages have a separate version, `codec::VERSION`.
 pub(super) const VERSION: u8 = 1;
 
-/// The start of each message: magic, version, cluster, sender and receiver. Every version has this length.
+/// Size of the head with which each handshake message starts: magic, version, cluster, sender and receiver.
+/// The size is the same in every version.
 const HEAD_BYTES: usize = 7 + 1 + 3 * 8;
 
-/// The rest of a hello: the lane, the length of the sender's address, and that address padded with zeros.
+/// Size of the part of a hello that follows the head: the lane, the length of the sender's address, and that
+/// address padded with zeros.
 const TAIL_BYTES: usize = 1 + 1 + 255;
 
 /// The hello of a client has this byte instead of a lane.
 const CLIENT: u8 = 2;
-/// A head and a verdict. Every version has this length.
+/// Size of the reply to a hello: a head, and one byte for the verdict. The size is the same in every version.
 pub(super) const REPLY_BYTES: usize = HEAD_BYTES + 1;
 
 /// The identity of this node in handshakes and frames, and the peers that it accepts.
@@ -93,7 +95,8 @@ enum Verdict {
 }
 
 impl LocalNode {
-    /// A managed node connects only to nodes with the same number for their `application`.
+    /// Derives the identity of this node from its settings. `application` identifies the application: a node
+    /// with managed members connects only to nodes with the same number.
     pub(crate) fn new(members: &Members, membership: Membership, application: u64) -> Self {
         let is_open = membership == Membership::Open;
         match members {
@@ -121,20 +124,21 @@ impl LocalNode {
         self.fixed_peers.is_some()
     }
 
-    /// Returns true if peers need not be listed, and may be dialled under other names than their own.
+    /// Returns true if this node accepts peers that its settings do not list, and if a node may be dialled
+    /// under another address than the one that it advertises.
     const fn allows_aliases(&self) -> bool {
         self.is_open || !self.has_fixed_peers()
     }
 
-    /// Returns true if `address` may belong to the unlisted node with the address ID `id`. If the address ID
-    /// of this node is the hash of its address, the same has to hold for all other nodes.
+    /// Returns true if a node that the settings do not list may claim both `address` and the ID `id`. If this
+    /// node's own ID is the hash of its address, then `id` has to be the hash of `address`.
     pub(super) fn may_belong(&self, address: &str, id: NodeId) -> bool {
         // A credential covers an address, and not an ID. Without this check, a node could present its own
         // address together with the ID of another node.
         // Rule handshake.address: An address ID belongs to the address that the credential has to cover.
-        let is_bound = address_id(address) == id || !self.has_hashed_id();
+        let id_matches_address = address_id(address) == id || !self.has_hashed_id();
         let has_valid_length = (1..=u8::MAX.into()).contains(&address.len());
-        is_bound && has_valid_length
+        id_matches_address && has_valid_length
     }
 
     /// Returns true if the address ID of this node is the hash of its address.
@@ -168,8 +172,8 @@ impl LocalNode {
         (reply, caller)
     }
 
-    /// Like [`answer`](Self::answer), for the hello of a client. `capacity` is an error if the node cannot
-    /// accept a further client.
+    /// Checks the hello of a client. Returns the reply to send, and an error if the client is refused.
+    /// `capacity` is an error if the node cannot accept a further client.
     pub(super) fn answer_client(
         &self,
         hello: &Hello<'_>,
@@ -180,6 +184,7 @@ impl LocalNode {
         (reply, checked)
     }
 
+    /// Encodes the reply to a hello. The reply accepts the connection if `refusal` is `None`.
     fn reply(&self, hello: &Hello<'_>, refusal: Option<&ConnectionError>) -> Vec<u8> {
         let verdict = match refusal {
             None => Verdict::Accepted,
@@ -196,22 +201,27 @@ impl LocalNode {
         reply
     }
 
+    /// Checks that a hello comes from a node that this node accepts, and that the node's certificate, if any,
+    /// is valid for its address. Returns the identity of that node.
     fn check_hello(
         &self,
         hello: &Hello<'_>,
         encryption: Option<&dyn Encryption>,
     ) -> Result<Caller, ConnectionError> {
         let Head { from, to, .. } = self.check_head(hello.head)?;
-        let [lane, length, address @ ..] = hello.tail.ok_or(ConnectionError::NotQuorate)?;
-        let lane =
-            Lane::ALL.into_iter().find(|known| *known as u8 == *lane).ok_or(ConnectionError::NotQuorate)?;
+        let [lane_byte, address_length, address_bytes @ ..] =
+            hello.tail.ok_or(ConnectionError::NotQuorate)?;
+        let lane = Lane::ALL
+            .into_iter()
+            .find(|lane| *lane as u8 == *lane_byte)
+            .ok_or(ConnectionError::NotQuorate)?;
         if !self.allows_aliases() && to != self.address_id {
             return Err(ConnectionError::Misaddressed { from, addressee: to });
         }
 
-        // The address in the settings counts more than the one that the caller claims.
+        // An address from this node's settings takes precedence over the address that the hello claims.
         let listed = self.fixed_peers.as_ref().and_then(|peers| peers.get(&from)).map(String::as_str);
-        let claimed = str::from_utf8(&address[..usize::from(*length)]).ok();
+        let claimed = str::from_utf8(&address_bytes[..usize::from(*address_length)]).ok();
         let claimed = if self.allows_aliases() {
             claimed.filter(|address| self.may_belong(address, from))
         } else {
@@ -243,8 +253,8 @@ impl LocalNode {
 
     /// The header of the frames from this node to another one.
     pub(crate) fn frame_header(&self, to: NodeId) -> FrameHeader {
-        // A managed node may be dialled under an alias, so the header cannot name it. The messages of managed
-        // nodes name their receiver themselves.
+        // If aliases are allowed, the sender may know the receiver under another ID than the receiver's own,
+        // so the header names no receiver. The messages of managed nodes name their receiver themselves.
         let to = if self.allows_aliases() { NodeId::default() } else { to };
         FrameHeader { cluster: self.cluster, from: self.address_id, to }
     }
@@ -253,6 +263,7 @@ impl LocalNode {
         Head { version: VERSION, cluster: self.cluster, from: self.address_id, to }
     }
 
+    /// Checks that the other end uses the same version of the handshake, and names the same cluster.
     fn check_head(&self, head: Head) -> Result<Head, ConnectionError> {
         if head.version != VERSION {
             return Err(ConnectionError::Version(head.version));
@@ -273,6 +284,7 @@ pub(super) fn client_hello(cluster: ClusterId) -> Vec<u8> {
     bytes
 }
 
+/// Checks, on a client, that the node has accepted the client's hello.
 pub(super) fn check_client_reply(reply: &[u8; REPLY_BYTES]) -> Result<(), ConnectionError> {
     let [head @ .., verdict] = reply;
     let version = Head::decode(head)?.version;
@@ -298,13 +310,14 @@ impl<'b> Hello<'b> {
 
     /// Decodes the first bytes of a connection. Returns `None` while the hello is incomplete.
     pub(super) fn decode(bytes: &'b [u8]) -> Result<Option<Self>, ConnectionError> {
-        let Some((head, rest)) = bytes.split_first_chunk() else { return Ok(None) };
+        let Some((head, after_head)) = bytes.split_first_chunk() else { return Ok(None) };
         let head = Head::decode(head)?;
         if head.version != VERSION {
+            // The layout of another version is unknown. The head alone is enough to refuse the hello.
             return Ok(Some(Self { head, tail: None }));
         }
 
-        let Some(tail) = rest.first_chunk() else { return Ok(None) };
+        let Some(tail) = after_head.first_chunk() else { return Ok(None) };
         Ok(Some(Self { head, tail: Some(tail) }))
     }
 
@@ -315,9 +328,9 @@ impl<'b> Hello<'b> {
 
 impl Head {
     fn decode(bytes: &[u8; HEAD_BYTES]) -> Result<Self, ConnectionError> {
-        let rest = bytes.strip_prefix(MAGIC).and_then(<[u8]>::split_first);
-        let (&version, numbers) = rest.ok_or(ConnectionError::NotQuorate)?;
-        let number = |at: usize| u64::from_le_bytes(numbers.as_chunks().0[at]);
+        let after_magic = bytes.strip_prefix(MAGIC).and_then(<[u8]>::split_first);
+        let (&version, numbers) = after_magic.ok_or(ConnectionError::NotQuorate)?;
+        let number = |position: usize| u64::from_le_bytes(numbers.as_chunks().0[position]);
         Ok(Self {
             version,
             cluster: ClusterId::new(number(0)),

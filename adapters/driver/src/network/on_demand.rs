@@ -17,13 +17,16 @@ use super::Network;
 use super::dial::Peer;
 use super::lane::Lane;
 
-/// A new link replaces an idle one if the node has this many.
+/// Once the node has this many links, it closes an idle link before it opens a new link.
 const USUAL_LINKS: usize = 8;
-/// Maximum number of links and attempts. A message that needs a further one is dropped.
+/// Maximum number of peers that are connected or being dialled. At this limit, a message to a further peer is
+/// dropped.
 const MAX_LINKS: usize = 256;
-/// Maximum number of learned addresses. A further one replaces the least recently used one.
+/// Maximum number of learned addresses. At this limit, a new address replaces the least recently used
+/// address.
 const MAX_LEARNED: usize = 8192;
-/// An accepted connection is closed after this much silence. A running peer closes an idle link earlier.
+/// An accepted connection is closed after it has been silent for this long. A running peer closes its idle
+/// connections sooner, so this limit affects only peers that have failed.
 pub(super) const MAX_SILENCE: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
@@ -42,7 +45,8 @@ struct Learned {
 }
 
 impl AddressBook {
-    /// Stores the address of a node, unless one was learned before. Returns the stored address.
+    /// Stores the address of a node, unless an address is already stored for that node. Returns the stored
+    /// address. If the book is full, the least recently used address is evicted.
     pub(super) fn learn(&mut self, now: Instant, id: NodeId, address: &str) -> &mut String {
         if self.learned.len() >= MAX_LEARNED && !self.learned.contains_key(&id) {
             let oldest = self.learned.iter().min_by_key(|(_, learned)| learned.used_at).map(|(id, _)| *id);
@@ -57,8 +61,8 @@ impl AddressBook {
         &mut learned.address
     }
 
-    /// Records why a node cannot be reached. Returns true if the error deserves a warning. Only a new error
-    /// of a contact does, because other members are expected to fail.
+    /// Records why a node cannot be reached. Returns true if the error deserves a warning, which requires
+    /// that the settings list the node and that the error is new. Failures of other members are normal.
     pub(super) fn record_error(&mut self, id: NodeId, error: &str) -> bool {
         if !self.contacts.contains_key(&id) {
             return false;
@@ -70,6 +74,7 @@ impl AddressBook {
 }
 
 impl Network {
+    /// The address of a node, from the settings or else from the addresses that this node has learned.
     pub(crate) fn address_of(&self, id: NodeId) -> Option<&str> {
         if id == self.local.address_id {
             return Some(&self.local.address);
@@ -80,8 +85,9 @@ impl Network {
         self.book.learned.get(&id).map(|learned| learned.address.as_str())
     }
 
-    /// Sends a message together with the addresses of the `named` nodes. Without a link, the message waits
-    /// for one attempt to connect.
+    /// Sends a message, and dials the receiver if necessary. The message is prefixed with the addresses of
+    /// the `named` nodes, so that the receiver can reach those nodes too. If the attempt to connect fails,
+    /// the message is dropped.
     pub(crate) fn send_on_demand(
         &mut self,
         to: NodeId,
@@ -92,9 +98,10 @@ impl Network {
             self.begin_link_on_demand(to);
         }
 
-        let known = named.iter().filter_map(|id| Some((*id, self.address_of(*id)?.to_owned())));
-        let introductions = Vec::from_iter(known.take(u8::MAX.into()));
-        self.send(to, Lane::Data, false, |buffer| {
+        let addresses = named.iter().filter_map(|id| Some((*id, self.address_of(*id)?.to_owned())));
+        let introductions = Vec::from_iter(addresses.take(u8::MAX.into()));
+        let is_greeting = false;
+        self.send(to, Lane::Data, is_greeting, |buffer| {
             buffer.push(introductions.len() as u8);
             for introduction in &introductions {
                 codec::encode(introduction, buffer)?;
@@ -103,6 +110,8 @@ impl Network {
         });
     }
 
+    /// Starts to connect to a node, and closes the least recently used idle link if there are many links.
+    /// Does nothing if the address of the node is unknown, or if the limit of links is reached.
     fn begin_link_on_demand(&mut self, id: NodeId) {
         let Some(address) = self.address_of(id).map(str::to_owned) else { return };
 
@@ -136,11 +145,13 @@ impl Network {
         Ok(())
     }
 
-    /// Returns true if a message waits for a link on demand, or for its socket.
+    /// Returns true if the membership is open, and some message still waits for a connection or is not yet
+    /// written to its socket.
     pub(crate) fn is_flushing(&self) -> bool {
         self.local.is_open && !self.peers.values().all(|peer| self.has_flushed(peer))
     }
 
+    /// Returns true if the peer has a link, and all messages on that link were written to the socket.
     fn has_flushed(&self, peer: &Peer) -> bool {
         peer.link.as_ref().is_some_and(|link| self.connections[&link.lanes.data].stream.unsent_bytes() == 0)
     }

@@ -63,8 +63,9 @@ impl Stream {
         self.encryption.as_deref()
     }
 
-    /// Returns all plaintext that has not been used yet. Pass it back to [`end_reading`](Self::end_reading).
-    /// The bytes are not copied if there is no encryption and nothing is left from the last read.
+    /// Returns the plaintext that is left from earlier reads, followed by the plaintext of `received`. Pass
+    /// the result to [`end_reading`](Self::end_reading) afterwards. The bytes are not copied if there is no
+    /// encryption and nothing is left from earlier reads.
     pub(super) fn begin_reading<'b>(&mut self, received: &'b [u8]) -> io::Result<Cow<'b, [u8]>> {
         match &mut self.encryption {
             Some(encryption) => encryption.decrypt(received, &mut self.incomplete)?,
@@ -88,7 +89,8 @@ impl Stream {
         }
     }
 
-    /// The send buffer. Append plaintext to it, and leave the bytes that it has unchanged.
+    /// The send buffer. The caller may append plaintext, and must not change the bytes that are already in
+    /// the buffer.
     pub(super) const fn buffer(&mut self) -> &mut Vec<u8> {
         &mut self.plain.bytes
     }
@@ -97,12 +99,13 @@ impl Stream {
         self.plain.get().len()
     }
 
-    /// The next bytes for the socket.
+    /// The next bytes to write to the socket. With encryption, further plaintext is encrypted only after all
+    /// earlier ciphertext was sent.
     pub(crate) fn unsent(&mut self) -> &[u8] {
         let Some(encryption) = &mut self.encryption else { return self.plain.get() };
         if self.encrypted.get().is_empty() {
-            let taken = encryption.encrypt(self.plain.get(), &mut self.encrypted.bytes);
-            self.plain.advance(taken);
+            let consumed_bytes = encryption.encrypt(self.plain.get(), &mut self.encrypted.bytes);
+            self.plain.advance(consumed_bytes);
         }
         self.encrypted.get()
     }
@@ -121,10 +124,12 @@ impl Unsent {
         &self.bytes[self.start..]
     }
 
+    /// Marks `bytes` more bytes as consumed.
     fn advance(&mut self, bytes: usize) {
         self.start += bytes;
 
-        // The buffer is compacted only when half of it is sent, so the copying stays linear.
+        // The consumed bytes are removed only once they make up at least half of the buffer. Moving the
+        // remaining bytes after each write would take quadratic time.
         if self.start >= self.get().len() {
             self.bytes.drain(..self.start);
             self.start = 0;

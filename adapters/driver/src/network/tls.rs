@@ -32,7 +32,8 @@ use rustls::{
 
 use super::{Encryption, Security};
 
-/// Certificates of the authorities that are trusted. There may be several, so that one can be replaced.
+/// The file with the certificates of the trusted authorities. It may list several, so that an authority can
+/// be replaced without an outage.
 pub const AUTHORITY_FILE: &str = "ca.crt";
 /// Certificate of the owner of the directory.
 pub const CERTIFICATE_FILE: &str = "tls.crt";
@@ -59,7 +60,7 @@ pub(crate) enum Purpose {
     Node,
     /// A node that lets users connect as clients to its port for peers.
     NodeWithClients,
-    /// The client of such a node, which may have the certificate of a user.
+    /// A client of a node, which may have the certificate of a user instead of a node's certificate.
     Client,
 }
 
@@ -67,9 +68,9 @@ pub(crate) enum Purpose {
 pub struct NodeTls {
     /// For connections to peers.
     connector: Arc<ClientConfig>,
-    /// For connections from peers, which need a certificate.
+    /// For connections from peers, which have to present a certificate.
     for_peers: Arc<ServerConfig>,
-    /// For connections from clients, which may have one.
+    /// For connections from clients, for which a certificate is optional.
     pub for_clients: Arc<ServerConfig>,
     files: Files,
     cluster: String,
@@ -81,7 +82,7 @@ pub struct NodeTls {
 struct Files {
     authorities: Vec<u8>,
     /// The certificate and the key. A client may have neither.
-    own: Option<(Vec<u8>, Vec<u8>)>,
+    credentials: Option<(Vec<u8>, Vec<u8>)>,
 }
 
 /// Whether the dialling end of an accepted connection has to present a certificate.
@@ -103,8 +104,8 @@ impl fmt::Debug for NodeTls {
     }
 }
 
-/// The cryptography of `ring`, which builds in seconds, while the alternative takes minutes. This provider is
-/// deprecated because a quantum computer could decrypt recorded connections.
+/// The cryptography of `ring`, chosen because it builds in seconds while the alternative takes minutes.
+/// rustls deprecates this provider, because a future quantum computer could decrypt recorded connections.
 #[expect(deprecated, reason = "see above")]
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
@@ -128,8 +129,8 @@ pub fn server_name(address: &str) -> io::Result<ServerName<'static>> {
     ServerName::try_from(host.to_owned()).map_err(|_| invalid(format!("'{host}' is not the name of a host")))
 }
 
-/// Rewords the error for a refused certificate. The new text contains no time, so it stays the same while the
-/// cause lasts, and is logged only once.
+/// Rewords the error for a refused certificate. The new text contains no timestamp, so a repeated failure has
+/// the same text and is logged only once.
 #[must_use]
 pub fn explain_tls_error(error: io::Error) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
@@ -153,6 +154,8 @@ fn invalid(message: String) -> io::Error {
 }
 
 impl Files {
+    /// Reads the files in a directory. The authorities are required. The certificate and the key have to be
+    /// both present or both absent.
     fn read(directory: &Path) -> Result<Self, String> {
         let read = |name| {
             let path = directory.join(name);
@@ -170,13 +173,13 @@ impl Files {
         };
 
         let authorities = read(AUTHORITY_FILE)?.ok_or_else(|| missing(AUTHORITY_FILE))?;
-        let own = match (read(CERTIFICATE_FILE)?, read(KEY_FILE)?) {
+        let credentials = match (read(CERTIFICATE_FILE)?, read(KEY_FILE)?) {
             (Some(certificate), Some(key)) => Some((certificate, key)),
             (None, None) => None,
             (None, Some(_)) => return Err(missing(CERTIFICATE_FILE)),
             (Some(_), None) => return Err(missing(KEY_FILE)),
         };
-        Ok(Self { authorities, own })
+        Ok(Self { authorities, credentials })
     }
 
     fn roots(&self) -> Result<Arc<RootCertStore>, String> {
@@ -188,18 +191,21 @@ impl Files {
     }
 
     /// The certificate chain and the private key of the directory's owner.
-    fn own(&self) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, String> {
-        let Some((chain, key)) = &self.own else { return Ok(None) };
+    fn chain_and_key(
+        &self,
+    ) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, String> {
+        let Some((chain, key)) = &self.credentials else { return Ok(None) };
         let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| format!("{KEY_FILE}: {error}"))?;
         Ok(Some((certificates(chain, CERTIFICATE_FILE)?, key)))
     }
 
+    /// Builds the TLS settings for the connections that this process dials.
     fn connector(&self) -> Result<Arc<ClientConfig>, String> {
         let builder = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?
             .with_root_certificates(self.roots()?);
-        let mut config = match self.own()? {
+        let mut config = match self.chain_and_key()? {
             Some((chain, key)) => {
                 builder.with_client_auth_cert(chain, key).map_err(|error| error.to_string())?
             }
@@ -210,9 +216,10 @@ impl Files {
         Ok(Arc::new(config))
     }
 
+    /// Builds the TLS settings for the connections that this process accepts.
     fn acceptor(&self, client_certificate: ClientCertificate) -> Result<Arc<ServerConfig>, String> {
         let (chain, key) = self
-            .own()?
+            .chain_and_key()?
             .ok_or_else(|| format!("a node or its client needs {CERTIFICATE_FILE} and {KEY_FILE}"))?;
 
         let verifier = WebPkiClientVerifier::builder_with_provider(self.roots()?, provider());
@@ -229,32 +236,36 @@ impl Files {
             .with_single_cert(chain, key)
             .map_err(|error| error.to_string())?;
 
-        // A resumed session would outlive the certificate of the client.
+        // Session resumption is disabled, because a resumed session would stay valid after the client's
+        // certificate has expired.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(Arc::new(config))
     }
 
+    /// Builds the TLS settings for both directions. Fails unless the certificate belongs to a node. A client
+    /// may also have the certificate of a user.
     fn into_node(self, purpose: Purpose) -> Result<NodeTls, String> {
         let connector = self.connector()?;
         let for_peers = self.acceptor(ClientCertificate::Required)?;
         let for_clients = self.acceptor(ClientCertificate::Optional)?;
 
-        let own = self.own.as_ref().map_or(&[][..], |(certificate, _)| certificate);
-        let own = Certificate::read_all(own)?.swap_remove(0);
-        let cluster = match own.owner {
+        let pem = self.credentials.as_ref().map_or(&[][..], |(certificate, _)| certificate);
+        let leaf = Certificate::read_all(pem)?.swap_remove(0);
+        let cluster = match leaf.owner {
             Some(Owner { cluster, role: Role::Node }) => cluster,
             Some(Owner { cluster, role: Role::User(_) }) if purpose == Purpose::Client => cluster,
             other => {
-                let owner = other.map_or_else(|| own.subject, |owner| owner.to_string());
+                let owner = other.map_or_else(|| leaf.subject, |owner| owner.to_string());
                 return Err(format!("{CERTIFICATE_FILE} belongs to {owner}, and not to a node"));
             }
         };
 
-        Ok(NodeTls { files: self, cluster, expires_at: own.expires_at, connector, for_peers, for_clients })
+        Ok(NodeTls { files: self, cluster, expires_at: leaf.expires_at, connector, for_peers, for_clients })
     }
 }
 
+/// Parses all certificates in `pem`, and fails if there is none. `file` is the name for error messages.
 fn certificates(pem: &[u8], file: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem)
         .collect::<Result<_, _>>()
@@ -272,6 +283,7 @@ impl Tls {
         Self::open_for(directory, Purpose::Node)
     }
 
+    /// Reads the certificates in a directory, and starts the thread that reloads them when they change.
     pub(crate) fn open_for(directory: &Path, purpose: Purpose) -> Result<Arc<Self>, String> {
         let current = Files::read(directory)?
             .into_node(purpose)
@@ -305,8 +317,8 @@ impl Tls {
     /// # Errors
     /// The certificate is not valid for the address, so all peers would refuse the node.
     pub fn check_address(&self, address: &str) -> Result<(), String> {
-        let own = self.current().files.own()?.and_then(|(chain, _)| chain.into_iter().next());
-        if own.is_some_and(|own| PeerCertificate(own).covers(address)) {
+        let leaf = self.current().files.chain_and_key()?.and_then(|(chain, _)| chain.into_iter().next());
+        if leaf.is_some_and(|leaf| PeerCertificate(leaf).covers(address)) {
             return Ok(());
         }
 
@@ -359,6 +371,7 @@ impl Encryption for TlsEncryption {
             let state = self.connection.process_new_packets();
             let state =
                 state.map_err(|error| explain_tls_error(io::Error::new(ErrorKind::InvalidData, error)))?;
+            // When the TLS handshake completes, the other end is checked before any plaintext is returned.
             if self.peer.is_none() && !self.connection.is_handshaking() {
                 self.peer = Some(self.settings.check_peer(&self.connection, self.admits_users)?);
             }
@@ -369,15 +382,17 @@ impl Encryption for TlsEncryption {
     }
 
     fn encrypt(&mut self, plain: &[u8], encrypted: &mut Vec<u8>) -> usize {
+        // No plaintext is sent before the other end has proved that it belongs to this cluster.
         let may_send = self.peer.is_some() && !plain.is_empty();
         // The writer accepts at most 64 KiB at a time. Neither `write` nor `write_tls` fails, because both
         // write to memory.
-        let taken = if may_send { self.connection.writer().write(plain).unwrap_or_default() } else { 0 };
+        let consumed_bytes =
+            if may_send { self.connection.writer().write(plain).unwrap_or_default() } else { 0 };
 
         while self.connection.wants_write() {
             let Ok(_) = self.connection.write_tls(encrypted) else { break };
         }
-        taken
+        consumed_bytes
     }
 
     fn covers(&self, address: &str) -> bool {
@@ -409,8 +424,8 @@ struct Watcher {
 }
 
 impl Watcher {
-    /// Switches to new certificates if the files have changed. Otherwise warns if the current one expires
-    /// soon.
+    /// Switches to the new certificates if the files have changed. If they have not changed, warns if the
+    /// current certificate expires soon.
     fn check(&mut self, tls: &Tls) {
         let current = tls.current();
         let last_error = self.last_error.take();
@@ -427,8 +442,8 @@ impl Watcher {
                 *tls.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
                 self.warned_at = None;
             }
-            // The files are replaced one after the other, so key and certificate may not match for a moment.
-            // An error is logged only if two checks in a row find it.
+            // An error is logged only if two checks in a row find it. The files are replaced one after the
+            // other, so the key and the certificate may not match for a moment.
             Err(error) if last_error.as_ref() == Some(&error) && self.may_warn() => {
                 self.warned_at = Some(Instant::now());
                 tracing::error!(
@@ -440,13 +455,14 @@ impl Watcher {
         }
     }
 
+    /// Warns, at most once a day, if the certificate has expired or expires within `RENEWAL_TIME`.
     fn warn_of_expiry(&mut self, directory: &Path, expires_at: SystemTime) {
         if !self.may_warn() {
             return;
         }
         let expiry = match expires_at.duration_since(SystemTime::now()) {
-            Ok(left) if left >= RENEWAL_TIME => return,
-            Ok(left) => format!("expires in {} days", left.as_secs() / 86_400),
+            Ok(remaining) if remaining >= RENEWAL_TIME => return,
+            Ok(remaining) => format!("expires in {} days", remaining.as_secs() / 86_400),
             Err(_) => "has expired".to_owned(),
         };
 
@@ -459,13 +475,13 @@ impl Watcher {
     }
 
     fn may_warn(&self) -> bool {
-        self.warned_at.is_none_or(|at| at.elapsed() > WARNING_INTERVAL)
+        self.warned_at.is_none_or(|warned_at| warned_at.elapsed() > WARNING_INTERVAL)
     }
 }
 
 impl NodeTls {
-    /// The role that the certificate of a client gives. `None` if the client has presented no certificate, or
-    /// one that names no cluster.
+    /// Returns the role that a client's certificate names. Returns `None` if the client has presented no
+    /// certificate, or a certificate that names no cluster.
     ///
     /// # Errors
     /// The certificate belongs to another cluster.
@@ -474,6 +490,7 @@ impl NodeTls {
         self.check_cluster(owner).map(Some)
     }
 
+    /// Checks that the owner of a certificate belongs to this node's cluster. Returns the owner's role.
     fn check_cluster(&self, owner: Owner) -> io::Result<Role> {
         if owner.cluster == self.cluster {
             return Ok(owner.role);
@@ -484,8 +501,8 @@ impl NodeTls {
         )))
     }
 
-    /// Checks that the other end is a node of this cluster, or one of its users if those are admitted.
-    /// Returns the role and the certificate.
+    /// Checks that the other end is a node of this cluster. With `admits_users`, a user of this cluster is
+    /// accepted too. Returns the role and the certificate of the other end.
     fn check_peer(
         &self,
         connection: &CommonState,

@@ -22,7 +22,8 @@ pub struct Inbox<I, R> {
 struct Queues<I, R> {
     inputs: Vec<I>,
     requests: VecDeque<R>,
-    /// The first sender removes this waker. Later senders save the system call of waking the driver again.
+    /// The waker of the driver. The first sender takes the waker, so that later senders skip the system call
+    /// of waking the driver again.
     driver: Option<Waker>,
     is_closed: bool,
 }
@@ -68,12 +69,14 @@ impl<I, R> Inbox<I, R> {
     pub async fn request(&self, request: R) -> Result<(), R> {
         let Err(request) = self.try_request(request) else { return Ok(()) };
 
-        let mut waiting = Some(request);
+        // `try_again` runs whenever space may have become free. It returns `None` to keep waiting, after it
+        // has put the request back into `unsent`.
+        let mut unsent = Some(request);
         let try_again = |(): &mut ()| {
-            let request = waiting.take()?;
+            let request = unsent.take()?;
             match self.try_request(request) {
                 Err(request) if !self.is_closed() => {
-                    waiting = Some(request);
+                    unsent = Some(request);
                     None
                 }
                 result => Some(result),
@@ -82,6 +85,8 @@ impl<I, R> Inbox<I, R> {
         self.space.until(try_again).await
     }
 
+    /// Adds an item with `push`, and wakes the driver. Returns the item if the inbox is closed, or if
+    /// `has_space` returns false.
     fn add<T>(
         &self,
         item: T,
@@ -89,7 +94,7 @@ impl<I, R> Inbox<I, R> {
         push: impl FnOnce(&mut Queues<I, R>, T),
     ) -> Result<(), T> {
         let mut queues = enter(&self.queues);
-        // No driver would take the item any more, so its sender would wait forever.
+        // After the inbox is closed, no driver would take the item, so its sender would wait forever.
         // Rule inbox.closed: A closed inbox returns each item to its sender.
         if queues.is_closed || !has_space(&queues) {
             return Err(item);
@@ -110,21 +115,21 @@ impl<I, R> Inbox<I, R> {
     /// `driver`. Returns true if requests are left.
     pub fn take(&self, driver: &Waker, inputs: &mut Vec<I>, requests: &mut Vec<R>, limit: usize) -> bool {
         let mut queues = enter(&self.queues);
-        let waiting = queues.requests.len();
+        let queued_requests = queues.requests.len();
         inputs.append(&mut queues.inputs);
-        requests.extend(queues.requests.drain(..waiting.min(limit)));
+        requests.extend(queues.requests.drain(..queued_requests.min(limit)));
 
-        let is_registered = queues.driver.as_ref().is_some_and(|earlier| earlier.will_wake(driver));
+        let is_registered = queues.driver.as_ref().is_some_and(|registered| registered.will_wake(driver));
         if !is_registered {
             queues.driver = Some(driver.clone());
         }
         drop(queues);
 
         // Rule inbox.space: Taking requests from a full inbox wakes the senders.
-        if waiting >= self.capacity && limit > 0 {
+        if queued_requests >= self.capacity && limit > 0 {
             self.space.update(|()| ());
         }
-        waiting > limit
+        queued_requests > limit
     }
 
     /// Refuses all further items. Returns the items that the driver has not taken.

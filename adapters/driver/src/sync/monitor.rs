@@ -60,6 +60,8 @@ impl<T> Monitor<T> {
                 return Poll::Ready(result);
             }
 
+            // A future keeps its first key when it is polled again, and so keeps its place in the order of
+            // waking.
             state.last_key += 1;
             let key = *waiter.key.get_or_insert(state.last_key);
             state.waiters.insert(key, context.waker().clone());

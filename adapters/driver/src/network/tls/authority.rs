@@ -21,6 +21,10 @@ const AUTHORITY_DAYS: u32 = 3_650;
 /// Certificates are backdated by this much, so that machines with a slow clock accept them too.
 const CLOCK_SKEW: Duration = Duration::from_secs(3_600);
 
+/// Values for the parameter `is_private` of [`write_file`].
+const PRIVATE: bool = true;
+const PUBLIC: bool = false;
+
 type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Signs the certificates of one cluster. The authority writes the files for each node into a subdirectory of
@@ -44,8 +48,8 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Opens the authority in a directory. If there is none, creates one for `cluster` that is valid for ten
-    /// years. Nodes reject the certificates of a cluster with another name.
+    /// Opens the authority in a directory. If the directory has no authority, creates an authority for
+    /// `cluster` that is valid for ten years. Nodes reject the certificates of a cluster with another name.
     ///
     /// # Errors
     /// The files cannot be read or written, or the directory has a certificate without its key.
@@ -62,6 +66,7 @@ impl Authority {
         let trusted = read(AUTHORITY_FILE)?;
         let key = KeyPair::from_pem(&read(AUTHORITY_KEY_FILE)?)?;
 
+        // The first certificate in the file is that of the current authority.
         let owner = Certificate::read_all(trusted.as_bytes())?.swap_remove(0).owner;
         let cluster = owner.ok_or("the authority was not made by quorate")?.cluster;
         let issuer = Issuer::from_ca_cert_pem(&trusted, key)?;
@@ -77,7 +82,7 @@ impl Authority {
 
         fs::create_dir_all(directory)?;
         let certificate = Self::replace_key(directory, cluster)?;
-        write_file(&directory.join(AUTHORITY_FILE), &certificate, false)?;
+        write_file(&directory.join(AUTHORITY_FILE), &certificate, PUBLIC)?;
         Ok(())
     }
 
@@ -90,6 +95,7 @@ impl Authority {
         let key = KeyPair::generate()?;
 
         let mut params = CertificateParams::default();
+        // A path length of zero forbids intermediate authorities.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let made_at = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
@@ -98,7 +104,7 @@ impl Authority {
         describe(&mut params, &owner, &format!("{cluster} CA {made_at}"), AUTHORITY_DAYS)?;
 
         let certificate = params.self_signed(&key)?;
-        write_file(&directory.join(AUTHORITY_KEY_FILE), key.serialize_pem().as_bytes(), true)?;
+        write_file(&directory.join(AUTHORITY_KEY_FILE), key.serialize_pem().as_bytes(), PRIVATE)?;
         Ok(certificate.pem().into_bytes())
     }
 
@@ -106,7 +112,7 @@ impl Authority {
     /// address, without a port. Returns the subdirectory with the files.
     ///
     /// # Errors
-    /// `host` is neither, or the files cannot be written.
+    /// `host` is neither a DNS name nor an IP address, or the files cannot be written.
     pub fn issue_node(&self, host: &str) -> Result<PathBuf, BoxError> {
         rustls::pki_types::ServerName::try_from(host)
             .map_err(|_| format!("'{host}' is not a host without a port"))?;
@@ -152,9 +158,9 @@ impl Authority {
 
         let directory = self.directory.join(subdirectory);
         fs::create_dir_all(&directory)?;
-        write_file(&directory.join(AUTHORITY_FILE), &self.trusted, false)?;
-        write_file(&directory.join(KEY_FILE), key.serialize_pem().as_bytes(), true)?;
-        write_file(&directory.join(CERTIFICATE_FILE), certificate.pem().as_bytes(), false)?;
+        write_file(&directory.join(AUTHORITY_FILE), &self.trusted, PUBLIC)?;
+        write_file(&directory.join(KEY_FILE), key.serialize_pem().as_bytes(), PRIVATE)?;
+        write_file(&directory.join(CERTIFICATE_FILE), certificate.pem().as_bytes(), PUBLIC)?;
         Ok(directory)
     }
 }
@@ -183,8 +189,8 @@ fn describe(params: &mut CertificateParams, owner: &Owner, subject: &str, days: 
 /// # Errors
 /// The file cannot be written.
 pub fn write_file(path: &Path, bytes: &[u8], is_private: bool) -> io::Result<()> {
-    let new = path.with_extension("new");
-    let _ = fs::remove_file(&new);
+    let temporary_path = path.with_extension("new");
+    let _ = fs::remove_file(&temporary_path);
 
     let mut options = OpenOptions::new();
     #[cfg(unix)]
@@ -192,6 +198,6 @@ pub fn write_file(path: &Path, bytes: &[u8], is_private: bool) -> io::Result<()>
     #[cfg(not(unix))]
     let _ = is_private;
 
-    options.write(true).create_new(true).open(&new)?.write_all(bytes)?;
-    fs::rename(new, path)
+    options.write(true).create_new(true).open(&temporary_path)?.write_all(bytes)?;
+    fs::rename(temporary_path, path)
 }

@@ -31,6 +31,7 @@ pub enum Role {
 }
 
 impl Owner {
+    /// Parses a URI of the form `quorate://CLUSTER/ROLE`. Returns `None` for any other URI.
     fn parse(uri: &str) -> Option<Self> {
         let (cluster, role) = uri.strip_prefix(SCHEME)?.split_once('/')?;
         let role = match (role, role.strip_prefix("user/")) {
@@ -73,7 +74,7 @@ impl Certificate {
     /// Reads all certificates of a file in PEM.
     ///
     /// # Errors
-    /// The file has none, or one cannot be read.
+    /// The file has no certificate, or a certificate cannot be parsed.
     pub fn read_all(pem: &[u8]) -> Result<Vec<Self>, String> {
         let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem)
             .map(|der| Self::read(&der.map_err(|error| error.to_string())?))
@@ -101,6 +102,7 @@ impl Certificate {
     }
 }
 
+/// The DNS name or IP address in a subject alternative name. `None` for other kinds of names.
 fn host(name: &GeneralName<'_>) -> Option<String> {
     match name {
         GeneralName::DNSName(name) => Some((*name).to_owned()),
