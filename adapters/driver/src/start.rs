@@ -25,8 +25,8 @@ pub(crate) use settings::{Settings, application_id, check_address, check_reachab
 ///
 /// # Replicas
 ///
-/// If the directory has data, the node resumes from it. What an **empty** node does depends on
-/// [`cluster`](Self::cluster):
+/// If the directory has data, the node resumes from these data. What a node with an **empty** directory does
+/// depends on the list in [`cluster`](Self::cluster):
 ///
 /// | the list | the node |
 /// |---|---|
@@ -34,16 +34,17 @@ pub(crate) use settings::{Settings, application_id, check_address, check_reachab
 /// | lacks its own address | joins the cluster of these nodes |
 /// | is not given | has to be [`alone`](Self::alone), or needs [`init`](Self::init) once |
 ///
-/// In any case, the node replaces the member that its cluster has at its address. So the same settings start
-/// a node for the first time, after a restart, and after the loss of its disk, and never make a second
-/// cluster.
+/// If the cluster already has a member at the node's address, the empty node replaces that member. So the
+/// same settings work for the first start, for a restart, and after the loss of the disk. They never create a
+/// second cluster.
 ///
 /// [`Transactions`](crate::transactions::Transactions) and [`Sagas`](crate::services::sagas::Sagas) run on
 /// replicas, and have the same settings.
 ///
 /// # Other services
 ///
-/// The other [services](crate::services) have fixed members, and only the settings that all nodes have.
+/// The other [services](crate::services) have fixed members. They have only the settings that are common to
+/// all kinds of nodes.
 #[must_use = "a builder does nothing until it is started"]
 pub struct Builder<N: NodeKind> {
     pub(crate) settings: Settings,
@@ -70,7 +71,7 @@ pub trait Start<N, E = Error> {
     /// The result of `start` or `connect`.
     type Output;
 
-    /// Takes the future that starts the node.
+    /// Converts the future that starts the node into the result that the program receives.
     fn start(launch: BoxFuture<'static, Result<N, E>>) -> Self::Output;
 }
 
@@ -78,9 +79,10 @@ pub trait Start<N, E = Error> {
 impl<N: NodeKind> Builder<N> {
     /// Lists nodes of the cluster, each once and in any order.
     ///
-    /// - A replica needs the first nodes of its cluster, or any running ones. A cluster has up to 15.
-    /// - A fleet needs one running member. Its first member needs none.
-    /// - Any other service needs all its nodes, with this one. It has up to 16.
+    /// - A replica needs the first nodes of its cluster, or any running members. A cluster has up to 15
+    ///   nodes.
+    /// - A fleet needs one running member. The first member of a fleet needs no list.
+    /// - Any other service needs all its nodes, including this node. A service has up to 16 nodes.
     pub fn cluster(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.settings.set_nodes(addresses.into_iter().map(Into::into).collect());
         self
@@ -88,8 +90,8 @@ impl<N: NodeKind> Builder<N> {
 
     /// Names the application or the fleet. A node refuses directories, backups and peers with another name.
     ///
-    /// The default of a replica is the name of the state's type without its module, so set the old name when
-    /// you rename that type.
+    /// For a replica, the default name is the name of the state's type, without its module. If you rename
+    /// that type, set the previous name here.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.settings.name = name.into();
         self
@@ -107,27 +109,28 @@ impl<N: NodeKind> Builder<N> {
         self
     }
 
-    /// Encrypts the connections, and accepts only nodes with a certificate of this cluster. **Without it,
-    /// anyone who can connect can take part.** [`tls`](crate::tls) describes the files in the directory, and
-    /// makes them. The node uses new files without a restart.
+    /// Encrypts the connections, and accepts only nodes with a certificate of this cluster. **Without TLS,
+    /// anyone who can connect can take part.** The module [`tls`](crate::tls) describes the files in
+    /// `directory`, and can create them. The node reloads changed files without a restart.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, directory: impl Into<PathBuf>) -> Self {
         self.settings.certificates = Some(directory.into());
         self
     }
 
-    /// The time for which a request waits for a leader or for its turn, and then again for its answer. The
-    /// default is 5 s.
+    /// Sets the request timeout, which is 5 s by default. A request waits up to this long to be accepted, for
+    /// example while there is no leader. It then waits up to this long again for its answer.
     ///
-    /// An application that keeps its replica waiting for as long counts as stalled: the node hands the
-    /// leadership over, and reports a problem.
+    /// If the application blocks its replica for longer than this timeout, the node considers the application
+    /// stalled. The node then transfers its leadership to another node, and reports a problem.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.timeout = timeout;
         self
     }
 
-    /// Keeps the log in another storage than files in the directory. Only a replica still uses the directory
-    /// then, for its name and its state.
+    /// Stores the log in `storage` instead of in files in the data directory. A replica still uses the
+    /// directory, for the name of the application and for a state on disk. Other services then do not use the
+    /// directory at all.
     pub fn storage(mut self, storage: impl Storage) -> Self {
         self.settings.storage = Some(Box::new(storage));
         self
@@ -135,8 +138,9 @@ impl<N: NodeKind> Builder<N> {
 
     /// Starts the node. On tokio this returns a future, and on threads it blocks.
     ///
-    /// It does not wait for the other nodes: [`ready`](crate::replica::ReplicaHandle::ready) does. If the
-    /// future is dropped, no node runs, but the port and the directory stay in use until the log is read.
+    /// This call does not wait for the other nodes: use [`ready`](crate::replica::ReplicaHandle::ready) for
+    /// that. If the future is dropped, the node does not start. The port and the directory then stay in use
+    /// until the log has been read.
     ///
     /// # Errors
     /// - The port or the directory is in use.

@@ -26,10 +26,10 @@ pub use memory::MemoryDisk;
 /// returns. After an error, the driver stops the node and calls no further method, because the state of the
 /// storage is unknown.
 ///
-/// Three kinds of errors do not stop the node. A call that failed with [`StorageError::full`] or
-/// [`StorageError::transient`] had no effect, and the node repeats it. `sync` must not return either of
-/// these. After a read that failed with [`StorageError::damaged`], a node with managed members records its
-/// loss in the log.
+/// Three kinds of errors do not stop the node. A call that fails with [`StorageError::full`] or
+/// [`StorageError::transient`] must have had no effect, and the node repeats the call. `sync` must not return
+/// either of these two errors. If a read fails with [`StorageError::damaged`], a node with managed members
+/// writes to its log that it has lost data.
 ///
 /// [`check_storage`] tests an implementation.
 ///
@@ -86,8 +86,9 @@ pub trait Storage: Send + 'static {
     /// Reads the durable record that holds the entry `index`. That is the last record of the group whose
     /// entries start at or before `index`.
     ///
-    /// The result may include other records of the group that have entries, in order, and should include
-    /// about 4 MiB of later ones. It may be empty if no checkpoint retains the entry.
+    /// The result may also include other records with entries of the same group, in log order. It should
+    /// include about 4 MiB of the following records, so that the next entries need no further read. The
+    /// result may be empty if no checkpoint retains the entry.
     ///
     /// # Errors
     /// The record is damaged, or the device failed.
@@ -96,8 +97,9 @@ pub trait Storage: Send + 'static {
     /// Returns groups that should write a checkpoint, because their old records keep the log from being
     /// truncated.
     ///
-    /// Called after each sync. Returns a few groups at a time, and others only after these have written their
-    /// checkpoints or the log has grown.
+    /// The node calls this after each sync. An implementation returns a few groups at a time. It returns
+    /// further groups only after the earlier groups have written their checkpoints, or after the log has
+    /// grown.
     fn checkpoint_candidates(&mut self) -> Vec<GroupId> {
         Vec::new()
     }
@@ -107,8 +109,12 @@ pub trait Storage: Send + 'static {
     ///
     /// # Errors
     /// The disk is full, or the device failed.
-    fn write_snapshot_chunk(&mut self, of: SnapshotId, offset: u64, bytes: &[u8])
-    -> Result<(), StorageError>;
+    fn write_snapshot_chunk(
+        &mut self,
+        snapshot: SnapshotId,
+        offset: u64,
+        bytes: &[u8],
+    ) -> Result<(), StorageError>;
 
     /// Makes all earlier writes durable.
     ///
@@ -120,7 +126,10 @@ pub trait Storage: Send + 'static {
     ///
     /// # Errors
     /// The snapshot is damaged, or the device failed.
-    fn open_snapshot(&mut self, of: SnapshotId) -> Result<Option<Box<dyn SnapshotReader>>, StorageError>;
+    fn open_snapshot(
+        &mut self,
+        snapshot: SnapshotId,
+    ) -> Result<Option<Box<dyn SnapshotReader>>, StorageError>;
 
     /// Opens a snapshot, and [reads](SnapshotReader::read) once.
     ///
@@ -128,11 +137,11 @@ pub trait Storage: Send + 'static {
     /// The snapshot is damaged, or the device failed.
     fn read_snapshot(
         &mut self,
-        of: SnapshotId,
+        snapshot: SnapshotId,
         offset: u64,
         len: usize,
     ) -> Result<Option<Vec<u8>>, StorageError> {
-        let Some(reader) = self.open_snapshot(of)? else { return Ok(None) };
+        let Some(reader) = self.open_snapshot(snapshot)? else { return Ok(None) };
         reader.read(offset, len).map(Some)
     }
 
@@ -168,8 +177,8 @@ pub trait Storage: Send + 'static {
     fn reset(&mut self, file: &IdentityFile) -> Result<(), StorageError>;
 
     /// Prepares an empty storage for one of the first voters of a new cluster. This is the explicit bootstrap
-    /// that [`Identity::first`] describes, so call it only when an operator asks for it, and not at each
-    /// start.
+    /// that [`Identity::first`] describes. Call it only when an operator asks for a bootstrap, and not at
+    /// each start.
     ///
     /// # Errors
     /// The storage has the data of a node, or cannot be written.
@@ -198,8 +207,9 @@ pub trait SnapshotReader: Send {
 
 impl SnapshotReader for Arc<Vec<u8>> {
     fn read(&self, offset: u64, len: usize) -> Result<Vec<u8>, StorageError> {
-        let rest = usize::try_from(offset).ok().and_then(|offset| self.get(offset..)).unwrap_or_default();
-        Ok(rest[..len.min(rest.len())].to_vec())
+        let from_offset =
+            usize::try_from(offset).ok().and_then(|offset| self.get(offset..)).unwrap_or_default();
+        Ok(from_offset[..len.min(from_offset.len())].to_vec())
     }
 }
 
@@ -216,7 +226,7 @@ pub trait SnapshotWriter: Send {
     ///
     /// # Errors
     /// The disk is full, or the device failed.
-    fn finish(self: Box<Self>, of: SnapshotId) -> Result<(), StorageError>;
+    fn finish(self: Box<Self>, snapshot: SnapshotId) -> Result<(), StorageError>;
 }
 
 /// Durable content of a storage.
@@ -282,7 +292,7 @@ impl StorageError {
         matches!(self.kind, Kind::Transient)
     }
 
-    /// Returns `true` if the node needs the data of its peers, because its own are damaged or missing.
+    /// Returns `true` if the node's data are damaged or missing, so that it needs a copy from its peers.
     #[must_use]
     pub const fn is_damaged(&self) -> bool {
         matches!(self.kind, Kind::Damaged)

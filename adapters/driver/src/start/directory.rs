@@ -20,15 +20,17 @@ pub(crate) fn state_directory(data: &Path, (cluster, id): (ClusterId, NodeId)) -
     data.join(format!("state-{:016x}-{}", cluster.get(), id.get()))
 }
 
-/// Returns true if a name begins like that of a [`state_directory`].
+/// Returns true if a file name starts like the name of a [`state_directory`]: `state-` and 16 hexadecimal
+/// digits.
 pub(crate) fn is_state(name: &str) -> bool {
-    let cluster = name.strip_prefix("state-").and_then(|rest| rest.get(..16));
+    let cluster = name.strip_prefix("state-").and_then(|suffix| suffix.get(..16));
     cluster.is_some_and(|digits| u64::from_str_radix(digits, 16).is_ok())
 }
 
 /// Creates a data directory for an application, or checks that it belongs to that application.
 pub(crate) fn claim_directory(directory: &Path, application: &str) -> Result<(), Error> {
-    if check_directory(directory, application)? {
+    let is_claimed = check_directory(directory, application)?;
+    if is_claimed {
         return Ok(());
     }
 
@@ -42,18 +44,21 @@ pub(crate) fn claim_directory(directory: &Path, application: &str) -> Result<(),
         .map_err(|error| Error::setup(format!("cannot write in {}: {error}", directory.display())))
 }
 
-/// Finds a file that a node would overwrite or delete, in a directory that no node has claimed. `content` is
-/// that of the missing [`NAME_FILE`].
+/// Looks for a file of another program that a node would overwrite or delete. The directory has no
+/// [`NAME_FILE`] yet, and `content` is what the node is about to write into that file.
 fn foreign_file(directory: &Path, content: &[u8]) -> Option<PathBuf> {
-    // An interrupted claim leaves a part of the content in the spare file, and a complete one leaves zeros.
+    // `NAME_FILE` is replaced by way of a spare file. An interrupted replacement leaves a part of `content`
+    // in the spare file, and a complete replacement leaves zeros. Either shows that a node has used this
+    // directory before.
     let spare = directory.join(format!("{NAME_FILE}.new"));
-    let is_own = |(at, byte): (usize, &u8)| *byte == 0 || content.get(at) == Some(byte);
+    let is_written_by_node = |(offset, byte): (usize, &u8)| *byte == 0 || content.get(offset) == Some(byte);
     match std::fs::read(&spare) {
         Ok(bytes) if bytes.is_empty() => {}
-        Ok(bytes) if bytes.iter().enumerate().all(is_own) => return None,
+        Ok(bytes) if bytes.iter().enumerate().all(is_written_by_node) => return None,
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Ok(_) | Err(_) => return Some(spare),
     }
+    // A valid identity file also shows that the files belong to a node.
     if matches!(read_identity(directory), Ok(Some(_))) {
         return None;
     }
@@ -64,11 +69,12 @@ fn foreign_file(directory: &Path, content: &[u8]) -> Option<PathBuf> {
 
 /// Returns true if a node may write or delete a file with this name, besides those of its log.
 fn is_reserved(name: &str) -> bool {
-    let replaced = name.strip_suffix(".new").unwrap_or(name);
-    [IDENTITY_FILE, JOURNAL_FILE].contains(&replaced) || name == PREVIOUS_STATE || is_state(name)
+    let final_name = name.strip_suffix(".new").unwrap_or(name);
+    [IDENTITY_FILE, JOURNAL_FILE].contains(&final_name) || name == PREVIOUS_STATE || is_state(name)
 }
 
-/// Checks that a directory has no data of another application. Returns true if it names this application.
+/// Checks that a directory has no data of another application. Returns true if the directory already belongs
+/// to this application, and false if no application has claimed it yet.
 pub(crate) fn check_directory(directory: &Path, application: &str) -> Result<bool, Error> {
     let shown = directory.display();
     let message = match std::fs::read_to_string(directory.join(NAME_FILE)) {
@@ -82,6 +88,7 @@ pub(crate) fn check_directory(directory: &Path, application: &str) -> Result<boo
             )
         }
         Err(error) if error.kind() != ErrorKind::NotFound => format!("cannot read {shown}: {error}"),
+        // The name file is missing, so the directory must not contain a log.
         Err(_) if directory.exists() && !matches!(quorate_disk::owner(directory), Ok(None)) => format!(
             "{shown} has the log of another program, or lacks its file `{NAME_FILE}`: choose another \
              directory"
@@ -91,8 +98,9 @@ pub(crate) fn check_directory(directory: &Path, application: &str) -> Result<boo
     Err(Error::setup(message))
 }
 
-/// The advice to set `name` to the name that was found. Empty if the two applications run on different
-/// engines, where that setting does not help.
+/// Returns the advice to set `name` to the name that was found in the directory. A full name has the form
+/// `engine: name`, or just `name` for a replica. The advice is empty if the engines differ, because another
+/// name would not help then.
 fn rename_advice(found: &str, application: &str) -> String {
     let (found_engine, found_name) = found.split_once(": ").unwrap_or(("", found));
     let (engine, _) = application.split_once(": ").unwrap_or_default();

@@ -42,18 +42,20 @@ pub enum ErrorKind {
     Unavailable,
     /// The request is not valid or not allowed, or the application has [refused](crate::replica::Refusal) it.
     Refused,
-    /// The command needs a version that some node does not run yet, or this program runs another release
-    /// than the one that has produced a value.
+    /// The command needs a version of the application that some node does not run yet. Or a value was
+    /// produced by a different release than the release of this program.
     Outdated,
-    /// The command was executed, but this node has skipped it by loading a snapshot, or has forgotten its
-    /// reply. It took effect, unless the application has [refused](crate::replica::Refusal) it.
+    /// The command was executed, but its reply is not available. This node has skipped the command by loading
+    /// a snapshot, or has discarded the reply. The command took effect, unless the application has
+    /// [refused](crate::replica::Refusal) it.
     ReplyLost,
-    /// A watch begins at an entry whose events are not known any more. Read the state, and watch from its
-    /// index.
+    /// A watch starts at an entry whose events were already discarded. Read the state, and start a new watch
+    /// at the index of that read.
     TooOld,
     /// A transaction was aborted, and no resource applies it. [`Error::refusal`] may have the reason.
     Aborted,
-    /// The guard does not hold its lock any more, and another one may. Stop the work that it protects.
+    /// The guard does not hold its lock any more, and another guard may hold the lock. Stop the work that the
+    /// lock protects.
     LockLost,
     /// The node has stopped, or has lost its data.
     Stopped,
@@ -62,13 +64,15 @@ pub enum ErrorKind {
     /// A transaction has committed, but a resource has lost its part. The data need a repair.
     Mixed,
     /// A value would not arrive as it was sent, because postcard cannot encode or decode its type. The
-    /// message names the type. Change it, or wrap it in [`Json`](crate::replica::Json). If the value is a
-    /// reply, its command [took effect](Error::may_have_taken_effect).
+    /// message names the type. Change the type, or wrap the value in [`Json`](crate::replica::Json). If the
+    /// value is a reply, the command [took effect](Error::may_have_taken_effect).
     Encoding,
-    /// The cluster of a client was restored or recovered, and may lack commands that it has answered. The
-    /// client has lost its guards. It continues in the new cluster, so read the state again.
+    /// The cluster of a client was restored from a backup or recovered, and may have lost commands that it
+    /// had acknowledged. The client's lock guards are no longer valid. The client continues with the new
+    /// cluster, so read the state again.
     Restored,
-    /// The addresses of a client lead to an unrelated cluster, which it never uses.
+    /// The addresses of a client lead to a different cluster than before. The client never sends requests to
+    /// that cluster.
     OtherCluster,
 }
 
@@ -78,7 +82,8 @@ impl Error {
         Self { kind, may_have_taken_effect: false, message: message.to_string(), transaction: None }
     }
 
-    /// The same error, for a request whose outcome is unknown.
+    /// Marks this error as belonging to a request whose outcome is unknown, so that the request may have
+    /// taken effect.
     #[must_use]
     pub fn in_doubt(self) -> Self {
         if self.may_have_taken_effect {
@@ -87,7 +92,7 @@ impl Error {
         Self { may_have_taken_effect: true, message: format!("{IN_DOUBT}{}", self.message), ..self }
     }
 
-    /// The same error, for a command that is known to have taken effect.
+    /// Marks this error as having occurred after the command took effect.
     pub(crate) fn after_effect(self) -> Self {
         let message = format!("the command took effect, but {}", self.message);
         Self { may_have_taken_effect: true, message, ..self }
@@ -98,7 +103,7 @@ impl Error {
         Self::new(ErrorKind::Encoding, format!("{role} cannot be encoded: {cause}"))
     }
 
-    /// The same error, for a request that has had no effect.
+    /// Marks this error as belonging to a request that has certainly had no effect. This undoes `in_doubt`.
     pub(crate) fn certain(self) -> Self {
         Self::new(self.kind, self.message.strip_prefix(IN_DOUBT).unwrap_or(&self.message))
     }
@@ -111,7 +116,8 @@ impl Error {
         Self::new(ErrorKind::Stopped, "the client has stopped with its runtime")
     }
 
-    /// Returns true if this is the error `other`, with or without a prefix.
+    /// Returns true if this error has the same message as `other`, apart from a prefix such as `in_doubt`
+    /// adds.
     pub(crate) fn is(&self, other: &Self) -> bool {
         self.message.ends_with(&other.message)
     }
@@ -149,25 +155,27 @@ impl Error {
         self.kind
     }
 
-    /// Returns true if the request has taken effect, or still may. It does so at most once. Otherwise it is
-    /// safe to repeat.
+    /// Returns true if the request has taken effect, or still may. A request takes effect at most once. If
+    /// this returns false, repeating the request is safe.
     #[must_use]
     pub const fn may_have_taken_effect(&self) -> bool {
         self.may_have_taken_effect
     }
 
-    /// The ID of the transaction that was aborted or may have taken effect. One with a key may have none yet.
+    /// The ID of the transaction that was aborted or may have taken effect. For a transaction with a key, the
+    /// ID may not be known yet.
     #[must_use]
     pub fn transaction(&self) -> Option<TxId> {
         self.transaction.as_deref().map(|(tx, _)| *tx)
     }
 
-    /// The address of the resource whose [`Refusal`](crate::transactions::Refusal) has aborted a transaction,
-    /// and its reason. `None` after any other error, or if the reason does not decode as a `T`.
+    /// If a resource has aborted the transaction with a [`Refusal`](crate::transactions::Refusal), returns
+    /// the address of the resource and the reason that it gave. Returns `None` for any other error, or if the
+    /// reason does not decode as a `T`.
     #[must_use]
     pub fn refusal<T: DeserializeOwned>(&self) -> Option<(&str, T)> {
-        let (_, Some(Abort::Refused(at, failure))) = self.transaction.as_deref()? else { return None };
-        Some((at, codec::decode_exact(failure.value()?).ok()?))
+        let (_, Some(Abort::Refused(address, failure))) = self.transaction.as_deref()? else { return None };
+        Some((address, codec::decode_exact(failure.value()?).ok()?))
     }
 }
 
@@ -177,7 +185,7 @@ impl From<StopReason> for Error {
             StopReason::Rejected(Rejection::UnknownAddress) => {
                 Self::new(ErrorKind::Stopped, format!("{reason} by leaving its own address out of `cluster`"))
             }
-            // Only `alone` sets this limit.
+            // A cluster is limited to one member only if its node was started with `alone`.
             StopReason::Rejected(Rejection::TooManyMembers(1)) => Self::new(
                 ErrorKind::Stopped,
                 "the listed node runs `alone`, so no other can join it: restart it without that setting",
@@ -221,7 +229,7 @@ impl fmt::Display for Error {
     }
 }
 
-/// As readable as `Display`, because that is what `main` and `unwrap` print.
+/// Prints the kind and the plain message, because `main` and `unwrap` show errors to people with `Debug`.
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}: {}", self.kind, self.message)

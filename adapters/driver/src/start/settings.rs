@@ -14,12 +14,12 @@ use crate::storage::Storage;
 
 /// [`Builder`](super::Builder) describes the fields.
 pub(crate) struct Settings {
-    /// The name of the service, unless the application is that of the user.
+    /// The name of the built-in service, such as `Registers`. `None` for a replica of the user's own state.
     pub(crate) engine: Option<&'static str>,
     pub(crate) name: String,
     pub(crate) address: String,
     pub(crate) directory: PathBuf,
-    /// Sorted.
+    /// The addresses from `Builder::cluster`, sorted.
     pub(crate) nodes: Vec<String>,
     pub(crate) listen: Option<String>,
     pub(crate) listener: Option<TcpListener>,
@@ -89,6 +89,7 @@ pub(crate) fn check_address(address: &str) -> Result<(), Error> {
     Ok(())
 }
 
+/// Rejects a wildcard address, on which a node can listen but which no peer can dial.
 pub(crate) fn check_reachable(address: &str) -> Result<(), Error> {
     if address.starts_with("0.0.0.0:") || address.starts_with("[::]:") {
         let message = format!("no node can reach {address}: name this host, and pass {address} to `listen`");

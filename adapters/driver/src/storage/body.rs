@@ -1,7 +1,8 @@
 //! Snapshots of a state that lives outside its machine, and may be larger than memory.
 //!
-//! Such a snapshot is [`MAGIC`], the length of its *head* (u32, little-endian), the head, and the *body* as
-//! an LZ4 frame. The machine writes and loads the head. The application streams the body in both directions.
+//! A snapshot of such a state consists of [`MAGIC`], the length of the *head* (u32, little-endian), the head,
+//! and the *body* as an LZ4 frame. The head is the state of the machine, which the machine writes and loads.
+//! The body is the state of the application, which the application writes and reads as a stream.
 
 use std::io::{self, BufRead, Cursor, ErrorKind, Read, Write};
 
@@ -29,16 +30,17 @@ pub(crate) enum WriteError {
     Body(io::Error),
 }
 
-/// Writes a snapshot, and returns its ID. `empty` is the ID before the first byte. A snapshot without a body
-/// consists of just the head, with no prefix.
+/// Writes a snapshot, and returns its ID. `head` is the state of the machine, and `body` writes the state of
+/// the application. A snapshot without a body consists of just the head, with no prefix. The ID includes a
+/// size and a digest, so it is computed while writing, starting from `empty_id`.
 pub(crate) fn write(
     writer: Box<dyn SnapshotWriter>,
-    empty: SnapshotId,
+    empty_id: SnapshotId,
     head: &[u8],
     body: Option<impl FnOnce(&mut dyn Write) -> io::Result<()>>,
     is_cancelled: &dyn Fn() -> bool,
 ) -> Result<SnapshotId, WriteError> {
-    let mut file = SnapshotFile { writer, written: empty, is_cancelled, failure: None };
+    let mut file = SnapshotFile { writer, written: empty_id, is_cancelled, failure: None };
     let result = match body {
         Some(body) => file.write_with_body(head, body),
         None => file.write_all(head),
@@ -65,6 +67,7 @@ struct SnapshotFile<'c> {
 }
 
 impl SnapshotFile<'_> {
+    /// Writes the prefix and the head, and then the compressed bytes that `body` produces.
     fn write_with_body(
         &mut self,
         head: &[u8],
@@ -103,26 +106,31 @@ impl Write for SnapshotFile<'_> {
 /// The head of a snapshot, and its body if it has one.
 pub(crate) type Loaded = (Vec<u8>, Option<StoredBody>);
 
-/// Reads the head of a snapshot. Returns `None` if bytes are missing.
-pub(crate) fn load(of: SnapshotId, reader: Box<dyn SnapshotReader>) -> Result<Option<Loaded>, StorageError> {
-    let size = usize::try_from(of.size_bytes).unwrap_or(usize::MAX);
+/// Reads the machine's part of a snapshot (the head) into memory. If the snapshot has a body, also returns a
+/// handle for reading the body later. Returns `None` if the stored snapshot is incomplete.
+pub(crate) fn load(
+    snapshot_id: SnapshotId,
+    reader: Box<dyn SnapshotReader>,
+) -> Result<Option<Loaded>, StorageError> {
+    let size = usize::try_from(snapshot_id.size_bytes).unwrap_or(usize::MAX);
     let Some(prefix) = read_exactly(&*reader, 0, PREFIX_BYTES.min(size))? else { return Ok(None) };
 
     let Some(head_bytes) = head_length(&prefix) else {
         // The snapshot has no body, so all of it is the head.
         let Some(stored) = read_exactly(&*reader, 0, size)? else { return Ok(None) };
-        return Ok(Some((unpack(of, stored)?, None)));
+        return Ok(Some((unpack(snapshot_id, stored)?, None)));
     };
     if head_bytes > size - PREFIX_BYTES {
         return Err(StorageError::damaged("the head of a snapshot is longer than the snapshot"));
     }
 
     let Some(head) = read_exactly(&*reader, PREFIX_BYTES as u64, head_bytes)? else { return Ok(None) };
-    let body = StoredBody { of, offset: PREFIX_BYTES + head_bytes, reader };
+    let body = StoredBody { snapshot_id, offset: PREFIX_BYTES + head_bytes, reader };
     Ok(Some((head, Some(body))))
 }
 
-/// Decodes the prefix of a snapshot. Returns `None` if the snapshot has no body.
+/// Returns the length of the head, from the prefix of a snapshot. Returns `None` if the snapshot has no
+/// prefix, and so no body.
 fn head_length(prefix: &[u8]) -> Option<usize> {
     let length = prefix.strip_prefix(MAGIC)?.try_into().ok()?;
     Some(u32::from_le_bytes(length) as usize)
@@ -140,30 +148,39 @@ fn read_exactly(
 
 /// The body of a snapshot, which stays readable as long as this value exists.
 pub struct StoredBody {
-    of: SnapshotId,
+    snapshot_id: SnapshotId,
     offset: usize,
     reader: Box<dyn SnapshotReader>,
 }
 
 impl StoredBody {
-    /// Calls `read` with a reader of the body. If the snapshot is damaged, that reader fails before it
-    /// reaches the end.
+    /// Calls `consume` with a reader of the decompressed body, and returns the result of `consume`. The
+    /// reader verifies the digest of the snapshot. If the snapshot is damaged, the reader fails before it
+    /// returns the last bytes.
     ///
     /// # Errors
-    /// The reader has failed or was cancelled. This is reported even if `read` has ignored the error.
+    /// The snapshot is damaged or cannot be read, or `is_cancelled` has returned true. The error is returned
+    /// even if `consume` has ignored it.
     pub fn read<T>(
         &self,
         is_cancelled: &dyn Fn() -> bool,
-        read: impl FnOnce(&mut dyn Read) -> T,
+        consume: impl FnOnce(&mut dyn Read) -> T,
     ) -> Result<T, StorageError> {
-        let empty = SnapshotId::new(self.of.last_included, 0).in_group(self.of.group);
-        let mut chunks =
-            Chunks { body: self, is_cancelled, passed: empty, chunk: Cursor::default(), failure: None };
+        let empty_id = SnapshotId::new(self.snapshot_id.last_included, 0).in_group(self.snapshot_id.group);
+        let mut chunks = Chunks {
+            body: self,
+            is_cancelled,
+            read_so_far: empty_id,
+            chunk: Cursor::default(),
+            failure: None,
+        };
 
-        // The digest also covers the prefix and the head, so they are read and discarded. `chunks` keeps any
-        // failure.
-        let _ = io::copy(&mut chunks.by_ref().take(self.offset as u64), &mut io::sink());
-        let result = read(&mut FrameDecoder::new(&mut chunks));
+        // The bytes before the body are read and discarded, because the digest covers the whole snapshot. An
+        // error can be ignored here, because `chunks.failure` records it.
+        let bytes_before_body = self.offset as u64;
+        let _ = io::copy(&mut chunks.by_ref().take(bytes_before_body), &mut io::sink());
+
+        let result = consume(&mut FrameDecoder::new(&mut chunks));
 
         match chunks.failure {
             Some(failure) => Err(failure),
@@ -174,7 +191,7 @@ impl StoredBody {
 
 impl std::fmt::Debug for StoredBody {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "StoredBody({:?})", self.of)
+        write!(f, "StoredBody({:?})", self.snapshot_id)
     }
 }
 
@@ -183,30 +200,32 @@ struct Chunks<'b> {
     body: &'b StoredBody,
     is_cancelled: &'b dyn Fn() -> bool,
     /// The ID of the bytes that were read so far.
-    passed: SnapshotId,
+    read_so_far: SnapshotId,
     chunk: Cursor<Vec<u8>>,
     failure: Option<StorageError>,
 }
 
 impl Chunks<'_> {
+    /// Replaces the current chunk by the next `len` bytes of the snapshot. Fails if the snapshot is
+    /// truncated, or if this is the last chunk and the digest does not match.
     fn read_next(&mut self, len: usize) -> Result<(), StorageError> {
         if (self.is_cancelled)() {
             return Err(StorageError::new("the snapshot is given up"));
         }
 
-        let chunk = self.body.reader.read(self.passed.size_bytes, len)?;
-        let passed = self.passed.followed_by(&chunk);
+        let chunk = self.body.reader.read(self.read_so_far.size_bytes, len)?;
+        let with_chunk = self.read_so_far.followed_by(&chunk);
         let is_truncated = chunk.is_empty();
-        let is_last = passed.size_bytes >= self.body.of.size_bytes;
+        let is_last = with_chunk.size_bytes >= self.body.snapshot_id.size_bytes;
 
         // The digest is known only at the end. Withholding the last chunk keeps the application from
         // completing a restore from damaged bytes.
         // Rule storage.body.digest: The last bytes of a body are read only if the snapshot matches its ID.
-        if is_truncated || (is_last && passed != self.body.of) {
+        if is_truncated || (is_last && with_chunk != self.body.snapshot_id) {
             return Err(StorageError::damaged("the snapshot does not match its digest"));
         }
 
-        self.passed = passed;
+        self.read_so_far = with_chunk;
         self.chunk = Cursor::new(chunk);
         Ok(())
     }
@@ -214,12 +233,15 @@ impl Chunks<'_> {
 
 impl Read for Chunks<'_> {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        let left = self.body.of.size_bytes.saturating_sub(self.passed.size_bytes);
+        let unread_bytes = self.body.snapshot_id.size_bytes.saturating_sub(self.read_so_far.size_bytes);
         let is_chunk_used_up = self.chunk.fill_buf()?.is_empty();
-        if self.failure.is_none() && left > 0 && is_chunk_used_up {
-            self.failure = self.read_next(left.min(CHUNK_BYTES as u64) as usize).err();
+        let needs_next_chunk = unread_bytes > 0 && is_chunk_used_up;
+        if self.failure.is_none() && needs_next_chunk {
+            let chunk_bytes = unread_bytes.min(CHUNK_BYTES as u64) as usize;
+            self.failure = self.read_next(chunk_bytes).err();
         }
 
+        // After a failure, every read returns the same error.
         match &self.failure {
             Some(failure) => Err(io::Error::other(failure.clone())),
             None => self.chunk.read(bytes),
@@ -238,14 +260,14 @@ mod tests {
     fn store(body: &[u8], is_cancelled: bool) -> Option<(SnapshotId, Vec<u8>)> {
         let mut storage = MemoryDisk::default().open();
         let writer = storage.begin_snapshot(GroupId::default(), Position::ORIGIN, 0).expect("there is space");
-        let empty = SnapshotId::new(Position::ORIGIN, 0);
+        let empty_id = SnapshotId::new(Position::ORIGIN, 0);
         let body = |to: &mut dyn Write| to.write_all(body);
-        let of = write(writer, empty, b"head", Some(body), &|| is_cancelled).ok()?;
-        Some((of, storage.read_snapshot(of, 0, usize::MAX >> 1).expect("it is intact")?))
+        let snapshot_id = write(writer, empty_id, b"head", Some(body), &|| is_cancelled).ok()?;
+        Some((snapshot_id, storage.read_snapshot(snapshot_id, 0, usize::MAX >> 1).expect("it is intact")?))
     }
 
-    fn read_body(of: SnapshotId, stored: &[u8]) -> Result<Vec<u8>, StorageError> {
-        let (head, body) = load(of, Box::new(Arc::new(stored.to_vec())))?.expect("it is complete");
+    fn read_body(snapshot_id: SnapshotId, stored: &[u8]) -> Result<Vec<u8>, StorageError> {
+        let (head, body) = load(snapshot_id, Box::new(Arc::new(stored.to_vec())))?.expect("it is complete");
         assert_eq!(head, b"head");
 
         let mut bytes = Vec::new();
@@ -255,20 +277,20 @@ mod tests {
 
     #[test]
     fn snapshot_has_its_golden_bytes() {
-        let (of, stored) = store(b"body", false).expect("it is not cancelled");
+        let (snapshot_id, stored) = store(b"body", false).expect("it is not cancelled");
         assert_eq!(stored[..16], *b"qbdy\x04\0\0\0head\x04\x22\x4d\x18");
-        assert_eq!(read_body(of, &stored).expect("it is intact"), b"body");
+        assert_eq!(read_body(snapshot_id, &stored).expect("it is intact"), b"body");
     }
 
     #[test]
     fn damaged_body_is_reported_although_its_reader_ignores_errors() {
         let mut rng = quorate::Rng::new(1);
         let body: Vec<u8> = (0..CHUNK_BYTES + 9).map(|_| rng.next() as u8).collect();
-        let (of, mut stored) = store(&body, false).expect("it is written");
-        assert!(read_body(of, &stored).expect("it is intact") == body);
+        let (snapshot_id, mut stored) = store(&body, false).expect("it is written");
+        assert!(read_body(snapshot_id, &stored).expect("it is intact") == body);
 
         stored[1000] ^= 1;
-        assert!(read_body(of, &stored).is_err_and(|error| error.is_damaged()));
+        assert!(read_body(snapshot_id, &stored).is_err_and(|error| error.is_damaged()));
     }
 
     #[test]

@@ -87,43 +87,50 @@ impl<S: Storage> Checker<'_, S> {
         }
     }
 
-    fn bytes(&mut self, len: usize) -> Vec<u8> {
+    fn random_bytes(&mut self, len: usize) -> Vec<u8> {
         (0..len).map(|_| self.rng.next() as u8).collect()
     }
 
+    /// Writes random records, syncs at random, and restarts the storage. Checks after each restart that the
+    /// synced records have survived, in order.
     fn check_log(&mut self, has_checkpoints: bool) -> Result<(), StorageError> {
         let mut written = Vec::<Written>::new();
         for _ in 0..ROUNDS {
-            let mut synced = written.len();
+            let mut synced_count = written.len();
             for _ in 0..self.rng.next() % 12 {
                 written.push(self.write_random_record(has_checkpoints)?);
 
                 let syncs = self.rng.next().is_multiple_of(3);
                 if syncs {
                     self.storage()?.sync()?;
-                    synced = written.len();
+                    synced_count = written.len();
                 }
             }
 
             // All synced records have to survive the restart, and any prefix of the later ones may.
             let found = self.reopen()?.records;
-            let kept = (synced..=written.len()).find(|&count| live_records(&written[..count]) == found);
-            let Some(kept) = kept else {
-                let found = found.len();
-                let due = live_records(&written[..synced]).len();
+            let surviving_count =
+                (synced_count..=written.len()).find(|&count| live_records(&written[..count]) == found);
+            let Some(surviving_count) = surviving_count else {
+                let found_count = found.len();
+                let expected_count = live_records(&written[..synced_count]).len();
                 return Err(StorageError::new(format!(
-                    "its {found} records are not the {due} synced ones and the first of the later ones"
+                    "its {found_count} records are not the {expected_count} synced ones and the first of \
+                     the later ones"
                 )));
             };
-            written.truncate(kept);
+            written.truncate(surviving_count);
         }
         Ok(())
     }
 
+    /// Writes a record of random length to a random group. With `may_be_checkpoint`, one record in five is a
+    /// checkpoint.
     fn write_random_record(&mut self, may_be_checkpoint: bool) -> Result<Written, StorageError> {
         let group = self.rng.next() as usize % GROUPS.len();
         let len = 1 << (self.rng.next() % 12);
-        let record = [vec![group as u8], self.bytes(8 + len)].concat();
+        // The first byte names the group. At least eight random bytes follow, which make the record unique.
+        let record = [vec![group as u8], self.random_bytes(8 + len)].concat();
         let is_checkpoint = may_be_checkpoint && self.rng.next().is_multiple_of(5);
 
         if is_checkpoint {
@@ -134,11 +141,13 @@ impl<S: Storage> Checker<'_, S> {
         Ok(Written { record, is_checkpoint })
     }
 
+    /// Checks that the entries and the snapshot that a partial checkpoint retains can be read after a
+    /// restart. The content of each record is the range of entries that it stands for.
     fn check_entries(&mut self) -> Result<(), StorageError> {
         let group = GROUPS[1];
-        let bytes = self.bytes(9000);
-        let of = SnapshotId::of(at(4), &bytes).in_group(group);
-        self.storage()?.write_snapshot_chunk(of, 0, &bytes)?;
+        let bytes = self.random_bytes(9000);
+        let snapshot = SnapshotId::of(position(4), &bytes).in_group(group);
+        self.storage()?.write_snapshot_chunk(snapshot, 0, &bytes)?;
 
         // The third record replaces the second, and the end of the first.
         for (first, record) in [(1, b"1-6"), (7, b"7-9"), (5, b"5-8")] {
@@ -155,80 +164,87 @@ impl<S: Storage> Checker<'_, S> {
         self.storage()?.partial_checkpoint(group, b"8-9", retained)?;
         self.storage()?.sync()?;
 
-        self.expect_snapshot(of, &bytes)?;
+        self.expect_snapshot(snapshot, &bytes)?;
+        // The four records are the three of the other group, and the checkpoint.
         expect(self.reopen()?.records.len() == 4, "it loads records before the checkpoint")?;
         for (index, record) in [(3, b"1-6"), (4, b"1-6"), (5, b"5-8"), (7, b"5-8"), (8, b"8-9")] {
-            let read = self.storage()?.read_entries(group, Index::new(index))?;
-            expect(read.iter().all(|read| read != b"other"), "it returns the entries of another group")?;
-            expect(read.iter().any(|read| read == record), &format!("it does not find entry {index}"))?;
+            let records = self.storage()?.read_entries(group, Index::new(index))?;
+            expect(records.iter().all(|found| found != b"other"), "it returns the entries of another group")?;
+            expect(records.iter().any(|found| found == record), &format!("it does not find entry {index}"))?;
         }
         Ok(())
     }
 
+    /// Checks that a snapshot that arrives in chunks is durable after each sync.
     fn check_chunks(&mut self) -> Result<(), StorageError> {
-        let bytes = self.bytes(100_000);
-        let junk = self.bytes(70_000);
-        let of = SnapshotId::of(at(9), &bytes).in_group(GROUPS[1]);
+        let bytes = self.random_bytes(100_000);
+        let junk = self.random_bytes(70_000);
+        let snapshot = SnapshotId::of(position(9), &bytes).in_group(GROUPS[1]);
 
         // The transfer starts over once, repeats a chunk, and is interrupted by a restart of the node.
         for (offset, chunk) in [(0, &junk[..]), (0, &bytes[..20_000]), (20_000, &bytes[20_000..30_001])] {
-            self.storage()?.write_snapshot_chunk(of, offset, chunk)?;
+            self.storage()?.write_snapshot_chunk(snapshot, offset, chunk)?;
             self.storage()?.sync()?;
         }
-        self.storage()?.write_snapshot_chunk(of, 20_000, &bytes[20_000..30_001])?;
+        self.storage()?.write_snapshot_chunk(snapshot, 20_000, &bytes[20_000..30_001])?;
         self.storage()?.sync()?;
-        self.expect_snapshot(of, &bytes[..30_001])?;
+        self.expect_snapshot(snapshot, &bytes[..30_001])?;
 
-        self.storage()?.write_snapshot_chunk(of, 30_001, &bytes[30_001..])?;
+        self.storage()?.write_snapshot_chunk(snapshot, 30_001, &bytes[30_001..])?;
         self.storage()?.sync()?;
-        self.expect_snapshot(of, &bytes)?;
+        self.expect_snapshot(snapshot, &bytes)?;
 
-        let other = SnapshotId { digest: !of.digest, ..of };
+        let other = SnapshotId { digest: !snapshot.digest, ..snapshot };
         let read = self.storage()?.read_snapshot(other, 0, 9)?;
         expect(read.is_none(), "it confuses snapshots with different digests")
     }
 
+    /// Checks that the finished snapshots of a `SnapshotWriter` survive a restart, and that an unfinished
+    /// snapshot is not listed.
     fn check_writer(&mut self) -> Result<(), StorageError> {
-        let mut kept = BTreeMap::new();
+        let mut latest_snapshots = BTreeMap::new();
         for (group, index) in [(GROUPS[0], 5), (GROUPS[1], 5), (GROUPS[0], 8)] {
-            let bytes = self.bytes(50_000);
-            let of = SnapshotId::of(at(index), &bytes).in_group(group);
+            let bytes = self.random_bytes(50_000);
+            let snapshot = SnapshotId::of(position(index), &bytes).in_group(group);
 
-            let mut writer = self.storage()?.begin_snapshot(group, at(index), 0)?;
+            let mut writer = self.storage()?.begin_snapshot(group, position(index), 0)?;
             for chunk in bytes.chunks(7000) {
                 writer.write(chunk)?;
             }
             self.storage()?.append(group, b"the log continues")?;
             self.storage()?.sync()?;
-            writer.finish(of)?;
+            writer.finish(snapshot)?;
 
-            kept.insert(group, (of, bytes.clone()));
-            self.expect_snapshot(of, &bytes)?;
-            self.storage()?.checkpoint(group, b"checkpoint", Some(of))?;
+            latest_snapshots.insert(group, (snapshot, bytes.clone()));
+            self.expect_snapshot(snapshot, &bytes)?;
+            self.storage()?.checkpoint(group, b"checkpoint", Some(snapshot))?;
             self.storage()?.sync()?;
         }
 
-        self.storage()?.begin_snapshot(GROUPS[0], at(11), 0)?.write(b"abandoned")?;
-        for (of, bytes) in kept.values() {
-            self.expect_snapshot(*of, bytes)?;
+        self.storage()?.begin_snapshot(GROUPS[0], position(11), 0)?.write(b"abandoned")?;
+        for (snapshot, bytes) in latest_snapshots.values() {
+            self.expect_snapshot(*snapshot, bytes)?;
         }
-        let is_listed = self.reopen()?.snapshots.iter().any(|(of, _)| of.last_included == at(11));
+        let is_listed =
+            self.reopen()?.snapshots.iter().any(|(snapshot, _)| snapshot.last_included == position(11));
         expect(!is_listed, "it lists a snapshot that was not finished")
     }
 
-    /// Checks that these are the stored bytes of a snapshot after a restart.
-    fn expect_snapshot(&mut self, of: SnapshotId, bytes: &[u8]) -> Result<(), StorageError> {
+    /// Restarts the storage, and checks that it lists the snapshot and returns `bytes` as its content.
+    fn expect_snapshot(&mut self, snapshot: SnapshotId, bytes: &[u8]) -> Result<(), StorageError> {
         let listed = self.reopen()?.snapshots;
-        let problem = format!("it lists {listed:?}, and not {of:?} with {} bytes", bytes.len());
-        expect(listed.contains(&(of, bytes.len() as u64)), &problem)?;
+        let problem = format!("it lists {listed:?}, and not {snapshot:?} with {} bytes", bytes.len());
+        expect(listed.contains(&(snapshot, bytes.len() as u64)), &problem)?;
 
         for (offset, len) in [(0, bytes.len()), (1234, 4321)] {
-            let read = self.storage()?.read_snapshot(of, offset as u64, len)?;
+            let read = self.storage()?.read_snapshot(snapshot, offset as u64, len)?;
             expect(read.as_deref() == Some(&bytes[offset..][..len]), "it returns other bytes of a snapshot")?;
         }
         Ok(())
     }
 
+    /// Checks that two storages cannot write to the same place. Either the second `open` fails, or the first
+    /// storage fails afterwards.
     fn check_exclusion(&mut self) -> Result<(), StorageError> {
         let Ok(_second) = (self.open)() else { return Ok(()) };
 
@@ -237,11 +253,13 @@ impl<S: Storage> Checker<'_, S> {
         expect(written.is_err(), "two can write at once")
     }
 
+    /// Checks that the identity file survives a restart, and that a reset to a new identity removes all
+    /// records and snapshots.
     fn check_identity(&mut self) -> Result<(), StorageError> {
         let file = IdentityFile::Member(Identity { contacts: vec!["host:1".into()], ..identity(1) });
         self.storage()?.store_identity(&file)?;
         self.storage()?.append(GROUPS[0], b"record")?;
-        self.storage()?.write_snapshot_chunk(SnapshotId::of(at(1), b"state"), 0, b"state")?;
+        self.storage()?.write_snapshot_chunk(SnapshotId::of(position(1), b"state"), 0, b"state")?;
         self.storage()?.sync()?;
         expect(self.reopen()?.identity == Some(file), "it has lost the file of identity")?;
 
@@ -282,6 +300,6 @@ fn identity(id: u64) -> Identity {
     Identity::first(ClusterId::new(7), NodeId::new(id), &BTreeMap::new(), 1, 1)
 }
 
-const fn at(index: u64) -> Position {
+const fn position(index: u64) -> Position {
     Position { term: Term::new(2), index: Index::new(index) }
 }

@@ -37,19 +37,20 @@ pub(crate) fn compress(state: &dyn Snapshot) -> Result<Vec<u8>, BufferFull> {
 ///
 /// # Errors
 /// The bytes are not those of this snapshot, or the frame is invalid.
-pub(crate) fn unpack(of: SnapshotId, stored: Vec<u8>) -> Result<Vec<u8>, StorageError> {
+pub(crate) fn unpack(snapshot_id: SnapshotId, stored: Vec<u8>) -> Result<Vec<u8>, StorageError> {
     // Damaged bytes may still decode, and the node would then continue with a different state than its peers.
     // Rule storage.snapshot.digest: A snapshot is loaded only if its bytes match its ID.
-    if !of.matches(&stored) {
+    if !snapshot_id.matches(&stored) {
         return Err(StorageError::damaged(format!(
             "the snapshot of group {} at {} does not match its digest: replace this node with a new one",
-            of.group.get(),
-            of.last_included
+            snapshot_id.group.get(),
+            snapshot_id.last_included
         )));
     }
     decompress(stored)
 }
 
+/// Decompresses a snapshot that is an LZ4 frame. Returns any other snapshot unchanged.
 fn decompress(snapshot: Vec<u8>) -> Result<Vec<u8>, StorageError> {
     if !snapshot.starts_with(&MAGIC) {
         return Ok(snapshot);
@@ -76,9 +77,9 @@ mod tests {
 
     #[test]
     fn snapshot_with_other_bytes_than_its_id_is_damaged() {
-        let of = SnapshotId::of(quorate::Position::ORIGIN, b"ab");
-        assert_eq!(unpack(of, b"ab".to_vec()).expect("these are its bytes"), b"ab");
-        assert!(unpack(of, b"ba".to_vec()).is_err_and(|error| error.is_damaged()));
+        let snapshot_id = SnapshotId::of(quorate::Position::ORIGIN, b"ab");
+        assert_eq!(unpack(snapshot_id, b"ab".to_vec()).expect("these are its bytes"), b"ab");
+        assert!(unpack(snapshot_id, b"ba".to_vec()).is_err_and(|error| error.is_damaged()));
     }
 
     #[test]

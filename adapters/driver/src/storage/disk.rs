@@ -81,10 +81,12 @@ impl DiskStorage {
     /// # Errors
     /// The directory is in use, has another version, or cannot be read.
     pub fn open_managed_in(directory: impl DataDirectory, options: Options) -> Result<Self, StorageError> {
+        // The lock is released again before the log is opened, because the log takes the lock itself.
         let lock = directory.lock()?;
         let owner = directory.owner();
         drop(lock);
 
+        // `Ok(None)` means that the directory has no log yet.
         let opened =
             owner.and_then(|owner| owner.map(|owner| State::open(&directory, owner, options)).transpose());
         let closed = |damage| directory.lock().map(|lock| State::Closed { _lock: Some(lock), damage });
@@ -100,9 +102,9 @@ impl DiskStorage {
         Ok(Self { directory: Box::new(directory), options, state })
     }
 
-    /// Options for a machine that keeps up to `window_bytes` of a log in memory. A checkpoint may hold all
-    /// these bytes in one record. A segment grows to that size only for such a record. A new directory takes
-    /// 44 MiB.
+    /// Options for a machine that keeps up to `window_bytes` of its log in memory. A checkpoint may store all
+    /// these bytes in one record, so records and segments may become that large. A segment grows to that size
+    /// only when such a record is written. A new directory takes 44 MiB.
     #[must_use]
     pub fn options_for(window_bytes: u64) -> Options {
         const FRAMING_BYTES: u64 = 16 << 20;
@@ -133,12 +135,14 @@ impl DiskStorage {
 }
 
 impl State {
+    /// Opens the log of `owner` in a directory, and lists the stored snapshots.
     fn open(directory: &dyn DataDirectory, owner: Identity, options: Options) -> Result<Self, Error> {
         let (log, recovered) = directory.open_log(owner, options)?;
         if let Some(bytes) = recovered.truncated_bytes {
             info!(bytes, "truncated an incomplete write at the end of the log; it was never acknowledged");
         }
-        let snapshots = recovered.snapshots.into_iter().map(|(of, bytes)| (from_disk(of), bytes)).collect();
+        let snapshots =
+            recovered.snapshots.into_iter().map(|(snapshot, bytes)| (from_disk(snapshot), bytes)).collect();
         Ok(Self::Open { log: Box::new(log), owner, snapshots })
     }
 }
@@ -162,16 +166,17 @@ fn read_identity_in(directory: &dyn DataDirectory) -> Result<Option<IdentityFile
 
 /// Moves the data of the previous ID to a subdirectory. The caller holds the lock on the directory.
 fn set_data_aside(directory: &dyn DataDirectory) -> Result<(), StorageError> {
-    let stored = read_identity_in(directory)?;
-    let previous = directory.owner().ok().flatten().or(stored.as_ref().and_then(named_owner));
-    let name = match previous {
-        Some(previous) => format!("node-{}", previous.node),
+    let identity_file = read_identity_in(directory)?;
+    let previous_owner = directory.owner().ok().flatten().or(identity_file.as_ref().and_then(named_owner));
+    let name = match previous_owner {
+        Some(previous_owner) => format!("node-{}", previous_owner.node),
         None => "damaged".to_owned(),
     };
 
-    // The identity file moves first, so that no crash leaves an ID without its log. The file of an empty
-    // directory stays, because its nonce has to survive a crash during the reset.
-    let is_empty = matches!(stored, Some(IdentityFile::Empty { .. }));
+    // The identity file is moved first, so that a crash cannot leave a node ID without its log. The exception
+    // is an identity file that marks the directory as empty. That file stays, because its nonce has to
+    // survive a crash during the reset.
+    let is_empty = matches!(identity_file, Some(IdentityFile::Empty { .. }));
     let moves_first = if is_empty { None } else { Some(IDENTITY_FILE) };
 
     let failed =
@@ -186,14 +191,14 @@ fn set_data_aside(directory: &dyn DataDirectory) -> Result<(), StorageError> {
 impl Storage for DiskStorage {
     fn load(&mut self) -> Result<Contents, StorageError> {
         let identity = read_identity_in(&*self.directory)?;
-        let named = identity.as_ref().and_then(named_owner);
+        let identity_owner = identity.as_ref().and_then(named_owner);
 
         let (log, owner, snapshots) = match &self.state {
             State::Open { log, owner, snapshots } => (log, *owner, snapshots.clone()),
             State::Closed { damage, .. } => {
                 // With an empty log, the node would have forgotten its votes and its acknowledged entries.
                 // Rule storage.log.missing: A node whose log is missing does not start with an empty one.
-                let is_log_missing = named.is_some();
+                let is_log_missing = identity_owner.is_some();
                 let missing = is_log_missing
                     .then(|| StorageError::damaged(format!("{} has no log", self.directory().display())));
                 return Ok(Contents { identity, damage: damage.clone().or(missing), ..Contents::default() });
@@ -202,10 +207,10 @@ impl Storage for DiskStorage {
 
         // An identity file that was copied from another directory would give this log the ID of another node.
         // Rule storage.log.foreign: A node does not start with the log of another node.
-        let is_foreign = named.is_some_and(|named| named != owner);
+        let is_foreign = identity_owner.is_some_and(|identity_owner| identity_owner != owner);
         let identity = if is_foreign { None } else { identity };
 
-        match log.records().map(|found| found.map(|(_, record)| record)).collect() {
+        match log.records().map(|stored| stored.map(|(_, record)| record)).collect() {
             Ok(records) => Ok(Contents { identity, damage: None, records, snapshots }),
             Err(error @ Error::Corrupt { .. }) => {
                 Ok(Contents { identity, damage: Some(error.into()), ..Contents::default() })
@@ -229,6 +234,8 @@ impl Storage for DiskStorage {
         let lock = directory.lock()?;
         set_data_aside(directory)?;
 
+        // A node without an ID has no log, and only keeps the directory locked. A new log takes the lock
+        // itself.
         self.state = match named_owner(file) {
             None => State::Closed { _lock: Some(lock), damage: None },
             Some(owner) => {
@@ -278,22 +285,25 @@ impl Storage for DiskStorage {
 
     fn write_snapshot_chunk(
         &mut self,
-        of: SnapshotId,
+        snapshot: SnapshotId,
         offset: u64,
         bytes: &[u8],
     ) -> Result<(), StorageError> {
-        Ok(self.log()?.write_snapshot_chunk(to_disk(of), offset, bytes)?)
+        Ok(self.log()?.write_snapshot_chunk(to_disk(snapshot), offset, bytes)?)
     }
 
     fn sync(&mut self) -> Result<(), StorageError> {
-        // After a failed sync, it is unknown which writes are durable. So even a full disk stops the node
-        // here.
+        // Every error of a sync stops the node, even a full disk. After a failed sync, it is unknown which
+        // writes are durable.
         self.log()?.sync().map_err(StorageError::new)?;
         Ok(())
     }
 
-    fn open_snapshot(&mut self, of: SnapshotId) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
-        match self.log()?.snapshot_reader(to_disk(of)) {
+    fn open_snapshot(
+        &mut self,
+        snapshot: SnapshotId,
+    ) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
+        match self.log()?.snapshot_reader(to_disk(snapshot)) {
             Ok(reader) => Ok(Some(Box::new(reader))),
             Err(Error::SnapshotNotFound(_)) => Ok(None),
             Err(error) => Err(error.into()),
@@ -322,11 +332,15 @@ impl Storage for DiskStorage {
     fn begin_snapshot(
         &mut self,
         group: GroupId,
-        at: Position,
+        last_included: Position,
         min_bytes: u64,
     ) -> Result<Box<dyn SnapshotWriter>, StorageError> {
         self.log()?.make_space(min_bytes)?;
-        Ok(Box::new(self.log()?.snapshot_writer(group.get(), at.term.get(), at.index.get())?))
+        Ok(Box::new(self.log()?.snapshot_writer(
+            group.get(),
+            last_included.term.get(),
+            last_included.index.get(),
+        )?))
     }
 }
 
@@ -344,9 +358,9 @@ impl SnapshotWriter for quorate_disk::SnapshotWriter {
         })
     }
 
-    fn finish(self: Box<Self>, of: SnapshotId) -> Result<(), StorageError> {
-        let written = Self::finish(*self, of.digest)?;
-        assert!(written == to_disk(of), "the log stored the snapshot under another ID");
+    fn finish(self: Box<Self>, snapshot: SnapshotId) -> Result<(), StorageError> {
+        let written = Self::finish(*self, snapshot.digest)?;
+        assert!(written == to_disk(snapshot), "the log stored the snapshot under another ID");
         Ok(())
     }
 }
@@ -371,6 +385,8 @@ impl From<Error> for StorageError {
     }
 }
 
+/// Converts an I/O error, and classifies it as a full disk, a transient error or a fatal failure. `failure`
+/// describes the operation for the message.
 fn explain(failure: std::fmt::Arguments<'_>, cause: &std::io::Error) -> StorageError {
     match cause.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
@@ -395,8 +411,8 @@ const fn named_owner(file: &IdentityFile) -> Option<Identity> {
     }
 }
 
-const fn to_disk(of: SnapshotId) -> quorate_disk::SnapshotId {
-    let SnapshotId { group, last_included: Position { term, index }, size_bytes, digest } = of;
+const fn to_disk(snapshot: SnapshotId) -> quorate_disk::SnapshotId {
+    let SnapshotId { group, last_included: Position { term, index }, size_bytes, digest } = snapshot;
     quorate_disk::SnapshotId {
         group: group.get(),
         term: term.get(),
@@ -406,8 +422,8 @@ const fn to_disk(of: SnapshotId) -> quorate_disk::SnapshotId {
     }
 }
 
-const fn from_disk(of: quorate_disk::SnapshotId) -> SnapshotId {
-    let quorate_disk::SnapshotId { group, term, index, size: size_bytes, digest } = of;
+const fn from_disk(snapshot: quorate_disk::SnapshotId) -> SnapshotId {
+    let quorate_disk::SnapshotId { group, term, index, size: size_bytes, digest } = snapshot;
     let last_included = Position { term: Term::new(term), index: Index::new(index) };
     SnapshotId { group: GroupId::new(group), last_included, size_bytes, digest }
 }
@@ -495,23 +511,28 @@ mod tests {
     fn repeated_snapshot_chunks_are_skipped() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let open = || DiskStorage::open(directory.path(), ClusterId::new(7), NodeId::new(1), options());
-        let of = SnapshotId::of(Position { term: Term::new(1), index: Index::new(5) }, b"abcdef");
+        let snapshot = SnapshotId::of(Position { term: Term::new(1), index: Index::new(5) }, b"abcdef");
         let mut storage = open().expect("the log opens");
 
-        storage.write_snapshot_chunk(of, 0, b"xyz").expect("the chunk is new");
-        storage.write_snapshot_chunk(of, 0, b"ab").expect("the snapshot starts again");
-        storage.write_snapshot_chunk(of, 1, b"b").expect("the chunk is repeated");
-        storage.write_snapshot_chunk(of, 1, b"bcd").expect("a part of the chunk is repeated");
-        assert!(storage.write_snapshot_chunk(of, 5, b"f").is_err(), "the chunk leaves a gap");
-        storage.write_snapshot_chunk(of, 4, b"ef").expect("the chunk is new");
+        storage.write_snapshot_chunk(snapshot, 0, b"xyz").expect("the chunk is new");
+        storage.write_snapshot_chunk(snapshot, 0, b"ab").expect("the snapshot starts again");
+        storage.write_snapshot_chunk(snapshot, 1, b"b").expect("the chunk is repeated");
+        storage.write_snapshot_chunk(snapshot, 1, b"bcd").expect("a part of the chunk is repeated");
+        assert!(storage.write_snapshot_chunk(snapshot, 5, b"f").is_err(), "the chunk leaves a gap");
+        storage.write_snapshot_chunk(snapshot, 4, b"ef").expect("the chunk is new");
 
         // The snapshot was not synced yet. The sync of the checkpoint makes both durable.
-        storage.checkpoint(GroupId::default(), b"checkpoint", Some(of)).expect("the snapshot is complete");
+        storage
+            .checkpoint(GroupId::default(), b"checkpoint", Some(snapshot))
+            .expect("the snapshot is complete");
         storage.sync().expect("the disk works");
-        assert_eq!(storage.read_snapshot(of, 1, 3).expect("the disk works"), Some(b"bcd".to_vec()));
+        assert_eq!(storage.read_snapshot(snapshot, 1, 3).expect("the disk works"), Some(b"bcd".to_vec()));
 
         drop(storage);
         let contents = open().and_then(|mut storage| storage.load()).expect("the log opens");
-        assert_eq!((contents.records, contents.snapshots), (vec![b"checkpoint".to_vec()], vec![(of, 6)]));
+        assert_eq!(
+            (contents.records, contents.snapshots),
+            (vec![b"checkpoint".to_vec()], vec![(snapshot, 6)])
+        );
     }
 }

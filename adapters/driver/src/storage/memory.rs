@@ -138,7 +138,7 @@ impl fmt::Debug for MemoryDisk {
     }
 }
 
-/// Segments start small, because their preallocated zeros take memory.
+/// The options of a log in memory. Segments start small, because their preallocated zeros take memory.
 fn options() -> Options {
     Options { first_segment_bytes: 64 << 10, reserve_bytes: 0, ..DiskStorage::options_for(WINDOW_BYTES) }
 }
@@ -168,6 +168,7 @@ impl Access {
         self.check_state(&lock(&self.disk.state))
     }
 
+    /// Fails if the disk is set to fail, or if a later incarnation of the node has opened it.
     fn check_state(&self, state: &DiskState) -> Result<(), StorageError> {
         if state.is_failing {
             return Err(StorageError::new("the memory disk is set to fail"));
@@ -184,15 +185,17 @@ impl Access {
         if state.is_full { Err(StorageError::full("the memory disk is full")) } else { Ok(()) }
     }
 
-    /// Runs a write that makes data durable. The lock excludes a concurrent `open`, whose copy of the files
-    /// would lack those data.
+    /// Runs a write that makes data durable, while holding the lock of the disk. Without the lock, a
+    /// concurrent `open` could copy the files just before the write, and lose data that were reported as
+    /// durable.
     fn persist(&self, write: impl FnOnce() -> Result<(), StorageError>) -> Result<(), StorageError> {
         let state = lock(&self.disk.state);
         self.check_state(&state)?;
         write()
     }
 
-    /// Like [`persist`](Self::persist), but first waits while the disk is paused.
+    /// Waits while the disk is paused, and then runs a write that makes data durable, as
+    /// [`persist`](Self::persist) does.
     fn persist_when_resumed(
         &self,
         write: impl FnOnce() -> Result<(), StorageError>,
@@ -219,8 +222,9 @@ struct MemoryStorage {
 }
 
 impl MemoryStorage {
-    /// Returns the log, and creates it if there is none. A node with managed members has created its log with
-    /// `reset`. A node with fixed members never tells the storage its ID, so its log gets an arbitrary owner.
+    /// Returns the log, and creates it if there is none. Only a node with fixed members has no log here,
+    /// because a node with managed members creates its log with `reset`. A node with fixed members never
+    /// passes its ID to the storage, so the new log has an arbitrary owner.
     fn log(&mut self) -> Result<&mut DiskStorage, StorageError> {
         self.access.check()?;
         if !self.storage.has_log() {
@@ -286,11 +290,11 @@ impl Storage for MemoryStorage {
 
     fn write_snapshot_chunk(
         &mut self,
-        of: SnapshotId,
+        snapshot: SnapshotId,
         offset: u64,
         bytes: &[u8],
     ) -> Result<(), StorageError> {
-        self.log_with_space()?.write_snapshot_chunk(of, offset, bytes)
+        self.log_with_space()?.write_snapshot_chunk(snapshot, offset, bytes)
     }
 
     fn sync(&mut self) -> Result<(), StorageError> {
@@ -298,8 +302,11 @@ impl Storage for MemoryStorage {
         self.access.persist_when_resumed(|| self.storage.sync())
     }
 
-    fn open_snapshot(&mut self, of: SnapshotId) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
-        self.log()?.open_snapshot(of)
+    fn open_snapshot(
+        &mut self,
+        snapshot: SnapshotId,
+    ) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
+        self.log()?.open_snapshot(snapshot)
     }
 
     fn space(&mut self) -> Option<DiskSpace> {
@@ -327,9 +334,9 @@ impl SnapshotWriter for MemoryWriter {
         self.writer.write(bytes)
     }
 
-    fn finish(self: Box<Self>, of: SnapshotId) -> Result<(), StorageError> {
+    fn finish(self: Box<Self>, snapshot: SnapshotId) -> Result<(), StorageError> {
         let Self { access, writer } = *self;
-        access.persist_when_resumed(|| writer.finish(of))
+        access.persist_when_resumed(|| writer.finish(snapshot))
     }
 }
 
@@ -349,13 +356,16 @@ mod tests {
             let disk = MemoryDisk::default();
             let mut storage = disk.open();
             storage.append(GroupId::default(), b"record").expect("the disk works");
-            let of = SnapshotId::new(quorate::Position::default(), 5);
-            let mut writer = storage.begin_snapshot(of.group, of.last_included, 5).expect("the disk works");
+            let snapshot = SnapshotId::new(quorate::Position::default(), 5);
+            let mut writer =
+                storage.begin_snapshot(snapshot.group, snapshot.last_included, 5).expect("the disk works");
             writer.write(b"state").expect("the disk works");
 
             disk.set_paused(true);
-            let paused =
-                [std::thread::spawn(move || storage.sync()), std::thread::spawn(move || writer.finish(of))];
+            let paused = [
+                std::thread::spawn(move || storage.sync()),
+                std::thread::spawn(move || writer.finish(snapshot)),
+            ];
             while disk.paused_operations() < 2 {
                 std::thread::yield_now();
             }

@@ -40,7 +40,8 @@ impl DiskReader {
     pub(crate) fn load(&self) -> Result<Contents, StorageError> {
         let records =
             self.log.records().map(|found| found.map(|(_, record)| record)).collect::<Result<_, _>>()?;
-        let snapshots = self.log.snapshots().iter().map(|&(of, bytes)| (from_disk(of), bytes)).collect();
+        let snapshots =
+            self.log.snapshots().iter().map(|&(snapshot, bytes)| (from_disk(snapshot), bytes)).collect();
         Ok(Contents { identity: read_identity(&self.directory)?, damage: None, records, snapshots })
     }
 
@@ -48,8 +49,8 @@ impl DiskReader {
     ///
     /// # Errors
     /// The snapshot does not exist or is damaged, or the device failed.
-    pub(crate) fn read_snapshot(&self, of: SnapshotId) -> Result<Vec<u8>, StorageError> {
-        let loaded = body::load(of, self.open_snapshot(of)?)?;
+    pub(crate) fn read_snapshot(&self, snapshot: SnapshotId) -> Result<Vec<u8>, StorageError> {
+        let loaded = body::load(snapshot, self.open_snapshot(snapshot)?)?;
         loaded.map(|(head, _)| head).ok_or_else(|| StorageError::damaged("a snapshot is incomplete"))
     }
 
@@ -61,7 +62,10 @@ impl DiskReader {
         Ok(self.log.read_entries(group.get(), index.get())?)
     }
 
-    pub(crate) fn open_snapshot(&self, of: SnapshotId) -> Result<Box<dyn SnapshotReader>, StorageError> {
-        Ok(Box::new(self.log.snapshot_reader(to_disk(of))?))
+    pub(crate) fn open_snapshot(
+        &self,
+        snapshot: SnapshotId,
+    ) -> Result<Box<dyn SnapshotReader>, StorageError> {
+        Ok(Box::new(self.log.snapshot_reader(to_disk(snapshot))?))
     }
 }
