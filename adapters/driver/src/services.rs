@@ -1,14 +1,14 @@
 //! Typed nodes for the engines beside [`Replica`](crate::replica::Replica), on any [`Runtime`].
 //!
-//! Each service runs one machine of [`quorate`] on a [`Node`], and starts with the same [`Builder`]. The
-//! [`Membership`](quorate::Membership) of the machine decides which peers the node accepts, and what follows
-//! a loss of data. Clones of a service refer to the same node, which stops as in a crash when the last one is
-//! dropped.
+//! Each service runs one machine of [`quorate`] on a [`Node`], and all services start with the same
+//! [`Builder`]. The [`Membership`](quorate::Membership) of the machine decides which peers the node accepts,
+//! and what happens after a loss of data. Clones of a service refer to the same node. When the last clone is
+//! dropped, the node stops as in a crash.
 //!
 //! # Cancel safety
 //!
-//! Each future may be dropped at any time, as in `select!`. One that only waits or reads loses nothing but
-//! its progress. The others say what they lose.
+//! Each future may be dropped at any time, as in `select!`. Dropping a future that only waits or reads has no
+//! effect on the data. Each other method documents what happens if its future is dropped.
 
 mod counters;
 mod fleet;
@@ -47,7 +47,7 @@ impl<S: Service, R: Runtime> Running<S, R> {
         self.stopped().await
     }
 
-    /// The future does not keep the node running.
+    /// Waits until the node has stopped. The returned future does not keep the node running.
     fn stopped(&self) -> BoxFuture<'static, Result<(), Error>> {
         Box::pin(self.port().stopped())
     }
@@ -84,6 +84,7 @@ struct Port<S: Service> {
 }
 
 impl<S: Service> Port<S> {
+    /// Waits until the node has stopped. Fails unless the node was shut down.
     async fn stopped(self: Arc<Self>) -> Result<(), Error> {
         match self.handle.stopped().await {
             StopReason::Shutdown => Ok(()),
@@ -98,6 +99,8 @@ impl<S: Service> Port<S> {
         self.handle.inspect(read).await.map_err(|reason| self.explain(reason))
     }
 
+    /// Converts the reason for a stop into an error. After a loss of data, the message includes advice for
+    /// the operator.
     fn explain(&self, reason: StopReason) -> Error {
         let StopReason::DataLost(loss) = reason else { return reason.into() };
         Error::new(ErrorKind::Stopped, format!("{loss}; {}", self.remedy))
@@ -108,31 +111,33 @@ impl<S: Service> Port<S> {
         self.explain(self.handle.stopped().await)
     }
 
-    /// Returns `None` if the future does not end in time. Fails if the node stops before.
+    /// Waits for a future for at most `limit`. Returns `None` after a timeout. Fails if the node stops first.
     async fn within<T>(&self, limit: Duration, future: impl Future<Output = T>) -> Result<Option<T>, Error> {
         let deadline = self.handle.now().after(limit);
         match self.handle.tasks().until(deadline, future).await {
+            // `until` returns `None` before the deadline only if the node has stopped.
             None if self.handle.now() < deadline => Err(self.stop_error().await),
             output => Ok(output),
         }
     }
 
-    /// An error that names the peers without a connection.
+    /// Builds an `Unavailable` error from `failure`. The message names the peers that are not connected.
     fn unavailable(&self, failure: &str) -> Error {
-        let absent = self.peers.iter().filter(|(id, _)| !self.handle.is_connected(**id));
-        let absent = Vec::from_iter(absent.map(|(_, address)| address.as_str())).join(", ");
+        let disconnected = self.peers.iter().filter(|(id, _)| !self.handle.is_connected(**id));
+        let addresses = Vec::from_iter(disconnected.map(|(_, address)| address.as_str())).join(", ");
 
-        let advice = if absent.is_empty() {
+        let advice = if addresses.is_empty() {
             "try again".into()
         } else {
-            format!("start {absent} with the same `cluster` and `name`, or check the network")
+            format!("start {addresses} with the same `cluster` and `name`, or check the network")
         };
         Error::new(ErrorKind::Unavailable, format!("{failure}: {advice}"))
     }
 }
 
 impl<M: Driven> Port<Bare<M>> {
-    /// Waits for capacity in the machine, and then for the outcome.
+    /// Sends a request to the machine, and returns its outcome. The call may take twice the timeout, because
+    /// it first waits for capacity in the machine, and then for the outcome.
     async fn request(&self, request: M::Request) -> Result<M::Outcome, Error> {
         let result = self.within(self.timeout.saturating_mul(2), self.handle.request(request)).await;
         match result.map_err(Error::in_doubt)? {

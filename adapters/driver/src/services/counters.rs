@@ -21,28 +21,30 @@ use crate::start::NodeKind;
 const EXCHANGE_INTERVAL: Duration = Duration::from_millis(100);
 const REMEDY: &str = "empty its directory and start it again, and it gets the counts of the other nodes";
 
-/// Has capacity for 64 actors that are not retired.
+/// The capacities of the machine. A counter tracks up to 64 *actors* (incarnations of nodes) that are not
+/// retired.
 type Space = quorate::space::Heap<64, 1, 1, MAX_REQUESTS>;
 type Counts = Replica<PnCounter<Space, 256>, Space>;
 type Parts = crdt::Quota<Space, 8192>;
 type Machine = Replica<Parts, Space>;
 
-/// One node of a counter. It counts without the other nodes, and all agree once they have exchanged their
-/// changes. A node that has lost data continues. `docs/protocols/reference/counters.md` says which changes
-/// can be lost then.
+/// One node of a replicated counter. Each node changes the counter without asking the other nodes, and all
+/// nodes agree on the value once they have exchanged their changes. A node that has lost data keeps running.
+/// `docs/protocols/reference/counters.md` describes which changes can be lost in that case.
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct SharedCounter<R: Runtime> {
     node: Running<Bare<Counts>, R>,
 }
 
-/// One node of a quota. Each node spends its own part without the others, so together they cannot overspend.
+/// One node of a quota that is divided among the nodes. Each node spends only its own part, without asking
+/// the other nodes, so the nodes together cannot overspend.
 ///
-/// After each start, changes fail until all nodes have answered once: any of them may know of spending that
-/// the directory lacks. A node that starts from an old copy of its directory can spend an amount twice only
-/// if no other node has learned of the first spending.
+/// After each start, changes fail until every node has answered once, because any node may have recorded
+/// spending that is missing from this node's directory. A node that starts from an old copy of its directory
+/// can spend an amount twice only if no other node has learned of the first spending.
 ///
-/// If the future of a change is dropped, the change may still take effect, and a new call makes it again. So
-/// a dropped [`spend`](Self::spend) can use up an amount that no caller gets.
+/// If the future of a change is dropped, the change may still take effect, and a new call applies the change
+/// a second time. So a dropped [`spend`](Self::spend) can use up an amount without any caller learning of it.
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Quota<R: Runtime> {
     node: Running<Bare<Machine>, R>,
@@ -89,8 +91,8 @@ impl<R: Runtime> SharedCounter<R> {
         Box::pin(async move { node.request(amount).await?.map_err(full_error) })
     }
 
-    /// The sum of the changes that this node knows. Fails while earlier starts of the nodes take all 64
-    /// places of the counter, because changes may be missing then.
+    /// The sum of all changes that have reached this node. A counter has 64 slots for incarnations of nodes.
+    /// The call fails while all slots are occupied, because changes may then be missing from the sum.
     pub fn value(&self) -> BoxFuture<'static, Result<i64, Error>> {
         let value =
             self.node.port().inspect(|machine| machine.document().unless_full().map(PnCounter::value));
@@ -122,41 +124,46 @@ impl<R: Runtime> Quota<R> {
         Builder::new(Some("Quota"), address, directory, ())
     }
 
-    /// Enlarges the quota, and the part of this node.
+    /// Adds `amount` to the quota. The amount goes to this node's part.
     pub fn add(&self, amount: u32) -> BoxFuture<'static, Result<(), Error>> {
         Box::pin(self.node.port().change_quota(move |_| Some(Command::Create(amount)), drop))
     }
 
-    /// Spends from the part of this node. Returns false, and spends nothing, if that is too small.
+    /// Spends `amount` from this node's part of the quota. Returns false, and spends nothing, if the part is
+    /// too small.
     pub fn spend(&self, amount: u32) -> BoxFuture<'static, Result<bool, Error>> {
         Box::pin(self.node.port().change_quota(move |_| Some(Command::Spend(amount)), bool::from))
     }
 
-    /// Gives from the part of this node to the node at an address. Returns false if the part is too small.
+    /// Moves `amount` from this node's part of the quota to the node at the address `to`. Returns false if
+    /// this node's part is too small.
     pub fn transfer(&self, to: &str, amount: u32) -> BoxFuture<'static, Result<bool, Error>> {
         let node = self.node.port();
-        let id = address_id(to);
-        let unknown = refused(format!("{to} is no peer: choose another address of `cluster`"));
+        let recipient_id = address_id(to);
+        let not_a_peer = refused(format!("{to} is no peer: choose another address of `cluster`"));
         Box::pin(async move {
-            node.peers.get(&id).ok_or(unknown)?;
-            node.change_quota(move |parts| Some(Command::Give(parts.recipient(id)?, amount)), bool::from)
-                .await
+            node.peers.get(&recipient_id).ok_or(not_a_peer)?;
+            node.change_quota(
+                move |parts| Some(Command::Give(parts.recipient(recipient_id)?, amount)),
+                bool::from,
+            )
+            .await
         })
     }
 
-    /// Takes over the parts of the lost directories of this node. Returns false if there are none, or if the
-    /// nodes have not all agreed on them yet. **Amounts that no other node knows as spent can then be spent
-    /// again.**
+    /// Takes over the parts of the quota that belonged to earlier data directories of this node, which were
+    /// lost. Returns false if there are no such parts, or if the nodes have not all agreed on them yet. **An
+    /// amount can then be spent again if no other node has recorded its spending.**
     pub fn reclaim(&self) -> BoxFuture<'static, Result<bool, Error>> {
         Box::pin(self.node.port().change_quota(|_| Some(Command::Inherit), bool::from))
     }
 
-    /// The part of this node.
+    /// The amount that this node can spend without a transfer.
     pub fn available(&self) -> BoxFuture<'static, Result<u64, Error>> {
         Box::pin(self.node.port().inspect(|machine| machine.document().parts().permissions(machine.actor())))
     }
 
-    /// The parts of all nodes, as far as this one knows.
+    /// The sum of the unspent parts of all nodes, according to the changes that have reached this node.
     pub fn remaining(&self) -> BoxFuture<'static, Result<u64, Error>> {
         let value = |machine: &Machine| Ok(machine.document().parts().unless_full()?.value());
         let value = self.node.port().inspect(value);
@@ -182,21 +189,23 @@ impl<R: Runtime> Quota<R> {
 }
 
 impl Port<Bare<Machine>> {
-    /// After a start, the machine holds commands back until all peers have answered. This waits for that
-    /// before it sends the command, so a timeout during the wait has had no effect.
+    /// Sends the command that `make_command` builds from the current quota, and converts the outcome with
+    /// `convert`. After a start, the machine delays commands until all peers have answered. The command is
+    /// sent only after that delay, and only once `make_command` returns it. So a timeout while waiting means
+    /// that nothing has changed.
     async fn change_quota<T>(
         self: Arc<Self>,
-        command: impl Fn(&Parts) -> Option<Command> + Copy + Send + 'static,
+        make_command: impl Fn(&Parts) -> Option<Command> + Copy + Send + 'static,
         convert: fn(bool) -> T,
     ) -> Result<T, Error> {
         let deadline = self.handle.now().after(self.timeout);
-        let next = move |machine: &Machine| {
-            let command = command(machine.document());
+        let command_if_ready = move |machine: &Machine| {
+            let command = make_command(machine.document());
             if machine.is_waiting() { None } else { command }
         };
 
         while self.handle.now() <= deadline {
-            if let Some(command) = self.clone().inspect(next).await? {
+            if let Some(command) = self.clone().inspect(command_if_ready).await? {
                 return self.request(command).await?.map(convert).map_err(full_error);
             }
             self.handle.tasks().sleep(EXCHANGE_INTERVAL).await;
@@ -204,8 +213,8 @@ impl Port<Bare<Machine>> {
         Err(self.unavailable("this node has not heard from all nodes since its start"))
     }
 
-    /// Announces the actor of this node periodically, so that the peers know the recipient for their
-    /// transfers.
+    /// Periodically announces the current incarnation (*actor*) of this node, so that the peers can address
+    /// their transfers to it.
     async fn announce(self: Arc<Self>) {
         loop {
             _ = self.clone().change_quota(|_| Some(Command::Announce), drop).await;
@@ -215,8 +224,8 @@ impl Port<Bare<Machine>> {
 }
 
 impl<S: Service, R: Runtime> Running<S, R> {
-    /// The last changes may be only in the directory of this node, which may never start again. So the peers
-    /// get time to fetch them before the shutdown.
+    /// Waits for three exchanges with the peers, and then shuts the node down. Without the wait, the last
+    /// changes might exist only in the directory of this node, which may never start again.
     async fn shut_down_after_exchange(self) -> Result<(), Error> {
         self.port.handle.tasks().sleep(3 * EXCHANGE_INTERVAL).await;
         self.shut_down().await

@@ -26,11 +26,12 @@ const REMEDY: &str = "a member needs none of them: empty its directory, and star
 type Machine = Swim<Heap<MAX_NODES, 1, 1, 256>, MAX_MEMBERS>;
 type Members = BTreeMap<NodeId, FleetMember>;
 
-/// One member of a fleet. It learns which others are running, from one contact and without a leader.
+/// One member of a fleet. The member learns which other members are running. It needs one contact to join,
+/// and there is no leader.
 ///
-/// Any node with the same [`name`](Builder::name) can join, with or without its earlier data. With
-/// [`shutdown`](Self::shutdown) a member leaves, and the others need not wait for a timeout. **The list is a
-/// hint**: a member that counts as dead may be running.
+/// Any node with the same [`name`](Builder::name) can join, with or without its earlier data. A member that
+/// calls [`shutdown`](Self::shutdown) announces that it leaves, so the other members need not wait for a
+/// timeout. **The list of members is only a hint**: a member that is reported as dead may be running.
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Fleet<R: Runtime> {
     node: Running<Publisher, R>,
@@ -40,9 +41,9 @@ pub struct Fleet<R: Runtime> {
 /// A member of a [`Fleet`], as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FleetMember {
-    /// The address that it has passed to `at`.
+    /// The address that the member has passed to `Fleet::at`.
     pub address: String,
-    /// `Dead` after it has failed or left.
+    /// `Dead` if the member has failed or has left the fleet.
     pub status: Status,
 }
 
@@ -59,13 +60,13 @@ impl<R: Runtime> NodeKind for Fleet<R> {
 
     fn launch(builder: Builder<Self>) -> BoxFuture<'static, Result<Self, Error>> {
         let settings = builder.settings;
-        let own = FleetMember { address: settings.address.clone(), status: Status::Alive };
-        let members = [(cluster::address_id(&settings.address), own)].into();
+        let this_member = FleetMember { address: settings.address.clone(), status: Status::Alive };
+        let members = [(cluster::address_id(&settings.address), this_member)].into();
         let view = Arc::new(Monitor::new(View { members, ..View::default() }));
-        let publisher = Publisher { view: Arc::clone(&view), has_changed: true, is_leave_due: false };
+        let publisher = Publisher { view: Arc::clone(&view), has_changed: true, must_leave: false };
 
-        let fleet = ClusterId::new(application_id(&settings.name));
-        let config = move |id, contacts: &[_]| Config { fleet, ..Config::new(id, contacts) };
+        let fleet_id = ClusterId::new(application_id(&settings.name));
+        let config = move |id, contacts: &[_]| Config { fleet: fleet_id, ..Config::new(id, contacts) };
         Box::pin(
             async move { Ok(Self { node: launch(settings, config, |_| publisher, REMEDY).await?, view }) },
         )
@@ -79,8 +80,8 @@ impl<R: Runtime> Fleet<R> {
         Builder::new(Some("Fleet"), address, directory, ())
     }
 
-    /// The members that are alive or suspected, with this one, sorted by address. Empty once this node has
-    /// stopped.
+    /// The members that are alive or suspected, including this node, sorted by address. Empty once this node
+    /// has stopped.
     #[must_use]
     pub fn members(&self) -> Vec<FleetMember> {
         let mut members = self.view.read(|view| Vec::from_iter(view.members.values().cloned()));
@@ -88,26 +89,30 @@ impl<R: Runtime> Fleet<R> {
         members
     }
 
-    /// Reports each present member, and then each one that joins, is suspected, recovers or dies.
+    /// Returns a stream of changes. The stream first reports each current member, and then each member that
+    /// joins, is suspected, recovers or dies.
     #[must_use]
     pub fn changes(&self) -> FleetChanges<R> {
         FleetChanges { fleet: self.clone(), reported: Arc::default() }
     }
 
-    /// Waits until this node knows another member, unless it has no contacts. After the
-    /// [`timeout`](Builder::timeout), the error has the cause for each contact. The node keeps trying.
+    /// Waits until this node has learned of another member. Returns at once if the node has no contacts.
+    /// Fails after the [`timeout`](Builder::timeout), with an error that lists why each contact is
+    /// unreachable. The node keeps trying to join even then.
     pub fn joined(&self) -> BoxFuture<'static, Result<(), Error>> {
         let node = self.node.port();
         let view = Arc::clone(&self.view);
         Box::pin(async move {
+            // The members include this node. It needs one more member, unless it has no contacts.
             let needed_peers = node.peers.len().min(1);
             let joined = view.until(|view| (view.members.len() > needed_peers).then_some(()));
             if node.within(node.timeout, joined).await?.is_some() {
                 return Ok(());
             }
 
-            let causes: String =
-                view.read(|view| view.errors.iter().map(|(at, cause)| format!("; {at}: {cause}")).collect());
+            let causes: String = view.read(|view| {
+                view.errors.iter().map(|(address, cause)| format!("; {address}: {cause}")).collect()
+            });
             let advice = "list a running member, and use the `name` of its fleet";
             Err(Error::new(ErrorKind::Unavailable, format!("no contact has answered: {advice}{causes}")))
         })
@@ -132,18 +137,19 @@ impl<R: Runtime> Fleet<R> {
 }
 
 impl<R: Runtime> FleetChanges<R> {
-    /// Waits for the next change. A future that is dropped loses none. Fails once the node has stopped.
+    /// Waits for the next change. Dropping the future loses no change. Fails once the node has stopped.
     pub fn next(&self) -> BoxFuture<'static, Result<FleetMember, Error>> {
         let fleet = self.fleet.clone();
         let reported = Arc::clone(&self.reported);
         Box::pin(async move {
-            let next = |view: &mut View| {
+            // The closure returns `None` to keep waiting, and `Some(None)` if the node has stopped.
+            let next_change = |view: &mut View| {
                 if view.has_stopped {
                     return Some(None);
                 }
                 take_difference(&mut lock(&reported), &view.members).map(Some)
             };
-            let Some(change) = fleet.view.until(next).await else {
+            let Some(change) = fleet.view.until(next_change).await else {
                 return Err(fleet.node.port.stop_error().await);
             };
             Ok(change)
@@ -171,11 +177,11 @@ struct View {
     has_stopped: bool,
 }
 
-/// Shows the members of the machine to other threads.
+/// Publishes the member list of the machine to other threads.
 struct Publisher {
     view: Arc<Monitor<View>>,
     has_changed: bool,
-    is_leave_due: bool,
+    must_leave: bool,
 }
 
 impl Service for Publisher {
@@ -188,8 +194,8 @@ impl Service for Publisher {
     fn refuse(_: Infallible, _: &StopReason) {}
 
     fn before_poll(&mut self, now: Instant, machine: &mut Cluster<Machine>) {
-        if self.is_leave_due {
-            self.is_leave_due = false;
+        if self.must_leave {
+            self.must_leave = false;
             _ = machine.request(now, cluster::Request::Machine(Leave));
         }
     }
@@ -198,6 +204,7 @@ impl Service for Publisher {
         self.has_changed = true;
     }
 
+    /// Publishes the running members and the connection errors, if either may have changed.
     fn after_poll(&mut self, machine: &Cluster<Machine>, conditions: Conditions<'_>) {
         let errors = conditions.connection_errors();
         if !self.has_changed && self.view.read(|view| view.errors == errors) {
@@ -217,7 +224,7 @@ impl Service for Publisher {
     }
 
     fn on_shutdown(&mut self) {
-        self.is_leave_due = true;
+        self.must_leave = true;
     }
 
     fn on_stop(&mut self, _: &StopReason, _: bool) {

@@ -26,25 +26,26 @@ pub(super) const MAX_REQUESTS: usize = 64;
 struct Members {
     cluster: ClusterId,
     id: NodeId,
-    /// The addresses of all listed nodes, with this one.
+    /// The addresses of all listed nodes, including this node.
     addresses: BTreeMap<NodeId, String>,
 }
 
-/// Starts a node. `machine` makes the settings of the machine from the ID of this node and the IDs of all.
-/// `remedy` is the advice in the error after a loss of data.
+/// Starts the node of a service. `machine_settings` builds the settings of the machine from the ID of this
+/// node and the IDs of all nodes. `make_service` builds the service. `remedy` is the advice that an error
+/// includes after a loss of data.
 pub(super) async fn launch<S: Service, R: Runtime>(
     mut settings: Settings,
-    machine: impl FnOnce(NodeId, &[NodeId]) -> <S::Machine as DurableMachine>::Settings,
-    service: impl FnOnce(Arc<Metrics>) -> S,
+    machine_settings: impl FnOnce(NodeId, &[NodeId]) -> <S::Machine as DurableMachine>::Settings,
+    make_service: impl FnOnce(Arc<Metrics>) -> S,
     remedy: &'static str,
 ) -> Result<Running<S, R>, Error> {
     let Members { cluster, id, mut addresses } = members(&settings, S::Machine::MEMBERSHIP)?;
-    let machine = machine(id, &Vec::from_iter(addresses.keys().copied()));
+    let machine = machine_settings(id, &Vec::from_iter(addresses.keys().copied()));
     let mut setup = Setup::new(cluster::Settings::fixed(cluster, id, addresses.clone(), machine));
     setup.limits = Limits { in_flight_requests: MAX_REQUESTS, ..setup.limits };
 
     let timeout = settings.timeout;
-    let service = service(Arc::clone(&setup.metrics));
+    let service = make_service(Arc::clone(&setup.metrics));
     let mut builder = driver::Builder::<S, R>::with_service(setup, service);
     builder.listen = Some(settings.take_listen());
 
@@ -64,14 +65,15 @@ pub(super) async fn launch<S: Service, R: Runtime>(
     Ok(Running { port: Arc::new(port), _node: Arc::new(node) })
 }
 
+/// Checks the listed addresses, and derives the cluster ID and the node IDs from the settings.
 fn members(settings: &Settings, membership: Membership) -> Result<Members, Error> {
     let Settings { name, address, nodes, .. } = settings;
-    let all = BTreeSet::from_iter(nodes.iter().chain([address]));
-    for address in &all {
+    let all_addresses = BTreeSet::from_iter(nodes.iter().chain([address]));
+    for address in &all_addresses {
         check_address(address)?;
         check_reachable(address)?;
     }
-    if all.len() > MAX_NODES {
+    if all_addresses.len() > MAX_NODES {
         return Err(Error::setup(format!(
             "`cluster` is too long: list at most {MAX_NODES} nodes with this one"
         )));
@@ -80,24 +82,29 @@ fn members(settings: &Settings, membership: Membership) -> Result<Members, Error
         return Err(Error::setup(format!("`cluster` lacks {address}: list all nodes, with this one")));
     }
 
+    // Voters are numbered from 1, in the order of their addresses. The ID of any other node is the hash of
+    // its address.
     let are_voters = membership == Membership::Voters;
-    let position =
-        |address: &String| NodeId::new(all.iter().filter(|other| **other <= address).count() as u64);
+    let position = |address: &String| {
+        NodeId::new(all_addresses.iter().filter(|other| **other <= address).count() as u64)
+    };
     let id_of = |address: &String| if are_voters { position(address) } else { address_id(address) };
 
     let mut cluster_name = format!("{} {name}", settings.engine.unwrap_or_default());
     // Rule services.list: Voters with different lists have different majorities, and share no message or
     // directory.
     if are_voters {
-        cluster_name.extend(all.iter().flat_map(|address| [" ", address]));
+        cluster_name.extend(all_addresses.iter().flat_map(|address| [" ", address]));
     }
     Ok(Members {
         cluster: ClusterId::new(application_id(&cluster_name)),
         id: id_of(address),
-        addresses: all.iter().map(|&address| (id_of(address), address.clone())).collect(),
+        addresses: all_addresses.iter().map(|&address| (id_of(address), address.clone())).collect(),
     })
 }
 
+/// Returns the storage from the settings, if they have one. Otherwise opens the data directory, after
+/// checking that it belongs to this application and to this node.
 fn open_storage(
     mut settings: Settings,
     cluster: ClusterId,
@@ -110,8 +117,8 @@ fn open_storage(
 
     let directory = &settings.directory;
     claim_directory(directory, settings.application().trim_end())?;
-    let own = quorate_disk::Identity { cluster: cluster.get(), node: id.get() };
-    if matches!(quorate_disk::owner(directory), Ok(Some(owner)) if owner != own) {
+    let this_node = quorate_disk::Identity { cluster: cluster.get(), node: id.get() };
+    if matches!(quorate_disk::owner(directory), Ok(Some(owner)) if owner != this_node) {
         return Err(Error::setup(format!(
             "{} belongs to a node with another address or `cluster`: start with those, or choose another \
              directory",
@@ -119,7 +126,8 @@ fn open_storage(
         )));
     }
 
-    // These machines have small records, and no snapshots.
+    // The log starts small and reserves no space, because the machines of these services have small records
+    // and no snapshots.
     let options =
         quorate_disk::Options { first_segment_bytes: 256 << 10, reserve_bytes: 0, ..Default::default() };
     match DiskStorage::open(directory, cluster, id, options) {
@@ -128,6 +136,7 @@ fn open_storage(
     }
 }
 
+/// Converts the error of a start. After lost or damaged data, the message includes the advice in `remedy`.
 fn explain(error: StartError, remedy: &str) -> Error {
     match error {
         StartError::DataLost(loss) => Error::setup(format!("{loss}; {remedy}")),

@@ -28,9 +28,9 @@ const REMEDY: &str = "its messages could be taken for those of an earlier start:
 
 type Machine = RicartAgrawala<Heap<MAX_NODES, 1>>;
 
-/// One of the nodes that share a resource. A node takes it when **all** others have agreed.
+/// One of the nodes that share a resource. A node acquires the resource when **all** other nodes have agreed.
 ///
-/// The nodes are fixed. One that does not run stops the others until it is back or [declared
+/// The set of nodes is fixed. A node that is down blocks all other nodes, until it restarts or is [declared
 /// gone](Self::declare_gone). A node that has lost its data stops.
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Mutex<R: Runtime> {
@@ -39,12 +39,12 @@ pub struct Mutex<R: Runtime> {
     guards: Arc<AtomicUsize>,
 }
 
-/// The right to use the resource, until this is dropped. It has no lease and no fencing token. Drop it before
-/// its node starts again.
+/// The right to use the resource, until the guard is dropped. The guard has no lease and no fencing token.
+/// Drop the guard before its node is restarted.
 #[derive(Debug)]
 #[must_use = "dropping the guard releases the resource"]
 pub struct MutexGuard<R: Runtime> {
-    /// The node holds the resource for as long as this exists.
+    /// The node has a weak reference to this `Arc`, and releases the resource once the `Arc` is dropped.
     claim: Option<Arc<()>>,
     is_granted: bool,
     mutex: Mutex<R>,
@@ -53,7 +53,7 @@ pub struct MutexGuard<R: Runtime> {
 /// A node whose agreement is missing. It may have crashed, or be slow, or hold the resource.
 #[derive(Clone, Debug)]
 pub struct SilentNode {
-    /// Its address in `cluster`.
+    /// The node's address, as listed in the setting `cluster`.
     pub address: String,
     peer: SilentPeer,
 }
@@ -78,10 +78,10 @@ impl<R: Runtime> Mutex<R> {
         Builder::new(Some("Mutex"), address, directory, ())
     }
 
-    /// Waits without a limit for the resource. The callers of one node get it in their order. Fails if the
-    /// node stops, or has 4,096 waiters.
+    /// Waits for the resource, without a timeout. The callers on one node acquire the resource in the order
+    /// of their calls. Fails if the node stops, or already has 4,096 waiters.
     ///
-    /// A future that is dropped holds nothing, and loses its place in the queue.
+    /// Dropping the future removes the caller from the queue, and leaves the resource unlocked.
     pub fn lock(&self) -> BoxFuture<'static, Result<MutexGuard<R>, Error>> {
         Box::pin(self.clone().acquire())
     }
@@ -92,16 +92,16 @@ impl<R: Runtime> Mutex<R> {
         Box::pin(async move { this.node.port.within(wait, this.clone().acquire()).await?.transpose() })
     }
 
-    /// The nodes that have not agreed to the last request of this one.
+    /// The nodes that have not agreed to this node's last request for the resource.
     pub fn silent_nodes(&self) -> BoxFuture<'static, Result<Vec<SilentNode>, Error>> {
         let node = self.node.port();
         let named = move |peer: SilentPeer| SilentNode { address: node.peers[&peer.node].clone(), peer };
         Box::pin(self.node.port().inspect(|machine| machine.silent_peers().map(named).collect()))
     }
 
-    /// Lets this node continue without another one, until one of the two restarts. **Make certain that it has
-    /// stopped**, after [`silent_nodes`](Self::silent_nodes) has returned it. Otherwise both may hold the
-    /// resource.
+    /// Lets this node acquire the resource without the agreement of the `silent` node, until either node
+    /// restarts. **After [`silent_nodes`](Self::silent_nodes) has returned that node, make certain that it
+    /// has stopped.** If it is still running, both nodes may hold the resource.
     ///
     /// If the future is dropped, the declaration may still take effect.
     pub fn declare_gone(&self, silent: &SilentNode) -> BoxFuture<'static, Result<(), Error>> {
@@ -132,9 +132,11 @@ impl<R: Runtime> Mutex<R> {
         self.node.stopped()
     }
 
+    /// Joins the wait queue of the node, and returns a guard once the node holds the resource for this
+    /// caller.
     async fn acquire(self) -> Result<MutexGuard<R>, Error> {
-        // The caller may drop this future while it waits. The guard exists already, so its drop wakes the
-        // node, which then removes the waiter.
+        // The guard is created before the wait, because the caller may drop this future while it waits.
+        // Dropping the guard then wakes the node, which removes the waiter.
         let claim = Arc::new(());
         let call = Call::Lock(Arc::downgrade(&claim));
         let mut guard = MutexGuard { claim: Some(claim), is_granted: false, mutex: self };
@@ -151,16 +153,18 @@ impl<R: Runtime> Drop for MutexGuard<R> {
         if self.is_granted {
             self.mutex.guards.fetch_sub(1, Ordering::SeqCst);
         }
+        // The claim is dropped before the node is woken, so that the node sees the release in its next step.
         self.claim = None;
         self.mutex.node.port.handle.wake();
     }
 }
 
 impl Port<WaitQueue> {
+    /// Sends a call to the wait queue of the node, and waits for the result.
     async fn call(&self, call: Call) -> Result<(), Error> {
         let (reply, result) = reply();
         drop(self.handle.0.inbox.request((call, reply)).await);
-        // A node that stops drops its replies.
+        // The reply is dropped without an answer only if the node is stopping.
         let Ok(result) = result.await else { return Err(self.stop_error().await) };
         result
     }
@@ -182,7 +186,8 @@ struct WaitQueue {
 }
 
 impl WaitQueue {
-    fn is_release_due(&self) -> bool {
+    /// Returns true if the machine still holds the resource for a guard that was dropped.
+    fn must_release(&self) -> bool {
         self.holder.as_ref().is_some_and(|claim| claim.strong_count() == 0)
     }
 }
@@ -211,19 +216,23 @@ impl Service for WaitQueue {
 
     fn refuse(_: Self::Request, _: &StopReason) {}
 
+    /// Releases the resource if its guard was dropped, and requests the resource if callers are waiting.
     fn before_poll(&mut self, now: Instant, machine: &mut Cluster<Machine>) {
-        if self.is_release_due() {
+        if self.must_release() {
             self.holder = None;
             let _ = machine.request(now, cluster::Request::Machine(Request::Release));
         }
 
         self.waiters.retain(|(_, reply)| reply.is_waiting());
         if !self.waiters.is_empty() {
-            // The machine refuses to acquire while it waits or holds.
+            // A refusal is ignored. It only means that the machine has already requested the resource, or
+            // holds it.
             let _ = machine.request(now, cluster::Request::Machine(Request::Acquire));
         }
     }
 
+    /// Grants the resource to the first waiter. The machine's only event is that it has acquired the
+    /// resource.
     fn on_event(&mut self, event: Event<'_, Machine>) {
         let cluster::Event::Machine(_acquired) = event else { return };
         match self.waiters.pop_front() {
@@ -231,13 +240,15 @@ impl Service for WaitQueue {
                 self.holder = Some(claim);
                 reply.answer(Ok(()));
             }
-            // All waiters have left. A claim without a guard makes the next step release the resource.
+            // All waiters have left. An empty `Weak` looks like a dropped guard, so the next step releases
+            // the resource.
             None => self.holder = Some(Weak::new()),
         }
     }
 
     fn deadline(&self) -> Option<Instant> {
-        self.is_release_due().then(Instant::default)
+        // A deadline in the past makes the node take another step at once.
+        self.must_release().then(Instant::default)
     }
 
     fn on_shutdown(&mut self) {

@@ -43,8 +43,9 @@ impl<V: Clone + Default + Debug + Serialize + DeserializeOwned + Send + Sync + '
 
 /// One node of 1,024 linearizable registers, numbered from 0. Each has a value and a [lock](Self::lock).
 ///
-/// The nodes are fixed. All of them have to meet once, and then any majority serves. A node that has lost its
-/// data stops. If a change fails, [`Error::may_have_taken_effect`] tells whether it is safe to repeat.
+/// The set of nodes is fixed. After the first start, all nodes have to be connected once. From then on, any
+/// majority can serve requests. A node that has lost its data stops. If a change fails,
+/// [`Error::may_have_taken_effect`] tells whether repeating the change is safe.
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Registers<V: RegisterValue, R: Runtime> {
     node: Running<Service<V>, R>,
@@ -72,15 +73,15 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
         Builder::new(Some("Registers"), address, directory, ())
     }
 
-    /// Reads a value. It is the default until its first change.
+    /// Reads the value of a register. A register that was never changed has the default value.
     pub fn get(&self, register: u16) -> BoxFuture<'static, Result<V, Error>> {
         let node = self.node.port();
         Box::pin(async move { Ok(node.read(register).await?.0) })
     }
 
-    /// Computes the new value from the present one, atomically, and returns it. If the function returns
-    /// `None`, the value stays. The node may call it several times, so it has to be short and without side
-    /// effects.
+    /// Atomically replaces the value of a register by the result of `update`, and returns the new value. If
+    /// `update` returns `None`, the register is unchanged. The node may call `update` several times, so the
+    /// function has to be short and free of side effects.
     ///
     /// If the future is dropped, the change may still take effect, and a new call applies it again.
     pub fn update(
@@ -93,6 +94,8 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
         Box::pin(async move {
             match node.run(register, Some(Edit::Value(update.clone()))).await? {
                 Ok((value, _)) => Ok(Some(value)),
+                // The register is unchanged: either `update` has returned `None`, or the new value is too
+                // large. Calling `update` again tells which.
                 Err((present, _)) if update(&present).is_none() => Ok(None),
                 Err(_) => {
                     Err(refused(format!("the value has more than {MAX_VALUE_BYTES} bytes: use a `Replica`")))
@@ -109,10 +112,10 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
     pub fn shutdown(&self) -> BoxFuture<'static, Result<(), Error>> {
         let Self { node, locks } = self.clone();
         Box::pin(async move {
-            let released = locks.until(|locks| locks.are_released().then_some(()));
-            let released = node.port.within(node.port.timeout, released).await;
+            let all_released = locks.until(|locks| locks.are_released().then_some(()));
+            let has_timed_out = node.port.within(node.port.timeout, all_released).await == Ok(None);
             node.shut_down().await?;
-            if released == Ok(None) { Err(still_locked()) } else { Ok(()) }
+            if has_timed_out { Err(still_locked()) } else { Ok(()) }
         })
     }
 
@@ -131,7 +134,9 @@ impl<V: RegisterValue> Port<Service<V>> {
         Ok(contents)
     }
 
-    /// The contents of the register are `Ok` if the edit has made them, and `Err` if they are unchanged.
+    /// Applies `edit` to a register, or only reads the register if `edit` is `None`. Returns the value and
+    /// the lock afterwards. The inner result is `Ok` if the edit was applied, and `Err` if the register is
+    /// unchanged.
     async fn run(&self, register: u16, edit: Option<Edit<V>>) -> Result<Result<(V, Lock), (V, Lock)>, Error> {
         const NO_MAJORITY: &str = "no majority has answered, or the nodes are new and have not all met";
         if usize::from(register) >= REGISTERS {
@@ -162,6 +167,8 @@ enum Edit<V> {
 impl<V: RegisterValue> Change for Edit<V> {
     type Value = (V, Lock);
 
+    /// Returns the new value and lock, or `None` if the register stays unchanged. A value that exceeds
+    /// `MAX_VALUE_BYTES` is rejected.
     fn apply(&self, (value, lock): &(V, Lock)) -> Option<(V, Lock)> {
         Some(match self {
             Self::Value(update) => {

@@ -59,7 +59,8 @@ impl<P, T> Queue<P, T> {
         Self { name, lease: Duration::from_secs(10), types: PhantomData }
     }
 
-    /// Sets another lease, from 1 ms to a day. A worker renews it after each third.
+    /// Sets the duration of the lease, from 1 ms to a day. A worker renews the lease each time that a third
+    /// of this duration has passed.
     #[must_use]
     pub const fn lease(mut self, lease: Duration) -> Self {
         self.lease = lease;
@@ -87,23 +88,26 @@ impl Saga {
 
     /// Adds a step that cannot be undone. Once it has taken effect, the saga is always completed.
     pub fn pivot<P: Value, T>(self, queue: Queue<P, T>, payload: P) -> Self {
+        // If several steps cannot be undone, the first of them is the pivot.
         let pivot = self.pivot.or(self.steps.len().try_into().ok());
         Self { pivot, ..self }.step(queue, payload)
     }
 
-    /// Undoes the saga unless it ends or starts its pivot in this time.
+    /// Sets a deadline. The saga is undone unless it has ended, or has started its [pivot](Self::pivot),
+    /// within this time.
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self }
     }
 
-    /// Keeps the ended saga for this time instead of ten minutes. A later start runs it again.
+    /// Sets how long the table retains the saga after it has ended. The default is ten minutes. After that
+    /// time, starting a saga with the same name runs it again.
     pub fn keep(self, keep: Duration) -> Self {
         Self { keep: Some(keep), ..self }
     }
 }
 
-/// An attempt at a step. Attempts can be repeated or late, so pass `saga` and `step` to the barrier of the
-/// service.
+/// One attempt to perform a step. An attempt can be repeated or arrive late. So pass `saga` and `step` to the
+/// called service, whose *barrier* uses them to reject duplicate and late attempts.
 #[derive(Clone, Debug)]
 pub struct Task<P> {
     /// The name under which the saga was started.
@@ -121,8 +125,8 @@ pub struct Task<P> {
 pub enum Failure {
     /// The operation may have taken effect. It is repeated after a pause.
     Retry(String),
-    /// The action had no effect and cannot succeed, so the saga is undone. A compensation, and an action
-    /// after the pivot, is repeated instead.
+    /// The action had no effect and cannot succeed, so the saga is undone. If a compensation fails in this
+    /// way, or an action after the pivot, it is retried instead.
     Final(String),
 }
 
@@ -180,8 +184,8 @@ impl<R: Runtime> Sagas<R> {
 
     /// Starts a saga. Repeating the call is safe, on any node, for as long as the saga is [kept](Saga::keep).
     ///
-    /// Fails if the name has other steps, a limit is exceeded, or no majority has answered in time.
-    /// If the future is dropped, the saga may still start.
+    /// Fails if a saga with the same name and different steps exists, a limit is exceeded, or no majority has
+    /// answered in time. If the future is dropped, the saga may still start.
     pub fn start(&self, name: &str, saga: Saga) -> BoxFuture<'static, Result<(), Error>> {
         let table = self.table();
         let name = check_length(name.into());
@@ -218,23 +222,25 @@ impl<R: Runtime> Sagas<R> {
         Box::pin(async move { table.read(find).await })
     }
 
-    /// Waits without a limit, also through outages, until a saga is done or undone.
+    /// Waits until a saga is done or undone. The wait has no timeout, and continues through outages of the
+    /// cluster.
     ///
     /// Fails if the saga does not exist, or this node has stopped.
     pub fn ended(&self, name: &str) -> BoxFuture<'static, Result<Progress, Error>> {
         let table = self.table();
         let node = self.node().clone();
-        let find = progress_reader(name);
+        let read_progress = progress_reader(name);
 
         Box::pin(async move {
-            // Bounded by the life of the node. The local table may be behind, so only a linearizable read
-            // proves that the saga does not exist.
+            // The loop ends at the latest when the node stops. It first waits on this node's copy of the
+            // table, which may be behind. A linearizable read then confirms that the saga has ended or does
+            // not exist.
             loop {
-                let look = find.clone();
-                let is_over =
-                    move |table: &Table| look(table).is_none_or(|saga| saga.has_ended()).then_some(());
-                retry(&node, || table.wait_for(is_over.clone())).await?;
-                match retry(&node, || table.read(find.clone())).await? {
+                let read_local = read_progress.clone();
+                let has_ended_or_is_missing =
+                    move |table: &Table| read_local(table).is_none_or(|saga| saga.has_ended()).then_some(());
+                retry(&node, || table.wait_for(has_ended_or_is_missing.clone())).await?;
+                match retry(&node, || table.read(read_progress.clone())).await? {
                     Some(progress) if progress.has_ended() => return Ok(progress),
                     Some(_) => {}
                     None => return Err(refused("no saga has this name: start it, or keep it for longer")),
@@ -243,15 +249,16 @@ impl<R: Runtime> Sagas<R> {
         })
     }
 
-    /// Performs the steps of a queue, one at a time, until this node is shut down. A compensation gets the
-    /// result of its action, or `None` if that has not answered: it may still have taken effect.
+    /// Performs the steps of a queue, one at a time, until this node is shut down. `compensation` receives
+    /// the result of the step's action. That result is `None` if the action has not reported one, although
+    /// the action may still have taken effect.
     ///
-    /// The node renews the lease while a handler runs. The handler is dropped when its node learns that the
-    /// step is lost. **On a node that is cut off, it runs on beyond its lease.** On threads, a handler may
-    /// block.
+    /// The node renews the lease of a step while its handler runs. The handler is dropped when the node
+    /// learns that the lease is lost. **On a node that is cut off from the cluster, the handler keeps running
+    /// after its lease has expired.** With `quorate-threads`, a handler may block.
     ///
-    /// Dropping the future drops the handler that runs. Its step waits for the end of its lease, and is then
-    /// repeated. So spawn the future, or keep it across the turns of a `select!` loop.
+    /// Dropping the future also drops the running handler. The handler's step is then repeated after its
+    /// lease has expired. So spawn the future, or create it outside of a `select!` loop.
     ///
     /// Fails if the lease is not valid, or the node has stopped for another reason.
     pub fn work<P: Value, T: Value, A, C>(
@@ -270,8 +277,8 @@ impl<R: Runtime> Sagas<R> {
         Box::pin(async move {
             let ttl = Ttl::new(queue.lease).ok_or_else(|| refused("choose a lease from 1 ms to a day"))?;
             let worker = Worker { table, node, queue: check_length(queue.name.into())?, ttl };
-            while let Ok(claimed) = retry(&worker.node, || worker.claim()).await {
-                let Reply::Claimed(claimed) = claimed else { continue };
+            while let Ok(reply) = retry(&worker.node, || worker.claim()).await {
+                let Reply::Claimed(claimed) = reply else { continue };
                 let attempt = async {
                     let saga = String::from_utf8_lossy(&claimed.saga);
                     let payload = decode(&claimed.payload)?;
@@ -283,7 +290,10 @@ impl<R: Runtime> Sagas<R> {
                         Operation::Compensation => compensation(task, result).await.map(|()| Bytes::new()),
                     }
                 };
-                select(worker.keep_lease(&claimed), pin!(worker.answer(&claimed, attempt))).await;
+                // Whichever ends first cancels the other: a lost lease drops the attempt, and a reported
+                // result ends the renewals.
+                select(worker.renew_until_lost(&claimed), pin!(worker.run_and_report(&claimed, attempt)))
+                    .await;
             }
             unless_shut_down(worker.node.stopped().await)
         })
@@ -325,8 +335,8 @@ struct Worker {
 }
 
 impl Worker {
-    /// Sleeps until the table of this node has a step, so an idle worker sends nothing. Another worker may
-    /// claim the step first.
+    /// Waits until this node's copy of the table has a step that is ready, and then tries to claim a step. So
+    /// an idle worker sends no commands. Another worker may claim the step first.
     async fn claim(&self) -> Result<Reply<Bytes>, Error> {
         let query = Query::Ready { queue: self.queue.clone() };
         let has_step =
@@ -338,24 +348,31 @@ impl Worker {
         self.table.command(Command::Claim { worker, ttl: self.ttl, work }).await
     }
 
-    /// Renews a lease on the task of the node, until the returned receiver is dropped. The receiver is ready
-    /// once the lease is lost.
-    fn keep_lease(&self, task: &saga::Task<Bytes>) -> oneshot::Receiver<()> {
-        let (mut held, lost) = oneshot::channel();
+    /// Spawns a background task that renews the lease of a step. The returned receiver completes when the
+    /// lease is lost. Dropping the receiver ends the renewals.
+    fn renew_until_lost(&self, task: &saga::Task<Bytes>) -> oneshot::Receiver<()> {
+        let (mut sender, lease_lost) = oneshot::channel();
         let Self { table, node, ttl, .. } = self.clone();
         let renew = Command::Renew { saga: task.saga.clone(), token: task.token, ttl };
 
         self.node.tasks().spawn(Box::pin(async move {
-            let renewal = || async {
+            let renew_once = || async {
                 node.tasks().sleep(ttl.duration() / 3).await;
                 retry(&node, || table.command(renew.clone())).await.is_ok_and(|reply| reply != Reply::Stale)
             };
-            while let Either::Right((true, _)) = select(held.cancellation(), pin!(renewal())).await {}
+            // `renew_once` yields true while the lease is still held. The loop ends when the lease is lost or
+            // the receiver is dropped. The task then drops `sender`, which completes the receiver.
+            while let Either::Right((true, _)) = select(sender.cancellation(), pin!(renew_once())).await {}
         }));
-        lost
+        lease_lost
     }
 
-    async fn answer(&self, task: &saga::Task<Bytes>, attempt: impl Future<Output = Result<Bytes, Failure>>) {
+    /// Runs an attempt at a step, and reports its result to the saga table.
+    async fn run_and_report(
+        &self,
+        task: &saga::Task<Bytes>,
+        attempt: impl Future<Output = Result<Bytes, Failure>>,
+    ) {
         let shortened = |reason: String| reason.bytes().take(MAX_TEXT_BYTES).collect();
         let answer = match attempt.await {
             Ok(result) => Answer::Done(result),
@@ -364,7 +381,8 @@ impl Worker {
         };
 
         let command = Command::Answer { saga: task.saga.clone(), token: task.token, answer };
-        // If the answer is stale or the node has stopped, another worker gets the step.
+        // The reply is ignored. If the lease was lost or the node has stopped, another worker repeats the
+        // step.
         let _ = retry(&self.node, || self.table.command(command.clone())).await;
     }
 }
@@ -382,6 +400,7 @@ async fn retry<T, F: Future<Output = Result<T, Error>>>(
     }
 }
 
+/// Returns a function that looks up the progress of the named saga in a table.
 fn progress_reader(name: &str) -> impl Fn(&Table) -> Option<Progress> + Clone + use<> {
     let query = Query::Saga { saga: name.to_owned().into() };
     move |table| {

@@ -1,6 +1,7 @@
 //! The lock of a register. [`quorate::paxos::lock`] has its rules.
 //!
-//! A task of the node acquires, renews and releases it. So a caller that gives up leaves no lock behind.
+//! A background task of the node acquires, renews and releases the lock. So a caller that drops its future
+//! does not leave the lock held.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -19,17 +20,18 @@ use crate::replica::Error;
 use crate::services::refused;
 use crate::sync::Monitor;
 
-/// The longest time between two looks at a lock that is held.
+/// The longest time between two reads of a lock that another client holds.
 const POLL_MICROS: u64 = 100_000;
 
 /// The state that the lock holders of one node share.
 pub(super) struct Locks {
-    /// Draws the numbers of holders.
+    /// Generates the IDs of holders.
     rng: Rng,
-    /// For each register, the observer that measures how long its lock has stayed unchanged. An observer
-    /// outlasts a wait, so that short waits add up.
+    /// For each register, the observer that measures how long the register's lock has stayed unchanged. All
+    /// waiters of this node share the observer, so several short waits can add up to a whole lease.
     observers: BTreeMap<u16, Observer>,
-    /// The holders that have a lock, or may have one.
+    /// The IDs of this node's holders that hold a lock, or that may have acquired a lock without learning of
+    /// it.
     claims: BTreeSet<u64>,
 }
 
@@ -44,15 +46,15 @@ impl Locks {
 }
 
 impl<V: RegisterValue, R: Runtime> Registers<V, R> {
-    /// Waits without a limit for the lock of a register, which does not restrict changes of its value.
-    /// Waiters are served in no order. If the holder fails, a waiter takes over after its node has watched
-    /// the lock for `ttl`.
+    /// Waits for the lock of a register, without a timeout. The lock does not restrict changes of the
+    /// register's value. Waiters are served in no particular order. If the holder fails, a waiter takes over
+    /// once its node has seen the lock unchanged for `ttl`.
     ///
     /// Fails if no majority answers, or if `ttl` is shorter than a round trip or longer than 49 days.
     ///
-    /// A future that is dropped holds nothing: the node releases a lock that it has taken meanwhile. A new
-    /// call needs two round trips again. In a `select!` loop that repeats faster than that, keep the future
-    /// outside of the loop.
+    /// If the future is dropped, the node releases any lock that it has acquired for the call. A new call
+    /// starts over, and needs two round trips. So if a `select!` loop repeats faster than two round trips,
+    /// create the future outside of the loop.
     pub fn lock(&self, register: u16, ttl: Duration) -> BoxFuture<'static, Result<RegisterGuard, Error>> {
         Box::pin(self.clone().acquire(register, ttl))
     }
@@ -70,6 +72,8 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
         })
     }
 
+    /// Spawns the task that acquires, renews and releases the lock. Waits until that task sends a guard or an
+    /// error.
     async fn acquire(self, register: u16, ttl: Duration) -> Result<RegisterGuard, Error> {
         let too_long = |_| refused("`ttl` is too long: choose at most 49 days");
         let ttl_millis = ttl.as_millis().try_into().map_err(too_long)?;
@@ -78,24 +82,24 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
         let node = &self.node.port;
         let locks = Arc::clone(&self.locks);
         let holder = Arc::new(Monitor::new(Holder::new(id, ttl_millis)));
-        let (grant, granted) = oneshot::channel();
+        let (guard_sender, guard_receiver) = oneshot::channel();
         let task = LockTask { node: Arc::clone(node), locks, register, id, holder, rng: Rng::new(id) };
-        node.handle.tasks().spawn(task.run(grant).boxed());
+        node.handle.tasks().spawn(task.run(guard_sender).boxed());
 
-        let Ok(guard) = granted.await else { return Err(node.stop_error().await) };
+        let Ok(guard) = guard_receiver.await else { return Err(node.stop_error().await) };
         guard
     }
 }
 
-/// The lock of a register. Its node renews the lease, and releases the lock when this is dropped.
+/// The held lock of a register. The node renews the lease, and releases the lock when the guard is dropped.
 #[must_use = "dropping the guard releases the lock"]
 pub struct RegisterGuard {
     token: u64,
     holder: Arc<Monitor<Holder>>,
     clock: Arc<dyn Tasks>,
     result: Shared<oneshot::Receiver<Result<(), Error>>>,
-    /// Dropping it makes the task release the lock.
-    _keep: oneshot::Sender<()>,
+    /// Nothing is sent on this channel. Dropping the sender makes the background task release the lock.
+    _release_on_drop: oneshot::Sender<()>,
 }
 
 impl RegisterGuard {
@@ -105,7 +109,8 @@ impl RegisterGuard {
         self.token
     }
 
-    /// The time for which no other guard gets the lock, even if it is not renewed again.
+    /// The remaining time of the lease. No other guard can acquire the lock during this time, even if the
+    /// lease is not renewed again.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.holder.read(|holder| {
@@ -121,14 +126,16 @@ impl RegisterGuard {
         )
     }
 
-    /// Releases the lock, and waits for that. Fails if it was lost before, or if no majority answers.
-    /// The release continues if the future is dropped.
+    /// Releases the lock, and waits until a majority has stored the release. Fails if the lock was already
+    /// lost, or if no majority answers. The release continues if the future is dropped.
     pub fn release(self) -> BoxFuture<'static, Result<(), Error>> {
         let result = self.result();
         drop(self);
         Box::pin(result)
     }
 
+    /// Waits until the background task has released the lock (`Ok`), or has lost it or failed to release it
+    /// (`Err`).
     fn result(&self) -> impl Future<Output = Result<(), Error>> + use<> {
         self.result
             .clone()
@@ -141,16 +148,18 @@ struct LockTask<V: RegisterValue> {
     node: Arc<Port<Service<V>>>,
     locks: Arc<Monitor<Locks>>,
     register: u16,
-    /// The number of the holder.
+    /// The ID of the holder.
     id: u64,
     holder: Arc<Monitor<Holder>>,
     rng: Rng,
 }
 
 impl<V: RegisterValue> LockTask<V> {
-    /// Serves the caller, and then releases a lock that may be left.
-    async fn run(mut self, grant: oneshot::Sender<Result<RegisterGuard, Error>>) {
-        self.serve(grant).await;
+    /// Acquires, renews and releases the lock for the caller. Afterwards the lock may still be held, for
+    /// example if a request got no answer. The release is then repeated until it is answered, or until the
+    /// lease has expired.
+    async fn run(mut self, guard_sender: oneshot::Sender<Result<RegisterGuard, Error>>) {
+        self.serve(guard_sender).await;
 
         while let Some(release) = self.with_holder(Holder::release) {
             let answer = self.change(release).await;
@@ -161,31 +170,34 @@ impl<V: RegisterValue> LockTask<V> {
         self.locks.update(|locks| locks.claims.remove(&self.id));
     }
 
-    async fn serve(&mut self, grant: oneshot::Sender<Result<RegisterGuard, Error>>) {
-        let token = match self.acquire(|| grant.is_canceled()).await {
+    /// Acquires the lock, and sends a guard to the caller. Renews the lease until the guard is dropped or the
+    /// lock is lost, and then tries once to release the lock. Reports the result to the guard.
+    async fn serve(&mut self, guard_sender: oneshot::Sender<Result<RegisterGuard, Error>>) {
+        let token = match self.acquire(|| guard_sender.is_canceled()).await {
             Ok(token) => token,
             Err(error) => {
-                let _ = grant.send(Err(error));
+                let _ = guard_sender.send(Err(error));
                 return;
             }
         };
 
-        let (_keep, dropped) = oneshot::channel();
-        let (report, result) = oneshot::channel();
+        let (_release_on_drop, guard_dropped) = oneshot::channel();
+        let (result_sender, result) = oneshot::channel();
         let holder = Arc::clone(&self.holder);
         let clock = Arc::clone(&self.node.handle.0);
-        let guard = RegisterGuard { token, holder, clock, result: result.shared(), _keep };
+        let guard = RegisterGuard { token, holder, clock, result: result.shared(), _release_on_drop };
         // If the caller has left, this drops the guard, and the lock is released at once.
-        drop(grant.send(Ok(guard)));
+        drop(guard_sender.send(Ok(guard)));
 
-        let renewed = self.renew_until(dropped).await;
-        // This ends the grant, so a guard that learns of its loss has no time remaining.
+        let renewed = self.renew_until(guard_dropped).await;
+        // `Holder::release` ends the lease locally before the result is reported. So once a guard learns that
+        // its lock is lost, its `remaining` time is zero.
         let release = self.with_holder(Holder::release);
         let result = match (renewed, release) {
             (Some(()), Some(release)) => self.release(token, release).await,
             (None, _) | (_, None) => Err(Error::lock_lost("no majority has renewed its lease in time")),
         };
-        let _ = report.send(result);
+        let _ = result_sender.send(result);
     }
 
     /// Polls the lock until this holder has acquired it, and returns the fencing token.
@@ -202,6 +214,7 @@ impl<V: RegisterValue> LockTask<V> {
                 if let Some(grant) = self.grant() {
                     return Ok(grant.token);
                 }
+                // The register has this holder's lease, but the answer came too late to rely on it.
                 if self.holder.read(Holder::has_claim) {
                     let reason = "its lease expired before it was granted: choose a longer `ttl`";
                     return Err(Error::lock_lost(reason));
@@ -213,28 +226,33 @@ impl<V: RegisterValue> LockTask<V> {
     }
 
     /// Renews the lease until the guard is dropped. Returns `None` if the lock is lost before that.
-    async fn renew_until(&self, mut dropped: oneshot::Receiver<()>) -> Option<()> {
+    async fn renew_until(&self, mut guard_dropped: oneshot::Receiver<()>) -> Option<()> {
         let tasks = self.node.handle.tasks();
 
         // Bounded by the life of the guard.
         loop {
             let grant = self.grant()?;
-            if tasks.until(grant.renew_at, &mut dropped).await.is_some() {
+            if tasks.until(grant.renew_at, &mut guard_dropped).await.is_some() {
                 return Some(());
             }
 
-            // If the renewal fails, the guard still relies on the rest of its lease. So the loop continues.
+            // A failed renewal is ignored and retried, because the lease stays valid until `expires_at`. The
+            // lock is lost only if no renewal succeeds before that time.
             let renewal = self.with_holder(Holder::renew)?;
             let _ = tasks.until(grant.expires_at, self.change(renewal)).await?;
         }
     }
 
+    /// Sends the release of the lock. Fails if the lock has a newer fencing token than `token`, which means
+    /// that another holder has taken it over.
     async fn release(&self, token: u64, release: LockChange) -> Result<(), Error> {
         let lock = self.change(release).await?;
         if lock.token == token { Ok(()) } else { Err(Error::lock_lost("another guard has taken it over")) }
     }
 
-    /// Sends a change, and passes the answer to the holder.
+    /// Applies a change to the lock, passes the resulting lock to the holder, and returns that lock. `claims`
+    /// lists the holder from before the request until the holder is known not to have the lock, so that a
+    /// shutdown waits for the release.
     async fn change(&self, change: LockChange) -> Result<Lock, Error> {
         self.locks.update(|locks| locks.claims.insert(self.id));
         let (Ok((_, lock)) | Err((_, lock))) = self.node.run(self.register, Some(Edit::Lock(change))).await?;
@@ -250,7 +268,9 @@ impl<V: RegisterValue> LockTask<V> {
         self.with_holder(|holder, now| holder.grant(now))
     }
 
-    /// Calls the holder with the time. The guard shares the holder, so the clock is read under its mutex.
+    /// Calls a function with the holder and the current time. The clock is read under the holder's mutex,
+    /// which the guard shares. With an earlier time, a renewal could extend a lease that the guard has just
+    /// seen expire.
     fn with_holder<T>(&self, call: impl FnOnce(&mut Holder, Instant) -> T) -> T {
         self.holder.update(|holder| call(holder, self.node.handle.now()))
     }
