@@ -41,11 +41,12 @@ pub trait Spawn: Runtime {
     fn spawn_call(call: BoxFuture<'static, ()>);
 }
 
-/// One of up to 15 nodes that change their [`Resource`]s together or not at all.
+/// One of up to 15 nodes that change their [`Resource`]s atomically: either all resources apply a
+/// transaction, or none does.
 ///
-/// The nodes are [replicas](Replica) of one coordinator. So with three or more, a transaction is decided
-/// whichever node fails, and a lost disk heals. **With two, a prepared transaction keeps its locks while
-/// either node is down.** [`quorate::xa`] has the guarantees.
+/// The nodes are [replicas](Replica) of one coordinator. With three or more nodes, a transaction is decided
+/// even if any one node fails, and a node that loses its disk recovers from its peers. **With two nodes, a
+/// prepared transaction keeps its locks while either node is down.** [`quorate::xa`] lists the guarantees.
 ///
 /// Clones refer to the same node, which stops as in a crash when the last one is dropped.
 ///
@@ -67,8 +68,9 @@ pub struct Transactions<T, R> {
     resource: PhantomData<fn() -> T>,
 }
 
-/// The settings of one node of [`Transactions`]: those of a replica, and two more. Its `timeout` also limits
-/// each call to the resource. Two listed nodes suffice to bootstrap a cluster.
+/// The settings of one node of [`Transactions`]: the settings of a replica, plus `max_transactions` and
+/// `keep_outcomes`. The setting `timeout` also limits each call to the resource. Two listed nodes are enough
+/// to bootstrap a cluster.
 pub type Builder<T, R> = start::Builder<Transactions<T, R>>;
 
 /// The settings that [`Transactions`] has besides those of all nodes.
@@ -82,17 +84,18 @@ pub struct TransactionSettings<T> {
 
 /// The settings of [`Transactions`].
 impl<T: Resource, R: Spawn> Builder<T, R> {
-    /// Limits the prepared transactions of this resource, and also the requests that this node has in
-    /// progress. Further ones wait. The database has to allow as many prepared transactions. The default is
-    /// 100, and the most is 4,096.
+    /// Limits the number of prepared transactions in this node's resource, and the number of requests that
+    /// this node has in progress. Further transactions wait. The database has to allow at least this many
+    /// prepared transactions. The default is 100, and the maximum is 4,096.
     pub fn max_transactions(mut self, count: u32) -> Self {
         self.own.limits.branches = count.clamp(1, MAX_BRANCHES as u32);
         self
     }
 
-    /// The finished transactions with a key that the cluster remembers, and as many without one. **A key that
-    /// is forgotten can commit again.** The default is 65,536. The largest number of any node counts, and
-    /// each node keeps them in memory.
+    /// Sets how many finished transactions with a key the cluster remembers. The cluster remembers the same
+    /// number of transactions without a key. **Once a key is forgotten, its writes can commit again.** The
+    /// default is 65,536. The cluster uses the largest setting among its nodes, and each node stores the
+    /// outcomes in memory.
     pub fn keep_outcomes(mut self, count: u32) -> Self {
         self.own.limits.outcomes = count.max(1);
         self
@@ -141,22 +144,26 @@ impl<T> BorrowMut<ReplicaSettings> for TransactionSettings<T> {
 }
 
 impl<T: Resource, R: Spawn> Transactions<T, R> {
-    /// Configures the node that the others reach at `address`, as `host:port`, with its log in `directory`.
-    /// Transactions name its resource by that address. End with [`start`](start::Builder::start), after which
-    /// the node finishes the transactions of its resource.
+    /// Configures the node that the other nodes reach at `address`, as `host:port`, with its log in
+    /// `directory`. Transactions refer to the node's `resource` by that address. End with
+    /// [`start`](start::Builder::start). The started node completes any transactions that are unfinished in
+    /// its resource.
     pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>, resource: T) -> Builder<T, R> {
         let mut replica = ReplicaSettings::of::<Coordinator>();
+        // Unlike other replicas, two nodes may bootstrap a cluster.
         replica.allows_pair = true;
 
         let limits = xa::Limits { branches: 100, outcomes: 1 << 16 };
-        let own = TransactionSettings { replica, resource: Arc::new(resource), limits };
-        Builder::new(Some("Transactions"), address, directory, own)
+        let settings = TransactionSettings { replica, resource: Arc::new(resource), limits };
+        Builder::new(Some("Transactions"), address, directory, settings)
     }
 
-    /// Makes the resource at each address apply its write, or none of them.
+    /// Runs a transaction. `writes` pairs the address of each resource with its write. Either all resources
+    /// apply their writes, or none does.
     ///
-    /// Returns when all have applied it, or else a second after the decision: a resource that is down applies
-    /// it when it returns. Use [`begin`](Self::begin) and [`applied`](Self::applied) to be sure.
+    /// Returns when all resources have applied the transaction, or one second after the decision at the
+    /// latest. A resource that is down applies the transaction when it is back. To be sure that all resources
+    /// have applied it, use [`begin`](Self::begin) and [`applied`](Self::applied).
     ///
     /// # Errors
     /// Those of [`begin`](Self::begin) and [`decided`](Self::decided), and
@@ -170,13 +177,14 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         Box::pin(async move { worker.transact(draft?).await })
     }
 
-    /// As [`transact`](Self::transact), with a key of up to 128 bytes under which the writes commit at most
-    /// once. So it is safe to repeat, on any node and after any error: it waits for the earlier transaction
-    /// with this key, and begins another one only if that was aborted.
+    /// Like [`transact`](Self::transact), with an idempotency key of up to 128 bytes. The writes commit at
+    /// most once for a key, so the call is safe to repeat, on any node and after any error. A repeated call
+    /// waits for the earlier transaction with this key. It begins a new transaction only if the earlier
+    /// transaction was aborted.
     ///
     /// # Errors
-    /// As [`transact`](Self::transact), or the key was used with other addresses or writes. An error without
-    /// an effect says nothing about earlier calls with the key.
+    /// The errors of [`transact`](Self::transact), or the key was used with other addresses or writes. Even
+    /// if an error reports that this call had no effect, an earlier call with the key may have committed.
     pub fn transact_with_key(
         &self,
         key: impl Into<String>,
@@ -187,12 +195,14 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         Box::pin(async move { worker.transact(draft?).await })
     }
 
-    /// Begins a transaction, with or without a [key](Self::transact_with_key), and returns its ID once it is
-    /// in the log. It ends whether or not anyone waits for it.
+    /// Begins a transaction, with or without a [key](Self::transact_with_key). Returns the ID of the
+    /// transaction once the transaction is in the log. The transaction runs to its end whether or not a
+    /// caller waits for it.
     ///
     /// # Errors
-    /// An address is no member or comes twice, or the writes have more than 64 KiB each or 1 MiB together. Or
-    /// a resource is down or busy, or no majority answers, for the time of the timeout. Or this node stops.
+    /// The call fails if an address belongs to no member or is listed twice, or if the writes exceed 64 KiB
+    /// each or 1 MiB together. It also fails if a resource is down or busy for the whole timeout, if no
+    /// majority answers in time, or if this node stops.
     pub fn begin(
         &self,
         key: Option<&str>,
@@ -203,22 +213,26 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         Box::pin(async move { worker.begin(draft?).await })
     }
 
-    /// Waits until a transaction of any node has committed, for twice the timeout at most.
+    /// Waits until a transaction has committed, for at most twice the timeout. The transaction may have begun
+    /// on any node.
     ///
     /// # Errors
-    /// [`Aborted`](replica::ErrorKind::Aborted), with the words of the resource and its [`Error::refusal`].
-    /// After any other error the transaction [may have taken effect](Error::may_have_taken_effect).
+    /// [`Aborted`](replica::ErrorKind::Aborted) if the transaction was aborted. That error includes the
+    /// message of the resource, and its [`Error::refusal`]. After any other error, the transaction [may have
+    /// taken effect](Error::may_have_taken_effect).
     pub fn decided(&self, tx: TxId) -> BoxFuture<'static, Result<(), Error>> {
         let worker = self.worker();
         Box::pin(async move { worker.decided(tx).await })
     }
 
-    /// As [`decided`](Self::decided), and then waits up to the timeout until all its resources have applied
-    /// it. Each read of a database sees it then.
+    /// Waits until a transaction is [`decided`](Self::decided), and then waits up to the timeout until all
+    /// its resources have applied it. After a successful return, each read of those databases sees the
+    /// transaction.
     ///
     /// # Errors
-    /// As [`decided`](Self::decided), or a resource has not applied it in time, or has
-    /// [lost](replica::ErrorKind::Mixed) it. A loss looks like a commit if its node was down at the decision.
+    /// The errors of [`decided`](Self::decided), or a resource has not applied the transaction in time, or
+    /// has [lost](replica::ErrorKind::Mixed) it. If the node of a resource was down at the time of the
+    /// decision, a lost transaction looks like a committed one.
     pub fn applied(&self, tx: TxId) -> BoxFuture<'static, Result<(), Error>> {
         let worker = self.worker();
         Box::pin(async move {
@@ -227,8 +241,9 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         })
     }
 
-    /// The present state of a transaction. This is linearizable. `None` is no abort: the transaction is
-    /// forgotten, or has not begun and still may.
+    /// Reads the current state of a transaction. The read is linearizable. `None` does not mean that the
+    /// transaction was aborted: the cluster may have forgotten the transaction, or the transaction may still
+    /// begin.
     ///
     /// # Errors
     /// No majority has answered in time, or this node has stopped.
@@ -237,8 +252,9 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         Box::pin(async move { worker.outcome(move |_| Some(tx)).await })
     }
 
-    /// As [`outcome`](Self::outcome), for the latest transaction with a key. After an abort, a repetition
-    /// that has ended in doubt may still begin another one.
+    /// Reads the [`outcome`](Self::outcome) of the latest transaction with a key. An abort need not be final
+    /// for the key: a repeated call that has failed with an unknown outcome may still begin another
+    /// transaction.
     ///
     /// # Errors
     /// As [`outcome`](Self::outcome).
@@ -251,34 +267,35 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         Box::pin(async move { worker.outcome(move |coordinator| coordinator.find(&key)).await })
     }
 
-    /// The transactions of all resources that wait for an operator or take longer than the timeout, oldest
-    /// first. Without a majority, these are the ones that this node or its resource knows.
+    /// Lists the transactions of all resources that wait for an operator or take longer than the timeout,
+    /// oldest first. Without a majority, the list has only the transactions that are known to this node or to
+    /// its resource.
     pub fn in_doubt(&self) -> BoxFuture<'static, Vec<xa::Status>> {
         let worker = self.worker();
         Box::pin(async move { worker.in_doubt().await })
     }
 
-    /// Decides a transaction that is [in doubt](Self::in_doubt) for all its resources. **Look at the
-    /// databases first:** commit it if any of them has, and abort it otherwise.
+    /// Decides a transaction that is [in doubt](Self::in_doubt), for all its resources. **Look at the
+    /// databases first.** Commit the transaction if any database has committed it, and abort it if none has.
     ///
-    /// With the decision that a transaction has already, this stops the wait for resources that have lost it
-    /// or have left the cluster.
+    /// If the transaction already has this decision, the call only makes the cluster stop waiting for
+    /// resources that have lost the transaction or have left the cluster.
     ///
     /// # Errors
-    /// The transaction is unknown, has the other decision, or lacks a vote for a commit. Or no majority has
-    /// answered.
+    /// The transaction is unknown or already has the opposite decision, a commit is requested although a vote
+    /// is missing, or no majority has answered.
     pub fn resolve(&self, tx: TxId, decision: Decision) -> BoxFuture<'static, Result<(), Error>> {
         let worker = self.worker();
         Box::pin(async move { worker.resolve(tx, decision).await })
     }
 
-    /// Ends a prepared transaction in the resource of this node alone, to free its locks while there is no
-    /// majority. **The cluster may have decided otherwise.** It lists the transaction as mixed if it returns
-    /// while this node runs.
+    /// Commits or aborts a prepared transaction in this node's resource only, to free its locks while there
+    /// is no majority. **The cluster may have made the opposite decision.** In that case, the cluster lists
+    /// the transaction as mixed, provided that a majority is back before this node restarts.
     ///
     /// # Errors
-    /// The resource has not prepared it, this node knows the other decision, or the resource has not applied
-    /// it in time.
+    /// The resource has not prepared the transaction, this node has already learned of the opposite decision,
+    /// or the resource has not applied the decision in time.
     pub fn resolve_here(&self, tx: TxId, decision: Decision) -> BoxFuture<'static, Result<(), Error>> {
         let worker = self.worker();
         Box::pin(async move { worker.resolve_here(tx, decision).await })
@@ -300,8 +317,8 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         self.worker.handle.status()
     }
 
-    /// Checks the [health of the replica](replica::ReplicaHandle::health), that its resource answers, and
-    /// that none of its transactions waits for an operator.
+    /// Checks three things: that the [replica is healthy](replica::ReplicaHandle::health), that this node's
+    /// resource answers, and that no transaction of the resource waits for an operator.
     ///
     /// # Errors
     /// The first of these checks that fails, with its cause.
@@ -310,8 +327,9 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         Box::pin(async move { worker.health().await })
     }
 
-    /// Removes the member at an address, which needs a majority. Its resource first gets twice the timeout to
-    /// finish its transactions. Those that it leaves are listed [in doubt](Self::in_doubt).
+    /// Removes the member at an address from the cluster. This needs a majority. The call first waits up to
+    /// twice the timeout for the member's resource to finish its transactions. Transactions that are still
+    /// unfinished then are listed as [in doubt](Self::in_doubt).
     ///
     /// # Errors
     /// As [`replica::ReplicaHandle::remove`].
@@ -330,12 +348,12 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     pub fn shutdown(&self) -> BoxFuture<'static, Result<(), Error>> {
         let worker = self.worker();
         Box::pin(async move {
-            // The shutdown runs on the task of the node. In the caller's future it could be dropped halfway,
-            // and the node would keep running while it refuses transactions.
-            let this = Arc::clone(&worker);
+            // The shutdown runs as a background task of the node. If it ran in the caller's future, the
+            // caller could drop it halfway. The node would then keep running, but refuse all transactions.
+            let task_worker = Arc::clone(&worker);
             worker.node.tasks().spawn(Box::pin(async move {
-                this.finish_transactions().await;
-                let _ = this.handle.shutdown().await;
+                task_worker.finish_transactions().await;
+                let _ = task_worker.handle.shutdown().await;
             }));
             replica::unless_shut_down(worker.node.stopped().await)
         })
@@ -349,7 +367,8 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         self.replica.stopped()
     }
 
-    /// The replica under this node, for roles, backups and locks. Send it no commands.
+    /// The underlying replica, for managing roles, backups and locks. Do not send commands to the replica
+    /// directly.
     pub const fn replica(&self) -> &Replica<Coordinator, R> {
         &self.replica
     }

@@ -8,12 +8,13 @@ use super::resource::failure_of;
 use super::{Resource, ResourceError};
 use crate::driver::random_seed;
 
-/// Checks a [`Resource`] in a test, on a database that nothing else uses. It commits each write twice.
+/// Checks a [`Resource`] in a test, on a database that nothing else uses. The check commits each of the two
+/// `writes` twice.
 ///
-/// `open` connects to the database, each time after the previous resource was dropped. Let it crash and
-/// restart the database first, if you can. `read` returns the committed data, such as the balances. Each of
-/// the `writes` changes these whenever it commits, and both can be prepared at the same time: otherwise the
-/// check waits for a lock.
+/// `open` connects to the database. It is called again each time that the check has dropped the resource. If
+/// you can, let `open` crash and restart the database first. `read` returns the committed data, such as the
+/// balances of accounts. Each of the two `writes` has to change those data whenever it commits. The two
+/// writes must not conflict, because the check prepares both at the same time.
 ///
 /// # Errors
 /// The first requirement that the resource does not meet.
@@ -26,21 +27,24 @@ pub async fn check_resource<T: Resource, D: PartialEq + Debug>(
 
     // The check uses the longest possible IDs, which differ only in their last digits.
     let coordinator = NodeId::new(random_seed() | 0xf << 60);
+    // Each round commits one write and aborts the other, and the writes swap roles from round to round. The
+    // last two rounds reopen the resource after each step.
     for (round, reopens) in [false, false, true, true].into_iter().enumerate() {
-        let [kept, undone, unknown] =
-            [0, 1, 2].map(|at| TxId { coordinator, number: u64::MAX - 3 * round as u64 - at });
+        let [committed, aborted, unknown] =
+            [0, 1, 2].map(|offset| TxId { coordinator, number: u64::MAX - 3 * round as u64 - offset });
         let mut data = read(&resource).await?;
+        // Each step has a name for errors, and the transactions that have to be prepared after it.
         let steps = [
-            (Step::Prepare(kept, round % 2), "a prepare", &[kept][..]),
-            (Step::Prepare(undone, 1 - round % 2), "a second prepare", &[undone, kept]),
-            (Step::Commit(unknown), "the commit of an unknown transaction", &[undone, kept]),
-            (Step::Abort(unknown), "the abort of an unknown transaction", &[undone, kept]),
-            (Step::Apply(kept), "a commit", &[undone]),
-            (Step::Commit(kept), "a repeated commit", &[undone]),
-            (Step::Abort(kept), "the abort of a committed transaction", &[undone]),
-            (Step::Abort(undone), "an abort", &[]),
-            (Step::Abort(undone), "a repeated abort", &[]),
-            (Step::Commit(undone), "the commit of an aborted transaction", &[]),
+            (Step::Prepare(committed, round % 2), "a prepare", &[committed][..]),
+            (Step::Prepare(aborted, 1 - round % 2), "a second prepare", &[aborted, committed]),
+            (Step::Commit(unknown), "the commit of an unknown transaction", &[aborted, committed]),
+            (Step::Abort(unknown), "the abort of an unknown transaction", &[aborted, committed]),
+            (Step::Apply(committed), "a commit", &[aborted]),
+            (Step::Commit(committed), "a repeated commit", &[aborted]),
+            (Step::Abort(committed), "the abort of a committed transaction", &[aborted]),
+            (Step::Abort(aborted), "an abort", &[]),
+            (Step::Abort(aborted), "a repeated abort", &[]),
+            (Step::Commit(aborted), "the commit of an aborted transaction", &[]),
         ];
 
         for (step, name, expected) in steps {
@@ -83,14 +87,15 @@ pub async fn check_resource<T: Resource, D: PartialEq + Debug>(
 
 #[derive(Clone, Copy)]
 enum Step {
-    /// With the index of its write.
+    /// Prepares a transaction with the write at this index.
     Prepare(TxId, usize),
-    /// The one commit that has an effect.
+    /// Commits a prepared transaction. This is the only step that must change the data.
     Apply(TxId),
     Commit(TxId),
     Abort(TxId),
 }
 
+/// Returns `result`, but rewords an error as the violated requirement that the call `name` has to succeed.
 fn succeeds<T>(name: &str, result: Result<T, ResourceError>) -> Result<T, ResourceError> {
     result.map_err(|error| format!("{name} has to succeed: {}", failure_of(&*error).message()).into())
 }

@@ -16,7 +16,7 @@ use super::worker::{Permits, TICK, Worker};
 use crate::node::StopReason;
 use crate::replica::{Error, ErrorKind};
 
-/// The time for which a committed transaction waits for its resources, unless the caller asks for more.
+/// How long `transact` waits for the resources to apply a transaction that has committed.
 const APPLY_TIME: Duration = Duration::from_secs(1);
 
 /// A transaction with encoded writes, and without an ID.
@@ -25,7 +25,8 @@ pub(super) struct Draft {
     writes: Vec<(String, Bytes)>,
 }
 
-/// One of the transactions that this node may have in progress. A shutdown waits for it.
+/// The right to have one transaction in progress on this node. A shutdown waits until all permits are
+/// dropped.
 struct Permit(Arc<Worker>);
 
 impl Draft {
@@ -48,12 +49,16 @@ impl Worker {
         Arc::clone(self).complete(tx, permit).await
     }
 
+    /// Submits a transaction, and returns its ID. A background task holds the permit until the transaction
+    /// has completed.
     pub(super) async fn begin(self: &Arc<Self>, draft: Draft) -> Result<TxId, Error> {
         let (tx, permit) = self.submit(draft).await?;
         self.node.tasks().spawn(Box::pin(Arc::clone(self).complete(tx, permit).map(drop)));
         Ok(tx)
     }
 
+    /// Waits for the decision on a transaction, and briefly for its resources to apply a commit. Holds the
+    /// permit until then.
     async fn complete(self: Arc<Self>, tx: TxId, _permit: Permit) -> Result<(), Error> {
         self.decided(tx).await?;
         match self.applied(tx, APPLY_TIME).await {
@@ -63,6 +68,9 @@ impl Worker {
         }
     }
 
+    /// Adds a transaction to the log of the coordinator. Retries until the timeout while a resource is down
+    /// or busy. Returns a permit and the ID of the transaction that carries the writes, which may be an
+    /// earlier transaction with the same key.
     async fn submit(self: &Arc<Self>, Draft { key, writes }: Draft) -> Result<(TxId, Permit), Error> {
         let tx = self.participant.update(Participant::next_id);
         let deadline = self.after(self.timeout);
@@ -82,11 +90,14 @@ impl Worker {
                 Err(rejection) => rejection,
             };
 
-            // Requests for a resource that is down must not keep the others waiting.
+            // The permit is released before any wait, so that requests for a resource that is down do not
+            // block other requests.
             drop(permit);
             match rejection.clone() {
+                // An earlier transaction with this key was aborted. Naming it allows a new attempt.
                 Rejection::Aborted(earlier) if begin.repeats.is_none() => begin.repeats = Some(earlier),
-                // Another caller has repeated it meanwhile.
+                // Another caller has retried the key in the meantime, and that attempt was aborted too. This
+                // call reports the outcome of that attempt.
                 Rejection::Aborted(latest) => return Ok((latest, self.permit(deadline).await?)),
                 Rejection::Unavailable(address) | Rejection::Busy(address) if self.node.now() < deadline => {
                     self.check_member(&address)?;
@@ -99,13 +110,16 @@ impl Worker {
         }
     }
 
+    /// Waits until this node may begin another transaction. Fails at the deadline, or if the node is shutting
+    /// down.
     async fn permit(self: &Arc<Self>, deadline: Instant) -> Result<Permit, Error> {
-        // In a cluster from a backup, a transaction before the first registration would be in doubt.
+        // The participant has to register with the coordinator first. In a cluster that was restored from a
+        // backup, a transaction that began before the first registration would be in doubt.
         if !self.wait_for_participant(deadline, Participant::is_registered).await {
             return Err(self.handle.unavailable());
         }
 
-        let take = |permits: &mut Permits| {
+        let try_acquire = |permits: &mut Permits| {
             if permits.is_closed {
                 return Some(Err(StopReason::Shutdown.into()));
             }
@@ -115,17 +129,19 @@ impl Worker {
             permits.taken += 1;
             Some(Ok(Permit(Arc::clone(self))))
         };
-        let busy =
+        let busy_message =
             "this node has had `max_transactions` requests in progress for too long: send fewer, and retry";
-        let taken = self.node.tasks().until(deadline, self.permits.until(take)).await;
-        taken.unwrap_or_else(|| Err(Error::new(ErrorKind::Unavailable, busy)))
+        let acquired = self.node.tasks().until(deadline, self.permits.until(try_acquire)).await;
+        acquired.unwrap_or_else(|| Err(Error::new(ErrorKind::Unavailable, busy_message)))
     }
 
+    /// Waits up to twice the timeout until this node learns the decision on a transaction. Succeeds only if
+    /// the transaction has committed.
     pub(super) async fn decided(self: &Arc<Self>, tx: TxId) -> Result<(), Error> {
-        let outcome = move |coordinator: &Coordinator| {
+        let decision = move |coordinator: &Coordinator| {
             coordinator.outcome(tx).filter(|outcome| **outcome != Outcome::Undecided).cloned()
         };
-        let problem = match self.wait(self.after(self.timeout.saturating_mul(2)), outcome).await {
+        let reason = match self.wait(self.after(self.timeout.saturating_mul(2)), decision).await {
             Some(Outcome::Committed) => return Ok(()),
             Some(Outcome::Aborted(abort)) => {
                 let error = Error::new(ErrorKind::Aborted, format!("transaction {tx} was aborted: {abort}"));
@@ -138,31 +154,36 @@ impl Worker {
                 "has no decision on this node: ask for its `outcome` where a majority runs"
             }
         };
-        Err(self.unsettled(tx, problem))
+        Err(self.in_doubt_error(tx, reason))
     }
 
-    /// Waits for the resources of a committed transaction.
+    /// Waits up to `limit` until all resources have applied a committed transaction. Fails as soon as a
+    /// resource reports that it has lost the transaction.
     pub(super) async fn applied(self: &Arc<Self>, tx: TxId, limit: Duration) -> Result<(), Error> {
-        let lost_at = move |coordinator: &Coordinator| {
+        // The wait ends with the addresses of the resources that have lost the transaction. An empty list
+        // means that all resources have applied it.
+        let lost_at_addresses = move |coordinator: &Coordinator| {
             let Status { pending, mixed, .. } = coordinator.status(tx, WallTime::default())?;
             (pending.is_empty() || !mixed.is_empty()).then_some(mixed)
         };
-        match self.wait(self.after(limit), lost_at).await.as_deref() {
+        match self.wait(self.after(limit), lost_at_addresses).await.as_deref() {
             Some([]) => Ok(()),
             Some(mixed) => {
-                let at = mixed.join(" and ");
+                let addresses = mixed.join(" and ");
                 let message = format!(
-                    "transaction {tx} has committed, but was lost at {at}: repair the data there, and \
-                     `resolve` it"
+                    "transaction {tx} has committed, but was lost at {addresses}: repair the data there, \
+                     and `resolve` it"
                 );
                 Err(Error::new(ErrorKind::Mixed, message).in_doubt().of_transaction(tx, None))
             }
             None => {
-                Err(self.unsettled(tx, "has committed, but is not applied everywhere yet: see its `outcome`"))
+                let reason = "has committed, but is not applied everywhere yet: see its `outcome`";
+                Err(self.in_doubt_error(tx, reason))
             }
         }
     }
 
+    /// Reads the status of the transaction that `find` selects. The read is linearizable.
     pub(super) async fn outcome(
         &self,
         find: impl FnOnce(&Coordinator) -> Option<TxId> + Send + 'static,
@@ -174,26 +195,31 @@ impl Worker {
     pub(super) async fn in_doubt(self: &Arc<Self>) -> Vec<Status> {
         let now = self.node.now();
         let wall_time = self.node.wall_time();
-        self.locally(move |participant, coordinator| participant.in_doubt(now, wall_time, coordinator)).await
+        self.with_local_coordinator(move |participant, coordinator| {
+            participant.in_doubt(now, wall_time, coordinator)
+        })
+        .await
     }
 
-    /// Calls a function with this node's copy of the coordinator. If the node has no copy, the function gets
-    /// an empty coordinator.
-    async fn locally<T: Send + 'static>(
+    /// Calls a function with the participant, and with this node's copy of the coordinator, which may be
+    /// stale. If the node has no readable copy, the function receives an empty coordinator.
+    async fn with_local_coordinator<T: Send + 'static>(
         self: &Arc<Self>,
         call: impl Fn(&mut Participant, &Coordinator) -> T + Copy + Send + 'static,
     ) -> T {
         let this = Arc::clone(self);
-        let call = move |coordinator: &Coordinator| {
+        let call_with = move |coordinator: &Coordinator| {
             this.participant.update(|participant| call(participant, coordinator))
         };
         let result = match self.node.member() {
-            Some(_) => self.handle.read_stale(call.clone()).await.ok(),
+            Some(_) => self.handle.read_stale(call_with.clone()).await.ok(),
             None => None,
         };
-        result.unwrap_or_else(|| call(&Coordinator::default()))
+        result.unwrap_or_else(|| call_with(&Coordinator::default()))
     }
 
+    /// Sends an operator's decision to the coordinator. The command also names the pending resources whose
+    /// nodes have left the cluster, so that the coordinator stops waiting for them.
     pub(super) async fn resolve(&self, tx: TxId, decision: Decision) -> Result<(), Error> {
         let pending = self.outcome(move |_| Some(tx)).await?.into_iter().flat_map(|status| status.pending);
         let departed = pending.filter(|address| self.check_member(address).is_err()).collect();
@@ -201,18 +227,23 @@ impl Worker {
         Ok(())
     }
 
+    /// Applies an operator's decision to this node's resource only, and waits until the resource has carried
+    /// it out.
     pub(super) async fn resolve_here(self: &Arc<Self>, tx: TxId, decision: Decision) -> Result<(), Error> {
         let now = self.node.now();
-        self.locally(move |participant, coordinator| participant.decide(now, tx, decision, coordinator))
-            .await?;
+        self.with_local_coordinator(move |participant, coordinator| {
+            participant.decide(now, tx, decision, coordinator)
+        })
+        .await?;
 
         let has_ended = |participant: &Participant| !participant.is_pending(tx);
         if !self.wait_for_participant(self.after(self.timeout), has_ended).await {
-            return Err(self.unsettled(tx, "is still prepared: check the resource"));
+            return Err(self.in_doubt_error(tx, "is still prepared: check the resource"));
         }
         Ok(())
     }
 
+    /// Waits until the replica is ready, and this node's resource accepts transactions.
     pub(super) async fn ready(&self) -> Result<(), Error> {
         // Bounded by the life of the node.
         loop {
@@ -233,6 +264,7 @@ impl Worker {
         }
     }
 
+    /// Returns the first reason why the participant is not healthy, if there is any.
     fn problem_of(&self, participant: &Participant) -> Option<String> {
         if let Some(failure) = participant.failure(self.node.now()) {
             return Some(format!("the resource of this node fails: {failure}"));
@@ -246,27 +278,30 @@ impl Worker {
         (!participant.is_open()).then(|| "this node starts, stops or is being removed".into())
     }
 
+    /// Removes a member from the cluster. Unless it is the only member, first stops new transactions at its
+    /// resource, and waits up to twice the timeout for the running transactions to finish.
     pub(super) async fn remove(self: &Arc<Self>, address: String) -> Result<(), Error> {
-        let at = address.clone();
-        let registration = move |coordinator: &Coordinator| coordinator.registration(&at);
-        if let Some((session, _)) = self.handle.read(registration.clone()).await?
+        let member_address = address.clone();
+        let registration = move |coordinator: &Coordinator| coordinator.registration(&member_address);
+        if let Some((incarnation, _)) = self.handle.read(registration.clone()).await?
             && self.handle.status().members.len() > 1
         {
-            self.handle.command(Command::Close(session)).await.map_err(Error::certain)??;
-            let finished = move |coordinator: &Coordinator| {
+            self.handle.command(Command::Close(incarnation)).await.map_err(Error::certain)??;
+            let has_no_transactions = move |coordinator: &Coordinator| {
                 registration(coordinator).filter(|(_, branches)| *branches == 0)
             };
-            self.wait(self.after(self.timeout.saturating_mul(2)), finished).await;
+            self.wait(self.after(self.timeout.saturating_mul(2)), has_no_transactions).await;
         }
 
         self.handle.remove(&address).await?;
-        // A `resolve` that follows relies on the status.
+        // Wait until this node's status shows the removal. A following `resolve` uses the status to find the
+        // resources that have left.
         self.wait_for_participant(self.after(self.timeout), |_| self.check_member(&address).is_err()).await;
         Ok(())
     }
 
-    /// Refuses further transactions, and waits for those in progress. This is the part of a shutdown that
-    /// needs the cluster, so it ends early without a majority.
+    /// Refuses further transactions, and waits up to twice the timeout for the transactions in progress.
+    /// Returns early if this node stops or reaches no majority, because no transaction can finish then.
     pub(super) async fn finish_transactions(&self) {
         let deadline = self.after(self.timeout.saturating_mul(2));
         self.permits.update(|permits| permits.is_closed = true);
@@ -286,6 +321,7 @@ impl Worker {
         }
     }
 
+    /// Returns true if this node and the peers that it is connected to include a majority of the voters.
     fn reaches_majority(&self) -> bool {
         let status = self.handle.status();
         let voters =
@@ -294,6 +330,8 @@ impl Worker {
         2 * reached.count() > voters.count()
     }
 
+    /// Checks that an address belongs to a member that is not leaving. Any address passes while this node has
+    /// no list of members.
     fn check_member(&self, address: &str) -> Result<(), Error> {
         let staying =
             self.handle.status().members.into_iter().filter(|member| member.state != NodeState::Leaving);
@@ -307,8 +345,9 @@ impl Worker {
         ))
     }
 
-    /// The error for a transaction that has taken effect, or still may.
-    fn unsettled(&self, tx: TxId, problem: &str) -> Error {
+    /// Builds the error for a transaction that has taken effect, or still may. `problem` continues the
+    /// sentence "transaction ID ...".
+    fn in_doubt_error(&self, tx: TxId, problem: &str) -> Error {
         let kind = if self.node.0.inbox.is_closed() { ErrorKind::Stopped } else { ErrorKind::Unavailable };
         Error::new(kind, format!("transaction {tx} {problem}")).in_doubt().of_transaction(tx, None)
     }

@@ -15,13 +15,15 @@ pub type ResourceError = Box<dyn Error + Send + Sync>;
 /// A database that can prepare a transaction and commit it later, as in XA or with `PREPARE TRANSACTION` of
 /// PostgreSQL.
 ///
-/// A node makes one call at a time for a transaction, up to 128 in all, and prepares each transaction at most
-/// once. It drops a call that takes too long, and a prepare whose transaction is aborted. Such a call counts
-/// as failed, and may still have its effect later. On `quorate-threads` each call has a thread and may block,
-/// but then needs a timeout of its own.
+/// A node makes at most one call at a time for each transaction, and up to 128 calls at a time in total. The
+/// node prepares each transaction at most once. The node drops the future of a call that takes too long, and
+/// of a prepare whose transaction is aborted. A dropped call is treated as failed, although it may still take
+/// effect later. On `quorate-threads`, each call has its own thread and may block, but a call that blocks
+/// needs its own timeout.
 ///
-/// A [`TxId`] converts to text of up to 42 bytes, and back. Resources that share a database server add a name
-/// of their own to it. [`check_resource`](super::check_resource) tests an implementation.
+/// A [`TxId`] converts to text of up to 42 bytes, and back. If several resources share a database server,
+/// each resource has to add its own name to that text. [`check_resource`](super::check_resource) tests an
+/// implementation.
 ///
 /// ```
 /// use quorate::TxId;
@@ -62,31 +64,35 @@ pub trait Resource: Send + Sync + 'static {
     /// The part of a transaction for one resource. It has up to 64 KiB.
     type Write: Serialize + DeserializeOwned + Send + Sync + 'static;
 
-    /// Makes sure that the write can be committed, whatever happens, and stores that durably. An error is a
-    /// vote to abort, and the caller gets its text. Return a [`Refusal`] if the write itself is the reason.
+    /// Prepares a write durably, so that it can be committed even after a crash. An error is a vote to abort,
+    /// and the caller of the transaction receives its text. Return a [`Refusal`] if the write itself is the
+    /// reason for the error.
     fn prepare(
         &self,
         tx: TxId,
         write: &Self::Write,
     ) -> impl Future<Output = Result<(), ResourceError>> + Send;
 
-    /// Applies a prepared transaction durably. Succeeds without an effect if it is not prepared any more. It
-    /// is repeated after an error.
+    /// Applies a prepared transaction durably. Succeeds without an effect if the transaction is not prepared
+    /// any more. The node repeats the call after an error.
     fn commit(&self, tx: TxId) -> impl Future<Output = Result<(), ResourceError>> + Send;
 
-    /// Undoes a prepared transaction. Succeeds without an effect if it is not prepared. It is repeated after
-    /// an error.
+    /// Undoes a prepared transaction. Succeeds without an effect if the transaction is not prepared. The node
+    /// repeats the call after an error.
     ///
-    /// If the database still works on a prepare that was dropped, stop that work here. Otherwise it holds its
-    /// locks until it ends, and until the node finds it among the [prepared](Self::prepared) ones.
+    /// If the database is still executing a prepare whose future was dropped, cancel that prepare here. If it
+    /// is not cancelled, the transaction holds its locks until the prepare has ended and the node has found
+    /// the transaction in [`prepared`](Self::prepared).
     fn abort(&self, tx: TxId) -> impl Future<Output = Result<(), ResourceError>> + Send;
 
-    /// Lists the prepared transactions. The node calls it regularly to find orphans, and before commits to
-    /// notice a loss. So it has to be fast, and must not wait for the locks of a transaction.
+    /// Lists the prepared transactions. The node calls this regularly, to find prepared transactions that the
+    /// coordinator does not expect. The node also calls it before commits, to detect lost transactions. So
+    /// the call has to be fast, and must not wait for the locks of a transaction.
     fn prepared(&self) -> impl Future<Output = Result<Vec<TxId>, ResourceError>> + Send;
 }
 
-/// An error with its causes, for other nodes.
+/// Converts an error of a resource into a form that can be sent to other nodes. A `Refusal` keeps its message
+/// and its value. Any other error becomes the text of the error and its causes, eight at most.
 pub(super) fn failure_of(error: &(dyn Error + 'static)) -> Failure {
     let causes = std::iter::successors(Some(error), |error| (*error).source()).take(8);
     match Refusal::find(error) {

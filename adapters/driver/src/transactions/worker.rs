@@ -17,11 +17,13 @@ use super::{Resource, ResourceError};
 use crate::replica::{ReplicaHandle, StateService};
 use crate::sync::Monitor;
 
-/// The time between two observations without a change, and the pause after a request that has failed.
+/// The interval at which the worker reads the coordinator even without a change. Also the pause after a
+/// request that has failed.
 pub(super) const TICK: Duration = Duration::from_millis(100);
 
 type Spawner = fn(BoxFuture<'static, ()>);
-/// Looks at the coordinator for a caller. Returns true while the caller still waits.
+/// Checks whether the coordinator has reached the state that a caller waits for. Returns true while the
+/// caller is still waiting.
 type Waiter = Box<dyn FnMut(&Coordinator) -> bool + Send>;
 
 #[derive(Debug)]
@@ -38,7 +40,7 @@ pub(super) struct Worker {
     prepares: Monitor<BTreeMap<TxId, AbortHandle>>,
 }
 
-/// The requests of this node that begin a transaction.
+/// Limits the number of transactions that this node's callers have in progress.
 pub(super) struct Permits {
     pub(super) taken: u32,
     pub(super) limit: u32,
@@ -65,6 +67,7 @@ impl Worker {
         }
     }
 
+    /// Spawns the background loops of the worker on the node. They end when the node stops.
     pub(super) fn start<T: Resource>(self: &Arc<Self>, resource: Arc<T>, spawn: Spawner) {
         let tasks = self.node.tasks();
         tasks.spawn(Box::pin(Arc::clone(self).follow_changes()));
@@ -73,11 +76,13 @@ impl Worker {
         tasks.spawn(Box::pin(Arc::clone(self).make_calls(resource, spawn)));
     }
 
+    /// Passes the coordinator to the participant and the waiters after each change of the replicated state.
     async fn follow_changes(self: Arc<Self>) {
         loop {
             let this = Arc::clone(&self);
             let observe = move |coordinator: &Coordinator| {
                 this.observe(coordinator);
+                // Returning `None` makes `wait_for` call this closure again after the next change.
                 None::<()>
             };
             // The wait fails while the node gets a new ID, and is repeated after a pause.
@@ -86,14 +91,19 @@ impl Worker {
         }
     }
 
+    /// Updates the participant once per `TICK`, so that its timeouts advance. Warns when the resource starts
+    /// to fail, and when more transactions are in doubt.
     async fn follow_time(self: Arc<Self>) {
         let mut was_failing = false;
         let mut previous_in_doubt = 0;
         loop {
             let tasks = self.node.tasks();
+            // Each iteration takes one `TICK`: a slow refresh is cancelled, and a fast one is followed by a
+            // sleep.
             join(tasks.until(self.after(TICK), self.refresh()), tasks.sleep(TICK)).await;
 
-            // An update wakes `make_calls`, so calls that are due are made also while the node has no state.
+            // This only reads, but uses `update` in order to wake `make_calls`. So the resource is called on
+            // time even while the replica has no state to refresh from.
             let (failure, in_doubt) = self.participant.update(|participant| {
                 (participant.failure(self.node.now()).map(String::from), participant.counters().in_doubt)
             });
@@ -112,6 +122,8 @@ impl Worker {
         }
     }
 
+    /// Sends the commands of the participant to the coordinator, one at a time. Pauses after a command that
+    /// has failed or was rejected.
     async fn send_commands(self: Arc<Self>) {
         loop {
             let command = self.participant.until(|participant| participant.command(self.node.now())).await;
@@ -123,26 +135,29 @@ impl Worker {
         }
     }
 
+    /// Starts each call to the resource as soon as the participant asks for it.
     async fn make_calls<T: Resource>(self: Arc<Self>, resource: Arc<T>, spawn: Spawner) {
         loop {
-            let due = |participant: &mut Participant| {
+            let next_calls = |participant: &mut Participant| {
                 Some(participant.calls(self.node.now())).filter(|calls| !calls.is_empty())
             };
-            for call in self.participant.until(due).await {
+            for call in self.participant.until(next_calls).await {
                 self.begin_call(Arc::clone(&resource), call, spawn);
             }
         }
     }
 
+    /// Starts one call to the resource in the background, and passes its result to the participant later.
+    /// `Call::Cancel` instead drops a prepare that is in progress.
     fn begin_call<T: Resource>(self: &Arc<Self>, resource: Arc<T>, call: Call, spawn: Spawner) {
         let this = Arc::clone(self);
         let tasks = self.node.tasks();
         match call {
             Call::Prepare(tx, write) => {
-                let (handle, registration) = AbortHandle::new_pair();
-                self.prepares.update(|prepares| prepares.insert(tx, handle));
-                let prepare = Abortable::new(prepare(resource, tx, write), registration);
-                let prepare = async { prepare.await.unwrap_or_else(|_| Err("it was cancelled".into())) };
+                let (abort_handle, registration) = AbortHandle::new_pair();
+                self.prepares.update(|prepares| prepares.insert(tx, abort_handle));
+                let abortable = Abortable::new(prepare(resource, tx, write), registration);
+                let prepare = async { abortable.await.unwrap_or_else(|_| Err("it was cancelled".into())) };
                 tasks.spawn(Box::pin(async move {
                     let result = this.run(spawn, prepare).await;
                     this.prepares.update(|prepares| prepares.remove(&tx));
@@ -150,8 +165,8 @@ impl Worker {
                 }));
             }
             Call::Cancel(tx) => {
-                if let Some(prepare) = self.prepares.update(|prepares| prepares.remove(&tx)) {
-                    prepare.abort();
+                if let Some(abort_handle) = self.prepares.update(|prepares| prepares.remove(&tx)) {
+                    abort_handle.abort();
                 }
             }
             Call::End(tx, decision) => tasks.spawn(Box::pin(async move {
@@ -166,7 +181,8 @@ impl Worker {
         }
     }
 
-    /// Runs a call where it cannot block the node. Returns once it has ended or was dropped.
+    /// Runs a call to the resource with `spawn`, so that the call cannot block the node. Returns the result
+    /// of the call, or a failure if the call times out, panics or cannot be started.
     async fn run<T: Send + 'static>(
         &self,
         spawn: Spawner,
@@ -187,7 +203,8 @@ impl Worker {
             .unwrap_or_else(|_| Err(Failure::new("the call has panicked, or has found no thread", None)))
     }
 
-    /// Waits until a function finds something in this node's copy of the coordinator.
+    /// Waits until `find` returns a value for this node's copy of the coordinator. Returns `None` at the
+    /// deadline, or if the node has stopped.
     pub(super) async fn wait<T: Send + 'static>(
         self: &Arc<Self>,
         deadline: Instant,
@@ -198,9 +215,11 @@ impl Worker {
         }
 
         let find = Arc::new(find);
-        let first = Arc::clone(&find);
-        let (sender, found) = oneshot::channel();
+        let find_now = Arc::clone(&find);
+        let (sender, receiver) = oneshot::channel();
         let mut sender = Some(sender);
+        // The waiter runs after each change of the coordinator. It returns true to stay registered, which it
+        // does until it has found a value or the caller has left.
         let waiter = move |coordinator: &Coordinator| {
             let Some(value) = find(coordinator) else {
                 return sender.as_ref().is_some_and(|sender| !sender.is_canceled());
@@ -212,11 +231,12 @@ impl Worker {
         };
         self.waiters.update(|waiters| waiters.push(Box::new(waiter)));
 
-        // The waiter runs only at the next observation, so look once now.
+        // The value may exist already, and the waiter first runs when the coordinator is next read. So `find`
+        // is also tried once now.
         let value = async {
-            match self.handle.read_stale(move |coordinator| first(coordinator)).await {
+            match self.handle.read_stale(move |coordinator| find_now(coordinator)).await {
                 Ok(Some(value)) => Some(value),
-                Ok(None) | Err(_) => found.await.ok(),
+                Ok(None) | Err(_) => receiver.await.ok(),
             }
         };
         self.node.tasks().until(deadline, value).await.flatten()
@@ -233,16 +253,18 @@ impl Worker {
         self.node.tasks().until(deadline, reached).await.is_some()
     }
 
+    /// Reads this node's copy of the coordinator now, and passes it to the participant and the waiters.
     pub(super) async fn refresh(self: &Arc<Self>) {
         let this = Arc::clone(self);
         // An error is ignored, because the next tick repeats the read.
         let _ = self.handle.read_stale(move |coordinator| this.observe(coordinator)).await;
     }
 
+    /// Passes the coordinator to the participant and to each waiter. Removes the waiters that have finished.
     fn observe(&self, coordinator: &Coordinator) {
         let member = self.node.member();
         self.participant.update(|participant| participant.observe(self.node.now(), member, coordinator));
-        self.waiters.update(|waiters| waiters.retain_mut(|waits| waits(coordinator)));
+        self.waiters.update(|waiters| waiters.retain_mut(|is_still_waiting| is_still_waiting(coordinator)));
     }
 
     pub(super) fn after(&self, span: Duration) -> Instant {
@@ -250,9 +272,10 @@ impl Worker {
     }
 }
 
+/// Decodes a write, and asks the resource to prepare it.
 async fn prepare<T: Resource>(resource: Arc<T>, tx: TxId, write: Bytes) -> Result<(), ResourceError> {
-    let other_type = "it cannot decode the write: run the same release on all nodes";
-    let write = codec::decode_exact(&write).or(Err(other_type))?;
+    let decoding_error = "it cannot decode the write: run the same release on all nodes";
+    let write = codec::decode_exact(&write).or(Err(decoding_error))?;
     resource.prepare(tx, &write).await
 }
 
