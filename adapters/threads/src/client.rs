@@ -13,15 +13,15 @@ use serde::de::DeserializeOwned;
 use crate::Threads;
 use crate::runtime::Starting;
 
-/// A client of the cluster that replicates `S`. It is no member and stores nothing. It finds the members, and
-/// moves to another one when its node fails.
+/// A client of the cluster that replicates `S`. The client is not a member and stores nothing. It discovers
+/// the members, and switches to another member when its current node fails.
 ///
 /// Each request is repeated on other nodes until the [timeout](ClientBuilder::timeout), and a command still
 /// takes effect only once. Clones share one connection, which ends with the last clone, guard and watch.
 ///
-/// The client belongs to the first cluster that serves it, and never uses an unrelated one. If that cluster
-/// is restored or recovered, the client follows it, and reports [`Restored`](crate::ErrorKind::Restored)
-/// once.
+/// The client stays with the first cluster that serves it, and never sends requests to an unrelated cluster.
+/// If its cluster is restored from a backup or recovered, the client continues with the new cluster, and
+/// reports [`Restored`](crate::ErrorKind::Restored) once.
 pub struct Client<S>(ClientHandle<S>);
 
 impl<S: StateMachine> Client<S> {
@@ -61,8 +61,9 @@ impl<S: StateMachine> fmt::Debug for Client<S> {
     }
 }
 
-/// The requests that work alike on a [`Replica`](crate::Replica) and from outside its cluster. They block,
-/// and are otherwise those of a [`replica::ClientHandle`], which describes them and their errors.
+/// The requests that work both on a [`Replica`](crate::Replica) and on a client outside the cluster. Each
+/// method is the blocking form of the same method of [`replica::ClientHandle`], which documents the method
+/// and its errors.
 pub struct ClientHandle<S>(pub(crate) replica::ClientHandle<S>);
 
 #[allow(clippy::missing_errors_doc, reason = "the handle has them")]
@@ -95,7 +96,8 @@ impl<S: StateMachine> ClientHandle<S> {
         block_on(self.0.query(query))
     }
 
-    /// As [`query`](Self::query), and also returns the index of the last entry that it has seen.
+    /// Like [`query`](Self::query), and also returns the index of the last entry that was applied before the
+    /// query ran.
     pub fn query_with_index<
         Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned,
     >(
@@ -105,7 +107,7 @@ impl<S: StateMachine> ClientHandle<S> {
         block_on(self.0.query_with_index(query))
     }
 
-    /// The index of an entry that includes all commands that any node has answered before.
+    /// Returns a log index that covers all commands that any node has answered before this call.
     pub fn index(&self) -> Result<Index, Error> {
         block_on(self.0.index())
     }
@@ -125,17 +127,17 @@ impl<S: StateMachine> ClientHandle<S> {
         block_on(self.0.lock(name)).map(LockGuard)
     }
 
-    /// Waits for a lock that any number of such guards hold together.
+    /// Waits for a lock in shared mode. Any number of guards can hold a lock in this mode at the same time.
     pub fn lock_shared(&self, name: &str) -> Result<LockGuard, Error> {
         block_on(self.0.lock_shared(name)).map(LockGuard)
     }
 
-    /// Waits for one permit of a semaphore that has this many.
+    /// Waits for one permit of a semaphore that has `permits` permits in total.
     pub fn semaphore(&self, name: &str, permits: u32) -> Result<LockGuard, Error> {
         block_on(self.0.semaphore(name, permits)).map(LockGuard)
     }
 
-    /// Returns `None` if another guard holds the lock.
+    /// Acquires a lock if it is free. Returns `None` if another guard holds the lock.
     pub fn try_lock(&self, name: &str) -> Result<Option<LockGuard>, Error> {
         Ok(block_on(self.0.try_lock(name))?.map(LockGuard))
     }
@@ -159,8 +161,8 @@ impl LockGuard {
         self.0.token()
     }
 
-    /// The time for which no other guard gets the lock, even if it is not renewed again. Zero once it is
-    /// lost.
+    /// The remaining time of the lease, or zero once the lock is lost. No other guard can acquire the lock
+    /// during this time, even if the lease is not renewed again.
     #[must_use]
     pub fn remaining(&self) -> std::time::Duration {
         self.0.remaining()
@@ -172,10 +174,11 @@ impl LockGuard {
         block_on(self.0.lost())
     }
 
-    /// Releases the lock, and waits for that.
+    /// Releases the lock, and waits until the cluster has confirmed the release.
     ///
     /// # Errors
-    /// It was lost before, or no majority has answered. It then expires with its lease.
+    /// The lock was already lost, or no majority has answered. A lock that could not be released expires with
+    /// its lease.
     pub fn release(self) -> Result<(), Error> {
         block_on(self.0.release())
     }

@@ -1,7 +1,7 @@
 //! Replicated state, locks and two-phase commit on plain threads, without an async runtime.
 //!
-//! A [`Replica`] is one node of a state that several machines hold. It stores its data, finds its cluster,
-//! and heals.
+//! A [`Replica`] is one node of a state that is replicated on several machines. The replica stores its data,
+//! finds its cluster, and recovers from its peers after losing its disk.
 //!
 //! ```
 //! use quorate::{EntryMeta, State};

@@ -4,9 +4,9 @@
 //! [`Storage`](crate::storage::Storage). A cloneable [`Handle`] sends requests and blocks.
 //! Each request returns its outcome, or a [`RequestError`] that tells whether it may have an effect.
 //!
-//! The machine runs inside a [`Cluster`](quorate::cluster::Cluster). With `Node::builder` its members are
-//! fixed. With `Node::managed` the cluster bootstraps, takes in new nodes, and heals those that have lost
-//! their data.
+//! The machine runs inside a [`Cluster`](quorate::cluster::Cluster). With `Node::builder`, the members of the
+//! cluster are fixed. With `Node::managed`, the cluster bootstraps itself, admits new nodes, and restores
+//! nodes that have lost their data.
 //!
 //! Guarantees:
 //!
@@ -124,8 +124,9 @@ impl<M: Driven> fmt::Debug for Node<M> {
     }
 }
 
-/// A handle to a node. Its methods block, and are otherwise those of a [`quorate_driver::Handle`], which
-/// describes them and their errors. The observer of the node must not call them.
+/// A handle to a node. Each method is the blocking form of the same method of [`quorate_driver::Handle`],
+/// which documents the method and its errors. The observer callback of the node must not call these methods,
+/// because it runs on the node's own thread.
 pub struct NodeHandle<S: Service>(pub(crate) quorate_driver::Handle<S>);
 
 #[allow(clippy::missing_errors_doc, reason = "the handle of the driver has them")]
@@ -163,7 +164,7 @@ impl<S: Service> NodeHandle<S> {
         block_on(self.0.stopped())
     }
 
-    /// Waits until the node has an ID, and returns it with that of the cluster.
+    /// Waits until the node has an ID. Returns the IDs of the cluster and the node.
     pub fn joined(&self) -> Result<(ClusterId, NodeId), StopReason> {
         block_on(self.0.joined())
     }
@@ -174,7 +175,7 @@ impl<S: Service> NodeHandle<S> {
         self.0.status()
     }
 
-    /// The ID of the node, or zero while it applies for one.
+    /// The ID of the node, or zero while the node waits for an ID.
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.0.id()
@@ -192,12 +193,13 @@ impl<S: Service> NodeHandle<S> {
         self.0.counters()
     }
 
-    /// Begins or stops to drop all messages to and from a peer.
+    /// Drops all messages to and from a peer while `is_cut` is set, like a network partition.
     pub fn set_cut(&self, peer: NodeId, is_cut: bool) {
         self.0.set_cut(peer, is_cut);
     }
 
-    /// The same requests as futures, and the rarer ones.
+    /// The asynchronous handle. Its requests return futures, and it has some rarely used methods that this
+    /// type lacks.
     #[must_use]
     pub const fn handle(&self) -> &quorate_driver::Handle<S> {
         &self.0

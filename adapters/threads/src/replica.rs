@@ -54,7 +54,7 @@ impl<S: StateMachine> Replica<S> {
         block_on(self.replica.stopped())
     }
 
-    /// The node under this replica, with its counters, and with a way to cut connections in tests.
+    /// The handle of the underlying node. It has the counters, and lets tests cut connections.
     #[must_use]
     pub const fn node(&self) -> &NodeHandle<StateService> {
         &self.node
@@ -95,9 +95,9 @@ impl<S: StateMachine> fmt::Debug for Replica<S> {
     }
 }
 
-/// The requests to a [`Replica`]. They block, and are otherwise those of a
-/// [`replica::ReplicaHandle`], which describes them and their errors. Clones refer to the same node, and do
-/// not keep it running. It also has all requests of a [client](ClientHandle).
+/// The requests to a [`Replica`]. Each method is the blocking form of the same method of
+/// [`replica::ReplicaHandle`], which documents the method and its errors. The handle also has all methods of
+/// a [client](ClientHandle). Clones refer to the same node, and do not keep the node running.
 pub struct ReplicaHandle<S: StateMachine> {
     handle: replica::ReplicaHandle<S>,
     client: ClientHandle<S>,
@@ -131,7 +131,8 @@ impl<S: StateMachine> ReplicaHandle<S> {
         block_on(self.handle.read_with_index(read))
     }
 
-    /// Calls a function with the state [once this node has an entry](replica::ReplicaHandle::read_at_least).
+    /// Calls a function with the state [once this node has applied
+    /// `index`](replica::ReplicaHandle::read_at_least).
     pub fn read_at_least<T: Send + 'static>(
         &self,
         index: Index,
@@ -140,7 +141,8 @@ impl<S: StateMachine> ReplicaHandle<S> {
         block_on(self.handle.read_at_least(index, read))
     }
 
-    /// Calls a function with the state [as this node has it](replica::ReplicaHandle::read_stale).
+    /// Calls a function with this node's copy of the state, which [may be
+    /// stale](replica::ReplicaHandle::read_stale).
     pub fn read_stale<T: Send + 'static>(
         &self,
         read: impl FnOnce(&S) -> T + Send + 'static,
@@ -192,12 +194,12 @@ impl<S: StateMachine> ReplicaHandle<S> {
         block_on(self.handle.remove(address))
     }
 
-    /// Gives the member at an address a vote, or takes it away.
+    /// Sets the role of the member at an address, which decides whether the member votes.
     pub fn set_role(&self, address: &str, role: Role) -> Result<(), Error> {
         block_on(self.handle.set_role(address, role))
     }
 
-    /// Says how much the member at an address is wanted as leader.
+    /// Sets how strongly the member at an address is preferred as leader.
     pub fn set_leadership(&self, address: &str, leadership: Leadership) -> Result<(), Error> {
         block_on(self.handle.set_leadership(address, leadership))
     }
@@ -212,7 +214,8 @@ impl<S: StateMachine> ReplicaHandle<S> {
         block_on(self.handle.backup(file, key))
     }
 
-    /// The same requests as futures, so that one thread can have many in flight, and the metrics.
+    /// The asynchronous handle. Its requests return futures, so that one thread can have many in flight. It
+    /// also has the metrics.
     #[must_use]
     pub const fn handle(&self) -> &replica::ReplicaHandle<S> {
         &self.handle
@@ -227,7 +230,7 @@ impl<T: crate::redb::RedbState> ReplicaHandle<crate::redb::Redb<T>> {
         block_on(self.handle.view())
     }
 
-    /// Returns a view [once this node has an entry](replica::ReplicaHandle::view_at_least).
+    /// Returns a view [once this node has applied `index`](replica::ReplicaHandle::view_at_least).
     pub fn view_at_least(&self, index: Index) -> Result<crate::redb::View, Error> {
         block_on(self.handle.view_at_least(index))
     }

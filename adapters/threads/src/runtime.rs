@@ -65,18 +65,23 @@ impl Runtime for Threads {
 }
 
 impl Spawn for Threads {
+    /// Runs the call on a new thread. If no thread can be started, the call is dropped, which counts as its
+    /// failure.
     fn spawn_call(call: Pin<Box<dyn Future<Output = ()> + Send>>) {
         let _ =
             std::thread::Builder::new().name("quorate-resource".into()).spawn(|| pollster::block_on(call));
     }
 }
 
+/// Polls the driver until the node has stopped. Between two polls, sleeps until a socket is ready, the timer
+/// expires or the waker is called.
 fn run<N: Drivable>(driver: &mut Driver<N, MioIo>, waker: &Waker) {
     let mut events = Events::with_capacity(1024);
     while driver.poll(&mut Context::from_waker(waker)).is_pending() {
         let MioIo { poller, ready, timer, .. } = driver.io_mut();
-        // A signal ends the wait without events.
-        let _ = poller.poll(&mut events, timer.map(|at| at.saturating_duration_since(Instant::now())));
+        // An error is ignored. It means that a signal has interrupted the wait, and there are no events then.
+        let _ = poller
+            .poll(&mut events, timer.map(|deadline| deadline.saturating_duration_since(Instant::now())));
 
         for event in &events {
             let reported = ready.entry(event.token()).or_default();
@@ -100,7 +105,8 @@ impl Wake for Alarm {
 struct MioIo {
     poller: mio::Poll,
     listener: Option<TcpListener>,
-    /// The events of the last wait, until their sockets take them.
+    /// The readiness that the poller has reported for each socket. The next read or write of a socket removes
+    /// its entry.
     ready: HashMap<Token, Readiness>,
     last_token: Token,
     timer: Option<Instant>,
@@ -121,7 +127,9 @@ struct Socket {
 }
 
 impl MioIo {
+    /// Registers a connection with the poller, under a new token.
     fn register(&mut self, mut stream: TcpStream) -> io::Result<Socket> {
+        // After an overflow, the tokens restart above the two that the waker and the listener use.
         self.last_token.0 = self.last_token.0.checked_add(1).unwrap_or(LISTENER.0 + 1);
         self.poller.registry().register(
             &mut stream,
@@ -131,6 +139,7 @@ impl MioIo {
         Ok(Socket { stream, token: self.last_token, readiness: Readiness::default() })
     }
 
+    /// Moves the readiness that the poller has reported for a socket into the socket's own flags.
     fn take_readiness(&mut self, socket: &mut Socket) {
         let reported = self.ready.remove(&socket.token).unwrap_or_default();
         socket.readiness.can_read |= reported.can_read;
@@ -138,7 +147,8 @@ impl MioIo {
     }
 }
 
-/// Makes a call unless it is known to block.
+/// Makes a non-blocking system call if `is_ready` is set, and repeats it after an interruption. If the call
+/// would block, clears `is_ready` and returns `Pending`.
 fn attempt<T>(is_ready: &mut bool, mut call: impl FnMut() -> io::Result<T>) -> Poll<io::Result<T>> {
     while *is_ready {
         match call() {
@@ -195,7 +205,7 @@ impl Io for MioIo {
     }
 
     fn poll_timer(&mut self, _: &mut Context<'_>) -> Poll<()> {
-        if self.timer.is_none_or(|at| at > Instant::now()) {
+        if self.timer.is_none_or(|deadline| deadline > Instant::now()) {
             return Poll::Pending;
         }
         self.timer = None;

@@ -43,7 +43,8 @@ impl Sagas {
         block_on(self.sagas.progress(name))
     }
 
-    /// Waits without a limit, also through outages, until a saga is done or undone.
+    /// Waits until a saga is done or undone. The wait has no timeout, and continues through outages of the
+    /// cluster.
     pub fn ended(&self, name: &str) -> Result<Progress, Error> {
         block_on(self.sagas.ended(name))
     }

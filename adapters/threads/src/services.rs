@@ -29,7 +29,7 @@ impl<V: RegisterValue> Registers<V> {
         services::Registers::at(address, directory)
     }
 
-    /// Reads a value. It is the default until its first change.
+    /// Reads the value of a register. A register that was never changed has the default value.
     pub fn get(&self, register: u16) -> Result<V, Error> {
         block_on(self.0.get(register))
     }
@@ -78,7 +78,7 @@ impl<V: RegisterValue> Start<services::Registers<V, Threads>> for Threads {
     }
 }
 
-/// The lock of a register. Its node renews the lease, and releases the lock when this is dropped.
+/// The held lock of a register. The node renews the lease, and releases the lock when the guard is dropped.
 #[derive(Debug)]
 #[must_use = "dropping the guard releases the lock"]
 pub struct RegisterGuard(services::RegisterGuard);
@@ -91,7 +91,8 @@ impl RegisterGuard {
         self.0.token()
     }
 
-    /// The time for which no other guard gets the lock, even if it is not renewed again.
+    /// The remaining time of the lease. No other guard can acquire the lock during this time, even if the
+    /// lease is not renewed again.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.0.remaining()
@@ -103,7 +104,7 @@ impl RegisterGuard {
         block_on(self.0.lost())
     }
 
-    /// Releases the lock, and waits for that.
+    /// Releases the lock, and waits until a majority has stored the release.
     pub fn release(self) -> Result<(), Error> {
         block_on(self.0.release())
     }
@@ -135,13 +136,13 @@ impl Mutex {
         block_on(self.0.lock_within(wait))
     }
 
-    /// The nodes that have not agreed to the last request of this one.
+    /// The nodes that have not agreed to this node's last request for the resource.
     pub fn silent_nodes(&self) -> Result<Vec<SilentNode>, Error> {
         block_on(self.0.silent_nodes())
     }
 
-    /// Lets this node [continue without another one](services::Mutex::declare_gone). **Make certain that the
-    /// other node has stopped.**
+    /// Lets this node [continue without the agreement](services::Mutex::declare_gone) of the `silent` node.
+    /// **Make certain that the silent node has stopped.**
     pub fn declare_gone(&self, silent: &SilentNode) -> Result<(), Error> {
         block_on(self.0.declare_gone(silent))
     }
@@ -168,7 +169,7 @@ impl Start<services::Mutex<Threads>> for Threads {
 /// The right to use the resource of a [`Mutex`], until this is dropped.
 pub type MutexGuard = services::MutexGuard<Threads>;
 
-/// One member of a fleet, which knows the others that are running. See [`services::Fleet`].
+/// One member of a fleet, which tracks the other running members. See [`services::Fleet`].
 #[derive(Clone, Debug)]
 #[must_use = "dropping the node stops it as in a crash"]
 pub struct Fleet(services::Fleet<Threads>);
@@ -184,13 +185,14 @@ impl Fleet {
         services::Fleet::at(address, directory)
     }
 
-    /// The members that are alive or suspected, with this one, sorted by address.
+    /// The members that are alive or suspected, including this node, sorted by address.
     #[must_use]
     pub fn members(&self) -> Vec<FleetMember> {
         self.0.members()
     }
 
-    /// Reports each present member, and then each one that joins, is suspected, recovers or dies.
+    /// Returns a stream of changes. The stream first reports each current member, and then each member that
+    /// joins, is suspected, recovers or dies.
     #[must_use]
     pub fn changes(&self) -> FleetChanges {
         FleetChanges(self.0.changes())
@@ -253,7 +255,7 @@ impl SharedCounter {
         block_on(self.0.add(amount))
     }
 
-    /// The sum of the changes that this node knows.
+    /// The sum of all changes that have reached this node.
     pub fn value(&self) -> Result<i64, Error> {
         block_on(self.0.value())
     }
@@ -294,7 +296,7 @@ impl Quota {
         services::Quota::at(address, directory)
     }
 
-    /// Enlarges the quota, and the part of this node.
+    /// Adds `amount` to the quota. The amount goes to this node's part.
     pub fn add(&self, amount: u32) -> Result<(), Error> {
         block_on(self.0.add(amount))
     }
@@ -304,22 +306,24 @@ impl Quota {
         block_on(self.0.spend(amount))
     }
 
-    /// Gives from the part of this node to the node at an address. Returns false if the part is too small.
+    /// Moves `amount` from this node's part of the quota to the node at the address `to`. Returns false if
+    /// this node's part is too small.
     pub fn transfer(&self, to: &str, amount: u32) -> Result<bool, Error> {
         block_on(self.0.transfer(to, amount))
     }
 
-    /// [Takes over](services::Quota::reclaim) the parts of the lost directories of this node.
+    /// [Takes over](services::Quota::reclaim) the parts of the quota that belonged to lost data directories
+    /// of this node.
     pub fn reclaim(&self) -> Result<bool, Error> {
         block_on(self.0.reclaim())
     }
 
-    /// The part of this node.
+    /// The amount that this node can spend without a transfer.
     pub fn available(&self) -> Result<u64, Error> {
         block_on(self.0.available())
     }
 
-    /// The parts of all nodes, as far as this one knows.
+    /// The sum of the unspent parts of all nodes, according to the changes that have reached this node.
     pub fn remaining(&self) -> Result<u64, Error> {
         block_on(self.0.remaining())
     }

@@ -33,8 +33,8 @@ impl<T: Resource> Transactions<T> {
         transactions::Transactions::at(address, directory, resource)
     }
 
-    /// Makes the resource at each address [apply its write](transactions::Transactions::transact), or none of
-    /// them.
+    /// [Runs a transaction](transactions::Transactions::transact). `writes` pairs the address of each
+    /// resource with its write. Either all resources apply their writes, or none does.
     pub fn transact(
         &self,
         writes: impl IntoIterator<Item = (impl AsRef<str>, T::Write)>,
@@ -61,7 +61,8 @@ impl<T: Resource> Transactions<T> {
         block_on(self.transactions.begin(key, writes))
     }
 
-    /// Waits until a transaction of any node has committed, for twice the timeout at most.
+    /// Waits until a transaction has committed, for at most twice the timeout. The transaction may have begun
+    /// on any node.
     pub fn decided(&self, tx: TxId) -> Result<(), Error> {
         block_on(self.transactions.decided(tx))
     }
@@ -71,7 +72,8 @@ impl<T: Resource> Transactions<T> {
         block_on(self.transactions.applied(tx))
     }
 
-    /// The [present state](transactions::Transactions::outcome) of a transaction. `None` is no abort.
+    /// The [current state](transactions::Transactions::outcome) of a transaction. `None` does not mean that
+    /// the transaction was aborted.
     pub fn outcome(&self, tx: TxId) -> Result<Option<xa::Status>, Error> {
         block_on(self.transactions.outcome(tx))
     }
@@ -111,8 +113,8 @@ impl<T: Resource> Transactions<T> {
         self.transactions.status()
     }
 
-    /// Checks the replica, that the resource answers, and that none of its transactions waits for an
-    /// operator.
+    /// Checks that the replica is healthy, that the resource answers, and that no transaction of the resource
+    /// waits for an operator.
     pub fn health(&self) -> Result<(), Error> {
         block_on(self.transactions.health())
     }
@@ -133,12 +135,13 @@ impl<T: Resource> Transactions<T> {
         block_on(self.transactions.stopped())
     }
 
-    /// The replica under this node, for roles, backups and locks. Send it no commands.
+    /// The underlying replica, for managing roles, backups and locks. Do not send commands to the replica
+    /// directly.
     pub const fn replica(&self) -> &Replica<Coordinator> {
         &self.replica
     }
 
-    /// The same requests as futures, and the metrics.
+    /// The asynchronous node. Its requests return futures, and it also has the metrics.
     pub const fn handle(&self) -> &transactions::Transactions<T, Threads> {
         &self.transactions
     }

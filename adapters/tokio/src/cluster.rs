@@ -114,7 +114,7 @@ impl<M: Driven> TestCluster<M> {
         Some(node.shutdown().await)
     }
 
-    /// Restores a node from its disk and starts it. Kills it first if it runs.
+    /// Restores a node from its disk, and starts the node. A node that is still running is killed first.
     ///
     /// # Errors
     /// The node does not start.
@@ -164,6 +164,8 @@ impl<M: Driven> TestCluster<M> {
         }
     }
 
+    /// Cuts or restores both directions between two nodes. The cut is remembered, so that it also applies
+    /// after a restart.
     fn set_cut(&mut self, a: NodeId, b: NodeId, is_cut: bool) {
         for (from, to) in [(a, b), (b, a)] {
             if is_cut {

@@ -14,11 +14,11 @@
 
 // `../guide` is a symbolic link to `docs/library`, whose pages `cargo package` copies into the crate.
 //
-// Each page defines its links at its end, as paths to other pages. Markdown uses the first definition of a
-// label, so `guide_links.txt` replaces these paths by items of the API reference. Doctests leave it out, so
-// that a failure names the page and its line.
+// Each page defines its links at its end, as paths to other pages. `guide_links.txt` defines the same labels
+// as items of the API reference. That file comes first, and Markdown uses the first definition of a label.
+// Doctests omit the file, so that a failure names the page and the correct line.
 
-// Its program is the example `tutorial`, which is compiled and run as such.
+// The tutorial has no doctests. Its program is the example `tutorial`, which is compiled and run separately.
 #[cfg(not(doctest))]
 #[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/tutorial.md")]

@@ -1,7 +1,7 @@
 //! Replicated state, locks and two-phase commit on tokio.
 //!
-//! A [`Replica`] is one node of a state that several machines hold. It stores its data, finds its cluster,
-//! and heals.
+//! A [`Replica`] is one node of a state that is replicated on several machines. The replica stores its data,
+//! finds its cluster, and recovers from its peers after losing its disk.
 //!
 //! ```
 //! use quorate::{EntryMeta, State};
@@ -103,7 +103,7 @@ pub type Registers<V> = services::Registers<V, Tokio>;
 /// One of the nodes that take turns with a resource, without a server. See [`services::Mutex`].
 pub type Mutex = services::Mutex<Tokio>;
 
-/// One member of a fleet, which knows the others that are running. See [`services::Fleet`].
+/// One member of a fleet, which tracks the other running members. See [`services::Fleet`].
 pub type Fleet = services::Fleet<Tokio>;
 
 /// One node of a counter that needs no agreement. See [`services::SharedCounter`].

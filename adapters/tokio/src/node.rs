@@ -4,9 +4,9 @@
 //! [`Storage`](crate::storage::Storage). A cloneable [`Handle`] sends requests.
 //! Each request returns its outcome, or a [`RequestError`] that tells whether it may have an effect.
 //!
-//! The machine runs inside a [`Cluster`](quorate::cluster::Cluster). With `Node::builder` its members are
-//! fixed. With `Node::managed` the cluster bootstraps, takes in new nodes, and heals those that have lost
-//! their data.
+//! The machine runs inside a [`Cluster`](quorate::cluster::Cluster). With `Node::builder`, the members of the
+//! cluster are fixed. With `Node::managed`, the cluster bootstraps itself, admits new nodes, and restores
+//! nodes that have lost their data.
 //!
 //! Guarantees:
 //!

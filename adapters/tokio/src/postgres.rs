@@ -1,8 +1,9 @@
 //! PostgreSQL as a [`Resource`], with `PREPARE TRANSACTION`.
 //!
-//! The server needs `max_prepared_transactions` of at least `max_transactions` for each resource, which is
-//! 100 by default. A standby that may take over has to be synchronous, or it can lose prepared transactions.
-//! Connect to the server itself: a resource relies on the settings of its sessions, which a pooler may share.
+//! The server's `max_prepared_transactions` has to be at least the sum of `max_transactions` (100 by default)
+//! over its resources. A standby that may take over has to be synchronous, or it can lose prepared
+//! transactions. Connect to the server directly: a resource relies on the settings of its sessions, and a
+//! connection pooler may share sessions between clients.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -25,20 +26,23 @@ pub use tokio_postgres::{self, Client, NoTls};
 
 use crate::{Refusal, Resource, ResourceError};
 
-/// The connections for prepares, and those for all other calls. A prepare may wait for the locks that a
-/// commit frees.
+/// Maximum number of connections for prepares. Other calls have separate connections, because a prepare may
+/// wait for locks that only a commit frees.
 const PREPARE_CONNECTIONS: usize = 12;
+/// Maximum number of connections for commits, aborts and listings.
 const OTHER_CONNECTIONS: usize = 4;
-/// A node may vanish between `BEGIN` and its prepare. Without these timeouts, the server would keep its locks
-/// for hours, until TCP gives up.
+/// Timeouts that the server applies to each transaction. A node may vanish between `BEGIN` and the prepare.
+/// Without these timeouts, the server would keep the transaction's locks for hours, until TCP gives up.
 const SERVER_TIMEOUTS: &str =
     "SET LOCAL idle_in_transaction_session_timeout = '10s'; SET LOCAL statement_timeout = '30s'";
-/// Keeps the statements from committing their transaction. A `COMMIT` runs the query of this cursor, which
-/// fails, and the server refuses to prepare a transaction with such a cursor.
+/// Declares a cursor that keeps the user's statements from committing or preparing the transaction. A
+/// `COMMIT` runs the query of a cursor `WITH HOLD`, and this query always fails. The server also refuses to
+/// prepare a transaction while such a cursor is open.
 const OPEN_GUARD: &str = "DECLARE quorate_guard CURSOR WITH HOLD FOR \
                           SELECT pg_catalog.current_setting('the statements must not end the transaction')";
-/// Fails if a statement has failed, or if the transaction has ended or is another one. In the first two cases
-/// `PREPARE TRANSACTION` would succeed, and prepare nothing.
+/// Closes the cursor of `OPEN_GUARD` before the prepare. This fails if one of the user's statements has
+/// failed, has ended the transaction, or has started another transaction. Without this check, `PREPARE
+/// TRANSACTION` would succeed in the first two cases, but prepare nothing.
 const CLOSE_GUARD: &str = "CLOSE quorate_guard";
 /// Makes a session read-only outside of our transactions. After a `ROLLBACK` among the statements, each
 /// further write would otherwise commit at once.
@@ -46,25 +50,28 @@ const SESSION_OPTIONS: &str = "-c default_transaction_read_only=on";
 /// Returns to the role of the connection before a prepare, because only the role that has prepared a
 /// transaction can end it.
 const RESET_ROLE: &str = "RESET SESSION AUTHORIZATION; RESET ROLE";
-/// Clears what outlives a transaction. `DISCARD ALL` would also drop the statements that the client caches.
+/// Clears the session state that outlives a transaction. `DISCARD ALL` is not used, because it would also
+/// drop the prepared statements that the client caches.
 const RESET_SESSION: &str = "RESET ALL; DISCARD SEQUENCES; SELECT pg_catalog.pg_advisory_unlock_all()";
-/// Ends the session that has an advisory lock, and returns a row while there is one. The locks of a prepared
-/// transaction have no session.
+/// Terminates the session that holds the advisory lock `$1`. The query returns a row as long as such a
+/// session exists. It skips prepared transactions, whose locks belong to no session.
 const END_HOLDER: &str = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_catalog.pg_locks \
                           WHERE locktype = 'advisory' AND objsubid = 1 AND pid IS NOT NULL \
                           AND (classid::int8 << 32 | objid::int8) = $1";
-/// An abort looks for such a session this often, with a pause in between.
+/// How often an abort runs `END_HOLDER` before it gives up, with `END_PAUSE` between two attempts.
 const END_ATTEMPTS: usize = 100;
 const END_PAUSE: Duration = Duration::from_millis(10);
 
 /// The part of a transaction for one PostgreSQL database.
 pub trait Statements: Serialize + DeserializeOwned + Send + Sync + 'static {
-    /// Runs the statements inside a transaction. An error is a vote to abort. So is a statement that fails
-    /// outside a savepoint, and one that tries to end the transaction, even if this method ignores its error.
+    /// Runs the statements inside a transaction. Returning an error is a vote to abort. The transaction is
+    /// also aborted if a statement fails outside a savepoint, or tries to end the transaction. That holds
+    /// even if this method ignores the statement's error.
     ///
     /// The statements may change the role and other settings, which last until the transaction is prepared.
-    /// The server ends a statement after 30 s and a pause after 10 s, unless `SET LOCAL` changes that. If the
-    /// transaction is aborted meanwhile, the future is dropped and its session is ended.
+    /// The server cancels a statement after 30 s, and ends a transaction that is idle for 10 s. `SET LOCAL`
+    /// can change both timeouts. If the transaction is aborted while this method runs, the future is dropped
+    /// and its session is terminated.
     fn execute(&self, client: &Client) -> impl Future<Output = Result<(), ResourceError>> + Send;
 
     /// The isolation level of the transaction, or `None` for the default of the server. A `SET TRANSACTION`
@@ -81,7 +88,8 @@ pub enum Isolation {
     ReadCommitted,
     /// All statements see what was committed before the transaction began.
     RepeatableRead,
-    /// The same, and the transaction is aborted if no serial order within this database explains it.
+    /// Like `RepeatableRead`, and the transaction is also aborted if its result matches no serial order of
+    /// the transactions in this database.
     Serializable,
 }
 
@@ -117,15 +125,16 @@ pub struct Postgres<W> {
     prefix: String,
     lock_timeout: Duration,
     connect: Box<dyn Fn() -> BoxFuture<'static, Result<Connection, tokio_postgres::Error>> + Send + Sync>,
-    /// A connection returns here only after a call has ended, outside of a transaction, and with the settings
-    /// of a new one.
+    /// The pool of idle connections. A connection returns to the pool only after its call has ended, outside
+    /// of a transaction, and with its settings reset.
     idle: Mutex<Vec<Connection>>,
     prepares: Semaphore,
     others: Semaphore,
     write: PhantomData<fn(W)>,
 }
 
-/// Dropping it closes its socket.
+/// A client, and the task that drives its socket. Dropping the connection aborts the task, which closes the
+/// socket.
 struct Connection {
     client: Client,
     _task: JoinSet<()>,
@@ -177,13 +186,15 @@ impl<W> Postgres<W> {
         })
     }
 
-    /// The time for which a statement waits for a lock. No server sees a deadlock between two databases, so
-    /// this ends it. The default is 1 s.
+    /// Sets the time for which a statement waits for a lock. The default is 1 s. No server can detect a
+    /// deadlock that spans two databases, so only this timeout resolves such a deadlock.
     #[must_use]
     pub fn lock_timeout(self, lock_timeout: Duration) -> Self {
         Self { lock_timeout, ..self }
     }
 
+    /// Waits for one of the `permits`. Then takes an open connection from the pool, or connects if the pool
+    /// has none. Closed connections in the pool are discarded.
     async fn take_connection<'p>(
         &self,
         permits: &'p Semaphore,
@@ -201,19 +212,20 @@ impl<W> Postgres<W> {
         format!("{}{tx}", self.prefix)
     }
 
-    /// The key of the advisory lock by which an abort finds the session of a transaction, also one that an
-    /// earlier process has left behind.
+    /// The key of the advisory lock that a transaction holds while its statements run. An abort finds the
+    /// session of the transaction by this key, even if an earlier process has opened that session. The key is
+    /// a hash of the transaction's name, shifted so that it is not negative.
     fn advisory_key_of(&self, tx: TxId) -> i64 {
         (SnapshotId::of(Position::ORIGIN, self.name_of(tx).as_bytes()).digest >> 1) as i64
     }
 
-    /// Ends the session that still runs the statements of a transaction, if there is one. The server does not
-    /// notice a closed connection during a statement. Afterwards the transaction is prepared, or never will
-    /// be.
+    /// Terminates the session that still runs the statements of a transaction, if there is one. Closing the
+    /// connection is not enough, because the server does not notice that during a statement. After this call,
+    /// the transaction either is prepared or never will be.
     async fn stop_statements(&self, client: &Client, tx: TxId) -> Result<(), ResourceError> {
-        let marker = self.advisory_key_of(tx);
+        let advisory_key = self.advisory_key_of(tx);
         for _ in 0..END_ATTEMPTS {
-            if client.query_typed(END_HOLDER, &[(&marker, Type::INT8)]).await?.is_empty() {
+            if client.query_typed(END_HOLDER, &[(&advisory_key, Type::INT8)]).await?.is_empty() {
                 return Ok(());
             }
             tokio::time::sleep(END_PAUSE).await;
@@ -221,6 +233,8 @@ impl<W> Postgres<W> {
         Err(format!("the session of transaction {tx} does not end: see `pg_stat_activity`").into())
     }
 
+    /// Commits or rolls back a prepared transaction. `verb` is `COMMIT` or `ROLLBACK`. Succeeds if the server
+    /// has no such transaction, so that the call can be repeated.
     async fn end(&self, client: &Client, verb: &str, tx: TxId) -> Result<(), ResourceError> {
         match client.batch_execute(&format!("{verb} PREPARED '{}'", self.name_of(tx))).await {
             Err(error) if error.code() != Some(&SqlState::UNDEFINED_OBJECT) => Err(error.into()),
@@ -230,6 +244,8 @@ impl<W> Postgres<W> {
 }
 
 impl<W: Statements> Postgres<W> {
+    /// Begins a transaction, runs the statements of `write` in it, and prepares it. After an error, the
+    /// caller has to roll back and reset the session.
     async fn run_and_prepare(&self, client: &Client, tx: TxId, write: &W) -> Result<(), ResourceError> {
         let isolation = match write.isolation() {
             None => "",
@@ -238,16 +254,17 @@ impl<W: Statements> Postgres<W> {
             Some(Isolation::Serializable) => "ISOLATION LEVEL SERIALIZABLE",
         };
         let millis = self.lock_timeout.as_millis().clamp(1, i32::MAX as u128);
-        let marker = self.advisory_key_of(tx);
+        let advisory_key = self.advisory_key_of(tx);
         let begin = format!(
             "BEGIN READ WRITE {isolation}; SET LOCAL lock_timeout = {millis}; {SERVER_TIMEOUTS}; \
-             SELECT pg_catalog.pg_advisory_xact_lock({marker}); {OPEN_GUARD}"
+             SELECT pg_catalog.pg_advisory_xact_lock({advisory_key}); {OPEN_GUARD}"
         );
         client.batch_execute(&begin).await?;
 
         write.execute(client).await?;
 
-        // Deferred triggers run before the reset, under the role that the statements have chosen.
+        // `SET CONSTRAINTS` comes before the reset of the role, so that deferred triggers run under the role
+        // that the statements have chosen.
         let name = self.name_of(tx);
         let prepare = format!(
             "SET CONSTRAINTS ALL IMMEDIATE; {CLOSE_GUARD}; {RESET_ROLE}; PREPARE TRANSACTION '{name}'; \
@@ -273,6 +290,7 @@ impl<W: Statements> Resource for Postgres<W> {
             return Ok(());
         };
 
+        // The prepare has failed. The connection returns to the pool only if it can be reset.
         let reset = format!("ROLLBACK; {RESET_ROLE}; {RESET_SESSION}");
         if connection.client.batch_execute(&reset).await.is_ok() {
             lock(&self.idle).push(connection);
@@ -307,6 +325,8 @@ impl<W: Statements> Resource for Postgres<W> {
 }
 
 impl SqlError {
+    /// Extracts an error that the write itself has caused: invalid data (SQLSTATE class 22), a violated
+    /// constraint (23), or an exception in PL/pgSQL (P0). Returns `None` for any other error.
     fn of(error: &ResourceError) -> Option<Self> {
         let error = error.downcast_ref::<tokio_postgres::Error>()?.as_db_error()?;
         let code = error.code().code();

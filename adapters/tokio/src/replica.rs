@@ -21,15 +21,15 @@ use crate::{ClientHandle, Error, ReplicaBuilder, ReplicaHandle, StateMachine, To
 #[must_use = "dropping a replica stops it as in a crash"]
 pub struct Replica<S: StateMachine>(replica::Replica<S, Tokio>);
 
-/// A client of the cluster that replicates `S`. It is no member and stores nothing. It finds the members, and
-/// moves to another one when its node fails.
+/// A client of the cluster that replicates `S`. The client is not a member and stores nothing. It discovers
+/// the members, and switches to another member when its current node fails.
 ///
 /// Each request is repeated on other nodes until the [timeout](ClientBuilder::timeout), and a command still
 /// takes effect only once. Clones share one connection, which ends with the last clone, guard and watch.
 ///
-/// The client belongs to the first cluster that serves it, and never uses an unrelated one. If that cluster
-/// is restored or recovered, the client follows it, and reports [`Restored`](crate::ErrorKind::Restored)
-/// once.
+/// The client stays with the first cluster that serves it, and never sends requests to an unrelated cluster.
+/// If its cluster is restored from a backup or recovered, the client continues with the new cluster, and
+/// reports [`Restored`](crate::ErrorKind::Restored) once.
 pub struct Client<S: StateMachine>(replica::Client<S, Tokio>);
 
 impl<S: StateMachine> Replica<S> {
@@ -57,7 +57,7 @@ impl<S: StateMachine> Replica<S> {
         self.0.stopped()
     }
 
-    /// The node under this replica, with its counters, and with a way to cut connections in tests.
+    /// The handle of the underlying node. It has the counters, and lets tests cut connections.
     #[must_use]
     pub fn node(&self) -> &Handle<StateService> {
         self.0.node()

@@ -1,4 +1,4 @@
-//! The sockets and the timer of tokio. One task polls all those of a node.
+//! The sockets and the timer of a node on tokio. One task polls all sockets of a node.
 
 use std::future::poll_fn;
 use std::io;
@@ -19,13 +19,14 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinSet, coop, spawn_blocking, yield_now};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// Real time for which a paused clock waits for the threads of a node. A sync on a busy disk takes seconds.
+/// In a test with a paused clock, the longest real time for which the clock is kept from advancing while the
+/// node's threads are busy. A sync on a busy disk takes seconds.
 const MAX_HOLD: Duration = Duration::from_secs(5);
 /// The longest sleep. If a deadline is later, the driver wakes early and sets the timer again.
 const MAX_DELAY: Duration = Duration::from_secs(3600);
 
-/// Runs a node on the current runtime, which needs its time and its network enabled. The node follows a clock
-/// that a test has paused.
+/// Runs a node on the current tokio runtime, which has to have its time and I/O drivers enabled. If a test
+/// has paused tokio's clock, the node uses the paused clock.
 #[derive(Debug)]
 pub enum Tokio {}
 
@@ -39,7 +40,8 @@ impl Runtime for Tokio {
         match spawn_blocking(call).await.map_err(tokio::task::JoinError::try_into_panic) {
             Ok(result) => result,
             Err(Ok(panic)) => std::panic::resume_unwind(panic),
-            // The runtime shuts down, and drops this future too.
+            // The call was cancelled, because the runtime is shutting down. The runtime will drop this future
+            // too.
             Err(Err(_)) => std::future::pending().await,
         }
     }
@@ -49,7 +51,8 @@ impl Runtime for Tokio {
         let timer = Box::pin(sleep(Duration::ZERO));
         let io = TokioIo { listener, timer, workers: Workers::default(), limits: launch.limits };
 
-        // The driver limits its turns itself. Tokio's budget could let its reads starve its writes.
+        // The task is exempt from tokio's cooperative budget, because the driver limits the work of each poll
+        // itself. With the budget, reads could use it up and starve the writes.
         tokio::spawn(coop::unconstrained(run(Box::new(launch.driver(io)))));
         Ok(())
     }
@@ -59,7 +62,7 @@ impl Runtime for Tokio {
     }
 }
 
-/// The nodes of the driver that a program gets without a wrapper.
+/// Marks the node types that `start` returns as they are, without a wrapper from this crate.
 trait Unwrapped {}
 
 impl<S: Service> Unwrapped for Node<S, Tokio> {}
@@ -85,8 +88,9 @@ impl Spawn for Tokio {
     }
 }
 
+/// Polls the driver until the node has stopped.
 async fn run<N: Drivable>(mut driver: Box<Driver<N, TokioIo>>) {
-    let mut hold = None;
+    let mut clock_holder = None;
     poll_fn(|context| {
         let began = Instant::now();
         let polled = driver.poll(context);
@@ -94,17 +98,18 @@ async fn run<N: Drivable>(mut driver: Box<Driver<N, TokioIo>>) {
         // to the next timer once all tasks wait, even if a thread or a socket is about to wake one. So a
         // helper task holds the clock while the driver is busy.
         if !driver.is_busy() || !began.elapsed().is_zero() {
-            hold = None;
-        } else if hold.is_none() {
-            hold = Some(JoinSet::from_iter([hold_clock(context.waker().clone())]));
+            clock_holder = None;
+        } else if clock_holder.is_none() {
+            clock_holder = Some(JoinSet::from_iter([hold_clock(context.waker().clone())]));
         }
         polled
     })
     .await;
 }
 
-/// Keeps the runtime busy and wakes the node, so that a paused clock does not jump. Waking itself would not
-/// be enough for the node: its task is in no run queue while another thread is in the middle of waking it.
+/// Keeps the runtime busy and wakes the node repeatedly, for up to `MAX_HOLD`, so that a paused clock does
+/// not jump. The node cannot do this by waking itself. While another thread is in the middle of waking the
+/// node, the node's task is in no run queue, and the runtime appears idle.
 async fn hold_clock(node: Waker) {
     let began = std::time::Instant::now();
     while began.elapsed() < MAX_HOLD {
@@ -168,8 +173,8 @@ impl Io for TokioIo {
         self.workers.run(task)
     }
 
-    /// Yields to tokio, which then polls its sockets. If the task only woke itself, tokio would poll them
-    /// just once in 61 turns.
+    /// Yields to tokio, which checks the sockets for readiness before it polls the driver again. If the task
+    /// only woke itself, tokio would check the sockets just once in 61 polls.
     fn yield_turn(&mut self, context: &mut Context<'_>) {
         let _ = pin!(yield_now()).poll(context);
     }
