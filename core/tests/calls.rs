@@ -5,11 +5,13 @@ mod driver;
 
 use driver::Driver;
 use quorate::fixed_space;
-use quorate::replicated::{Call, CallStatus, Settings};
+use quorate::replicated::{Call, CallStatus, Reason, Settings};
 use quorate::space::Compact;
 use quorate::{EntryMeta, Replicated, Rng, State};
 
 const CLIENTS: usize = 5;
+/// The only command that needs version 2.
+const NEW_STEP: u8 = u8::MAX;
 
 type Node =
     Replicated<Latest, fixed_space! { nodes: 1, log_entries: 256, requests: 1, profile: Compact }, 3, 1>;
@@ -21,6 +23,12 @@ struct Latest([u8; CLIENTS]);
 impl State for Latest {
     type Command = (usize, u8);
     type Reply = u8;
+
+    const VERSION: u8 = 2;
+
+    fn version_of(&(_, step): &(usize, u8)) -> u8 {
+        if step == NEW_STEP { 2 } else { 1 }
+    }
 
     fn apply(&mut self, _: EntryMeta, &(client, step): &(usize, u8)) -> u8 {
         assert!(self.0[client] < step, "command {step} comes after {}", self.0[client]);
@@ -85,4 +93,19 @@ fn old_call_is_stale_although_its_client_now_has_a_lower_number() {
         call
     });
     assert_eq!(cluster.node(1).call_status(&old), CallStatus::Stale);
+}
+
+#[test]
+fn call_of_a_later_version_is_refused_until_the_upgrade_is_applied() {
+    let mut cluster = leader();
+    let call = Call { client: 0, number: 1, since: cluster.node(1).applied() };
+    let propose = |node: &mut Node, now| node.propose_call(now, &call, Some((0, NEW_STEP)));
+    assert_eq!(cluster.call(1, propose), Err(Reason::NeedsUpgrade));
+
+    cluster.call(1, |node, now| node.upgrade(now, 2)).unwrap();
+    cluster.drain(1);
+
+    assert_eq!(cluster.call(1, propose), Ok(()));
+    cluster.drain(1);
+    assert_eq!(cluster.node(1).application().0[0], NEW_STEP);
 }

@@ -32,9 +32,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return Err(Reason::Exhausted);
         }
 
-        // Rule replicated.upgrade.command: A command is refused until its version is active or required.
-        // A snapshot in the layout of an earlier version would lose the effect of the command.
-        if A::VERSION > 1 && A::version_of(command) > self.version().max(self.required_version.latest) {
+        if self.needs_upgrade(command) {
             return Err(Reason::NeedsUpgrade);
         }
 

@@ -56,8 +56,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// the call changes when it is applied, which may never happen if this node loses its leadership. The
     /// caller checks that the command [decodes](codec::round_trip).
     ///
+    /// This method compiles only in the [`Compact`](crate::space::Compact) profile.
+    ///
     /// # Errors
-    /// The command is too large, the indexes are exhausted, or this node is busy: it
+    /// The command is too large or needs an [upgrade](Self::upgrade), the indexes are exhausted, or this node
+    /// is busy: it
     /// [accepts no calls](Self::accepts_calls), [delays them](Self::delays_calls), or has not applied
     /// `since`. The number 0 is never accepted.
     pub fn propose_call(
@@ -83,6 +86,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             && call.since <= self.applied.index;
         if !is_ready {
             return Err(Reason::Busy);
+        }
+        // Rule call.version: A call is refused until the version of its command is active.
+        if command.as_ref().is_some_and(|command| self.needs_upgrade(command)) {
+            return Err(Reason::NeedsUpgrade);
         }
 
         let is_appended = self.propose(LogOperation::Call { call: *call, command });

@@ -110,6 +110,16 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if is_appended { Ok(()) } else { Err(UpgradeError::Busy) }
     }
 
+    /// Returns true if the version of a command is not active, and will not be active before the command is
+    /// applied. A snapshot in the layout of an earlier version would lose the effect of such a command.
+    pub(super) fn needs_upgrade(&self, command: &A::Command) -> bool {
+        // The compact profile appends no required version.
+        let required_version = if S::FORWARDING { self.required_version.latest } else { 0 };
+
+        // Rule replicated.upgrade.command: A command is refused until its version is active or required.
+        A::VERSION > 1 && A::version_of(command) > self.version().max(required_version)
+    }
+
     /// Requires that `version` is activated before any later command of this node. The version is capped at
     /// the latest one that this release supports. Returns true if the required version has risen.
     pub(crate) fn require_version(&mut self, version: u8) -> bool {
