@@ -9,7 +9,7 @@ use driver::disk::{Disk, encoded};
 use driver::{Driver, Envelope};
 use quorate::codec::Malformed;
 use quorate::fixed_space;
-use quorate::raft::{self, Config, Role};
+use quorate::raft::{self, CommitPropagation, Config, Role};
 use quorate::replicated::{Reason, Request, Settings};
 use quorate::space::Compact;
 use quorate::{
@@ -158,4 +158,27 @@ fn requests_and_messages_of_absent_parts_are_refused() {
     }
     let refusal = Cluster::restore(1, 1, 1).unwrap().offer(1, raft::Request::Read).unwrap_err();
     assert_eq!(refusal.reason, raft::Reason::Unsupported);
+}
+
+#[test]
+fn settings_of_absent_features_are_refused() {
+    type Change = fn(&mut Settings<Small>);
+    let changes: [(Change, &str); 6] = [
+        (|settings| settings.raft = Config::joining(NodeId::new(4)), "`membership_changes`"),
+        (|settings| settings.raft.lease_drift_percent = Some(1), "`Heap`"),
+        (|settings| settings.raft.commit_propagation = CommitPropagation::Immediate, "`Standard`"),
+        (|settings| settings.raft.saves_idle_commit = true, "`Standard`"),
+        (|settings| settings.log_bytes = 1 << 20, "`Heap`"),
+        (|settings| settings.is_state_durable = true, "`Heap`"),
+    ];
+
+    for (change, remedy) in changes {
+        let mut settings = Settings::new(NodeId::new(1), &[NodeId::new(1)]);
+        change(&mut settings);
+
+        let blank = StoredState { records: core::iter::empty(), snapshots: &[] };
+        let error =
+            Replicated::<Nothing, Small>::restore(&settings, 1, Instant::default(), blank).unwrap_err();
+        assert!(matches!(error, RestoreError::InvalidSettings(why) if why.contains(remedy)), "{error}");
+    }
 }

@@ -205,7 +205,9 @@ impl<M: DurableMachine> Settings<M> {
             }
         };
         let Some(groups) = machine.as_groups() else {
-            return Err(RestoreError::InvalidSettings("only a machine with Raft groups has managed members"));
+            return Err(RestoreError::InvalidSettings(
+                "managed members need Raft groups in the profile `Standard`",
+            ));
         };
         groups.require_version(identity.version);
 

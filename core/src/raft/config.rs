@@ -13,7 +13,7 @@ pub(super) const RESERVE_DIVISOR: usize = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CommitPropagation {
     /// The leader sends the commit index at once, in a separate message. Followers apply entries as early as
-    /// possible.
+    /// possible. The compact profile refuses this setting.
     Immediate,
     /// The leader sends the commit index at once to a follower that waits for the entry. Other followers
     /// receive it with the next entries, or after a millisecond. Saves two messages per entry in a busy
@@ -77,7 +77,8 @@ pub struct Config<S: Space> {
     /// divergence](crate::Raft::has_diverged) in its last entries too. An idle leader with a silent voter
     /// also writes one record per election timeout, to detect a hung disk.
     ///
-    /// The default is true on the heap. It is false on `Fixed`, where the records would wear out flash.
+    /// The default is true on the heap. It is false on `Fixed`, where the records would wear out flash. The
+    /// compact profile refuses true.
     pub saves_idle_commit: bool,
     /// Lets a leader confirm reads by a lease, without a message (thesis 6.4.1). The clock of this node must
     /// not drift from real time by more than this percentage, plus
@@ -85,7 +86,7 @@ pub struct Config<S: Space> {
     ///
     /// A leader has a lease only if a quorum has this setting. To turn the setting off or to shorten
     /// `election_timeout`, keep the node stopped for at least its former election timeout. The default is
-    /// `None`. The setting has no effect on `Fixed`.
+    /// `None`. `Fixed` refuses any other value.
     pub lease_drift_percent: Option<u8>,
 }
 
@@ -117,7 +118,7 @@ impl<S: Space> Config<S> {
     /// Default settings for a new node that joins a running cluster. `id` is greater than the ID of any
     /// earlier member.
     pub fn joining(id: NodeId) -> Self {
-        Self { joins: S::MEMBERSHIP_CHANGES, ..Self::new(id, &[]) }
+        Self { joins: true, ..Self::new(id, &[]) }
     }
 
     /// Checks the settings.
@@ -128,9 +129,14 @@ impl<S: Space> Config<S> {
         let voters: &[NodeId] = &self.voters;
         let is_duplicate =
             |position: usize, id: &NodeId| voters.iter().skip(position + 1).any(|later| later == id);
+        let has_commit_notices =
+            self.commit_propagation == CommitPropagation::Immediate || self.saves_idle_commit;
 
         // Each check is a condition that makes the settings invalid, and the error for it.
         let checks = [
+            (self.joins && !S::MEMBERSHIP_CHANGES, "`joins` needs `membership_changes`"),
+            (self.lease_drift_percent.is_some() && !S::IS_ON_HEAP, "a lease needs the space `Heap`"),
+            (has_commit_notices && !S::COMMIT_NOTICES, "commit notices need the profile `Standard`"),
             (
                 if self.joins { !voters.is_empty() } else { !voters.contains(&self.id) },
                 "`voters` does not contain `id`, or has more nodes than `Space::PEERS`",

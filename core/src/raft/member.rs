@@ -6,6 +6,7 @@ use crate::groups::{Member, MemberRole};
 use crate::quorum::{NodeSet, Quorum};
 use crate::space::{List, retain};
 use crate::{NodeId, RestoreError};
+use core::fmt;
 use serde::{Deserialize, Serialize};
 
 /// One step of a membership change.
@@ -96,6 +97,24 @@ pub enum ChangeRefusal {
     /// The leader is not in contact with a majority of the new voters, so the change could never be
     /// completed.
     QuorumUnreachable,
+}
+
+impl fmt::Display for ChangeRefusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Fixed => f.write_str("the space has fixed members; declare it with `membership_changes`"),
+            Self::InProgress => f.write_str("an earlier change or election is not complete; retry soon"),
+            Self::WrongRole(role) => write!(f, "the node has the role {role:?}, which excludes this change"),
+            Self::IdUsed { greatest } => write!(f, "the ID is not new; choose one above {}", greatest.get()),
+            Self::IdTooLarge => f.write_str("the ID has too many bits; choose a smaller one"),
+            Self::TooManyMembers => f.write_str("the space is full; restart the nodes with a larger one"),
+            Self::IsLeader => f.write_str("the node is the leader; transfer the leadership first"),
+            Self::LearnerBehind { missing_entries } => {
+                write!(f, "the learner lacks {missing_entries} entries; retry when it has caught up")
+            }
+            Self::QuorumUnreachable => f.write_str("a majority of the new voters is unreachable; start them"),
+        }
+    }
 }
 
 impl MemberRole {

@@ -175,7 +175,9 @@ impl<C: Command, S: Space> Raft<C, S> {
     /// removed or demoted, so fault tolerance does not drop while a node is replaced. Nodes that `wanted`
     /// does not list keep their role.
     ///
-    /// Returns whether steps are left. If so, call this again after a while.
+    /// Returns whether this node has steps left. If so, call this again after a while. A follower has no
+    /// steps, and neither has a node whose space has fixed members: use
+    /// [`change_membership`](Self::change_membership) to learn why a change is refused.
     pub fn change_towards(&mut self, now: Instant, wanted: &[WantedMember]) -> bool {
         if !S::MEMBERSHIP_CHANGES || !matches!(self.state, RoleState::Leader(_)) {
             return false;

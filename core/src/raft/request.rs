@@ -80,7 +80,7 @@ impl fmt::Display for Reason {
                 f.write_str("the log has run out of numbers: raise `NUMBER_BITS` on all nodes")
             }
             Self::NotCompactable => f.write_str("the snapshot does not end at an applied entry of the log"),
-            Self::Membership(refusal) => write!(f, "the members cannot be changed in this way: {refusal:?}"),
+            Self::Membership(refusal) => write!(f, "the members cannot be changed: {refusal}"),
         }
     }
 }

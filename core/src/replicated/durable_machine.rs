@@ -53,11 +53,11 @@ pub struct Settings<S: Space> {
     /// reach a 32nd of `log_bytes`. The snapshot of a large state waits until the log is as large as that
     /// state.
     ///
-    /// The default is 0: the whole log is in memory. Has an effect only on the heap.
+    /// The default is 0: the whole log is in memory. `Fixed` refuses any other value.
     pub log_bytes: u64,
     /// The application stores its state itself. A snapshot then [needs the
-    /// state](crate::Snapshot::needs_state) only if a follower waits for it. The default is false. Has an
-    /// effect only on the heap.
+    /// state](crate::Snapshot::needs_state) only if a follower waits for it. The default is false.
+    /// `Fixed` refuses true.
     pub is_state_durable: bool,
 }
 
@@ -85,7 +85,15 @@ impl<S: Space> Settings<S> {
         let &Self {
             request_timeout, forward_timeout, tick_interval, snapshot_entries, snapshot_bytes, ..
         } = self;
-        Limits { request_timeout, forward_timeout, tick_interval, snapshot_entries, snapshot_bytes }
+        let needs_heap = self.log_bytes > 0 || self.is_state_durable;
+        Limits {
+            request_timeout,
+            forward_timeout,
+            tick_interval,
+            snapshot_entries,
+            snapshot_bytes,
+            needs_heap,
+        }
     }
 }
 
@@ -97,10 +105,15 @@ pub(super) struct Limits {
     pub(super) tick_interval: Duration,
     pub(super) snapshot_entries: usize,
     pub(super) snapshot_bytes: u64,
+    /// True if the settings ask for a log or a state on disk.
+    needs_heap: bool,
 }
 
 impl Limits {
     fn check<S: Space>(&self, raft: &Config<S>) -> Result<(), RestoreError> {
+        if self.needs_heap && !S::IS_ON_HEAP {
+            return Err(RestoreError::InvalidSettings("a log or state on disk needs the space `Heap`"));
+        }
         if S::FORWARDING && S::REQUESTS < 2 {
             return Err(RestoreError::InvalidSettings("`Space::REQUESTS` is less than 2"));
         }
@@ -341,7 +354,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
 
     #[cfg(feature = "alloc")]
     fn as_groups(&mut self) -> Option<&mut dyn crate::groups::Groups> {
-        Some(self)
+        // A host of groups forwards commands, sets the time of day and moves leaders. The compact profile has
+        // none of these features.
+        if S::FORWARDING { Some(self) } else { None }
     }
 
     fn snapshot_request<'e>(event: &'e Self::Event<'_>) -> Option<SnapshotRequest<'e>> {
