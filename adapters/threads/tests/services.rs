@@ -9,7 +9,9 @@ use quorate::{ClusterId, NodeId, space::Heap};
 use quorate_threads::node::Node;
 use quorate_threads::services::{Builder, NodeKind};
 use quorate_threads::tls::Authority;
-use quorate_threads::{ErrorKind, Fleet, MemoryDisk, Mutex, Quota, Registers, SharedCounter};
+use quorate_threads::{
+    ErrorKind, Fleet, Locks, MemoryDisk, Mutex, Quota, Registers, Replica, Sagas, SharedCounter,
+};
 use tempfile::TempDir;
 
 type Outcome = Result<(), Box<dyn std::error::Error + Send + Sync>>;
@@ -104,6 +106,17 @@ fn directory_of_another_engine_name_or_node_is_refused_and_kept() -> Outcome {
     assert_fails(SharedCounter::at("a:1", hosts.directory(0)).cluster(["a:1"]).start(), "another address");
     assert_fails(SharedCounter::at("a:1", hosts.directory(0)).start(), "`cluster` lacks a:1");
     assert_eq!(hosts.node(0, SharedCounter::at).start()?.value()?, -7);
+    Ok(())
+}
+
+#[test]
+fn replica_refuses_the_directory_of_sagas_with_the_same_name() -> Outcome {
+    let hosts = Hosts::new(1);
+    let sagas = Sagas::at("127.0.0.1:0", hosts.directory(0)).name("shop").alone().start()?;
+    sagas.shutdown()?;
+
+    let replica = Replica::<Locks>::at("127.0.0.1:0", hosts.directory(0)).name("shop").alone().start();
+    assert_fails(replica, "has the data of the application 'Sagas: shop'");
     Ok(())
 }
 

@@ -21,8 +21,8 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::refused;
 use crate::driver::Runtime;
 use crate::replica::{
-    Error, ErrorKind, Replica, ReplicaHandle, ReplicaKind, ReplicaLaunch, ReplicaSettings, StateMachine,
-    StateService, unless_shut_down,
+    Error, ErrorKind, Replica, ReplicaHandle, ReplicaKind, ReplicaLaunch, ReplicaSettings, StateService,
+    unless_shut_down,
 };
 use crate::start::{Builder, NodeKind};
 
@@ -179,7 +179,7 @@ impl<R: Runtime> Sagas<R> {
     /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
     /// End with [`start`](Builder::start).
     pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> Builder<Self> {
-        Builder::new(None, address, directory, ReplicaSettings::of::<Table>()).name(Table::default_name())
+        Builder::new(Some("Sagas"), address, directory, ReplicaSettings::of::<Table>())
     }
 
     /// Starts a saga. Repeating the call is safe, on any node, for as long as the saga is [kept](Saga::keep).
