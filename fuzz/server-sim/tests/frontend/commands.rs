@@ -360,6 +360,7 @@ fn each_database_has_its_own_keys() {
         ("KEYS *", "[\"k\"]"),
         ("SCAN 0 COUNT 1000 MATCH k*", "[\"0\" [\"k\"]]"),
         ("SCAN 0 COUNT 1000 TYPE hash", "[\"0\" []]"),
+        ("SCAN 0 COUNT 1000 TYPE unknown MATCH *", "[\"0\" []]"),
         ("FLUSHDB", "OK"),
         ("EXISTS k", "0"),
         ("RESET", "RESET"),

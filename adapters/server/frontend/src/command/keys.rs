@@ -226,6 +226,7 @@ pub(super) fn scan(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     let mut count = 10;
     let mut pattern = None;
     let mut kind = None;
+    let mut is_type_unknown = false;
     for at in (2..request.len()).step_by(2) {
         if at + 1 == request.len() {
             return Err(syntax_error());
@@ -236,13 +237,15 @@ pub(super) fn scan(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
             count = u32::try_from(number).ok().filter(|count| *count > 0).ok_or_else(syntax_error)?;
         } else if request.is(at, "type") {
             kind = KINDS.into_iter().find(|kind| request.is(at + 1, kind.name()));
-            if kind.is_none() {
-                // No key has an unknown type, and this pattern matches nothing.
-                pattern = Some("[]".into());
-            }
+            is_type_unknown = kind.is_none();
         } else {
             return Err(syntax_error());
         }
+    }
+
+    if is_type_unknown {
+        // No key has an unknown type, and this pattern matches nothing.
+        pattern = Some("[]".into());
     }
 
     Ok(scan_command(ScanKind::Some { cursor, count: count.min(MAX_COUNT), pattern, kind }))
