@@ -14,7 +14,7 @@ const SLOW_NODE: u64 = 4;
 
 fn main() -> Result<(), Refusal<u64>> {
     // Each node has 512 points on the ring.
-    let ring = |nodes: u64| Ring::<u64, Fixed<0, 0>, 4, 2048>::of((1..=nodes).map(|node| (node, 512)));
+    let ring = |nodes: u64| Ring::<u64, Fixed, 4, 2048>::of((1..=nodes).map(|node| (node, 512)));
     let (before, after) = (ring(3)?, ring(4)?);
     println!("Keys that move when a fourth node joins:");
     show("hash modulo nodes", moved_keys(|key| hash(key) % 3 != hash(key) % 4));
@@ -36,7 +36,7 @@ fn moved_keys(moves: impl Fn(&[u8]) -> bool) -> f64 {
 /// Sends a request each millisecond. Returns the share of them that the slow node gets.
 fn slow_requests(policy: Policy) -> Result<f64, Refusal<u64>> {
     let latency = |node| Duration::from_millis(if node == SLOW_NODE { 50 } else { 5 });
-    let mut balancer = Balancer::<u64, Fixed<0, 0>, 4>::new(policy, 1);
+    let mut balancer = Balancer::<u64, Fixed, 4>::new(policy, 1);
     (1..=4).try_for_each(|node| balancer.add(node, 1))?;
     let (mut now, mut in_flight, mut slow) = (Instant::from_micros(0), Vec::new(), 0);
     for _ in 0..REQUESTS {

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 const TRIPS: usize = 20;
 const SERVICES: [&str; 3] = ["flights", "hotels", "cars"];
 
-type Table = SagaTable<Fixed<1, 1>, Name, { 3 * TRIPS }, 3>;
+type Table = SagaTable<Fixed, Name, { 3 * TRIPS }, 3>;
 
 /// A service. Only its task is lost in a crash.
 struct Service {

@@ -51,7 +51,7 @@
 //! use quorate::{TxTimestamp, NodeId, TxId};
 //!
 //! let [old, young] = [1, 2].map(|number| TxId { coordinator: NodeId::new(1), number });
-//! let mut locks: LockManager<&str, Fixed<3, 8>, 16, 4> = LockManager::default();
+//! let mut locks: LockManager<&str, Fixed, 16, 4> = LockManager::default();
 //! let both = [("from", Mode::Exclusive), ("to", Mode::Exclusive)];
 //! assert_eq!(locks.acquire(young, TxTimestamp::new(9), both), Ok(RequestStatus::Granted));
 //!

@@ -57,7 +57,7 @@ use serde::{Deserialize, Serialize};
 /// let id = NodeId::new(1);
 /// let settings = ClusterConfig::new(id, &[id], Duration::from_millis(50));
 /// let empty = StoredState { records: core::iter::empty(), snapshots: &[] };
-/// let mut node = RicartAgrawala::<Fixed<3, 1>>::restore(&settings, 7, now, empty)?;
+/// let mut node = RicartAgrawala::<Fixed>::restore(&settings, 7, now, empty)?;
 /// let ticket = node.request(now, Request::Acquire).expect("it is not waiting yet");
 ///
 /// // The node first saves its incarnation. It has no peers, so nobody has to agree.

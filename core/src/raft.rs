@@ -121,11 +121,13 @@ use timing::Timing;
 ///
 /// ```
 /// use quorate::raft::{Config, Request, Role};
-/// use quorate::{Input, Instant, Machine, NodeId, Output, Raft, space::Fixed};
+/// use quorate::{Input, Instant, Machine, NodeId, Output, Raft, fixed_space};
+///
+/// type Space = fixed_space! { nodes: 1, log_entries: 16 };
 ///
 /// // A single node elects itself once its vote is durable.
 /// let id = NodeId::new(1);
-/// let mut raft = Raft::<u32, Fixed<1, 16>>::new(Config::new(id, &[id]), 7, Instant::default())?;
+/// let mut raft = Raft::<u32, Space>::new(Config::new(id, &[id]), 7, Instant::default())?;
 /// let now = raft.deadline().unwrap();
 /// raft.handle(now, Input::Wake);
 /// let mut committed = Vec::new();

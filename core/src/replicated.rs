@@ -121,7 +121,9 @@ enum Pace {
 /// use quorate::codec::{self, BufferFull, Malformed, Sink};
 /// use quorate::replicated::{Event, Outcome, Request, Settings};
 /// use quorate::{Application, DurableMachine, EntryMeta, Input, Instant, Machine, NodeId, Output};
-/// use quorate::{Replicated, StoredState, Timestamp, space::Fixed};
+/// use quorate::{Replicated, StoredState, Timestamp, fixed_space};
+///
+/// type Space = fixed_space! { nodes: 1, log_entries: 16 };
 ///
 /// /// The sum of all numbers so far.
 /// #[derive(Debug, Default)]
@@ -155,7 +157,7 @@ enum Pace {
 /// let mut now = Instant::default();
 /// let nothing = StoredState { records: core::iter::empty(), snapshots: &[] };
 /// let settings = Settings::new(id, &[id]);
-/// let mut node = Replicated::<Sum, Fixed<1, 16>, 4, 8>::restore(&settings, 7, now, nothing)?;
+/// let mut node = Replicated::<Sum, Space, 4, 8>::restore(&settings, 7, now, nothing)?;
 /// let ticket = node.request(now, Request::Command(42)).expect("the node has no other requests");
 ///
 /// let reply = loop {

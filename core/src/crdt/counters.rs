@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 /// use quorate::{NodeId, space::Fixed};
 ///
 /// let [a, b] = [1, 2].map(|id| Actor { node: NodeId::new(id), incarnation: 1 });
-/// let mut here = PnCounter::<Fixed<2, 1>, 8>::default();
+/// let mut here = PnCounter::<Fixed, 8>::default();
 /// let mut there = PnCounter::default();
 /// here.increment(a, 5)?;
 /// there.decrement(b, 2)?;
@@ -83,7 +83,7 @@ impl<S: Space, const TOTALS: usize> PnCounter<S, TOTALS> {
 /// use quorate::{NodeId, space::Fixed};
 ///
 /// let [a, b] = [1, 2].map(|id| Actor { node: NodeId::new(id), incarnation: 1 });
-/// let mut quota = BoundedCounter::<Fixed<2, 1>, 8>::default();
+/// let mut quota = BoundedCounter::<Fixed, 8>::default();
 /// quota.increment(a, 10)?;
 /// quota.transfer(a, b, 4)?;
 /// assert_eq!(quota.decrement(b, 5), Err(SpendError::InsufficientPermissions { available: 4 }));

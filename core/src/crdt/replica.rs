@@ -34,9 +34,9 @@ use succession::{Origin, Respondent, Survey};
 ///
 /// ```
 /// use quorate::crdt::{Actor, Counter, Document, Full, PnCounter, Versions};
-/// use quorate::space::Fixed;
+/// use quorate::fixed_space;
 ///
-/// type Space = Fixed<4, 1, 1, 8>;
+/// type Space = fixed_space! { nodes: 4, log_entries: 1, chunk_bytes: 1, requests: 8 };
 ///
 /// #[derive(Debug, Default)]
 /// struct Visitors(PnCounter<Space, 8>);

@@ -16,7 +16,7 @@ type Dot = (Actor, u64);
 /// use quorate::{NodeId, space::Fixed};
 ///
 /// let [a, b] = [1, 2].map(|id| Actor { node: NodeId::new(id), incarnation: 1 });
-/// let mut here = OrSet::<&str, Fixed<2, 1>, 8>::default();
+/// let mut here = OrSet::<&str, Fixed, 8>::default();
 /// let mut there = OrSet::default();
 /// here.insert(a, "pump")?;
 /// there.merge(&here)?;

@@ -156,7 +156,7 @@ impl<K: Key, S: Space, const TOTALS: usize> Totals<K, S, TOTALS> {
     /// use quorate::crdt::{Actor, PnCounter};
     /// use quorate::{NodeId, space::Fixed};
     ///
-    /// let mut counter = PnCounter::<Fixed<1, 1>, 2>::default();
+    /// let mut counter = PnCounter::<Fixed, 2>::default();
     /// for incarnation in 0..100 {
     ///     let actor = Actor { node: NodeId::new(1), incarnation };
     ///     counter.increment(actor, 1)?;

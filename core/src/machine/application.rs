@@ -7,7 +7,8 @@ use core::time::Duration;
 use serde::{Serialize, de::DeserializeOwned};
 
 /// Cluster time in microseconds, as recorded in the log. It never goes back, and never runs faster than a
-/// real clock. It pauses while there is no leader, and while the application has no deadline.
+/// real clock. It pauses while there is no leader. After a restart of all nodes, it continues from the
+/// last entry.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, serde::Deserialize,
 )]

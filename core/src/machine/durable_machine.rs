@@ -207,10 +207,12 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
 /// machine in place, since there is no memory to move it.
 ///
 /// ```
-/// use quorate::{Unrestored, Instant, Machine, NodeId, Raft, StoredState, raft::Config, space::Fixed};
+/// use quorate::{Unrestored, Instant, Machine, NodeId, Raft, StoredState, raft::Config, fixed_space};
+///
+/// type Space = fixed_space! { nodes: 3, log_entries: 64 };
 ///
 /// let id = NodeId::new(1);
-/// let mut place = Unrestored::<Raft<u32, Fixed<3, 64>>>::new(&Config::new(id, &[id]), Instant::default());
+/// let mut place = Unrestored::<Raft<u32, Space>>::new(&Config::new(id, &[id]), Instant::default());
 /// let node = place.restore(7, StoredState { records: core::iter::empty(), snapshots: &[] })?;
 /// assert!(node.deadline().is_some());
 /// # Ok::<(), quorate::RestoreError>(())

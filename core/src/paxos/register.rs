@@ -57,12 +57,14 @@ use operation::{Operation, Phase};
 ///
 /// ```
 /// use quorate::paxos::register::{Config, Outcome, Registers, Request};
-/// use quorate::{Input, Instant, Machine, NodeId, Output, paxos::Update, space::Fixed};
+/// use quorate::{Input, Instant, Machine, NodeId, Output, paxos::Update, fixed_space};
+///
+/// type Space = fixed_space! { nodes: 3, log_entries: 12, chunk_bytes: 1, requests: 4 };
 ///
 /// // A cluster of one node, with 8 registers.
 /// let now = Instant::default();
 /// let id = NodeId::new(1);
-/// let mut node = Registers::<Update<u32>, Fixed<3, 12, 1, 4>, 8>::new(Config::new(id, &[id]), 7, now)?;
+/// let mut node = Registers::<Update<u32>, Space, 8>::new(Config::new(id, &[id]), 7, now)?;
 /// let add_two = Update::With(|value: &u32| value.checked_add(2));
 /// let ticket = node.request(now, Request::Change { register: 5, change: add_two }).expect("it is idle");
 /// loop {

@@ -58,7 +58,7 @@ pub enum Policy {
 /// use quorate::{Instant, space::Fixed};
 ///
 /// let now = Instant::from_micros(0);
-/// let mut balancer = Balancer::<u64, Fixed<0, 0>, 3>::new(Policy::SmoothWeighted, 7);
+/// let mut balancer = Balancer::<u64, Fixed, 3>::new(Policy::SmoothWeighted, 7);
 /// assert_eq!(balancer.pick(now), None);
 /// for (node, weight) in [(1, 5), (2, 1), (3, 1)] {
 ///     balancer.add(node, weight)?;

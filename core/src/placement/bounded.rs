@@ -18,7 +18,7 @@ use crate::space::{List, Space};
 /// use quorate::placement::{BoundedRing, Ring};
 /// use quorate::space::Fixed;
 ///
-/// let ring = Ring::<u64, Fixed<0, 0>, 3, 300>::of([(1, 100), (2, 100), (3, 100)])?;
+/// let ring = Ring::<u64, Fixed, 3, 300>::of([(1, 100), (2, 100), (3, 100)])?;
 /// let mut bounded = BoundedRing::new(ring, 125).expect("more than the average");
 /// for _ in 0..30 {
 ///     bounded.assign(b"the one key that everybody wants");

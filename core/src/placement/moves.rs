@@ -24,7 +24,7 @@ impl<N> Move<N> {
     /// use quorate::placement::{Ring, hash};
     /// use quorate::space::Fixed;
     ///
-    /// let ring = Ring::<u64, Fixed<0, 0>, 2, 200>::of([(1, 100), (2, 100)])?;
+    /// let ring = Ring::<u64, Fixed, 2, 200>::of([(1, 100), (2, 100)])?;
     /// let moves = ring.leaving(2).any(|part| part.contains(hash(b"account:17")));
     /// assert_eq!(moves, ring.owner_of(b"account:17") == 2);
     /// # Ok::<(), quorate::placement::Refusal<u64>>(())

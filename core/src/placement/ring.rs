@@ -25,7 +25,7 @@ pub(super) const RANK_MASK: u64 = 0xFFFF;
 /// use quorate::space::Fixed;
 ///
 /// let [a, b, c, d] = [1, 2, 3, 4].map(NodeId::new);
-/// let mut ring = Ring::<NodeId, Fixed<0, 0>, 4, 640>::of([(a, 160), (b, 160), (c, 160)])?;
+/// let mut ring = Ring::<NodeId, Fixed, 4, 640>::of([(a, 160), (b, 160), (c, 160)])?;
 /// assert_eq!(ring.owner_of(b"account:17"), b);
 /// assert_eq!(ring.replicas_of::<2>(b"account:17"), [b, c]);
 ///

@@ -27,11 +27,13 @@ pub enum CommitPropagation {
 /// Identity, peers, timeouts and limits of a node.
 ///
 /// ```
-/// use quorate::{NodeId, raft::Config, space::Fixed};
+/// use quorate::{NodeId, raft::Config, fixed_space};
 /// use core::time::Duration;
 ///
+/// type Space = fixed_space! { nodes: 3, log_entries: 64 };
+///
 /// let nodes = [1, 2, 3].map(NodeId::new);
-/// let config = Config::<Fixed<3, 64>>::new(nodes[0], &nodes);
+/// let config = Config::<Space>::new(nodes[0], &nodes);
 /// assert_eq!(config.election_timeout, Duration::from_millis(300));
 /// assert!(config.validate().is_ok());
 /// ```

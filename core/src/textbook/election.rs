@@ -35,7 +35,7 @@ use serde::{Serialize, de::DeserializeOwned};
 /// let ids = [1, 2, 3].map(NodeId::new);
 /// let settings = ClusterConfig::new(ids[2], &ids, Duration::from_millis(50));
 /// let empty = StoredState { records: core::iter::empty(), snapshots: &[] };
-/// let mut node = Election::<Bully, Fixed<3, 1>>::restore(&settings, 7, Instant::default(), empty)?;
+/// let mut node = Election::<Bully, Fixed>::restore(&settings, 7, Instant::default(), empty)?;
 /// // The greatest ID asks nobody.
 /// assert!(matches!(node.poll(), Some(Output::Event(leader)) if leader == ids[2]));
 /// # Ok::<(), quorate::RestoreError>(())

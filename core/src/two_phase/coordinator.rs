@@ -28,11 +28,13 @@ const RESERVED_NUMBERS: u64 = 1 << 20;
 ///
 /// ```
 /// use quorate::two_phase::{Config, Coordinator, Transaction, coordinator::Request};
-/// use quorate::{Input, Instant, Machine, NodeId, Output, space::Fixed};
+/// use quorate::{Input, Instant, Machine, NodeId, Output, fixed_space};
+///
+/// type Space = fixed_space! { nodes: 3, log_entries: 8 };
 ///
 /// let now = Instant::default();
 /// let nodes = [1, 2, 3].map(NodeId::new);
-/// let mut coordinator = Coordinator::<u32, Fixed<3, 8>>::new(Config::new(nodes[0], &nodes), 7, now)?;
+/// let mut coordinator = Coordinator::<u32, Space>::new(Config::new(nodes[0], &nodes), 7, now)?;
 /// let transfer = Transaction::of([(nodes[1], 5), (nodes[2], 7)]).expect("two nodes");
 /// coordinator.request(now, Request::Begin(transfer)).expect("no other transaction is active");
 ///

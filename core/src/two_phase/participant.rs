@@ -26,11 +26,13 @@ use crate::{
 /// ```
 /// use quorate::two_phase::participant::{Event, Participant, Request};
 /// use quorate::two_phase::{Config, Message, Participants};
-/// use quorate::{TxTimestamp, Batch, Input, Instant, Machine, NodeId, Output, TxId, space::Fixed};
+/// use quorate::{TxTimestamp, Batch, Input, Instant, Machine, NodeId, Output, TxId, fixed_space};
+///
+/// type Space = fixed_space! { nodes: 2, log_entries: 8 };
 ///
 /// let now = Instant::default();
 /// let nodes = [1, 2].map(NodeId::new);
-/// let mut participant = Participant::<u32, Fixed<2, 8>>::new(Config::new(nodes[1], &nodes), 7, now)?;
+/// let mut participant = Participant::<u32, Space>::new(Config::new(nodes[1], &nodes), 7, now)?;
 /// assert!(matches!(participant.poll(), Some(Output::Event(Event::Recovered))));
 ///
 /// let tx = TxId { coordinator: nodes[0], number: 8 };

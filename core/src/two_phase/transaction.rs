@@ -10,9 +10,9 @@ use crate::{Command, NodeId, Space, TxTimestamp};
 ///
 /// ```
 /// use quorate::two_phase::{Transaction, InvalidTransaction};
-/// use quorate::{NodeId, space::Fixed};
+/// use quorate::{NodeId, fixed_space};
 ///
-/// type Space = Fixed<3, 8>;
+/// type Space = fixed_space! { nodes: 3, log_entries: 8 };
 /// let [a, b] = [1, 2].map(NodeId::new);
 /// let transfer = Transaction::<u32, Space>::of([(a, 5), (b, 7)])?;
 /// let twice = Transaction::<u32, Space>::of([(a, 5), (a, 7)]);
