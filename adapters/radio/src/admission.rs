@@ -182,7 +182,8 @@ impl<const NODES: usize> Admission<NODES> {
             return Ok(Sender::Guest);
         }
 
-        // A sender is admitted if it has no open challenge, and the stored lineage admits its latest claim.
+        // A peer is admitted once it has answered this board's challenge, and its latest claim agrees with
+        // the boots that this board remembers. No peer is admitted while that memory is not saved in flash.
         if let Some(peer) = self.peers.iter_mut().find(|peer| peer.id == from && !peer.is_challenged)
             && peer.latest.as_ref().is_some_and(|claim| !self.is_unsaved && self.lineage.admits(from, claim))
         {

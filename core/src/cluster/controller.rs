@@ -132,12 +132,13 @@ impl Controller {
         Some(reply)
     }
 
-    /// Moves the members and leaders of the groups that this node leads towards the table of nodes. If this
-    /// node leads the table's group, it also proposes the next change that the table needs.
+    /// Makes each group that this node leads match the table of nodes, in its members and its leader. If this
+    /// node leads the Raft group of the table, it also proposes the next change that the table needs.
     pub(super) fn tick(&mut self, node: &mut LocalNode, groups: &mut dyn Groups) {
         node.follow_version(self.table().version);
         // Rule cluster.version.groups: The groups activate the version that the cluster uses.
         groups.require_version(node.record.identity.version);
+
         let has_leader = self.table.status().leader.is_some();
         self.leaderless = if has_leader { Duration::ZERO } else { self.leaderless + node.elapsed };
         self.has_had_leader |= has_leader;
@@ -145,16 +146,16 @@ impl Controller {
         self.update_contacts(node);
         self.forget_departed(node);
         self.follow_answers(node);
-        if node.condition.standing == Standing::Suspended {
-            self.exclude_lost_partners(node, groups);
-            return;
-        }
 
-        if self.is_current() && !self.table().rows.is_empty() {
+        let is_suspended = node.condition.standing == Standing::Suspended;
+        if !is_suspended && self.is_current() && !self.table().rows.is_empty() {
             self.steer_members(node, groups);
             self.steer_leaders(node, groups);
         }
         self.exclude_lost_partners(node, groups);
+        if is_suspended {
+            return;
+        }
 
         if self.table.status().role != raft::Role::Leader {
             self.silence.clear();

@@ -130,12 +130,14 @@ impl<C: Command, S: Space> Log<C, S> {
         self.base
     }
 
-    /// The oldest index after which the log has all entries. A follower that has this entry needs no
-    /// snapshot.
+    /// The lowest index that an append can name as its previous entry. A follower whose log reaches this
+    /// index needs no snapshot.
     pub(super) fn start(&self) -> Index {
-        // The oldest trailing entry is the start: it cannot be sent, but can precede the entries of an
-        // append.
-        let window_start = Index::new(self.base.index.get() - self.trailing.saturating_sub(1) as u64);
+        // An append needs the term of its previous entry. That term is unknown for the oldest trailing entry,
+        // so only the later trailing entries can be sent.
+        let sendable_trailing = self.trailing.saturating_sub(1) as u64;
+        let window_start = Index::new(self.base.index.get() - sendable_trailing);
+
         self.older
             .get()
             .and_then(OlderEntries::start)

@@ -110,10 +110,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if is_appended { Ok(()) } else { Err(UpgradeError::Busy) }
     }
 
-    /// Returns true if the version of a command is not active, and will not be active before the command is
-    /// applied. A snapshot in the layout of an earlier version would lose the effect of such a command.
+    /// Returns true if `command` belongs to a later version than the one under which it would be applied.
+    /// Such a command is refused, because a snapshot in the earlier layout would lose its effect.
     pub(super) fn needs_upgrade(&self, command: &A::Command) -> bool {
-        // The compact profile appends no required version.
+        // A required version counts as active, because the leader appends that upgrade before any command.
+        // Without `FORWARDING`, the leader appends no required version.
         let required_version = if S::FORWARDING { self.required_version.latest } else { 0 };
 
         // Rule replicated.upgrade.command: A command is refused until its version is active or required.

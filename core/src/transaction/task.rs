@@ -21,7 +21,8 @@ impl TaskKey {
     }
 }
 
-/// One step of an activity of this node, which sends requests to groups and waits for their replies.
+/// One step of a longer activity, such as coordinating or recovering a transaction. A task sends requests to
+/// groups, and waits for their replies.
 #[derive(Debug)]
 pub(super) struct Task<A: Transactional> {
     pub(super) kind: TaskKind<A>,

@@ -6,7 +6,9 @@ use quorate::Instant;
 use quorate::client::feed::Comparison;
 
 /// The interval between comparisons is this many times the duration of one comparison, up to `MAX_INTERVAL`.
-const PAUSE_FACTOR: u32 = 1000;
+const INTERVAL_FACTOR: u32 = 1000;
+/// After hashing, a node does not hash again for this many times that duration, up to half an interval.
+const PAUSE_FACTOR: u32 = 100;
 const MAX_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Schedules the comparisons of digests between replicas. A comparison is due some time after a command.
@@ -58,13 +60,14 @@ impl Comparisons {
 
     /// Adapts the schedule to the cost of hashing. `took` is the duration of a job that has hashed the state.
     pub(super) fn on_cost(&mut self, now: Instant, took: Duration) {
-        // Other nodes may propose comparisons sooner. This node hashes again after a tenth of the usual
-        // pause, or half an interval if that is shorter.
-        let shortest_pause = took.saturating_mul(PAUSE_FACTOR / 10).min(self.interval / 2);
-        self.hash_paused_until = Some(now.after(shortest_pause));
+        // Other nodes can propose comparisons at any time. The pause limits how often this node hashes.
+        let pause = took.saturating_mul(PAUSE_FACTOR).min(self.interval / 2);
+        self.hash_paused_until = Some(now.after(pause));
+
         // One job may have been slow for another reason, so the interval at most doubles.
         let longest = MAX_INTERVAL.min(self.interval.saturating_mul(2));
-        self.interval = took.saturating_mul(PAUSE_FACTOR).min(longest).max(self.timeout.saturating_mul(2));
+        let shortest = self.timeout.saturating_mul(2);
+        self.interval = took.saturating_mul(INTERVAL_FACTOR).min(longest).max(shortest);
     }
 
     /// Returns true if this node should propose a comparison. Each node proposes one after it has opened or

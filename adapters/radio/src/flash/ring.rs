@@ -109,7 +109,7 @@ impl<F: NorFlash> Ring<F> {
         self.options.pages * Self::PAGE
     }
 
-    /// The offset in the region of a position.
+    /// Wraps a position around the end of the region, so that the result is below `bytes()`.
     #[inline(never)]
     pub(super) fn wrap(&self, at: u32) -> u32 {
         at.checked_rem(self.bytes()).unwrap_or_default()

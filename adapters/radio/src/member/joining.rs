@@ -94,7 +94,10 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     }
 
     /// Handles a response. Returns whether it answers the request of this board to join.
-    pub(super) fn on_joining(&mut self, answered_call: &Call, payload: &[u8]) -> bool {
+    ///
+    /// A board joins in two steps: `Request::IsNew` asks whether its ID is unused, and `Request::Join` then
+    /// asks to be added.
+    pub(super) fn on_join_response(&mut self, answered_call: &Call, payload: &[u8]) -> bool {
         let Joining::Asking { call, next_at, .. } = &mut self.joining else { return false };
         if answered_call.number != call.number {
             return false;
@@ -108,8 +111,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
         match codec::decode_exact::<Response<A::Reply>>(payload) {
             Ok(Response::Joining(Ok(()))) => {
-                // Once this board has joined, a late copy of `IsNew` is answered with `IdUsed`. Another call
-                // number makes the board ignore that answer.
+                // The ID is unused, so the second step follows. After the join, the leader would refuse a
+                // late copy of the first step with `IdUsed`. A different call number makes this board ignore
+                // that refusal.
                 call.number = call.number.wrapping_sub(1);
                 self.admission.confirm();
             }

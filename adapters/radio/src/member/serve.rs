@@ -160,7 +160,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
         let mut was_awaited = false;
         if is_for_this_board && CHANGES {
-            was_awaited = self.on_joining(&call, payload);
+            was_awaited = self.on_join_response(&call, payload);
         }
         if is_for_this_board && !was_awaited {
             was_awaited = self.caller.on_response(now, &call, payload)?;
