@@ -47,8 +47,9 @@ impl IncomingSnapshots {
         Self { directory, identity, complete, partials, open_groups: BTreeSet::new() }
     }
 
-    /// Writes a chunk of the snapshot `id`, and skips bytes that were written before. Fails if the chunk
-    /// would leave a gap or exceed the snapshot's size.
+    /// Writes a chunk of the snapshot `id`, and skips bytes that were written before, unless a chunk at
+    /// offset 0 restarts an incomplete snapshot. Fails if the chunk would leave a gap or exceed the
+    /// snapshot's size.
     pub(crate) fn write(
         &mut self,
         id: SnapshotId,

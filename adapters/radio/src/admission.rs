@@ -237,8 +237,8 @@ impl<const NODES: usize> Admission<NODES> {
         }
 
         let is_echo = greeting.echo == peer.challenge;
-        // Each accepted claim raises the challenge by one. The peer may not have received the new challenge
-        // yet, so a later claim of the same boot may still echo the previous challenge.
+        // A claim that echoes the challenge raises it by one. The peer may not have received the new
+        // challenge yet, so a later claim of the same boot may still echo the previous challenge.
         let follows_accepted_claim =
             accepted_claim.is_some() && has_higher_counter && greeting.echo == peer.challenge.wrapping_sub(1);
         // Rule radio.replay.claim: A claim counts only if it echoes the challenge, or follows one that did.

@@ -5,7 +5,8 @@ use std::time::Duration;
 use quorate::Instant;
 use quorate::client::feed::Comparison;
 
-/// The interval between comparisons is this many times the duration of one comparison, up to `MAX_INTERVAL`.
+/// The interval between comparisons grows to at least this many times the duration of one comparison, up to a
+/// limit.
 const INTERVAL_FACTOR: u32 = 1000;
 /// After hashing, a node does not hash again for this many times that duration, up to half an interval.
 const PAUSE_FACTOR: u32 = 100;

@@ -24,7 +24,7 @@ const UPGRADE_DELAY: Duration = Duration::from_secs(3);
 /// [`command`](ClientHandle::command), queries, locks and watches.
 ///
 /// A request waits up to the [timeout](super::ReplicaBuilder::timeout) for a leader and for capacity. A
-/// request that times out in this wait has had no effect. Every request is answered within about twice the
+/// request that times out in this wait has had no effect. A request is answered within about twice the
 /// timeout, even if the application hangs. The future of a request may be dropped at any time. The answer is
 /// then lost, a command or a change of members may still take effect, and a new call starts from the
 /// beginning.

@@ -81,7 +81,7 @@ impl<R: Runtime> Mutex<R> {
     /// Waits for the resource, without a timeout. The callers on one node acquire the resource in the order
     /// of their calls. Fails if the node stops, or already has 4,096 waiters.
     ///
-    /// Dropping the future removes the caller from the queue, and leaves the resource unlocked.
+    /// If the future is dropped, the caller does not hold the resource, and loses its place in the queue.
     pub fn lock(&self) -> BoxFuture<'static, Result<MutexGuard<R>, Error>> {
         Box::pin(self.clone().acquire())
     }

@@ -71,8 +71,8 @@ pub enum ErrorKind {
     /// had acknowledged. The client's lock guards are no longer valid. The client continues with the new
     /// cluster, so read the state again.
     Restored,
-    /// The addresses of a client lead to a different cluster than before. The client never sends requests to
-    /// that cluster.
+    /// The addresses of a client lead to a cluster that is unrelated to the one that has served it before.
+    /// The client never uses that cluster.
     OtherCluster,
 }
 

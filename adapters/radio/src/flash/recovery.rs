@@ -74,7 +74,8 @@ impl<F: NorFlash> Ring<F> {
     }
 
     /// Loads the segment at `start`, and indexes its entries up to the first entry without a mark. The mark
-    /// is written last, so an entry without one was never acknowledged. Fails if the segment is damaged.
+    /// is written last, so a last entry without one was never acknowledged. Fails if the segment is damaged,
+    /// or if an earlier entry has lost its mark.
     fn scan(&mut self, segment: &mut Segment, start: u32) -> Result<(), F> {
         let has_header = segment.read(self, start)?;
         while has_header && segment.end < start + self.bytes() {

@@ -24,7 +24,7 @@ impl<const PEERS: usize> PeerTable<PEERS> {
     }
 
     /// Records the counter of a frame. Fails if the frame is a duplicate, comes from a former incarnation of
-    /// its sender, or comes from a new sender while the table is full.
+    /// its sender, or comes from a new sender while the table is full of peers that have not timed out.
     pub fn accept(
         &mut self,
         now: u64,

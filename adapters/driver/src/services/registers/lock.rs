@@ -171,7 +171,7 @@ impl<V: RegisterValue> LockTask<V> {
     }
 
     /// Acquires the lock, and sends a guard to the caller. Renews the lease until the guard is dropped or the
-    /// lock is lost, and then tries once to release the lock. Reports the result to the guard.
+    /// lock is lost. If the lock is not lost, then tries once to release it. Reports the result to the guard.
     async fn serve(&mut self, guard_sender: oneshot::Sender<Result<RegisterGuard, Error>>) {
         let token = match self.acquire(|| guard_sender.is_canceled()).await {
             Ok(token) => token,
