@@ -346,9 +346,9 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         }
     }
 
-    /// Returns true for an acquire that will queue behind other waiters. Such a request cannot be granted
-    /// before the next release. So its log entry can be deferred until the entry of that release, and both
-    /// entries share one disk sync.
+    /// Returns true for an acquire with a long wait that will queue behind several other waiters. Such a
+    /// request cannot be granted before the next release. So its log entry can be deferred until the entry of
+    /// that release, and both entries share one disk sync.
     fn can_wait(&self, command: &Command) -> bool {
         let Command::Lock(
             LockCommand::Acquire { session, name, wait }

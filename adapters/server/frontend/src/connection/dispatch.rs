@@ -474,8 +474,9 @@ impl Connection {
             }
             value => {
                 self.output.push(value, info.protocol, info.origin);
-                // An error reply to `SUBSCRIBE` closes the connection. The subscription is still registered,
-                // so the client would otherwise receive messages that it does not expect.
+                // If this node could not catch up for a new subscription, the connection closes. The
+                // subscription is still registered, so the client would otherwise receive messages that it
+                // does not expect.
                 if info.subscribes {
                     self.is_closing = true;
                 }

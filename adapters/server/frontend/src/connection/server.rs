@@ -117,7 +117,8 @@ impl Server {
         }
     }
 
-    /// Creates a tenant's view of the server, which can use only a fraction of each pool of permits.
+    /// Creates a tenant's view of the server, which can use only a fraction of each pool of permits, except
+    /// the pool for backups.
     fn share(&self, tenant: &str) -> Self {
         let node = Arc::new(self.node.for_tenant(tenant, SessionOwner::new(tenant).account()));
         Self {

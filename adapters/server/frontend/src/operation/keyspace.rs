@@ -93,7 +93,7 @@ async fn transact_merged(
     })
 }
 
-/// Executes a transaction over several groups. Retries a limited number of times if it aborts because a key
+/// Executes a transaction in one or more groups. Retries a limited number of times if it aborts because a key
 /// is expiring.
 async fn transact_with_retry(
     node: &Node,

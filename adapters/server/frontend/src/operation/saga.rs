@@ -43,7 +43,8 @@ pub(crate) async fn execute(node: &Node, request: SagaRequest, caller: Option<Ar
     executed.unwrap_or_else(Value::from)
 }
 
-/// Executes a saga command. Refuses a claim token that a different cluster has issued.
+/// Executes a saga command. Refuses a claim token that a different cluster has issued, except to answer a
+/// claim that was restored from a backup.
 async fn change(node: &Node, group: GroupId, mut command: Box<SagaCommand>) -> Result<Value, Unavailable> {
     let issuer = if let Command::Renew { token, .. } | Command::Answer { token, .. } = &mut *command {
         *token = Token::new(node.numbering().to_table(token.get()));

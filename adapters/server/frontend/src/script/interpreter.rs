@@ -167,9 +167,9 @@ fn run_call(
     let mut interpreter = idle.map_or_else(|| Interpreter::new().map(Box::new), Ok).map_err(aborted_by)?;
     let result = interpreter.evaluate(environment, call, lua_call, transaction);
 
-    // If a limit has aborted the script, the interpreter is dropped, and no write takes effect. An error that
-    // the script itself raises is different: as in Redis, it is an ordinary reply, and the earlier writes
-    // take effect.
+    // If a limit or a command has aborted the script, the interpreter is dropped, and no write takes effect.
+    // An error that the script itself raises is different: as in Redis, it is an ordinary reply, and the
+    // earlier writes take effect.
     if let Some(aborted) = limits::finish(&interpreter.lua) {
         return Err(aborted);
     }

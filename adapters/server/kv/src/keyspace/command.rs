@@ -111,7 +111,7 @@ pub enum WriteOperation {
         extension: Extension,
     },
     /// Acquires locks: creates the keys if none of them exists. Returns the number of keys, or 0 if a key
-    /// exists.
+    /// exists or a session holds the lock with its name.
     ///
     /// The index of the entry becomes the fencing token of each key.
     CreateAll {

@@ -341,7 +341,7 @@ impl<I: StoreView> Executor<'_, I> {
     }
 
     /// Executes a command on a collection, and stores the changed collection if it is within the limits. A
-    /// collection that becomes empty is deleted.
+    /// collection that becomes empty is deleted, unless it is a stream.
     fn change_collection(
         &mut self,
         now: EntryMeta,

@@ -36,8 +36,8 @@ use quorate::GroupId;
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Split<T> {
-    /// All keys are in this group. Commands without keys, including published messages, go to the default
-    /// group.
+    /// All keys are in this group. Commands without keys go to the default group. So do all published
+    /// messages, even in a transaction that has keys.
     SingleGroup(GroupId, T),
     /// The write set of each group that has some of the keys, and the way to merge their replies.
     MultiGroup(Vec<(GroupId, WriteSet)>, ReplyMerge),

@@ -51,7 +51,7 @@ impl Default for ScriptCache {
 struct Partition {
     is_tenant: bool,
     /// The scripts from `SCRIPT LOAD`. They are stored separately so that `EVAL` cannot evict them, because a
-    /// client may load a script only once.
+    /// client may never send them again.
     loaded: Mutex<Scripts>,
     /// The scripts from `EVAL`.
     evaluated: Mutex<Scripts>,

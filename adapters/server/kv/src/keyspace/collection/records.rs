@@ -367,7 +367,8 @@ fn balance(left: &Tree, right: &Tree) -> Tree {
     }
 }
 
-/// Returns true if two trees contain the same parts. Subtrees that both trees share are not visited.
+/// Returns true if two trees contain the same parts. Shared subtrees are skipped as long as the trees have
+/// the same shape.
 fn is_same(one: &Tree, other: &Tree) -> bool {
     if Arc::ptr_eq(one, other) {
         return true;

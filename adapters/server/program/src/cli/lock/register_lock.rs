@@ -146,8 +146,8 @@ impl LockClient for RegisterLock {
     async fn release(mut self) {
         let Some(release) = self.holder.release(now()) else { return };
 
-        // The register retries the release until this timeout. The timeout is much shorter than a lease,
-        // because the user is waiting for the program to exit.
+        // The register retries the release until this timeout. It is the time limit of one change and not a
+        // whole lease, because the user is waiting for the program to exit.
         let released = timeout(self.time_to_agree, self.change(release)).await;
         if released.is_err() {
             tracing::warn!("cannot release the lock; others get it when its lease expires");
