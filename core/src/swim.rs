@@ -298,9 +298,9 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             return;
         }
 
-        // A claim is disputed if it calls a member alive that this node considers dead or has forgotten. This
-        // node verifies one disputed claim per message with a ping. The claim is chosen at random, so that
-        // stale claims cannot keep a true claim from being verified.
+        // A claim is disputed if it calls a member alive that this node considers dead or may have forgotten.
+        // This node verifies one disputed claim per message with a ping. The claim is chosen at random, so
+        // that stale claims cannot keep a true claim from being verified.
         let mut disputed = None;
         message.updates.for_each(|update| {
             self.on_update(from, update);
@@ -441,11 +441,11 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
     }
 
     /// The time at which a suspected member counts as dead: after 4 to 24 probe intervals, times log10 of the
-    /// number of members. Each independent accuser shortens the time. Returns `None` if the member is not
+    /// number of members. Independent accusers shorten the time. Returns `None` if the member is not
     /// suspected.
     fn suspicion_deadline(&self, member: &Member, running: u32) -> Option<Instant> {
-        /// Lifeguard's factor for the timeout, indexed by the number of confirmations: 6 - 5 ln(confirmations
-        /// + 1) / ln(3).
+        /// Lifeguard's factor for the timeout, indexed by the number of confirmations:
+        /// `6 - 5 ln(confirmations + 1) / ln(3)`.
         const FACTORS_THOUSANDTHS: [u64; Member::MAX_ACCUSERS] = [6_000, 2_845, 1_000];
 
         let confirmations = member.accusers.len().checked_sub(1)?;

@@ -420,8 +420,8 @@ where
         }
     }
 
-    /// Sends a client's request to its group. If other commands for the same keys are waiting, holds the
-    /// request back on this node instead.
+    /// Sends a client's request to its group. A command is held back on this node instead, if other commands
+    /// for the same keys are waiting.
     fn forward(&mut self, group: GroupId, request: GroupRequest<A>) -> Result<Ticket, Refusal<A>> {
         let is_queue_full = self.queued_requests.len() >= MAX_QUEUED_REQUESTS && has_keys(&request);
         let must_hold = self.must_hold(group, &request);

@@ -371,8 +371,8 @@ impl<M: GroupMachine> MultiRaft<M> {
     }
 
     /// Handles a heartbeat, whose sender leads `quiescent_count` quiescent groups that this node follows.
-    /// Schedules an answer. Wakes the sender's groups if the count is repeatedly lower than this node's own
-    /// count.
+    /// Schedules an answer, unless the count is 0 or this node sends heartbeats to the sender anyway. Wakes
+    /// the sender's groups if the count is repeatedly lower than this node's own count.
     pub(super) fn on_heartbeat(&mut self, from: NodeId, incarnation: u64, quiescent_count: u64) {
         let Some(index) = self.on_peer_incarnation(from, incarnation) else { return };
         let Some(peer) = self.peers.get_mut(index) else { return };

@@ -133,8 +133,8 @@ impl<N: PlacementTarget, S: Space, const NODES: usize, const POINTS: usize> Boun
         self.ring.set_weight(node, weight)
     }
 
-    /// The maximum load of a node with `weight` when `total` keys are assigned: `ceil(percent / 100 * total *
-    /// weight / sum of all weights)`.
+    /// The maximum load of a node with `weight` when `total` keys are assigned:
+    /// `ceil(percent / 100 * total * weight / sum of all weights)`.
     fn limit(&self, total: u64, weight: u32) -> u64 {
         let numerator = u128::from(self.percent) * u128::from(weight) * u128::from(total);
         let limit = numerator.div_ceil(100 * self.ring.points() as u128);

@@ -217,7 +217,7 @@ impl<C: Command, S: Space> Raft<C, S> {
     }
 
     /// Gives up the leadership, because this leader has lost the state of its application. The leader tries a
-    /// transfer, and steps down if its log is too full for one.
+    /// transfer, and steps down if its log is too full for one and a successor has the whole log.
     fn hand_over_without_state(&mut self) {
         // Rule raft.refill.resign: A leader without the state hands over.
         self.resign(self.now);

@@ -235,7 +235,8 @@ impl<C: Command, S: Space> Raft<C, S> {
 
     /// The time for which this leader waits for the next acknowledgement of a follower. It adds up a fixed
     /// number of election timeouts, the follower's own timeout, the time to send the largest message over a
-    /// narrow link, and two of the leader's syncs.
+    /// narrow link, and two of the leader's syncs. The sum doubles with each stall since the last commit, up
+    /// to `MAX_DOUBLINGS` times.
     fn max_wait_micros(&self, peer: usize) -> u64 {
         let RoleState::Leader(leader) = &self.state else { return 0 };
 

@@ -60,9 +60,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     ///
     /// # Errors
     /// The command is too large or needs an [upgrade](Self::upgrade), the indexes are exhausted, or this node
-    /// is busy: it
-    /// [accepts no calls](Self::accepts_calls), [delays them](Self::delays_calls), or has not applied
-    /// `since`. The number 0 is never accepted.
+    /// is busy: it [accepts no calls](Self::accepts_calls), [delays them](Self::delays_calls), or has not
+    /// applied `since`. The number 0 is never accepted.
     pub fn propose_call(
         &mut self,
         now: Instant,

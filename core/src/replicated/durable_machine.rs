@@ -219,7 +219,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         let is_checkpoint_cheap = self.raft.release_disk(now);
         if !is_checkpoint_cheap {
             // A checkpoint would copy too much, so a snapshot frees the log instead. No snapshot is requested
-            // while a follower is catching up, or while the state may be wrong.
+            // while the state may be wrong. If a follower is catching up, the log is freed afterwards.
             let only_with_snapshot = false;
             if self.can_compact()
                 && !self.raft.is_follower_catching_up(only_with_snapshot)

@@ -148,7 +148,8 @@ impl Coordinator {
 
     /// Registers an incarnation as the participant of the resource at `address`. If the node or the address
     /// was registered before, the incarnation takes over that resource's branches, and the transactions in
-    /// which the previous incarnation has not voted are aborted.
+    /// which a different, earlier incarnation has not voted are aborted. In a new cluster, the undecided
+    /// transactions of the old one are put in doubt instead.
     fn register(
         &mut self,
         entry: EntryMeta,

@@ -96,6 +96,7 @@ struct Listing {
     /// The time at which the last listing ended. Before the first listing has ended, it is the start of that
     /// listing.
     ended_at: Option<Instant>,
+    /// The error of the last listing.
     failure: Option<Failure>,
 }
 
