@@ -219,7 +219,11 @@ impl Succession {
     }
 
     async fn await_members(&self) -> Check {
-        let is_member = |at| self.node(at).is_some_and(|node| node.status().id.is_some());
+        let is_member = |at| {
+            // A shutdown that began during the faults may end after them.
+            let is_shutting_down = self.host(at).process.is_shutting_down;
+            !is_shutting_down && self.node(at).is_some_and(|node| node.status().id.is_some())
+        };
         self.soon("the cluster heals", || self.all().all(is_member)).await?;
         for at in self.all() {
             let is_ready = self.tasks.within(LIVENESS_MICROS, self.running(at).ready()).await;
