@@ -376,6 +376,32 @@ mod tests {
         assert_eq!(call(&mut feed, 4, 9, Action::Renew(session), token), Reply::Renewed);
     }
 
+    /// Applies a command under a grant of the lock "a", as the entry with this index and time.
+    fn command_under(feed: &mut Feed, at: u64, holder: u64, token: Token) -> Verdict {
+        let name = LockName::new("a").expect("it is short");
+        let fence = Fence { cluster: crate::ClusterId::new(1), holder, name, token };
+        let command = Encoded { version: 1, bytes: Bytes::new(), id: None, fence: Some(Box::new(fence)) };
+
+        let entry = EntryMeta::new(Index::new(at), Timestamp::from_micros(at));
+        Application::tick(feed, entry);
+        Application::apply(feed, entry, &Operation::Command(command))
+    }
+
+    #[test]
+    fn fenced_command_needs_its_holder_and_its_token() {
+        let mut feed = Feed::default();
+        let session = open(&mut feed, 1, 9).expect("there is capacity");
+        call(&mut feed, 2, 9, Action::Acquire(session), None);
+        let token = Token::new(2);
+
+        assert!(matches!(command_under(&mut feed, 3, 9, token), Verdict::Accepted));
+        assert!(matches!(command_under(&mut feed, 4, 8, token), Verdict::LockLost));
+        assert!(matches!(command_under(&mut feed, 5, 9, Token::new(1)), Verdict::LockLost));
+
+        call(&mut feed, 6, 9, Action::Close(session), None);
+        assert!(matches!(command_under(&mut feed, 7, 9, token), Verdict::LockLost));
+    }
+
     #[test]
     fn client_leaves_half_of_the_sessions_to_the_others() {
         let mut feed = Feed::default();

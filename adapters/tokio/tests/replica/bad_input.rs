@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate::{EntryMeta, State};
-use quorate_tokio::{Error, ErrorKind, Locks, MemoryDisk, Replica};
+use quorate_tokio::{Error, ErrorKind, Locks, MemoryDisk, Replica, StateMachine};
 use serde::{Deserialize, Serialize};
 
 use crate::nodes::{List, Machines, kill, numbers, ready, status_where, within};
@@ -138,6 +138,15 @@ impl State for Order {
     type Reply = ();
 
     fn apply(&mut self, _: EntryMeta, _: &Order) {}
+}
+
+/// A comparison of replicas usually finds such a state first, but a state can change after a comparison.
+#[test]
+fn state_that_cannot_be_read_back_gives_no_snapshot() {
+    assert!(Order { note: Some("x".into()) }.snapshot(1).is_ok());
+
+    let error = Order { note: None }.snapshot(1).err().expect("a field is skipped");
+    assert!(error.to_string().contains("`note`"), "{error}");
 }
 
 #[tokio::test]

@@ -2,13 +2,14 @@
 //! `docs/internals/reference/wire-format.md` describes.
 
 use std::io::ErrorKind;
+use std::time::Duration;
 
 use quorate::codec::{self, FrameHeader};
 use quorate::lock_service::lease_holder::Action;
 use quorate::lock_service::{Limit, Reply, Ttl};
-use quorate::{ClusterId, NodeId, Position, Rng, SnapshotId};
-use quorate_tokio::Replica;
-use serde::Serialize;
+use quorate::{ClusterId, EntryMeta, NodeId, Position, Rng, SnapshotId, State};
+use quorate_tokio::{MemoryDisk, Replica};
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -156,10 +157,37 @@ async fn client_that_floods_is_disconnected() {
 }
 
 #[tokio::test]
+async fn client_with_too_many_bytes_in_flight_is_disconnected() {
+    #[derive(Debug, Default, Serialize, Deserialize)]
+    struct Texts;
+
+    impl State for Texts {
+        type Command = String;
+        type Reply = ();
+
+        fn apply(&mut self, _: EntryMeta, _: &String) {}
+    }
+
+    let machines = Machines::new();
+    let disk = MemoryDisk::default();
+    let builder = machines.unlisted::<Texts>(0).name("List").storage(disk.open());
+    let _node = ready(builder.timeout(Duration::from_secs(600)).alone().serve_clients()).await;
+    let mut raw = Raw::connect(&machines).await;
+
+    // No command completes while the disk is paused.
+    disk.set_paused(true);
+    let command = request((0_u8, 1_u8, bytes(&"x".repeat(1_000_000)), [0_u8; 2]));
+    let _ = raw.send(std::iter::repeat_n(command, 20)).await;
+
+    assert_eq!(raw.reply().await, None);
+    disk.set_paused(false);
+}
+
+#[tokio::test]
 async fn client_that_never_reads_is_disconnected() {
     let machines = Machines::new();
     // The system would end the connection by itself.
-    let builder = machines.unlisted::<List>(0).limits(|it| it.tcp_user_timeout = std::time::Duration::ZERO);
+    let builder = machines.unlisted::<List>(0).limits(|it| it.tcp_user_timeout = Duration::ZERO);
     let node = ready(builder.alone().serve_query::<Numbers>()).await;
     let mut raw = Raw::connect(&machines).await;
     // The answers are refusals of less than 200 bytes, so they stay below the limit for all clients together.
