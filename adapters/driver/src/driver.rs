@@ -6,6 +6,7 @@ mod clock;
 mod drivable;
 pub(crate) mod handle;
 pub mod system;
+mod watchdog;
 
 pub use builder::{Builder, Launch, Node, Runtime};
 pub use clock::Clock;
@@ -78,8 +79,8 @@ pub trait Io {
     /// Returns `Ready` once the timer has expired.
     fn poll_timer(&mut self, context: &mut Context<'_>) -> Poll<()>;
 
-    /// Runs a task on another thread, as [`system::Workers`] do. Returns the task if no thread is available
-    /// now.
+    /// Runs a task on another thread, as [`system::Workers`] do, or after this turn under a
+    /// [`system::Watchdog`]. Returns the task if no thread is available now.
     fn run(&mut self, task: Task) -> Result<(), Task>;
 
     /// Wakes the context, so that the driver is polled again. The runtime has to report the sockets that have
@@ -93,6 +94,7 @@ pub trait Io {
 pub struct Task {
     /// Tasks of different queues must not wait for each other.
     pub queue: Queue,
+    is_short: bool,
     run: Box<dyn FnOnce() -> Box<dyn FnOnce()> + Send>,
 }
 
@@ -217,6 +219,12 @@ impl<N: Drivable, I: Io> Driver<N, I> {
     /// ahead while the driver is busy.
     pub const fn is_busy(&self) -> bool {
         self.running_tasks > 0 || self.has_written
+    }
+
+    /// The number of requests and [wake-ups](Handle::wake) that callers have sent since the last turn. While
+    /// it rises, a runtime may briefly postpone the next turn, so that these callers share it.
+    pub fn arrivals(&self) -> usize {
+        self.end.shared.inbox.arrivals()
     }
 
     /// The node or the client, whose state can be inspected between two turns.
@@ -410,12 +418,13 @@ impl<N: Drivable, I: Io> Driver<N, I> {
     /// Wraps a job in a task that sends the result to the inbox of this driver.
     fn task_for(&self, queue: Queue, job: N::Job) -> Task {
         let shared = Arc::clone(&self.end.shared);
+        let is_short = job.is_short();
         let run = move || -> Box<dyn FnOnce()> {
             let done = Input::Done(job.run());
             // If the driver has ended, the inbox returns the result. Dropping the result closes its files.
             Box::new(move || drop(shared.inbox.send(done)))
         };
-        Task { queue, run: Box::new(run) }
+        Task { queue, is_short, run: Box::new(run) }
     }
 
     /// Passes a task to a thread, or defers the task if no thread can be started.

@@ -3,11 +3,11 @@
 //! ```text
 //!  ReplicaHandle --commands, reads--> StateService <--> Cluster<CommandLog>   one node
 //!        ^                              |   |
-//!        +----------- replies ----------+   +--jobs--> the StateMachine       on a thread of its own
+//!        +----------- replies ----------+   +--jobs--> the StateMachine       in place, or on a thread
 //! ```
 //!
 //! The [`CommandLog`] orders commands as bytes, and passes each on exactly once. The application applies the
-//! commands in jobs, so its work never delays a heartbeat. At most `backlog_bytes` of entries wait for the
+//! commands in jobs, so slow work stops no heartbeats. At most `backlog_bytes` of entries wait for the
 //! application in its backlog. Further entries wait in the log, and a node that falls far behind needs a
 //! snapshot like any slow follower.
 //!

@@ -114,15 +114,6 @@ impl<S: StateMachine> ReplicaHandle<S> {
         block_on(self.handle.read(read))
     }
 
-    /// As [`read`](Self::read), for a function that [takes
-    /// microseconds](replica::ReplicaHandle::read_inline).
-    pub fn read_inline<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&S) -> T + Send + 'static,
-    ) -> Result<T, Error> {
-        block_on(self.handle.read_inline(read))
-    }
-
     /// As [`read`](Self::read), with [the index](replica::ReplicaHandle::read_with_index) of the state.
     pub fn read_with_index<T: Send + 'static>(
         &self,

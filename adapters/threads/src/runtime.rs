@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Token};
 use quorate_driver::replica::{Error, ReplicaLaunch, RunningReplica};
-use quorate_driver::system::{self, Workers};
+use quorate_driver::system::{self, Watchdog, WatchedTask, Workers};
 use quorate_driver::transactions::Spawn;
 use quorate_driver::{Clock, Drivable, Driver, Io, Launch, Limits, Runtime, Task};
 
@@ -50,13 +50,12 @@ impl Runtime for Threads {
             last_token: LISTENER,
             timer: None,
             workers: Workers::default(),
+            watchdog: Watchdog::default(),
+            in_place: None,
             limits: launch.limits,
         };
-        let mut driver = Box::new(launch.driver(io));
-        std::thread::Builder::new()
-            .name("quorate-node".into())
-            .spawn(move || run(&mut driver, &waker))
-            .map(drop)
+        let driver = Box::new(launch.driver(io));
+        std::thread::Builder::new().name("quorate-node".into()).spawn(move || run(driver, &waker)).map(drop)
     }
 
     fn launch_replica(launch: ReplicaLaunch) -> Starting<RunningReplica> {
@@ -75,9 +74,17 @@ impl Spawn for Threads {
 
 /// Polls the driver until the node has stopped. Between two polls, sleeps until a socket is ready, the timer
 /// expires or the waker is called.
-fn run<N: Drivable>(driver: &mut Driver<N, MioIo>, waker: &Waker) {
+fn run<N: Drivable>(mut driver: Box<Driver<N, MioIo>>, waker: &Waker) {
     let mut events = Events::with_capacity(1024);
     while driver.poll(&mut Context::from_waker(waker)).is_pending() {
+        if let Some(task) = driver.io_mut().in_place.take() {
+            let waker = waker.clone();
+            match task.run(driver, move |driver| take_over(driver, &waker)) {
+                Some(returned) => driver = returned,
+                None => return,
+            }
+        }
+
         let MioIo { poller, ready, timer, .. } = driver.io_mut();
         // An error is ignored. It means that a signal has interrupted the wait, and there are no events then.
         let _ = poller
@@ -89,6 +96,13 @@ fn run<N: Drivable>(driver: &mut Driver<N, MioIo>, waker: &Waker) {
             reported.can_write |= event.is_writable() || event.is_write_closed() || event.is_error();
         }
     }
+}
+
+/// Makes the thread of the watchdog the new thread of a node whose job hangs. So the node continues even if
+/// no thread can be started.
+fn take_over<N: Drivable>(mut driver: Box<Driver<N, MioIo>>, waker: &Waker) {
+    driver.io_mut().watchdog = Watchdog::default();
+    run(driver, waker);
 }
 
 struct Alarm(mio::Waker);
@@ -111,6 +125,9 @@ struct MioIo {
     last_token: Token,
     timer: Option<Instant>,
     workers: Workers,
+    watchdog: Watchdog,
+    /// The task that this thread runs after the present turn.
+    in_place: Option<WatchedTask>,
     limits: Limits,
 }
 
@@ -213,6 +230,14 @@ impl Io for MioIo {
     }
 
     fn run(&mut self, task: Task) -> Result<(), Task> {
-        self.workers.run(task)
+        if self.in_place.is_some() {
+            return self.workers.run(task);
+        }
+
+        match self.watchdog.watch(task) {
+            Ok(task) => self.in_place = Some(task),
+            Err(task) => self.workers.run(task)?,
+        }
+        Ok(())
     }
 }

@@ -1,10 +1,14 @@
 //! The sockets and the timer of a node on tokio. One task polls all sockets of a node.
 
-use std::future::poll_fn;
+mod in_place;
+mod turns;
+mod waker;
+
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
-use std::task::{Context, Poll, Waker, ready};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -13,17 +17,19 @@ use quorate_driver::services::RegisterValue;
 use quorate_driver::start::Start;
 use quorate_driver::system::{self, Workers};
 use quorate_driver::transactions::Spawn;
-use quorate_driver::{Clock, Drivable, Driver, Io, Launch, Limits, Node, Runtime, Service, Task};
+use quorate_driver::{Clock, Drivable, Io, Launch, Limits, Node, Runtime, Service, Task};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::{JoinSet, coop, spawn_blocking, yield_now};
+use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// In a test with a paused clock, the longest real time for which the clock is kept from advancing while the
-/// node's threads are busy. A sync on a busy disk takes seconds.
-const MAX_HOLD: Duration = Duration::from_secs(5);
+use in_place::InPlace;
+use waker::NodeWaker;
+
 /// The longest sleep. If a deadline is later, the driver wakes early and sets the timer again.
 const MAX_DELAY: Duration = Duration::from_secs(3600);
+/// A node that has yielded is woken after this time at the latest.
+const MAX_YIELD: Duration = Duration::from_millis(50);
 
 /// Runs a node on the current tokio runtime, which has to have its time and I/O drivers enabled. If a test
 /// has paused tokio's clock, the node uses the paused clock.
@@ -48,12 +54,16 @@ impl Runtime for Tokio {
 
     fn spawn<N: Drivable>(mut launch: Launch<N>) -> io::Result<()> {
         let listener = launch.listener.take().map(TcpListener::from_std).transpose()?;
-        let timer = Box::pin(sleep(Duration::ZERO));
-        let io = TokioIo { listener, timer, workers: Workers::default(), limits: launch.limits };
-
-        // The task is exempt from tokio's cooperative budget, because the driver limits the work of each poll
-        // itself. With the budget, reads could use it up and starve the writes.
-        tokio::spawn(coop::unconstrained(run(Box::new(launch.driver(io)))));
+        let io = TokioIo {
+            listener,
+            timer: Box::pin(sleep(Duration::ZERO)),
+            yield_timer: Box::pin(sleep(Duration::ZERO)),
+            waker: NodeWaker::new(),
+            workers: Workers::default(),
+            in_place: InPlace::new(),
+            limits: launch.limits,
+        };
+        tokio::spawn(turns::run(Box::new(launch.driver(io))));
         Ok(())
     }
 
@@ -88,41 +98,13 @@ impl Spawn for Tokio {
     }
 }
 
-/// Polls the driver until the node has stopped.
-async fn run<N: Drivable>(mut driver: Box<Driver<N, TokioIo>>) {
-    let mut clock_holder = None;
-    poll_fn(|context| {
-        let began = Instant::now();
-        let polled = driver.poll(context);
-        // In tests, tokio's clock may be paused, which shows as no time having elapsed. A paused clock jumps
-        // to the next timer once all tasks wait, even if a thread or a socket is about to wake one. So a
-        // helper task holds the clock while the driver is busy.
-        if !driver.is_busy() || !began.elapsed().is_zero() {
-            clock_holder = None;
-        } else if clock_holder.is_none() {
-            clock_holder = Some(JoinSet::from_iter([hold_clock(context.waker().clone())]));
-        }
-        polled
-    })
-    .await;
-}
-
-/// Keeps the runtime busy and wakes the node repeatedly, for up to `MAX_HOLD`, so that a paused clock does
-/// not jump. The node cannot do this by waking itself. While another thread is in the middle of waking the
-/// node, the node's task is in no run queue, and the runtime appears idle.
-async fn hold_clock(node: Waker) {
-    let began = std::time::Instant::now();
-    while began.elapsed() < MAX_HOLD {
-        std::thread::yield_now();
-        yield_now().await;
-        node.wake_by_ref();
-    }
-}
-
 struct TokioIo {
     listener: Option<TcpListener>,
     timer: Pin<Box<Sleep>>,
+    yield_timer: Pin<Box<Sleep>>,
+    waker: Arc<NodeWaker>,
     workers: Workers,
+    in_place: InPlace,
     limits: Limits,
 }
 
@@ -170,12 +152,18 @@ impl Io for TokioIo {
     }
 
     fn run(&mut self, task: Task) -> Result<(), Task> {
-        self.workers.run(task)
+        self.in_place.offer(task).or_else(|task| self.workers.run(task))
     }
 
     /// Yields to tokio, which checks the sockets for readiness before it polls the driver again. If the task
     /// only woke itself, tokio would check the sockets just once in 61 polls.
     fn yield_turn(&mut self, context: &mut Context<'_>) {
         let _ = pin!(yield_now()).poll(context);
+
+        // Only its present worker resumes a task that has yielded, and the job of another node may hang on
+        // that worker.
+        while self.yield_timer.as_mut().poll(context).is_ready() {
+            self.yield_timer.as_mut().reset(Instant::now() + MAX_YIELD);
+        }
     }
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use socket2::{Domain, SockRef, Socket, Type};
 
+pub use super::watchdog::{Watchdog, WatchedTask};
 use super::{Runtime, Task};
 use crate::limits::Limits;
 use crate::network::admission::BACKLOG;

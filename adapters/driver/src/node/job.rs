@@ -88,6 +88,13 @@ impl<S: Service> Work for Job<S> {
             Err(panic) => Done(DoneKind::Panicked(queue, StopReason::of_panic(&*panic))),
         }
     }
+
+    fn is_short(&self) -> bool {
+        match &self.0 {
+            JobKind::Application(job) => job.is_short(),
+            JobKind::Log(_) | JobKind::Snapshot(_) | JobKind::LookUp(..) => false,
+        }
+    }
 }
 
 impl<S: Service> fmt::Debug for Job<S> {

@@ -140,8 +140,14 @@ pub trait Work: Send + 'static {
     /// The result, which also returns what the work has borrowed from its node.
     type Done: Send;
 
-    /// Performs the work. The driver calls this on a separate thread, so that the node is not blocked.
+    /// Performs the work. The node continues on another thread meanwhile.
     fn run(self) -> Self::Done;
+
+    /// Returns true if the work does no I/O, and is expected to end within a millisecond or two. A runtime
+    /// may then run it [in place](crate::system::Watchdog).
+    fn is_short(&self) -> bool {
+        false
+    }
 }
 
 impl Work for std::convert::Infallible {

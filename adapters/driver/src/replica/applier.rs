@@ -38,8 +38,6 @@ pub(super) fn downcast<T: 'static>(value: Value) -> T {
 /// A function that reads the state.
 pub(super) struct Reader {
     call: Box<dyn FnOnce(Seen<'_>) -> Value + Send>,
-    /// The function is so short that the node may call it without a job.
-    pub(super) is_inline: bool,
     /// The function runs the query of a remote client. If the job hangs after the query has begun, the node
     /// tells the client that the query is slow.
     pub(super) is_tracked: bool,
@@ -47,16 +45,12 @@ pub(super) struct Reader {
 
 impl Reader {
     pub(super) fn new<T: Send + 'static>(read: impl FnOnce(Seen<'_>) -> T + Send + 'static) -> Self {
-        Self { call: Box::new(|seen| Box::new(read(seen))), is_inline: false, is_tracked: false }
-    }
-
-    pub(super) fn inline(self) -> Self {
-        Self { is_inline: true, ..self }
+        Self { call: Box::new(|seen| Box::new(read(seen))), is_tracked: false }
     }
 
     /// Runs the read, and turns a panic into an error for the caller. The state is intact after such a panic,
     /// because a read changes nothing.
-    pub(super) fn call(self, seen: Seen<'_>) -> Result<Value, Error> {
+    fn call(self, seen: Seen<'_>) -> Result<Value, Error> {
         catch_unwind(AssertUnwindSafe(|| (self.call)(seen))).map_err(|panic| {
             Error::new(ErrorKind::Refused, format!("the read panicked: {}", panic_message(&*panic)))
         })
@@ -83,6 +77,7 @@ impl<'s> Seen<'s> {
 pub struct Job {
     pub(super) applier: Box<dyn Applier>,
     pub(super) task: Task,
+    pub(super) is_short: bool,
     /// Set when the rest of the work is not needed any more.
     pub(super) is_cancelled: Arc<AtomicBool>,
 }
@@ -175,10 +170,14 @@ impl Work for Job {
     type Done = Done;
 
     fn run(self) -> Done {
-        let Self { mut applier, task, is_cancelled } = self;
+        let Self { mut applier, task, is_cancelled, .. } = self;
         let mut effects = Effects::default();
         let outcome = applier.run_job(task, &mut effects, &|| is_cancelled.load(Ordering::Relaxed));
         Done { applier, effects, outcome }
+    }
+
+    fn is_short(&self) -> bool {
+        self.is_short
     }
 }
 
@@ -196,9 +195,6 @@ pub(super) trait Applier: Send {
     fn applied(&self) -> Index;
 
     fn is_committed(&self) -> bool;
-
-    /// The view for a read. `None` unless the state is open, committed and undamaged.
-    fn read_view(&self, time: Timestamp) -> Option<Seen<'_>>;
 
     /// The time at which the state has work to do, as of the last job.
     fn deadline(&self) -> Option<Timestamp>;
@@ -279,10 +275,6 @@ impl<S: StateMachine> Applier for StateApplier<S> {
 
     fn is_committed(&self) -> bool {
         self.open.as_ref().is_none_or(OpenState::is_committed)
-    }
-
-    fn read_view(&self, time: Timestamp) -> Option<Seen<'_>> {
-        self.open.as_ref()?.read_view(time)
     }
 
     fn deadline(&self) -> Option<Timestamp> {
@@ -529,7 +521,8 @@ impl<S: StateMachine> StateApplier<S> {
     /// Commits the state, runs the reads, and returns their results in order.
     fn read(&mut self, reads: Vec<Reader>, time: Timestamp) -> Result<Outcome, StateError> {
         self.commit()?;
-        let run = |read: Reader| read.call(self.read_view(time).ok_or_else(|| self.no_state_error())?);
+        let view = || self.open.as_ref()?.read_view(time);
+        let run = |read: Reader| read.call(view().ok_or_else(|| self.no_state_error())?);
         let mut values = Vec::from_iter(reads.into_iter().map(run));
 
         self.close_if_damaged();

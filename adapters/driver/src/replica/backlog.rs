@@ -29,6 +29,11 @@ const JOBS_PER_PERIOD: usize = 16;
 const MAX_BATCH: usize = 4096;
 /// The delay before a task is retried that has failed for lack of file descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// A job counts as short up to this duration, and up to this size.
+const SHORT_TIME: Duration = Duration::from_millis(2);
+const SHORT_BYTES: usize = 512 << 10;
+/// The next job is expected to be short after this many short jobs in a row.
+const SHORT_STREAK: u32 = 8;
 
 pub(super) struct Backlog {
     activity: Activity,
@@ -49,6 +54,8 @@ pub(super) struct Backlog {
     /// The number of commands that the application applies in a `period`, as measured by the last job.
     pace: usize,
     period: Duration,
+    /// The number of jobs since the last one that took more than `SHORT_TIME`.
+    short_streak: u32,
     retry_at: Option<Instant>,
     last_comparison: Index,
     /// Callers get this error while the state is not trusted.
@@ -107,6 +114,7 @@ impl Backlog {
             reads: VecDeque::new(),
             pace: FIRST_PACE,
             period,
+            short_streak: 0,
             retry_at: None,
             last_comparison: Index::default(),
             refusal: None,
@@ -140,22 +148,10 @@ impl Backlog {
         }
     }
 
-    /// Queues a read behind all queued steps. An inline read runs at once if the application is idle and no
-    /// step is queued.
+    /// Queues a read behind all queued steps.
     pub(super) fn add_read(&mut self, read: Reader, waiter: Waiter<Value>) {
         if let Some(error) = &self.refusal {
             waiter.fail(error.clone());
-            return;
-        }
-
-        // Rule replica.read.inline: A read overtakes no entry that waits for the application.
-        let is_current = self.steps.is_empty();
-        if read.is_inline
-            && is_current
-            && let Activity::Idle(applier) = &self.activity
-            && let Some(seen) = applier.read_view(Timestamp::default())
-        {
-            waiter.reply.answer(read.call(seen));
             return;
         }
 
@@ -208,11 +204,21 @@ impl Backlog {
             }
         };
 
+        let is_short = self.is_short(&task, job.size_bytes);
         let is_cancelled = Arc::clone(&job.is_cancelled);
         match std::mem::replace(&mut self.activity, Activity::Running(job)) {
-            Activity::Idle(applier) => Some(Job { applier, task, is_cancelled }),
+            Activity::Idle(applier) => Some(Job { applier, task, is_short, is_cancelled }),
             Activity::Running(_) => unreachable!("no job was running"),
         }
+    }
+
+    /// Returns true if a task only applies a few entries or runs reads, on a state in memory that has been
+    /// quick lately.
+    fn is_short(&self, task: &Task, size_bytes: usize) -> bool {
+        let Task::Apply { entries, .. } = task else { return false };
+        let walks_state = entries.iter().any(|entry| entry.comparison == Some(Comparison::All));
+        let is_small = size_bytes <= SHORT_BYTES && !walks_state;
+        is_small && !self.is_state_durable && self.short_streak >= SHORT_STREAK
     }
 
     /// Removes the task at the front of the queue, and records its size and its last entry in `job`.
@@ -314,9 +320,12 @@ impl Backlog {
             return outcome.map(|_| Outcome::Unchanged);
         }
 
+        let took = now.since(job.began_at);
+        self.short_streak = if took <= SHORT_TIME { self.short_streak.saturating_add(1) } else { 0 };
         if effects.commands > 0 {
-            self.measure_pace(effects.commands, now.since(job.began_at));
+            self.measure_pace(effects.commands, took);
         }
+
         // A job that has failed has still applied its first commands.
         let is_complete = !matches!(outcome, Ok(Outcome::Postponed(_)) | Err(_));
         self.answer_commands(if is_complete { job.through } else { effects.last_command });

@@ -37,7 +37,8 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// Calls a function with the state, after all commands that any node has answered before. This is
     /// linearizable.
     ///
-    /// The function runs on the thread of the application, so commands wait for it.
+    /// Commands wait for the function. With a state in memory it may run on a thread of the async runtime,
+    /// so it cannot call `block_on` or the like.
     ///
     /// # Errors
     /// No majority has answered in time, this node has stopped, or the function has panicked.
@@ -46,19 +47,6 @@ impl<S: StateMachine> ReplicaHandle<S> {
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<T, Error> {
         self.port.read(Request::Read, |seen| read(seen.state())).await
-    }
-
-    /// As [`read`](Self::read), but avoids the switch to the thread of the application while the application
-    /// is idle. The function then runs on the task of the node. **It has to take microseconds**, as the
-    /// look-up of a key does: the node sends no heartbeat meanwhile.
-    ///
-    /// # Errors
-    /// As [`read`](Self::read).
-    pub async fn read_inline<T: Send + 'static>(
-        &self,
-        read: impl FnOnce(&S) -> T + Send + 'static,
-    ) -> Result<T, Error> {
-        self.port.read(|read, reply| Request::Read(read.inline(), reply), |seen| read(seen.state())).await
     }
 
     /// As [`read`](Self::read), and also returns the index of the last entry that the function has seen.

@@ -414,7 +414,7 @@ impl<T: RedbState> ReplicaHandle<Redb<T>> {
     /// # Errors
     /// No majority has answered in time, or this node has stopped.
     pub async fn view(&self) -> Result<View, Error> {
-        self.read_inline(Redb::view).await
+        self.read(Redb::view).await
     }
 
     /// Returns a view once this node has applied the entry `index`, without asking any other node. Callers

@@ -22,26 +22,36 @@ pub struct Inbox<I, R> {
 struct Queues<I, R> {
     inputs: Vec<I>,
     requests: VecDeque<R>,
+    /// The number of requests and wake-ups since the driver has last taken its items.
+    arrivals: usize,
     /// The waker of the driver. The first sender takes the waker, so that later senders skip the system call
     /// of waking the driver again.
     driver: Option<Waker>,
     is_closed: bool,
 }
 
+impl<I, R> Queues<I, R> {
+    const fn empty() -> Self {
+        Self { inputs: Vec::new(), requests: VecDeque::new(), arrivals: 0, driver: None, is_closed: false }
+    }
+}
+
 impl<I, R> Inbox<I, R> {
     /// Creates an inbox that holds up to `capacity` requests.
     #[must_use]
     pub fn new(capacity: usize) -> Self {
-        let queues = Queues { inputs: Vec::new(), requests: VecDeque::new(), driver: None, is_closed: false };
-        Self { queues: Mutex::new(queues), capacity, space: Monitor::default() }
+        Self { queues: Mutex::new(Queues::empty()), capacity, space: Monitor::default() }
     }
 
     /// Makes the driver take a step.
     pub fn wake(&self) {
-        let driver = enter(&self.queues).driver.take();
-        if let Some(driver) = driver {
-            driver.wake();
-        }
+        // This fails only if the driver has ended.
+        let _ = self.add((), |_| true, |queues, ()| queues.arrivals += 1);
+    }
+
+    /// The number of requests and wake-ups since the last [`take`](Self::take).
+    pub fn arrivals(&self) -> usize {
+        enter(&self.queues).arrivals
     }
 
     /// Adds an input, even if the inbox is full of requests, and wakes the driver.
@@ -59,7 +69,10 @@ impl<I, R> Inbox<I, R> {
     pub fn try_request(&self, request: R) -> Result<(), R> {
         // Rule inbox.full: A full inbox returns the request.
         let has_space = |queues: &Queues<I, R>| queues.requests.len() < self.capacity;
-        self.add(request, has_space, |queues, request| queues.requests.push_back(request))
+        self.add(request, has_space, |queues, request| {
+            queues.requests.push_back(request);
+            queues.arrivals += 1;
+        })
     }
 
     /// Adds a request, and waits while the inbox is full.
@@ -118,6 +131,7 @@ impl<I, R> Inbox<I, R> {
         let queued_requests = queues.requests.len();
         inputs.append(&mut queues.inputs);
         requests.extend(queues.requests.drain(..queued_requests.min(limit)));
+        queues.arrivals = 0;
 
         let is_registered = queues.driver.as_ref().is_some_and(|registered| registered.will_wake(driver));
         if !is_registered {
@@ -134,7 +148,7 @@ impl<I, R> Inbox<I, R> {
 
     /// Refuses all further items. Returns the items that the driver has not taken.
     pub fn close(&self) -> (Vec<I>, VecDeque<R>) {
-        let closed = Queues { inputs: Vec::new(), requests: VecDeque::new(), driver: None, is_closed: true };
+        let closed = Queues { is_closed: true, ..Queues::empty() };
         let Queues { inputs, requests, .. } = std::mem::replace(&mut *enter(&self.queues), closed);
 
         // Rule inbox.close.wake: Closing the inbox wakes the senders.

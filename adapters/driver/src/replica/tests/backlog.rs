@@ -61,10 +61,9 @@ fn run_all(backlog: &mut Backlog) {
 }
 
 /// The length of the list for a read that comes now, if there is a list.
-fn read_length(backlog: &mut Backlog, is_inline: bool) -> Option<usize> {
+fn read_length(backlog: &mut Backlog) -> Option<usize> {
     let (reply, mut result) = reply();
-    let mut read = Reader::new(|seen| seen.state::<List>().0.len());
-    read.is_inline = is_inline;
+    let read = Reader::new(|seen| seen.state::<List>().0.len());
     backlog.add_read(read, Waiter { arrived_at: NOW, reply });
     run_all(backlog);
     let value = result.try_recv().ok().flatten().expect("it is answered").ok()?;
@@ -73,13 +72,28 @@ fn read_length(backlog: &mut Backlog, is_inline: bool) -> Option<usize> {
 
 #[test]
 fn read_follows_more_entries_than_one_job_takes() {
-    for is_inline in [false, true] {
-        let mut backlog = open_backlog();
-        for index in 1..=100 {
-            add_entry(&mut backlog, index, 7);
-        }
-        assert_eq!(read_length(&mut backlog, is_inline), Some(100));
+    let mut backlog = open_backlog();
+    for index in 1..=100 {
+        add_entry(&mut backlog, index, 7);
     }
+    assert_eq!(read_length(&mut backlog), Some(100));
+}
+
+#[test]
+fn jobs_run_in_place_only_while_they_are_quick() {
+    let mut backlog = open_backlog();
+    let mut in_place = Vec::new();
+    for index in 1..=20 {
+        add_entry(&mut backlog, index, 7);
+        let job = backlog.poll(NOW, Timestamp::default()).expect("an entry waits");
+        if job.is_short() {
+            in_place.push(index);
+        }
+
+        let ended_at = if index == 10 { NOW.after(TIMEOUT) } else { NOW };
+        assert!(backlog.on_done(ended_at, job.run()).is_ok());
+    }
+    assert_eq!(in_place, [8, 9, 10, 19, 20]);
 }
 
 #[test]
@@ -112,7 +126,7 @@ fn state_that_has_panicked_is_not_called_again() {
     add_entry(&mut backlog, 1, POISON);
     let failed = run_next(&mut backlog).expect("an entry waits");
     assert!(backlog.on_done(NOW, failed).is_err());
-    assert_eq!(read_length(&mut backlog, false), None);
+    assert_eq!(read_length(&mut backlog), None);
 }
 
 #[test]

@@ -158,11 +158,7 @@ impl<S: Checkable> Cluster<S> {
 
     pub(super) async fn read(&self, at: usize, node: &Node<S>) -> Answer {
         let seen = self.history.borrow().acknowledged;
-        let result = if self.below(2) == 0 {
-            self.in_time(at, "Read", node.read_with_index(look)).await?
-        } else {
-            self.in_time(at, "ReadInline", node.read_inline(|probe| (look(probe), probe.committed))).await?
-        };
+        let result = self.in_time(at, "Read", node.read_with_index(look)).await?;
         let detail = || format!("n{} reads {result:?}, after {seen}", at + 1);
         match result.clone() {
             Ok((index, named)) => {

@@ -1,0 +1,101 @@
+//! The task of a node, which decides when the driver takes its turns.
+
+use std::future::poll_fn;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use quorate_driver::{Drivable, Driver, Io};
+use tokio::task::{JoinSet, coop, yield_now};
+use tokio::time::Instant;
+
+use super::TokioIo;
+
+/// In a test with a paused clock, the longest real time for which the clock is kept from advancing while the
+/// node's threads are busy. A sync on a busy disk takes seconds.
+const MAX_HOLD: Duration = Duration::from_secs(5);
+/// The longest time for which a turn is postponed while further requests arrive.
+const MAX_GATHERING: Duration = Duration::from_micros(500);
+
+pub(super) type TokioDriver<N> = Box<Driver<N, TokioIo>>;
+
+/// Polls the driver until the node has stopped, or until it moves to another task for a job.
+pub(super) async fn run<N: Drivable>(mut driver: TokioDriver<N>) {
+    let mut gathering = Gathering::default();
+    let mut clock_holder = None;
+
+    let next_job = poll_fn(|context| {
+        let waker = driver.io_mut().waker.register(context);
+        let context = &mut Context::from_waker(&waker);
+
+        let expects_more = gathering.observe(driver.arrivals());
+        if expects_more {
+            driver.io_mut().yield_turn(context);
+            return Poll::Pending;
+        }
+
+        let began = Instant::now();
+        let has_stopped = driver.poll(context).is_ready();
+        if has_stopped {
+            return Poll::Ready(None);
+        }
+
+        // In tests, tokio's clock may be paused, which shows as no time having elapsed. A paused clock jumps
+        // to the next timer once all tasks wait, even if a thread or a socket is about to wake one. So a
+        // helper task holds the clock while the driver is busy.
+        if !driver.is_busy() || !began.elapsed().is_zero() {
+            clock_holder = None;
+        } else if clock_holder.is_none() {
+            clock_holder = Some(JoinSet::from_iter([hold_clock(context.waker().clone())]));
+        }
+
+        match driver.io_mut().in_place.take() {
+            Some(job) => Poll::Ready(Some(job)),
+            None => Poll::Pending,
+        }
+    });
+
+    // The task is exempt from tokio's cooperative budget, because the driver limits the work of each poll
+    // itself. With the budget, reads could use it up and starve the writes.
+    if let Some(job) = coop::unconstrained(next_job).await {
+        job.spawn(driver);
+    }
+}
+
+/// Lets callers that are ready to run send their requests before the node takes its turn.
+///
+/// Tokio runs a woken task ahead of all others. After one batch has answered many callers, the node would run
+/// right after the first of them, and start a batch with one command. So the node yields for as long as that
+/// brings further requests. No timer is involved: on an idle runtime, a lone request proceeds at once.
+#[derive(Default)]
+struct Gathering {
+    began_at: Option<std::time::Instant>,
+    arrivals: usize,
+}
+
+impl Gathering {
+    /// Notes the number of requests since the last turn. Returns true if the node should yield for more.
+    fn observe(&mut self, arrivals: usize) -> bool {
+        if arrivals > self.arrivals {
+            self.arrivals = arrivals;
+            let began_at = self.began_at.get_or_insert_with(std::time::Instant::now);
+            if began_at.elapsed() < MAX_GATHERING {
+                return true;
+            }
+        }
+
+        *self = Self::default();
+        false
+    }
+}
+
+/// Keeps the runtime busy and wakes the node repeatedly, for up to `MAX_HOLD`, so that a paused clock does
+/// not jump. The node cannot do this by waking itself. While another thread is in the middle of waking the
+/// node, the node's task is in no run queue, and the runtime appears idle.
+async fn hold_clock(node: Waker) {
+    let began = std::time::Instant::now();
+    while began.elapsed() < MAX_HOLD {
+        std::thread::yield_now();
+        yield_now().await;
+        node.wake_by_ref();
+    }
+}
