@@ -231,6 +231,7 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     ends_with_command: bool,
     /// The driver is writing a snapshot: it has reported neither success nor failure.
     is_writing_snapshot: bool,
+    batched: snapshot::BatchedCommands,
     /// A snapshot is due although the log is short, because storage is almost full.
     is_snapshot_requested: bool,
     /// See [`Settings::is_state_durable`].

@@ -10,20 +10,30 @@
 //! ```text
 //!  log --Operation--> Feed: Executions, lock table --Delivery--> the application
 //!                       |
-//!                       +--Verdict--> the node that has proposed the operation
+//!                       +--Reply--> the node that has proposed the operation
 //! ```
+//!
+//! **Positions.** Commands share log entries, so the log index cannot identify a command. The feed numbers
+//! commands and other entries with a replicated counter, and the application sees this *position* as
+//! [`EntryMeta::index`]. Fencing tokens, session IDs and deduplication use it too. A position is never below
+//! its log index, so a restore that lifts the index lifts the positions as well. They keep rising across
+//! restores if a cluster uses fewer than 2^20 positions a second, on average over its life.
 //!
 //! **Leaves out** the meaning of the commands, which pass as bytes. So one compiled log serves all
 //! applications.
 
+mod commands;
+mod entry;
 mod operation;
 
-pub use operation::{Encoded, Fence, LockCall, LockName, MAX_NAME_BYTES, Operation, Verdict, owner_of};
+pub use commands::Commands;
+pub use entry::{Accepted, Comparison, Entry, Step};
+pub use operation::{
+    Encoded, Fence, LockCall, LockName, MAX_NAME_BYTES, Operation, Reply, Verdict, owner_of,
+};
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
-
-use bytes::Bytes;
 
 use super::{Executions, Precedent};
 use crate::codec::{BufferFull, Malformed, Sink, decode, encode};
@@ -31,6 +41,7 @@ use crate::lock_service::lease_holder::{Action, Input};
 use crate::lock_service::{self, Command, LockOptions, LockTable, SessionId, Token, Wait};
 use crate::space::Heap;
 use crate::{Application, EntryMeta, Index, Timestamp};
+use commands::Unpacked;
 
 /// Maximum number of lock sessions of all nodes and clients together. Each lock guard and each waiting
 /// request uses one session.
@@ -38,7 +49,7 @@ const MAX_LOCK_SESSIONS: usize = 4096;
 
 /// The sessions that all clients together may have. The remaining sessions are reserved for the nodes.
 const MAX_CLIENT_SESSIONS: usize = MAX_LOCK_SESSIONS / 4 * 3;
-/// At least one entry in this many is delivered to the application. A longer gap between the indexes of
+/// At least one entry in this many is delivered to the application. A longer gap between the positions of
 /// delivered entries therefore always means that the cluster was restored.
 const MAX_WITHHELD_ENTRIES: u64 = 4096;
 
@@ -55,7 +66,9 @@ type Locks = LockTable<
 /// are the entries that the host has to apply.
 #[derive(Debug, Default)]
 pub struct Feed {
-    /// The last entry that was passed on.
+    /// The last position that was assigned.
+    position: Index,
+    /// The last step that was passed on.
     last: EntryMeta,
     /// The value of `last` before the present entry.
     previous: EntryMeta,
@@ -76,36 +89,14 @@ pub enum Delivery {
     WaitEnded(SessionId, lock_service::Reply),
 }
 
-/// An entry for the application. The host runs any migrations, advances the time, and then applies the
-/// command, if there is one.
-#[derive(Debug)]
-pub struct Entry {
-    /// The position, time and active version of the entry.
-    pub meta: EntryMeta,
-    /// The version that was active before.
-    pub previous_version: u8,
-    /// `None` if the entry has no command, or its command must not take effect.
-    pub command: Option<Bytes>,
-    /// A client may repeat the command, so the host has to keep its reply.
-    pub keeps_reply: bool,
-    /// Earlier entries whose replies need not be kept any more.
-    pub forgotten: Vec<Index>,
-    /// The digests that the host computes after the entry.
-    pub comparison: Option<Comparison>,
-}
-
-/// What a replica computes digests of, after an entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Comparison {
-    /// The replica's state, and its replies since the last comparison.
-    All,
-    /// Only the replies since the last comparison. The state is skipped because a later comparison is
-    /// waiting, or because the previous comparison has just ended.
-    Replies,
-}
-
 impl Feed {
-    /// The last entry that was passed on to the application.
+    /// The last position that was assigned. Each later command gets a greater one.
+    #[must_use]
+    pub const fn position(&self) -> Index {
+        self.position
+    }
+
+    /// The last step that was passed on to the application.
     #[must_use]
     pub const fn last_delivered(&self) -> EntryMeta {
         self.last
@@ -118,22 +109,44 @@ impl Feed {
     }
 
     /// The present entry, without its operation.
-    const fn bare_entry(&self) -> Entry {
+    const fn bare_entry(&self, log_index: Index) -> Entry {
         Entry {
+            log_index,
             meta: self.last,
             previous_version: self.previous.version,
-            command: None,
-            keeps_reply: false,
+            commands: Vec::new(),
             forgotten: Vec::new(),
             comparison: None,
         }
     }
 
-    /// Adds a command to `entry`, unless the command is a duplicate, is too old, or has lost the lock that
-    /// fences it.
-    fn admit(&mut self, command: &Encoded, entry: &mut Entry) -> Verdict {
+    /// Adds the commands of a batch that take effect to `entry`. Returns a verdict for each command.
+    fn apply_commands(&mut self, batch: &Commands, entry: &mut Entry) -> Vec<Verdict> {
+        let mut verdicts = Vec::with_capacity(batch.count());
+        entry.commands.reserve_exact(batch.count());
+
+        for command in batch.unpack() {
+            let position = entry.meta_at(entry.commands.len()).index;
+            let verdict = self.admit(&command, position, &mut entry.forgotten);
+            if let Verdict::Accepted(_) = verdict {
+                entry
+                    .commands
+                    .push(Accepted { bytes: batch.share(&command), keeps_reply: command.id.is_some() });
+            }
+            verdicts.push(verdict);
+        }
+
+        self.last = entry.last();
+        // Rule feed.position.unique: The next entry continues after the last command of a batch.
+        self.position = self.last.index;
+        verdicts
+    }
+
+    /// Accepts a command at `position`, unless the command is a duplicate, is too old, or has lost the lock
+    /// that fences it.
+    fn admit(&mut self, command: &Unpacked<'_>, position: Index, forgotten: &mut Vec<Index>) -> Verdict {
         // Rule replica.command.once: A command that a client repeats is not applied again.
-        match command.id.as_ref().map_or(Precedent::None, |id| self.executions.find(id, &command.bytes)) {
+        match command.id.as_ref().map_or(Precedent::None, |id| self.executions.find(id, command.bytes)) {
             Precedent::None => {}
             Precedent::Executed(index) => return Verdict::Repeated(index),
             Precedent::Conflict => return Verdict::Conflict,
@@ -146,11 +159,9 @@ impl Feed {
         }
 
         if let Some(id) = &command.id {
-            entry.keeps_reply = true;
-            entry.forgotten = self.executions.record(id, &command.bytes, entry.meta.index);
+            forgotten.extend(self.executions.record(id, command.bytes, position));
         }
-        entry.command = Some(command.bytes.clone());
-        Verdict::Accepted
+        Verdict::Accepted(position)
     }
 
     /// Returns true if `holder` holds the lock `name` with this fencing token.
@@ -239,29 +250,31 @@ impl Application for Feed {
     const VERSION: u8 = u8::MAX;
 
     type Command = Operation;
-    type Reply = Verdict;
+    type Reply = Reply;
     type Query = ();
     type QueryReply = ();
     type Notification = Delivery;
 
     /// Begins the delivery of an entry. If the entry has an operation, `apply` completes or withholds it.
-    fn tick(&mut self, entry: EntryMeta) {
-        Application::tick(&mut self.locks, entry);
-
+    fn tick(&mut self, logged: EntryMeta) {
+        // Rule feed.position.restore: Positions follow the log index when a restore lifts it.
+        self.position = self.position.next().max(logged.index);
         self.previous = self.last;
-        self.last = entry;
-        self.next = Some(Delivery::Entry(self.bare_entry()));
+        self.last = EntryMeta { index: self.position, ..logged };
+
+        Application::tick(&mut self.locks, self.last);
+        self.next = Some(Delivery::Entry(self.bare_entry(logged.index)));
     }
 
-    fn apply(&mut self, meta: EntryMeta, operation: &Operation) -> Verdict {
-        let mut entry = self.bare_entry();
-        let verdict = match operation {
+    fn apply(&mut self, logged: EntryMeta, operation: &Operation) -> Reply {
+        let mut entry = self.bare_entry(logged.index);
+        let reply = match operation {
             Operation::Compare => {
                 entry.comparison = Some(Comparison::All);
-                Verdict::Accepted
+                Reply::Compare
             }
-            Operation::Command(command) => self.admit(command, &mut entry),
-            Operation::Lock(call) => Verdict::Lock(self.apply_lock_call(meta, call)),
+            Operation::Commands(batch) => Reply::Commands(self.apply_commands(batch, &mut entry)),
+            Operation::Lock(call) => Reply::Lock(self.apply_lock_call(entry.meta, call)),
         };
         self.next = Some(Delivery::Entry(entry));
 
@@ -269,7 +282,14 @@ impl Application for Feed {
         if matches!(operation, Operation::Lock(_)) {
             self.withhold_entry();
         }
-        verdict
+        reply
+    }
+
+    fn batch_len(operation: &Operation) -> usize {
+        match operation {
+            Operation::Commands(batch) => batch.count(),
+            Operation::Compare | Operation::Lock(_) => 1,
+        }
     }
 
     fn deadline(&self) -> Option<Timestamp> {
@@ -292,12 +312,13 @@ impl Application for Feed {
 
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         let EntryMeta { index, time, wall_time, version } = self.last;
-        encode(&(index, time, wall_time, version, &self.executions), sink)?;
+        encode(&(index, time, wall_time, version, self.position, &self.executions), sink)?;
         self.locks.write_snapshot(sink)
     }
 
     fn load_snapshot(&mut self, mut bytes: &[u8]) -> Result<(), Malformed> {
         let (index, time, wall_time, version) = decode(&mut bytes)?;
+        self.position = decode(&mut bytes)?;
         self.executions = decode(&mut bytes)?;
         self.locks.load_snapshot(bytes)?;
         self.last = EntryMeta { index, time, wall_time, version };
@@ -307,116 +328,4 @@ impl Application for Feed {
 }
 
 #[cfg(test)]
-mod tests {
-    use core::time::Duration;
-
-    use super::*;
-    use crate::WallTime;
-    use crate::lock_service::{Reply, Ttl};
-
-    #[test]
-    fn command_and_head_have_their_golden_bytes() {
-        let mut feed = Feed::default();
-        let mut bytes = Vec::new();
-        let command = Encoded { version: 2, bytes: Bytes::from_static(b"abc"), id: None, fence: None };
-        let operation = Operation::Command(command);
-        encode(&operation, &mut bytes).expect("a vector is never full");
-        assert_eq!(bytes, b"\x01\x02\x03abc\x00\x00");
-
-        let wall_time = WallTime::from_unix(Duration::from_micros(9));
-        let entry =
-            EntryMeta { index: Index::new(300), time: Timestamp::from_micros(5), wall_time, version: 3 };
-        Application::tick(&mut feed, entry);
-        Application::apply(&mut feed, entry, &operation);
-        bytes.clear();
-        feed.write_snapshot(&mut bytes).expect("a vector is never full");
-        assert_eq!(bytes, [0xac, 0x02, 5, 9, 3, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0]);
-    }
-
-    /// Applies a call of a client for the lock "a", as the entry with this index and time.
-    fn call(feed: &mut Feed, at: u64, holder: u64, action: Action, token: Option<Token>) -> Reply {
-        let name = LockName::new("a").expect("it is short");
-        let max_holders = core::num::NonZeroU32::MIN;
-        let call = LockCall {
-            holder,
-            action,
-            name,
-            max_holders,
-            cluster: None,
-            token,
-            timeout: None,
-            is_of_client: true,
-        };
-        let operation = Operation::Lock(Box::new(call));
-
-        let entry = EntryMeta::new(Index::new(at), Timestamp::from_micros(at));
-        Application::tick(feed, entry);
-        let Verdict::Lock(reply) = Application::apply(feed, entry, &operation) else {
-            panic!("it is a lock call")
-        };
-        reply
-    }
-
-    fn open(feed: &mut Feed, at: u64, holder: u64) -> Option<SessionId> {
-        let ttl = Ttl::new(Duration::from_secs(10)).expect("it is valid");
-        match call(feed, at, holder, Action::Open(holder, ttl), None) {
-            Reply::Opened { session } => Some(session),
-            _ => None,
-        }
-    }
-
-    #[test]
-    fn session_without_its_grant_is_not_renewed() {
-        let mut feed = Feed::default();
-        let session = open(&mut feed, 1, 9).expect("there is capacity");
-        let token = Some(Token::new(3));
-        assert_eq!(call(&mut feed, 2, 9, Action::Renew(session), token), Reply::SessionExpired);
-
-        call(&mut feed, 3, 9, Action::Acquire(session), None);
-        assert_eq!(call(&mut feed, 4, 9, Action::Renew(session), token), Reply::Renewed);
-    }
-
-    /// Applies a command under a grant of the lock "a", as the entry with this index and time.
-    fn command_under(feed: &mut Feed, at: u64, holder: u64, token: Token) -> Verdict {
-        let name = LockName::new("a").expect("it is short");
-        let fence = Fence { cluster: crate::ClusterId::new(1), holder, name, token };
-        let command = Encoded { version: 1, bytes: Bytes::new(), id: None, fence: Some(Box::new(fence)) };
-
-        let entry = EntryMeta::new(Index::new(at), Timestamp::from_micros(at));
-        Application::tick(feed, entry);
-        Application::apply(feed, entry, &Operation::Command(command))
-    }
-
-    #[test]
-    fn fenced_command_needs_its_holder_and_its_token() {
-        let mut feed = Feed::default();
-        let session = open(&mut feed, 1, 9).expect("there is capacity");
-        call(&mut feed, 2, 9, Action::Acquire(session), None);
-        let token = Token::new(2);
-
-        assert!(matches!(command_under(&mut feed, 3, 9, token), Verdict::Accepted));
-        assert!(matches!(command_under(&mut feed, 4, 8, token), Verdict::LockLost));
-        assert!(matches!(command_under(&mut feed, 5, 9, Token::new(1)), Verdict::LockLost));
-
-        call(&mut feed, 6, 9, Action::Close(session), None);
-        assert!(matches!(command_under(&mut feed, 7, 9, token), Verdict::LockLost));
-    }
-
-    #[test]
-    fn client_leaves_half_of_the_sessions_to_the_others() {
-        let mut feed = Feed::default();
-        let opened = (1..).take_while(|holder| open(&mut feed, *holder, *holder).is_some()).count();
-        assert_eq!(opened, MAX_CLIENT_SESSIONS / 2);
-        assert!(open(&mut feed, 9999, 1 << 32).is_some());
-    }
-
-    #[test]
-    fn application_gets_a_lock_call_only_after_a_long_gap() {
-        let mut feed = Feed::default();
-        let is_delivered = [1, MAX_WITHHELD_ENTRIES, MAX_WITHHELD_ENTRIES + 1].map(|at| {
-            open(&mut feed, at, at);
-            feed.next_notification().is_some()
-        });
-        assert_eq!(is_delivered, [false, true, false]);
-    }
-}
+mod tests;

@@ -43,7 +43,8 @@ impl Timestamp {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryMeta {
     /// Index of the entry in the log. Strictly increasing and never reused, so applications can derive IDs
-    /// and fencing tokens from it.
+    /// and fencing tokens from it. The commands of a `Replica` share log entries, and each of them has an
+    /// index of its own.
     pub index: Index,
     /// Cluster time at which the entry is applied. Use it for leases and timeouts.
     pub time: Timestamp,
@@ -143,6 +144,13 @@ pub trait Application: Debug + Default + 'static {
     /// [`MAX_DEFERRAL`](Self::MAX_DEFERRAL) is set.
     fn can_wait(&self, _command: &Self::Command) -> bool {
         false
+    }
+
+    /// The number of commands in `command`, if that is a batch. Each of them counts as an entry towards
+    /// [`snapshot_entries`](crate::replicated::Settings::snapshot_entries), which so limits the time of a
+    /// replay. Called only on the heap.
+    fn batch_len(_command: &Self::Command) -> usize {
+        1
     }
 
     /// Advances cluster time to `now.time` and executes everything that is due. Called before each command,

@@ -46,6 +46,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
             self.application.tick(meta);
             self.apply(meta, operation);
+            if S::IS_ON_HEAP
+                && let Some(command) = operation.command()
+            {
+                self.batched.add(A::batch_len(command));
+            }
 
             // The application's events are dropped, because this machine has no watchers. Only a `Replica`
             // has watchers, and it applies its commands outside this machine.
@@ -187,6 +192,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.commit_index = self.commit_index.max(last_included.index);
         self.is_snapshot_loaded = true;
         self.refused_snapshot = None;
+        if S::IS_ON_HEAP {
+            self.batched = Default::default();
+        }
         if !S::FORWARDING {
             return;
         }

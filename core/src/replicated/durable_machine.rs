@@ -181,6 +181,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             last_stamp: Timestamp::default(),
             ends_with_command: false,
             is_writing_snapshot: false,
+            batched: Default::default(),
             is_snapshot_requested: false,
             is_state_durable: settings.is_state_durable,
             omits_state: false,
@@ -427,6 +428,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         let trailing_bytes = if self.is_snapshot_requested { 0 } else { state_bytes };
         self.is_writing_snapshot = false;
         self.is_snapshot_requested = false;
+        if S::IS_ON_HEAP {
+            self.batched.on_snapshot_written();
+        }
 
         // Raft refuses a snapshot that a later one has overtaken.
         let is_compacted = self.raft.compact(now, snapshot, self.applied.index, trailing_bytes).is_ok();

@@ -151,6 +151,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
 
         self.is_writing_snapshot = true;
+        if S::IS_ON_HEAP {
+            self.batched.on_snapshot_begun();
+        }
         self.omits_state = self.is_state_durable() && !self.raft.is_snapshot_needed();
         Some(ReplicatedPlan::WriteSnapshot)
     }
@@ -194,7 +197,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// Returns true if a snapshot should replace the log now.
     pub(super) fn is_snapshot_due(&self) -> bool {
-        let log_size = self.uncompacted_size();
+        let log_size = self.with_batched(self.uncompacted_size());
         let is_awaited = self.is_snapshot_requested || self.raft.awaits_snapshot();
 
         // If the state may be wrong, the node retains the last snapshot and the log, from which a corrected
@@ -237,7 +240,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     fn is_snapshot_worthwhile(&self, log_size: LogSize) -> bool {
         let threshold = self.snapshot_threshold();
         let state_bytes = self.raft.snapshot().map_or(0, |last| last.size_bytes);
-        let freed_size = LogSize::new(self.raft.log_usage_to(self.applied.index));
+        let freed_size = self.with_batched(LogSize::new(self.raft.log_usage_to(self.applied.index)));
 
         // A snapshot must free at least half of the threshold. Otherwise each applied entry could cause
         // another snapshot while many commands are in flight.
@@ -285,6 +288,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
     }
 
+    /// The size of a log in which each applied command counts as an entry.
+    #[inline(always)]
+    const fn with_batched(&self, size: LogSize) -> LogSize {
+        let batched = if S::IS_ON_HEAP { self.batched.uncompacted } else { 0 };
+        LogSize { entries: size.entries.saturating_add(batched), ..size }
+    }
+
     /// The size of the log at which a snapshot is usually due.
     #[inline(always)]
     const fn snapshot_threshold(&self) -> LogSize {
@@ -301,5 +311,29 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// Returns true if the log has no space for the largest command.
     pub fn is_log_nearly_full(&self) -> bool {
         !self.raft.accepts_command(self.raft.config().append_bytes)
+    }
+}
+
+/// Counts the applied commands that follow the first one of their [batch](Application::batch_len).
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct BatchedCommands {
+    /// The commands after the last snapshot.
+    uncompacted: usize,
+    /// Those of them that the unfinished snapshot covers.
+    covered: usize,
+}
+
+impl BatchedCommands {
+    pub(super) const fn add(&mut self, batch_len: usize) {
+        self.uncompacted = self.uncompacted.saturating_add(batch_len.saturating_sub(1));
+    }
+
+    const fn on_snapshot_begun(&mut self) {
+        self.covered = self.uncompacted;
+    }
+
+    pub(super) const fn on_snapshot_written(&mut self) {
+        self.uncompacted -= self.covered;
+        self.covered = 0;
     }
 }

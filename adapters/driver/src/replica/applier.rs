@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate::client::feed::{Comparison, Entry};
+use quorate::client::feed::{Comparison, Entry, Step};
 use quorate::cluster::Digest;
 use quorate::{EntryMeta, Event, GroupId, Index, Position, Timestamp, codec};
 use tracing::info;
@@ -448,10 +448,10 @@ impl<S: StateMachine> StateApplier<S> {
         }
     }
 
-    /// Applies one entry to the open state, and records its reply, its events and its digests. Does nothing
+    /// Applies one entry to the open state, and records its replies, its events and its digests. Does nothing
     /// if no state is open.
     fn apply(&mut self, entry: &Entry, effects: &mut Effects) -> Result<(), StateError> {
-        let Some(open) = &mut self.open else { return Ok(()) };
+        let Some(open) = &self.open else { return Ok(()) };
         let index = entry.meta.index;
         let is_new = index > open.applied;
         // A cluster that is restored from a backup continues at a much higher index. The events of the
@@ -461,28 +461,38 @@ impl<S: StateMachine> StateApplier<S> {
             effects.events.clear();
         }
 
-        self.applying = Some(Applying { index, runs_migration: entry.previous_version < entry.meta.version });
-        if let Some((command, reply)) = open.apply(entry)? {
-            // The hash leaves out the text of a refusal. That text may differ between builds, for example if
-            // it names a type.
-            let accepted = reply.as_ref().ok();
-            self.replies_hash = self.replies_hash.map(|hash| codec::digest(&(hash, accepted)));
-
-            let command_bytes = entry.command.as_ref().map_or(0, |bytes| bytes.len());
-            self.commands.push_back(Applied { entry: entry.meta, command, command_bytes, reply });
-            effects.commands += 1;
-            effects.last_command = index;
+        for step in entry.steps() {
+            self.apply_step(step, effects)?;
         }
-        effects.events.extend(open.take_events().into_iter().map(|event| (index, event)));
 
         if is_new && let Some(comparison) = entry.comparison {
-            self.compare(index, comparison, effects)?;
+            self.compare(entry.log_index, comparison, effects)?;
         }
         self.applying = None;
         Ok(())
     }
 
-    /// Computes the digests that the replicas compare after the entry `index`.
+    fn apply_step(&mut self, step: Step<'_>, effects: &mut Effects) -> Result<(), StateError> {
+        let Some(open) = &mut self.open else { return Ok(()) };
+        let index = step.meta.index;
+
+        self.applying = Some(Applying { index, runs_migration: step.previous_version < step.meta.version });
+        if let Some((command, reply)) = open.apply(step)? {
+            // The hash leaves out the text of a refusal. That text may differ between builds, for example if
+            // it names a type.
+            let accepted = reply.as_ref().ok();
+            self.replies_hash = self.replies_hash.map(|hash| codec::digest(&(hash, accepted)));
+
+            let command_bytes = step.command.map_or(0, |command| command.bytes.len());
+            self.commands.push_back(Applied { entry: step.meta, command, command_bytes, reply });
+            effects.commands += 1;
+            effects.last_command = index;
+        }
+        effects.events.extend(open.take_events().into_iter().map(|event| (index, event)));
+        Ok(())
+    }
+
+    /// Computes the digests that the replicas compare after the log entry `index`.
     fn compare(
         &mut self,
         index: Index,

@@ -16,7 +16,7 @@ use super::applier::{Applier, Done, Job, Outcome, Reader, Task, Value};
 use super::request::{Executed, Waiter};
 use super::state_type::StateType;
 
-/// The size of an entry without its command.
+/// The size of an entry without commands, and of a command without its encoding.
 const ENTRY_BYTES: usize = 128;
 /// The number of tasks that fill the backlog. Each task is charged `max_bytes / MAX_TASKS` bytes.
 const MAX_TASKS: usize = 4;
@@ -25,7 +25,7 @@ const FIRST_PACE: usize = 64;
 /// The commands of one period are divided into this many jobs. Replies are sent when a job ends, so shorter
 /// jobs answer sooner.
 const JOBS_PER_PERIOD: usize = 16;
-/// The most entries, and the most reads, in one job.
+/// A job takes no further entry after this many entries or commands. It also has at most this many reads.
 const MAX_BATCH: usize = 4096;
 /// The delay before a task is retried that has failed for lack of file descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -44,7 +44,7 @@ pub(super) struct Backlog {
     /// the log delivers no further entry.
     size_bytes: usize,
     max_bytes: usize,
-    /// The number of waiting steps that have a command.
+    /// The number of commands in the waiting steps.
     unapplied_commands: usize,
     /// The number of steps that jobs have taken.
     taken_steps: u64,
@@ -125,9 +125,7 @@ impl Backlog {
         if entry.comparison.is_some() {
             self.last_comparison = entry.meta.index;
         }
-        if entry.command.is_some() {
-            self.unapplied_commands += 1;
-        }
+        self.unapplied_commands += entry.commands.len();
         self.add(now, Step::Entry(entry));
     }
 
@@ -242,10 +240,8 @@ impl Backlog {
         for (_, step) in self.steps.drain(..count) {
             job.size_bytes += step.size_bytes(self.max_bytes);
             let Step::Entry(mut entry) = step else { unreachable!("only entries were counted") };
-            job.through = entry.meta.index;
-            if entry.command.is_some() {
-                self.unapplied_commands -= 1;
-            }
+            job.through = entry.last().index;
+            self.unapplied_commands -= entry.commands.len();
             // A node that replays its log may find thousands of comparisons. Hashing the state is expensive,
             // so all comparisons but the last cover only the replies.
             if entry.comparison.is_some() && entry.meta.index < self.last_comparison {
@@ -262,16 +258,14 @@ impl Backlog {
     /// counted too, then after one slow command each tick would get a job and a commit of its own. The ticks
     /// alone could then overload the application.
     fn batch_len(&self) -> usize {
-        let mut commands_left = (self.pace / JOBS_PER_PERIOD).max(1);
+        let mut commands_left = self.commands_per_job();
         let mut count = 0;
 
         for (_, step) in self.steps.iter().take(MAX_BATCH) {
             let Step::Entry(entry) = step else { break };
             count += 1;
             // Rule replica.batch.commands: Entries without a command share a job, however low the pace is.
-            if entry.command.is_some() {
-                commands_left -= 1;
-            }
+            commands_left = commands_left.saturating_sub(entry.commands.len());
             if commands_left == 0 {
                 break;
             }
@@ -442,6 +436,16 @@ impl Backlog {
         self.pace
     }
 
+    /// The number of commands that the application applies in the time of one job.
+    pub(super) fn commands_per_job(&self) -> usize {
+        (self.pace / JOBS_PER_PERIOD).clamp(1, MAX_BATCH)
+    }
+
+    /// The average number of commands in the waiting entries, and at least 1.
+    pub(super) fn commands_per_entry(&self) -> usize {
+        self.unapplied_commands.checked_div(self.steps.len()).unwrap_or(0).max(1)
+    }
+
     /// The number of commands, of any node, that no job has taken.
     pub(super) const fn unapplied_commands(&self) -> usize {
         self.unapplied_commands
@@ -462,7 +466,6 @@ impl Backlog {
     }
 
     pub(super) fn assert_invariants(&self) {
-        assert!(self.unapplied_commands <= self.steps.len(), "only waiting commands are counted");
         assert!(self.pace > 0, "the log always gets some commands");
 
         if self.steps.is_empty() {
@@ -471,6 +474,7 @@ impl Backlog {
                 Activity::Idle(_) => 0,
             };
             assert_eq!(self.size_bytes, running_bytes, "only the bytes of unfinished steps are counted");
+            assert_eq!(self.unapplied_commands, 0, "only waiting commands are counted");
         }
         if self.refusal.is_some() {
             assert!(self.commands.is_empty(), "a state that is not trusted answers no command");
@@ -481,7 +485,10 @@ impl Backlog {
 impl Step {
     fn size_bytes(&self, max_bytes: usize) -> usize {
         match self {
-            Self::Entry(entry) => ENTRY_BYTES + entry.command.as_ref().map_or(0, |bytes| bytes.len()),
+            Self::Entry(entry) => {
+                let sizes = entry.commands.iter().map(|command| ENTRY_BYTES + command.bytes.len());
+                sizes.sum::<usize>().max(ENTRY_BYTES)
+            }
             Self::Task(_) => max_bytes / MAX_TASKS,
         }
     }

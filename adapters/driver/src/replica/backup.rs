@@ -173,7 +173,7 @@ fn restore_backup(
     let old_ids = log.members().iter().map(|member| member.id);
     let version = log.application().last_delivered().version;
     let clock = WallClock { now, written_at: Duration::from_secs(created) };
-    let successor = cluster.successor(clock.index_after(last.index)?);
+    let successor = cluster.successor(clock.index_after(last.index.max(log.application().position()))?);
     let group_count = 1;
     let identity = backup::first_identity(old_ids, successor, &settings.address, group_count, version);
     check_version(version, release)?;
@@ -206,17 +206,24 @@ fn recover_survivors<N: ReplicaKind>(settings: &Settings, directories: &[PathBuf
         &directory,
     )?;
 
+    let mut committed_position = log.application().position();
     let mut replayed = Ok(());
     survivor.apply_log(group, &mut log, |delivery| {
         if let Delivery::Entry(entry) = delivery
             && replayed.is_ok()
         {
+            if entry.log_index <= committed {
+                committed_position = entry.last().index;
+            }
             replayed = replay(&mut open_state, &entry);
         }
     })?;
     replayed?;
+    // The positions are ahead of the log index, and the new cluster has to start above them too.
+    clock.index_after(log.application().position())?;
+
     // Rule replica.recover.tail: A recovered state learns which of its entries may not be committed.
-    open_state.amend(|state| N::on_recovery(state, committed));
+    open_state.amend(|state| N::on_recovery(state, committed_position));
     open_state.sync()?;
 
     let state = DetachedState::new(log, clock, drop)?;
@@ -227,9 +234,11 @@ fn recover_survivors<N: ReplicaKind>(settings: &Settings, directories: &[PathBuf
 
 /// Applies one entry during a recovery, discards its events, and commits the state at regular indexes.
 fn replay<S: StateMachine>(open: &mut OpenState<S>, entry: &Entry) -> Result<(), StateError> {
-    open.apply(entry)?;
+    for step in entry.steps() {
+        open.apply(step)?;
+    }
     drop(open.take_events());
-    if entry.meta.index.get().is_multiple_of(ENTRIES_PER_COMMIT) {
+    if entry.log_index.get().is_multiple_of(ENTRIES_PER_COMMIT) {
         open.commit()?;
     }
     Ok(())

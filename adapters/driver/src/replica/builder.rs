@@ -101,7 +101,9 @@ impl<N: ReplicaKind> Builder<N> {
         self
     }
 
-    /// Replaces the log by a snapshot after this many entries. The default is 131,072, or a 32nd of the [log
+    /// Replaces the log by a snapshot after this many entries, where each command counts as one.
+    ///
+    /// The default is 131,072, or a 32nd of the [log
     /// on disk](Self::log_on_disk) if that comes first. If the snapshot is larger than that, the next
     /// snapshot waits until the log has grown to the same size.
     pub fn snapshot_entries(mut self, entries: usize) -> Self {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate::client::feed::{Encoded, Feed, Operation};
 use quorate::replicated::{Request, Settings};
-use quorate::{NodeId, Replicated, raft, space::Heap};
+use quorate::{Index, NodeId, Replicated, raft, space::Heap};
 
 use super::{Error, ErrorKind, MAX_COMMAND_BYTES, StateMachine};
 
@@ -18,7 +18,7 @@ pub(super) const DISK_LOG_BYTES: u64 = 8 << 30;
 const CHUNK_BYTES: usize = 1 << 20;
 /// One session for each run of a node, including runs that have ended.
 const SESSIONS: usize = 64;
-/// Commands of one node that are in flight. Further ones wait.
+/// Log entries of one node that are in flight. Further ones wait.
 const IN_FLIGHT: usize = 4096;
 
 pub(super) type Space = Heap<{ 2 * MAX_MEMBERS + 1 }, LOG_ENTRIES, CHUNK_BYTES, { 2 * IN_FLIGHT }>;
@@ -49,7 +49,12 @@ pub(super) fn encode_command<S: StateMachine>(command: &S::Command) -> Result<En
 }
 
 pub(super) const fn version_of(request: &Request<Feed>) -> u8 {
-    if let Request::Command(Operation::Command(command)) = request { command.version } else { 0 }
+    if let Request::Command(Operation::Commands(batch)) = request { batch.version() } else { 0 }
+}
+
+/// A position that each command exceeds if it is not committed yet.
+pub(super) fn committed_position(log: &CommandLog) -> Index {
+    log.application().position().max(log.status().commit)
 }
 
 /// The settings of a node without an ID.

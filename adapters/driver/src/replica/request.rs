@@ -44,8 +44,8 @@ impl Request {
         matches!(self, Self::Command(..) | Self::Lock(..))
     }
 
-    pub(super) const fn is_command(&self) -> bool {
-        matches!(self, Self::Command(..))
+    pub(super) const fn command(&self) -> Option<&Encoded> {
+        if let Self::Command(command, _) = self { Some(command) } else { None }
     }
 
     /// Returns false once the caller has left.
@@ -60,7 +60,7 @@ impl Request {
 
     /// The size of a command. Other requests are small, and count as zero.
     pub(super) fn size_bytes(&self) -> usize {
-        if let Self::Command(command, _) = self { command.bytes.len() } else { 0 }
+        self.command().map_or(0, |command| command.bytes.len())
     }
 
     /// The cluster that has granted the lock on which the request relies.

@@ -30,7 +30,7 @@ use super::backlog::Backlog;
 use super::comparisons::Comparisons;
 use super::history::History;
 use super::lock_waits::LockWaits;
-use super::log::CommandLog;
+use super::log::{CommandLog, committed_position};
 use super::query::Handler;
 use super::request::Request;
 use super::state_type::StateType;
@@ -110,11 +110,11 @@ struct LogView {
     /// The cluster of `member`. While `member` is `None`, the cluster to which the node has belonged last.
     cluster: Option<ClusterId>,
     leader: Option<NodeId>,
-    /// The last entry that this node knows to be committed.
+    /// A [position](quorate::client::feed) up to which this node knows all commands to be committed.
     committed: Index,
     /// The last entry that the log has passed on to the application.
     delivered: EntryMeta,
-    /// The last delivered entry that has a command.
+    /// The log index of the last delivered entry that has a command.
     last_command: Index,
     /// The version that all members have agreed on.
     cluster_version: u8,
@@ -194,10 +194,10 @@ impl StateService {
             // Queued reads may have waited for this entry.
             self.admission.retry();
         }
-        self.log.delivered = entry.meta;
+        self.log.delivered = entry.last();
 
-        if entry.command.is_some() {
-            self.log.last_command = entry.meta.index;
+        if !entry.commands.is_empty() {
+            self.log.last_command = entry.log_index;
             self.comparisons.on_command(self.now);
         } else if entry.comparison.is_some() {
             entry.comparison = Some(self.comparisons.on_compared(self.now));
@@ -361,7 +361,7 @@ impl Service for StateService {
         let leader = raft.and_then(|raft| raft.leader);
         let has_new_leader = leader != self.log.leader;
         self.log.leader = leader;
-        self.log.committed = raft.map(|raft| raft.commit).unwrap_or_default();
+        self.log.committed = machine.machine().map(committed_position).unwrap_or_default();
         self.log.is_stopping = machine.is_stopping();
 
         self.health.publisher.on_progress(raft, self.log.delivered.index);

@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate::client::feed::Entry;
+use quorate::client::feed::{Accepted, Step};
 use quorate::codec::decode_exact;
 use quorate::{EntryMeta, Event, Index, Timestamp};
 use quorate_disk::sync_directory;
@@ -139,10 +139,10 @@ impl<S: StateMachine> OpenState<S> {
         Ok(Some(restored))
     }
 
-    /// Applies an entry. Returns its command with the reply, or `None` if the entry has no command or was
-    /// applied before.
-    pub(super) fn apply(&mut self, entry: &Entry) -> Result<Option<Applied<S>>, StateError> {
-        let &Entry { meta, previous_version, ref command, keeps_reply, ref forgotten, .. } = entry;
+    /// Applies one step of an entry. Returns its command with the reply, or `None` if the step has no command
+    /// or was applied before.
+    pub(super) fn apply(&mut self, step: Step<'_>) -> Result<Option<Applied<S>>, StateError> {
+        let Step { meta, previous_version, command, forgotten } = step;
         let index = meta.index.get();
         let version = meta.version;
         if version > S::VERSION {
@@ -162,7 +162,9 @@ impl<S: StateMachine> OpenState<S> {
 
         let undecodable =
             |_| format!("entry {index} has a command that this release cannot decode: upgrade it");
-        let command = command.as_deref().map(|bytes| decode_exact(bytes).map_err(undecodable)).transpose()?;
+        let keeps_reply = command.is_some_and(|command| command.keeps_reply);
+        let decode = |command: &Accepted| decode_exact(&command.bytes).map_err(undecodable);
+        let command = command.map(decode).transpose()?;
 
         // Rule replica.migrate: The entry that raises the version runs each migration up to it.
         for version in (previous_version..version).map(|before| before + 1) {
@@ -378,11 +380,9 @@ mod tests {
         open.journal.store(&file).expect("there is space");
 
         let meta = EntryMeta::new(index, Timestamp::default());
-        let command = Some(bytes::Bytes::new());
-        let forgotten = Vec::new();
-        let entry =
-            Entry { meta, previous_version: 1, command, keeps_reply: true, forgotten, comparison: None };
-        open.apply(&entry).expect("it is valid");
+        let command = Accepted { bytes: bytes::Bytes::new(), keeps_reply: true };
+        let step = Step { meta, previous_version: 1, command: Some(&command), forgotten: &[] };
+        open.apply(step).expect("it is valid");
         open.commit().expect("there is space");
         let stored = Journal::read(File::open(file).expect("it exists"), index).expect("it is whole");
         assert!(stored.reply(index).is_some());

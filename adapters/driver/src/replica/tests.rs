@@ -1,6 +1,7 @@
 //! Replicas whose applications are slow or faulty, without threads, sockets or a clock.
 
 mod backlog;
+mod batches;
 mod nodes;
 
 use std::cell::Cell;
@@ -50,7 +51,9 @@ fn entries_wait_in_the_log_while_the_backlog_is_full() {
     let (mut nodes, [leader, follower, _]) = Nodes::start();
     let before = nodes.progress(1).delivered;
     nodes.job_times[1] = Duration::MAX;
-    nodes.complete(append(&leader, 100));
+    for _ in 0..100 {
+        nodes.complete(append(&leader, 1));
+    }
     nodes.run_for(TIMEOUT);
     assert_eq!(nodes.progress(1).delivered.get() - before.get(), BACKLOG_ENTRIES as u64);
     nodes.job_times[1] = Duration::ZERO;

@@ -1,12 +1,14 @@
 //! The commands that a [`Feed`](super::Feed) finds in the log, and its replies.
 
 use alloc::boxed::Box;
+use alloc::vec::Vec;
 use core::num::NonZeroU32;
 use core::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::Commands;
 use crate::client::CommandId;
 use crate::lock_service::lease_holder::Action;
 use crate::lock_service::{self, Name, Token};
@@ -23,18 +25,29 @@ pub type LockName = Name<MAX_NAME_BYTES>;
 pub enum Operation {
     /// All replicas compute their digests.
     Compare,
-    /// A command of the application.
-    Command(Encoded),
+    /// Commands of the application.
+    Commands(Commands),
     /// A call to the lock table.
     Lock(Box<LockCall>),
 }
 
 /// What the log has done with an operation.
 #[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Reply {
+    /// The comparison is passed on to the application.
+    Compare,
+    /// One verdict for each command.
+    Commands(Vec<Verdict>),
+    /// The reply of the lock table.
+    Lock(lock_service::Reply),
+}
+
+/// What the log has done with a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
-    /// The operation is passed on to the application.
-    Accepted,
-    /// The command was executed in this earlier entry.
+    /// The command is passed on to the application, at this position.
+    Accepted(Index),
+    /// The command was executed at this earlier position.
     Repeated(Index),
     /// The key of the command belongs to another command.
     Conflict,
@@ -43,8 +56,6 @@ pub enum Verdict {
     Unknown,
     /// The lock that fences the command is not held.
     LockLost,
-    /// The reply of the lock table.
-    Lock(lock_service::Reply),
 }
 
 /// A command of the application.

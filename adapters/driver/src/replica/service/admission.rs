@@ -3,11 +3,14 @@
 //! A request is *queued* until there is a leader and the application keeps up. A request that fails while
 //! queued has had no effect. Once submitted to the log, the request is *pending* until the log reports its
 //! outcome.
+//!
+//! Requests that are queued together are submitted as a *batch*: commands share a log entry, and reads share
+//! a read index. A batch never waits for further requests.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use quorate::client::feed::{Feed, Operation, Verdict};
+use quorate::client::feed::{Commands, Feed, Operation, Reply};
 use quorate::cluster::{self, Cluster};
 use quorate::replicated::{self, Failure, Ticket};
 use quorate::{Index, Instant, Machine};
@@ -26,13 +29,20 @@ const MAX_QUEUED_BYTES: usize = 256 << 20;
 #[derive(Default)]
 pub(super) struct Admission {
     /// One queue for each [`Lane`].
-    queues: [VecDeque<Admitted>; 2],
+    queues: [VecDeque<Admitted>; 3],
     queued_bytes: usize,
     /// The log may accept a queued request now, so the node needs another step.
     is_retry_due: bool,
-    /// The requests that the log has accepted, and not completed yet. The machine limits their number.
-    pending: BTreeMap<Ticket, Admitted>,
-    pending_commands: usize,
+    /// The batches that the log has accepted, and not completed yet.
+    pending: BTreeMap<Ticket, Batch>,
+    /// The number of pending requests of each [`Lane`].
+    pending_counts: [usize; 3],
+}
+
+/// Requests that share a request to the log, oldest first.
+struct Batch {
+    lane: Lane,
+    requests: Vec<Admitted>,
 }
 
 struct Admitted {
@@ -45,13 +55,14 @@ struct Admitted {
 #[derive(Clone, Copy)]
 enum Lane {
     Locks,
-    Others,
+    Commands,
+    Reads,
 }
 
-/// The result of offering a request to the log.
+/// The result of offering a batch to the log.
 enum Offer {
     Accepted(Ticket),
-    /// The log may accept the request later.
+    /// The log may accept the batch later.
     Postponed,
     Refused(Error),
 }
@@ -68,30 +79,34 @@ struct Load {
 impl Admission {
     /// Queues a command, a lock call or a linearizable read.
     pub(super) fn push(&mut self, now: Instant, request: Request) {
-        let lane = if matches!(request, Request::Lock(..)) { Lane::Locks } else { Lane::Others };
+        let lane = match request {
+            Request::Lock(..) => Lane::Locks,
+            Request::Command(..) => Lane::Commands,
+            Request::Read(..) => Lane::Reads,
+            Request::LocalRead(..) | Request::Watch { .. } | Request::Freeze(_) => {
+                unreachable!("only requests for the log are queued")
+            }
+        };
         self.queued_bytes += request.size_bytes();
         self.queues[lane as usize].push_back(Admitted { arrived_at: now, request });
     }
 
-    fn pop(&mut self, lane: Lane) -> Admitted {
-        let admitted = self.queues[lane as usize].pop_front().expect("the first request was just offered");
-        self.queued_bytes -= admitted.request.size_bytes();
-        admitted
+    /// Removes the first `count` requests of a queue.
+    fn take(&mut self, lane: Lane, count: usize) -> Batch {
+        let requests = Vec::from_iter(self.queues[lane as usize].drain(..count));
+        self.queued_bytes -= requests.iter().map(|admitted| admitted.request.size_bytes()).sum::<usize>();
+        Batch { lane, requests }
     }
 
-    fn add_pending(&mut self, ticket: Ticket, admitted: Admitted) {
-        if admitted.request.is_command() {
-            self.pending_commands += 1;
-        }
-        self.pending.insert(ticket, admitted);
+    fn add_pending(&mut self, ticket: Ticket, batch: Batch) {
+        self.pending_counts[batch.lane as usize] += batch.requests.len();
+        self.pending.insert(ticket, batch);
     }
 
-    fn remove_pending(&mut self, ticket: Ticket) -> Option<Admitted> {
-        let admitted = self.pending.remove(&ticket)?;
-        if admitted.request.is_command() {
-            self.pending_commands -= 1;
-        }
-        Some(admitted)
+    fn remove_pending(&mut self, ticket: Ticket) -> Option<Batch> {
+        let batch = self.pending.remove(&ticket)?;
+        self.pending_counts[batch.lane as usize] -= batch.requests.len();
+        Some(batch)
     }
 
     /// Asks for another step, because an obstacle for the queued requests may be gone.
@@ -110,19 +125,18 @@ impl Admission {
         self.queued_bytes = 0;
     }
 
-    /// Fails all pending requests, because the log has stopped. Another node may still commit a pending
-    /// write, so writes fail as in doubt.
+    /// Fails all pending requests, because the log has stopped.
     pub(super) fn fail_pending(&mut self, error: &Error) {
-        for Admitted { request, .. } in std::mem::take(&mut self.pending).into_values() {
-            let error = if request.is_write() { error.clone().in_doubt() } else { error.clone() };
-            request.fail(error);
+        for batch in std::mem::take(&mut self.pending).into_values() {
+            batch.fail_in_doubt(error);
         }
-        self.pending_commands = 0;
+        self.pending_counts = Default::default();
     }
 
-    /// The tickets of the pending requests that have waited for `timeout`.
+    /// The tickets of the pending batches whose oldest request has waited for `timeout`.
     pub(super) fn late_tickets(&self, now: Instant, timeout: Duration) -> Vec<Ticket> {
-        let late = self.pending.iter().filter(|(_, admitted)| admitted.arrived_at.after(timeout) <= now);
+        let is_late = |oldest: &Admitted| oldest.arrived_at.after(timeout) <= now;
+        let late = self.pending.iter().filter(|(_, batch)| batch.requests.first().is_some_and(is_late));
         late.map(|(ticket, _)| *ticket).collect()
     }
 
@@ -137,13 +151,32 @@ impl Admission {
     }
 
     fn len(&self) -> usize {
-        self.queues.iter().map(VecDeque::len).sum::<usize>() + self.pending.len()
+        self.queues.iter().map(VecDeque::len).chain(self.pending_counts).sum()
     }
 
     pub(super) fn assert_invariants(&self) {
-        assert!(self.pending_commands <= self.pending.len(), "only pending commands are counted");
-        if self.queues[Lane::Others as usize].is_empty() {
+        if self.pending.is_empty() {
+            assert_eq!(self.pending_counts, [0; 3], "only pending requests are counted");
+        }
+        if self.queues[Lane::Commands as usize].is_empty() {
             assert_eq!(self.queued_bytes, 0, "only the bytes of queued commands are counted");
+        }
+    }
+}
+
+impl Batch {
+    /// Fails requests that have had no effect.
+    fn fail(self, error: &Error) {
+        for admitted in self.requests {
+            admitted.request.fail(error.clone());
+        }
+    }
+
+    /// Fails requests that another node may still commit. A read has no effect even then.
+    fn fail_in_doubt(self, error: &Error) {
+        match self.lane {
+            Lane::Locks | Lane::Commands => self.fail(&error.clone().in_doubt()),
+            Lane::Reads => self.fail(error),
         }
     }
 }
@@ -204,16 +237,26 @@ impl StateService {
     /// Submits the queued requests in their order, as far as the log and the application keep up.
     pub(super) fn submit_queued(&mut self, machine: &mut Cluster<CommandLog>) {
         let load = self.load(machine);
-        for lane in [Lane::Locks, Lane::Others] {
-            while let Some(first) = self.admission.queues[lane as usize].front() {
-                match self.offer(first, load, machine) {
-                    Offer::Accepted(ticket) => {
-                        let admitted = self.admission.pop(lane);
-                        self.admission.add_pending(ticket, admitted);
-                    }
-                    Offer::Refused(error) => self.admission.pop(lane).request.fail(error),
-                    Offer::Postponed => break,
+        for lane in [Lane::Locks, Lane::Commands, Lane::Reads] {
+            self.submit_lane(lane, load, machine);
+        }
+    }
+
+    fn submit_lane(&mut self, lane: Lane, load: Load, machine: &mut Cluster<CommandLog>) {
+        while let Some(first) = self.admission.queues[lane as usize].front() {
+            if let Some(error) = self.reason_to_drop(first) {
+                self.admission.take(lane, 1).fail(&error);
+                continue;
+            }
+
+            let Some((request, count)) = self.next_batch(lane, load) else { return };
+            match submit(machine, self.now, request) {
+                Offer::Accepted(ticket) => {
+                    let batch = self.admission.take(lane, count);
+                    self.admission.add_pending(ticket, batch);
                 }
+                Offer::Refused(error) => self.admission.take(lane, count).fail(&error),
+                Offer::Postponed => return,
             }
         }
     }
@@ -227,67 +270,104 @@ impl StateService {
             }
             Some(_) | None => 0,
         };
-        let unapplied = self.backlog.unapplied_commands() as u64 + waiting_in_log;
+        let commands_in_log = waiting_in_log.saturating_mul(self.backlog.commands_per_entry() as u64);
+        let unapplied = commands_in_log.saturating_add(self.backlog.unapplied_commands() as u64);
 
         // Rule replica.overload.others: The entries of other nodes take the time of the application too.
         let is_behind = unapplied / u64::from(PERIODS_PER_TIMEOUT) >= self.backlog.pace() as u64;
         Load { can_submit: self.can_submit(), is_behind }
     }
 
-    /// Submits a queued request to the log, unless the request has expired, its caller has left, or it has to
-    /// wait.
-    fn offer(&self, admitted: &Admitted, load: Load, machine: &mut Cluster<CommandLog>) -> Offer {
+    /// The error for a queued request that has expired, or whose caller has left.
+    fn reason_to_drop(&self, admitted: &Admitted) -> Option<Error> {
         if !admitted.request.is_wanted() {
-            return Offer::Refused(Error::new(ErrorKind::Refused, "it was dropped"));
+            return Some(Error::new(ErrorKind::Refused, "it was dropped"));
         }
-        if admitted.arrived_at.after(self.config.timeout) <= self.now {
-            return Offer::Refused(self.unavailable());
-        }
+        let has_expired = admitted.arrived_at.after(self.config.timeout) <= self.now;
+        has_expired.then(|| self.unavailable())
+    }
 
-        let commands_in_progress = self.admission.pending_commands + self.backlog.waiting_commands();
-        let is_at_capacity = load.is_behind || commands_in_progress >= self.backlog.pace();
-        match &admitted.request {
+    /// The request to the log for the front of a queue, and the number of queued requests that share it.
+    /// `None` if the queue has to wait.
+    fn next_batch(&self, lane: Lane, load: Load) -> Option<(replicated::Request<Feed>, usize)> {
+        let queue = &self.admission.queues[lane as usize];
+        match lane {
             // Rule replica.locks.stall: Locks do not wait for the application.
-            Request::Lock(call, _) if self.applies_log() => {
-                propose(machine, self.now, Operation::Lock(call.clone()))
+            Lane::Locks if self.applies_log() => {
+                let Request::Lock(call, _) = &queue.front()?.request else { return None };
+                Some((replicated::Request::Command(Operation::Lock(call.clone())), 1))
             }
-            Request::Lock(..) => Offer::Postponed,
+            Lane::Locks => None,
             // Without a leader, the request stays in the queue. If it times out there, it is known to have
             // had no effect.
-            _ if !load.can_submit || self.difference.is_some() => Offer::Postponed,
-            // Rule replica.overload: The log gets no more commands than the application applies in time.
-            Request::Command(..) if is_at_capacity => Offer::Postponed,
-            Request::Command(command, _) => propose(machine, self.now, Operation::Command(command.clone())),
-            Request::Read(..) if self.awaits_first_entry() => Offer::Postponed,
-            Request::Read(..) => submit(machine, self.now, replicated::Request::Query(())),
-            Request::LocalRead(..) | Request::Watch { .. } | Request::Freeze(_) => {
-                unreachable!("only requests for the log are queued")
+            Lane::Commands | Lane::Reads if !load.can_submit || self.difference.is_some() => None,
+            Lane::Commands => {
+                let commands = self.next_commands(load)?;
+                let count = commands.count();
+                Some((replicated::Request::Command(Operation::Commands(commands)), count))
+            }
+            Lane::Reads if self.awaits_first_entry() => None,
+            Lane::Reads => Some((replicated::Request::Query(()), queue.len())),
+        }
+    }
+
+    /// Packs the first queued commands, unless the application has enough work.
+    fn next_commands(&self, load: Load) -> Option<Commands> {
+        let in_progress =
+            self.admission.pending_counts[Lane::Commands as usize] + self.backlog.waiting_commands();
+        let capacity = if load.is_behind { 0 } else { self.backlog.pace().saturating_sub(in_progress) };
+        // Rule replica.overload: The log gets no more commands than the application applies in time.
+        if capacity == 0 {
+            return None;
+        }
+
+        // A job applies whole entries, so a batch must not take longer than a job should.
+        let max_count = capacity.min(self.backlog.commands_per_job());
+        let queue = self.admission.queues[Lane::Commands as usize].iter().map(|admitted| &admitted.request);
+        let further = queue.clone().take(max_count.min(Commands::MAX_COUNT.into())).skip(1);
+        let wanted_count = 1 + further.take_while(|request| request.is_wanted()).count();
+        Some(Commands::pack(queue.take(wanted_count).filter_map(Request::command)))
+    }
+
+    /// Handles the log's outcome for a pending batch.
+    pub(super) fn on_outcome(&mut self, ticket: Ticket, outcome: replicated::Outcome<Feed>) {
+        use replicated::Outcome::{Applied, Failed, MembersChanged, Queried};
+
+        let Some(batch) = self.admission.remove_pending(ticket) else { return };
+        self.admission.retry();
+
+        match outcome {
+            Applied { .. } | Queried(()) => {
+                for (offset, admitted) in batch.requests.into_iter().enumerate() {
+                    self.complete(admitted, offset, &outcome);
+                }
+            }
+            Failed(Failure::TooLarge) => batch.fail(&self.unavailable()),
+            Failed(Failure::TimedOut | Failure::SessionExpired) | MembersChanged => {
+                batch.fail_in_doubt(&self.unavailable());
             }
         }
     }
 
-    /// Handles the log's outcome for a pending request. A failed read has had no effect, nor has a request
-    /// that was too large. Any other failure leaves the request in doubt.
-    pub(super) fn on_outcome(&mut self, ticket: Ticket, outcome: replicated::Outcome<Feed>) {
-        use replicated::Outcome::{Applied, Failed, Queried};
+    /// Passes on the request at `offset` in a batch that has succeeded.
+    fn complete(&mut self, admitted: Admitted, offset: usize, outcome: &replicated::Outcome<Feed>) {
+        use replicated::Outcome::{Applied, Queried};
 
-        let Some(Admitted { arrived_at, request }) = self.admission.remove_pending(ticket) else { return };
-        self.admission.retry();
-
+        let Admitted { arrived_at, request } = admitted;
         match (request, outcome) {
-            (Request::Command(_, reply), Applied { entry, reply: verdict }) => {
+            (Request::Command(_, reply), Applied { reply: Reply::Commands(verdicts), .. })
+                if offset < verdicts.len() =>
+            {
                 self.health.publisher.on_committed(self.now.since(arrived_at));
-                self.on_verdict(entry.index, &verdict, Waiter { arrived_at, reply });
+                self.on_verdict(verdicts[offset], Waiter { arrived_at, reply });
             }
-            (Request::Lock(call, reply), Applied { reply: Verdict::Lock(outcome), .. }) => {
-                self.on_lock_outcome(&call, outcome, reply);
+            (Request::Lock(call, reply), Applied { reply: Reply::Lock(outcome), .. }) => {
+                self.on_lock_outcome(&call, outcome.clone(), reply);
             }
             (Request::Read(read, reply), Queried(())) => {
                 self.backlog.add_read(read, Waiter { arrived_at, reply });
             }
-            (request @ Request::Read(..), _) | (request, Failed(Failure::TooLarge)) => {
-                request.fail(self.unavailable());
-            }
+            // Only a faulty peer can make the log reply to another operation than this node has submitted.
             (request, _) => request.fail(self.unavailable().in_doubt()),
         }
     }

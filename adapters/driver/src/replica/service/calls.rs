@@ -136,11 +136,11 @@ impl StateService {
         }
     }
 
-    /// Handles the log's verdict on the command at `index`. The caller of an accepted command waits for the
+    /// Handles the log's verdict on a command. The caller of an accepted command waits for the
     /// application. A duplicate gets the cached reply, and any other verdict fails the caller.
-    pub(super) fn on_verdict(&mut self, index: Index, verdict: &Verdict, waiter: Waiter<Executed>) {
-        match *verdict {
-            Verdict::Accepted => self.backlog.add_command(index, waiter),
+    pub(super) fn on_verdict(&mut self, verdict: Verdict, waiter: Waiter<Executed>) {
+        match verdict {
+            Verdict::Accepted(index) => self.backlog.add_command(index, waiter),
             Verdict::Repeated(first) => self.answer_from_journal(first, waiter),
             Verdict::Conflict => {
                 let message =
@@ -148,7 +148,7 @@ impl StateService {
                 waiter.fail(Error::new(ErrorKind::Refused, message));
             }
             Verdict::Unknown => waiter.fail(Error::forgotten()),
-            Verdict::LockLost | Verdict::Lock(_) => {
+            Verdict::LockLost => {
                 waiter.fail(Error::lock_lost("the log has refused the command"));
             }
         }

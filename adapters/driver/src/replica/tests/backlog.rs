@@ -4,7 +4,7 @@ use std::io::Read;
 use std::path::Path;
 
 use futures_channel::oneshot::Receiver;
-use quorate::client::feed::Entry;
+use quorate::client::feed::{Accepted, Entry};
 use quorate::{EntryMeta, Index, Instant, Timestamp};
 
 use super::{List, POISON, TIMEOUT};
@@ -27,11 +27,12 @@ fn open_backlog() -> Backlog {
 }
 
 fn entry(index: u64, number: Option<u32>) -> Entry {
+    let bytes = number.and_then(|number| encode("a number", &number).ok());
     Entry {
+        log_index: Index::new(index),
         meta: EntryMeta::new(Index::new(index), Timestamp::default()),
         previous_version: 1,
-        command: number.and_then(|number| encode("a number", &number).ok()),
-        keeps_reply: false,
+        commands: Vec::from_iter(bytes.map(|bytes| Accepted { bytes, keeps_reply: false })),
         forgotten: Vec::new(),
         comparison: None,
     }

@@ -93,6 +93,10 @@ impl Nodes {
         *lock(&self.hosts[at].handle.port.published.progress)
     }
 
+    pub(super) fn counters(&self, at: usize) -> crate::Counters {
+        self.hosts[at].node.metrics().read()
+    }
+
     pub(super) fn run_for(&mut self, time: Duration) {
         for _ in 0..time.as_millis() / STEP.as_millis() {
             self.step();

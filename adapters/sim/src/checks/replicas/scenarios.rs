@@ -11,7 +11,7 @@ use futures_util::future::{Either, select};
 use quorate::cluster::Problem;
 use quorate::groups::Stall;
 use quorate_driver::Queue;
-use quorate_driver::replica::{CommandLog, Error, ErrorKind};
+use quorate_driver::replica::{Error, ErrorKind};
 use std::cell::RefCell;
 use std::pin::pin;
 use std::rc::Rc;
@@ -186,9 +186,13 @@ impl<S: Checkable> Cluster<S> {
             self.tasks.sleep(2 * SECOND).await;
             all_succeed(&answers, 40, "a slow application holds back no other node")?;
         }
-        let delivered = node.node().inspect(CommandLog::applied).await.unwrap_or_default();
-        let applied = self.host(at).process.applied.min(delivered);
-        let waiting = self.history.borrow().entries.range(applied..delivered).count();
+        let delivered =
+            node.node().inspect(|log| log.application().last_delivered()).await.unwrap_or_default();
+        let applied = self.host(at).process.applied.min(delivered.index);
+        // The entry that fills a backlog is taken whole. Its commands have the same time.
+        let history = self.history.borrow();
+        let unapplied = history.entries.range(applied..delivered.index);
+        let waiting = unapplied.filter(|(_, entry)| entry.meta.time < delivered.time).count();
         ensure(
             waiting <= self.settings.backlog_bytes / ENTRY_BYTES + 1,
             "the backlog of a node is bounded",

@@ -1,0 +1,55 @@
+//! Requests that arrive together.
+
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+
+use super::append;
+use super::nodes::{Nodes, SNAPSHOT_ENTRIES, TIMEOUT};
+
+fn commit_index(nodes: &Nodes) -> u64 {
+    nodes.progress(0).raft.expect("the node is a member").commit.get()
+}
+
+#[test]
+fn commands_share_an_entry_and_keep_their_own_indexes() {
+    let (mut nodes, handles) = Nodes::start();
+    for node in &handles {
+        nodes.complete(append(node, 1));
+        let before = commit_index(&nodes);
+
+        let commands = (0..25).map(|number| node.command_with_index(number));
+        let results = nodes.complete(join_all(commands));
+        assert_eq!(commit_index(&nodes), before + 1);
+
+        let (replies, indexes): (Vec<_>, Vec<_>) = results.into_iter().flatten().unzip();
+        assert_eq!(replies, Vec::from_iter(0..25));
+        assert!(indexes.is_sorted_by(|earlier, later| earlier < later));
+        assert_eq!(nodes.complete(node.index()).ok(), indexes.last().copied());
+    }
+}
+
+#[test]
+fn dropped_repeated_and_conflicting_commands_leave_their_batch_alone() {
+    let (mut nodes, [leader, ..]) = Nodes::start();
+    let calls = [("a", 1), ("dropped", 2), ("b", 3), ("b", 3), ("b", 4), ("c", 5)];
+    let mut commands = Vec::from(calls.map(|(key, number)| Box::pin(leader.command_with_key(key, number))));
+    for command in &mut commands {
+        assert!(command.now_or_never().is_none());
+    }
+    drop(commands.remove(1));
+
+    let replies = Vec::from_iter(nodes.complete(join_all(commands)).into_iter().map(Result::ok));
+    assert_eq!(replies, [Some(1), Some(3), Some(3), None, Some(5)]);
+    assert_eq!(nodes.complete(leader.read(|list| list.0.clone())), Ok(vec![1, 3, 5]));
+}
+
+#[test]
+fn each_command_of_a_batch_counts_towards_a_snapshot() {
+    let (mut nodes, [leader, ..]) = Nodes::start();
+    let before = nodes.counters(0).snapshot_tasks;
+    nodes.complete(append(&leader, 2 * SNAPSHOT_ENTRIES));
+    nodes.run_for(3 * TIMEOUT);
+
+    assert!(commit_index(&nodes) < u64::from(SNAPSHOT_ENTRIES));
+    assert!(nodes.counters(0).snapshot_tasks > before);
+}

@@ -1,0 +1,80 @@
+//! The entries that a [`Feed`](super::Feed) passes on to the application.
+
+use alloc::vec::Vec;
+
+use bytes::Bytes;
+
+use crate::{EntryMeta, Index};
+
+/// A log entry for the application. The host applies all its [steps](Self::steps) before it commits the state
+/// or copies it.
+#[derive(Debug)]
+pub struct Entry {
+    /// The index of the entry in Raft's log. The application never sees it.
+    pub log_index: Index,
+    /// The position of the first step, and the time and the active version of all steps.
+    pub meta: EntryMeta,
+    /// The version that was active before.
+    pub previous_version: u8,
+    /// The commands that take effect, at consecutive positions.
+    pub commands: Vec<Accepted>,
+    /// The positions of the commands whose replies need not be kept after this entry.
+    pub forgotten: Vec<Index>,
+    /// The digests that the host computes after the entry.
+    pub comparison: Option<Comparison>,
+}
+
+/// A command that takes effect.
+#[derive(Debug)]
+pub struct Accepted {
+    /// The command in postcard's encoding.
+    pub bytes: Bytes,
+    /// A client may repeat the command, so the host has to keep its reply.
+    pub keeps_reply: bool,
+}
+
+/// The work at one position. The host runs any migrations, advances the time, and then applies the command,
+/// if there is one.
+#[derive(Clone, Copy, Debug)]
+pub struct Step<'e> {
+    /// The position, the time and the active version.
+    pub meta: EntryMeta,
+    /// The version that was active at the previous position.
+    pub previous_version: u8,
+    /// `None` if the entry has no command that takes effect.
+    pub command: Option<&'e Accepted>,
+    /// The positions of the commands whose replies need not be kept any more.
+    pub forgotten: &'e [Index],
+}
+
+/// What a replica computes digests of, after an entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Comparison {
+    /// The replica's state, and its replies since the last comparison.
+    All,
+    /// Only the replies since the last comparison. The state is skipped because a later comparison is
+    /// waiting, or because the previous comparison has just ended.
+    Replies,
+}
+
+impl Entry {
+    /// One step for each command, or a single step if there is no command.
+    pub fn steps(&self) -> impl Iterator<Item = Step<'_>> {
+        let last_offset = self.commands.len().saturating_sub(1);
+        (0..=last_offset).map(move |offset| Step {
+            meta: self.meta_at(offset),
+            previous_version: if offset == 0 { self.previous_version } else { self.meta.version },
+            command: self.commands.get(offset),
+            forgotten: if offset == last_offset { &self.forgotten } else { &[] },
+        })
+    }
+
+    /// The metadata of the last step.
+    pub const fn last(&self) -> EntryMeta {
+        self.meta_at(self.commands.len().saturating_sub(1))
+    }
+
+    pub(super) const fn meta_at(&self, offset: usize) -> EntryMeta {
+        EntryMeta { index: self.meta.index.forward(offset as u64), ..self.meta }
+    }
+}
