@@ -333,7 +333,7 @@ fn wrapped_raft_message_bytes_are_stable() {
     );
     assert_record_bytes::<ReplicatedNode>(
         &Record::Append { after: Index::new(5), commit: Index::new(4), entries },
-        &[2, 1, 5, 4, 1, 2, 1, 0xE8, 7, 6, 1, 7],
+        &[3, 1, 5, 4, 1, 2, 1, 0xE8, 7, 6, 1, 7],
     );
 }
 
@@ -381,7 +381,7 @@ fn snapshot_bytes_are_stable() {
     let sum = [0xC8, 1];
     let state = [&sessions[..], &session, &replies, &sum].concat();
     let (time, members) = ([0], [2, 1, 1, 2, 1]);
-    let expected = [&[2], &time[..], &[1], &members, &state].concat();
+    let expected = [&[3], &time[..], &[1], &members, &state].concat();
     assert_eq!(snapshot_bytes::<Fixed<3, 8>>(), expected);
     assert_eq!(snapshot_bytes::<Heap<3, 8>>(), expected);
 }

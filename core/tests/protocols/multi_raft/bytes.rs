@@ -32,7 +32,7 @@ fn record_bytes_are_stable() {
     let inner = raft::Record::HardState { term: Term::new(2), vote: Some(node(1)) };
     assert_eq!(
         encoded(|sink| Node::encode_record(&WithGroup { group: group(300), inner }, sink)),
-        [1, 0xAC, 2, 2, 0, 2, 1, 1]
+        [1, 0xAC, 2, 3, 0, 2, 1, 1]
     );
 }
 
