@@ -179,7 +179,7 @@ pub use bounded::Bounded;
 pub use cluster_config::ClusterConfig;
 pub use command::Command;
 pub use durable::{Pending, Receipt, Write};
-pub use durable_machine::{DurableMachine, Membership, Unrestored};
+pub use durable_machine::{DurableMachine, Lane, Membership, Unrestored};
 pub use id::{ClusterId, GroupId, Index, NodeId, Position, Term, TxId, TxTimestamp};
 #[cfg(feature = "alloc")]
 pub use machine::event::{Event, EventError};

@@ -22,7 +22,7 @@ pub struct Limits {
     /// Maximum size of a frame in bytes, without its length prefix. Longer messages are dropped and logged. A
     /// connection that announces a longer frame is closed.
     pub frame_bytes: usize,
-    /// Size in bytes of each send buffer. A peer has one buffer for urgent messages and one for data.
+    /// Size in bytes of each send buffer. Each of the four connections with a peer has one.
     /// Messages are dropped while their buffer is full.
     pub outgoing_bytes: usize,
     /// Bytes of records that may wait for the storage. At this limit, the machine gets no requests or

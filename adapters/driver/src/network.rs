@@ -1,9 +1,9 @@
 //! The connections of a node, without their sockets.
 //!
 //! Each node dials every peer twice, once for each [`Lane`], and sends its messages over the connections that
-//! it has dialled. The peer sends nothing on those connections except its part of the handshake. So each
-//! direction has separate connections, and a node may close a connection that it has dialled at any time. A
-//! node with open membership dials [on demand](on_demand) instead.
+//! it has dialled. Only replies travel in the other direction, so a reply never waits behind entries, and
+//! carries TCP's acknowledgement of its request. A node may close a connection that it has dialled at any
+//! time. A node with open membership dials [on demand](on_demand) instead.
 //!
 //! `docs/internals/reference/wire-format.md` describes the bytes.
 
@@ -29,7 +29,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quorate::codec::{self, BufferFull, Malformed};
-use quorate::{Instant, NodeId, Rng};
+use quorate::{Instant, Lane, NodeId, Rng};
 use tracing::{debug, error};
 
 use crate::limits::Limits;
@@ -39,7 +39,7 @@ use admission::Handshakes;
 use dial::{Peer, Reached};
 use error::ConnectionError;
 use handshake::{Caller, LocalNode};
-use lane::Lane;
+use lane::Route;
 use on_demand::{AddressBook, MAX_SILENCE};
 use stream::Stream;
 
@@ -79,6 +79,8 @@ pub(crate) struct Network {
     book: AddressBook,
     /// Bounded by the peers, the handshakes, the clients and `MAX_CALLERS`.
     connections: BTreeMap<ConnectionId, Connection>,
+    /// The accepted connections that carry replies back, by the address ID of the caller.
+    reply_connections: BTreeMap<(NodeId, Lane), ConnectionId>,
     last_id: u64,
     handshakes: Handshakes,
     /// The number of clients that the node accepts.
@@ -110,11 +112,11 @@ struct Connection {
 enum Role {
     /// This node has dialled the connection, and waits for the reply to its hello.
     Dialling { peer: NodeId, lane: Lane, is_connected: bool },
-    /// The connection carries messages to this peer.
-    Sending(NodeId),
+    /// The connection carries messages to this peer, and the peer's replies.
+    Sending(NodeId, Reached),
     /// This node has accepted the connection, and waits for the hello.
     Unknown,
-    /// The connection carries messages from this caller.
+    /// The connection carries messages from this caller, and the replies to them.
     Receiving(Caller),
     /// The connection carries the requests of a client, and the responses.
     Client,
@@ -140,6 +142,7 @@ impl Network {
             peers: BTreeMap::new(),
             book: AddressBook::default(),
             connections: BTreeMap::new(),
+            reply_connections: BTreeMap::new(),
             last_id: 0,
             handshakes: Handshakes::default(),
             max_clients: 0,
@@ -182,7 +185,7 @@ impl Network {
             Role::Closed => return,
             Role::Unknown => self.handshakes.on_received(id, bytes.len()),
             Role::Client => self.intake.on_received(id, bytes.len()),
-            Role::Dialling { .. } | Role::Sending(_) | Role::Receiving(_) => {}
+            Role::Dialling { .. } | Role::Sending(..) | Role::Receiving(_) => {}
         }
 
         if let Err(error) = self.receive(id, bytes, deliver) {
@@ -215,7 +218,7 @@ impl Network {
         let handshake_bytes = match self.connection(id).role {
             Role::Dialling { peer, lane, .. } => self.read_reply(id, peer, lane, bytes)?,
             Role::Unknown => self.read_hello(id, bytes)?,
-            Role::Sending(_) | Role::Receiving(_) | Role::Client | Role::Closed => 0,
+            Role::Sending(..) | Role::Receiving(_) | Role::Client | Role::Closed => 0,
         };
 
         // The role is read again, because a completed handshake changes it.
@@ -230,17 +233,23 @@ impl Network {
                 let unread = &bytes[handshake_bytes..];
                 Ok(handshake_bytes + clients::read_frames(unread, clients::MAX_REQUEST_BYTES, deliver)?)
             }
-            // A dialled peer must send nothing after its reply to the hello.
-            Role::Sending(_) if bytes.len() > handshake_bytes => Err(ConnectionError::Unasked),
-            Role::Dialling { .. } | Role::Sending(_) | Role::Unknown | Role::Closed => Ok(handshake_bytes),
+            // Behind an alias is another node than `peer`, which could otherwise vote in the name of `peer`.
+            // Rule network.reply.alias: Only the node that was dialled may reply on a connection.
+            Role::Sending(peer, Reached::Peer) => {
+                Ok(handshake_bytes + self.read_frames(peer, &bytes[handshake_bytes..], deliver)?)
+            }
+            Role::Sending(_, Reached::Alias) if bytes.len() > handshake_bytes => {
+                Err(ConnectionError::Unasked)
+            }
+            Role::Dialling { .. } | Role::Sending(..) | Role::Unknown | Role::Closed => Ok(handshake_bytes),
         }
     }
 
-    /// Checks and delivers all complete frames from the peer that has dialled a connection. Returns the
+    /// Checks and delivers all complete frames from the peer at the other end of a connection. Returns the
     /// number of bytes consumed.
     fn read_frames(
         &mut self,
-        caller: NodeId,
+        peer: NodeId,
         bytes: &[u8],
         deliver: &mut Deliver<'_>,
     ) -> Result<usize, ConnectionError> {
@@ -251,10 +260,10 @@ impl Network {
             let (from, mut message) =
                 codec::decode_frame_with(crc32fast::hash, frame, header.cluster, header.to)?;
 
-            // The handshake has authenticated only `caller`. If a frame could name another sender, `caller`
+            // The handshake has authenticated only `peer`. If a frame could name another sender, `peer`
             // could vote in the name of any node.
-            // Rule network.sender: A connection carries only the frames of the node that has opened it.
-            if from != caller {
+            // Rule network.sender: A connection carries only the frames of the node at its other end.
+            if from != peer {
                 return Err(Malformed::Recipient(from).into());
             }
 
@@ -279,7 +288,7 @@ impl Network {
         }
 
         match role {
-            Role::Dialling { peer, .. } | Role::Sending(peer) => self.on_dialled_error(peer, id, error),
+            Role::Dialling { peer, .. } | Role::Sending(peer, _) => self.on_dialled_error(peer, id, error),
             Role::Unknown => self.log_refusal(address, error),
             Role::Receiving(caller) => self.log_end(&caller, address, error),
             Role::Client => debug!(%address, "lost a client: {error}"),
@@ -287,20 +296,17 @@ impl Network {
         }
     }
 
-    /// Encodes a message into the buffer of its lane.
+    /// Encodes a message into the buffer of its connection.
     ///
     /// Drops and counts the message if the peer is not connected, if the buffer is full, or if the message is
-    /// too long. Machines tolerate lost messages, and resend those that still matter. A *greeting* is the
-    /// periodic message in which a node identifies itself. The latest greeting is queued until the peer is
-    /// connected, so that two nodes learn of each other as early as possible.
+    /// too long. Machines tolerate lost messages, and resend those that still matter.
     pub(crate) fn send(
         &mut self,
         to: NodeId,
-        lane: Lane,
-        is_greeting: bool,
+        route: Route,
         encode: impl FnOnce(&mut Vec<u8>) -> Result<(), BufferFull>,
     ) {
-        let Self { local, limits, metrics, peers, connections, cuts, .. } = self;
+        let Self { local, limits, metrics, peers, connections, reply_connections, cuts, .. } = self;
         let peer = if cuts.contains(&to) { None } else { peers.get_mut(&to) };
         let Some(peer) = peer else {
             metrics.dropped_unreachable.add(1);
@@ -308,13 +314,22 @@ impl Network {
         };
         peer.used_at = self.now;
 
+        let is_greeting = route == Route::Greeting;
         let may_reach_alias = is_greeting || local.is_open;
         // A link has reached an *alias* if the node that answered advertises another address than the dialled
         // one. That may be the wrong node, behind an outdated DNS name, so it must not receive ordinary
         // messages.
         // Rule network.alias: A node that may be the wrong one gets only greetings.
         let link = peer.link.as_ref().filter(|link| link.reached == Reached::Peer || may_reach_alias);
-        let connection = link.and_then(|link| connections.get_mut(&link.lanes[lane]));
+
+        // A reply needs a link too. A follower that cannot dial its leader would otherwise appear healthy,
+        // although it can neither forward commands nor read.
+        let id = link.map(|link| match route {
+            Route::Dialled(lane) => link.lanes[lane],
+            Route::Reply(lane) => reply_connections.get(&(to, lane)).copied().unwrap_or(link.lanes.urgent),
+            Route::Greeting => link.lanes.urgent,
+        });
+        let connection = id.and_then(|id| connections.get_mut(&id));
 
         let buffer = match connection {
             Some(connection) if connection.stream.unsent_bytes() >= limits.outgoing_bytes => {
@@ -403,7 +418,9 @@ impl Network {
 
     /// Returns true if the connection carries messages for the machine.
     pub(crate) fn is_receiving(&self, id: ConnectionId) -> bool {
-        self.connections.get(&id).is_some_and(|connection| matches!(connection.role, Role::Receiving(_)))
+        self.connections.get(&id).is_some_and(|connection| {
+            matches!(connection.role, Role::Receiving(_) | Role::Sending(_, Reached::Peer))
+        })
     }
 
     /// Returns true if this node has a peer to dial, whether or not it is connected.
@@ -435,6 +452,7 @@ impl Network {
         let role = std::mem::replace(&mut connection.role, Role::Closed);
         connection.deadline = None;
         self.handshakes.remove(id);
+        self.reply_connections.retain(|_, connection| *connection != id);
 
         if matches!(role, Role::Client) {
             self.clients -= 1;

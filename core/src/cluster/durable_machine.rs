@@ -17,8 +17,8 @@ use super::table::Rejection;
 use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode_exact, encode, without_version};
 use crate::rng::mix;
 use crate::{
-    DurableMachine, GroupId, Instant, NodeId, RecordKind, Records, RestoreError, SnapshotId, SnapshotRequest,
-    SnapshotResult, StoredState,
+    DurableMachine, GroupId, Instant, Lane, NodeId, RecordKind, Records, RestoreError, SnapshotId,
+    SnapshotRequest, SnapshotResult, StoredState,
 };
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -331,6 +331,13 @@ impl<M: DurableMachine> DurableMachine for Cluster<M> {
             Message::Machine { message, .. } => M::is_urgent(message),
             // The cluster's own messages are small, and must not wait behind the data of the application.
             Message::Greeting(_) | Message::Table { .. } | Message::Digest { .. } => true,
+        }
+    }
+
+    fn request_lane(message: &Self::Message<'_>) -> Option<Lane> {
+        match message {
+            Message::Machine { message, .. } => M::request_lane(message),
+            Message::Greeting(_) | Message::Table { .. } | Message::Digest { .. } => None,
         }
     }
 

@@ -35,6 +35,16 @@ pub enum Membership {
     Open,
 }
 
+/// A class of messages. A driver may give each lane its own connection to a peer, so that messages never wait
+/// for those of the other lane.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Lane {
+    /// Entries, snapshots, and all other messages that are not urgent.
+    Data = 0,
+    /// Heartbeats, votes, and other [urgent](DurableMachine::is_urgent) messages.
+    Urgent = 1,
+}
+
 /// A machine that a driver can run without knowing its protocol.
 ///
 /// The provided methods are for machines that write checkpoints or snapshots, or that host many groups. Other
@@ -80,9 +90,17 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
     /// for large entries. Urgent messages are small.
     ///
     /// A driver may let urgent messages overtake the others, for example on a connection of their own. It
-    /// should keep the order within each of the two classes.
+    /// should keep the order within each of the two classes, except for [replies](Self::request_lane).
     fn is_urgent(_message: &Self::Message<'_>) -> bool {
         false
+    }
+
+    /// If this message is an urgent reply, returns the lane of the request that it answers.
+    ///
+    /// A driver may send the reply back on the connection of the request, so that TCP needs no separate
+    /// packets for its acknowledgements. The reply then keeps its order only among the replies of that lane.
+    fn request_lane(_message: &Self::Message<'_>) -> Option<Lane> {
+        None
     }
 
     /// Visits the nodes to which the recipient of a message may want to send. With [`Membership::Open`], a

@@ -13,7 +13,7 @@ use crate::codec::{
 use crate::groups::Groups;
 use crate::rng::mix;
 use crate::{
-    DurableMachine, GroupId, Instant, NodeId, RecordKind, Records, RestoreError, SnapshotRequest,
+    DurableMachine, GroupId, Instant, Lane, NodeId, RecordKind, Records, RestoreError, SnapshotRequest,
     SnapshotResult, StoredState,
 };
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -287,6 +287,13 @@ impl<M: GroupMachine + DurableMachine> DurableMachine for MultiRaft<M> {
         match message {
             Message::Group { message, .. } => M::is_urgent(message),
             Message::Heartbeat { .. } | Message::Quiesce { .. } => true,
+        }
+    }
+
+    fn request_lane(message: &Self::Message<'_>) -> Option<Lane> {
+        match message {
+            Message::Group { message, .. } => M::request_lane(message),
+            Message::Heartbeat { .. } | Message::Quiesce { .. } => None,
         }
     }
 

@@ -13,7 +13,7 @@ use crate::codec::{
     encode_batch, encode_numbers,
 };
 use crate::{
-    Command, DurableMachine, Index, Instant, Position, RecordKind, Records, RestoreError, Retained,
+    Command, DurableMachine, Index, Instant, Lane, Position, RecordKind, Records, RestoreError, Retained,
     SnapshotId, SnapshotRequest, SnapshotResult, Space, StoredState, Term,
 };
 use core::convert::Infallible;
@@ -60,6 +60,27 @@ impl<C: Command, S: Space> DurableMachine for Raft<C, S> {
         // Rule raft.urgent: Appends and snapshot chunks keep their order. All other messages may overtake
         // them.
         !matches!(message, Message::AppendEntries { .. } | Message::InstallSnapshot { .. })
+    }
+
+    fn request_lane(message: &Message<'_, C>) -> Option<Lane> {
+        match message {
+            // The leader infers a lost chunk from the order of these replies, so they share a lane even if a
+            // heartbeat has caused them.
+            Message::AppendEntriesReply { .. }
+            | Message::AppendEntriesConflict { .. }
+            | Message::InstallSnapshotReply { .. }
+            | Message::RequestSnapshot { .. } => Some(Lane::Data),
+            Message::HeartbeatReply { .. }
+            | Message::ReadIndexReply { .. }
+            | Message::RequestVoteReply { .. } => Some(Lane::Urgent),
+            Message::RequestVote { .. }
+            | Message::AppendEntries { .. }
+            | Message::HigherTerm { .. }
+            | Message::InstallSnapshot { .. }
+            | Message::ReadIndex { .. }
+            | Message::TimeoutNow { .. }
+            | Message::Heartbeat { .. } => None,
+        }
     }
 
     fn encode_record(record: &Record<'_, C>, sink: &mut impl Sink) -> Result<(), BufferFull> {

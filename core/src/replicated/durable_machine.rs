@@ -14,7 +14,7 @@ use crate::raft::{Config, Member, Raft, Record, TooManyMembers};
 use crate::rng::mix;
 use crate::space::List;
 use crate::{
-    DurableMachine, GroupId, Index, Instant, NodeId, Position, RecordKind, Records, RestoreError, Rng,
+    DurableMachine, GroupId, Index, Instant, Lane, NodeId, Position, RecordKind, Records, RestoreError, Rng,
     SnapshotId, SnapshotRequest, SnapshotResult, Space, StoredState,
 };
 use core::fmt::Display;
@@ -300,6 +300,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             Message::Raft(message) => Log::<A, S>::is_urgent(message),
             Message::Forward { .. } | Message::Flush { .. } => false,
             Message::FlushReply { .. } => true,
+        }
+    }
+
+    fn request_lane(message: &Self::Message<'_>) -> Option<Lane> {
+        match message {
+            Message::Raft(message) => Log::<A, S>::request_lane(message),
+            Message::Forward { .. } | Message::Flush { .. } => None,
+            Message::FlushReply { .. } => Some(Lane::Data),
         }
     }
 

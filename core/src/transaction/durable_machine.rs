@@ -5,7 +5,7 @@ use crate::codec::{BufferFull, Malformed, Sink};
 use crate::multi_raft::{self, MultiRaft};
 use crate::rng::mix;
 use crate::{
-    DurableMachine, GroupId, Instant, NodeId, RecordKind, Records, RestoreError, Rng, SnapshotRequest,
+    DurableMachine, GroupId, Instant, Lane, NodeId, RecordKind, Records, RestoreError, Rng, SnapshotRequest,
     SnapshotResult, Space, StoredState, TxTimestamp, replicated,
 };
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -120,6 +120,10 @@ where
 
     fn is_urgent(message: &Self::Message<'_>) -> bool {
         Groups::<A, S, SESSIONS, REPLIES>::is_urgent(message)
+    }
+
+    fn request_lane(message: &Self::Message<'_>) -> Option<Lane> {
+        Groups::<A, S, SESSIONS, REPLIES>::request_lane(message)
     }
 
     fn encode_record(record: &Self::Record<'_>, sink: &mut impl Sink) -> Result<(), BufferFull> {

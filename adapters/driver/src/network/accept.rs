@@ -114,6 +114,10 @@ impl Network {
         if let Some(peer) = self.peers.get_mut(&caller.address_id) {
             peer.on_call();
         }
+        if !caller.uses_alias {
+            self.reply_connections.insert((caller.address_id, caller.lane), id);
+        }
+
         let connection = self.connection(id);
         connection.role = Role::Receiving(caller);
         connection.deadline = None;
@@ -198,7 +202,7 @@ impl Network {
     fn callers(&self) -> impl Iterator<Item = (ConnectionId, &Caller)> {
         self.connections.iter().filter_map(|(id, connection)| match &connection.role {
             Role::Receiving(caller) => Some((*id, caller)),
-            Role::Dialling { .. } | Role::Sending(_) | Role::Unknown | Role::Client | Role::Closed => None,
+            Role::Dialling { .. } | Role::Sending(..) | Role::Unknown | Role::Client | Role::Closed => None,
         })
     }
 }

@@ -20,13 +20,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 use std::{io, mem};
 
-use quorate::{Instant, NodeId};
+use quorate::{Instant, Lane, NodeId};
 use tracing::{debug, info, warn};
 
 use super::backoff::Backoff;
 use super::error::ConnectionError;
 use super::handshake::REPLY_BYTES;
-use super::lane::{Lane, PerLane};
+use super::lane::PerLane;
 use super::stream::Stream;
 use super::{Connection, ConnectionId, Network, NetworkAction, Role};
 
@@ -349,7 +349,7 @@ impl Network {
 
         self.metrics.connections.add(1);
         let connection = self.connection(connection_id);
-        connection.role = Role::Sending(peer_id);
+        connection.role = Role::Sending(peer_id, reached);
         connection.deadline = None;
 
         self.on_lane_answered(peer_id, lane, reached);

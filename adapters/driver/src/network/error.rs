@@ -54,7 +54,7 @@ pub(crate) enum ConnectionError {
     TimedOut,
     /// A newer connection has replaced this one after its handshake.
     Replaced,
-    /// The dialled node has sent more than its reply.
+    /// A node that was dialled under an alias has sent more than its reply to the hello.
     Unasked,
     /// The peer announced a frame of this length, which is zero or over the limit.
     BadLength(usize),

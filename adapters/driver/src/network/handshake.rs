@@ -9,16 +9,15 @@ use std::collections::BTreeMap;
 
 use quorate::cluster::{Members, address_id};
 use quorate::codec::FrameHeader;
-use quorate::{ClusterId, Membership, NodeId};
+use quorate::{ClusterId, Lane, Membership, NodeId};
 
 use super::error::ConnectionError;
-use super::lane::Lane;
 use super::stream::Encryption;
 
 const MAGIC: &[u8; 7] = b"quorate";
 
 /// Version of the handshake. Frames and messages have a separate version, `codec::VERSION`.
-pub(super) const VERSION: u8 = 1;
+pub(super) const VERSION: u8 = 2;
 
 /// Size of the head with which each handshake message starts: magic, version, cluster, sender and receiver.
 /// The size is the same in every version.
@@ -211,7 +210,7 @@ impl LocalNode {
         let Head { from, to, .. } = self.check_head(hello.head)?;
         let [lane_byte, address_length, address_bytes @ ..] =
             hello.tail.ok_or(ConnectionError::NotQuorate)?;
-        let lane = Lane::ALL
+        let lane = [Lane::Data, Lane::Urgent]
             .into_iter()
             .find(|lane| *lane as u8 == *lane_byte)
             .ok_or(ConnectionError::NotQuorate)?;
@@ -386,7 +385,7 @@ mod tests {
 
     #[test]
     fn hello_encoding_is_stable() {
-        let mut golden = b"quorate\x01".to_vec();
+        let mut golden = b"quorate\x02".to_vec();
         golden.resize(HEAD_BYTES, 0);
         golden[8] = 7;
         golden[16] = 1;

@@ -1,20 +1,20 @@
-//! The two classes of messages to a peer.
+//! The ways in which messages travel to a peer.
 
 use std::ops::{Index, IndexMut};
 
-/// A class of messages with its own buffer and its own connection to each peer. Messages keep their order
-/// within a lane, and never wait for messages of the other lane.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[repr(u8)]
-pub(crate) enum Lane {
-    /// Entries, snapshots, and all other messages that are not urgent.
-    Data = 0,
-    /// Heartbeats, votes, and other [urgent](quorate::DurableMachine::is_urgent) messages.
-    Urgent = 1,
-}
+use quorate::Lane;
 
-impl Lane {
-    pub(crate) const ALL: [Self; 2] = [Self::Data, Self::Urgent];
+/// Selects the connection for a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Route {
+    /// The connection that this node has dialled for the lane.
+    Dialled(Lane),
+    /// The connection that the peer has dialled for the lane. Without one, the reply is sent like any other
+    /// urgent message.
+    Reply(Lane),
+    /// The route of the periodic message in which a node identifies itself. The latest greeting is queued
+    /// until the peer is connected, so that two nodes learn of each other as early as possible.
+    Greeting,
 }
 
 /// A value for each [`Lane`].

@@ -11,11 +11,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate::codec::{self, BufferFull, Malformed};
-use quorate::{Instant, NodeId};
+use quorate::{Instant, Lane, NodeId};
 
 use super::Network;
 use super::dial::Peer;
-use super::lane::Lane;
+use super::lane::Route;
 
 /// Once the node has this many links, it closes an idle link before it opens a new link.
 const USUAL_LINKS: usize = 8;
@@ -100,8 +100,7 @@ impl Network {
 
         let addresses = named.iter().filter_map(|id| Some((*id, self.address_of(*id)?.to_owned())));
         let introductions = Vec::from_iter(addresses.take(u8::MAX.into()));
-        let is_greeting = false;
-        self.send(to, Lane::Data, is_greeting, |buffer| {
+        self.send(to, Route::Dialled(Lane::Data), |buffer| {
             buffer.push(introductions.len() as u8);
             for introduction in &introductions {
                 codec::encode(introduction, buffer)?;

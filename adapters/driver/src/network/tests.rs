@@ -55,8 +55,8 @@ fn attempt(network: &mut Network, hosts: &[u8], answering: &str) -> (SocketAddr,
     (dialled[0].1, [dialled[0].0, dialled[1].0])
 }
 
-fn send(network: &mut Network, lane: Lane, is_greeting: bool, message: &[u8]) {
-    network.send(address_id("b:1"), lane, is_greeting, |bytes| quorate::codec::Sink::put(bytes, message));
+fn send(network: &mut Network, route: Route, message: &[u8]) {
+    network.send(address_id("b:1"), route, |bytes| quorate::codec::Sink::put(bytes, message));
 }
 
 /// The messages that a peer would get from the unsent bytes of a connection.
@@ -74,6 +74,7 @@ fn messages(network: &mut Network, id: ConnectionId) -> Vec<Vec<u8>> {
 fn call(network: &mut Network, from: &str, name: &str) -> ConnectionId {
     let id = network.on_accepted(host(9));
     network.on_received(id, &local(from).hello(address_id(name), Lane::Data), &mut |_, _| Ok(()));
+    take_unsent(network, id);
     id
 }
 
@@ -81,8 +82,8 @@ fn call(network: &mut Network, from: &str, name: &str) -> ConnectionId {
 fn alias_gets_only_greetings_and_is_refused_once_the_peer_is_known() {
     let mut network = network(Limits::default());
     let (_, [_, urgent]) = attempt(&mut network, &[2], "other:1");
-    send(&mut network, Lane::Urgent, false, &[0]);
-    send(&mut network, Lane::Urgent, true, &[1]);
+    send(&mut network, Route::Dialled(Lane::Urgent), &[0]);
+    send(&mut network, Route::Greeting, &[1]);
     assert_eq!((messages(&mut network, urgent), network.connected_peers().count()), (vec![vec![1]], 0));
 
     let (_, [data, _]) = attempt(&mut network, &[2], "b:1");
@@ -103,19 +104,21 @@ fn link_moves_when_the_peer_answers_at_a_new_address_of_its_name() {
     let mut network = network(Limits::default());
     let (_, [old, _]) = attempt(&mut network, &[2], "b:1");
     attempt(&mut network, &[3], "other:1");
-    send(&mut network, Lane::Data, false, b"stays");
+    send(&mut network, Route::Dialled(Lane::Data), b"stays");
     assert_eq!((messages(&mut network, old), network.connection_errors()), (vec![b"stays".to_vec()], vec![]));
 
     let (_, [new, _]) = attempt(&mut network, &[3], "b:1");
-    send(&mut network, Lane::Data, false, b"moves");
+    send(&mut network, Route::Dialled(Lane::Data), b"moves");
     assert_eq!([old, new].map(|id| messages(&mut network, id).len()), [0, 1]);
 }
 
 #[test]
 fn only_the_latest_greeting_waits_for_the_link() {
     let mut network = network(Limits::default());
-    for (is_greeting, message) in [(true, b"old"), (true, b"new"), (false, b"any")] {
-        send(&mut network, Lane::Urgent, is_greeting, message);
+    for (route, message) in
+        [(Route::Greeting, b"old"), (Route::Greeting, b"new"), (Route::Dialled(Lane::Urgent), b"any")]
+    {
+        send(&mut network, route, message);
     }
 
     let (_, [_, urgent]) = attempt(&mut network, &[2], "b:1");
@@ -128,7 +131,7 @@ fn full_lane_and_long_message_drop_only_their_own() {
     let mut network = network(Limits { outgoing_bytes: 10, frame_bytes: 100, ..Limits::default() });
     let (_, lanes) = attempt(&mut network, &[2], "b:1");
     for (lane, bytes) in [(Lane::Data, 101), (Lane::Data, 20), (Lane::Data, 21), (Lane::Urgent, 22)] {
-        send(&mut network, lane, false, &vec![7; bytes]);
+        send(&mut network, Route::Dialled(lane), &vec![7; bytes]);
     }
     assert_eq!(lanes.map(|id| messages(&mut network, id)), [[vec![7; 20]], [vec![7; 22]]]);
     assert_eq!((network.metrics.dropped_oversize.read(), network.metrics.dropped_full.read()), (1, 1));
@@ -163,6 +166,59 @@ fn oldest_strangers_and_then_aliases_are_replaced() {
     assert_eq!(open_after(0..509), [true; 3]);
     assert_eq!(open_after(509..510), [true, true, false]);
     assert_eq!(open_after(510..511), [true, false, false]);
+}
+
+#[test]
+fn reply_uses_the_latest_connection_of_its_request() {
+    let mut network = network(Limits::default());
+    let (_, [data, urgent]) = attempt(&mut network, &[2], "b:1");
+    let [replaced, latest, alias] = ["a:1", "a:1", "x:1"].map(|name| call(&mut network, "b:1", name));
+    let all = [data, urgent, replaced, latest, alias];
+
+    send(&mut network, Route::Reply(Lane::Data), b"reply");
+    assert_eq!(all.map(|id| messages(&mut network, id).len()), [0, 0, 0, 1, 0]);
+
+    network.on_error(latest, &ConnectionError::TimedOut);
+    send(&mut network, Route::Reply(Lane::Data), b"reply");
+    assert_eq!(all.map(|id| messages(&mut network, id).len()), [0, 1, 0, 0, 0]);
+}
+
+#[test]
+fn reply_does_not_wait_behind_entries() {
+    let mut network = network(Limits { outgoing_bytes: 10, ..Limits::default() });
+    attempt(&mut network, &[2], "b:1");
+    let accepted = call(&mut network, "b:1", "a:1");
+
+    send(&mut network, Route::Dialled(Lane::Data), &[7; 20]);
+    send(&mut network, Route::Reply(Lane::Data), b"reply");
+    assert_eq!(messages(&mut network, accepted), [b"reply"]);
+}
+
+#[test]
+fn caller_that_cannot_be_dialled_gets_no_reply() {
+    let mut network = network(Limits::default());
+    let accepted = call(&mut network, "b:1", "a:1");
+    send(&mut network, Route::Reply(Lane::Data), b"reply");
+    assert!(network.unsent(accepted).is_empty());
+}
+
+#[test]
+fn only_the_dialled_node_may_reply() {
+    for (answering, sender, is_valid) in [("b:1", "b:1", true), ("b:1", "c:1", false), ("c:1", "b:1", false)]
+    {
+        let mut network = network(Limits::default());
+        let (_, [data, _]) = attempt(&mut network, &[2], answering);
+        let mut frame = Vec::new();
+        let header = local(sender).frame_header(address_id("a:1"));
+        frames::append_frame(&mut frame, header, usize::MAX, |_| Ok(())).expect("it is short");
+
+        let mut is_delivered = false;
+        network.on_received(data, &frame, &mut |_, _| {
+            is_delivered = true;
+            Ok(())
+        });
+        assert_eq!([is_delivered, network.is_receiving(data)], [is_valid; 2], "{answering} as {sender}");
+    }
 }
 
 fn open_node(address: &str) -> LocalNode {

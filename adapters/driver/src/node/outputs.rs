@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate::cluster::{Cluster, Event, Message, Reason, Status, Stop, Ticket};
-use quorate::{DurableMachine, Machine, NodeId, Output, OutputOf, SnapshotRequest};
+use quorate::{DurableMachine, Lane, Machine, NodeId, Output, OutputOf, SnapshotRequest};
 use tracing::error;
 
 use super::reason::StopReason;
@@ -14,7 +14,7 @@ use super::store::{Store, Task};
 use crate::monitoring::Metrics;
 use crate::monitoring::problems::{log_changes, log_problem};
 use crate::network::Network;
-use crate::network::lane::Lane;
+use crate::network::lane::Route;
 
 type TicketOf<S> = Ticket<<<S as Service>::Machine as Machine>::Ticket>;
 type MessageOf<'m, S> = <Cluster<<S as Service>::Machine> as Machine>::Message<'m>;
@@ -82,7 +82,6 @@ impl<S: Service> Outputs<S> {
     /// Encodes a message, and passes it to the network. With open membership, the addresses of the nodes that
     /// the message names are sent along.
     fn send(&mut self, to: NodeId, message: &MessageOf<'_, S>) {
-        let lane = if Cluster::<S::Machine>::is_urgent(message) { Lane::Urgent } else { Lane::Data };
         let encode = |buffer: &mut Vec<u8>| Cluster::<S::Machine>::encode_message(message, buffer);
 
         if self.network.local.is_open {
@@ -90,8 +89,19 @@ impl<S: Service> Outputs<S> {
             Cluster::<S::Machine>::for_each_named_node(message, |node| named.push(node));
             self.network.send_on_demand(to, &named, encode);
         } else {
-            let is_greeting = matches!(message, Message::Greeting(_));
-            self.network.send(to, lane, is_greeting, encode);
+            self.network.send(to, Self::route(message), encode);
+        }
+    }
+
+    fn route(message: &MessageOf<'_, S>) -> Route {
+        if matches!(message, Message::Greeting(_)) {
+            Route::Greeting
+        } else if !Cluster::<S::Machine>::is_urgent(message) {
+            Route::Dialled(Lane::Data)
+        } else if let Some(lane) = Cluster::<S::Machine>::request_lane(message) {
+            Route::Reply(lane)
+        } else {
+            Route::Dialled(Lane::Urgent)
         }
     }
 
