@@ -13,7 +13,7 @@ use crate::{Command, Index, Instant, NodeId, Space};
 /// A nearby client usually sends its next command within this time.
 const NOTICE_DELAY_MICROS: u64 = 1_000;
 
-/// The time of a commit notice that is not scheduled.
+/// The deadline of a timer that is not running.
 pub(super) const NEVER: Instant = Instant::from_micros(u64::MAX);
 
 impl<C: Command, S: Space> Raft<C, S> {

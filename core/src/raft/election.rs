@@ -311,6 +311,8 @@ impl<C: Command, S: Space> Raft<C, S> {
             first_index: last_index.next(),
             round: Round(1),
             round_due: self.reads.has_unconfirmed(),
+            read_quorum: NodeSet::EMPTY,
+            ask_all_at: NEVER,
             chunk_reads_due: NodeSet::EMPTY,
             recently_active: NodeSet::EMPTY,
             previously_active: NodeSet::EMPTY,
@@ -431,6 +433,7 @@ impl<C: Command, S: Space> Raft<C, S> {
                     self.save_commit_if_idle();
                 }
                 self.announce_commit_if_due();
+                self.ask_all_if_due();
                 self.note_silent_peers();
                 self.expire_transfer();
                 self.step_down_if_stalled();
@@ -506,6 +509,7 @@ impl<C: Command, S: Space> Raft<C, S> {
         match &self.state {
             RoleState::Leader(leader) => {
                 let send_at = self.heartbeat_at.min(leader.commit_notice_at);
+                let send_at = if S::READS { send_at.min(leader.ask_all_at) } else { send_at };
                 if self.config.check_quorum { send_at.min(leader.quorum_check_at) } else { send_at }
             }
             RoleState::Candidate(_) => self.heartbeat_at.min(self.election_deadline()),

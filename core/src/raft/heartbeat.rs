@@ -10,6 +10,7 @@ use super::output::MessagePlan;
 use super::progress::ProgressState;
 use super::role::RoleState;
 use super::{Raft, timing};
+use crate::quorum::NodeSet;
 use crate::space::HeapOnly;
 use crate::{Command, Index, Position, Space};
 
@@ -21,6 +22,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         self.renew_lease();
 
         let RoleState::Leader(leader) = &mut self.state else { return };
+        // Rule raft.read.fastest: Reads do not stay with a quorum that is no longer the fastest.
+        leader.read_quorum = NodeSet::EMPTY;
+
         let responsive_peers = leader.active_peers();
         let last_index = self.log.last().index;
         for (peer, progress) in leader.progress.iter_mut().enumerate() {

@@ -7,14 +7,26 @@
 //!
 //! Reads are numbered, and are confirmed in order. While one batch is in flight, new reads join the next
 //! batch, so any number of reads needs constant memory.
+//!
+//! The first round in each heartbeat interval goes to all peers. The voters that confirm it become the *read
+//! quorum*, and later rounds ask only them. If they do not answer within a few round trips, the leader asks
+//! all peers again. So frequent reads need few messages, and rare reads need no timer. Safety does not depend
+//! on which peers are asked, because only their replies count.
 
 use super::Raft;
+use super::commit::NEVER;
 use super::message::Round;
 use super::output::{MessagePlan, ReadTicket};
 use super::progress::FollowerRead;
-use super::role::{Follower, RoleState};
+use super::role::{Follower, Leader, RoleState};
+use crate::quorum::NodeSet;
 use crate::{Command, Index, Instant, Space};
 use core::marker::PhantomData;
+
+/// A leader waits for its read quorum for this many round trips, and at least for this time. A shorter timer
+/// would often wake a busy leader in vain.
+const QUORUM_WAIT_ROUND_TRIPS: u64 = 3;
+const MIN_QUORUM_WAIT_MICROS: u64 = 4_000;
 
 /// The reads that were requested on this node.
 #[derive(Debug)]
@@ -111,6 +123,25 @@ impl<S: Space> Reads<S> {
     }
 }
 
+impl<S: Space> Leader<S> {
+    /// Stops the timer of the latest round. If that round went to all peers, the voters that have answered it
+    /// become the read quorum.
+    fn on_round_confirmed(&mut self, me: usize, voters: NodeSet) {
+        let has_asked_all = self.ask_all_at == NEVER;
+        self.ask_all_at = NEVER;
+        if !has_asked_all {
+            return;
+        }
+
+        self.read_quorum = voters;
+        for (peer, progress) in self.progress.iter().enumerate() {
+            if peer != me && progress.acknowledged_round < self.round {
+                self.read_quorum.remove(peer);
+            }
+        }
+    }
+}
+
 impl<C: Command, S: Space> Raft<C, S> {
     /// Requests a read index. [`Event::Readable`](super::Event::Readable) confirms this read and all earlier
     /// ones. There is no confirmation while the cluster has no leader, and none without [`Space::READS`].
@@ -195,17 +226,47 @@ impl<C: Command, S: Space> Raft<C, S> {
                 request_due: false,
             });
         }
-        for progress in leader.progress.iter_mut() {
-            progress.heartbeat_due = true;
+
+        self.schedule_round_heartbeats();
+        self.confirm_reads();
+    }
+
+    /// Schedules the heartbeats of a new round, and adds the waiting reads of followers to that round.
+    fn schedule_round_heartbeats(&mut self) {
+        let RoleState::Leader(leader) = &mut self.state else { return };
+        let asks_all = !S::READS || !self.quorum.is_met(leader.read_quorum);
+
+        let mut round_trip_micros = 0;
+        for (peer, progress) in leader.progress.iter_mut().enumerate() {
+            if asks_all || leader.read_quorum.contains(peer) {
+                progress.heartbeat_due = true;
+                round_trip_micros = round_trip_micros.max(progress.round_trip_micros);
+            }
             if S::READS
-                && let Some(read) = &mut progress.pending_read
+                && let Some(FollowerRead { round: round @ None, .. }) = &mut progress.pending_read
             {
-                read.round = read.round.or(Some(round));
+                *round = Some(leader.round);
+                // A follower that reads needs the commit index, which the heartbeat carries.
+                progress.heartbeat_due = true;
             }
         }
 
+        let wait_micros = MIN_QUORUM_WAIT_MICROS.max(QUORUM_WAIT_ROUND_TRIPS * u64::from(round_trip_micros));
+        leader.ask_all_at =
+            if asks_all { NEVER } else { leader.ask_all_at.min(self.now.after_micros(wait_micros)) };
         self.peers_due = self.other_peers();
-        self.confirm_reads();
+    }
+
+    /// Asks all peers if the read quorum has not answered in time. The replies to that new round confirm the
+    /// reads of earlier rounds too.
+    pub(super) fn ask_all_if_due(&mut self) {
+        if S::READS
+            && let RoleState::Leader(leader) = &mut self.state
+            && self.now >= leader.ask_all_at
+        {
+            // Rule raft.read.others: A read waits only a few round trips for a follower that has failed.
+            leader.ask_all();
+        }
     }
 
     /// On a leader, records that a follower has answered a heartbeat round, and confirms the reads that now
@@ -244,6 +305,10 @@ impl<C: Command, S: Space> Raft<C, S> {
             }
         });
         let Some(confirmed_round) = confirmed_round else { return };
+
+        if confirmed_round == leader.round {
+            leader.on_round_confirmed(self.me, self.quorum.all_voters());
+        }
 
         // The reads of followers.
         for (peer, progress) in leader.progress.iter_mut().enumerate() {

@@ -403,7 +403,9 @@ impl<C: Command, S: Space> Raft<C, S> {
             // Rule raft.acknowledge.lost: A follower has lost data if it rejects an entry in a round that
             // started after its acknowledgement.
             progress.has_lost_entries |= round > progress.matched_round;
-            leader.round_due |= !progress.has_lost_entries;
+            if !progress.has_lost_entries {
+                leader.ask_all();
+            }
         } else if is_current && matches!(progress.state, ProgressState::Snapshot { .. }) {
             // The rejected append followed the latest chunk. The follower has not acknowledged that chunk, so
             // the leader sends it again.

@@ -1,5 +1,6 @@
 //! The roles of a node (Raft 5.1), each with the state that exists only in this role.
 
+use super::commit::NEVER;
 use super::lease::Lease;
 use super::message::{Campaign, Round};
 use super::progress::Progress;
@@ -143,6 +144,11 @@ pub(super) struct Leader<S: Space> {
     pub(super) round: Round,
     /// A read waits for a new heartbeat round.
     pub(super) round_due: bool,
+    /// The voters that were first to answer a round which went to all peers. Later rounds ask only them. If
+    /// they are no quorum, the next round goes to all peers.
+    pub(super) read_quorum: NodeSet,
+    /// When the leader stops waiting for `read_quorum`, and asks all peers.
+    pub(super) ask_all_at: Instant,
     /// Peers that need a snapshot chunk from the driver.
     pub(super) chunk_reads_due: NodeSet,
     /// Peers that replied since the last quorum check.
@@ -181,6 +187,13 @@ impl<S: Space> Leader<S> {
         // Rule raft.read.own-term: A new leader serves reads only after it commits an entry of its own term
         // (Raft 8).
         commit.max(self.first_index)
+    }
+
+    /// Schedules a round of heartbeats to all peers.
+    pub(super) const fn ask_all(&mut self) {
+        self.read_quorum = NodeSet::EMPTY;
+        self.ask_all_at = NEVER;
+        self.round_due = true;
     }
 
     /// Starts a new round without sending heartbeats. The leader then ignores this peer's rejections from

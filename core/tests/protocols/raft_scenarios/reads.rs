@@ -300,3 +300,104 @@ fn read_index_is_no_entry_that_may_be_lost() {
     cluster.advance(Duration::from_millis(100));
     assert_eq!(cluster.app(2).readable.len(), 1);
 }
+
+/// How long a leader waits for its read quorum on a fast network.
+const QUORUM_WAIT: Duration = Duration::from_millis(4);
+
+/// Reads on a node while no time passes. Returns the recipients of heartbeats, and whether the read is
+/// confirmed.
+fn read(cluster: &mut Cluster, id: u64) -> (Vec<u64>, bool) {
+    cluster.sent.clear();
+    cluster.app(id).readable.clear();
+    cluster.request(id, Request::Read);
+    cluster.run();
+    (heartbeat_recipients(cluster), !cluster.app(id).readable.is_empty())
+}
+
+fn heartbeat_recipients(cluster: &Cluster) -> Vec<u64> {
+    let heartbeats = cluster.sent.iter().filter(|sent| matches!(sent.message(), Message::Heartbeat { .. }));
+    let mut recipients = Vec::from_iter(heartbeats.map(|heartbeat| heartbeat.to));
+    recipients.sort_unstable();
+    recipients
+}
+
+/// Node 1 leads, and all nodes but the `slow` ones have confirmed a read.
+fn cluster_after_a_read(nodes: u64, slow: &[u64]) -> Cluster {
+    let mut cluster = Cluster::new(nodes);
+    cluster.elect(1);
+    cluster.isolated = slow.to_vec();
+    assert_eq!(read(&mut cluster, 1), (Vec::from_iter(2..=nodes), true));
+    cluster.heal();
+    cluster
+}
+
+#[test]
+fn later_reads_ask_only_the_fastest_quorum() {
+    let mut cluster = cluster_after_a_read(5, &[2, 4]);
+    for _ in 0..3 {
+        assert_eq!(read(&mut cluster, 1), (vec![3, 5], true));
+        assert_eq!(cluster.sent.len(), 4);
+        assert!(cluster.node(1).deadline() > Some(cluster.now.after(QUORUM_WAIT)), "the timer has stopped");
+    }
+    assert_eq!(read(&mut cluster, 3), (vec![3, 5], true));
+    assert_eq!(read(&mut cluster, 4), (vec![3, 4, 5], true));
+}
+
+#[test]
+fn failed_follower_delays_one_read_by_milliseconds() {
+    for reader in [1, 3] {
+        let mut cluster = cluster_after_a_read(5, &[2, 4]);
+        cluster.isolated = vec![4, 5];
+        assert_eq!(read(&mut cluster, reader), (vec![3, 5], false));
+
+        cluster.advance(QUORUM_WAIT);
+        assert_eq!(cluster.app(reader).readable.len(), 1);
+
+        assert!(matches!(read(&mut cluster, reader), (_, true)), "the next read does not wait");
+        assert_eq!(read(&mut cluster, reader), (vec![2, 3], true));
+    }
+}
+
+#[test]
+fn later_round_does_not_postpone_asking_the_others() {
+    let mut cluster = cluster_after_a_read(5, &[2, 4]);
+    cluster.isolated = vec![5];
+    for reader in [1, 3] {
+        assert_eq!(read(&mut cluster, reader), (vec![3, 5], false));
+        cluster.advance(QUORUM_WAIT / 2);
+    }
+    assert_eq!([1, 3].map(|reader| cluster.app(reader).readable.len()), [1, 1]);
+}
+
+#[test]
+fn leader_waits_three_round_trips_for_a_distant_quorum() {
+    let round_trip = Duration::from_millis(10);
+    let mut cluster = cluster_after_a_read(3, &[2]);
+    cluster.request(1, Request::Read);
+    cluster.now = cluster.now.after(round_trip);
+    cluster.run();
+
+    cluster.request(1, Request::Read);
+    assert_eq!(cluster.node(1).deadline(), Some(cluster.now.after(3 * round_trip)));
+}
+
+#[test]
+fn periodic_heartbeat_and_the_next_read_reach_all_followers() {
+    let mut cluster = cluster_after_a_read(3, &[2]);
+    cluster.sent.clear();
+    cluster.advance(cluster.node(1).config().heartbeat_interval);
+    assert_eq!(heartbeat_recipients(&cluster), [2, 3]);
+    assert_eq!(read(&mut cluster, 1), (vec![2, 3], true));
+}
+
+#[test]
+fn read_quorum_covers_both_halves_of_a_joint_configuration() {
+    let mut cluster = cluster_after_a_read(3, &[2]);
+    cluster.lose(|envelope| matches!(envelope.message(), Message::AppendEntries { .. }));
+    cluster.change(1, quorate::raft::MembershipChange::RemoveVoter(node(3))).expect("two voters remain");
+
+    assert_eq!(read(&mut cluster, 1), (vec![2, 3], true));
+    cluster.isolated = vec![2];
+    let (asked, is_confirmed) = read(&mut cluster, 1);
+    assert!(asked.contains(&2) && !is_confirmed, "nodes 1 and 3 are a majority of the old voters only");
+}
