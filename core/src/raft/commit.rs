@@ -2,7 +2,8 @@
 //!
 //! Each append and heartbeat carries the commit index. A *commit notice* is an empty append that is sent only
 //! for that purpose. With [`CommitPropagation::OnDemand`], a follower that waits for an entry gets a notice
-//! at once. Other followers get one only if no append follows within a millisecond.
+//! at once. Other followers get one only if no append follows within a millisecond, or within a few
+//! milliseconds while commands follow each other closely.
 
 use super::role::RoleState;
 use super::{CommitPropagation, Raft};
@@ -12,6 +13,10 @@ use crate::{Command, Index, Instant, NodeId, Space};
 /// How long a leader waits for an append that can carry a new commit index, before it sends a commit notice.
 /// A nearby client usually sends its next command within this time.
 const NOTICE_DELAY_MICROS: u64 = 1_000;
+
+/// The delay while commands follow each other closely. Their appends carry the commit index, so the timer
+/// would otherwise wake the leader in vain after almost every command.
+const BUSY_NOTICE_DELAY_MICROS: u64 = 5_000;
 
 /// The deadline of a timer that is not running.
 pub(super) const NEVER: Instant = Instant::from_micros(u64::MAX);
@@ -80,8 +85,9 @@ impl<C: Command, S: Space> Raft<C, S> {
         let followers = self.other_peers();
         let RoleState::Leader(leader) = &mut self.state else { return };
 
+        let delay_micros = if leader.is_busy { BUSY_NOTICE_DELAY_MICROS } else { NOTICE_DELAY_MICROS };
         // Rule raft.notice.delay: Later commits do not postpone the notice of an earlier one.
-        leader.commit_notice_at = leader.commit_notice_at.min(self.now.after_micros(NOTICE_DELAY_MICROS));
+        leader.commit_notice_at = leader.commit_notice_at.min(self.now.after_micros(delay_micros));
 
         for (peer, progress) in leader.progress.iter().enumerate() {
             if progress.awaits_commit() && followers.contains(peer) {
@@ -97,6 +103,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             && self.now >= leader.commit_notice_at
         {
             leader.commit_notice_at = NEVER;
+            leader.is_busy = self.commit_index < self.log.last().index;
             self.announce_commit_to_all();
         }
     }

@@ -16,7 +16,7 @@ pub enum CommitPropagation {
     /// possible. The compact profile refuses this setting.
     Immediate,
     /// The leader sends the commit index at once to a follower that waits for the entry. Other followers
-    /// receive it with the next entries, or after a millisecond. Saves two messages per entry in a busy
+    /// receive it with the next entries, or after 1 to 5 ms. Saves two messages per entry in a busy
     /// cluster of three.
     OnDemand,
     /// The commit index travels only with the next entries or heartbeat. Even an idle cluster sends no extra

@@ -319,6 +319,7 @@ impl<C: Command, S: Space> Raft<C, S> {
             silent: NodeSet::EMPTY,
             quorum_check_at: self.now.after_micros(self.timing.timeout_micros),
             commit_notice_at: NEVER,
+            is_busy: false,
             transfer: Transfer::Inactive,
             transfer_expires_at: self.now,
             refusals: NodeSet::EMPTY,

@@ -160,6 +160,8 @@ pub(super) struct Leader<S: Space> {
     pub(super) quorum_check_at: Instant,
     /// When the leader sends the commit index to the followers that have not received it with an append.
     pub(super) commit_notice_at: Instant,
+    /// Further entries were in flight when `commit_notice_at` last expired.
+    pub(super) is_busy: bool,
     pub(super) transfer: Transfer,
     /// When the leader aborts the leadership transfer.
     pub(super) transfer_expires_at: Instant,

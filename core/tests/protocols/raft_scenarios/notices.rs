@@ -45,6 +45,22 @@ fn later_commit_does_not_postpone_the_notice() {
 }
 
 #[test]
+fn delay_is_longer_only_while_commands_follow_closely() {
+    let mut cluster = cluster_after_a_commit(CommitPropagation::OnDemand);
+    cluster.propose(1, 8);
+    cluster.tick(DELAY);
+    cluster.run();
+    assert_eq!(cluster.node(1).deadline(), Some(cluster.now.after(5 * DELAY)));
+    cluster.advance(5 * DELAY);
+    assert_eq!(cluster.values(2), [7, 8]);
+
+    cluster.propose(1, 9);
+    cluster.run();
+    cluster.advance(DELAY);
+    assert_eq!(cluster.values(2), [7, 8, 9]);
+}
+
+#[test]
 fn piggybacked_commit_waits_for_the_heartbeat() {
     let mut cluster = cluster_after_a_commit(CommitPropagation::Piggybacked);
     cluster.advance(10 * DELAY);
