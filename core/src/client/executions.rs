@@ -106,8 +106,8 @@ impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
                 self.evict_key(&mut forgotten);
             }
             CommandName::Numbered { client, sequence, acknowledged } => {
-                self.record_use(client, acknowledged, index);
-                self.forget(client, acknowledged, &mut forgotten);
+                self.record_use(client, index);
+                self.acknowledge(client, acknowledged, &mut forgotten);
                 self.commands.insert((client, sequence), (index, hash_of(command)));
                 self.evict_sessions(&mut forgotten);
             }
@@ -116,14 +116,24 @@ impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
     }
 
     /// Records that the entry at `index` has used the session of a client. Creates the session if necessary.
-    fn record_use(&mut self, client: u64, acknowledged: u64, index: Index) {
-        let new_row = Row { floor: self.sessions_floor, last_used: index, acknowledged };
+    fn record_use(&mut self, client: u64, index: Index) {
+        let new_row = Row { floor: self.sessions_floor, last_used: index, acknowledged: 0 };
         let row = self.sessions.entry(client).or_insert(new_row);
 
         self.by_use.remove(&row.last_used);
         self.by_use.insert(index, client);
         row.last_used = index;
-        row.acknowledged = row.acknowledged.max(acknowledged);
+    }
+
+    /// Forgets the commands that a client has finished with. The commands of one batch mostly repeat the same
+    /// number, so only the first of them searches the table.
+    fn acknowledge(&mut self, client: u64, through: u64, forgotten: &mut Vec<Index>) {
+        if let Some(row) = self.sessions.get_mut(&client)
+            && row.acknowledged < through
+        {
+            row.acknowledged = through;
+            self.forget(client, through, forgotten);
+        }
     }
 
     /// Forgets the oldest key if there are too many.
@@ -150,11 +160,8 @@ impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
 
     /// Forgets the commands of a client up to the number `through`.
     fn forget(&mut self, client: u64, through: u64, forgotten: &mut Vec<Index>) {
-        while let Some((&name, _)) = self.commands.range((client, 0)..=(client, through)).next() {
-            if let Some((index, _)) = self.commands.remove(&name) {
-                forgotten.push(index);
-            }
-        }
+        let removed = self.commands.extract_if((client, 0)..=(client, through), |_, _| true);
+        forgotten.extend(removed.map(|(_, (index, _))| index));
     }
 }
 

@@ -3,6 +3,7 @@
 use super::affiliation::{Affiliation, Verdict};
 use super::{CommandId, CommandName, Heartbeat, Refusal, Remedy, Request, Response};
 use crate::{ClusterId, Index, Instant, Rng};
+use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -74,7 +75,8 @@ pub struct Session<C, A, E> {
     pause_count: u32,
     /// The number of connections that have timed out since the last heartbeat.
     timeout_count: u32,
-    requests: BTreeMap<u64, Pending<C, E>>,
+    /// A request is large. It is boxed, because each removal moves the others of its tree node.
+    requests: BTreeMap<u64, Box<Pending<C, E>>>,
     /// The numbers of the requests that wait to be sent, in the order of sending.
     unsent: BTreeSet<(Priority, u64)>,
     /// The number of requests that wait for another node.
@@ -295,7 +297,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
 
         self.last_number += 1;
         self.queued_bytes += size_bytes;
-        self.requests.insert(self.last_number, request);
+        self.requests.insert(self.last_number, Box::new(request));
         self.unsent.insert((priority, self.last_number));
 
         // Rule client.restore.reported: If the caller was idle during a restore, its next request reports the
@@ -632,7 +634,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
         self.completed.push_back((number, Err(Failure { error: request.error, cause, is_in_doubt })));
     }
 
-    fn remove(&mut self, number: u64) -> Option<Pending<C, E>> {
+    fn remove(&mut self, number: u64) -> Option<Box<Pending<C, E>>> {
         let request = self.requests.remove(&number)?;
 
         self.queued_bytes -= request.size_bytes;

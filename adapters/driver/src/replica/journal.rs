@@ -114,9 +114,9 @@ impl Journal {
 
         match record {
             Record::Reply(index, reply) => {
-                self.remove_reply(index);
                 self.size_bytes += size_of_row(&reply);
-                self.replies.insert(index, reply);
+                let replaced = self.replies.insert(index, reply);
+                self.size_bytes -= replaced.as_ref().map_or(0, size_of_row);
             }
             Record::Forgotten(index) => self.remove_reply(index),
             Record::Version(index, version) => {

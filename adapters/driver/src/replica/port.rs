@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
 use quorate::client::feed::LockCall;
 use quorate::{ClusterId, Index};
 
@@ -90,16 +89,17 @@ impl Port {
 }
 
 impl RemotePort {
-    /// Sends a call, and waits for its answer. The future is boxed, so that it does not enlarge the future of
-    /// a command on a node, which never calls this.
-    pub(super) fn call(&self, call: Call) -> BoxFuture<'_, Result<Answer, Error>> {
-        async {
-            let (reply, result) = reply();
-            let sent = self.driver.inbox.request(RemoteRequest(call, reply)).await;
-            sent.map_err(|_| Error::client_stopped())?;
-            result.await.unwrap_or_else(|_| Err(Error::client_stopped().in_doubt()))
+    /// Sends a call, and waits for its answer.
+    pub(super) async fn call(&self, call: Call) -> Result<Answer, Error> {
+        let inbox = &self.driver.inbox;
+        let (reply, result) = reply();
+
+        // The wait for space is rare. Its future is boxed, so that it does not enlarge that of each command.
+        let sent = inbox.try_request(RemoteRequest(call, reply));
+        if let Err(waiting) = sent.map_err(|request| inbox.request(request).boxed()) {
+            waiting.await.map_err(|_| Error::client_stopped())?;
         }
-        .boxed()
+        result.await.unwrap_or_else(|_| Err(Error::client_stopped().in_doubt()))
     }
 }
 
