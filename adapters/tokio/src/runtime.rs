@@ -1,5 +1,6 @@
 //! The sockets and the timer of a node on tokio. One task polls all sockets of a node.
 
+mod gathering;
 mod in_place;
 mod turns;
 mod waker;
@@ -23,6 +24,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{spawn_blocking, yield_now};
 use tokio::time::{Instant, Sleep, sleep};
 
+use gathering::Gathering;
 use in_place::InPlace;
 use waker::NodeWaker;
 
@@ -59,6 +61,7 @@ impl Runtime for Tokio {
             timer: Box::pin(sleep(Duration::ZERO)),
             yield_timer: Box::pin(sleep(Duration::ZERO)),
             waker: NodeWaker::new(),
+            gathering: Gathering::default(),
             workers: Workers::default(),
             in_place: InPlace::new(),
             limits: launch.limits,
@@ -103,6 +106,7 @@ struct TokioIo {
     timer: Pin<Box<Sleep>>,
     yield_timer: Pin<Box<Sleep>>,
     waker: Arc<NodeWaker>,
+    gathering: Gathering,
     workers: Workers,
     in_place: InPlace,
     limits: Limits,

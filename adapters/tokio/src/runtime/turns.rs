@@ -13,21 +13,19 @@ use super::TokioIo;
 /// In a test with a paused clock, the longest real time for which the clock is kept from advancing while the
 /// node's threads are busy. A sync on a busy disk takes seconds.
 const MAX_HOLD: Duration = Duration::from_secs(5);
-/// The longest time for which a turn is postponed while further requests arrive.
-const MAX_GATHERING: Duration = Duration::from_micros(500);
 
 pub(super) type TokioDriver<N> = Box<Driver<N, TokioIo>>;
 
 /// Polls the driver until the node has stopped, or until it moves to another task for a job.
 pub(super) async fn run<N: Drivable>(mut driver: TokioDriver<N>) {
-    let mut gathering = Gathering::default();
     let mut clock_holder = None;
 
     let next_job = poll_fn(|context| {
         let waker = driver.io_mut().waker.register(context);
         let context = &mut Context::from_waker(&waker);
 
-        let expects_more = gathering.observe(driver.arrivals());
+        let arrivals = driver.arrivals();
+        let expects_more = driver.io_mut().gathering.observe(arrivals, std::time::Instant::now);
         if expects_more {
             driver.io_mut().yield_turn(context);
             return Poll::Pending;
@@ -58,33 +56,6 @@ pub(super) async fn run<N: Drivable>(mut driver: TokioDriver<N>) {
     // itself. With the budget, reads could use it up and starve the writes.
     if let Some(job) = coop::unconstrained(next_job).await {
         job.spawn(driver);
-    }
-}
-
-/// Lets callers that are ready to run send their requests before the node takes its turn.
-///
-/// Tokio runs a woken task ahead of all others. After one batch has answered many callers, the node would run
-/// right after the first of them, and start a batch with one command. So the node yields for as long as that
-/// brings further requests. No timer is involved: on an idle runtime, a lone request proceeds at once.
-#[derive(Default)]
-struct Gathering {
-    began_at: Option<std::time::Instant>,
-    arrivals: usize,
-}
-
-impl Gathering {
-    /// Notes the number of requests since the last turn. Returns true if the node should yield for more.
-    fn observe(&mut self, arrivals: usize) -> bool {
-        if arrivals > self.arrivals {
-            self.arrivals = arrivals;
-            let began_at = self.began_at.get_or_insert_with(std::time::Instant::now);
-            if began_at.elapsed() < MAX_GATHERING {
-                return true;
-            }
-        }
-
-        *self = Self::default();
-        false
     }
 }
 
