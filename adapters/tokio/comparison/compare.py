@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
-"""Builds one service on quorate and on openraft, and measures both in turns.
+"""Builds one service on quorate, on openraft and without a library, and measures them in turns.
 
 Each has three processes on loopback that sync their logs to disk, and the load runs in the leader's process.
 A case is put or get (linearizable), the operations in flight, and the bytes of a value. Figures are medians
-of the rounds. The ratio is quorate's rate divided by openraft's, with its lowest and highest round.
+of the rounds. The ratio is quorate's rate divided by openraft's, with its lowest and highest round. The
+floor only sends, syncs and applies. Its rate is also given as a multiple of openraft's.
 """
 
 import argparse
@@ -22,8 +23,13 @@ CRATE = pathlib.Path(__file__).resolve().parent
 # The data are kept here too, since the system's temporary folder may be in memory.
 TARGET = CRATE.parents[2] / "target/comparison"
 LIBRARIES = ["quorate", "openraft"]
+PROGRAMS = {"quorate": "on-quorate", "openraft": "on-openraft", "floor": "floor"}
 CASES = "put:1:256 put:16:256 put:256:256 put:4096:256 put:64:16384 get:1:0 get:256:0".split()
 TIMEOUT_SECONDS = 60
+
+
+def build():
+    subprocess.run(["cargo", "build", "--release", "--locked", "--target-dir", TARGET], cwd=CRATE, check=True)
 
 
 def free_addresses():
@@ -33,11 +39,11 @@ def free_addresses():
 
 
 @contextlib.contextmanager
-def cluster(library):
+def cluster(name):
     with tempfile.TemporaryDirectory(dir=TARGET) as data, contextlib.ExitStack() as stack:
         addresses, nodes = free_addresses(), []
         for node_id in "123":
-            command = [TARGET / f"release/on-{library}", node_id, f"{data}/{node_id}", *addresses]
+            command = [TARGET / "release" / PROGRAMS[name], node_id, f"{data}/{node_id}", *addresses]
             node = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
             stack.callback(stack.enter_context(node).kill)
             nodes.append(node)
@@ -61,16 +67,21 @@ def measure(nodes, case, seconds):
 
 def compare(clusters, case, seconds, count):
     rounds = [[measure(nodes, case, seconds) for nodes in clusters] for _ in range(count)]
-    row = {"case": case, "ratios": [ours["rate"] / theirs["rate"] for ours, theirs in rounds]}
-    for library, runs in zip(LIBRARIES, zip(*rounds)):
-        row[library] = {figure: statistics.median(run[figure] for run in runs) for figure in runs[0]}
+    row = {
+        "case": case,
+        "ratios": [ours["rate"] / theirs["rate"] for ours, theirs, _ in rounds],
+        "floor_ratios": [floor["rate"] / theirs["rate"] for _, theirs, floor in rounds],
+    }
+    for name, runs in zip(PROGRAMS, zip(*rounds)):
+        row[name] = {figure: statistics.median(run[figure] for run in runs) for figure in runs[0]}
     return row
 
 
 def table_line(row):
-    sides = "".join("{rate:12,.0f}{p99_ms:8.2f}".format(**row[library]) for library in LIBRARIES)
+    sides = "".join("{rate:11,.0f}{p99_ms:7.2f}".format(**row[library]) for library in LIBRARIES)
     ratios = row["ratios"]
-    return f"{row['case']:14}{sides}{statistics.median(ratios):8.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+    ratio = f"{statistics.median(ratios):7.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+    return f"{row['case']:13}{sides}{ratio}{statistics.median(row['floor_ratios']):7.2f}"
 
 
 def main():
@@ -85,12 +96,13 @@ def main():
     if min(options.seconds, options.rounds) < 1:
         parser.error("--seconds and --rounds are at least 1")
 
-    subprocess.run(["cargo", "build", "--release", "--locked", "--target-dir", TARGET], cwd=CRATE, check=True)
+    build()
     with contextlib.ExitStack() as stack:
-        clusters = [stack.enter_context(cluster(library)) for library in LIBRARIES]
+        clusters = [stack.enter_context(cluster(name)) for name in PROGRAMS]
         compare(clusters, "put:64:256", options.seconds, 1)  # warms up
         if options.output == "table":
-            print(f"{'case':14}{'quorate/s':>12}{'p99 ms':>8}{'openraft/s':>12}{'p99 ms':>8}{'ratio':>8}")
+            sides = "".join(f"{library + '/s':>11} p99 ms" for library in LIBRARIES)
+            print(f"{'case':13}{sides}{'ratio':>7}{'floor':>22}")
         for case in options.cases:
             row = compare(clusters, case, options.seconds, options.rounds)
             print(table_line(row) if options.output == "table" else json.dumps(row), flush=True)

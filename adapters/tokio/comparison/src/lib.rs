@@ -1,4 +1,4 @@
-//! The state and the load that both programs share.
+//! The state and the load that all programs share.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -90,9 +90,10 @@ async fn measure(service: &impl Service, clients: u32, value: Option<Bytes>, dur
     let seconds = start.elapsed().as_secs_f64();
     let mut latencies = ended.expect("no operation fails").concat();
     latencies.sort_unstable();
-    let rate = latencies.len() as f64 / seconds;
+    let count = latencies.len();
+    let rate = count as f64 / seconds;
     let p99_ms = latencies[latencies.len() * 99 / 100].as_secs_f64() * 1e3;
-    println!(r#"{{"rate": {rate}, "p99_ms": {p99_ms}}}"#);
+    println!(r#"{{"count": {count}, "rate": {rate}, "p99_ms": {p99_ms}}}"#);
 }
 
 /// Writes `value`, or reads if there is none, one operation after the other. Returns their latencies.

@@ -1,0 +1,64 @@
+#!/usr/bin/env python3
+"""Fails if a lone write on three nodes takes too many sleeps of threads or system calls.
+
+Unlike times, these counts repeat. Needs Linux, perf, and the permission to read tracepoints.
+"""
+
+import pathlib
+import re
+import statistics
+import subprocess
+import sys
+
+from compare import build, cluster, measure
+
+LIMITS = {"sleeps": 15, "system calls": 31}
+ROUNDS = 5
+SECONDS = 2
+
+
+def sleeps(nodes):
+    """The sleeps so far, by thread."""
+    counts = {}
+    for node in nodes:
+        for status in pathlib.Path(f"/proc/{node.pid}/task").glob("*/status"):
+            try:
+                text = status.read_text()
+            except OSError:
+                continue  # The thread has ended.
+            counts[status] = int(re.search(r"^voluntary_ctxt_switches:\s*(\d+)", text, re.M)[1])
+    return counts
+
+
+def count_round(nodes):
+    processes = ",".join(str(node.pid) for node in nodes)
+    # perf counts from the first line of this shell until its input ends.
+    shell = ["sh", "-c", "echo; cat"]
+    command = ["perf", "stat", "-x,", "-e", "raw_syscalls:sys_enter", "-p", processes, "--", *shell]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as perf:
+        if not perf.stdout.readline():
+            sys.exit(f"perf cannot count system calls: run this as root\n{perf.stderr.read()}")
+
+        before = sleeps(nodes)
+        writes = measure(nodes, "put:1:256", SECONDS)["count"]
+        slept = sum(count - before.get(thread, 0) for thread, count in sleeps(nodes).items())
+        calls = int(re.search(r"^(\d+),", perf.communicate()[1], re.M)[1])
+    return {"sleeps": slept / writes, "system calls": calls / writes}
+
+
+def main():
+    build()
+    with cluster("quorate") as nodes:
+        measure(nodes, "put:64:256", SECONDS)  # warms up
+        rounds = [count_round(nodes) for _ in range(ROUNDS)]
+
+    medians = {name: statistics.median(counts[name] for counts in rounds) for name in LIMITS}
+    for name, limit in LIMITS.items():
+        print(f"{name:13}{medians[name]:6.1f} of at most {limit}")
+    if any(medians[name] > limit for name, limit in LIMITS.items()):
+        sys.exit("a lone write costs too much: find the new calls with `perf trace`")
+
+
+if __name__ == "__main__":
+    main()
