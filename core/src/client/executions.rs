@@ -13,7 +13,7 @@ pub const MAX_KEYS: usize = 1 << 16;
 /// The longest idempotency key.
 pub const MAX_KEY_BYTES: usize = 128;
 
-/// A table for detecting repeated commands. The table remembers the log index of the latest `KEYS` commands
+/// A table for detecting repeated commands. The table remembers the position of the latest `KEYS` commands
 /// with an idempotency key, and of the commands that sessions have not acknowledged. It holds at most `ROWS`
 /// sessions and session commands in total.
 ///
@@ -31,18 +31,18 @@ pub const MAX_KEY_BYTES: usize = 128;
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Executions<const ROWS: usize = { 1 << 17 }, const KEYS: usize = MAX_KEYS> {
     sessions: BTreeMap<u64, Row>,
-    /// Maps the log index of each session's last use to the session's client, for evicting the least recently
+    /// Maps the position of each session's last use to the session's client, for evicting the least recently
     /// used session.
     by_use: BTreeMap<Index, u64>,
     /// The index and the hash of each command, by client and sequence number.
     commands: BTreeMap<(u64, u64), (Index, u64)>,
-    /// The latest log index at which an evicted session was used.
+    /// The latest position at which an evicted session was used.
     sessions_floor: Index,
     /// The index and the hash of each command with a key.
     keys: BTreeMap<String, (Index, u64)>,
     /// The keys, oldest first.
     key_order: VecDeque<String>,
-    /// The latest log index at which an evicted key was used.
+    /// The latest position at which an evicted key was used.
     keys_floor: Index,
 }
 

@@ -94,7 +94,7 @@ pub trait Application: Debug + Default + 'static {
     const CHECKS_COMMANDS: bool = true;
 
     /// Whether clients on any node wait for notifications. If so, followers learn at once that an entry with
-    /// a notification is committed. If not, followers learn of the commit within a millisecond.
+    /// a notification is committed. If not, followers learn of the commit within milliseconds.
     const NOTIFIES_CLIENTS: bool = true;
 
     /// The longest time for which a leader holds back a command that [can wait](Self::can_wait).
