@@ -70,7 +70,7 @@ impl<S: StateMachine> ClientHandle<S> {
         Ok(self.execute(encode_command::<S>(&command)?).await?.0)
     }
 
-    /// As [`command`](Self::command), and also returns the index of its entry.
+    /// As [`command`](Self::command), and also returns its [index](quorate::EntryMeta::index).
     ///
     /// # Errors
     /// As [`command`](Self::command).

@@ -54,7 +54,9 @@ pub(super) const fn version_of(request: &Request<Feed>) -> u8 {
 
 /// A position that each command exceeds if it is not committed yet.
 pub(super) fn committed_position(log: &CommandLog) -> Index {
-    log.application().position().max(log.status().commit)
+    // Rule replica.since.position: Clients count in positions, as the table of executed commands does.
+    let position = log.application().position();
+    position.max(log.status().commit)
 }
 
 /// The settings of a node without an ID.

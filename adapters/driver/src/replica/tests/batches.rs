@@ -5,6 +5,8 @@ use futures_util::future::join_all;
 
 use super::append;
 use super::nodes::{Nodes, SNAPSHOT_ENTRIES, TIMEOUT};
+use crate::node::Control;
+use crate::replica::log::{CommandLog, committed_position};
 
 fn commit_index(nodes: &Nodes) -> u64 {
     nodes.progress(0).raft.expect("the node is a member").commit.get()
@@ -52,4 +54,15 @@ fn each_command_of_a_batch_counts_towards_a_snapshot() {
 
     assert!(commit_index(&nodes) < u64::from(SNAPSHOT_ENTRIES));
     assert!(nodes.counters(0).snapshot_tasks > before);
+}
+
+/// With the log index instead, each new client would look older than the sessions that were evicted.
+#[test]
+fn clients_learn_the_position_of_the_last_command() {
+    let (mut nodes, [leader, ..]) = Nodes::start();
+    nodes.complete(append(&leader, 50));
+    let last = nodes.complete(leader.index()).ok();
+
+    let check = move |log: Option<&CommandLog>| assert_eq!(log.map(committed_position), last);
+    nodes.control(0, Control::Inspect(Box::new(check)));
 }
