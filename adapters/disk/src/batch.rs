@@ -1,14 +1,14 @@
 //! Records since the last sync, encoded as they will be written.
 
-use crate::direct::align;
+use crate::direct::{align_from, aligned_offset};
 use crate::format::{
     FIRST_RECORD_OFFSET, FRAME_HEADER_BYTES, FrameHeader, LENGTH_BYTES, RecordHeader, SEGMENT_HEADER_BYTES,
     padded,
 };
 use crate::preallocation::PreallocatedSegment;
 
-/// Largest capacity of a buffer that is reused.
-const MAX_RETAINED_BYTES: usize = 1 << 20;
+/// Total capacity of the buffers that are reused. A full frame outgrows 1 MiB, and a batch may have several.
+const MAX_RETAINED_BYTES: usize = 8 << 20;
 
 /// Destination of a frame.
 pub(crate) enum FrameTarget {
@@ -32,6 +32,8 @@ pub(crate) struct RetentionStart {
 pub(crate) struct BatchFrame {
     pub(crate) target: FrameTarget,
     bytes: Vec<u8>,
+    /// Start of the frame in `bytes`. Its address suits a direct write, unless `bytes` has been reallocated.
+    origin: usize,
     /// End of the last complete record. If an encoder panics, `bytes` may continue beyond this offset with a
     /// partial record.
     end: usize,
@@ -46,37 +48,43 @@ impl BatchFrame {
     /// that any group needs.
     pub(crate) fn seal(&mut self, seed: u32, position: u64, batch: u64, base: u64) -> &[u8] {
         self.bytes.truncate(self.end);
-        self.bytes[FRAME_HEADER_BYTES as usize..FIRST_RECORD_OFFSET as usize]
-            .copy_from_slice(&base.to_le_bytes());
+        let frame = &mut self.bytes[self.origin..];
+        frame[FRAME_HEADER_BYTES as usize..FIRST_RECORD_OFFSET as usize].copy_from_slice(&base.to_le_bytes());
 
-        let body = &self.bytes[FRAME_HEADER_BYTES as usize..];
+        let body = &frame[FRAME_HEADER_BYTES as usize..];
         let header = FrameHeader {
             body_checksum: crc32fast::hash(body),
             body_bytes: body.len() as u32,
             records: self.records,
             batch,
         };
-        self.bytes[..FRAME_HEADER_BYTES as usize].copy_from_slice(&header.encode(seed, position));
+        frame[..FRAME_HEADER_BYTES as usize].copy_from_slice(&header.encode(seed, position));
 
-        align(&mut self.bytes)
+        align_from(&mut self.bytes, self.origin)
+    }
+
+    /// Length of the frame on the disk, if it ends at the offset `end` of its buffer.
+    fn padded_bytes(&self, end: usize) -> u64 {
+        padded((end - self.origin) as u64)
     }
 
     fn fits(&self, limit: u64) -> bool {
-        padded(self.bytes.len() as u64) <= limit.min(self.free_bytes)
+        self.padded_bytes(self.bytes.len()) <= limit.min(self.free_bytes)
     }
 }
 
 /// Frames for the next sync, usually one. Records are encoded in place, so the sync needs no second buffer.
 pub(crate) struct Batch {
     pub(crate) frames: Vec<BatchFrame>,
-    buffer: Vec<u8>,
+    /// The buffers of earlier frames.
+    buffers: Vec<Vec<u8>>,
     /// Maximum length of a frame.
     max_frame_bytes: u64,
 }
 
 impl Batch {
     pub(crate) fn new(max_frame_bytes: u64) -> Self {
-        Self { frames: Vec::new(), buffer: Vec::new(), max_frame_bytes }
+        Self { frames: Vec::new(), buffers: Vec::new(), max_frame_bytes }
     }
 
     /// Begins a record. Returns the buffer to append its bytes to, and the offset at which the record starts.
@@ -122,8 +130,7 @@ impl Batch {
         let frame = self.frames.last().expect("the record began in it");
         // A new frame helps only if other records precede this record. The segment must then have space for
         // two padded frames: one with the earlier records, and one with this record.
-        start > FIRST_RECORD_OFFSET as usize
-            && padded(start as u64) + self.single_frame_bytes(start) <= frame.free_bytes
+        frame.records > 1 && frame.padded_bytes(start) + self.single_frame_bytes(start) <= frame.free_bytes
     }
 
     /// Length of a frame that contains only the record at `start`.
@@ -136,12 +143,12 @@ impl Batch {
     pub(crate) fn move_to_new_frame(&mut self, start: usize, target: FrameTarget) {
         let last = self.frames.last_mut().expect("the record began in it");
         let free_bytes = match &target {
-            FrameTarget::CurrentSegment => last.free_bytes - padded(start as u64),
+            FrameTarget::CurrentSegment => last.free_bytes - last.padded_bytes(start),
             FrameTarget::NewSegment { preallocated } => preallocated.bytes - SEGMENT_HEADER_BYTES,
         };
 
         // If the record is alone in its frame, the whole frame moves to the target.
-        if start == FIRST_RECORD_OFFSET as usize {
+        if last.records == 1 {
             assert!(
                 matches!(last.target, FrameTarget::CurrentSegment),
                 "a new segment is as long as its first record needs"
@@ -151,15 +158,15 @@ impl Batch {
             return;
         }
 
-        let record = last.bytes.split_off(start);
-        last.end = start;
-        last.records -= 1;
-
         self.push(target, free_bytes);
-        let frame = self.frames.last_mut().expect("a frame was just added");
-        frame.bytes.extend(record);
+        let [previous, frame] = self.frames.last_chunk_mut().expect("a frame was just added");
+        frame.bytes.extend_from_slice(&previous.bytes[start..]);
         frame.end = frame.bytes.len();
         frame.records = 1;
+
+        previous.bytes.truncate(start);
+        previous.end = start;
+        previous.records -= 1;
     }
 
     /// Removes the record at `start`.
@@ -177,25 +184,58 @@ impl Batch {
         self.frames.iter().all(|frame| frame.records == 0)
     }
 
-    /// Saves the buffer of a written frame for reuse by the next frame, unless the buffer is too large.
+    /// Saves the buffer of a written frame for reuse by a later frame, unless that retains too much memory.
     pub(crate) fn recycle(&mut self, frame: BatchFrame) {
-        if frame.bytes.capacity() <= MAX_RETAINED_BYTES {
-            self.buffer = frame.bytes;
+        let retained_bytes: usize = self.buffers.iter().map(Vec::capacity).sum();
+        if retained_bytes + frame.bytes.capacity() <= MAX_RETAINED_BYTES {
+            self.buffers.push(frame.bytes);
         }
     }
 
-    /// Appends an empty frame, which reuses the recycled buffer. `free_bytes` is the free space at `target`.
+    /// Appends an empty frame, which reuses a recycled buffer. `free_bytes` is the free space at `target`.
     fn push(&mut self, target: FrameTarget, free_bytes: u64) {
-        let mut bytes = std::mem::take(&mut self.buffer);
+        let mut bytes = self.buffers.pop().unwrap_or_default();
+        // A new buffer has no address yet.
+        let origin = if bytes.capacity() > 0 { aligned_offset(&bytes) } else { 0 };
         bytes.clear();
-        bytes.resize(FIRST_RECORD_OFFSET as usize, 0);
+        bytes.resize(origin + FIRST_RECORD_OFFSET as usize, 0);
         self.frames.push(BatchFrame {
             target,
             end: bytes.len(),
             bytes,
+            origin,
             records: 0,
             retention_starts: Vec::new(),
             free_bytes,
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Writes a frame with one record. Returns true if the record has stayed at the address where it began.
+    fn is_written_in_place(batch: &mut Batch, bytes: usize) -> bool {
+        let (buffer, start) =
+            batch.begin_record(u64::MAX, RecordHeader { group: 0, first: 0, retained: None });
+        let address = buffer[start..].as_ptr();
+        buffer.resize(start + bytes, 7);
+        batch.end_record(start);
+
+        let mut frame = batch.frames.pop().expect("the record is in it");
+        let is_in_place = frame.seal(0, 0, 0, 0)[FIRST_RECORD_OFFSET as usize..].as_ptr() == address;
+        batch.recycle(frame);
+        is_in_place
+    }
+
+    #[test]
+    fn full_frame_reuses_a_buffer_and_is_not_moved() {
+        let mut batch = Batch::new(1 << 20);
+        is_written_in_place(&mut batch, 1 << 20);
+        assert!(is_written_in_place(&mut batch, 1 << 20));
+
+        is_written_in_place(&mut batch, MAX_RETAINED_BYTES);
+        assert!(batch.buffers.is_empty());
     }
 }

@@ -49,16 +49,27 @@ impl DirectFile {
 
 /// Pads the bytes in `buffer` to whole sectors, and moves them to an address that direct access accepts.
 pub(crate) fn align(buffer: &mut Vec<u8>) -> &mut [u8] {
-    let sector = SECTOR_BYTES as usize;
-    let length = buffer.len();
+    align_from(buffer, 0)
+}
+
+/// Like [`align`], for the bytes from `origin` on. They stay in place if `origin` is the [`aligned_offset`].
+pub(crate) fn align_from(buffer: &mut Vec<u8>, origin: usize) -> &mut [u8] {
+    let length = buffer.len() - origin;
     let padded_length = padded(length as u64) as usize;
 
     // The extra sector leaves space to shift the bytes to an aligned address.
-    buffer.resize(padded_length + sector, 0);
-    // The distance from the buffer's address to the next multiple of the sector size.
-    let start = buffer.as_ptr().addr().wrapping_neg() % sector;
-    buffer.copy_within(..length, start);
+    buffer.resize(padded_length + SECTOR_BYTES as usize, 0);
+    let start = aligned_offset(buffer);
+    if start != origin {
+        buffer.copy_within(origin..origin + length, start);
+        buffer[start + length..].fill(0);
+    }
     &mut buffer[start..start + padded_length]
+}
+
+/// The distance from the buffer's address to the next multiple of the sector size.
+pub(crate) fn aligned_offset(buffer: &[u8]) -> usize {
+    buffer.as_ptr().addr().wrapping_neg() % SECTOR_BYTES as usize
 }
 
 #[cfg(target_os = "linux")]
@@ -94,9 +105,10 @@ mod tests {
 
     #[test]
     fn aligned_bytes_are_padded_with_zeros() {
-        for length in [1, 4095, 4096, 4097, 100_000] {
-            let mut buffer = vec![7; length];
-            let sectors = align(&mut buffer);
+        let lengths = [1, 4095, 4096, 4097, 100_000];
+        for (origin, length) in lengths.into_iter().flat_map(|length| [(0, length), (4095, length)]) {
+            let mut buffer = [vec![9; origin], vec![7; length]].concat();
+            let sectors = align_from(&mut buffer, origin);
             assert_eq!((sectors.as_ptr().addr() % 4096, sectors.len()), (0, length.next_multiple_of(4096)));
             assert!(sectors.iter().enumerate().all(|(at, byte)| *byte == if at < length { 7 } else { 0 }));
         }
