@@ -27,6 +27,7 @@ pub use stream::{Encryption, Security};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate::codec::{self, BufferFull, Malformed};
 use quorate::{Instant, Lane, NodeId, Rng};
@@ -42,6 +43,10 @@ use handshake::{Caller, LocalNode};
 use lane::Route;
 use on_demand::{AddressBook, MAX_SILENCE};
 use stream::Stream;
+
+/// Shortest time between two trims of the buffers. Trimming needs no timer of its own, because even an idle
+/// node wakes every few seconds to measure its disk.
+const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Identifies a connection. A node never reuses an ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -71,6 +76,7 @@ pub(crate) struct Network {
     metrics: Arc<Metrics>,
     security: Option<Arc<dyn Security>>,
     now: Instant,
+    trimmed_at: Instant,
     rng: Rng,
     /// The nodes that this node dials, by the ID that names them in handshakes (their *address ID*). The
     /// machine limits their number. With open membership, `MAX_LINKS` limits it.
@@ -138,6 +144,7 @@ impl Network {
             metrics,
             security,
             now: Instant::default(),
+            trimmed_at: Instant::default(),
             rng: Rng::new(seed),
             peers: BTreeMap::new(),
             book: AddressBook::default(),
@@ -161,7 +168,7 @@ impl Network {
         self.now = now;
     }
 
-    /// Closes the connections that have timed out, and starts the attempts to connect that are due.
+    /// Closes the connections that have timed out, starts the attempts that are due, and trims the buffers.
     pub(crate) fn on_wake(&mut self) {
         let timed_out: Vec<_> = self
             .connections
@@ -174,6 +181,13 @@ impl Network {
         }
 
         self.begin_due_attempts();
+
+        if self.now.since(self.trimmed_at) >= TRIM_INTERVAL {
+            self.trimmed_at = self.now;
+            for connection in self.connections.values_mut() {
+                connection.stream.trim();
+            }
+        }
     }
 
     /// Handles bytes from a socket, and passes each complete message to `deliver`. An error closes the

@@ -3,8 +3,10 @@
 use std::borrow::Cow;
 use std::{fmt, io};
 
-/// Capacity that an emptied buffer keeps.
-const MAX_RETAINED_BYTES: usize = 1 << 20;
+/// Capacity that an emptied buffer keeps. It holds the entries that a leader has in flight.
+const MAX_RETAINED_BYTES: usize = 4 << 20;
+/// Capacity that an empty buffer keeps when it is [trimmed](Stream::trim).
+const TRIMMED_BYTES: usize = 64 << 10;
 
 /// Encrypts the connections between nodes, and checks who is at the other end. `tls::Tls` implements it.
 pub trait Security: fmt::Debug + Send + Sync {
@@ -86,6 +88,15 @@ impl Stream {
         }
         if self.incomplete.is_empty() {
             self.incomplete.shrink_to(MAX_RETAINED_BYTES);
+        }
+    }
+
+    /// Frees the memory that empty buffers have kept from large messages.
+    pub(super) fn trim(&mut self) {
+        for buffer in [&mut self.incomplete, &mut self.plain.bytes, &mut self.encrypted.bytes] {
+            if buffer.is_empty() {
+                buffer.shrink_to(TRIMMED_BYTES);
+            }
         }
     }
 

@@ -138,6 +138,20 @@ fn full_lane_and_long_message_drop_only_their_own() {
 }
 
 #[test]
+fn large_buffer_is_kept_for_the_next_message_and_freed_later() {
+    let mut network = network(Limits::default());
+    let (_, [data, _]) = attempt(&mut network, &[2], "b:1");
+    send(&mut network, Route::Dialled(Lane::Data), &vec![7; 2 << 20]);
+    take_unsent(&mut network, data);
+    network.on_wake();
+    assert!(network.connection(data).stream.buffer().capacity() > 2 << 20);
+
+    network.set_time(network.now.after(TRIM_INTERVAL));
+    network.on_wake();
+    assert!(network.connection(data).stream.buffer().capacity() <= 64 << 10);
+}
+
+#[test]
 fn call_of_the_peer_shortens_the_pause() {
     let mut network = network(Limits::default());
     for _ in 0..10 {
