@@ -6,6 +6,7 @@
 
 mod adder;
 mod cluster;
+mod costs;
 mod counter;
 mod groups;
 mod handshake;

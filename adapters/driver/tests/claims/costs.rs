@@ -1,0 +1,191 @@
+//! Counts the syncs, the writes to sockets and the wake-ups of three nodes with many groups. The nodes are
+//! stepped by hand, so the counts repeat exactly.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::mem;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate::cluster::{self, Cluster};
+use quorate::multi_raft::{MultiRaft, Request, Settings};
+use quorate::replicated::{self, Outcome};
+use quorate::space::Heap;
+use quorate::{DurableMachine, GroupId, Instant, Machine, NodeId, Replicated, WallTime};
+use quorate_driver::{
+    Action, ConnectionId, Control, Event, MemoryDisk, Metrics, RawNode, Service, Setup, StopReason, Storage,
+    Work,
+};
+
+use super::counter::{Command, Counter};
+use super::{CLUSTER, ONE, THREE, TWO};
+
+type Store = MultiRaft<Replicated<Counter, Heap<3, 64, 256>>>;
+/// One end of a connection: the position of its node, and its ID there.
+type End = (usize, ConnectionId);
+
+const IDS: [NodeId; 3] = [ONE, TWO, THREE];
+const GROUPS: u64 = 32;
+
+#[test]
+fn writes_to_many_groups_share_syncs_sends_and_wake_ups() {
+    for groups in [1, GROUPS] {
+        let costs = Nodes::start().request(groups, || replicated::Request::Command(Command::AddOne));
+        assert_eq!(costs, Costs { syncs: 3, sends: 4, connections: 2, wake_ups: 4 }, "{groups} groups");
+    }
+}
+
+#[test]
+fn reads_of_many_groups_share_one_exchange_with_one_follower() {
+    for groups in [1, GROUPS] {
+        let mut nodes = Nodes::start();
+        let [first, second] = [(); 2].map(|()| nodes.request(groups, || replicated::Request::Query(())));
+        assert_eq!(first, Costs { syncs: 0, sends: 4, connections: 2, wake_ups: 4 }, "{groups} groups");
+        assert_eq!(second, Costs { syncs: 0, sends: 2, connections: 1, wake_ups: 3 }, "{groups} groups");
+    }
+}
+
+/// The sums over all nodes.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Costs {
+    syncs: u64,
+    sends: u64,
+    /// The connections that have carried bytes in either direction.
+    connections: usize,
+    /// The turns that requests or received bytes have caused.
+    wake_ups: u64,
+}
+
+struct Nodes {
+    nodes: [RawNode<Requests>; 3],
+    other_ends: BTreeMap<End, End>,
+    metrics: Arc<Metrics>,
+    now: Instant,
+}
+
+impl Nodes {
+    /// Returns once node one leads all groups, and has a session in each.
+    fn start() -> Self {
+        let metrics = Arc::default();
+        let nodes = IDS.map(|id| new_node(id, &metrics));
+        let mut nodes = Self { nodes, other_ends: BTreeMap::new(), metrics, now: Instant::default() };
+        nodes.run_for_seconds(2);
+
+        for node in &mut nodes.nodes[1..] {
+            node.control(Control::Transfer(ONE));
+        }
+        nodes.run_for_seconds(1);
+        nodes.request(GROUPS, || replicated::Request::Command(Command::AddOne));
+        nodes
+    }
+
+    /// Makes node one complete a request in each of the first `groups`, while no time passes.
+    fn request(&mut self, groups: u64, request: fn() -> replicated::Request<Counter>) -> Costs {
+        let outcomes = self.metrics.outcomes.read();
+        for group in (0..groups).map(GroupId::new) {
+            self.nodes[0].request(Request { group, request: request() });
+        }
+
+        let costs = self.settle([0].into());
+        assert_eq!(self.metrics.outcomes.read() - outcomes, groups);
+        costs
+    }
+
+    fn run_for_seconds(&mut self, seconds: u32) {
+        for _ in 0..100 * seconds {
+            self.now = self.now.after(Duration::from_millis(10));
+            for node in &mut self.nodes {
+                node.set_time(self.now, WallTime::default());
+            }
+            self.settle([0, 1, 2].into());
+        }
+    }
+
+    /// Runs the `woken` nodes, and those that receive bytes, until all are idle.
+    fn settle(&mut self, mut woken: BTreeSet<usize>) -> Costs {
+        let syncs = self.metrics.syncs.read();
+        let mut costs = Costs::default();
+        let mut used = BTreeSet::new();
+
+        while !woken.is_empty() {
+            assert!(costs.wake_ups < 1000, "the nodes become idle");
+            for at in mem::take(&mut woken) {
+                costs.wake_ups += 1;
+                for (from, to) in self.turn(at) {
+                    costs.sends += 1;
+                    used.insert(from.min(to));
+                    woken.insert(to.0);
+                }
+            }
+        }
+        Costs { syncs: self.metrics.syncs.read() - syncs, connections: used.len(), ..costs }
+    }
+
+    /// Steps a node until its jobs are done. Returns the sender and the receiver of each write to a socket.
+    fn turn(&mut self, at: usize) -> Vec<(End, End)> {
+        let mut sends = Vec::new();
+        for _ in 0..1000 {
+            let has_more = self.nodes[at].step(|| self.now);
+
+            for (&from, &to) in self.other_ends.iter().filter(|(from, _)| from.0 == at) {
+                let bytes = self.nodes[at].unsent(from.1).to_vec();
+                if !bytes.is_empty() {
+                    self.nodes[at].on_sent(from.1, bytes.len());
+                    self.nodes[to.0].on_received(to.1, &bytes);
+                    sends.push((from, to));
+                }
+            }
+
+            match self.nodes[at].poll() {
+                Some(Action::Connect(id, address)) => {
+                    let peer = usize::from(address.port() - 1);
+                    let accepted = (peer, self.nodes[peer].on_accepted(address));
+                    self.other_ends.extend([((at, id), accepted), (accepted, (at, id))]);
+                }
+                Some(Action::Run(_, job)) => self.nodes[at].on_done(job.run()),
+                Some(Action::Close(_) | Action::Stopped(_)) => panic!("nothing fails"),
+                None if !has_more => return sends,
+                Some(Action::Show(_)) | None => {}
+            }
+        }
+        panic!("the node stays busy");
+    }
+}
+
+fn new_node(id: NodeId, metrics: &Arc<Metrics>) -> RawNode<Requests> {
+    let peers = IDS.map(|peer| (peer, SocketAddr::from(([10, 0, 0, 1], peer.get() as u16)).to_string()));
+    let groups = (0..GROUPS).map(|group| (GroupId::new(group), replicated::Settings::new(id, &IDS)));
+    let settings = cluster::Settings::fixed(CLUSTER, id, peers.into(), Settings::new(groups));
+    let setup = Setup { metrics: Arc::clone(metrics), ..Setup::new(settings) };
+
+    let mut storage = MemoryDisk::default().open();
+    let contents = storage.load().expect("it is empty");
+    let service = Requests(Arc::clone(metrics));
+    RawNode::new(setup, service, (Box::new(storage), contents), id.get(), Instant::default())
+        .expect("it is new")
+}
+
+/// Passes requests to the groups, and counts those that succeed.
+struct Requests(Arc<Metrics>);
+
+impl Service for Requests {
+    type Machine = Store;
+    type Request = <Store as Machine>::Request;
+    type Job = Infallible;
+
+    fn on_request(&mut self, now: Instant, request: Self::Request, machine: &mut Cluster<Store>) {
+        machine.request(now, cluster::Request::Machine(request)).expect("the group has capacity");
+    }
+
+    fn on_event(&mut self, event: Event<'_, Store>) {
+        if let cluster::Event::Machine(event) = event
+            && let Ok((_, Outcome::Applied { .. } | Outcome::Queried(_))) = Store::outcome(event)
+        {
+            self.0.outcomes.add(1);
+        }
+    }
+
+    fn refuse(_: Self::Request, _: &StopReason) {}
+    fn on_stop(&mut self, _: &StopReason, _: bool) {}
+}
