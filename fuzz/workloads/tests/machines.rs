@@ -5,7 +5,7 @@ mod support;
 use quorate_sim::{Fault, Faults, Outcome, SimRng, Simulation};
 use quorate_workloads::{Corner, MACHINES, SimulatedMachine};
 use std::thread;
-use support::assert_passes_corner;
+use support::{assert_passes_corner, assert_passes_path};
 
 fn random_faults(seed: u64) -> Faults {
     Faults::random(&mut SimRng::seeded(seed))
@@ -41,6 +41,12 @@ fn seeds_violate_no_invariant() {
 #[test]
 fn leader_that_has_stalled_is_elected_again_if_no_other_node_can_win() {
     assert_passes_corner("raft", Corner::ElectionAfterAbstention, [5753]);
+}
+
+#[test]
+fn reads_that_ask_only_a_quorum_are_linearizable() {
+    let runs = (0..100).map(|seed| run(support::machine("raft"), seed, 5, random_faults(seed)));
+    assert_passes_path("raft: read confirmed without asking all followers", 5, runs);
 }
 
 /// The check of availability must not expect progress if the leader is lost in a joint configuration.

@@ -81,8 +81,10 @@ impl Proposals {
             })?;
         }
         // A search merges states that differ in the rounds only, and it visits the stale read itself.
-        if !self.is_explored && self.rounds.on_readable(at, through, self.leases.drift_percent.is_some())? {
-            self.hit(Path::LeaseRead);
+        if !self.is_explored
+            && let Some(path) = self.rounds.on_readable(at, through, self.leases.drift_percent.is_some())?
+        {
+            self.hit(path);
         }
         Ok(())
     }

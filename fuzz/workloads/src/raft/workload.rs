@@ -49,6 +49,8 @@ quorate_sim::paths! {
         FollowerRead = "raft: read served by a follower",
         /// A lease confirmed a read.
         LeaseRead = "raft: read confirmed by a lease",
+        /// A round of heartbeats left out a follower, and confirmed a read.
+        QuorumRead = "raft: read confirmed without asking all followers",
         /// A log was compacted.
         Compacted = "raft: log compacted",
         /// A follower installed the snapshot of a leader.
@@ -311,7 +313,7 @@ impl Workload<Machine> for Proposals {
             }
             _ => {}
         }
-        self.rounds.on_sent(at, message);
+        self.rounds.on_sent(at, to, message);
         self.promises.on_sent(at, message)?;
         self.timers.on_sent(at, message)?;
         self.history.on_sent(at, to, message)?;
