@@ -13,7 +13,7 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
@@ -154,11 +154,13 @@ impl Wake for SocketWaker {
 struct Program {
     woken: Mutex<BTreeSet<u64>>,
     step: Arc<Flag>,
+    wake_ups: AtomicU64,
     jobs: Mutex<Vec<Job>>,
 }
 
 impl Host for Program {
     fn wake(&self) {
+        self.wake_ups.fetch_add(1, Ordering::Relaxed);
         self.step.wake_by_ref();
     }
 
@@ -236,6 +238,10 @@ impl Server {
     /// The bytes that all connections buffer together.
     pub(crate) fn total_buffered_bytes(&self) -> usize {
         self.sockets.values().map(|socket| socket.connection.buffered_bytes()).sum()
+    }
+
+    pub(crate) fn wake_ups(&self) -> u64 {
+        self.program.wake_ups.load(Ordering::Relaxed)
     }
 
     pub(crate) fn time(&self) -> Time {

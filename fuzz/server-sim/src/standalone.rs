@@ -228,6 +228,12 @@ impl Standalone {
         self.wait_for(|| (self.frontend().cluster().refuses_data == is_full).then_some(()));
     }
 
+    /// The number of times that the frontend has asked for a step.
+    #[must_use]
+    pub fn wake_ups(&self) -> u64 {
+        self.0.borrow().server.wake_ups()
+    }
+
     /// The most bytes that a connection buffers.
     #[must_use]
     pub fn buffered_bytes(&self) -> usize {

@@ -49,7 +49,7 @@ use ring::hmac;
 use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Wake, Waker};
 use waits::{Topic, Waits};
 
@@ -97,12 +97,9 @@ pub(crate) struct Shared {
     numbers: AtomicU64,
 }
 
-/// The waker that asks the host to run a step of the node. Further wake-ups are ignored until that step
-/// begins.
-struct Driver {
-    host: Arc<dyn Host>,
-    is_awake: AtomicBool,
-}
+/// The waker that asks the host to run a step of the node. It passes on repeated wake-ups too, because the
+/// runtime postpones the step while their number rises.
+struct Driver(Arc<dyn Host>);
 
 impl Wake for Driver {
     fn wake(self: Arc<Self>) {
@@ -110,16 +107,13 @@ impl Wake for Driver {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        let was_awake = self.is_awake.swap(true, Ordering::SeqCst);
-        if !was_awake {
-            self.host.wake();
-        }
+        self.0.wake();
     }
 }
 
 impl Node {
     pub(crate) fn new(host: Arc<dyn Host>, groups: u64, secret: &[u8; 32], release: Release) -> Self {
-        let driver = Arc::new(Driver { host: Arc::clone(&host), is_awake: AtomicBool::new(false) });
+        let driver = Arc::new(Driver(Arc::clone(&host)));
         let secret = hmac::Key::new(hmac::HMAC_SHA256, secret);
         // Derives a number from the secret: the last eight bytes of the label's HMAC.
         let derive_number = |label: &[u8]| {
@@ -165,7 +159,6 @@ impl Node {
 
     /// Begins a step of the driver.
     pub(crate) fn begin_step(&self, time: Time) {
-        self.driver.is_awake.store(false, Ordering::SeqCst);
         self.timers.set(time);
         self.timers.expire();
     }

@@ -61,6 +61,25 @@ fn few_commands_whose_replies_may_be_large_are_in_flight() {
 }
 
 #[test]
+fn each_request_wakes_the_node_unless_its_batch_waits() {
+    let server = Standalone::new(1);
+    let mut client = TestClient::connect(&server);
+    client.request("SET a 0");
+    server.set_disk_hangs(true);
+    let mut wake_ups_and_entries = |requests: usize| {
+        let entries_before = entries(&server);
+        let wake_ups_before = server.wake_ups();
+        client.send_bytes("SET a 1\r\n".repeat(requests).as_bytes());
+        (server.wake_ups() - wake_ups_before, entries(&server) - entries_before)
+    };
+
+    assert_eq!(wake_ups_and_entries(8), (8, 8));
+    assert_eq!(wake_ups_and_entries(1), (1, 0), "the step sets the deadline of the next batch");
+    assert_eq!(wake_ups_and_entries(6), (0, 0));
+    assert_eq!(wake_ups_and_entries(1), (1, 8), "the batch is as large as the one in flight");
+}
+
+#[test]
 fn reads_keep_their_order_if_their_batch_ends_early() {
     let (mut client, large) = (TestClient::connect(&Standalone::new(1)), "x".repeat(400_000));
     client.send_parts(&["RPUSH", "l", &large, &large, "a", "b"]);

@@ -59,6 +59,11 @@ impl Requests {
         let is_busy = self.in_flight.len() >= BUSY_REQUESTS;
         is_busy && !self.queue.is_empty() && self.queue.len() < self.in_flight.len()
     }
+
+    /// Returns true if a step would leave all queued work waiting, and the driver knows until when.
+    fn can_wait(&self) -> bool {
+        self.collects_until.is_some() && self.is_collecting() && self.inspections.is_empty()
+    }
 }
 
 enum Work {
@@ -370,12 +375,16 @@ impl Node {
         self.change_requests(|requests| requests.queue.push(work));
     }
 
-    /// Applies `change` to the queued work, and wakes the driver. If the node has ended, `change` is dropped
-    /// instead.
+    /// Applies `change` to the queued work, and wakes the driver if that work is due. If the node has ended,
+    /// `change` is dropped instead.
     fn change_requests(&self, change: impl FnOnce(&mut Requests)) {
         let mut requests = self.requests.lock();
-        if !requests.has_ended {
-            change(&mut requests);
+        if requests.has_ended {
+            return;
+        }
+
+        change(&mut requests);
+        if !requests.can_wait() {
             self.driver.wake_by_ref();
         }
     }
