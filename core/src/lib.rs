@@ -184,7 +184,7 @@ pub use id::{ClusterId, GroupId, Index, NodeId, Position, Term, TxId, TxTimestam
 #[cfg(feature = "alloc")]
 pub use machine::event::{Event, EventError};
 #[cfg(feature = "alloc")]
-pub use machine::snapshot::FrozenSnapshot;
+pub use machine::snapshot::{Frozen, FrozenDigest, FrozenSnapshot};
 pub use machine::snapshot::{Snapshot, SnapshotId, SnapshotRequest, SnapshotResult};
 pub use machine::store::{RecordKind, Records, RestoreError, Retained, StoredState};
 pub use machine::{Input, Machine, Output, OutputOf, Refusal, SplitPoll};

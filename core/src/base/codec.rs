@@ -13,14 +13,18 @@
 
 mod checked;
 mod digest;
+#[cfg(feature = "alloc")]
+mod dry_run;
 mod probe;
 
 pub use checked::{
     EncodingError, InvalidValue, check_readable, check_type, decode_checked, encoded_bytes, round_trip,
 };
 #[cfg(feature = "alloc")]
-pub use checked::{encode_checked, encode_one_way};
+pub use checked::{encode_checked, encode_one_way, encode_state};
 pub use digest::{digest, fingerprint};
+#[cfg(feature = "alloc")]
+pub(crate) use dry_run::is_decodable;
 
 use crate::{Batch, ClusterId, NodeId};
 use core::fmt;
@@ -48,8 +52,8 @@ pub trait Sink {
     /// There is not enough space. Earlier bytes remain.
     fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull>;
 
-    /// The slot in which [`encode`] reports a field that serde has skipped. Only the sink of
-    /// [`check_readable`] has this slot.
+    /// The slot in which [`encode`] reports a field that serde has skipped. Only the sinks that check a
+    /// state have this slot.
     #[doc(hidden)]
     fn first_error(&mut self) -> Option<&mut Option<EncodingError>> {
         None
@@ -86,12 +90,14 @@ pub enum Malformed {
     Cluster(crate::ClusterId),
     /// The frame is addressed to this other node.
     Recipient(crate::NodeId),
+    /// The default [`State::decode`](crate::State::decode) has got no bytes.
+    EmptyState,
 }
 
 impl fmt::Display for Malformed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Content => f.write_str("malformed content"),
+            Self::Content | Self::EmptyState => f.write_str("malformed content"),
             Self::Trailing => f.write_str("bytes after the end of the content"),
             Self::Checksum => f.write_str("checksum mismatch"),
             Self::Version(version) => {

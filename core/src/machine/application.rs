@@ -194,6 +194,13 @@ pub trait Application: Debug + Default + 'static {
         None
     }
 
+    /// Returns a function that computes the present [`digest`](Self::digest) on another thread. Implement
+    /// this method if the application has both a digest and a [frozen copy](Self::freeze).
+    #[cfg(feature = "alloc")]
+    fn freeze_digest(&self, _version: u8) -> Option<crate::FrozenDigest> {
+        None
+    }
+
     /// Replaces the state with one that [`write_snapshot`](Self::write_snapshot) encoded.
     ///
     /// # Errors
@@ -209,5 +216,12 @@ pub trait Application: Debug + Default + 'static {
         let mut application = Self::default();
         application.load_snapshot(bytes)?;
         Ok(application)
+    }
+
+    /// Returns true if [`restore`](Self::restore) is certain to accept the bytes, and that can be told
+    /// without the memory for a second state. Otherwise the caller has to try `restore`.
+    #[cfg(feature = "alloc")]
+    fn passes_dry_run(_bytes: &[u8]) -> bool {
+        false
     }
 }

@@ -108,6 +108,14 @@ pub trait Snapshot {
 #[cfg(feature = "alloc")]
 pub type FrozenSnapshot = alloc::boxed::Box<dyn Snapshot + Send>;
 
+/// Computes the digest of a copy of a state, on another thread.
+#[cfg(feature = "alloc")]
+pub type FrozenDigest = alloc::boxed::Box<dyn FnOnce() -> Option<u64> + Send>;
+
+/// A copy of the state `S` for another thread, such as `Box::new(state.clone())`.
+#[cfg(feature = "alloc")]
+pub type Frozen<S> = alloc::boxed::Box<dyn core::borrow::Borrow<S> + Send>;
+
 /// Work on a snapshot that the machine requests from its driver.
 #[derive(Clone, Copy)]
 pub enum SnapshotRequest<'e> {

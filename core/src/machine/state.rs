@@ -99,9 +99,18 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
     }
 
     /// A hash that replicas compare now and then, or `None` to compare only replies. By default it is the
-    /// [digest](codec::digest) of all that serde encodes. Commands wait while it is computed.
+    /// [digest](codec::digest) of all that serde encodes. Commands wait while it is computed, unless the
+    /// state [freezes](Self::freeze).
     fn digest(&self) -> Option<u64> {
         Some(codec::digest(self))
+    }
+
+    /// Returns a copy that another thread encodes and hashes while commands continue. If a clone is cheap, as
+    /// that of a persistent map is, return `Some(Box::new(self.clone()))`. Later commands must not change the
+    /// copy, as they would through a shared `Mutex`.
+    #[cfg(feature = "alloc")]
+    fn freeze(&self) -> Option<crate::Frozen<Self>> {
+        None
     }
 
     /// Encodes the state so that the release of `version` can read it. `version` is the active version, so no
@@ -116,9 +125,12 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
     /// Decodes what [`encode`](Self::encode) has written for `version`, in this release or another one.
     ///
     /// # Errors
-    /// The bytes do not encode such a state.
+    /// The bytes do not encode such a state. They may be empty.
     fn decode(_version: u8, bytes: &[u8]) -> Result<Self, Malformed> {
-        codec::decode_exact(bytes)
+        let state = codec::decode_exact(bytes);
+        #[cfg(feature = "alloc")]
+        let state = state.map_err(|error| if bytes.is_empty() { Malformed::EmptyState } else { error });
+        state
     }
 }
 
@@ -182,6 +194,27 @@ impl<S: State> Application for S {
         self.encode(version, sink)
     }
 
+    #[cfg(feature = "alloc")]
+    fn freeze(&self, version: u8) -> Option<crate::FrozenSnapshot> {
+        Some(alloc::boxed::Box::new(FrozenState { copy: State::freeze(self)?, version }))
+    }
+
+    #[cfg(feature = "alloc")]
+    fn freeze_digest(&self, version: u8) -> Option<crate::FrozenDigest> {
+        let copy = State::freeze(self)?;
+        Some(alloc::boxed::Box::new(move || Application::digest((*copy).borrow(), version)))
+    }
+
+    #[cfg(feature = "alloc")]
+    fn passes_dry_run(bytes: &[u8]) -> bool {
+        let Some((&version, state)) = bytes.split_first() else { return false };
+
+        // A dry run stands in only for the default `decode`, which alone returns this error.
+        // Rule encoding.dry.decode: A state with a `decode` of its own is checked by that method.
+        let has_default_decode = matches!(S::decode(version, &[]), Err(Malformed::EmptyState));
+        has_default_decode && version <= <S as State>::VERSION && codec::is_decodable::<S>(state)
+    }
+
     // Not inlined, so that the temporary copies of the state occupy the stack only during this call.
     #[cfg_attr(target_pointer_width = "32", inline(never))]
     fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
@@ -192,5 +225,56 @@ impl<S: State> Application for S {
 
         *self = S::decode(version, state)?;
         Ok(())
+    }
+}
+
+/// A copy of a state, with the version that was active.
+#[cfg(feature = "alloc")]
+struct FrozenState<S> {
+    copy: crate::Frozen<S>,
+    version: u8,
+}
+
+#[cfg(feature = "alloc")]
+impl<S: State> crate::Snapshot for FrozenState<S> {
+    fn write(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        (*self.copy).borrow().write_snapshot_for(self.version, sink)
+    }
+}
+
+#[cfg(all(test, feature = "alloc"))]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, Default, Serialize, serde::Deserialize)]
+    struct Plain(bool);
+
+    impl State for Plain {
+        type Command = ();
+        type Reply = ();
+
+        fn apply(&mut self, _: EntryMeta, (): &()) {}
+    }
+
+    #[derive(Debug, Default, Serialize, serde::Deserialize)]
+    struct Strict(bool);
+
+    impl State for Strict {
+        type Command = ();
+        type Reply = ();
+
+        fn apply(&mut self, _: EntryMeta, (): &()) {}
+
+        fn decode(_: u8, bytes: &[u8]) -> Result<Self, Malformed> {
+            let is_set = codec::decode_exact(bytes)?;
+            if is_set { Err(Malformed::Content) } else { Ok(Self(is_set)) }
+        }
+    }
+
+    #[test]
+    fn dry_run_does_not_bypass_the_decode_of_a_state() {
+        assert!(Plain::passes_dry_run(&[1, 1]));
+        assert!(!Plain::passes_dry_run(&[1, 2]));
+        assert!(!Strict::passes_dry_run(&[1, 1]));
     }
 }

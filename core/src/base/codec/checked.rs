@@ -273,17 +273,36 @@ pub fn check_readable(
     write: &dyn Fn(&mut dyn Sink) -> Result<(), BufferFull>,
     read: &dyn Fn(&[u8]) -> bool,
 ) -> Result<(), EncodingError> {
-    let mut counter = ProbingCounter::default();
-    write(&mut counter).map_err(|BufferFull| EncodingError::Unencodable)?;
-    // Rule encoding.state: A state that lacks a field is refused, even if it can be loaded.
-    if let Some(error) = counter.error {
-        return Err(error);
-    }
-
-    with_buffer(counter.bytes.0, &mut |buffer| {
+    let ByteCounter(len) = write_all_fields(write)?;
+    with_buffer(len, &mut |buffer| {
         write(&mut Overwriter::new(buffer)).map_err(|BufferFull| EncodingError::Unencodable)?;
         if read(buffer) { Ok(()) } else { Err(EncodingError::Undecodable) }
     })
+}
+
+/// The first half of [`check_readable`], which returns the bytes that `write` produces. Another thread can
+/// then check that they decode.
+///
+/// # Errors
+/// The state cannot be encoded, or a value skips a field.
+#[cfg(feature = "alloc")]
+pub fn encode_state(
+    write: &dyn Fn(&mut dyn Sink) -> Result<(), BufferFull>,
+) -> Result<Vec<u8>, EncodingError> {
+    write_all_fields(write)
+}
+
+/// Calls `write` with a new sink, and returns that sink.
+fn write_all_fields<K: Sink + Default>(
+    write: &dyn Fn(&mut dyn Sink) -> Result<(), BufferFull>,
+) -> Result<K, EncodingError> {
+    let mut sink = ProbingSink::default();
+    write(&mut sink).map_err(|BufferFull| EncodingError::Unencodable)?;
+    // Rule encoding.state: A state that lacks a field is refused, even if it can be loaded.
+    if let Some(error) = sink.error {
+        return Err(error);
+    }
+    Ok(sink.bytes)
 }
 
 /// The bytes that an encoder has yet to produce. Any other byte is an error.
@@ -309,14 +328,14 @@ impl postcard::ser_flavors::Flavor for Expected<'_> {
     }
 }
 
-/// Counts the bytes of a state, and lets [`encode`] search its parts for skipped fields.
+/// Passes on the bytes of a state, and lets [`encode`] search its parts for skipped fields.
 #[derive(Default)]
-struct ProbingCounter {
-    bytes: ByteCounter,
+struct ProbingSink<K> {
+    bytes: K,
     error: Option<EncodingError>,
 }
 
-impl Sink for ProbingCounter {
+impl<K: Sink> Sink for ProbingSink<K> {
     fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull> {
         self.bytes.put(bytes)
     }
