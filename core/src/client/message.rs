@@ -44,8 +44,8 @@ pub enum CommandName {
 /// A message from a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response<A, E> {
-    /// The node can serve, and these are the addresses of the members. A node sends `Ready`, `NotReady` or
-    /// `Stalled` at least twice a second.
+    /// The node can serve, and these are the addresses of the members. A node sends `Ready`, `NotReady`,
+    /// `Stalled` or `Busy` at least twice a second.
     Ready(Heartbeat, Vec<String>),
     /// The node cannot serve at the moment.
     NotReady(E),
@@ -64,6 +64,9 @@ pub enum Response<A, E> {
     /// The request with this number keeps the application busy. The request would keep any other node busy as
     /// well.
     Slow(u64),
+    /// The application of the node is busy with a snapshot, and another node serves. This node serves only
+    /// [urgent](super::Kind::Urgent) requests, and the client leaves it soon even if it has some.
+    Busy(Heartbeat, E),
 }
 
 /// A node's view of its cluster.

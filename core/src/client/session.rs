@@ -24,6 +24,8 @@ const MAX_NODES: usize = 64;
 /// The session leaves a node that is silent or not ready for this long. While no node answers, the timeout
 /// for connecting doubles, up to four times this value.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for which a [busy](Response::Busy) node may answer urgent requests, while the others wait.
+const BUSY_TIMEOUT: Duration = Duration::from_millis(150);
 /// The initial backoff before a retry. The backoff doubles, at most five times, while no request is answered.
 const MIN_PAUSE_MICROS: u64 = 16_000;
 
@@ -399,12 +401,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
                     self.on_ready(now, heartbeat.index, members);
                 }
             }
-            Response::Stalled(heartbeat, _) => {
-                let is_admitted = self.admit(now, heartbeat);
-                if is_admitted && !matches!(self.link, Link::Stalled { .. }) {
-                    self.link = Link::Stalled { until: now.after(SILENCE_TIMEOUT) };
-                }
-            }
+            Response::Stalled(heartbeat, _) => self.on_stalled(now, heartbeat, SILENCE_TIMEOUT),
+            Response::Busy(heartbeat, _) => self.on_stalled(now, heartbeat, BUSY_TIMEOUT),
             Response::NotReady(_) => match &mut self.link {
                 // Keep the connection: the node may be waiting for an election, and can still answer.
                 Link::Open { index, .. } => *index = None,
@@ -424,6 +422,14 @@ impl<C: Clone, A, E> Session<C, A, E> {
                     request.stage = Stage::Slow;
                 }
             }
+        }
+    }
+
+    /// Handles a node that serves only urgent requests. The session stays there for at most `timeout`.
+    fn on_stalled(&mut self, now: Instant, heartbeat: Heartbeat, timeout: Duration) {
+        let is_admitted = self.admit(now, heartbeat);
+        if is_admitted && !matches!(self.link, Link::Stalled { .. }) {
+            self.link = Link::Stalled { until: now.after(timeout) };
         }
     }
 

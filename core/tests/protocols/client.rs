@@ -245,6 +245,18 @@ fn stalled_node_gets_only_urgent_requests() {
 }
 
 #[test]
+fn busy_node_is_left_soon_despite_an_urgent_request() {
+    let mut script = Script::with_command();
+    script.request(Kind::Urgent);
+    script.respond(Response::Busy(heartbeat(1), ()));
+    let began_at = script.1;
+
+    let sent = [(); 3].map(|()| script.next());
+    assert!(matches!(&sent, [_, _, Action::Send(command)] if command.number == 1), "{sent:?}");
+    assert!(script.1.since(began_at) < Duration::from_millis(250));
+}
+
+#[test]
 fn other_command_under_the_same_number_is_a_conflict() {
     let name = CommandName::Numbered { client: 9, sequence: 1, acknowledged: 0 };
     let id = CommandId { since: Index::new(2), name };
@@ -269,6 +281,7 @@ fn messages_and_table_have_their_golden_bytes() {
     assert_eq!(responses, [&[0, 9, 1, 2, 1, 1, b'a'][..], &[2, 5, 1, 1, 0, 5]]);
     let others = [Response::<(), ()>::Stalled(heartbeat(2), ()), Response::Slow(5)];
     assert_eq!(bytes(&others), [3, 9, 1, 2, 4, 5]);
+    assert_eq!(bytes(&Response::<(), ()>::Busy(heartbeat(2), ())), [5, 9, 1, 2]);
     let mut table = <Executions>::default();
     table.record(&id, b"", Index::new(6));
     let hash = bytes(&codec::digest(""));

@@ -344,7 +344,9 @@ impl Drivable for Remote {
             let response = codec::decode_exact(message)?;
             let (heartbeat, problem) = match &response {
                 Response::Ready(heartbeat, _) => (Some(*heartbeat), None),
-                Response::Stalled(heartbeat, error) => (Some(*heartbeat), Some(error.to_string())),
+                Response::Stalled(heartbeat, error) | Response::Busy(heartbeat, error) => {
+                    (Some(*heartbeat), Some(error.to_string()))
+                }
                 Response::NotReady(error) => (None, Some(error.to_string())),
                 Response::Reply { .. } | Response::Slow(_) => (None, None),
             };
