@@ -5,7 +5,7 @@
 //!                      |               |                  |
 //!                      |             Store                |
 //!                      v               v                  v
-//!  jobs:          application     log, snapshot        look-up
+//!  jobs:     application, check   log, snapshot        look-up
 //! ```
 
 mod control;
@@ -286,11 +286,15 @@ impl<S: Service> RawNode<S> {
                 Ok(())
             }
             DoneKind::Application(done) => self.outputs.service.on_done(self.now, done),
+            DoneKind::Check(result) => {
+                self.outputs.service.on_checked(self.now, result);
+                Ok(())
+            }
             DoneKind::Panicked(queue, reason) => {
                 match queue {
                     Queue::Log => self.outputs.store.on_job_panicked(),
                     Queue::Snapshot => self.outputs.store.snapshots.on_job_panicked(),
-                    Queue::Application | Queue::LookUp => {}
+                    Queue::Application | Queue::Check | Queue::LookUp => {}
                 }
                 Err(reason)
             }
@@ -507,6 +511,7 @@ impl<S: Service> RawNode<S> {
         while let Some(order) = service.poll() {
             match order {
                 Order::Run(job) => return Some(Job(JobKind::Application(job))),
+                Order::Check(job) => return Some(Job(JobKind::Check(job))),
                 Order::Body(body) => {
                     if let Some(task) = store.snapshots.on_body(self.now, body) {
                         store.add(task);

@@ -57,6 +57,7 @@ fn start_thread(queue: Queue) -> Option<Sender<Task>> {
         Queue::Log => "quorate-log",
         Queue::Application => "quorate-apply",
         Queue::Snapshot => "quorate-snapshot",
+        Queue::Check => "quorate-check",
         Queue::LookUp => "quorate-look-up",
     };
 

@@ -4,6 +4,7 @@
 //! the job returns those resources to the node. So no job waits for another job, and the node alone decides
 //! the order of jobs.
 
+use std::any::Any;
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use std::{fmt, io};
 use quorate::NodeId;
 
 use super::reason::StopReason;
-use super::service::{Service, Work};
+use super::service::{CheckJob, Service, Work};
 use super::snapshots::{SnapshotDone, SnapshotJob};
 use super::store::{LogDone, LogJob};
 
@@ -29,6 +30,7 @@ pub(super) enum JobKind<S: Service> {
     Snapshot(SnapshotJob),
     LookUp(NodeId, String, Resolver),
     Application(S::Job),
+    Check(CheckJob),
 }
 
 /// The result of a [`Job`].
@@ -40,6 +42,7 @@ pub(super) enum DoneKind<S: Service> {
     Snapshot(SnapshotDone),
     LookUp(NodeId, io::Result<Vec<SocketAddr>>),
     Application(<S::Job as Work>::Done),
+    Check(Box<dyn Any + Send>),
     Panicked(Queue, StopReason),
 }
 
@@ -53,6 +56,8 @@ pub enum Queue {
     Application,
     /// Encodes or writes a snapshot. A node has one such job at a time.
     Snapshot,
+    /// Hashes or decodes a copy of the state. A node has one such job at a time.
+    Check,
     /// Looks up the name of a peer.
     LookUp,
 }
@@ -64,6 +69,7 @@ impl<S: Service> Job<S> {
         match self.0 {
             JobKind::Log(_) => Queue::Log,
             JobKind::Snapshot(_) => Queue::Snapshot,
+            JobKind::Check(_) => Queue::Check,
             JobKind::LookUp(..) => Queue::LookUp,
             JobKind::Application(_) => Queue::Application,
         }
@@ -79,6 +85,7 @@ impl<S: Service> Work for Job<S> {
         let run = || match self.0 {
             JobKind::Log(job) => DoneKind::Log(job.run()),
             JobKind::Snapshot(job) => DoneKind::Snapshot(job.run()),
+            JobKind::Check(job) => DoneKind::Check(job()),
             JobKind::LookUp(peer, name, resolve) => DoneKind::LookUp(peer, resolve(&name)),
             JobKind::Application(job) => DoneKind::Application(job.run()),
         };
@@ -92,7 +99,7 @@ impl<S: Service> Work for Job<S> {
     fn is_short(&self) -> bool {
         match &self.0 {
             JobKind::Application(job) => job.is_short(),
-            JobKind::Log(_) | JobKind::Snapshot(_) | JobKind::LookUp(..) => false,
+            JobKind::Log(_) | JobKind::Snapshot(_) | JobKind::Check(_) | JobKind::LookUp(..) => false,
         }
     }
 }

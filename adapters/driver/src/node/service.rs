@@ -1,5 +1,6 @@
 //! The part of a node that serves its callers.
 
+use std::any::Any;
 use std::io;
 
 use quorate::cluster::{Cluster, DiskSpace};
@@ -102,15 +103,18 @@ pub trait Service: Sized + Send + 'static {
         Ok(())
     }
 
+    /// Handles the result of an [`Order::Check`].
+    fn on_checked(&mut self, now: Instant, result: Box<dyn Any + Send>) {}
+
     /// Returns false while the machine must neither apply an entry nor load a snapshot, because the
     /// application is behind.
     fn has_capacity(&self) -> bool {
         true
     }
 
-    /// Asks for a copy of the application's state as of the events so far. The service answers with one
-    /// [`Order::Body`], for which the snapshot waits. If `needs_state` is false, the body may omit a state
-    /// that is durable anyway.
+    /// Asks for a copy of the application's state that includes the events so far. The service answers with
+    /// one [`Order::Body`], for which the snapshot waits. If `needs_state` is false, the body may omit a
+    /// state that is durable anyway.
     fn copy_body(&mut self, needs_state: bool) {}
 
     /// Receives the application's part of a snapshot (its *body*), just before the machine loads its own part
@@ -158,10 +162,15 @@ impl Work for std::convert::Infallible {
     }
 }
 
+pub(crate) type CheckJob = Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>;
+
 /// What a service asks of its node.
 pub enum Order<J> {
     /// Run this job in the queue of the application.
     Run(J),
+    /// Run this function beside the jobs of the application, and pass its result to [`Service::on_checked`].
+    /// A service has one check at a time.
+    Check(CheckJob),
     /// Add this body to the snapshot that [waits for it](Service::copy_body). After an error, the snapshot is
     /// abandoned.
     Body(io::Result<Body>),
