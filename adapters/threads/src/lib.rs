@@ -64,8 +64,8 @@ pub use quorate_driver::backup;
 #[cfg(feature = "redb")]
 pub use quorate_driver::replica::redb;
 pub use quorate_driver::replica::{
-    Change, Error, ErrorKind, Json, Locks, Query, Refusal, ReplicaBuilder, StateError, StateMachine,
-    StateWriter, Status, Watched,
+    Change, EncodingCheck, Error, ErrorKind, Json, Locks, Query, Refusal, ReplicaBuilder, SnapshotCost,
+    StateError, StateMachine, StateWriter, Status, Watched,
 };
 #[cfg(feature = "tls")]
 pub use quorate_driver::tls;

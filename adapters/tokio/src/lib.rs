@@ -66,8 +66,9 @@ pub use quorate_driver::backup;
 #[cfg(feature = "redb")]
 pub use quorate_driver::replica::redb;
 pub use quorate_driver::replica::{
-    Change, ClientHandle, Error, ErrorKind, Json, LockGuard, Locks, Query, Refusal, ReplicaBuilder,
-    ReplicaHandle, StateError, StateMachine, StateWriter, Status, Watch, Watched,
+    Change, ClientHandle, EncodingCheck, Error, ErrorKind, Json, LockGuard, Locks, Query, Refusal,
+    ReplicaBuilder, ReplicaHandle, SnapshotCost, StateError, StateMachine, StateWriter, Status, Watch,
+    Watched,
 };
 pub use quorate_driver::services::{self, sagas};
 #[cfg(feature = "tls")]

@@ -254,7 +254,7 @@ impl<S: StateMachine> OpenState<S> {
 
     /// Checks that a snapshot of the state could be restored, long before the log needs one.
     pub(super) fn check_encoding(&mut self) {
-        let invalid = self.state.check_encoding(self.journal.version()).err();
+        let invalid = self.state.encoding_check(self.journal.version()).and_then(|check| check().err());
         self.encoding_error = invalid.map(|invalid| Error::encoding("the state", invalid));
     }
 

@@ -3,12 +3,12 @@
 use std::io::{Read, Write};
 use std::path::Path;
 
-use quorate::codec::{EncodingError, InvalidValue, check_readable};
-use quorate::{Application, EntryMeta, Event, Index, Timestamp};
+use quorate::codec::InvalidValue;
+use quorate::{Application, EntryMeta, Event, FrozenDigest, Index, Timestamp};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::DamagedState;
+use super::{DamagedState, encoding};
 
 /// A failure of this node's copy of the state, such as an error of its database. The node stops, and its next
 /// start applies the log again. After a [`DamagedState`] it gets a copy from a peer instead.
@@ -19,6 +19,20 @@ pub type StateError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Writes a state as it was at an earlier moment. It runs on another thread while commands are applied.
 pub type StateWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), StateError> + Send>;
+
+/// Checks that a state, as it was at an earlier moment, could be restored. It runs on another thread.
+pub type EncodingCheck = Box<dyn FnOnce() -> Result<(), InvalidValue> + Send>;
+
+/// What a [snapshot](StateMachine::snapshot) or a [digest](StateMachine::digest) of a state costs its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SnapshotCost {
+    /// Commands hardly wait, so all nodes may do the work at the same time.
+    Low,
+    /// Commands continue, but another thread may have much work. Nodes take turns.
+    Background,
+    /// Commands wait for long. Nodes take turns, a leader hands over first, and clients use another node.
+    LongPause,
+}
 
 /// An application that may keep its state on disk, for example in SQLite or redb, and may take its time.
 /// Every [`State`](quorate::State) implements this trait, and so do the lock table and the saga table. One
@@ -130,6 +144,11 @@ pub trait StateMachine: Sized + Send + 'static {
     /// function runs.
     fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError>;
 
+    /// What a snapshot or a digest would cost now. The node asks before each of them, and commands wait.
+    fn snapshot_cost(&self, _version: u8) -> SnapshotCost {
+        SnapshotCost::Low
+    }
+
     /// Creates a state from what a [`snapshot`](Self::snapshot) has written for `version`. The directory is
     /// empty. A commit and a sync follow, after which all the data have to be stored. If the node crashes
     /// before that, it discards the directory.
@@ -158,10 +177,17 @@ pub trait StateMachine: Sized + Send + 'static {
         Ok(None)
     }
 
-    /// Checks that a [`snapshot`](Self::snapshot) for `version` could be restored. The node calls it when
-    /// replicas compare their states, and reports an error in [`health`](super::ReplicaHandle::health).
-    fn check_encoding(&self, _version: u8) -> Result<(), InvalidValue> {
-        Ok(())
+    /// Returns a function that computes the present [`digest`](Self::digest) on another thread, while
+    /// commands continue.
+    fn freeze_digest(&self, _version: u8) -> Option<FrozenDigest> {
+        None
+    }
+
+    /// Returns a function that checks that a [`snapshot`](Self::snapshot) for `version` could be restored.
+    /// The node calls it after replicas have compared their states, and reports an error in
+    /// [`health`](super::ReplicaHandle::health).
+    fn encoding_check(&self, _version: u8) -> Option<EncodingCheck> {
+        None
     }
 
     /// Returns damage that a reader on another thread, such as a [`StateWriter`], has found. The node calls
@@ -217,11 +243,12 @@ impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachi
     }
 
     fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError> {
-        // Rule replica.snapshot.decodes: A state that cannot be read back does not replace the log.
-        self.check_encoding(version)?;
-        let mut bytes = Vec::new();
-        self.write_snapshot_for(version, &mut bytes).map_err(|_| EncodingError::Unencodable)?;
-        Ok(Box::new(move |to| Ok(to.write_all(&bytes)?)))
+        let copy = encoding::copy(self, version)?;
+        Ok(Box::new(move |to| Ok(to.write_all(&copy.into_checked_bytes::<A>()?)?)))
+    }
+
+    fn snapshot_cost(&self, version: u8) -> SnapshotCost {
+        encoding::cost(self, version)
     }
 
     fn restore(_: &Path, version: u8, from: &mut dyn Read) -> Result<Self, StateError> {
@@ -250,13 +277,13 @@ impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachi
         Ok(Application::digest(self, version))
     }
 
-    fn check_encoding(&self, version: u8) -> Result<(), InvalidValue> {
-        if !A::CHECKS_SNAPSHOTS {
-            return Ok(());
-        }
-        let is_restored = |bytes: &[u8]| <A as Application>::restore(bytes).is_ok();
-        check_readable(&|sink| self.write_snapshot_for(version, sink), &is_restored)
-            .map_err(InvalidValue::of::<A>)
+    fn freeze_digest(&self, version: u8) -> Option<FrozenDigest> {
+        Application::freeze_digest(self, version)
+    }
+
+    fn encoding_check(&self, version: u8) -> Option<EncodingCheck> {
+        let copy = A::CHECKS_SNAPSHOTS.then(|| encoding::copy(self, version))?;
+        Some(Box::new(move || copy?.into_checked_bytes::<A>().map(drop)))
     }
 
     fn deadline(&self) -> Option<Timestamp> {

@@ -1,0 +1,84 @@
+//! The snapshot of a state in memory.
+//!
+//! Commands wait only until the state is frozen, or else until it is encoded. That encoding goes to memory,
+//! so that no command waits for a disk. Another thread then checks the same bytes, and writes them.
+
+use std::panic::catch_unwind;
+
+use quorate::codec::{self, BufferFull, EncodingError, InvalidValue, Sink};
+use quorate::{Application, FrozenSnapshot};
+
+use super::SnapshotCost;
+
+/// A state is large if its encoding has more bytes than this. The size decides and not a measured time,
+/// because all nodes agree on it, and know it before their first pause.
+const LARGE_BYTES: usize = 32 << 20;
+
+/// A state as it was at an earlier moment.
+pub(super) enum StateCopy {
+    Frozen(FrozenSnapshot),
+    Encoded(Vec<u8>),
+}
+
+pub(super) fn cost<A: Application>(state: &A, version: u8) -> SnapshotCost {
+    if state.freeze(version).is_some() {
+        return SnapshotCost::Background;
+    }
+
+    let mut counter = LimitedCounter(0);
+    // The snapshot itself reports a state that cannot be encoded.
+    let _ = state.write_snapshot_for(version, &mut counter);
+    if counter.0 > LARGE_BYTES { SnapshotCost::LongPause } else { SnapshotCost::Low }
+}
+
+pub(super) fn copy<A: Application>(state: &A, version: u8) -> Result<StateCopy, InvalidValue> {
+    match state.freeze(version) {
+        Some(frozen) => Ok(StateCopy::Frozen(frozen)),
+        None => encode::<A>(&|sink| state.write_snapshot_for(version, sink)).map(StateCopy::Encoded),
+    }
+}
+
+impl StateCopy {
+    /// Returns the encoding of the state, if an `A` can be restored from it.
+    pub(super) fn into_checked_bytes<A: Application>(self) -> Result<Vec<u8>, InvalidValue> {
+        let bytes = match self {
+            Self::Frozen(frozen) => encode::<A>(&|sink| frozen.write(sink))?,
+            Self::Encoded(bytes) => bytes,
+        };
+
+        // Rule replica.snapshot.decodes: A state that cannot be read back does not replace the log.
+        if A::CHECKS_SNAPSHOTS && !is_restorable::<A>(&bytes) {
+            return Err(InvalidValue::of::<A>(EncodingError::Undecodable));
+        }
+        Ok(bytes)
+    }
+}
+
+fn encode<A: Application>(
+    write: &dyn Fn(&mut dyn Sink) -> Result<(), BufferFull>,
+) -> Result<Vec<u8>, InvalidValue> {
+    if A::CHECKS_SNAPSHOTS {
+        return codec::encode_state(write).map_err(InvalidValue::of::<A>);
+    }
+
+    let mut bytes = Vec::new();
+    write(&mut bytes).map_err(|BufferFull| InvalidValue::of::<A>(EncodingError::Unencodable))?;
+    Ok(bytes)
+}
+
+/// Returns true if the bytes can be restored. A second large state is built only if a dry run cannot tell.
+fn is_restorable<A: Application>(bytes: &[u8]) -> bool {
+    // A dry run also calls `State::decode` without any bytes, which an application may not expect.
+    let passes_dry_run = || catch_unwind(|| A::passes_dry_run(bytes)).unwrap_or(false);
+    (bytes.len() > LARGE_BYTES && passes_dry_run()) || A::restore(bytes).is_ok()
+}
+
+/// Counts bytes, and stops the encoder once the state is known to be large.
+struct LimitedCounter(usize);
+
+impl Sink for LimitedCounter {
+    fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull> {
+        self.0 = self.0.saturating_add(bytes.len());
+        if self.0 > LARGE_BYTES { Err(BufferFull) } else { Ok(()) }
+    }
+}
