@@ -29,7 +29,7 @@ mod operation;
 pub use commands::Commands;
 pub use entry::{Accepted, Comparison, Entry, Step};
 pub use operation::{
-    Encoded, Fence, LockCall, LockName, MAX_NAME_BYTES, Operation, Reply, Verdict, owner_of,
+    Encoded, Fence, LockCall, LockName, MAX_NAME_BYTES, Operation, Reply, TurnRequest, Verdict, owner_of,
 };
 
 use alloc::boxed::Box;
@@ -75,6 +75,7 @@ pub struct Feed {
     executions: Executions,
     locks: Locks,
     next: Option<Delivery>,
+    next_turn: Option<TurnRequest>,
 }
 
 /// The next step for the application.
@@ -87,6 +88,8 @@ pub enum Delivery {
     Snapshot(EntryMeta),
     /// The wait of a session for its lock has ended.
     WaitEnded(SessionId, lock_service::Reply),
+    /// A node has entered or left the queue for snapshots.
+    Turn(TurnRequest),
 }
 
 impl Feed {
@@ -269,17 +272,21 @@ impl Application for Feed {
     fn apply(&mut self, logged: EntryMeta, operation: &Operation) -> Reply {
         let mut entry = self.bare_entry(logged.index);
         let reply = match operation {
-            Operation::Compare => {
-                entry.comparison = Some(Comparison::All);
+            Operation::Compare { spared } => {
+                entry.comparison = Some(spared.map_or(Comparison::All, Comparison::Sparing));
                 Reply::Compare
             }
             Operation::Commands(batch) => Reply::Commands(self.apply_commands(batch, &mut entry)),
             Operation::Lock(call) => Reply::Lock(self.apply_lock_call(entry.meta, call)),
+            Operation::Turn(request) => {
+                self.next_turn = Some(*request);
+                Reply::Turn
+            }
         };
         self.next = Some(Delivery::Entry(entry));
 
         // Rule replica.locks.apart: Locks do not pass through the application.
-        if matches!(operation, Operation::Lock(_)) {
+        if matches!(operation, Operation::Lock(_) | Operation::Turn(_)) {
             self.withhold_entry();
         }
         reply
@@ -288,7 +295,7 @@ impl Application for Feed {
     fn batch_len(operation: &Operation) -> usize {
         match operation {
             Operation::Commands(batch) => batch.count(),
-            Operation::Compare | Operation::Lock(_) => 1,
+            Operation::Compare { .. } | Operation::Lock(_) | Operation::Turn(_) => 1,
         }
     }
 
@@ -305,6 +312,7 @@ impl Application for Feed {
         };
         self.next
             .take()
+            .or_else(|| self.next_turn.take().map(Delivery::Turn))
             .or_else(|| core::iter::from_fn(|| self.locks.next_notification()).find_map(wait_ended))
     }
 

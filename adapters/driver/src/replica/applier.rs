@@ -501,7 +501,7 @@ impl<S: StateMachine> StateApplier<S> {
     ) -> Result<(), StateError> {
         let Some(open) = &mut self.open else { return Ok(()) };
         let state_digest = match comparison {
-            Comparison::All => {
+            Comparison::All | Comparison::Sparing(_) => {
                 let digest = open.digest()?;
                 effects.has_hashed_state |= digest.is_some();
                 // The states of an application without a digest count as equal.

@@ -185,6 +185,7 @@ impl StateService {
                 }
             }
             Delivery::WaitEnded(session, outcome) => self.lock_waits.on_ended(session, outcome),
+            Delivery::Turn(_) => {}
         }
     }
 

@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use bytes::Bytes;
 
-use crate::{EntryMeta, Index};
+use crate::{EntryMeta, Index, NodeId};
 
 /// A log entry for the application. The host applies all its [steps](Self::steps) before it commits the state
 /// or copies it.
@@ -52,6 +52,8 @@ pub struct Step<'e> {
 pub enum Comparison {
     /// The replica's state, and its replies since the last comparison.
     All,
+    /// As `All`, but this node skips its state if hashing it is a long pause.
+    Sparing(NodeId),
     /// Only the replies since the last comparison. The state is skipped because a later comparison is
     /// waiting, or because the previous comparison has just ended.
     Replies,

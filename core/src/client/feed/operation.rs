@@ -12,7 +12,7 @@ use super::Commands;
 use crate::client::CommandId;
 use crate::lock_service::lease_holder::Action;
 use crate::lock_service::{self, Name, Token};
-use crate::{ClusterId, Index};
+use crate::{ClusterId, Index, NodeId};
 
 /// The longest name of a lock, in bytes.
 pub const MAX_NAME_BYTES: usize = 128;
@@ -24,11 +24,25 @@ pub type LockName = Name<MAX_NAME_BYTES>;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Operation {
     /// All replicas compute their digests.
-    Compare,
+    Compare {
+        /// The node that serves meanwhile, if hashing the state is a long pause.
+        spared: Option<NodeId>,
+    },
     /// Commands of the application.
     Commands(Commands),
     /// A call to the lock table.
     Lock(Box<LockCall>),
+    /// A node asks for its turn to take a snapshot, or ends that turn.
+    Turn(TurnRequest),
+}
+
+/// A step of a node in the queue for snapshots. The log orders these steps, and the hosts keep the queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TurnRequest {
+    /// The node enters the queue, or renews its place.
+    Enter(NodeId),
+    /// The node leaves the queue.
+    Leave(NodeId),
 }
 
 /// What the log has done with an operation.
@@ -40,6 +54,8 @@ pub enum Reply {
     Commands(Vec<Verdict>),
     /// The reply of the lock table.
     Lock(lock_service::Reply),
+    /// The request for a turn is passed on to the host.
+    Turn,
 }
 
 /// What the log has done with a command.

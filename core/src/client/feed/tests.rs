@@ -182,3 +182,16 @@ fn application_gets_a_lock_call_only_after_a_long_gap() {
     });
     assert_eq!(is_delivered, [false, true, false]);
 }
+
+#[test]
+fn comparisons_and_turns_have_their_golden_bytes() {
+    let node = crate::NodeId::new(7);
+    let operations = [
+        Operation::Compare { spared: Some(node) },
+        Operation::Turn(TurnRequest::Enter(node)),
+        Operation::Turn(TurnRequest::Leave(node)),
+    ];
+    let mut bytes = Vec::new();
+    encode(&operations, &mut bytes).expect("a vector is never full");
+    assert_eq!(bytes, [0, 1, 7, 3, 0, 7, 3, 1, 7]);
+}

@@ -393,7 +393,7 @@ impl StateService {
         // An idle cluster would never append the first entry, for which reads wait. A comparison serves as
         // that entry, because it changes no state.
         if can_submit && is_leader && self.awaits_first_entry() {
-            propose(machine, self.now, Operation::Compare);
+            propose(machine, self.now, Operation::Compare { spared: None });
         }
 
         // A dispute (the replicas' digests differ) ends only with a later comparison. Normally a command
@@ -412,7 +412,7 @@ impl StateService {
     }
 
     fn propose_comparison(&mut self, machine: &mut Cluster<CommandLog>) {
-        if let Offer::Accepted(_) = propose(machine, self.now, Operation::Compare) {
+        if let Offer::Accepted(_) = propose(machine, self.now, Operation::Compare { spared: None }) {
             self.comparisons.on_proposed(self.now);
             self.snapshots.on_comparison(self.now);
         }
