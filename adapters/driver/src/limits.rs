@@ -29,6 +29,7 @@ pub struct Limits {
     /// messages.
     pub storage_bytes: usize,
     /// Bytes of entries that may wait for the application of a replica. Further entries wait in the log.
+    /// While a large state is encoded or hashed, the limit is eight times as high.
     pub backlog_bytes: usize,
     /// Bytes of the latest events that a replica keeps for watches.
     pub event_bytes: usize,

@@ -36,6 +36,7 @@ mod log;
 mod metrics;
 mod node_port;
 mod parcel;
+mod pauses;
 mod port;
 mod query;
 #[cfg(feature = "redb")]

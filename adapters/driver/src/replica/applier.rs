@@ -12,13 +12,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate::client::feed::{Comparison, Entry, Step};
 use quorate::cluster::Digest;
-use quorate::{EntryMeta, Event, GroupId, Index, Position, Timestamp, codec};
+use quorate::{EntryMeta, Event, FrozenDigest, GroupId, Index, Position, Timestamp, codec};
 use tracing::info;
 
 use super::journal::Journal;
+use super::pauses::PauseSignal;
+use super::service::Turn;
 use super::state_directory::{OpenState, set_aside_others};
 use super::updates::AnyChange;
-use super::{Change, DamagedState, Error, ErrorKind, StateError, StateMachine, find_cause};
+use super::{
+    Change, DamagedState, EncodingCheck, Error, ErrorKind, SnapshotCost, StateError, StateMachine, find_cause,
+};
 use crate::node::reason::panic_message;
 use crate::node::{Reply, Work};
 use crate::storage::{Body, StorageError, StoredBody};
@@ -78,8 +82,15 @@ pub struct Job {
     pub(super) applier: Box<dyn Applier>,
     pub(super) task: Task,
     pub(super) is_short: bool,
+    pub(super) signals: Arc<Signals>,
+}
+
+/// What a running job and its node tell each other.
+#[derive(Default)]
+pub(super) struct Signals {
     /// Set when the rest of the work is not needed any more.
-    pub(super) is_cancelled: Arc<AtomicBool>,
+    pub(super) is_cancelled: AtomicBool,
+    pub(super) pause: PauseSignal,
 }
 
 pub(super) enum Task {
@@ -89,8 +100,10 @@ pub(super) enum Task {
     Restore(Index, StoredBody),
     /// Loads the body of a leader's snapshot, because this node's state differs from the state of a majority.
     Repair(Index, StoredBody),
-    /// Makes the state durable, and copies it as [`OpenState::body`] does.
-    Copy { needs_state: bool, purpose: Purpose },
+    /// Makes the state durable, and copies it as [`OpenState::body`] does. A costly copy needs a turn.
+    Copy { needs_state: bool, purpose: Purpose, turn: Option<Turn> },
+    /// Copies a costly state for the check of its encoding.
+    CopyForCheck(Turn),
     /// Applies entries. If `reads` is present, even empty, the job then commits the state and runs the reads.
     Apply { entries: Vec<Entry>, reads: Option<Vec<Reader>>, time: Timestamp },
 }
@@ -142,11 +155,24 @@ pub(super) struct Effects {
     pub(super) last_command: Index,
     pub(super) events: Vec<(Index, Event)>,
     pub(super) digests: Vec<Digest>,
-    pub(super) has_hashed_state: bool,
+    /// Set if the job was to compare the state, and not only the replies.
+    pub(super) hashing: Option<Hashing>,
+    /// The check of the state's encoding, which another thread has to run.
+    pub(super) encoding_check: Option<EncodingCheck>,
     /// The events up to this entry are unknown, because the state was opened or restored.
     pub(super) gap: Option<Index>,
     /// Set if the job could not use the state, because the state is damaged.
     pub(super) damage: Option<DamagedState>,
+}
+
+/// What a comparison has done with the state.
+pub(super) enum Hashing {
+    /// The job has hashed the state after this log entry.
+    Done(Index, SnapshotCost),
+    /// The digest lacks the hash of the state, which another thread has to compute.
+    Frozen(Digest, FrozenDigest),
+    /// The node has skipped a long pause, so that it could serve while its peers paused.
+    Spared,
 }
 
 pub(super) enum Outcome {
@@ -162,6 +188,8 @@ pub(super) enum Outcome {
     /// The process has no file descriptors at the moment.
     Postponed(Task),
     Copied(Purpose, io::Result<Body>),
+    /// The state was not copied, because that is costly.
+    NeedsTurn(Purpose, SnapshotCost),
     /// The results of the reads.
     Read(Vec<Result<Value, Error>>),
 }
@@ -170,9 +198,9 @@ impl Work for Job {
     type Done = Done;
 
     fn run(self) -> Done {
-        let Self { mut applier, task, is_cancelled, .. } = self;
+        let Self { mut applier, task, signals, .. } = self;
         let mut effects = Effects::default();
-        let outcome = applier.run_job(task, &mut effects, &|| is_cancelled.load(Ordering::Relaxed));
+        let outcome = applier.run_job(task, &mut effects, &signals);
         Done { applier, effects, outcome }
     }
 
@@ -184,12 +212,7 @@ impl Work for Job {
 /// The state of any application, as its node uses it.
 pub(super) trait Applier: Send {
     /// Carries out a task, which may block. After an error or a panic, the state is closed.
-    fn run_job(
-        &mut self,
-        task: Task,
-        effects: &mut Effects,
-        is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<Outcome, String>;
+    fn run_job(&mut self, task: Task, effects: &mut Effects, signals: &Signals) -> Result<Outcome, String>;
 
     /// The last entry that was applied to the state.
     fn applied(&self) -> Index;
@@ -248,14 +271,9 @@ struct Applied<S: StateMachine> {
 }
 
 impl<S: StateMachine> Applier for StateApplier<S> {
-    fn run_job(
-        &mut self,
-        task: Task,
-        effects: &mut Effects,
-        is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<Outcome, String> {
+    fn run_job(&mut self, task: Task, effects: &mut Effects, signals: &Signals) -> Result<Outcome, String> {
         let run = || {
-            let outcome = self.run(task, effects, is_cancelled);
+            let outcome = self.run(task, effects, signals);
             self.deadline = self.open.as_ref().and_then(OpenState::deadline);
             outcome.map_err(|error| self.explain(&error))
         };
@@ -334,12 +352,8 @@ impl<S: StateMachine> StateApplier<S> {
 
     /// Carries out one task. A task that opens or restores the state is postponed if the process is out of
     /// file descriptors.
-    fn run(
-        &mut self,
-        task: Task,
-        effects: &mut Effects,
-        is_cancelled: &dyn Fn() -> bool,
-    ) -> Result<Outcome, StateError> {
+    fn run(&mut self, task: Task, effects: &mut Effects, signals: &Signals) -> Result<Outcome, StateError> {
+        let is_cancelled = &|| signals.is_cancelled.load(Ordering::Relaxed);
         self.close_if_damaged();
 
         let load_result = match task {
@@ -349,8 +363,27 @@ impl<S: StateMachine> StateApplier<S> {
             }
             Task::Restore(_, ref body) => self.restore(body, Outcome::Replaced, is_cancelled),
             Task::Repair(_, ref body) => self.restore(body, Outcome::Repaired, is_cancelled),
-            Task::Copy { needs_state, purpose } => {
-                let copied = self.copy(needs_state);
+            Task::CopyForCheck(turn) => {
+                signals.pause.begin();
+                signals.pause.expect(turn.cost);
+                if let Some(check) = self.open.as_ref().and_then(OpenState::encoding_check) {
+                    effects.encoding_check = Some(Box::new(move || turn.end_after(check)));
+                }
+                return Ok(Outcome::Unchanged);
+            }
+            Task::Copy { needs_state, purpose, turn } => {
+                signals.pause.begin();
+                if let Some(turn) = &turn {
+                    signals.pause.expect(turn.cost);
+                } else if needs_state && let Some(open) = &self.open {
+                    let cost = open.snapshot_cost();
+                    // Rule replica.turn.needed: A node makes a costly copy only in its turn.
+                    if cost != SnapshotCost::Low {
+                        return Ok(Outcome::NeedsTurn(purpose, cost));
+                    }
+                }
+
+                let copied = self.copy(needs_state, turn);
                 let body = self
                     .unless_damaged(copied)?
                     .unwrap_or_else(|| Err(io::Error::other(self.no_state_error())));
@@ -362,7 +395,7 @@ impl<S: StateMachine> StateApplier<S> {
                     if is_cancelled() {
                         return Ok(Outcome::Unchanged);
                     }
-                    self.apply_unless_damaged(&entry, effects)?;
+                    self.apply_unless_damaged(&entry, effects, &signals.pause)?;
                 }
                 let outcome = reads.map_or(Ok(Outcome::Unchanged), |reads| self.read(reads, time));
                 effects.damage.clone_from(&self.damage);
@@ -432,7 +465,7 @@ impl<S: StateMachine> StateApplier<S> {
 
     /// Makes the state durable, and copies it. The inner error fails only the copy. The outer error is a
     /// failure of the state.
-    fn copy(&mut self, needs_state: bool) -> Result<io::Result<Body>, StateError> {
+    fn copy(&mut self, needs_state: bool, turn: Option<Turn>) -> Result<io::Result<Body>, StateError> {
         let Some(open) = &mut self.open else { return Ok(Err(io::Error::other(self.no_state_error()))) };
         open.commit()?;
 
@@ -444,13 +477,17 @@ impl<S: StateMachine> StateApplier<S> {
 
         match open.body(needs_state) {
             Err(error) if find_cause::<DamagedState>(&*error).is_some() => Err(error),
-            body => Ok(body.map_err(io::Error::other)),
+            Err(error) => Ok(Err(io::Error::other(error))),
+            Ok(body) => Ok(Ok(match turn {
+                Some(turn) => Box::new(move |to| turn.end_after(|| body(to))),
+                None => body,
+            })),
         }
     }
 
     /// Applies one entry to the open state, and records its replies, its events and its digests. Does nothing
     /// if no state is open.
-    fn apply(&mut self, entry: &Entry, effects: &mut Effects) -> Result<(), StateError> {
+    fn apply(&mut self, entry: &Entry, effects: &mut Effects, pause: &PauseSignal) -> Result<(), StateError> {
         let Some(open) = &self.open else { return Ok(()) };
         let index = entry.meta.index;
         let is_new = index > open.applied;
@@ -466,7 +503,7 @@ impl<S: StateMachine> StateApplier<S> {
         }
 
         if is_new && let Some(comparison) = entry.comparison {
-            self.compare(entry.log_index, comparison, effects)?;
+            self.compare(entry.log_index, comparison, effects, pause)?;
         }
         self.applying = None;
         Ok(())
@@ -492,38 +529,49 @@ impl<S: StateMachine> StateApplier<S> {
         Ok(())
     }
 
-    /// Computes the digests that the replicas compare after the log entry `index`.
+    /// Computes the digests that the replicas compare after the log entry `index`. The service passes
+    /// [`Comparison::Sparing`] on only if it names this node.
     fn compare(
         &mut self,
         index: Index,
         comparison: Comparison,
         effects: &mut Effects,
+        pause: &PauseSignal,
     ) -> Result<(), StateError> {
         let Some(open) = &mut self.open else { return Ok(()) };
-        let state_digest = match comparison {
-            Comparison::All | Comparison::Sparing(_) => {
-                let digest = open.digest()?;
-                effects.has_hashed_state |= digest.is_some();
-                // The states of an application without a digest count as equal.
-                Some(digest.unwrap_or_default())
-            }
-            Comparison::Replies => None,
-        };
-
         // Releases may encode equal values differently, so only digests of the same scheme are compared.
         let scheme = S::VERSION;
-        let replies_digest = self.replies_hash.replace(0);
-        effects.digests.push(Digest {
-            group: GroupId::default(),
-            index,
-            scheme,
-            state: state_digest,
-            replies: replies_digest,
-        });
+        let replies = self.replies_hash.replace(0);
+        let mut digest = Digest { group: GroupId::default(), index, scheme, state: None, replies };
+        if comparison == Comparison::Replies {
+            effects.digests.push(digest);
+            return Ok(());
+        }
+
+        open.commit()?;
+        pause.begin();
+        if let Some(hash) = open.freeze_digest() {
+            effects.hashing = Some(Hashing::Frozen(digest, hash));
+            return Ok(());
+        }
+
+        let cost = open.snapshot_cost();
+        // Rule replica.compare.spared: One node serves while the others pause for a comparison.
+        if cost == SnapshotCost::LongPause && matches!(comparison, Comparison::Sparing(_)) {
+            effects.hashing = Some(Hashing::Spared);
+        } else {
+            pause.expect(cost);
+            let hash = open.digest()?;
+            let was_work = hash.is_some() || cost != SnapshotCost::Low;
+            effects.hashing = was_work.then_some(Hashing::Done(index, cost));
+            // The states of an application without a digest count as equal.
+            digest.state = Some(hash.unwrap_or_default());
+        }
+        effects.digests.push(digest);
 
         // Rule replica.state.encoding: A state that cannot be stored is reported before its first snapshot.
-        if comparison == Comparison::All {
-            open.check_encoding();
+        if cost == SnapshotCost::Low {
+            effects.encoding_check = open.encoding_check();
         }
         Ok(())
     }
@@ -551,8 +599,13 @@ impl<S: StateMachine> StateApplier<S> {
     }
 
     /// Applies an entry. If the state turns out to be damaged, closes the state instead of failing the node.
-    fn apply_unless_damaged(&mut self, entry: &Entry, effects: &mut Effects) -> Result<(), StateError> {
-        let panic = match catch_unwind(AssertUnwindSafe(|| self.apply(entry, effects))) {
+    fn apply_unless_damaged(
+        &mut self,
+        entry: &Entry,
+        effects: &mut Effects,
+        pause: &PauseSignal,
+    ) -> Result<(), StateError> {
+        let panic = match catch_unwind(AssertUnwindSafe(|| self.apply(entry, effects, pause))) {
             Ok(applied) => return self.unless_damaged(applied).map(drop),
             Err(panic) => panic,
         };

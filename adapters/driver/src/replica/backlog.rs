@@ -5,14 +5,14 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate::client::feed::{Comparison, Entry};
 use quorate::{Index, Instant, Timestamp};
 
 use super::Error;
-use super::applier::{Applier, Done, Job, Outcome, Reader, Task, Value};
+use super::applier::{Applier, Done, Job, Outcome, Reader, Signals, Task, Value};
 use super::request::{Executed, Waiter};
 use super::state_type::StateType;
 
@@ -20,6 +20,9 @@ use super::state_type::StateType;
 const ENTRY_BYTES: usize = 128;
 /// The number of tasks that fill the backlog. Each task is charged `max_bytes / MAX_TASKS` bytes.
 const MAX_TASKS: usize = 4;
+/// During a long pause, the backlog may grow to this many times its usual size. The log then continues to
+/// deliver entries, and so to renew the locks of this node.
+const PAUSE_FACTOR: usize = 8;
 /// The number of commands per period that an application is assumed to apply, until a job has measured it.
 const FIRST_PACE: usize = 64;
 /// The commands of one period are divided into this many jobs. Replies are sent when a job ends, so shorter
@@ -90,13 +93,13 @@ pub(super) struct RunningJob {
     through: Index,
     /// One caller for each read. `None` for a caller that has got an error meanwhile.
     readers: Vec<Option<Waiter<Value>>>,
-    is_cancelled: Arc<AtomicBool>,
+    pub(super) signals: Arc<Signals>,
 }
 
 impl RunningJob {
     /// Returns true if the machine of the job has stopped meanwhile.
     pub(super) fn is_cancelled(&self) -> bool {
-        self.is_cancelled.load(Ordering::Relaxed)
+        self.signals.is_cancelled.load(Ordering::Relaxed)
     }
 }
 
@@ -184,13 +187,13 @@ impl Backlog {
             size_bytes: 0,
             through: Index::default(),
             readers: Vec::new(),
-            is_cancelled: Arc::default(),
+            signals: Arc::default(),
         };
         // A state in memory applies entries and serves reads in one job. A state on disk commits and serves
         // reads in a separate job, so that no reply to a command waits for the commit.
         let task = match self.steps.front() {
             Some((_, Step::Task(_))) if !needs_commit => self.take_task(&mut job),
-            Some((_, Step::Entry(_))) if !self.is_state_durable => {
+            Some((_, Step::Entry(entry))) if !self.is_state_durable && !self.hashes_state(entry) => {
                 let entries = self.take_entries(&mut job);
                 Task::Apply { entries, reads: Some(self.take_reads(&mut job)), time }
             }
@@ -203,9 +206,9 @@ impl Backlog {
         };
 
         let is_short = self.is_short(&task, job.size_bytes);
-        let is_cancelled = Arc::clone(&job.is_cancelled);
+        let signals = Arc::clone(&job.signals);
         match std::mem::replace(&mut self.activity, Activity::Running(job)) {
-            Activity::Idle(applier) => Some(Job { applier, task, is_short, is_cancelled }),
+            Activity::Idle(applier) => Some(Job { applier, task, is_short, signals }),
             Activity::Running(_) => unreachable!("no job was running"),
         }
     }
@@ -214,7 +217,7 @@ impl Backlog {
     /// quick lately.
     fn is_short(&self, task: &Task, size_bytes: usize) -> bool {
         let Task::Apply { entries, .. } = task else { return false };
-        let walks_state = entries.iter().any(|entry| entry.comparison == Some(Comparison::All));
+        let walks_state = entries.iter().any(|entry| self.hashes_state(entry));
         let is_small = size_bytes <= SHORT_BYTES && !walks_state;
         is_small && !self.is_state_durable && self.short_streak >= SHORT_STREAK
     }
@@ -263,6 +266,11 @@ impl Backlog {
 
         for (_, step) in self.steps.iter().take(MAX_BATCH) {
             let Step::Entry(entry) = step else { break };
+            // Hashing gets a job of its own, so that no earlier reply waits for it.
+            if self.hashes_state(entry) {
+                return count.max(1);
+            }
+
             count += 1;
             // Rule replica.batch.commands: Entries without a command share a job, however low the pace is.
             commands_left = commands_left.saturating_sub(entry.commands.len());
@@ -271,6 +279,11 @@ impl Backlog {
             }
         }
         count
+    }
+
+    fn hashes_state(&self, entry: &Entry) -> bool {
+        let covers_state = entry.comparison.is_some_and(|comparison| comparison != Comparison::Replies);
+        covers_state && entry.meta.index >= self.last_comparison
     }
 
     /// Removes the reads whose preceding steps have all been taken, and moves their callers to `job`. Drops
@@ -410,7 +423,7 @@ impl Backlog {
         self.last_comparison = Index::default();
 
         if let Activity::Running(job) = &self.activity {
-            job.is_cancelled.store(true, Ordering::Relaxed);
+            job.signals.is_cancelled.store(true, Ordering::Relaxed);
         }
         self.add_task(now, Task::Open(None));
     }
@@ -428,8 +441,20 @@ impl Backlog {
         self.retry_at
     }
 
-    pub(super) const fn has_capacity(&self) -> bool {
-        self.size_bytes < self.max_bytes
+    /// The time since which the running job copies or hashes the state.
+    pub(super) fn paused_since(&self) -> Option<Instant> {
+        let Activity::Running(job) = &self.activity else { return None };
+        job.signals.pause.has_begun().then_some(job.began_at)
+    }
+
+    pub(super) fn is_in_long_pause(&self) -> bool {
+        matches!(&self.activity, Activity::Running(job) if job.signals.pause.is_long())
+    }
+
+    pub(super) fn has_capacity(&self) -> bool {
+        // Rule replica.pause.locks: A node renews its locks during a long pause.
+        let factor = if self.is_in_long_pause() { PAUSE_FACTOR } else { 1 };
+        self.size_bytes < self.max_bytes.saturating_mul(factor)
     }
 
     pub(super) const fn pace(&self) -> usize {

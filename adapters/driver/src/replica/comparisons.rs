@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use quorate::Instant;
 use quorate::client::feed::Comparison;
+use quorate::{Index, Instant, NodeId};
+
+use super::SnapshotCost;
 
 /// The interval between comparisons grows to at least this many times the duration of one comparison, up to a
 /// limit.
@@ -26,6 +28,14 @@ pub(super) struct Comparisons {
     opened_at: Option<Instant>,
     /// The state is not hashed before this time, however often other nodes start.
     hash_paused_until: Option<Instant>,
+    /// The last comparison in the log names a node that serves while the others hash.
+    pub(super) spares_a_node: bool,
+    /// That node has skipped its state, so the comparison may lack the digest that decides a difference.
+    pub(super) is_partial: bool,
+    /// The last entry after which this node has hashed its state.
+    hashed: Index,
+    /// The time at which a comparison has first spared this node, although its state had changed.
+    spared_at: Option<Instant>,
 }
 
 impl Comparisons {
@@ -36,6 +46,10 @@ impl Comparisons {
             changed_at: None,
             opened_at: None,
             hash_paused_until: None,
+            spares_a_node: false,
+            is_partial: false,
+            hashed: Index::new(0),
+            spared_at: None,
         }
     }
 
@@ -49,24 +63,44 @@ impl Comparisons {
 
     /// Handles a comparison entry in the log. Returns which digests this node computes: all of them, or only
     /// the digest of the replies while hashing is paused.
-    pub(super) fn on_compared(&mut self, now: Instant) -> Comparison {
+    pub(super) fn on_compared(&mut self, now: Instant, asked: Comparison, own_id: NodeId) -> Comparison {
+        self.spares_a_node = matches!(asked, Comparison::Sparing(_));
+        self.is_partial = false;
+
         if self.hash_paused_until.is_some_and(|until| now < until) {
             // The state is not hashed now, so another comparison stays due.
             self.changed_at = Some(now);
             return Comparison::Replies;
         }
         self.changed_at = None;
-        Comparison::All
+        if asked == Comparison::Sparing(own_id) { asked } else { Comparison::All }
     }
 
-    /// Adapts the schedule to the cost of hashing. `took` is the duration of a job that has hashed the state.
-    pub(super) fn on_cost(&mut self, now: Instant, took: Duration) {
-        // Other nodes can propose comparisons at any time. The pause limits how often this node hashes.
-        let pause = took.saturating_mul(PAUSE_FACTOR).min(self.interval / 2);
-        self.hash_paused_until = Some(now.after(pause));
+    /// Notes that this node has skipped its state. If that state has changed, the node later proposes a
+    /// comparison that spares another node.
+    pub(super) fn on_spared(&mut self, now: Instant, last_command: Index) {
+        // Rule replica.compare.later: A node that was spared is compared later.
+        if last_command > self.hashed {
+            self.spared_at.get_or_insert(now);
+        }
+    }
 
+    /// Adapts the schedule to the cost of hashing. A job has hashed the state after the entry `index`, in the
+    /// time `took`.
+    pub(super) fn on_hashed(&mut self, now: Instant, index: Index, cost: SnapshotCost, took: Duration) {
+        self.hashed = index;
+        self.spared_at = None;
+        self.is_partial = cost == SnapshotCost::LongPause && self.spares_a_node;
+
+        // Other nodes can propose comparisons at any time. The pause limits how often all nodes stop.
+        let stops_all_nodes = cost != SnapshotCost::Background && !self.is_partial;
+        let pause = took.saturating_mul(PAUSE_FACTOR).min(self.interval / 2);
+        self.hash_paused_until = stops_all_nodes.then_some(now.after(pause));
+
+        // It takes two partial comparisons to cover all nodes.
+        let limit = if self.is_partial { MAX_INTERVAL / 2 } else { MAX_INTERVAL };
         // One job may have been slow for another reason, so the interval at most doubles.
-        let longest = MAX_INTERVAL.min(self.interval.saturating_mul(2));
+        let longest = limit.min(self.interval.saturating_mul(2));
         let shortest = self.timeout.saturating_mul(2);
         self.interval = took.saturating_mul(INTERVAL_FACTOR).min(longest).max(shortest);
     }
@@ -78,6 +112,7 @@ impl Comparisons {
         // A node that has just started waits for half a timeout, so that it can connect to all its peers
         // first.
         self.opened_at.is_some_and(|at| now.since(at) >= self.timeout / 2)
+            || self.spared_at.is_some_and(|at| now.since(at) >= self.interval)
             || proposes_periodically && self.changed_at.is_some_and(|at| now.since(at) >= self.interval)
     }
 
@@ -86,6 +121,9 @@ impl Comparisons {
         // The proposal may be lost, so the change stays recorded. Only the interval starts again.
         if self.changed_at.is_some() {
             self.changed_at = Some(now);
+        }
+        if self.spared_at.is_some() {
+            self.spared_at = Some(now);
         }
     }
 }

@@ -9,11 +9,14 @@
 
 mod admission;
 mod calls;
+mod checks;
 mod clients;
 mod health;
 mod repair;
 mod snapshots;
+mod turns;
 
+use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -25,7 +28,7 @@ use quorate::replicated;
 use quorate::{ClusterId, EntryMeta, Index, Instant, Machine, NodeId, Timestamp};
 use tracing::warn;
 
-use super::applier::{Done, Job, Outcome, Purpose, Task};
+use super::applier::{Done, Job, Outcome, Purpose, Task, downcast};
 use super::backlog::Backlog;
 use super::comparisons::Comparisons;
 use super::history::History;
@@ -44,11 +47,14 @@ use crate::storage::StoredBody;
 use admission::Admission;
 pub(super) use admission::MAX_WAITERS;
 use calls::ReplyBudget;
+use checks::Checks;
 use clients::Clients;
 use health::Health;
 pub(super) use health::Report;
 use repair::Difference;
 use snapshots::Snapshots;
+pub(super) use turns::Turn;
+use turns::Turns;
 
 /// The latest possible time. Passing it as the current time expires all waits.
 const END_OF_TIME: Instant = Instant::from_micros(u64::MAX);
@@ -74,9 +80,11 @@ pub struct StateService {
     orders: VecDeque<Order<Job>>,
     reply_budget: ReplyBudget,
     snapshots: Snapshots,
+    turns: Turns,
 
     // Checks of the state and of the node.
     comparisons: Comparisons,
+    checks: Checks,
     difference: Option<Difference>,
     health: Health,
 }
@@ -128,6 +136,12 @@ struct LogView {
     is_stopping: bool,
 }
 
+impl LogView {
+    fn own_id(&self) -> NodeId {
+        self.member.map(|(_, id)| id).unwrap_or_default()
+    }
+}
+
 impl StateService {
     pub(super) fn new(config: Config, limits: &Limits, publisher: Publisher) -> Self {
         let period = config.timeout / PERIODS_PER_TIMEOUT;
@@ -143,7 +157,9 @@ impl StateService {
             orders: VecDeque::new(),
             reply_budget: ReplyBudget::default(),
             snapshots: Snapshots::default(),
+            turns: Turns::default(),
             comparisons: Comparisons::new(config.timeout),
+            checks: Checks::default(),
             difference: None,
             health: Health::new(publisher),
             config,
@@ -185,7 +201,7 @@ impl StateService {
                 }
             }
             Delivery::WaitEnded(session, outcome) => self.lock_waits.on_ended(session, outcome),
-            Delivery::Turn(_) => {}
+            Delivery::Turn(request) => self.turns.on_request(self.now, request, self.log.own_id()),
         }
     }
 
@@ -200,16 +216,17 @@ impl StateService {
         if !entry.commands.is_empty() {
             self.log.last_command = entry.log_index;
             self.comparisons.on_command(self.now);
-        } else if entry.comparison.is_some() {
-            entry.comparison = Some(self.comparisons.on_compared(self.now));
+        } else if let Some(asked) = entry.comparison {
+            entry.comparison = Some(self.comparisons.on_compared(self.now, asked, self.log.own_id()));
             self.snapshots.on_comparison(self.now);
+            self.turns.on_comparison();
         }
         self.backlog.add_entry(self.now, entry);
     }
 
     /// Publishes the applied index, the changes and the events of a finished job. This runs before any caller
     /// of the job is answered, so a caller that has its reply also sees these effects through the handles.
-    fn publish_effects(&mut self, now: Instant, done: &mut Done, took: Duration) {
+    fn publish_effects(&mut self, done: &mut Done, took: Duration) {
         let Done { applier, effects, .. } = done;
         let publisher = &self.health.publisher;
         if effects.commands > 0 {
@@ -222,8 +239,11 @@ impl StateService {
         self.history.on_applied(applier.applied(), std::mem::take(&mut effects.events), effects.gap);
 
         self.log.state_deadline = applier.deadline();
-        if effects.has_hashed_state {
-            self.comparisons.on_cost(now, took);
+        if let Some(hashing) = effects.hashing.take() {
+            self.on_hashing(hashing, took);
+        }
+        if let Some(check) = effects.encoding_check.take() {
+            self.checks.add_encoding_check(check);
         }
         self.log.facts.extend(effects.digests.drain(..).map(Fact::Digest));
     }
@@ -244,6 +264,7 @@ impl StateService {
             Outcome::Unreadable(error) => return Err(StopReason::Storage(error)),
             Outcome::Copied(Purpose::Snapshot, body) => self.on_snapshot_body(body),
             Outcome::Copied(Purpose::Backup(backup), body) => backup.finish(body),
+            Outcome::NeedsTurn(purpose, cost) => self.wait_for_turn(purpose, cost),
         }
         Ok(())
     }
@@ -255,6 +276,7 @@ impl StateService {
 
     fn on_state_replaced(&mut self) {
         self.log.lacks_state = false;
+        self.checks.cancel();
         self.health.is_report_due = true;
         self.health.publisher.on_skipped();
     }
@@ -332,6 +354,7 @@ impl Service for StateService {
         if now >= self.health.check_at {
             self.check_progress(machine);
         }
+        self.take_turn(machine);
         self.submit_queued(machine);
     }
 
@@ -373,6 +396,7 @@ impl Service for StateService {
 
         self.snapshots.loading = None;
         self.begin_backups(machine);
+        self.orders.extend(self.checks.poll(self.now));
         self.start_job(machine.machine().map(CommandLog::time).unwrap_or_default());
         self.assert_invariants();
     }
@@ -385,8 +409,10 @@ impl Service for StateService {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        let needs_check =
-            self.backlog.due_since().is_some() || self.health.is_stalled || self.log.is_stopping;
+        let needs_check = self.backlog.due_since().is_some()
+            || self.health.is_stalled
+            || self.log.is_stopping
+            || self.turns.is_active();
         let deadlines = [
             self.admission.deadline(self.config.timeout),
             needs_check.then_some(self.health.check_at),
@@ -397,6 +423,7 @@ impl Service for StateService {
     }
 
     fn on_done(&mut self, now: Instant, mut done: Done) -> Result<(), StopReason> {
+        self.now = now;
         self.reply_budget.reset();
         self.clients.on_job_done();
         self.health.set_defect(done.applier.defect());
@@ -406,11 +433,16 @@ impl Service for StateService {
             // The job ran for a machine that has stopped. Its digests and its damage concern the old state,
             // and could make the next machine discard a healthy state.
             done.effects.digests.clear();
+            done.effects.hashing = None;
+            done.effects.encoding_check = None;
             done.effects.damage = None;
+        }
+        if job.signals.pause.has_begun() {
+            self.health.pauses.add(job.began_at..now);
         }
         let took = now.since(job.began_at);
         let is_damaged = done.effects.damage.is_some();
-        self.publish_effects(now, &mut done, took);
+        self.publish_effects(&mut done, took);
         let outcome = self.backlog.on_done(now, done);
 
         // Rule replica.damage.copy: A node whose state is damaged asks for a copy.
@@ -420,13 +452,17 @@ impl Service for StateService {
         self.on_job_outcome(outcome.map_err(StopReason::Application)?)
     }
 
+    fn on_checked(&mut self, now: Instant, result: Box<dyn Any + Send>) {
+        self.now = now;
+        self.finish_check(downcast(result));
+    }
+
     fn has_capacity(&self) -> bool {
         self.backlog.has_capacity()
     }
 
     fn copy_body(&mut self, needs_state: bool) {
-        self.hold_snapshot();
-        self.backlog.add_task(self.now, Task::Copy { needs_state, purpose: Purpose::Snapshot });
+        self.copy_for_snapshot(needs_state, None);
     }
 
     fn on_body(&mut self, body: StoredBody) {
@@ -458,9 +494,11 @@ impl Service for StateService {
         self.history.expire(END_OF_TIME, None);
         self.backlog.fail_waiters(END_OF_TIME, &|| error.clone());
         self.snapshots.abandon(&error);
+        self.turns.abandon(&error);
+        self.checks.cancel();
 
         self.backlog.close(self.now);
-        self.orders.retain(|order| matches!(order, Order::Run(_)));
+        self.orders.retain(|order| matches!(order, Order::Run(_) | Order::Check(_)));
         self.log = LogView {
             cluster: self.log.cluster,
             committed: self.log.committed,

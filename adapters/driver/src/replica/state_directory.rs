@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use quorate::client::feed::{Accepted, Step};
 use quorate::codec::decode_exact;
-use quorate::{EntryMeta, Event, Index, Timestamp};
+use quorate::{EntryMeta, Event, FrozenDigest, Index, Timestamp};
 use quorate_disk::sync_directory;
 use tracing::info;
 
 use super::applier::Seen;
 use super::journal::{Journal, Record};
 use super::parcel::Parcel;
-use super::{DamagedState, Error, ErrorKind, Refusal, StateError, StateMachine};
+use super::{DamagedState, EncodingCheck, Error, ErrorKind, Refusal, SnapshotCost, StateError, StateMachine};
 use crate::start::directory::{JOURNAL_FILE, PREVIOUS_STATE, is_state};
 use crate::storage::Body;
 
@@ -56,21 +56,11 @@ pub(super) struct OpenState<S> {
     events: Vec<Event>,
     /// The time of the last tick and its error, if the state has refused it.
     refused_tick: Option<(Timestamp, Error)>,
-    /// The error of the last [check](Self::check_encoding).
-    encoding_error: Option<Error>,
 }
 
 impl<S: StateMachine> OpenState<S> {
     const fn new(state: S, applied: Index, committed: Index, journal: Journal) -> Self {
-        Self {
-            state,
-            applied,
-            committed,
-            journal,
-            events: Vec::new(),
-            refused_tick: None,
-            encoding_error: None,
-        }
+        Self { state, applied, committed, journal, events: Vec::new(), refused_tick: None }
     }
 
     /// Opens the state in `directory`. For a state on disk, also loads the journal, and starts with an empty
@@ -252,20 +242,25 @@ impl<S: StateMachine> OpenState<S> {
         std::mem::take(&mut self.events)
     }
 
-    /// Checks that a snapshot of the state could be restored, long before the log needs one.
-    pub(super) fn check_encoding(&mut self) {
-        let invalid = self.state.encoding_check(self.journal.version()).and_then(|check| check().err());
-        self.encoding_error = invalid.map(|invalid| Error::encoding("the state", invalid));
+    pub(super) fn snapshot_cost(&self) -> SnapshotCost {
+        self.state.snapshot_cost(self.journal.version())
     }
 
-    /// Returns an application bug that no request would report: the state does not survive encoding, or
-    /// `tick` was refused.
+    pub(super) fn freeze_digest(&self) -> Option<FrozenDigest> {
+        self.state.freeze_digest(self.journal.version())
+    }
+
+    pub(super) fn encoding_check(&self) -> Option<EncodingCheck> {
+        self.state.encoding_check(self.journal.version())
+    }
+
+    /// Returns an application bug that no request would report: `tick` was refused.
     pub(super) fn application_bug(&self) -> Option<Error> {
         let tick_error = |(_, error): &(Timestamp, Error)| {
             let message = format!("timers do not run, because the application refuses its `tick`: {error}");
             Error::new(ErrorKind::Refused, message)
         };
-        self.encoding_error.clone().or_else(|| self.refused_tick.as_ref().map(tick_error))
+        self.refused_tick.as_ref().map(tick_error)
     }
 
     pub(super) fn read_view(&self, time: Timestamp) -> Option<Seen<'_>> {
@@ -301,8 +296,8 @@ impl<S: StateMachine> OpenState<S> {
             return Ok(Box::new(|to| to.write_all(&[NO_STATE])));
         }
 
-        // After a restart, the state may include entries beyond the head of the snapshot. The body carries
-        // the applied index, so that the receiver does not apply those entries again.
+        // After a restart or a wait for its turn, the state may include entries beyond the head of the
+        // snapshot. The body carries the applied index, so that the receiver does not apply them again.
         let applied = self.applied.get();
         let version = self.journal.version();
         let encode_journal = self.journal.freeze();

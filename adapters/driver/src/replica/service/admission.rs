@@ -15,6 +15,7 @@ use quorate::cluster::{self, Cluster};
 use quorate::replicated::{self, Failure, Ticket};
 use quorate::{Index, Instant, Machine};
 
+use super::turns::has_difference;
 use super::{Difference, PERIODS_PER_TIMEOUT, StateService};
 use crate::replica::log::CommandLog;
 use crate::replica::request::{Request, Waiter};
@@ -60,7 +61,7 @@ enum Lane {
 }
 
 /// The result of offering a batch to the log.
-enum Offer {
+pub(super) enum Offer {
     Accepted(Ticket),
     /// The log may accept the batch later.
     Postponed,
@@ -200,7 +201,7 @@ impl StateService {
                 let until = self.now.after(timeout.min(self.config.timeout));
                 self.add_watcher(key, after, until, reply);
             }
-            Request::Freeze(reply) => self.snapshots.backups.push(reply),
+            Request::Freeze(reply) => self.snapshots.backups.push((reply, None)),
         }
     }
 
@@ -403,8 +404,12 @@ impl StateService {
         if is_disputed {
             self.comparisons.on_command(self.now);
         }
-        let is_due =
-            self.comparisons.is_due(self.now, is_leader || is_disputed) || self.needs_confirmation(machine);
+        // While one node pauses for its turn, a comparison could pause all the others.
+        let is_scheduled = self.comparisons.is_due(self.now, is_leader || is_disputed)
+            && (is_disputed || !self.turns.is_taken());
+        // Rule replica.compare.decides: If the nodes that have hashed differ, the spared one decides at once.
+        let is_undecided = self.comparisons.is_partial && has_difference(machine.status());
+        let is_due = is_scheduled || is_undecided || self.needs_confirmation(machine);
         // Rule replica.compare: Replicas compare their digests now and then.
         if can_submit && is_due {
             self.propose_comparison(machine);
@@ -412,14 +417,15 @@ impl StateService {
     }
 
     fn propose_comparison(&mut self, machine: &mut Cluster<CommandLog>) {
-        if let Offer::Accepted(_) = propose(machine, self.now, Operation::Compare { spared: None }) {
+        let spared = self.peer_to_spare(machine.status());
+        if let Offer::Accepted(_) = propose(machine, self.now, Operation::Compare { spared }) {
             self.comparisons.on_proposed(self.now);
             self.snapshots.on_comparison(self.now);
         }
     }
 }
 
-fn propose(machine: &mut Cluster<CommandLog>, now: Instant, operation: Operation) -> Offer {
+pub(super) fn propose(machine: &mut Cluster<CommandLog>, now: Instant, operation: Operation) -> Offer {
     submit(machine, now, replicated::Request::Command(operation))
 }
 

@@ -13,6 +13,7 @@ use quorate::client::{self, Heartbeat, MAX_REQUESTS, Refusal, Remedy, WINDOW_BYT
 use quorate::cluster::NodeState;
 use quorate::codec::{self, Malformed};
 
+use super::health::BUSY;
 use super::{Phase, StateService};
 use crate::network::{ClientConnections, ConnectionId};
 use crate::node::{Caller, Reply, StopReason};
@@ -191,7 +192,7 @@ impl StateService {
             self.answer_client(ticket, result, connections);
         }
 
-        let is_ready = self.can_serve();
+        let is_ready = self.can_serve() && !self.sends_clients_away();
         let is_heartbeat_due = is_periodic || is_ready != self.clients.was_ready;
         self.clients.was_ready = is_ready;
         if is_heartbeat_due && !self.clients.connected.is_empty() {
@@ -247,7 +248,11 @@ impl StateService {
         let Some(cluster) = self.log.cluster else { return Response::NotReady(self.obstacle()) };
         let heartbeat = Heartbeat { cluster, version: self.log.delivered.version, index: self.log.committed };
 
-        if self.can_serve() {
+        // Rule replica.pause.clients: Clients leave a node at the start of a long pause.
+        let is_busy = self.sends_clients_away() && self.can_serve_locks();
+        if is_busy {
+            Response::Busy(heartbeat, Error::new(ErrorKind::Unavailable, BUSY))
+        } else if self.can_serve() {
             let members = self.health.report.status.members.iter();
             let active = members.filter(|member| member.state == NodeState::Active);
             Response::Ready(heartbeat, active.map(|member| member.address.clone()).collect())

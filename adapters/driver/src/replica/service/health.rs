@@ -10,12 +10,22 @@ use tracing::{info, warn};
 
 use super::{PERIODS_PER_TIMEOUT, Phase, StateService};
 use crate::node::{Conditions, StopReason};
+use crate::replica::pauses::Pauses;
 use crate::replica::updates::Publisher;
 use crate::replica::{CommandLog, Error, ErrorKind, Status};
 
 /// The time between two checks of the application and of the callers' deadlines. The cluster wakes an idle
 /// node at the same interval.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// A node cannot see whether a `Serialize` advances. So a pause for a cheap state counts as a hang only after
+/// this many timeouts.
+const SHORT_PAUSE_TIMEOUTS: u32 = 12;
+/// The same for a long pause, and for work on a copy of the state.
+const LONG_PAUSE_TIMEOUTS: u32 = 120;
+
+/// The problem of a node whose requests wait for a snapshot.
+pub(super) const BUSY: &str = "this node is busy with a snapshot or a hash of its state: use another node \
+    meanwhile; a state that implements `freeze` needs no such pause";
 
 /// The results of the node's health checks, and the report that was last published to its handles.
 pub(super) struct Health {
@@ -27,12 +37,18 @@ pub(super) struct Health {
     pub(super) check_at: Instant,
     /// At the last check, the application had kept the node waiting for a timeout.
     pub(super) is_stalled: bool,
+    /// At the last check, the application was slow or hung, and no snapshot explained that.
+    pub(super) is_hung: bool,
+    pub(super) pauses: Pauses,
+    pub(super) has_serving_peer: bool,
     /// As far as the cluster can tell, this node [can serve](cluster::Status::can_serve).
     is_current: bool,
     /// The defect of the state, for the next report.
     defect: Option<Error>,
     /// The time since which the log has been nearly full while a snapshot is being written.
     full_since: Option<Instant>,
+    /// The time since which a snapshot is being written.
+    writing_since: Option<Instant>,
     overflow: Option<Overflow>,
 }
 
@@ -63,9 +79,13 @@ impl Health {
             is_report_due: true,
             check_at: Instant::default(),
             is_stalled: false,
+            is_hung: false,
+            pauses: Pauses::default(),
+            has_serving_peer: false,
             is_current: false,
             defect: None,
             full_since: None,
+            writing_since: None,
             overflow: None,
         }
     }
@@ -92,7 +112,6 @@ impl Health {
             && let Some(error) = &defect
         {
             match error.kind() {
-                ErrorKind::Encoding => warn!(code = "Q207", "{error}"),
                 ErrorKind::Refused => warn!(code = "Q101", "{error}"),
                 _ => warn!(code = "Q401", "{error}"),
             }
@@ -101,13 +120,13 @@ impl Health {
         self.is_report_due = true;
     }
 
-    fn set_stalled(&mut self, is_stalled: bool) {
-        if is_stalled && !self.is_stalled {
+    fn set_hung(&mut self, is_hung: bool) {
+        if is_hung && !self.is_hung {
             warn!(code = "Q101", "{}", Stall::Application);
-        } else if !is_stalled && self.is_stalled {
+        } else if !is_hung && self.is_hung {
             info!("the application keeps up again");
         }
-        self.is_stalled = is_stalled;
+        self.is_hung = is_hung;
     }
 }
 
@@ -138,7 +157,8 @@ impl StateService {
     fn check_application(&mut self, machine: &mut Cluster<CommandLog>) {
         let lag = self.lag();
         let is_stalled = lag >= self.config.timeout;
-        self.health.set_stalled(is_stalled);
+        self.health.is_stalled = is_stalled;
+        self.health.set_hung(self.is_hung());
 
         // Rule replica.stall.refuse: A follower declines the leadership at half the lag at which a leader
         // hands over, so an application that is slow on all nodes causes no election.
@@ -148,6 +168,34 @@ impl StateService {
             // The machine refuses this request while an earlier handover continues.
             let _ = machine.request(self.now, cluster::Request::HandOver);
         }
+    }
+
+    /// Returns true if the application has kept the node waiting for a timeout apart from its pauses, or if
+    /// its work on a snapshot does not end.
+    fn is_hung(&self) -> bool {
+        let timeout = self.config.timeout;
+        let exceeds = |since: Option<Instant>, timeouts| {
+            since.is_some_and(|since| self.now.since(since) >= timeout.saturating_mul(timeouts))
+        };
+
+        let paused_since = self.backlog.paused_since();
+        let pause_timeouts =
+            if self.backlog.is_in_long_pause() { LONG_PAUSE_TIMEOUTS } else { SHORT_PAUSE_TIMEOUTS };
+        // A state on disk may be of any size, so the time for writing it counts only once the log is full.
+        let writing_since = if self.config.state_type.is_durable {
+            self.health.full_since
+        } else {
+            self.health.writing_since
+        };
+        // Rule replica.pause.endless: An encoder that never returns is reported.
+        let is_endless = exceeds(paused_since, pause_timeouts)
+            || exceeds(self.checks.running_since(), LONG_PAUSE_TIMEOUTS)
+            || exceeds(writing_since, LONG_PAUSE_TIMEOUTS);
+
+        let Some(due_since) = self.due_since() else { return is_endless };
+        // Rule replica.pause.no-hang: A snapshot is not reported as a hang.
+        let waited = paused_since.unwrap_or(self.now).since(due_since);
+        is_endless || waited.saturating_sub(self.health.pauses.time_since(due_since)) >= timeout
     }
 
     /// Times out the waits for locks, the watches, and the callers that wait for the application.
@@ -185,8 +233,9 @@ impl StateService {
             self.note_overflow(log);
         }
 
-        let is_full =
-            conditions.is_writing_snapshot() && machine.machine().is_some_and(CommandLog::is_log_nearly_full);
+        let is_writing = conditions.is_writing_snapshot();
+        self.health.writing_since = is_writing.then(|| self.health.writing_since.unwrap_or(self.now));
+        let is_full = is_writing && machine.machine().is_some_and(CommandLog::is_log_nearly_full);
         self.health.full_since = is_full.then(|| self.health.full_since.unwrap_or(self.now));
     }
 
@@ -208,16 +257,18 @@ impl StateService {
     pub(super) fn update_report(&mut self, cluster: &cluster::Status, conditions: Conditions<'_>) {
         self.health.is_report_due = false;
         self.health.is_current = cluster.can_serve();
+        self.health.has_serving_peer = self.serving_voters(cluster).next().is_some();
 
         let problems = self.problems(cluster);
-        let problem = own_problem(cluster, &problems, conditions);
+        let is_busy = self.health.is_stalled && !self.health.is_hung;
+        let problem = own_problem(cluster, &problems, conditions).or_else(|| is_busy.then(|| BUSY.into()));
         let connection_errors = conditions.connection_errors();
         let shown_errors = if problems.is_empty() { Vec::new() } else { connection_errors.clone() };
         let report = Report {
             status: Status::new(cluster, self.log.leader, problems, shown_errors),
             can_serve: self.can_serve(),
             problem,
-            defect: self.health.defect.clone(),
+            defect: self.checks.encoding_error.clone().or_else(|| self.health.defect.clone()),
             connection_errors,
         };
 
@@ -230,7 +281,7 @@ impl StateService {
 
     fn problems(&self, cluster: &cluster::Status) -> Vec<Problem> {
         let mut problems = Vec::new();
-        if self.health.is_stalled {
+        if self.health.is_hung {
             problems.push(Problem::Stalled { group: GroupId::default(), stall: Stall::Application });
         }
 
@@ -243,10 +294,14 @@ impl StateService {
 
     /// The time for which the application has kept the node waiting.
     fn lag(&self) -> Duration {
-        let overflow_since = self.health.overflow.map(|overflow| overflow.since);
-        let waits = [self.backlog.due_since(), self.health.full_since, overflow_since];
-        let since = waits.into_iter().flatten().min();
+        let since = self.due_since().into_iter().chain(self.health.full_since).min();
         since.map_or(Duration::ZERO, |since| self.now.since(since))
+    }
+
+    /// The time since which the oldest entry or task waits for the application.
+    fn due_since(&self) -> Option<Instant> {
+        let overflow_since = self.health.overflow.map(|overflow| overflow.since);
+        self.backlog.due_since().into_iter().chain(overflow_since).min()
     }
 
     /// Returns true if the log has a leader, and the application keeps up with the log.

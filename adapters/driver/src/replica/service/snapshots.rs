@@ -9,29 +9,31 @@
 use std::io;
 use std::time::Duration;
 
-use quorate::cluster::{Cluster, DiskState, Role, Status};
+use quorate::cluster::{Cluster, DiskState, NodeStatus, Role, Status};
 use quorate::{GroupId, Index, Instant, Position, Snapshot};
 
-use super::StateService;
+use super::{StateService, Turn};
 use crate::node::{Order, Reply, StopReason};
 use crate::replica::applier::{Backup, Frozen, Purpose, Task};
 use crate::replica::{CommandLog, Error};
 use crate::storage::{Body, StoredBody};
 
-/// The longest time for which a snapshot waits for its confirmation. It exceeds the time that a cluster takes
-/// to report a dispute.
+/// The longest time for which a snapshot waits for its confirmation, apart from the time for hashing. It
+/// exceeds the time that a cluster takes to report a dispute.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between the comparisons for a waiting snapshot. One comparison may not be enough, because a
 /// node that has just hashed its state pauses hashing for a while.
 const COMPARISON_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) type BackupReply = Reply<Result<Frozen, Error>>;
 
 #[derive(Default)]
 pub(super) struct Snapshots {
     held: Option<HeldSnapshot>,
     /// The body of the snapshot whose head the machine loads in this step.
     pub(super) loading: Option<StoredBody>,
-    /// The callers that have asked for a backup in this step.
-    pub(super) backups: Vec<Reply<Result<Frozen, Error>>>,
+    /// The callers that have asked for a backup in this step, or whose turn has come.
+    pub(super) backups: Vec<(BackupReply, Option<Turn>)>,
 }
 
 /// A snapshot that waits for a comparison.
@@ -57,20 +59,35 @@ impl Snapshots {
         }
     }
 
+    /// Gives the peers as much time for their hashes as this node has needed.
+    pub(super) fn on_hashed(&mut self, now: Instant, took: Duration) {
+        if let Some(held) = &mut self.held
+            && held.body.is_some()
+        {
+            held.compare_at = held.compare_at.max(now.after(took));
+            held.expires_at = held.expires_at.after(took);
+        }
+    }
+
+    /// Forgets the snapshot until its turn has come.
+    pub(super) fn postpone(&mut self) {
+        self.held = None;
+    }
+
     /// Drops all work for a machine that has stopped.
     pub(super) fn abandon(&mut self, error: &Error) {
         self.held = None;
         self.loading = None;
-        for reply in self.backups.drain(..) {
+        for (reply, _) in self.backups.drain(..) {
             reply.answer(Err(error.clone()));
         }
     }
 }
 
 impl StateService {
-    /// Holds back the requested snapshot until a comparison confirms the state. The snapshot of a state on
-    /// disk does not wait, because no replay rebuilds such a state.
-    pub(super) fn hold_snapshot(&mut self) {
+    /// Queues the copy for a snapshot, which is then held back until a comparison confirms the state. The
+    /// snapshot of a state on disk does not wait, because no replay rebuilds such a state.
+    pub(super) fn copy_for_snapshot(&mut self, needs_state: bool, turn: Option<Turn>) {
         // Rule replica.snapshot.confirmed: A snapshot replaces the log only once a quorum confirms its state.
         if !self.config.state_type.is_durable {
             self.snapshots.held = Some(HeldSnapshot {
@@ -81,18 +98,23 @@ impl StateService {
             });
         }
 
-        // The leader runs its next check at once, and that check proposes the comparison. Followers take
-        // their snapshots at about the same entry, so the leader's comparison serves them too.
-        if self.snapshots.is_held() && self.health.is_leader() {
-            self.health.check_at = self.now;
-        }
+        self.backlog.add_task(self.now, Task::Copy { needs_state, purpose: Purpose::Snapshot, turn });
     }
 
     /// Receives the copy of the state for a snapshot. The body is stored if the snapshot waits for a
     /// confirmation. Otherwise the body, or its error, is passed on at once.
     pub(super) fn on_snapshot_body(&mut self, body: io::Result<Body>) {
         match (&mut self.snapshots.held, body) {
-            (Some(held), Ok(body)) => held.body = Some(body),
+            (Some(held), Ok(body)) => {
+                held.body = Some(body);
+                held.expires_at = self.now.after(CONFIRMATION_TIMEOUT);
+
+                // The leader runs its next check at once, and that check proposes the comparison. Followers
+                // copy a cheap state at about the same entry, so the leader's comparison serves them too.
+                if self.health.is_leader() {
+                    self.health.check_at = self.now;
+                }
+            }
             (_, body) => {
                 self.snapshots.held = None;
                 self.orders.push_back(Order::Body(body));
@@ -104,17 +126,18 @@ impl StateService {
     /// it.
     pub(super) fn needs_confirmation(&self, machine: &Cluster<CommandLog>) -> bool {
         let Some(held) = &self.snapshots.held else { return false };
-        machine.confirmed(GroupId::default()) < held.index && self.now >= held.compare_at
+        let is_due = held.body.is_some() && self.now >= held.compare_at && !self.is_checking_state();
+        is_due && machine.confirmed(GroupId::default()) < held.index
     }
 
     /// Passes the waiting snapshot on to be written, once its wait has ended. If the state may be wrong,
     /// fails the snapshot instead, unless the log or the disk urgently needs the space.
     pub(super) fn release_snapshot(&mut self, machine: &Cluster<CommandLog>) {
+        let is_hashing = self.is_checking_state() && !self.health.is_hung;
         let Some(held) = &mut self.snapshots.held else { return };
-        let needs_space =
-            machine.status().disk != DiskState::Ample || machine.machine().is_some_and(is_log_full);
+        let needs_space = needs_space(machine);
         let is_confirmed = machine.confirmed(GroupId::default()) >= held.index;
-        let is_hopeless = self.now >= held.expires_at || lacks_majority(machine.status());
+        let is_hopeless = (self.now >= held.expires_at && !is_hashing) || lacks_majority(machine.status());
         let has_wait_ended = is_confirmed || is_hopeless || needs_space || self.difference.is_some();
         if !has_wait_ended {
             return;
@@ -133,11 +156,11 @@ impl StateService {
     /// caller must have drained the machine's outputs. Otherwise the backlog could lack entries that the head
     /// includes.
     pub(super) fn begin_backups(&mut self, machine: &Cluster<CommandLog>) {
-        for reply in std::mem::take(&mut self.snapshots.backups) {
+        for (reply, turn) in std::mem::take(&mut self.snapshots.backups) {
             match self.copy_log(machine) {
                 Ok((last, head)) => {
                     let purpose = Purpose::Backup(Backup { last, head, reply });
-                    self.backlog.add_task(self.now, Task::Copy { needs_state: true, purpose });
+                    self.backlog.add_task(self.now, Task::Copy { needs_state: true, purpose, turn });
                 }
                 Err(error) => {
                     reply.answer(Err(error));
@@ -165,11 +188,19 @@ impl StateService {
 
 /// Returns true if at least half of the voters are silent, so that no comparison can be confirmed. For
 /// example, one of two voters has lost its data, and its replacement waits for this very snapshot.
-fn lacks_majority(status: &Status) -> bool {
+pub(super) fn lacks_majority(status: &Status) -> bool {
+    let silent = voters(status).filter(|node| !node.is_live).count();
+    silent > 0 && 2 * silent >= voters(status).count()
+}
+
+pub(super) fn voters(status: &Status) -> impl Iterator<Item = &NodeStatus> {
     let voters = status.nodes.iter().filter(|node| node.is_in_groups && node.row.role == Role::Voter);
-    let voters = voters.filter(|node| node.row.joining.is_none());
-    let silent = voters.clone().filter(|node| !node.is_live).count();
-    silent > 0 && 2 * silent >= voters.count()
+    voters.filter(|node| node.row.joining.is_none())
+}
+
+/// Returns true if the log or the disk is so full that a snapshot must not wait.
+pub(super) fn needs_space(machine: &Cluster<CommandLog>) -> bool {
+    machine.status().disk != DiskState::Ample || machine.machine().is_some_and(is_log_full)
 }
 
 /// Returns true if the log accepts no further command until a snapshot has replaced a part of it.

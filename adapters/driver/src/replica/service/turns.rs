@@ -1,0 +1,276 @@
+//! Nodes take turns to copy a costly state, so that the others serve meanwhile.
+//!
+//! A node enters a queue through the log, so all nodes see the same order. The first node has its turn until
+//! its copy is written or checked. A place in the queue is a lease, which a node that has stopped loses.
+//!
+//! No safety rests on turns. A node copies its state out of turn if it needs the space, if the log does not
+//! commit its request, or if it has waited for too long.
+//!
+//! ```text
+//!  Idle --> Queued --> HandingOver --> Copying --> Idle
+//! ```
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use quorate::client::feed::{Operation, TurnRequest};
+use quorate::cluster::{self, Cluster, NodeStatus, Problem};
+use quorate::{Index, Instant, Machine, NodeId};
+
+use super::StateService;
+use super::admission::propose;
+use super::snapshots::{BackupReply, lacks_majority, needs_space, voters};
+use crate::replica::applier::{Purpose, Task};
+use crate::replica::{CommandLog, Error, SnapshotCost};
+
+/// The time for which a request keeps the place of its node.
+const LEASE: Duration = Duration::from_secs(3);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest wait for a turn, and the longest turn.
+const TURN_TIMEOUT: Duration = Duration::from_secs(60);
+/// A leader that finds no successor in this time pauses nevertheless. It still replicates the log.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most copies that wait for a turn. Further backups are refused.
+const MAX_WANTED: usize = 8;
+
+/// The permission to make a costly copy. The turn ends when this value is dropped.
+pub(in crate::replica) struct Turn {
+    pub(in crate::replica) cost: SnapshotCost,
+    _presence: Arc<()>,
+}
+
+impl Turn {
+    pub(in crate::replica) fn end_after<T>(self, work: impl FnOnce() -> T) -> T {
+        work()
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Turns {
+    /// The nodes in their order, each with the end of its lease. No node is listed twice.
+    queue: Vec<(NodeId, Instant)>,
+    /// The copies that this node has yet to make. Each gets a turn of its own.
+    wanted: VecDeque<(Wanted, SnapshotCost)>,
+    stage: Stage,
+    renew_at: Instant,
+    /// The last command before the previous snapshot.
+    last_command: Index,
+    /// The last comparison in the log came while a node had its turn.
+    is_comparison_in_turn: bool,
+}
+
+enum Wanted {
+    Snapshot,
+    Backup(BackupReply),
+    Check,
+}
+
+#[derive(Default)]
+enum Stage {
+    #[default]
+    Idle,
+    /// The node has a place only once the log has delivered its request.
+    Queued {
+        since: Instant,
+        has_place: bool,
+    },
+    HandingOver {
+        until: Instant,
+    },
+    Copying {
+        until: Instant,
+        turn: Weak<()>,
+    },
+}
+
+impl Turns {
+    /// Handles a request that the log has delivered.
+    pub(super) fn on_request(&mut self, now: Instant, request: TurnRequest, own_id: NodeId) {
+        match request {
+            TurnRequest::Enter(node) => match self.queue.iter_mut().find(|(queued, _)| *queued == node) {
+                Some((_, expires_at)) => *expires_at = now.after(LEASE),
+                None => self.queue.push((node, now.after(LEASE))),
+            },
+            TurnRequest::Leave(node) => self.queue.retain(|(queued, _)| *queued != node),
+        }
+
+        if let Stage::Queued { has_place, .. } = &mut self.stage {
+            *has_place |= request == TurnRequest::Enter(own_id);
+        }
+    }
+
+    pub(super) const fn on_comparison(&mut self) {
+        self.is_comparison_in_turn = self.is_taken();
+    }
+
+    /// Asks for a turn to check the encoding after a comparison, unless a copy has just checked it or is
+    /// about to. A cheap state is checked without a turn.
+    pub(super) fn want_check(&mut self, cost: SnapshotCost) {
+        if cost != SnapshotCost::Low && !self.is_comparison_in_turn && self.wanted.is_empty() {
+            self.wanted.push_back((Wanted::Check, cost));
+        }
+    }
+
+    /// Drops all work for a machine that has stopped.
+    pub(super) fn abandon(&mut self, error: &Error) {
+        for (wanted, _) in std::mem::take(self).wanted {
+            if let Wanted::Backup(reply) = wanted {
+                reply.answer(Err(error.clone()));
+            }
+        }
+    }
+
+    /// Returns true if this node has a turn, or waits for one.
+    pub(super) fn is_active(&self) -> bool {
+        !matches!(self.stage, Stage::Idle) || !self.wanted.is_empty()
+    }
+
+    /// Returns true if any node has a turn.
+    pub(super) const fn is_taken(&self) -> bool {
+        !self.queue.is_empty()
+    }
+}
+
+impl StateService {
+    pub(super) fn wait_for_turn(&mut self, purpose: Purpose, cost: SnapshotCost) {
+        let is_idle = self.turns.last_command == self.log.last_command && !self.turns.is_active();
+        let wanted = &mut self.turns.wanted;
+        match purpose {
+            // Turns add entries to the log. If few entries make a snapshot due, the turns of an idle cluster
+            // would cause each other forever.
+            Purpose::Snapshot if cost == SnapshotCost::Background && is_idle => {
+                let needs_state = true;
+                self.copy_for_snapshot(needs_state, Some(Turn { cost, _presence: Arc::default() }));
+            }
+            Purpose::Snapshot => {
+                self.turns.last_command = self.log.last_command;
+                self.snapshots.postpone();
+                // A snapshot checks the encoding too, but only a check ends the report of an earlier error.
+                if self.checks.encoding_error.is_none() {
+                    wanted.retain(|(wanted, _)| !matches!(wanted, Wanted::Check));
+                }
+                wanted.push_back((Wanted::Snapshot, cost));
+            }
+            Purpose::Backup(backup) if wanted.len() >= MAX_WANTED => {
+                backup.reply.answer(Err(Error::overloaded()));
+            }
+            Purpose::Backup(backup) => wanted.push_back((Wanted::Backup(backup.reply), cost)),
+        }
+    }
+
+    /// Takes the next step towards a turn, or out of it.
+    pub(super) fn take_turn(&mut self, machine: &mut Cluster<CommandLog>) {
+        let now = self.now;
+        let own_id = self.log.own_id();
+        // Rule replica.turn.lease: A node that has stopped loses its turn.
+        self.turns.queue.retain(|(_, expires_at)| now < *expires_at);
+
+        match self.turns.stage {
+            Stage::Idle if self.turns.wanted.is_empty() => return,
+            Stage::Idle => {
+                self.turns.stage = Stage::Queued { since: now, has_place: false };
+                self.turns.renew_at = now;
+            }
+            Stage::Queued { since, has_place } if self.has_wait_ended(machine, since, has_place) => {
+                self.begin_turn(machine);
+            }
+            Stage::HandingOver { until }
+                if now >= until || self.log.leader.is_some_and(|id| id != own_id) =>
+            {
+                self.begin_copy();
+            }
+            Stage::Copying { until, ref turn } if now >= until || turn.strong_count() == 0 => {
+                self.turns.stage = Stage::Idle;
+                propose(machine, now, Operation::Turn(TurnRequest::Leave(own_id)));
+                return;
+            }
+            Stage::Queued { .. } | Stage::HandingOver { .. } | Stage::Copying { .. } => {}
+        }
+
+        if now >= self.turns.renew_at {
+            self.turns.renew_at = now.after(RENEWAL_INTERVAL);
+            propose(machine, now, Operation::Turn(TurnRequest::Enter(own_id)));
+        }
+    }
+
+    fn has_wait_ended(&self, machine: &Cluster<CommandLog>, since: Instant, has_place: bool) -> bool {
+        // Rule replica.turn.order: A node waits for the nodes that have asked before it.
+        let is_first = self.turns.queue.first().is_none_or(|(node, _)| *node == self.log.own_id());
+        let timeout = if has_place { TURN_TIMEOUT } else { LEASE };
+        let is_hopeless = self.now.since(since) >= timeout || lacks_majority(machine.status());
+        (has_place && is_first) || is_hopeless || needs_space(machine)
+    }
+
+    fn begin_turn(&mut self, machine: &mut Cluster<CommandLog>) {
+        let is_long = matches!(self.turns.wanted.front(), Some((_, SnapshotCost::LongPause)));
+        let has_successor = self.serving_voters(machine.status()).next().is_some();
+
+        // Rule replica.turn.leader: A leader hands over before a long pause.
+        if is_long && self.health.is_leader() && has_successor {
+            // The machine refuses this request while an earlier handover continues.
+            let _ = machine.request(self.now, cluster::Request::HandOver);
+            self.turns.stage = Stage::HandingOver { until: self.now.after(HAND_OVER_TIMEOUT) };
+        } else {
+            self.begin_copy();
+        }
+    }
+
+    fn begin_copy(&mut self) {
+        let Some((wanted, cost)) = self.turns.wanted.pop_front() else {
+            unreachable!("a turn is for a copy")
+        };
+        let presence = Arc::default();
+        self.turns.stage =
+            Stage::Copying { until: self.now.after(TURN_TIMEOUT), turn: Arc::downgrade(&presence) };
+
+        let turn = Turn { cost, _presence: presence };
+        match wanted {
+            Wanted::Snapshot => {
+                let needs_state = true;
+                self.copy_for_snapshot(needs_state, Some(turn));
+            }
+            Wanted::Backup(reply) => self.snapshots.backups.push((reply, Some(turn))),
+            Wanted::Check => self.backlog.add_task(self.now, Task::CopyForCheck(turn)),
+        }
+    }
+
+    /// Returns true if clients should use another node, because this one is in a long pause and that one is
+    /// not.
+    pub(super) fn sends_clients_away(&self) -> bool {
+        let has_turn = matches!(self.turns.stage, Stage::Copying { .. });
+        self.backlog.is_in_long_pause()
+            && self.health.has_serving_peer
+            && (has_turn || self.comparisons.spares_a_node)
+    }
+
+    /// Chooses the peer that serves while the others hash their states, preferably the leader. Replicas hash
+    /// after the same entry, so they cannot take turns at that. No peer is spared if a quorum needs its
+    /// digest, or if replicas differ.
+    pub(super) fn peer_to_spare(&self, status: &cluster::Status) -> Option<NodeId> {
+        // This node hashes in the place of the peer that is spared.
+        let is_voter = voters(status).any(|node| node.row.id == self.log.own_id());
+        let hashing = (self.serving_voters(status).count() + usize::from(is_voter)).saturating_sub(1);
+        if hashing <= voters(status).count() / 2 || has_difference(status) {
+            return None;
+        }
+
+        self.serving_voters(status).map(|node| node.row.id).max_by_key(|id| Some(*id) == self.log.leader)
+    }
+
+    /// The other voters that can serve clients.
+    pub(super) fn serving_voters<'s>(
+        &self,
+        status: &'s cluster::Status,
+    ) -> impl Iterator<Item = &'s NodeStatus> + use<'s> {
+        let own_id = self.log.own_id();
+        voters(status).filter(move |node| node.can_serve && node.row.id != own_id)
+    }
+}
+
+pub(super) fn has_difference(status: &cluster::Status) -> bool {
+    status
+        .problems
+        .iter()
+        .any(|problem| matches!(problem, Problem::Differs { .. }) || problem.distrusts_state())
+}
