@@ -61,6 +61,12 @@ fn slow_command_costs_no_lock() {
 
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
+fn client_works_through_long_pauses() {
+    assert_passes_path("a client worked through the long pauses of all nodes", 4, scenario_of(32));
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn watch_moves_or_fails_when_a_disk_hangs() {
     assert_passes_path("a watch left a node whose disk hung", 2, scenario_of(34));
 }

@@ -3,6 +3,7 @@
 mod backlog;
 mod batches;
 mod nodes;
+mod snapshots;
 
 use std::cell::Cell;
 use std::pin::pin;
@@ -11,10 +12,11 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use quorate::cluster::{Fact, Problem};
+use quorate::codec::{self, BufferFull, Sink};
 use quorate::groups::Stall;
-use quorate::{EntryMeta, State};
+use quorate::{EntryMeta, Frozen, State};
 
-use super::{ErrorKind, ReplicaHandle};
+use super::{ErrorKind, ReplicaHandle, SnapshotCost};
 use crate::node::Control;
 use nodes::{BACKLOG_ENTRIES, Nodes, SNAPSHOT_ENTRIES, TIMEOUT};
 
@@ -24,6 +26,16 @@ const POISON: u32 = u32::MAX;
 thread_local! {
     /// The next [`List`] that applies a command stores a number that is too high by this much.
     static ERROR: Cell<u32> = const { Cell::new(0) };
+    /// What the snapshots of all lists pretend to cost.
+    static COST: Cell<SnapshotCost> = const { Cell::new(SnapshotCost::Low) };
+    /// Set when a job has walked through a whole list.
+    static WALK: Cell<Option<Walk>> = const { Cell::new(None) };
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Walk {
+    Encode,
+    Hash,
 }
 
 /// The numbers so far. The reply is the number.
@@ -38,6 +50,25 @@ impl State for List {
         self.0.push(*number + ERROR.take());
         assert_ne!(*number, POISON);
         *number
+    }
+
+    fn freeze(&self) -> Option<Frozen<Self>> {
+        (COST.get() == SnapshotCost::Background).then(|| Box::new(Self(self.0.clone())) as _)
+    }
+
+    fn digest(&self) -> Option<u64> {
+        WALK.set(Some(Walk::Hash));
+        Some(codec::digest(self))
+    }
+
+    fn encode(&self, _: u8, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        let is_measured = sink.first_error().is_none();
+        if !is_measured {
+            WALK.set(Some(Walk::Encode));
+        } else if COST.get() == SnapshotCost::LongPause {
+            sink.put(&vec![0; 64 << 20])?;
+        }
+        codec::encode(self, sink)
     }
 }
 

@@ -8,6 +8,7 @@ mod bad_requests;
 mod clients;
 mod differences;
 mod laggards;
+mod large_states;
 mod locks;
 mod nemesis;
 mod path;
@@ -28,7 +29,8 @@ use process::Node;
 use programs::Handle;
 use quorate::Index;
 use quorate::codec::encoded_bytes;
-use std::cell::RefCell;
+use quorate_driver::replica::SnapshotCost;
+use std::cell::{Cell, RefCell};
 use std::ops::Deref;
 use std::rc::Rc;
 
@@ -43,6 +45,9 @@ struct Cluster<S: Checkable> {
     commands: Rc<[S::Command]>,
     inspect: Inspect<S>,
     history: RefCell<History>,
+    /// What the states pretend that their snapshots cost, and the length of a long pause.
+    snapshot_cost: Cell<SnapshotCost>,
+    pause_micros: Cell<u64>,
 }
 
 /// What all nodes of a run are started with.
@@ -111,7 +116,10 @@ pub(super) fn run<S: Checkable>(
         commands,
         inspect,
         history: RefCell::default(),
+        snapshot_cost: Cell::new(SnapshotCost::Low),
+        pause_micros: Cell::default(),
     };
+    cluster.choose_snapshot_cost();
     for at in cluster.all() {
         cluster.host(at).release = cluster.settings.first_version;
     }

@@ -10,12 +10,12 @@ use futures_util::FutureExt;
 use quorate::cluster::{Config, Settings, Start};
 use quorate::{Instant, NodeId, WallTime};
 
-use super::List;
+use super::{List, WALK, Walk};
 use crate::driver::Clock;
 use crate::driver::handle::Shared;
 use crate::limits::Limits;
 use crate::network::ConnectionId;
-use crate::node::{Action, Control, Job, Queue, RawNode, Setup, Work};
+use crate::node::{Action, Control, Done, Job, Queue, RawNode, Setup, Work};
 use crate::replica::client::Access;
 use crate::replica::node_port::{self, NodePort};
 use crate::replica::port::Port;
@@ -39,6 +39,8 @@ pub(super) struct Nodes {
     now: Instant,
     /// The time that a job of each application takes.
     pub(super) job_times: [Duration; 3],
+    /// The time that each node takes to encode or hash its state, on any thread.
+    pub(super) walk_times: [Duration; 3],
 }
 
 struct Host {
@@ -47,6 +49,8 @@ struct Host {
     handle: ReplicaHandle<List>,
     /// The job of the application, and the time at which it has begun.
     job: Option<(Job<StateService>, Instant)>,
+    /// The results of the jobs that are walking through the state, each with the time at which it has begun.
+    walks: Vec<(Walk, Done<StateService>, Instant)>,
 }
 
 impl Nodes {
@@ -54,8 +58,13 @@ impl Nodes {
     pub(super) fn start() -> (Self, [ReplicaHandle<List>; 3]) {
         let hosts = [0, 1, 2].map(Host::new);
         let handles = hosts.each_ref().map(|host| host.handle.clone());
-        let mut nodes =
-            Self { hosts, links: Vec::new(), now: Instant::default(), job_times: Default::default() };
+        let mut nodes = Self {
+            hosts,
+            links: Vec::new(),
+            now: Instant::default(),
+            job_times: Default::default(),
+            walk_times: Default::default(),
+        };
         nodes.run_for(2 * TIMEOUT);
         for at in 1..3 {
             nodes.control(at, Control::Transfer(id(0)));
@@ -97,6 +106,19 @@ impl Nodes {
         self.hosts[at].node.metrics().read()
     }
 
+    /// The nodes that are busy with such a walk.
+    pub(super) fn walking(&self, walk: Walk) -> Vec<usize> {
+        (0..3).filter(|at| self.hosts[*at].walks.iter().any(|(running, ..)| *running == walk)).collect()
+    }
+
+    pub(super) fn run_until(&mut self, limit: Duration, mut is_done: impl FnMut(&Self) -> bool) {
+        let deadline = self.now.after(limit);
+        while !is_done(self) {
+            assert!(self.now < deadline, "it happens in time");
+            self.step();
+        }
+    }
+
     pub(super) fn run_for(&mut self, time: Duration) {
         for _ in 0..time.as_millis() / STEP.as_millis() {
             self.step();
@@ -115,7 +137,7 @@ impl Nodes {
     fn step(&mut self) {
         self.now = self.now.after(STEP);
         for at in 0..3 {
-            self.hosts[at].set_time(self.now, self.job_times[at]);
+            self.hosts[at].set_time(self.now, self.job_times[at], self.walk_times[at]);
             self.pass_requests(at, self.take_requests(at));
             while let Some(action) = self.hosts[at].poll(self.now) {
                 self.carry_out(at, action);
@@ -147,7 +169,14 @@ impl Nodes {
             Action::Run(Queue::Application, job) if !self.job_times[at].is_zero() => {
                 self.hosts[at].job = Some((job, self.now));
             }
-            Action::Run(_, job) => self.hosts[at].node.on_done(job.run()),
+            Action::Run(_, job) => {
+                WALK.set(None);
+                let done = job.run();
+                match WALK.get().filter(|_| !self.walk_times[at].is_zero()) {
+                    Some(walk) => self.hosts[at].walks.push((walk, done, self.now)),
+                    None => self.hosts[at].node.on_done(done),
+                }
+            }
             Action::Show(_) => {}
             Action::Stopped(reason) => panic!("{reason}"),
         }
@@ -193,11 +222,14 @@ impl Host {
         let port = Arc::new(NodePort { node: crate::driver::Handle(Arc::clone(&tasks)), published, shared });
         let client =
             ClientHandle::new(Access::new(Port::Node(Arc::clone(&port)), tasks, TIMEOUT, 1, at as u64));
-        Self { node, handle: ReplicaHandle { port, client }, job: None }
+        Self { node, handle: ReplicaHandle { port, client }, job: None, walks: Vec::new() }
     }
 
-    fn set_time(&mut self, now: Instant, job_time: Duration) {
+    fn set_time(&mut self, now: Instant, job_time: Duration, walk_time: Duration) {
         self.node.set_time(now, WallTime::default());
+        for (_, done, _) in self.walks.extract_if(.., |(_, _, began_at)| now.since(*began_at) >= walk_time) {
+            self.node.on_done(done);
+        }
         if let Some((job, _)) = self.job.take_if(|(_, began_at)| now.since(*began_at) >= job_time) {
             self.node.on_done(job.run());
         }

@@ -40,6 +40,8 @@ crate::paths! {
         RestartsHidden = "a client worked through restarts of all nodes",
         SlowQuery = "a slow query held back one node",
         SlowCommand = "guards outlived a slow command",
+        TurnsHidden = "a client worked through the long pauses of all nodes",
+        HashedFrozen = "a frozen state was hashed",
         WatchMoved = "a watch left a node whose disk hung",
         DeadlineServed = "a deadline of the application got its entry",
     }

@@ -11,9 +11,11 @@ use crate::nodes::host::{Fuse, Loss, StateFiles};
 use crate::trace::Value;
 use crate::world::panics;
 use crate::{BrokenInvariant, Check, ProcessFault, ensure};
-use quorate::{EntryMeta, Event, Index, Timestamp, WallTime};
+use quorate::{EntryMeta, Event, FrozenDigest, Index, Timestamp, WallTime};
 use quorate_disk::memory::out_of_descriptors;
-use quorate_driver::replica::{DamagedState, Refusal, StateError, StateMachine, StateWriter};
+use quorate_driver::replica::{
+    DamagedState, EncodingCheck, Refusal, SnapshotCost, StateError, StateMachine, StateWriter,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::rc::Rc;
@@ -194,9 +196,34 @@ impl<S: Checkable> StateMachine for Probe<S> {
     fn digest(&self, version: u8) -> Result<Option<u64>, StateError> {
         call(|cluster: &Cluster<S>, at| {
             ensure(self.applied == Some(self.committed), "a digest follows a commit", String::new)?;
+            cluster.pause(at);
             let digest = self.state.digest(version).map_err(failed("digest"))?.unwrap_or_default();
             Ok(Some(digest ^ cluster.host(at).alteration))
         })
+    }
+
+    fn snapshot_cost(&self, _: u8) -> SnapshotCost {
+        host::<S>().0.snapshot_cost.get()
+    }
+
+    fn freeze_digest(&self, version: u8) -> Option<FrozenDigest> {
+        let (cluster, at) = host::<S>();
+        if cluster.snapshot_cost.get() != SnapshotCost::Background {
+            return None;
+        }
+
+        // A failure is reported by `digest`, which the node calls next.
+        let digest = panics::catch(|| self.state.digest(version).map_err(failed("digest"))).ok()?;
+        let digest = digest.unwrap_or_default() ^ cluster.host(at).alteration;
+        cluster.reach(Path::HashedFrozen);
+        Some(Box::new(move || Some(digest)))
+    }
+
+    /// Only takes its time. Restores check the encoding.
+    fn encoding_check(&self, _: u8) -> Option<EncodingCheck> {
+        let (cluster, at) = host::<S>();
+        cluster.pause(at);
+        Some(Box::new(|| Ok(())))
     }
 
     fn tick(&mut self, entry: EntryMeta) -> Result<(), StateError> {
@@ -290,6 +317,7 @@ impl<S: Checkable> StateMachine for Probe<S> {
                 format!("{version}, not {active}")
             })?;
             ensure(self.applied == Some(self.committed), "a snapshot follows a commit", String::new)?;
+            cluster.pause(at);
             Ok((self.state.snapshot(version).map_err(failed("snapshot"))?, cluster.host(at).alteration))
         })?;
         let open = Arc::downgrade(&self.open);

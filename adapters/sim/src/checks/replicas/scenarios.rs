@@ -32,6 +32,7 @@ type Answers = Rc<RefCell<Vec<Result<(), Error>>>>;
 impl<S: Checkable> Cluster<S> {
     pub(super) async fn check_liveness(self: &Rc<Self>) -> Check {
         self.upgrade_all();
+        self.end_turns().await?;
         self.heal().await?;
         // Replicas of a new release compare their states while an old version is active.
         if self.below(2) == 0 {
@@ -60,7 +61,8 @@ impl<S: Checkable> Cluster<S> {
             21 => self.try_long_backlog().await?,
             22..28 => self.try_aimed_fault().await?,
             28 | 29 => self.try_slow_query().await?,
-            30..34 => self.try_slow_command().await?,
+            30 | 31 => self.try_slow_command().await?,
+            32 | 33 => self.try_long_pauses().await?,
             34 | 35 => self.try_stuck_watches().await?,
             _ => self.try_deadline().await?,
         }
@@ -351,10 +353,7 @@ impl<S: Checkable> Cluster<S> {
 
     /// Each node replaces its log by a snapshot in time.
     async fn try_snapshots(self: &Rc<Self>) -> Check {
-        let snapshots = |at| {
-            let names = self.host(at).disk.file_names();
-            Vec::from_iter(names.into_iter().filter(|name| name.ends_with(".snapshot")))
-        };
+        let snapshots = |at| self.snapshot_files(at);
         let before = Vec::from_iter((0..self.hosts.len()).map(snapshots));
         for _ in 0..2 {
             let (at, count) = (self.any_host(), self.settings.snapshot_entries);
@@ -367,6 +366,11 @@ impl<S: Checkable> Cluster<S> {
         ensure(stuck.is_none(), "snapshots replace the log", || {
             format!("{:?}", stuck.map(|at| (at + 1, snapshots(at))))
         })
+    }
+
+    pub(super) fn snapshot_files(&self, at: usize) -> Vec<String> {
+        let names = self.host(at).disk.file_names();
+        names.into_iter().filter(|name| name.ends_with(".snapshot")).collect()
     }
 
     /// Without a command, the application gets an entry when its deadline has passed.

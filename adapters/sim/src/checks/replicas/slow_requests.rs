@@ -129,7 +129,10 @@ impl<S: Checkable> Cluster<S> {
     }
 }
 
-async fn take_lock<S: Checkable>(handle: &Handle<S>, name: &str) -> Result<LockGuard, BrokenInvariant> {
+pub(super) async fn take_lock<S: Checkable>(
+    handle: &Handle<S>,
+    name: &str,
+) -> Result<LockGuard, BrokenInvariant> {
     let guard = handle.lock_with_ttl(name, LEASE).await;
     guard.map_err(|error| BrokenInvariant::new("a free lock is granted", error.to_string()))
 }
