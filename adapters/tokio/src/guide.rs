@@ -29,6 +29,10 @@ pub mod tutorial {}
 pub mod replicas {}
 
 #[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
+#[doc = include_str!("../guide/guides/large-states.md")]
+pub mod large_states {}
+
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/clients.md")]
 pub mod clients {}
 
