@@ -33,8 +33,9 @@ pub struct Settings<S: Space> {
     /// default, the follower first asks after the election timeout, and repeats that at the heartbeat
     /// interval.
     pub forward_timeout: Option<Duration>,
-    /// Maximum interval between log entries while the application has a deadline. If all nodes restart,
-    /// cluster time continues from the last entry, so a deadline is late by up to this interval.
+    /// The interval between log entries while the application has a near deadline. For a distant deadline,
+    /// the interval grows to a 64th of the distance, up to two minutes. If all nodes restart, cluster time
+    /// continues from the last entry, so deadlines are late by up to one interval.
     pub tick_interval: Duration,
     /// Number of log entries that triggers a snapshot. There are two exceptions. A log that is smaller than
     /// the last snapshot may grow by another half, so that a large state is written less often. And a leader

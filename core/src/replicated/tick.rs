@@ -1,7 +1,8 @@
 //! Ticks: entries that only let time pass, so that timers expire in an idle cluster.
 //!
-//! A leader appends a tick at the next deadline. Before that, it appends one in each `tick_interval`, because
-//! a cluster whose nodes all restart continues from the last logged time.
+//! A leader appends a tick at the next deadline. Before that, it appends periodic ticks, because a cluster
+//! whose nodes all restart continues from the last logged time. Each tick costs a sync on each node, so the
+//! periodic ticks are further apart the more distant the deadline is.
 //!
 //! A deadline comes from the [application](Application::deadline), or from a host that applies the
 //! commands outside this machine. An entry *serves* a deadline if it brings the state to that time. The
@@ -11,6 +12,12 @@
 use super::{ENVELOPE_BYTES, LogOperation, Replicated};
 use crate::space::HeapOnly;
 use crate::{Application, Space, Timestamp};
+
+/// Periodic ticks are apart by the distance of the deadline divided by this number. A power of two needs no
+/// division on a chip.
+const SPACING_DIVISOR: u64 = 64;
+/// The distance of a deadline spaces the ticks by no more than two minutes.
+const MAX_SPACING_MICROS: u64 = 120_000_000;
 
 /// The timer of a state that the host keeps outside the machine.
 #[derive(Clone, Copy, Debug, Default)]
@@ -76,7 +83,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// earlier. The log already has an entry for each deadline up to `logged_until`, so such a deadline needs
     /// only the periodic tick.
     fn tick_for(&self, deadline: Timestamp, logged_until: Timestamp) -> Timestamp {
-        let next_periodic_tick = self.last_stamp.max(self.clock.applied()).after(self.limits.tick_interval);
+        let next_periodic_tick = self.periodic_tick_for(deadline);
 
         // An entry runs the application's tick before its command. So a deadline that the last command has
         // set needs another entry, even if it is not later than that command.
@@ -85,5 +92,16 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             self.ends_with_command && self.applied.index == self.raft.last_entry().index;
         let is_covered_by_log = deadline <= logged_until && !may_be_set_by_last_command;
         if is_covered_by_log { next_periodic_tick } else { deadline.min(next_periodic_tick) }
+    }
+
+    /// The time of the next periodic tick while the state waits for `deadline`.
+    fn periodic_tick_for(&self, deadline: Timestamp) -> Timestamp {
+        let last_logged = self.last_stamp.max(self.clock.applied());
+        let distance_micros = deadline.as_micros().saturating_sub(last_logged.as_micros());
+        // Rule replicated.tick.spacing: A restart of all nodes delays even a distant timer by little.
+        let spacing_micros = (distance_micros / SPACING_DIVISOR).min(MAX_SPACING_MICROS);
+
+        let spaced = Timestamp::from_micros(last_logged.as_micros() + spacing_micros);
+        spaced.max(last_logged.after(self.limits.tick_interval))
     }
 }

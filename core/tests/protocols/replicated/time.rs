@@ -27,6 +27,54 @@ fn frequent_leader_changes_do_not_stop_cluster_time() {
     assert!(cluster.hosts.values().any(|host| !host.app.notifications.is_empty()), "the alarm has fired");
 }
 
+const YEAR: Duration = Duration::from_secs(365 * 86_400);
+
+/// The number of entries that the leader appends while `seconds` pass.
+fn entries_within(cluster: &mut Cluster, seconds: u64) -> u64 {
+    let leader = cluster.leader();
+    let before = cluster.node(leader).last_entry().index;
+    cluster.advance(Duration::from_secs(seconds));
+    cluster.node(leader).last_entry().index.since(before)
+}
+
+#[test]
+fn ticks_are_spaced_by_the_distance_of_the_deadline() {
+    let minute = Duration::from_secs(60);
+    for (distance, seconds, ticks) in [(minute, 10, 10), (32 * minute, 100, 3), (YEAR, 250, 2)] {
+        let mut cluster = Cluster::new();
+        cluster.request_outcome(1, Request::Command(SumCommand::Alarm(distance)));
+        cluster.advance(Duration::from_millis(500));
+        assert_eq!(entries_within(&mut cluster, seconds), ticks, "{distance:?}");
+    }
+}
+
+#[test]
+fn lease_keeps_ticks_frequent_beside_a_distant_timer_of_the_host() {
+    let mut cluster = Cluster::new();
+    let leader = cluster.leader();
+    cluster.act(leader, |node, _| node.set_deadline(Some(node.time().after(YEAR))));
+    assert_eq!(entries_within(&mut cluster, 10), 0);
+
+    cluster.request_outcome(leader, Request::Command(SumCommand::Alarm(Duration::from_secs(30))));
+    cluster.advance(Duration::from_millis(500));
+    assert_eq!(entries_within(&mut cluster, 10), 10);
+}
+
+#[test]
+fn restart_of_all_nodes_loses_at_most_two_minutes() {
+    let mut cluster = Cluster::new();
+    cluster.request_outcome(1, Request::Command(SumCommand::Alarm(YEAR)));
+    cluster.advance(Duration::from_secs(230));
+    let before = cluster.node(cluster.leader()).time();
+
+    for id in 1..=3 {
+        cluster.restart(id);
+    }
+    cluster.advance(Duration::from_secs(2));
+    let lost = before.since(cluster.node(cluster.leader()).time());
+    assert!(lost <= Duration::from_secs(120), "{lost:?}");
+}
+
 fn with_rare_ticks(id: u64) -> Settings<Space> {
     Settings { tick_interval: Duration::from_secs(3600), ..settings(id) }
 }

@@ -390,7 +390,7 @@ where
         })
     }
 
-    /// An idle leader appends an entry at the deadline of the application, and once in each tick interval.
+    /// An idle leader appends an entry at the deadline of the application, and periodic ones before it.
     fn check_next_tick<S: Space>(
         &self,
         at: At,
@@ -402,6 +402,7 @@ where
             status.role == Role::Leader && status.applied == status.last && !machine.is_transferring();
         let due = machine.application().deadline().filter(|due| is_idle && *due > time);
         let Some((due, interval)) = due.zip(self.tick_interval) else { return Ok(()) };
+        let interval = (due.since(time) / 64).min(Duration::from_secs(120)).max(interval);
         check_deadline(
             at,
             machine.deadline(),
