@@ -59,6 +59,7 @@ pub mod node;
 pub mod postgres;
 pub mod replica;
 mod runtime;
+mod wall_clock;
 
 pub use quorate_driver::MemoryDisk;
 #[cfg(feature = "backup")]

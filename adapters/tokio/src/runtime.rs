@@ -41,7 +41,7 @@ pub enum Tokio {}
 impl Runtime for Tokio {
     fn clock() -> Clock {
         let began = Instant::now();
-        Clock::with_suspensions(move || began.elapsed())
+        Clock::with_suspensions(move || began.elapsed()).with_wall_time(crate::wall_clock::now)
     }
 
     async fn unblock<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
