@@ -226,6 +226,8 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     pending_flush: Option<(NodeId, u64)>,
     /// The latest time that this node has assigned as leader.
     last_stamp: Timestamp,
+    /// The time of day of the last tick that this node has appended.
+    last_tick_wall_time: <S::Profile as Profile>::LoggedWallTime,
     /// The last entry that this node appended is not a tick. Such an entry may have set a deadline that has
     /// already passed, and that needs another tick.
     ends_with_command: bool,

@@ -260,6 +260,11 @@ impl<M: DurableMachine> Cluster<M> {
                     groups.set_deadline(deadline);
                 }
             }
+            Fact::WallDeadline(deadline) => {
+                if let Some(groups) = machine.as_groups() {
+                    groups.set_wall_deadline(deadline);
+                }
+            }
             Fact::Damage => member.node.lose(Loss::Damaged),
             Fact::LostState => {
                 if let Some(groups) = machine.as_groups() {

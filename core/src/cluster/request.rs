@@ -8,7 +8,7 @@ use super::settings::Identity;
 use super::status::{Problem, Status, Stop};
 use super::table::{Leadership, Proposal, Rejection, Role};
 use crate::replicated::{self, StampedOperation};
-use crate::{NodeId, Timestamp, raft};
+use crate::{NodeId, Timestamp, WallTime, raft};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use core::fmt;
@@ -66,6 +66,8 @@ pub enum Fact {
     /// leader appends a tick then. Only a single [`Replicated`](crate::Replicated) on the heap acts on
     /// this fact.
     Deadline(Option<Timestamp>),
+    /// As [`Deadline`](Self::Deadline), for work at a time of day.
+    WallDeadline(Option<WallTime>),
     /// The store cannot read a snapshot or a part of its log.
     Damage,
     /// The application has lost the state that it stores itself, and the snapshot of this node lacks it.

@@ -162,6 +162,12 @@ pub trait Application: Debug + Default + 'static {
         None
     }
 
+    /// The time of day at which [`tick`](Self::tick) has work to do, as
+    /// [`State::wall_deadline`](crate::State::wall_deadline).
+    fn wall_deadline(&self) -> Option<WallTime> {
+        None
+    }
+
     /// Returns the next notification. Called after each entry until it returns `None`, so the queue needs
     /// space for the notifications of a single entry.
     fn next_notification(&mut self) -> Option<Self::Notification> {

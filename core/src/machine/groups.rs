@@ -37,6 +37,9 @@ pub trait Groups {
     /// appends a tick at that time. Only a single group on the heap acts on this call.
     fn set_deadline(&mut self, _deadline: Option<Timestamp>) {}
 
+    /// As [`set_deadline`](Self::set_deadline), for the next deadline at a time of day.
+    fn set_wall_deadline(&mut self, _deadline: Option<WallTime>) {}
+
     /// Reports that an application which stores its own state has lost that state. The node keeps its log and
     /// its vote, and applies nothing until a leader has sent it a snapshot. The default ignores the call.
     fn lose_state(&mut self) {}

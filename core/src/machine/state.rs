@@ -2,7 +2,7 @@
 //! command.
 
 use crate::codec::{self, BufferFull, Malformed, Sink};
-use crate::{Application, EntryMeta, Timestamp};
+use crate::{Application, EntryMeta, Timestamp, WallTime};
 use core::fmt::Debug;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -39,8 +39,10 @@ use serde::{Serialize, de::DeserializeOwned};
 /// `quorate_sim::check` tests these.
 ///
 /// - **A tick before the [`deadline`](Self::deadline), or without one, changes nothing.** It may record the
-///   time and the index of its entry, and do work that is due by [`EntryMeta::wall_time`].
-/// - **A tick at the deadline moves it**, to a later time or to `None`. A tick may do a bounded part of the
+///   time and the index of its entry, and do work that is due by [`EntryMeta::wall_time`]. Such work waits
+///   for the next entry, unless [`wall_deadline`](Self::wall_deadline) names it. A state that names a time of
+///   day has to name the earliest one.
+/// - **A tick at a deadline moves it**, to a later time or to `None`. A tick may do a bounded part of the
 ///   work, if further ticks at the same time finish it. No timer repeats for ever in less than a millisecond.
 /// - **[`decode`](Self::decode) undoes [`encode`](Self::encode) for each version**, while that version is
 ///   active. Only a field that a later [`migrate`](Self::migrate) sets may be lost.
@@ -80,7 +82,14 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
         None
     }
 
-    /// Executes what is due at `entry.time`. Called before each command, and when the deadline has passed.
+    /// The time of day at which [`tick`](Self::tick) has work to do, such as a report at 03:00. The work is
+    /// due once [`EntryMeta::wall_time`] has reached it. If that time passes during an outage, the tick
+    /// follows as soon as there is a leader. Boards have no time of day, and ignore this deadline.
+    fn wall_deadline(&self) -> Option<WallTime> {
+        None
+    }
+
+    /// Executes what is due at `entry.time`. Called before each command, and when a deadline has passed.
     /// A tick is a log entry, so it needs a majority, as a command does.
     fn tick(&mut self, _entry: EntryMeta) {}
 
@@ -181,6 +190,10 @@ impl<S: State> Application for S {
 
     fn deadline(&self) -> Option<Timestamp> {
         State::deadline(self)
+    }
+
+    fn wall_deadline(&self) -> Option<WallTime> {
+        State::wall_deadline(self)
     }
 
     fn query(&self, _: Timestamp, (): &()) {}

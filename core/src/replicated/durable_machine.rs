@@ -180,6 +180,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             pending_flush: None,
             deferred: Default::default(),
             last_stamp: Timestamp::default(),
+            last_tick_wall_time: Default::default(),
             ends_with_command: false,
             is_writing_snapshot: false,
             batched: Default::default(),

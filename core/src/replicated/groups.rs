@@ -78,6 +78,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         }
     }
 
+    fn set_wall_deadline(&mut self, deadline: Option<WallTime>) {
+        if let Some(timer) = self.host_timer.get_mut() {
+            timer.wall_deadline = deadline;
+        }
+    }
+
     fn lose_state(&mut self) {
         if self.is_state_durable() {
             self.request_copy();

@@ -90,6 +90,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.ends_with_command = !is_tick;
         if is_tick {
             self.record_tick(time);
+            self.last_tick_wall_time = self.wall_time;
         }
         true
     }

@@ -8,10 +8,13 @@
 //! commands outside this machine. An entry *serves* a deadline if it brings the state to that time. The
 //! application sees each entry, so any entry serves the application's deadline. A host may withhold commands
 //! from the state that it keeps, so only a tick serves the host's deadline.
+//!
+//! A deadline at a [time of day](Application::wall_deadline) needs no periodic ticks, because no restart
+//! loses that time.
 
 use super::{ENVELOPE_BYTES, LogOperation, Replicated};
-use crate::space::HeapOnly;
-use crate::{Application, Space, Timestamp};
+use crate::space::{HeapOnly, Profile};
+use crate::{Application, Space, Timestamp, WallTime};
 
 /// Periodic ticks are apart by the distance of the deadline divided by this number. A power of two needs no
 /// division on a chip.
@@ -23,6 +26,7 @@ const MAX_SPACING_MICROS: u64 = 120_000_000;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct HostTimer {
     pub(super) deadline: Option<Timestamp>,
+    pub(super) wall_deadline: Option<WallTime>,
     /// The time of the last tick that this node has appended in its present leadership.
     pub(super) last_tick: Timestamp,
 }
@@ -33,7 +37,17 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// Returns true if the application or the host waits for a time.
     pub(super) fn has_deadline(&self) -> bool {
         let host_deadline = self.host_timer.get().and_then(|timer| timer.deadline);
-        self.application.deadline().is_some() || host_deadline.is_some()
+        self.application.deadline().is_some() || host_deadline.is_some() || self.wall_deadline().is_some()
+    }
+
+    /// The earliest time of day for which the application or the host waits. The compact profile has none.
+    fn wall_deadline(&self) -> Option<WallTime> {
+        if S::Profile::IS_COMPACT {
+            return None;
+        }
+
+        let host_deadline = self.host_timer.get().and_then(|timer| timer.wall_deadline);
+        self.application.wall_deadline().into_iter().chain(host_deadline).min()
     }
 
     /// On a leader, appends a tick if one is due.
@@ -63,9 +77,30 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return None;
         }
 
+        let tick = self.tick_for_cluster_time();
+        let Some(wall_deadline) = self.wall_deadline() else { return tick };
+        let wall_tick = self.tick_for_time_of_day(wall_deadline);
+        Some(tick.map_or(wall_tick, |time| time.min(wall_tick)))
+    }
+
+    /// The time of the next tick for a `deadline` at a time of day. The result follows a clock that is set,
+    /// because a leader computes it again at each heartbeat.
+    fn tick_for_time_of_day(&self, deadline: WallTime) -> Timestamp {
+        let now = S::Profile::from_logged(self.wall_time);
+        let last_tick = S::Profile::from_logged(self.last_tick_wall_time);
+
+        // A last tick that lies ahead shows that the clock was set back. It says nothing about this deadline.
+        // Rule replicated.tick.time-of-day: A time of day that stays due gets one tick in each interval.
+        let is_served = (deadline..=now).contains(&last_tick);
+        let due = if is_served { last_tick.after(self.limits.tick_interval) } else { deadline };
+        self.time().after(due.since(now))
+    }
+
+    /// The time of the next tick for the deadlines in cluster time.
+    fn tick_for_cluster_time(&self) -> Option<Timestamp> {
         let application_tick =
             self.application.deadline().map(|deadline_at| self.tick_for(deadline_at, self.last_stamp));
-        let Some(&HostTimer { deadline: Some(deadline_at), last_tick }) = self.host_timer.get() else {
+        let Some(&HostTimer { deadline: Some(deadline_at), last_tick, .. }) = self.host_timer.get() else {
             return application_tick;
         };
 

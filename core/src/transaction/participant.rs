@@ -12,7 +12,7 @@ use super::transactional::Transactional;
 use crate::codec::{BufferFull, Malformed, Sink};
 use crate::lock_manager::{LockManager, Mode, RequestStatus};
 use crate::space::Heap;
-use crate::{Application, EntryMeta, GroupId, NodeId, Timestamp, TxId, TxTimestamp};
+use crate::{Application, EntryMeta, GroupId, NodeId, Timestamp, TxId, TxTimestamp, WallTime};
 use alloc::boxed::Box;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -266,6 +266,10 @@ impl<A: Transactional<Query: Clone>> Application for Participant<A> {
     fn deadline(&self) -> Option<Timestamp> {
         let deadlines = [self.application.deadline(), self.transactions.deadline(), self.grants_due_at];
         deadlines.into_iter().flatten().min()
+    }
+
+    fn wall_deadline(&self) -> Option<WallTime> {
+        self.application.wall_deadline()
     }
 
     fn query(&self, now: Timestamp, query: &Query<A::Query>) -> QueryReply<A::QueryReply, A::Query> {

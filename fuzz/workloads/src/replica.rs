@@ -3,7 +3,7 @@
 mod succession;
 
 use quorate::codec::{BufferFull, Malformed, Sink};
-use quorate::{EntryMeta, Index, Rng, State, Timestamp, codec};
+use quorate::{EntryMeta, Index, Rng, State, Timestamp, WallTime, codec};
 use quorate_driver::replica::{StateError, StateMachine, StateWriter};
 use quorate_sim::{Fault, Outcome, Simulation, check};
 use serde::{Deserialize, Serialize};
@@ -52,7 +52,7 @@ pub(super) fn run(simulation: Simulation) -> Outcome {
     } else if simulation.seed().is_multiple_of(2) {
         check::<Digest>()
             .earliest_version(1)
-            .compare(|state| (state.hash, state.alarm, state.migrated))
+            .compare(|state| (state.hash, state.alarm, state.appointment, state.migrated))
             .simulate(simulation)
     } else {
         check::<DigestOnDisk>().earliest_version(1).compare(|state| state.committed.1).simulate(simulation)
@@ -64,6 +64,7 @@ pub(super) fn run(simulation: Simulation) -> Outcome {
 struct Digest {
     hash: u64,
     alarm: Option<Timestamp>,
+    appointment: Option<WallTime>,
     /// Since version 2: the sum of the indexes at which migrations have run.
     migrated: u64,
     /// Since version 2: the commands since the last migration. Before, it depends on the last restore.
@@ -82,6 +83,9 @@ impl State for Digest {
         if self.hash.is_multiple_of(4) {
             self.alarm = Some(entry.time.after(Duration::from_millis((self.hash % 900).saturating_sub(200))));
         }
+        if self.hash % 8 == 1 {
+            self.appointment = Some(entry.wall_time.after(Duration::from_millis(self.hash % 900)));
+        }
         self.hash
     }
 
@@ -89,9 +93,16 @@ impl State for Digest {
         self.alarm
     }
 
+    fn wall_deadline(&self) -> Option<WallTime> {
+        self.appointment
+    }
+
     fn tick(&mut self, entry: EntryMeta) {
         if self.alarm.take_if(|alarm| *alarm <= entry.time).is_some() {
             self.hash = Rng::new(self.hash ^ entry.time.as_micros()).next();
+        }
+        if self.appointment.take_if(|time| *time <= entry.wall_time).is_some() {
+            self.hash = Rng::new(self.hash ^ entry.index.get()).next();
         }
     }
 
@@ -104,11 +115,15 @@ impl State for Digest {
     }
 
     fn encode(&self, version: u8, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        if version < 2 { codec::encode(&(self.hash, self.alarm), sink) } else { codec::encode(self, sink) }
+        if version < 2 {
+            codec::encode(&(self.hash, self.alarm, self.appointment), sink)
+        } else {
+            codec::encode(self, sink)
+        }
     }
 
     fn decode(version: u8, bytes: &[u8]) -> Result<Self, Malformed> {
-        let first = |(hash, alarm)| Self { hash, alarm, migrated: 0, commands: 0 };
+        let first = |(hash, alarm, appointment)| Self { hash, alarm, appointment, migrated: 0, commands: 0 };
         if version < 2 { codec::decode_exact(bytes).map(first) } else { codec::decode_exact(bytes) }
     }
 }
@@ -144,6 +159,10 @@ impl StateMachine for DigestOnDisk {
 
     fn deadline(&self) -> Option<Timestamp> {
         self.working.alarm
+    }
+
+    fn wall_deadline(&self) -> Option<WallTime> {
+        self.working.appointment
     }
 
     fn tick(&mut self, entry: EntryMeta) -> Result<(), StateError> {

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate::client::feed::{Comparison, Entry, Step};
 use quorate::cluster::Digest;
-use quorate::{EntryMeta, Event, FrozenDigest, GroupId, Index, Position, Timestamp, codec};
+use quorate::{EntryMeta, Event, FrozenDigest, GroupId, Index, Position, Timestamp, WallTime, codec};
 use tracing::info;
 
 use super::journal::Journal;
@@ -222,6 +222,9 @@ pub(super) trait Applier: Send {
     /// The time at which the state has work to do, as of the last job.
     fn deadline(&self) -> Option<Timestamp>;
 
+    /// The time of day at which the state has work to do, as of the last job.
+    fn wall_deadline(&self) -> Option<WallTime>;
+
     /// Returns an error if the state is damaged, or reveals a [bug of the
     /// application](OpenState::application_bug).
     fn defect(&self) -> Option<Error>;
@@ -251,6 +254,7 @@ pub(super) struct StateApplier<S: StateMachine> {
     /// A hash of all replies since the last comparison, if this node has computed all of them.
     replies_hash: Option<u64>,
     deadline: Option<Timestamp>,
+    wall_deadline: Option<WallTime>,
     /// The commands of the last job with their replies, in their concrete types. A reply is boxed only if a
     /// caller on this node waits for it.
     commands: VecDeque<Applied<S>>,
@@ -275,6 +279,7 @@ impl<S: StateMachine> Applier for StateApplier<S> {
         let run = || {
             let outcome = self.run(task, effects, signals);
             self.deadline = self.open.as_ref().and_then(OpenState::deadline);
+            self.wall_deadline = self.open.as_ref().and_then(OpenState::wall_deadline);
             outcome.map_err(|error| self.explain(&error))
         };
         let outcome = catch_unwind(AssertUnwindSafe(run));
@@ -297,6 +302,10 @@ impl<S: StateMachine> Applier for StateApplier<S> {
 
     fn deadline(&self) -> Option<Timestamp> {
         self.deadline
+    }
+
+    fn wall_deadline(&self) -> Option<WallTime> {
+        self.wall_deadline
     }
 
     fn defect(&self) -> Option<Error> {
@@ -346,6 +355,7 @@ impl<S: StateMachine> StateApplier<S> {
             applying: None,
             replies_hash: None,
             deadline: None,
+            wall_deadline: None,
             commands: VecDeque::new(),
         }
     }

@@ -58,7 +58,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use quorate::codec::{decode_exact, encode};
-use quorate::{EntryMeta, Event, Index, Timestamp};
+use quorate::{EntryMeta, Event, Index, Timestamp, WallTime};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -108,7 +108,13 @@ pub trait RedbState: 'static {
         Ok(None)
     }
 
-    /// Executes what is due at `entry.time`. Called before each command, and when the deadline has passed.
+    /// The time of day at which [`tick`](Self::tick) has work to do, as
+    /// [`State::wall_deadline`](quorate::State::wall_deadline).
+    fn wall_deadline(_view: &View) -> Result<Option<WallTime>> {
+        Ok(None)
+    }
+
+    /// Executes what is due at `entry.time`. Called before each command, and when a deadline has passed.
     /// After a [`Refusal`] its writes are undone, as [`StateMachine::tick`] describes.
     fn tick(_write: &Transaction, _entry: EntryMeta) -> Result<()> {
         Ok(())
@@ -159,6 +165,7 @@ pub struct Redb<T> {
     header: Header,
     unsynced_bytes: usize,
     deadline: Option<Timestamp>,
+    wall_deadline: Option<WallTime>,
     events: Vec<Event>,
     application: PhantomData<fn() -> T>,
 }
@@ -208,6 +215,7 @@ impl<T: RedbState> Redb<T> {
                 guard: guard.clone(),
                 unsynced_bytes: 0,
                 deadline: None,
+                wall_deadline: None,
                 events: Vec::new(),
                 application: PhantomData,
             })
@@ -285,9 +293,11 @@ impl<T: RedbState> Redb<T> {
         Ok(())
     }
 
-    fn with_deadline(mut self) -> Result<Self> {
-        self.deadline = T::deadline(&self.view())?;
-        Ok(self)
+    fn read_deadlines(&mut self) -> Result<()> {
+        let view = self.view();
+        self.deadline = T::deadline(&view)?;
+        self.wall_deadline = T::wall_deadline(&view)?;
+        Ok(())
     }
 }
 
@@ -303,7 +313,9 @@ impl<T: RedbState> StateMachine for Redb<T> {
     }
 
     fn open(directory: &Path) -> Result<Self> {
-        Self::load(directory)?.with_deadline()
+        let mut state = Self::load(directory)?;
+        state.read_deadlines()?;
+        Ok(state)
     }
 
     fn applied(&self) -> Index {
@@ -319,8 +331,7 @@ impl<T: RedbState> StateMachine for Redb<T> {
         write.view.index = applied;
         let is_sync = false;
         self.commit_transaction(write, is_sync)?;
-        self.deadline = T::deadline(&self.view())?;
-        Ok(())
+        self.read_deadlines()
     }
 
     fn sync(&mut self) -> Result<()> {
@@ -364,7 +375,8 @@ impl<T: RedbState> StateMachine for Redb<T> {
         if state.header.digest != u64::from_le_bytes(read_array(from)?) {
             return Err("its rows do not match its digest".into());
         }
-        state.with_deadline()
+        state.read_deadlines()?;
+        Ok(state)
     }
 
     fn version_of(command: &T::Command) -> u8 {
@@ -394,6 +406,10 @@ impl<T: RedbState> StateMachine for Redb<T> {
 
     fn deadline(&self) -> Option<Timestamp> {
         self.deadline
+    }
+
+    fn wall_deadline(&self) -> Option<WallTime> {
+        self.wall_deadline
     }
 
     fn tick(&mut self, entry: EntryMeta) -> Result<()> {

@@ -25,7 +25,7 @@ use quorate::client::feed::{Delivery, Entry};
 use quorate::cluster::{self, Cluster, DiskSpace, Fact};
 use quorate::codec::Malformed;
 use quorate::replicated;
-use quorate::{ClusterId, EntryMeta, Index, Instant, Machine, NodeId, Timestamp};
+use quorate::{ClusterId, EntryMeta, Index, Instant, Machine, NodeId, Timestamp, WallTime};
 use tracing::warn;
 
 use super::applier::{Done, Job, Outcome, Purpose, Task, downcast};
@@ -128,6 +128,8 @@ struct LogView {
     cluster_version: u8,
     /// The cluster time at which the application has work to do.
     state_deadline: Option<Timestamp>,
+    /// The time of day at which the application has work to do.
+    wall_deadline: Option<WallTime>,
     /// Facts about the state, such as digests. The next step passes them to the machine.
     facts: Vec<Fact>,
     /// The node waits for a copy of the state.
@@ -239,6 +241,7 @@ impl StateService {
         self.history.on_applied(applier.applied(), std::mem::take(&mut effects.events), effects.gap);
 
         self.log.state_deadline = applier.deadline();
+        self.log.wall_deadline = applier.wall_deadline();
         if let Some(hashing) = effects.hashing.take() {
             self.on_hashing(hashing, took);
         }
@@ -350,6 +353,7 @@ impl Service for StateService {
         self.log.cluster_version = machine.status().version;
         // Facts are never refused.
         let _ = machine.request(now, cluster::Request::Fact(Fact::Deadline(self.log.state_deadline)));
+        let _ = machine.request(now, cluster::Request::Fact(Fact::WallDeadline(self.log.wall_deadline)));
 
         if now >= self.health.check_at {
             self.check_progress(machine);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate::client::feed::{Accepted, Step};
 use quorate::codec::decode_exact;
-use quorate::{EntryMeta, Event, FrozenDigest, Index, Timestamp};
+use quorate::{EntryMeta, Event, FrozenDigest, Index, Timestamp, WallTime};
 use quorate_disk::sync_directory;
 use tracing::info;
 
@@ -281,6 +281,10 @@ impl<S: StateMachine> OpenState<S> {
         // stays in the past, and would make the leader fill the log with ticks.
         let retry_at = self.refused_tick.as_ref().map(|(at, _)| at.after(TICK_RETRY_DELAY));
         self.state.deadline().max(retry_at)
+    }
+
+    pub(super) fn wall_deadline(&self) -> Option<WallTime> {
+        self.state.wall_deadline()
     }
 
     pub(super) fn sync(&mut self) -> Result<(), StateError> {

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::path::Path;
 
 use quorate::codec::InvalidValue;
-use quorate::{Application, EntryMeta, Event, FrozenDigest, Index, Timestamp};
+use quorate::{Application, EntryMeta, Event, FrozenDigest, Index, Timestamp, WallTime};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -202,7 +202,13 @@ pub trait StateMachine: Sized + Send + 'static {
         None
     }
 
-    /// Executes what is due at `entry.time`. Called before each command, and when the deadline has passed.
+    /// The time of day at which [`tick`](Self::tick) has work to do, as
+    /// [`State::wall_deadline`](quorate::State::wall_deadline).
+    fn wall_deadline(&self) -> Option<WallTime> {
+        None
+    }
+
+    /// Executes what is due at `entry.time`. Called before each command, and when a deadline has passed.
     ///
     /// After a [`Refusal`](super::Refusal), the state has to be unchanged. Commands continue, the node tries
     /// again each second, and its [`health`](super::ReplicaHandle::health) fails until a tick succeeds.
@@ -288,6 +294,10 @@ impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachi
 
     fn deadline(&self) -> Option<Timestamp> {
         Application::deadline(self)
+    }
+
+    fn wall_deadline(&self) -> Option<WallTime> {
+        Application::wall_deadline(self)
     }
 
     fn tick(&mut self, entry: EntryMeta) -> Result<(), StateError> {

@@ -557,6 +557,35 @@ fn deadline_may_follow_the_time_of_day_but_must_move() {
     assert_finds(check::<Calendar<RINGS_LATE>>(), "ticks at the deadline move it");
 }
 
+/// A command sets two reminders at times of day.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Reminders<const MISTAKE: u8>(Vec<WallTime>);
+
+impl<const MISTAKE: u8> State for Reminders<MISTAKE> {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, entry: EntryMeta, (): &()) {
+        self.0 = [60, 120].map(|seconds| entry.wall_time.after(Duration::from_secs(seconds))).into();
+    }
+
+    fn wall_deadline(&self) -> Option<WallTime> {
+        if MISTAKE == LATEST_DEADLINE { self.0.last().copied() } else { self.0.first().copied() }
+    }
+
+    fn tick(&mut self, entry: EntryMeta) {
+        self.0.retain(|time| *time > entry.wall_time || (MISTAKE == RINGS_LATE && *time == entry.wall_time));
+    }
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn laws_of_timers_hold_for_a_time_of_day() {
+    check::<Reminders<NONE>>().seeds(1);
+    assert_finds(check::<Reminders<LATEST_DEADLINE>>(), "a tick before the deadline changes nothing");
+    assert_finds(check::<Reminders<RINGS_LATE>>(), "ticks at the deadline move it");
+}
+
 /// One in a hundred has two keys.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Rare(Option<(u64, u64)>);

@@ -222,6 +222,60 @@ fn other_entries_do_not_postpone_the_ticks_for_an_overdue_host() {
     assert_eq!(appended - others, 2, "one tick for each of the two intervals");
 }
 
+const fn date(seconds: u64) -> WallTime {
+    WallTime::from_unix(Duration::from_secs(seconds))
+}
+
+#[test]
+fn time_of_day_that_stays_due_gets_one_tick_in_each_interval() {
+    let mut cluster = Cluster::new();
+    let leader = cluster.leader();
+    cluster.act(leader, |node, _| node.set_wall_deadline(Some(date(1000))));
+
+    // The last two steps set the clock back.
+    for (seconds, ticks) in [(999, 0), (1000, 1), (1000, 0), (1001, 1), (5000, 1), (900, 0), (1000, 1)] {
+        cluster.node_mut(leader).set_wall_time(date(seconds));
+        assert_eq!(entries_within(&mut cluster, 2), ticks, "at {seconds}");
+    }
+}
+
+/// A command sets the time of day at which a tick clears it.
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+struct Appointment(Option<WallTime>);
+
+impl quorate::State for Appointment {
+    type Command = WallTime;
+    type Reply = ();
+
+    fn apply(&mut self, _: quorate::EntryMeta, time: &WallTime) {
+        self.0 = Some(*time);
+    }
+
+    fn wall_deadline(&self) -> Option<WallTime> {
+        self.0
+    }
+
+    fn tick(&mut self, entry: quorate::EntryMeta) {
+        self.0.take_if(|time| *time <= entry.wall_time);
+    }
+}
+
+#[test]
+fn time_of_day_that_passes_during_an_outage_gets_its_tick() {
+    let mut cluster = Driver::<Replicated<Appointment, Space>>::of(3, Settings::new);
+    cluster.expire(1);
+    cluster.run();
+    cluster.request_outcome(1, Request::Command(date(1000)));
+
+    for id in 1..=3 {
+        cluster.restart(id);
+        cluster.node_mut(id).set_wall_time(date(2000));
+    }
+    cluster.advance(Duration::from_secs(2));
+    assert!(cluster.node(1).applied().get() > 3);
+    assert_eq!(cluster.node(1).application().0, None);
+}
+
 /// Replies with the time of day of the entry.
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 struct Calendar;

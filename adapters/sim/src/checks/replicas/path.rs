@@ -43,6 +43,7 @@ crate::paths! {
         TurnsHidden = "a client worked through the long pauses of all nodes",
         HashedFrozen = "a frozen state was hashed",
         WatchMoved = "a watch left a node whose disk hung",
+        WallDeadlineServed = "a deadline at a time of day got its entry",
         DeadlineServed = "a deadline of the application got its entry",
     }
 }

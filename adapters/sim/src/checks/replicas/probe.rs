@@ -65,6 +65,7 @@ pub(super) struct Entry {
     pub(super) command: Option<(u64, String)>,
     state: Option<String>,
     pub(super) deadline: Option<Timestamp>,
+    pub(super) wall_deadline: Option<WallTime>,
 }
 
 /// A command with a number that no other has.
@@ -375,6 +376,10 @@ impl<S: Checkable> StateMachine for Probe<S> {
     fn deadline(&self) -> Option<Timestamp> {
         self.state.deadline()
     }
+
+    fn wall_deadline(&self) -> Option<WallTime> {
+        self.state.wall_deadline()
+    }
 }
 
 impl<S: Checkable> Cluster<S> {
@@ -436,6 +441,7 @@ impl<S: Checkable> Cluster<S> {
             });
         };
         entry.deadline = state.deadline();
+        entry.wall_deadline = state.wall_deadline();
         let first = entry.state.get_or_insert_with(|| found.clone());
         ensure(Value::are_equal(first, &found), "replicas have the same state", || {
             let [found, first] = [&found, first].map(|text| Value::parse(text).sorted());
@@ -471,8 +477,13 @@ impl History {
         ensure(is_in_order, "a state gets each entry once, in order", || {
             format!("n{} gets {index} after {after:?}, and others after {before}", at + 1)
         })?;
-        let first =
-            self.entries.entry(index).or_insert(Entry { meta, command: None, state: None, deadline: None });
+        let first = self.entries.entry(index).or_insert(Entry {
+            meta,
+            command: None,
+            state: None,
+            deadline: None,
+            wall_deadline: None,
+        });
         ensure(first.meta == meta, "nothing that was applied is lost", || {
             format!("{index} has another time or version at n{}", at + 1)
         })

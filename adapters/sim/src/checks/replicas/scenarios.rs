@@ -64,7 +64,10 @@ impl<S: Checkable> Cluster<S> {
             30 | 31 => self.try_slow_command().await?,
             32 | 33 => self.try_long_pauses().await?,
             34 | 35 => self.try_stuck_watches().await?,
-            _ => self.try_deadline().await?,
+            _ => {
+                self.try_deadline().await?;
+                self.try_wall_deadline().await?;
+            }
         }
         self.heal().await?;
         self.try_keys().await?;
@@ -395,6 +398,32 @@ impl<S: Checkable> Cluster<S> {
                 .next_back()
                 .is_some_and(|last| last.meta.index > index && last.meta.time >= due);
             ensure(is_served, "a deadline of the application gets an entry", || format!("{due:?}"))?;
+        }
+        Ok(())
+    }
+
+    /// The same for a deadline at a time of day.
+    async fn try_wall_deadline(self: &Rc<Self>) -> Check {
+        let last_entry = || {
+            let history = self.history.borrow();
+            history.entries.values().next_back().map(|last| (last.meta.wall_time, last.wall_deadline))
+        };
+        for _ in 0..16 {
+            let leader = self.leader();
+            drop(self.command(0, &self.running(0)?).await?);
+            let Some((time, Some(due))) = last_entry() else { continue };
+            let micros = due.since(time).as_micros() as u64;
+            if !(1..2 * SECOND).contains(&micros) {
+                continue;
+            }
+
+            self.tasks.sleep(micros * 3 / 2 + SECOND / 2).await;
+            // Another leader has another time of day.
+            if self.leader() == leader {
+                self.reach(Path::WallDeadlineServed);
+                let is_served = last_entry().is_some_and(|(time, _)| time >= due);
+                ensure(is_served, "a deadline at a time of day gets an entry", || format!("{due:?}"))?;
+            }
         }
         Ok(())
     }

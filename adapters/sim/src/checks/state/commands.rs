@@ -1,5 +1,6 @@
 //! Lists of commands: from a seed, from the bytes of a fuzzer, and back to such bytes.
 
+use super::copies::next_deadline;
 use super::edits::{self, Editor};
 use quickcheck::Gen;
 use quorate::{Rng, Timestamp, codec};
@@ -44,7 +45,7 @@ impl<C> Step<C> {
     pub(super) fn time(&self, last: Timestamp, state: &impl StateMachine) -> Timestamp {
         let is_ahead =
             |deadline: &Timestamp| last < *deadline && *deadline <= Timestamp::default().after(HORIZON);
-        match self.needs_deadline().then(|| state.deadline()).flatten().filter(is_ahead) {
+        match self.needs_deadline().then(|| next_deadline(state)).flatten().filter(is_ahead) {
             Some(deadline) => {
                 Timestamp::from_micros(deadline.as_micros() - u64::from(self.gap == BEFORE_DEADLINE))
             }

@@ -27,6 +27,8 @@ const KNOWN_VERSION: &str = "a release knows the version of each of its commands
 
 /// After this time, a clock that counts seconds has moved.
 pub(super) const CLOCK_TICK: Duration = Duration::from_millis(1_020);
+/// The time of day at which the cluster time of a copy begins: the start of 2030.
+const FIRST_DAY: WallTime = WallTime::from_unix(Duration::from_secs(1_893_456_000));
 
 type Invariant<A> = (&'static str, Box<dyn Fn(&A) -> bool + Send + Sync>);
 
@@ -431,10 +433,15 @@ impl<A: Checkable> Instance<A> {
     }
 }
 
-/// The entry of a step. The time of day begins in 2030.
+/// The earlier of the two deadlines of a state, in the cluster time of a copy.
+pub(super) fn next_deadline(state: &impl StateMachine) -> Option<Timestamp> {
+    let wall_deadline = state.wall_deadline().map(|time| Timestamp::default().after(time.since(FIRST_DAY)));
+    state.deadline().into_iter().chain(wall_deadline).min()
+}
+
+/// The entry of a step.
 pub(super) fn entry_of(step: usize, time: Timestamp, version: u8) -> EntryMeta {
-    let wall_time =
-        WallTime::from_unix(Duration::from_secs(1_893_456_000)).after(time.since(Timestamp::default()));
+    let wall_time = FIRST_DAY.after(time.since(Timestamp::default()));
     EntryMeta { index: Index::new(step as u64), time, wall_time, version }
 }
 

@@ -186,11 +186,13 @@ fn advice(invariant: &str) -> &'static str {
         }
         EARLY_TICK => {
             "\n  `deadline` has to return the earliest time at which `tick` has work, or that\n  \
-             work is late. If it may wait, use `without(Technique::EarlyTicks)`."
+             work is late. If it may wait, use `without(Technique::EarlyTicks)`.\n  \
+             The same holds for `wall_deadline`."
         }
         DUE_TICK => {
             "\n  Work is due if its time is <= `entry.time`. Look for a `<` in `tick`, and for\n  \
-             a timer that `deadline` sees and `tick` does not remove."
+             a timer that `deadline` sees and `tick` does not remove.\n  \
+             The same holds for `entry.wall_time` and `wall_deadline`."
         }
         ENDLESS_TICKS => "\n  Each tick is an entry of the log. Give the timer a longer period.",
         NO_STATICS => {

@@ -1,7 +1,7 @@
 //! The laws of timers. After its last command, a copy gets a tick just before each deadline, and ticks at it.
 
 use super::commands::HORIZON;
-use super::copies::{Claim, Copies, Instance, cut_off, entry_of};
+use super::copies::{Claim, Copies, Instance, cut_off, entry_of, next_deadline};
 use super::{Checkable, Technique, failed};
 use crate::trace::Value;
 use crate::{BrokenInvariant, Check, ensure};
@@ -43,13 +43,16 @@ impl<A: Checkable> Timers<'_, A> {
     pub(super) fn check(mut self, clock: WallClock) -> Check {
         let horizon = self.last.time.after(HORIZON);
         for _ in 0..DEADLINES {
-            let deadline = self.copy.state.deadline().filter(|deadline| *deadline <= horizon);
+            let deadline = next_deadline(&self.copy.state).filter(|deadline| *deadline <= horizon);
             if deadline.is_none_or(|deadline| deadline > self.last.time)
                 && self.copies.uses(Technique::EarlyTicks)
             {
                 let time =
                     deadline.map_or(horizon, |deadline| Timestamp::from_micros(deadline.as_micros() - 1));
                 let entry = self.next(time);
+                // A state that names a time of day must have no work at an earlier one.
+                let names_time_of_day = self.copy.state.wall_deadline().is_some();
+                let clock = if names_time_of_day { WallClock::Running } else { clock };
                 let wall_time = match clock {
                     WallClock::Stopped => self.last.wall_time,
                     WallClock::Running => entry.wall_time,
@@ -65,7 +68,7 @@ impl<A: Checkable> Timers<'_, A> {
 
     fn tick_until_pause(&mut self) -> Check {
         let end = self.last.index.get() + u64::from(Self::MAX_TICKS);
-        while let Some(deadline) = self.copy.state.deadline()
+        while let Some(deadline) = next_deadline(&self.copy.state)
             && self.last.time < deadline
             && deadline < self.last.time.after(PAUSE)
         {
@@ -78,7 +81,7 @@ impl<A: Checkable> Timers<'_, A> {
     }
 
     fn tick_early(&mut self, entry: EntryMeta) -> Check {
-        let look = |this: &Self| ((this.copies.describe)(&this.copy.state), this.copy.state.deadline());
+        let look = |this: &Self| ((this.copies.describe)(&this.copy.state), next_deadline(&this.copy.state));
         let (before, deadline) = look(self);
         let has_events = self.tick(entry)?;
         self.copy.commit(entry.index)?;
@@ -104,7 +107,7 @@ impl<A: Checkable> Timers<'_, A> {
             // A state on disk shows its deadline only after a commit, and that takes time.
             if ticks.is_power_of_two() {
                 self.copy.commit(self.last.index)?;
-                has_moved = self.copy.state.deadline().is_none_or(|next| next > deadline);
+                has_moved = next_deadline(&self.copy.state).is_none_or(|next| next > deadline);
             }
             if has_moved {
                 break;
