@@ -77,8 +77,10 @@ struct AllocationState {
     /// The preallocated segments. A background allocation may push their total size above the limit that
     /// `MAX_READY_SEGMENTS` sets.
     ready: VecDeque<ReadySegment>,
-    /// The segments to delete in the background. Recovery deletes any that remain.
-    obsolete: Vec<u64>,
+    /// The files to delete in the background. Recovery deletes or reuses any that remain.
+    obsolete: Vec<String>,
+    /// The tail at the time when the log last returned to short segments, or 0.
+    shrunk_at_segment: u64,
     next_number: u64,
     /// Size of the next segment. It doubles with each segment, up to the usual size. While the size still
     /// doubles, the segment that is reserved for a checkpoint is longer than the whole log before it.
@@ -119,11 +121,14 @@ impl Preallocation {
             }
         }
 
+        ready.make_contiguous().sort_by_key(|segment| segment.bytes);
+
         let next_number = preallocated_numbers.iter().max().map_or(0, |last| last + 1);
         let reserve = if has_reserve || reserve_bytes == 0 { Reserve::Available } else { Reserve::Missing };
         let state = AllocationState {
             ready,
             obsolete: Vec::new(),
+            shrunk_at_segment: 0,
             next_number,
             next_bytes,
             reserve,
@@ -216,27 +221,34 @@ impl Preallocation {
     pub(crate) fn recycle(&self, mut numbers: Range<u64>) -> io::Result<()> {
         let max_recycled = MAX_READY_SEGMENTS * (self.segment_bytes / self.usual_segment_bytes);
         for number in numbers.by_ref().take(max_recycled as usize) {
-            self.recycle_segment(&names::segment(number))?;
+            self.recycle_segment(number)?;
         }
 
-        self.lock().obsolete.extend(numbers);
+        self.lock().obsolete.extend(numbers.map(names::segment));
         Ok(())
     }
 
     /// Renames an obsolete segment for reuse, or deletes it. A segment shorter than the usual size is reused
-    /// only if no spare segment is ready.
-    fn recycle_segment(&self, name: &str) -> io::Result<()> {
+    /// only if no spare segment is ready. Of the segments that the log has left by shrinking, one of the first
+    /// size is reused, so that an idle log alternates between two files and writes no zeros.
+    fn recycle_segment(&self, number: u64) -> io::Result<()> {
+        let name = &names::segment(number);
         let mut state = self.lock();
         let bytes = self.directory.file_bytes(name)?;
-        let is_wanted = bytes >= self.usual_segment_bytes || !self.has_spare(&state);
+        let precedes_shrinking = number <= state.shrunk_at_segment;
+        let is_wanted = if precedes_shrinking {
+            bytes == self.first_segment_bytes && !state.has_ready(bytes)
+        } else {
+            bytes >= self.usual_segment_bytes || !self.has_spare(&state)
+        };
         if !is_wanted || !fits_among_ready(&state.ready, bytes, self.segment_bytes) {
             return self.directory.remove(name);
         }
 
-        let preallocated = names::preallocated(state.next_number);
-        state.next_number += 1;
+        let preallocated = state.next_name();
         self.directory.rename(name, &preallocated)?;
-        state.ready.push_back(ReadySegment { name: preallocated, bytes });
+        let position = if precedes_shrinking { 0 } else { state.ready.len() };
+        state.ready.insert(position, ReadySegment { name: preallocated, bytes });
         Ok(())
     }
 
@@ -263,22 +275,66 @@ impl Preallocation {
 
     /// Deletes obsolete segments, and allocates missing ones and the reserve, in the background.
     pub(crate) fn refill(self: &Arc<Self>) {
-        let mut state = self.lock();
+        let state = self.lock();
         let has_enough = self.has_spare(&state) && state.reserve != Reserve::Missing;
         let was_full = self.was_recently_full(&state);
         let has_work = (!has_enough && !was_full) || !state.obsolete.is_empty();
         if state.is_allocating || !has_work {
             return;
         }
+
+        self.spawn(state, |this| {
+            this.delete_obsolete();
+            this.allocate_missing();
+            this.delete_obsolete();
+        });
+    }
+
+    /// The sizes of the segments of a new log: its tail, the next segment, and the one for a checkpoint.
+    pub(crate) fn initial_sizes(&self) -> [u64; 3] {
+        [1, 2, 4].map(|factor| self.first_segment_bytes.saturating_mul(factor))
+    }
+
+    /// The total size of the ready segments.
+    pub(crate) fn ready_bytes(&self) -> u64 {
+        self.lock().ready.iter().map(|segment| segment.bytes).sum()
+    }
+
+    /// Replaces the ready segments by those of a new log, to follow the segment `tail`. Returns `false` if
+    /// these have to be created first, which then happens in the background.
+    pub(crate) fn shrink(self: &Arc<Self>, tail: u64) -> bool {
+        let mut state = self.lock();
+        if state.is_allocating {
+            return false;
+        }
+
+        let sizes = self.initial_sizes();
+        // Rule disk.shrink.ready: The space for a checkpoint is released only after its replacement exists.
+        if !sizes.iter().all(|bytes| state.has_ready(*bytes)) {
+            self.spawn(state, Self::allocate_initial);
+            return false;
+        }
+
+        for segment in std::mem::take(&mut state.ready) {
+            if sizes.contains(&segment.bytes) && !state.has_ready(segment.bytes) {
+                state.insert_by_size(segment);
+            } else {
+                state.obsolete.push(segment.name);
+            }
+        }
+        state.shrunk_at_segment = tail;
+        true
+    }
+
+    /// Runs `work` on a background thread. No other allocation may be in progress.
+    fn spawn(self: &Arc<Self>, mut state: MutexGuard<'_, AllocationState>, work: fn(&Self)) {
         state.is_allocating = true;
         drop(state);
 
         let preallocated = Arc::clone(self);
         let progress = Arc::clone(&self.progress);
         let job = move || {
-            preallocated.delete_obsolete();
-            preallocated.allocate_missing();
-            preallocated.delete_obsolete();
+            work(&preallocated);
             drop(preallocated);
             progress.finish();
         };
@@ -393,10 +449,10 @@ impl Preallocation {
 
     fn delete_obsolete(&self) {
         let obsolete = std::mem::take(&mut self.lock().obsolete);
-        for number in obsolete {
+        for name in obsolete {
             // Each deletion is synced separately, because one sync that frees all the files would hold up the
-            // log. Errors are ignored: a file that remains is deleted when the log is next opened.
-            let removed = self.directory.remove(&names::segment(number));
+            // log. Errors are ignored: a file that remains is found when the log is next opened.
+            let removed = self.directory.remove(&name);
             if removed.is_ok() {
                 let _ = self.directory.sync();
             }
@@ -424,6 +480,22 @@ impl Preallocation {
         }
     }
 
+    /// Creates those segments of a new log that are not ready. Stops at the first error.
+    fn allocate_initial(&self) {
+        for bytes in self.initial_sizes() {
+            if self.lock().has_ready(bytes) {
+                continue;
+            }
+
+            let name = self.lock().next_name();
+            let created = self.create_zeroed_file(&name, bytes);
+            if created.is_err() {
+                return;
+            }
+            self.lock().insert_by_size(ReadySegment { name, bytes });
+        }
+    }
+
     /// Creates a segment of `min_bytes` or more.
     fn allocate_segment(&self, purpose: Purpose, min_bytes: u64) -> io::Result<()> {
         let snapshot_bytes = match purpose {
@@ -441,8 +513,7 @@ impl Preallocation {
             state.full_since = Some(self.directory.now());
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let name = names::preallocated(state.next_number);
-        state.next_number += 1;
+        let name = state.next_name();
         drop(state);
 
         self.create_zeroed_file(&name, bytes)?;
@@ -514,6 +585,24 @@ impl Preallocation {
 fn fits_among_ready(ready: &VecDeque<ReadySegment>, bytes: u64, segment_bytes: u64) -> bool {
     let ready_bytes: u64 = ready.iter().map(|segment| segment.bytes).sum();
     bytes <= segment_bytes && (ready_bytes + bytes).div_ceil(MAX_READY_SEGMENTS) <= segment_bytes
+}
+
+impl AllocationState {
+    fn has_ready(&self, bytes: u64) -> bool {
+        self.ready.iter().any(|segment| segment.bytes == bytes)
+    }
+
+    /// Adds a ready segment before all longer ones, which so remain for a checkpoint.
+    fn insert_by_size(&mut self, segment: ReadySegment) {
+        let position = self.ready.iter().take_while(|ready| ready.bytes <= segment.bytes).count();
+        self.ready.insert(position, segment);
+    }
+
+    fn next_name(&mut self) -> String {
+        let name = names::preallocated(self.next_number);
+        self.next_number += 1;
+        name
+    }
 }
 
 impl AllocationProgress {

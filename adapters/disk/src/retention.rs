@@ -153,6 +153,11 @@ impl Retention {
         self.runs_from(group, index).next().map(|run| run.start.segment) > oldest
     }
 
+    /// Total size of the needed records.
+    pub(crate) const fn needed_bytes(&self) -> u64 {
+        self.bytes
+    }
+
     /// Number of needed records.
     pub(crate) fn retained_records(&self) -> u64 {
         self.groups.iter().map(|group_retention| group_retention.records).sum()

@@ -7,6 +7,7 @@ mod entries;
 mod faults;
 mod format;
 mod groups;
+mod shrinking;
 mod snapshots;
 
 use std::sync::Arc;
