@@ -229,7 +229,7 @@ impl Preallocation {
     }
 
     /// Renames an obsolete segment for reuse, or deletes it. A segment shorter than the usual size is reused
-    /// only if no spare segment is ready. Of the segments that the log has left by shrinking, one of the first
+    /// only if no spare segment is ready. Of the segments that the log left by shrinking, one of the first
     /// size is reused, so that an idle log alternates between two files and writes no zeros.
     fn recycle_segment(&self, number: u64) -> io::Result<()> {
         let name = &names::segment(number);

@@ -49,6 +49,6 @@ pub use node::{
     Service, Setup, StartError, StopReason, View, Work,
 };
 pub use storage::{
-    Body, Contents, DiskStorage, IDENTITY_FILE, MemoryDisk, SnapshotReader, SnapshotWriter, Storage,
-    StorageError, StoredBody, check_storage, read_identity,
+    Body, Contents, DiskStorage, IDENTITY_FILE, MemoryDisk, ShrinkStep, SnapshotReader, SnapshotWriter,
+    Storage, StorageError, StoredBody, check_storage, read_identity,
 };

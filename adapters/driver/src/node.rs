@@ -15,6 +15,7 @@ pub(crate) mod reason;
 pub(crate) mod reply;
 mod service;
 mod setup;
+mod shrinking;
 mod snapshots;
 mod stopping;
 mod store;
@@ -44,6 +45,7 @@ use crate::storage::{Contents, Storage};
 use job::{DoneKind, JobKind};
 use outputs::Outputs;
 use setup::restore;
+use shrinking::Shrinking;
 use snapshots::{ChunkRead, Progress, SnapshotDone};
 use stopping::Phase;
 use store::{LogDone, Store, Stored};
@@ -72,6 +74,7 @@ pub struct RawNode<S: Service> {
     now: Instant,
     wall_time: WallTime,
     phase: Phase,
+    shrinking: Shrinking,
     disk: Option<DiskSpace>,
 }
 
@@ -151,6 +154,7 @@ impl<S: Service> RawNode<S> {
             now,
             wall_time: WallTime::UNIX_EPOCH,
             phase: Phase::Running,
+            shrinking: Shrinking::new(now),
             disk: None,
         })
     }
@@ -373,6 +377,7 @@ impl<S: Service> RawNode<S> {
             }
             Stored::Begun(begun) => store.snapshots.on_begun(*now, begun)?,
             Stored::Measured(Some(space)) => self.on_measured(space),
+            Stored::Shrunk(step) => self.on_shrink_step(step),
             Stored::Reloaded(contents) => {
                 let restored = restore(&self.settings, *contents, self.rng.next(), *now);
                 *machine = restored.map_err(StopReason::Restore)?;
@@ -394,6 +399,7 @@ impl<S: Service> RawNode<S> {
             self.outputs.has_changed = true;
         }
         self.request_cluster(Request::Fact(Fact::DiskSpace(space)), None);
+        self.shrink_if_due(&space);
     }
 
     fn on_snapshot(&mut self, result: SnapshotResult<'_>) -> Result<(), StopReason> {

@@ -19,6 +19,7 @@ pub use check::check_storage;
 pub(crate) use disk::reader::DiskReader;
 pub use disk::{DiskStorage, IDENTITY_FILE, read_identity};
 pub use memory::MemoryDisk;
+pub use quorate_disk::ShrinkStep;
 
 /// An append-only log with snapshots, for one node and all its groups.
 ///
@@ -102,6 +103,12 @@ pub trait Storage: Send + 'static {
     /// grown.
     fn checkpoint_candidates(&mut self) -> Vec<GroupId> {
         Vec::new()
+    }
+
+    /// Releases space that the storage has set aside for a busy node. An idle node calls this every few
+    /// seconds, and provides what the result asks for if that is worth its cost.
+    fn shrink(&mut self) -> ShrinkStep {
+        ShrinkStep::Nothing
     }
 
     /// Writes a chunk of a snapshot from a peer. Chunks arrive in order, but may be repeated. A chunk at

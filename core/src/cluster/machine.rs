@@ -11,6 +11,7 @@ use super::request::{Event, Fact, Reason, Record, Refusal, Request, Ticket};
 use super::settings::Settings;
 use super::status::{Loss, Problem, Status, Stop};
 use super::table::{Rejection, Table};
+use crate::groups::Trust;
 use crate::multi_raft::GroupMachine;
 use crate::replicated::output::ReplicatedPlan;
 use crate::{
@@ -147,6 +148,32 @@ impl<M: DurableMachine> Cluster<M> {
             && let Some(groups) = machine.as_groups()
         {
             groups.set_wall_time(time);
+        }
+    }
+
+    /// Returns true if this node may drop its log only to save space: the cluster has no absent member, and
+    /// no group is being repaired.
+    pub fn may_shrink(&mut self) -> bool {
+        // Rule cluster.shrink.absent: A member that is away can still catch up from the log.
+        if self.status().nodes.iter().any(|node| node.is_in_groups && !node.is_live) {
+            return false;
+        }
+
+        let Some((_, machine)) = self.running(self.now) else { return false };
+        let Some(groups) = machine.as_groups() else { return true };
+        groups.statuses().iter().all(|group| {
+            // Rule cluster.shrink.doubted: An idle node keeps its log while its state may be wrong.
+            let is_trusted = group.trust == Trust::Full;
+            is_trusted && group.stall.is_none() && !group.lacks_state && !group.is_follower_catching_up
+        })
+    }
+
+    /// Frees the memory that only busy groups need.
+    pub fn release_memory(&mut self) {
+        if let State::Member(_, machine) = &mut self.state
+            && let Some(groups) = machine.as_groups()
+        {
+            groups.release_memory();
         }
     }
 

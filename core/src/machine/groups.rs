@@ -54,6 +54,10 @@ pub trait Groups {
     /// followers, and only as many unapplied entries as fit into memory. The default ignores the call.
     fn set_lacks_space(&mut self, _lacks_space: bool) {}
 
+    /// Frees the memory that only a busy group needs. Slow followers may then need a snapshot. The default
+    /// ignores the call.
+    fn release_memory(&mut self) {}
+
     /// Names the voters that have lost their data. In a group of two voters of which one is lost, the
     /// survivor then decides alone. Repeat the call a few times a second. The default ignores the call.
     fn set_lost_voters(&mut self, _now: Instant, _lost: &[NodeId]) {}
@@ -108,6 +112,8 @@ pub struct GroupStatus {
     pub has_diverged: bool,
     /// The application's state is lost or wrong, and this node waits for a snapshot.
     pub lacks_state: bool,
+    /// How far this node trusts its state.
+    pub trust: Trust,
     /// This node leads, and retains its log on the disk for a follower that catches up from a snapshot.
     pub is_follower_catching_up: bool,
     /// The reason why this node cannot commit in the group, as far as it knows.

@@ -90,6 +90,9 @@ pub trait GroupMachine: SplitPoll {
     /// Handles the report of [`Groups::set_lacks_space`].
     fn on_disk_state(&mut self, _lacks_space: bool) {}
 
+    /// Handles the call of [`Groups::release_memory`].
+    fn on_idle_node(&mut self) {}
+
     /// Handles the report of [`Groups::set_trust`]. Returns false if the machine ignores it.
     fn on_trust(&mut self, _now: Instant, _trust: Trust) -> bool {
         false
@@ -211,6 +214,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         self.set_lacks_space(lacks_space);
     }
 
+    fn on_idle_node(&mut self) {
+        self.release_memory();
+    }
+
     fn on_trust(&mut self, now: Instant, trust: Trust) -> bool {
         self.set_trust(now, GroupId::default(), trust)
     }
@@ -278,6 +285,12 @@ impl<M: GroupMachine> Groups for MultiRaft<M> {
     fn set_lacks_space(&mut self, lacks_space: bool) {
         for group in &mut self.groups {
             group.machine.on_disk_state(lacks_space);
+        }
+    }
+
+    fn release_memory(&mut self) {
+        for group in &mut self.groups {
+            group.machine.on_idle_node();
         }
     }
 

@@ -113,6 +113,11 @@ impl<C: Command, S: Space> Raft<C, S> {
         timer.timeout_micros = timeout_micros.saturating_add(self.rng.below(shortest_micros));
     }
 
+    /// Frees the trailing entries and the spare capacity of the log in memory.
+    pub(crate) fn shrink_log(&mut self) {
+        self.log.shrink_to_fit();
+    }
+
     /// Frees the memory that a quiescent group does not need.
     pub(crate) fn shrink_to_fit(&mut self) {
         // A peer that misses a chunk requests it again.

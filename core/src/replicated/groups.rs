@@ -46,6 +46,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             has_successor: self.has_successor(),
             has_diverged: self.has_diverged(),
             lacks_state: self.raft.lacks_state(),
+            trust: self.trust.get().copied().unwrap_or_default(),
             is_follower_catching_up: self.raft.is_follower_catching_up(only_with_snapshot),
             stall: self.stall().or(is_unproven_leader.then_some(Stall::NoQuorum)),
             election_timeout: self.election_timeout(),
@@ -110,6 +111,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
 
     fn set_lacks_space(&mut self, lacks_space: bool) {
         self.raft.set_lacks_space(lacks_space);
+    }
+
+    fn release_memory(&mut self) {
+        // An application or a follower that is behind needs the entries that were read from the disk.
+        if self.applied.index == self.last_entry().index && !self.raft.is_log_needed(self.applied.index) {
+            self.raft.shrink_log();
+            self.shrink_queues();
+        }
     }
 
     fn set_lost_voters(&mut self, now: Instant, lost: &[NodeId]) {

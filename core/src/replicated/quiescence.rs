@@ -55,6 +55,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     pub(crate) fn shrink_to_fit(&mut self) {
         self.raft.shrink_to_fit();
+        self.shrink_queues();
+    }
+
+    pub(super) fn shrink_queues(&mut self) {
         self.pending_commands.shrink_to_fit();
         self.pending_queries.shrink_to_fit();
         self.sessions.shrink_to_fit();

@@ -55,6 +55,13 @@ fn slow_query_holds_back_one_node() {
 
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
+fn idle_cluster_keeps_its_appointments_and_shrinks() {
+    assert_passes_path("a deadline at a time of day got its entry", 2, scenario_of(36));
+    assert_passes_path("the log of an idle node shrank", 2, scenario_of(36));
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn slow_command_costs_no_lock() {
     assert_passes_path("guards outlived a slow command", 2, scenario_of(31));
 }

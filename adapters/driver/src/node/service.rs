@@ -125,6 +125,15 @@ pub trait Service: Sized + Send + 'static {
     /// state, from the sizes of the last snapshots.
     fn on_disk_space(&mut self, machine: &Cluster<Self::Machine>, space: &mut DiskSpace) {}
 
+    /// Called every few seconds while the node writes little, so that the service can release unused space.
+    fn on_light_load(&mut self, now: Instant) {}
+
+    /// The size of a state that the service keeps outside the machine, if it has measured that. A node under
+    /// light load replaces a log and snapshots that are much larger.
+    fn state_bytes(&self) -> Option<u64> {
+        None
+    }
+
     /// Called when the node starts to shut down. No further request arrives, and the node stops once the
     /// service is [idle](Self::is_idle).
     fn on_shutdown(&mut self) {}

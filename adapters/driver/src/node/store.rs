@@ -16,7 +16,7 @@ use super::snapshots::{ChunkRead, Content, Snapshots};
 use super::write_batch::WriteBatch;
 use crate::monitoring::Metrics;
 use crate::storage::body::{self, Loaded};
-use crate::storage::{Contents, SnapshotWriter, Storage, StorageError};
+use crate::storage::{Contents, ShrinkStep, SnapshotWriter, Storage, StorageError};
 
 /// Delay before work is retried that has lacked disk space or file descriptors.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -79,6 +79,7 @@ pub(super) enum Task {
     },
     StoreIdentity(Identity),
     Measure,
+    Shrink,
     /// Resets the storage to the new identity, if there is one. Then loads the contents for the next machine.
     Reload(Option<IdentityFile>),
     Close,
@@ -121,6 +122,7 @@ pub(super) enum Stored {
     },
     Begun(Result<(Box<dyn SnapshotWriter>, Content), StorageError>),
     Measured(Option<DiskSpace>),
+    Shrunk(ShrinkStep),
     Reloaded(Box<Contents>),
     /// The task has had no effect, and has to be repeated.
     Postponed(Box<Task>),
@@ -233,6 +235,7 @@ impl Store {
             | Stored::Loaded(..)
             | Stored::Entries { .. }
             | Stored::Begun(_)
+            | Stored::Shrunk(_)
             | Stored::Postponed(_)
             | Stored::Nothing => {}
         }
@@ -331,7 +334,8 @@ impl Store {
             | Task::ReadEntries(..)
             | Task::Begin { .. }
             | Task::StoreIdentity(_)
-            | Task::Measure => false,
+            | Task::Measure
+            | Task::Shrink => false,
         };
         if must_wait {
             return None;
@@ -419,6 +423,7 @@ impl Task {
                 Ok(Stored::Nothing)
             }
             Self::Measure => Ok(Stored::Measured(storage.space())),
+            Self::Shrink => Ok(Stored::Shrunk(storage.shrink())),
             Self::Reload(file) => reload(storage, file),
             Self::Close => Ok(Stored::Nothing),
         }

@@ -104,6 +104,8 @@ pub(super) enum Task {
     Copy { needs_state: bool, purpose: Purpose, turn: Option<Turn> },
     /// Copies a costly state for the check of its encoding.
     CopyForCheck(Turn),
+    /// Lets the state release unused space, and measures it.
+    Shrink,
     /// Applies entries. If `reads` is present, even empty, the job then commits the state and runs the reads.
     Apply { entries: Vec<Entry>, reads: Option<Vec<Reader>>, time: Timestamp },
 }
@@ -190,6 +192,8 @@ pub(super) enum Outcome {
     Copied(Purpose, io::Result<Body>),
     /// The state was not copied, because that is costly.
     NeedsTurn(Purpose, SnapshotCost),
+    /// The size of the state after a [`Task::Shrink`], if it is known.
+    Shrunk(Option<u64>),
     /// The results of the reads.
     Read(Vec<Result<Value, Error>>),
 }
@@ -400,6 +404,12 @@ impl<S: StateMachine> StateApplier<S> {
                 effects.damage.clone_from(&self.damage);
                 return Ok(Outcome::Copied(purpose, body));
             }
+            Task::Shrink => {
+                signals.pause.begin();
+                let state_bytes = self.shrink()?;
+                effects.damage.clone_from(&self.damage);
+                return Ok(Outcome::Shrunk(state_bytes));
+            }
             Task::Apply { entries, reads, time } => {
                 for entry in entries {
                     if is_cancelled() {
@@ -492,6 +502,15 @@ impl<S: StateMachine> StateApplier<S> {
                 Some(turn) => Box::new(move |to| turn.end_after(|| body(to))),
                 None => body,
             })),
+        }
+    }
+
+    /// Lets the open state release unused space. Returns its size, if that is known.
+    fn shrink(&mut self) -> Result<Option<u64>, StateError> {
+        let (Some(open), Some(directory)) = (&mut self.open, &self.directory) else { return Ok(None) };
+        match open.shrink(directory) {
+            Err(error) if lacks_descriptors(&error) => Ok(None),
+            shrunk => Ok(self.unless_damaged(shrunk)?.flatten()),
         }
     }
 

@@ -25,10 +25,15 @@ pub(super) fn cost<A: Application>(state: &A, version: u8) -> SnapshotCost {
         return SnapshotCost::Background;
     }
 
+    if size_unless_large(state, version).is_some() { SnapshotCost::Low } else { SnapshotCost::LongPause }
+}
+
+/// The size of the encoding in bytes. Commands wait meanwhile, so a large state is not measured to its end.
+pub(super) fn size_unless_large<A: Application>(state: &A, version: u8) -> Option<u64> {
     let mut counter = LimitedCounter(0);
     // The snapshot itself reports a state that cannot be encoded.
     let _ = state.write_snapshot_for(version, &mut counter);
-    if counter.0 > LARGE_BYTES { SnapshotCost::LongPause } else { SnapshotCost::Low }
+    (counter.0 <= LARGE_BYTES).then_some(counter.0 as u64)
 }
 
 pub(super) fn copy<A: Application>(state: &A, version: u8) -> Result<StateCopy, InvalidValue> {

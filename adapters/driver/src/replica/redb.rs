@@ -40,6 +40,7 @@
 //! # Ok::<(), quorate_driver::replica::StateError>(())
 //! ```
 
+mod compaction;
 mod key;
 mod row;
 mod store;
@@ -65,6 +66,7 @@ use serde::{Deserialize, Serialize};
 
 use super::query::short_name;
 use super::{DamagedState, Error, Refusal, ReplicaHandle, StateError, StateMachine, StateWriter};
+use compaction::Compaction;
 use row::{Row, TRAILER_BYTES};
 use store::{Batch, Committed, Guard, ROWS, Source, Store, failed};
 
@@ -159,11 +161,13 @@ pub trait RedbState: 'static {
 pub struct Redb<T> {
     /// The open transaction, with the changes since the last commit. The other fields describe that commit.
     open: Option<Transaction>,
-    committed: Arc<Committed>,
+    /// `None` only during a compaction, which allows no reader.
+    committed: Option<Arc<Committed>>,
     database: Database,
     guard: Guard,
     header: Header,
     unsynced_bytes: usize,
+    compaction: Compaction,
     deadline: Option<Timestamp>,
     wall_deadline: Option<WallTime>,
     events: Vec<Event>,
@@ -183,8 +187,12 @@ impl<T: RedbState> Redb<T> {
     #[must_use]
     pub fn view(&self) -> View {
         let Header { applied: index, version, .. } = self.header;
-        let source = Source::Committed(Arc::clone(&self.committed));
+        let source = Source::Committed(self.rows());
         View { store: Store { guard: self.guard.clone(), source }, index, version }
+    }
+
+    fn rows(&self) -> Arc<Committed> {
+        self.committed.clone().expect("a state whose compaction has failed is not used again")
     }
 
     /// Opens the file without calling the application.
@@ -206,14 +214,15 @@ impl<T: RedbState> Redb<T> {
 
         let guard = Guard::default();
         guard.run(|| {
-            let database = Database::builder().set_cache_size(T::CACHE_BYTES).open(file).map_err(failed)?;
+            let database = Database::builder().set_cache_size(T::CACHE_BYTES).open(&file).map_err(failed)?;
             Ok(Self {
                 open: None,
-                committed: read_rows(&database)?,
+                committed: Some(read_rows(&database)?),
                 header: read_header(&database)?,
                 database,
                 guard: guard.clone(),
                 unsynced_bytes: 0,
+                compaction: Compaction::new(file),
                 deadline: None,
                 wall_deadline: None,
                 events: Vec::new(),
@@ -286,8 +295,11 @@ impl<T: RedbState> Redb<T> {
         let is_durable = is_sync || is_sync_due;
         self.committed = self.guard.run(|| {
             write_commit(batch.write, header, is_durable)?;
-            read_rows(&self.database)
+            read_rows(&self.database).map(Some)
         })?;
+        if header.digest != self.header.digest {
+            self.compaction.on_changed(unsynced_bytes - self.unsynced_bytes);
+        }
         self.header = header;
         self.unsynced_bytes = if is_durable { 0 } else { unsynced_bytes };
         Ok(())
@@ -343,7 +355,7 @@ impl<T: RedbState> StateMachine for Redb<T> {
     /// Ignores `_version`: the rows always have the layout of the active version, which every running release
     /// can read.
     fn snapshot(&mut self, _version: u8) -> Result<StateWriter> {
-        let rows = Arc::clone(&self.committed);
+        let rows = self.rows();
         let guard = self.guard.clone();
         let header = self.header;
         Ok(Box::new(move |to| guard.run(|| write_snapshot(&rows, header, to))))
@@ -398,6 +410,10 @@ impl<T: RedbState> StateMachine for Redb<T> {
 
     fn digest(&self, _version: u8) -> Result<Option<u64>> {
         Ok(Some(self.header.digest))
+    }
+
+    fn shrink(&mut self) -> Result<()> {
+        self.compact_if_due()
     }
 
     fn damage(&self) -> Option<DamagedState> {

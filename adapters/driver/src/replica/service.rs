@@ -14,6 +14,7 @@ mod clients;
 mod health;
 mod repair;
 mod snapshots;
+mod state_size;
 mod turns;
 
 use std::any::Any;
@@ -53,6 +54,7 @@ use health::Health;
 pub(super) use health::Report;
 use repair::Difference;
 use snapshots::Snapshots;
+use state_size::StateSize;
 pub(super) use turns::Turn;
 use turns::Turns;
 
@@ -130,6 +132,7 @@ struct LogView {
     state_deadline: Option<Timestamp>,
     /// The time of day at which the application has work to do.
     wall_deadline: Option<WallTime>,
+    state_size: StateSize,
     /// Facts about the state, such as digests. The next step passes them to the machine.
     facts: Vec<Fact>,
     /// The node waits for a copy of the state.
@@ -214,6 +217,7 @@ impl StateService {
             self.admission.retry();
         }
         self.log.delivered = entry.last();
+        self.log.state_size.on_entry(&entry);
 
         if !entry.commands.is_empty() {
             self.log.last_command = entry.log_index;
@@ -253,7 +257,7 @@ impl StateService {
 
     fn on_job_outcome(&mut self, outcome: Outcome) -> Result<(), StopReason> {
         match outcome {
-            Outcome::Unchanged | Outcome::Postponed(_) | Outcome::Read(_) => {}
+            Outcome::Unchanged | Outcome::Postponed(_) | Outcome::Read(_) | Outcome::Shrunk(_) => {}
             Outcome::Replaced => self.on_state_replaced(),
             Outcome::Repaired => {
                 self.set_difference(None);
@@ -280,6 +284,7 @@ impl StateService {
     fn on_state_replaced(&mut self) {
         self.log.lacks_state = false;
         self.checks.cancel();
+        self.log.state_size = StateSize::default();
         self.health.is_report_due = true;
         self.health.publisher.on_skipped();
     }
@@ -448,6 +453,9 @@ impl Service for StateService {
         let is_damaged = done.effects.damage.is_some();
         self.publish_effects(&mut done, took);
         let outcome = self.backlog.on_done(now, done);
+        if let Ok(Outcome::Shrunk(bytes)) = outcome {
+            self.log.state_size.on_measured(now, took, bytes);
+        }
 
         // Rule replica.damage.copy: A node whose state is damaged asks for a copy.
         if is_damaged && !self.log.lacks_state {
@@ -482,6 +490,14 @@ impl Service for StateService {
         if self.config.state_type.is_durable && self.health.is_leader() {
             space.largest_state_bytes = 0;
         }
+    }
+
+    fn on_light_load(&mut self, now: Instant) {
+        self.shrink_state_if_due(now);
+    }
+
+    fn state_bytes(&self) -> Option<u64> {
+        self.log.state_size.bytes()
     }
 
     fn on_shutdown(&mut self) {

@@ -287,6 +287,18 @@ impl<S: StateMachine> OpenState<S> {
         self.state.wall_deadline()
     }
 
+    /// Lets the state in `directory` release unused space. Returns its size, if that is known.
+    pub(super) fn shrink(&mut self, directory: &Path) -> Result<Option<u64>, StateError> {
+        self.commit()?;
+        self.state.shrink().map_err(Failure::of("its state cannot release unused space"))?;
+
+        let estimate = self.state.size_bytes(self.journal.version());
+        if estimate.is_none() && S::IS_DURABLE {
+            return Ok(directory_bytes(directory).ok());
+        }
+        Ok(estimate)
+    }
+
     pub(super) fn sync(&mut self) -> Result<(), StateError> {
         self.commit()?;
         self.journal.sync()?;
@@ -336,6 +348,17 @@ impl std::error::Error for Failure {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         Some(&*self.1)
     }
+}
+
+/// The size of all files below a directory. Links are not followed.
+fn directory_bytes(directory: &Path) -> io::Result<u64> {
+    let mut bytes = 0;
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let metadata = entry.metadata()?;
+        bytes += if metadata.is_dir() { directory_bytes(&entry.path())? } else { metadata.len() };
+    }
+    Ok(bytes)
 }
 
 /// A file that exists while the directory is not complete.

@@ -197,6 +197,19 @@ pub trait StateMachine: Sized + Send + 'static {
         None
     }
 
+    /// Returns unused space to the system, and changes nothing else. The node calls this after a commit, now
+    /// and then while it writes little. Commands wait for this method.
+    fn shrink(&mut self) -> Result<(), StateError> {
+        Ok(())
+    }
+
+    /// An estimate of the size of a snapshot for `version`. The node asks after [`shrink`](Self::shrink), and
+    /// replaces a log or a snapshot that is much larger. Without an estimate, it takes the size of the files
+    /// of a durable state, and keeps the log of any other until further commands bring a snapshot.
+    fn size_bytes(&self, _version: u8) -> Option<u64> {
+        None
+    }
+
     /// The time at which [`tick`](Self::tick) has work to do.
     fn deadline(&self) -> Option<Timestamp> {
         None
@@ -290,6 +303,10 @@ impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachi
     fn encoding_check(&self, version: u8) -> Option<EncodingCheck> {
         let copy = A::CHECKS_SNAPSHOTS.then(|| encoding::copy(self, version))?;
         Some(Box::new(move || copy?.into_checked_bytes::<A>().map(drop)))
+    }
+
+    fn size_bytes(&self, version: u8) -> Option<u64> {
+        encoding::size_unless_large(self, version)
     }
 
     fn deadline(&self) -> Option<Timestamp> {

@@ -11,7 +11,7 @@ use quorate::{ClusterId, GroupId, Index, NodeId, Position, Retained, SnapshotId,
 use quorate_disk::{DataDirectory, Error, Identity, Options, RecordLog};
 use tracing::info;
 
-use super::{Contents, SnapshotReader, SnapshotWriter, Storage, StorageError};
+use super::{Contents, ShrinkStep, SnapshotReader, SnapshotWriter, Storage, StorageError};
 
 /// Name of the identity file in a data directory.
 pub const IDENTITY_FILE: &str = "identity.json";
@@ -276,6 +276,10 @@ impl Storage for DiskStorage {
 
     fn read_entries(&mut self, group: GroupId, index: Index) -> Result<Vec<Vec<u8>>, StorageError> {
         Ok(self.log()?.read_entries(group.get(), index.get())?)
+    }
+
+    fn shrink(&mut self) -> ShrinkStep {
+        self.log().map_or(ShrinkStep::Nothing, RecordLog::shrink)
     }
 
     fn checkpoint_candidates(&mut self) -> Vec<GroupId> {

@@ -8,7 +8,7 @@ use quorate::{ClusterId, GroupId, Index, NodeId, Position, Retained, SnapshotId}
 use quorate_disk::Options;
 use quorate_disk::memory::MemoryDisk as Files;
 
-use super::{Contents, DiskStorage, SnapshotReader, SnapshotWriter, Storage, StorageError};
+use super::{Contents, DiskStorage, ShrinkStep, SnapshotReader, SnapshotWriter, Storage, StorageError};
 use crate::sync::lock;
 
 /// Maximum bytes of log entries in one checkpoint. A replica has the same limit.
@@ -282,6 +282,10 @@ impl Storage for MemoryStorage {
 
     fn read_entries(&mut self, group: GroupId, index: Index) -> Result<Vec<Vec<u8>>, StorageError> {
         self.log()?.read_entries(group, index)
+    }
+
+    fn shrink(&mut self) -> ShrinkStep {
+        self.log_with_space().map_or(ShrinkStep::Nothing, Storage::shrink)
     }
 
     fn checkpoint_candidates(&mut self) -> Vec<GroupId> {

@@ -4,7 +4,9 @@ use super::Site;
 use quorate::cluster::{DiskSpace, IdentityFile};
 use quorate::{ClusterId, GroupId, Index, NodeId, Position, Retained, SnapshotId};
 use quorate_disk::Options;
-use quorate_driver::{Contents, DiskStorage, SnapshotReader, SnapshotWriter, Storage, StorageError};
+use quorate_driver::{
+    Contents, DiskStorage, ShrinkStep, SnapshotReader, SnapshotWriter, Storage, StorageError,
+};
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -56,6 +58,8 @@ pub(crate) struct Watch {
     pub(crate) has_unsynced: AtomicBool,
     /// Entries were read since this was last reset.
     pub(crate) has_read_entries: AtomicBool,
+    /// The log has returned to short segments.
+    pub(crate) has_shrunk: AtomicBool,
     /// The calls that have failed once.
     failed: Mutex<HashSet<&'static str>>,
     /// The snapshots of the application of which chunks were written.
@@ -137,6 +141,12 @@ impl Storage for WatchedStorage {
 
     fn load(&mut self) -> Result<Contents, StorageError> {
         self.0.load()
+    }
+
+    fn shrink(&mut self) -> ShrinkStep {
+        let step = self.0.shrink();
+        self.1.has_shrunk.fetch_or(step == ShrinkStep::Checkpoints, Ordering::Relaxed);
+        step
     }
 
     fn checkpoint_candidates(&mut self) -> Vec<GroupId> {

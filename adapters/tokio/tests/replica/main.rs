@@ -7,6 +7,7 @@ mod certificates;
 mod clients;
 mod durable;
 mod hostile;
+mod idle;
 mod life;
 mod locks;
 mod nodes;

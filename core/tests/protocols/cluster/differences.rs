@@ -114,6 +114,23 @@ fn disputed_replicas_keep_their_logs_across_a_restart() {
 }
 
 #[test]
+fn node_does_not_shrink_during_an_absence_or_a_dispute() {
+    let mut hosts = Hosts::three();
+    hosts.kill(3);
+    hosts.run_seconds(10);
+    assert!(!hosts.node_mut(1).may_shrink());
+
+    hosts.relaunch(3);
+    hosts.until_healthy(&[1, 2, 3]);
+    let index = hosts.next_entry(1);
+    assert!(hosts.node_mut(1).may_shrink());
+
+    hosts.report(index, &[(1, (1, 1)), (2, (2, 1)), (3, (3, 1))]);
+    hosts.run_seconds(3);
+    assert!(!hosts.node_mut(1).may_shrink());
+}
+
+#[test]
 fn disputed_leader_gives_no_copy_to_a_new_node() {
     let mut hosts = Hosts::three();
     for _ in 0..40 {

@@ -34,7 +34,7 @@ fn entries_within(cluster: &mut Cluster, seconds: u64) -> u64 {
     let leader = cluster.leader();
     let before = cluster.node(leader).last_entry().index;
     cluster.advance(Duration::from_secs(seconds));
-    cluster.node(leader).last_entry().index.since(before)
+    cluster.node(leader).last_entry().index.get() - before.get()
 }
 
 #[test]

@@ -184,6 +184,32 @@ fn replaced_pages_are_reused_without_a_sync() -> Result<()> {
 }
 
 #[test]
+fn file_shrinks_after_its_rows_once_no_view_reads_it() -> Result<()> {
+    let (mut state, directory) = open();
+    let megabytes = || fs::metadata(directory.path().join(FILE)).map(|file| file.len() >> 20);
+    let text = "x".repeat(140_000);
+    write(&mut state, |write| (0..80).try_for_each(|key| write.insert(BLOBS, &key, &text)))?;
+    state.shrink()?;
+    let view = state.view();
+    write(&mut state, |write| (0..79).try_for_each(|key| write.remove(BLOBS, &key).map(drop)))?;
+
+    state.shrink()?;
+    assert!(megabytes()? >= 20);
+    assert_eq!(view.get(BLOBS, &0)?.as_ref(), Some(&text));
+
+    drop(view);
+    let before = snapshot(&mut state)?;
+    state.shrink()?;
+    assert!(megabytes()? < 3);
+    assert!(snapshot(&mut state)? == before);
+
+    let killed = copy(&directory)?;
+    Database::builder().set_repair_callback(|repair| repair.abort()).open(killed.path().join(FILE))?;
+    assert_eq!(Redb::<Plain>::open(killed.path())?.applied(), state.applied());
+    Ok(())
+}
+
+#[test]
 fn view_does_not_keep_the_file_open() -> Result<()> {
     let (mut state, directory) = open();
     write(&mut state, |write| (0..9).try_for_each(|key| write.insert(BLOBS, &key, &"x".repeat(3000))))?;

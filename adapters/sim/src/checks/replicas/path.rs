@@ -44,6 +44,7 @@ crate::paths! {
         HashedFrozen = "a frozen state was hashed",
         WatchMoved = "a watch left a node whose disk hung",
         WallDeadlineServed = "a deadline at a time of day got its entry",
+        LogShrunk = "the log of an idle node shrank",
         DeadlineServed = "a deadline of the application got its entry",
     }
 }

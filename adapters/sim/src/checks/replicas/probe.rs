@@ -373,6 +373,15 @@ impl<S: Checkable> StateMachine for Probe<S> {
         S::version_of(command)
     }
 
+    fn shrink(&mut self) -> Result<(), StateError> {
+        self.change(|this, _, _| this.state.shrink().map_err(failed("shrink")))
+    }
+
+    /// The node gets only the number of a snapshot.
+    fn size_bytes(&self, _version: u8) -> Option<u64> {
+        Some(size_of::<u64>() as u64)
+    }
+
     fn deadline(&self) -> Option<Timestamp> {
         self.state.deadline()
     }

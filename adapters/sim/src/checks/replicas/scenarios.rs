@@ -16,6 +16,7 @@ use std::cell::RefCell;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// The remainder of a seed chooses its scenario, so a test keeps its scenario when the schedules change. A
 /// prime lets each scenario meet each other choice that is made in this way.
@@ -67,6 +68,7 @@ impl<S: Checkable> Cluster<S> {
             _ => {
                 self.try_deadline().await?;
                 self.try_wall_deadline().await?;
+                self.try_idleness().await;
             }
         }
         self.heal().await?;
@@ -426,6 +428,24 @@ impl<S: Checkable> Cluster<S> {
             }
         }
         Ok(())
+    }
+
+    /// The logs of idle nodes shrink. All nodes lose power during that or soon after, and keep their data.
+    async fn try_idleness(self: &Rc<Self>) {
+        const STEP_MICROS: u64 = SECOND / 50;
+
+        let storage = Arc::clone(&self.host(self.any_host()).process.storage);
+        for _ in 0..80 * SECOND / STEP_MICROS {
+            if storage.has_shrunk.load(Ordering::Relaxed) {
+                self.reach(Path::LogShrunk);
+                break;
+            }
+            self.tasks.sleep(STEP_MICROS).await;
+        }
+
+        for at in 0..self.hosts.len() {
+            self.crash(at, true, None);
+        }
     }
 
     pub(super) fn running(&self, at: usize) -> Result<Node<S>, BrokenInvariant> {
