@@ -21,6 +21,9 @@ const SETTLED_AFTER: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug)]
 pub(super) struct LivenessPhase {
     began: Instant,
+    /// The time of the first check without a leader. A stalled disk can outlast the other faults, and the
+    /// checks begin only when it works again.
+    leaderless_since: Option<Instant>,
     /// The time from which [`ELECTION_LIMIT`] runs.
     electable_since: Instant,
     /// The leader that all nodes follow, and the time since when.
@@ -35,6 +38,7 @@ impl LivenessPhase {
     pub(super) const fn new(began: Instant) -> Self {
         Self {
             began,
+            leaderless_since: None,
             electable_since: began,
             leader: None,
             had_leader: false,
@@ -122,6 +126,9 @@ impl LivenessPhase {
 
     /// The nodes have had no common leader since the faults stopped.
     fn check_election(&mut self, now: Instant, machines: &[(NodeId, &Machine)]) -> Check {
+        let leaderless_since = *self.leaderless_since.get_or_insert(now);
+        self.electable_since = self.electable_since.max(leaderless_since);
+
         // A leader that has stalled lets some of its election timeouts pass, and refuses its vote to shorter
         // logs meanwhile. If the other nodes are no majority without it, they have to wait.
         let voters = machines.first().map_or(0, |(_, machine)| machine.members().len());
@@ -133,7 +140,7 @@ impl LivenessPhase {
         ensure(now.since(self.electable_since) < ELECTION_LIMIT, "a leader is elected", || {
             format!("the nodes follow no common leader after {:?}", now.since(self.began))
         })?;
-        if now.since(self.began) >= ELECTION_LIMIT {
+        if now.since(leaderless_since) >= ELECTION_LIMIT {
             Corner::ElectionAfterAbstention.reach();
         }
         Ok(())
