@@ -63,5 +63,5 @@ fn count_that_shows_in_part_is_a_step() {
 
 #[test]
 fn entry_that_is_written_after_a_later_term_is_a_step() {
-    assert_passes_corner("saga", Corner::EntryAfterLaterTerm, [548]);
+    assert_passes_corner("saga", Corner::EntryAfterLaterTerm, [3859]);
 }
