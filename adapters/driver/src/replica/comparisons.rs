@@ -67,7 +67,7 @@ impl Comparisons {
         self.spares_a_node = matches!(asked, Comparison::Sparing(_));
         self.is_partial = false;
 
-        if self.hash_paused_until.is_some_and(|until| now < until) {
+        if asked == Comparison::Replies || self.hash_paused_until.is_some_and(|until| now < until) {
             // The state is not hashed now, so another comparison stays due.
             self.changed_at = Some(now);
             return Comparison::Replies;

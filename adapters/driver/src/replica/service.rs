@@ -223,9 +223,9 @@ impl StateService {
             self.log.last_command = entry.log_index;
             self.comparisons.on_command(self.now);
         } else if let Some(asked) = entry.comparison {
+            let asked = self.turns.on_comparison(self.now, asked, self.log.own_id());
             entry.comparison = Some(self.comparisons.on_compared(self.now, asked, self.log.own_id()));
             self.snapshots.on_comparison(self.now);
-            self.turns.on_comparison();
         }
         self.backlog.add_entry(self.now, entry);
     }

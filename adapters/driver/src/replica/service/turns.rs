@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use quorate::client::feed::{Operation, TurnRequest};
+use quorate::client::feed::{Comparison, Operation, TurnRequest};
 use quorate::cluster::{self, Cluster, NodeStatus, Problem};
 use quorate::{Index, Instant, Machine, NodeId};
 
@@ -31,6 +31,8 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 const TURN_TIMEOUT: Duration = Duration::from_secs(60);
 /// A leader that finds no successor in this time pauses nevertheless. It still replicates the log.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time that the nodes which hash for a comparison get to enter the queue before the spared node.
+const HEAD_START: Duration = Duration::from_millis(500);
 /// The most copies that wait for a turn. Further backups are refused.
 const MAX_WANTED: usize = 8;
 
@@ -56,8 +58,10 @@ pub(super) struct Turns {
     renew_at: Instant,
     /// The last command before the previous snapshot.
     last_command: Index,
-    /// The last comparison in the log came while a node had its turn.
-    is_comparison_in_turn: bool,
+    /// This node stays out of the queue until this time.
+    enter_at: Instant,
+    /// A comparison came while no node had a turn, and the check of the encoding has yet to follow.
+    is_check_due: bool,
 }
 
 enum Wanted {
@@ -100,14 +104,23 @@ impl Turns {
         }
     }
 
-    pub(super) const fn on_comparison(&mut self) {
-        self.is_comparison_in_turn = self.is_taken();
+    /// Handles a comparison in the log, and returns what it may cover. The node that it spares must not
+    /// pause for a turn while the others hash.
+    pub(super) fn on_comparison(&mut self, now: Instant, asked: Comparison, own_id: NodeId) -> Comparison {
+        self.is_check_due = !self.is_taken();
+        match self.queue.first() {
+            Some((first, _)) if asked == Comparison::Sparing(*first) => return Comparison::Replies,
+            None if asked == Comparison::Sparing(own_id) => self.enter_at = now.after(HEAD_START),
+            Some(_) | None => {}
+        }
+        asked
     }
 
     /// Asks for a turn to check the encoding after a comparison, unless a copy has just checked it or is
     /// about to. A cheap state is checked without a turn.
     pub(super) fn want_check(&mut self, cost: SnapshotCost) {
-        if cost != SnapshotCost::Low && !self.is_comparison_in_turn && self.wanted.is_empty() {
+        let is_due = std::mem::take(&mut self.is_check_due);
+        if is_due && cost != SnapshotCost::Low && !self.is_active() {
             self.wanted.push_back((Wanted::Check, cost));
         }
     }
@@ -166,8 +179,15 @@ impl StateService {
         // Rule replica.turn.lease: A node that has stopped loses its turn.
         self.turns.queue.retain(|(_, expires_at)| now < *expires_at);
 
+        // A node enters the queue while it still hashes, so that the spared node waits behind it.
+        if self.backlog.is_in_long_pause() {
+            self.turns.want_check(SnapshotCost::LongPause);
+        }
+
+        let must_yield = now < self.turns.enter_at && !needs_space(machine);
         match self.turns.stage {
-            Stage::Idle if self.turns.wanted.is_empty() => return,
+            Stage::Idle if self.turns.wanted.is_empty() || must_yield => return,
+            Stage::Queued { .. } if must_yield => return self.leave_queue(machine),
             Stage::Idle => {
                 self.turns.stage = Stage::Queued { since: now, has_place: false };
                 self.turns.renew_at = now;
@@ -181,9 +201,7 @@ impl StateService {
                 self.begin_copy();
             }
             Stage::Copying { until, ref turn } if now >= until || turn.strong_count() == 0 => {
-                self.turns.stage = Stage::Idle;
-                propose(machine, now, Operation::Turn(TurnRequest::Leave(own_id)));
-                return;
+                return self.leave_queue(machine);
             }
             Stage::Queued { .. } | Stage::HandingOver { .. } | Stage::Copying { .. } => {}
         }
@@ -192,6 +210,11 @@ impl StateService {
             self.turns.renew_at = now.after(RENEWAL_INTERVAL);
             propose(machine, now, Operation::Turn(TurnRequest::Enter(own_id)));
         }
+    }
+
+    fn leave_queue(&mut self, machine: &mut Cluster<CommandLog>) {
+        self.turns.stage = Stage::Idle;
+        propose(machine, self.now, Operation::Turn(TurnRequest::Leave(self.log.own_id())));
     }
 
     fn has_wait_ended(&self, machine: &Cluster<CommandLog>, since: Instant, has_place: bool) -> bool {

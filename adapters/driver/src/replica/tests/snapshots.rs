@@ -48,6 +48,18 @@ fn nodes_take_turns_and_no_leader_encodes() {
 }
 
 #[test]
+fn spared_node_takes_no_turn_while_the_others_hash() {
+    let (mut nodes, handles) = start(SnapshotCost::LongPause, Duration::MAX);
+    nodes.complete(append(&handles[0], 1));
+    nodes.run_until(3 * TIMEOUT, |nodes| nodes.walking(Walk::Hash).len() == 2);
+    let spared = (0..3).find(|at| !nodes.walking(Walk::Hash).contains(at)).expect("two of three hash");
+
+    nodes.complete(append(&handles[spared], SNAPSHOT_ENTRIES));
+    nodes.run_for(TIMEOUT);
+    assert!(nodes.walking(Walk::Encode).is_empty());
+}
+
+#[test]
 fn node_that_is_cut_off_loses_its_turn() {
     let (mut nodes, handles) = start(SnapshotCost::LongPause, Duration::MAX);
     let first = begin_snapshots(&mut nodes, &handles[0]);
