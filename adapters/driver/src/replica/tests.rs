@@ -126,7 +126,12 @@ fn slow_follower() -> (Nodes, ReplicaHandle<List>) {
     nodes.job_times[1] = TIMEOUT / 20;
     nodes.complete(append(&leader, 1));
     nodes.run_for(TIMEOUT / 4);
-    nodes.complete(append(&leader, 100));
+
+    // The time is that of a job, so each command needs an entry of its own.
+    let mut commands = Box::pin(append(&leader, 100));
+    assert!(commands.as_mut().now_or_never().is_none());
+    nodes.pass_requests_singly(0);
+    nodes.complete(commands);
     nodes.run_for(TIMEOUT / 4);
     (nodes, follower)
 }

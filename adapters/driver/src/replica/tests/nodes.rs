@@ -98,6 +98,14 @@ impl Nodes {
         }
     }
 
+    /// Gives each request of a handle a step of its own, so that no two of them share a batch.
+    pub(super) fn pass_requests_singly(&mut self, at: usize) {
+        for request in self.take_requests(at) {
+            self.hosts[at].node.request(request);
+            self.hosts[at].node.step(|| self.now);
+        }
+    }
+
     pub(super) fn progress(&self, at: usize) -> Progress {
         *lock(&self.hosts[at].handle.port.published.progress)
     }
