@@ -62,7 +62,7 @@ mod linux {
     pub(super) struct EventFd(AsyncFd<OwnedFd>);
 
     impl EventFd {
-        #[allow(deprecated, reason = "its replacement is `unsafe`, for a contract that `OwnedFd` keeps")]
+        #[allow(deprecated, reason = "it is deprecated for lack of I/O safety, which `OwnedFd` has")]
         pub(super) fn new() -> Option<Self> {
             if tokio::runtime::Handle::current().metrics().num_workers() == 1 {
                 return None;
