@@ -12,8 +12,6 @@ pub enum Corner {
     TransferExpired,
     /// A node in a joint configuration knew no leader.
     JointWithoutLeader,
-    /// An election came late, because a majority needed a former leader that was abstaining.
-    ElectionAfterAbstention,
     /// A leader stepped down before any output showed its commit index.
     CountBeforeNewTerm,
     /// An output showed only a part of what a leader had counted.

@@ -37,12 +37,6 @@ fn seeds_violate_no_invariant() {
     });
 }
 
-/// The leader stalls with an election timeout of 5 s. Then two nodes fail, and only its log can win.
-#[test]
-fn leader_that_has_stalled_is_elected_again_if_no_other_node_can_win() {
-    assert_passes_corner("raft", Corner::ElectionAfterAbstention, [5753]);
-}
-
 #[test]
 fn reads_that_ask_only_a_quorum_are_linearizable() {
     let runs = (0..100).map(|seed| run(support::machine("raft"), seed, 5, random_faults(seed)));

@@ -105,6 +105,24 @@ fn earlier_term_entry_is_not_committed_by_counting() {
 }
 
 #[test]
+fn leader_that_has_stalled_is_elected_again_if_no_other_node_can_win() {
+    let mut script = new_script(3);
+    elect(&mut script, A);
+    run(&mut script, 50);
+
+    script.hold(|_, _, message| matches!(message, Message::AppendEntries { .. }));
+    let entry = propose(&mut script, A, 1);
+    script.run_until(ELECTION * 100, |play| play.machine(A).is_abstaining());
+
+    // B needs the vote of A, whose log is longer.
+    script.crash(C);
+    script.drop_held(|_, _, _| true);
+    script.stop_holding();
+    script.run_until(ELECTION * 100, |play| play.machine(B).status().commit >= entry);
+    assert_eq!(script.machine(A).status().role, Role::Leader);
+}
+
+#[test]
 fn read_ignores_replies_to_an_earlier_incarnation() {
     let mut script = new_script(3);
     elect(&mut script, A);

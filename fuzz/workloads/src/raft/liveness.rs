@@ -1,7 +1,6 @@
 //! The liveness phase of Raft.
 
 use super::workload::{Machine, Proposals};
-use crate::Corner;
 use quorate::raft::{Request, Role};
 use quorate::{Instant, NodeId, Term};
 use quorate_sim::{BrokenInvariant, Check, WorkloadContext, ensure};
@@ -139,10 +138,6 @@ impl LivenessPhase {
 
         ensure(now.since(self.electable_since) < ELECTION_LIMIT, "a leader is elected", || {
             format!("the nodes follow no common leader after {:?}", now.since(self.began))
-        })?;
-        if now.since(leaderless_since) >= ELECTION_LIMIT {
-            Corner::ElectionAfterAbstention.reach();
-        }
-        Ok(())
+        })
     }
 }
