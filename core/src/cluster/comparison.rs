@@ -48,6 +48,9 @@ const MAX_QUEUED_DIGESTS: usize = 4096;
 /// A replica waits this long for the digests and the greetings that are on their way, before it concludes
 /// that no quorum agrees, or that no voter can give a copy.
 const DECISION_TIMEOUT: Duration = Duration::from_secs(2);
+/// A replica waits this long for the next comparison, if a voter that could side with it has skipped its
+/// state. Hosts skip states that take long to hash.
+const SKIPPED_STATE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Hashes of a replica of a group. All replicas compute them after the same entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -192,7 +195,7 @@ struct Comparison {
     /// The last entry at which a quorum has confirmed this replica.
     confirmed: Index,
     /// A contradiction between a voter and this replica that no quorum has decided: the index of its entry,
-    /// and the time at which it was noticed.
+    /// and the time at which it becomes a dispute.
     contested: Option<(Index, Instant)>,
     /// The time since which this replica has needed a snapshot that no voter can provide.
     stranded_since: Option<Instant>,
@@ -277,13 +280,25 @@ impl Comparison {
         self.differing.retain(|peer, index| *peer != node || verdict.admits(*index));
     }
 
-    /// Removes a contradiction with a voter that no quorum has decided within `DECISION_TIMEOUT`, and returns
-    /// the index of its entry. Forgets the contradiction if no voter differs any more.
+    /// Notes that a voter contradicts `own_digest`, and limits the wait for a decision.
+    fn contest(&mut self, group: &GroupStatus, own_digest: &Digest, now: Instant) {
+        let mut digests = voters(group).filter_map(|node| self.digest_at(node, own_digest.index));
+        // Rule cluster.differs.skipped: A voter that has skipped its state gets the time to hash it.
+        let awaits_hash = digests.any(|digest| digest.state.is_none() && !digest.contradicts(own_digest));
+        let has_hashed = own_digest.state.is_some();
+        let timeout = if has_hashed && awaits_hash { SKIPPED_STATE_TIMEOUT } else { DECISION_TIMEOUT };
+
+        let (_, deadline) = self.contested.get_or_insert((own_digest.index, now.after(timeout)));
+        *deadline = now.after(timeout).min(*deadline);
+    }
+
+    /// Removes a contradiction with a voter that no quorum has decided in time, and returns the index of its
+    /// entry. Forgets the contradiction if no voter differs any more.
     fn take_dispute(&mut self, group: &GroupStatus, now: Instant) -> Option<Index> {
         if !self.differing.keys().any(|node| has_vote(group, *node)) {
             self.contested = None;
         }
-        let overdue = self.contested.take_if(|(_, since)| now >= since.after(DECISION_TIMEOUT));
+        let overdue = self.contested.take_if(|(_, deadline)| now >= *deadline);
         overdue.map(|(index, _)| index)
     }
 
@@ -327,7 +342,7 @@ impl LocalNode {
             Tally::Outvoted if comparison.was_repaired => Some(Verdict::Quarantined(own_digest.index)),
             Tally::Outvoted => Some(Verdict::Outvoted(own_digest.index)),
             Tally::Contested if own_digest.index > comparison.confirmed => {
-                comparison.contested.get_or_insert((own_digest.index, self.now));
+                comparison.contest(group, &own_digest, self.now);
                 verdict
             }
             Tally::Contested | Tally::Open => verdict,

@@ -92,6 +92,22 @@ fn nobody_is_outvoted_unless_a_majority_agrees_in_state_and_replies() {
 }
 
 #[test]
+fn dispute_waits_a_while_for_a_voter_that_has_skipped_its_state() {
+    let mut hosts = Hosts::three();
+    let index = hosts.next_entry(1);
+    let skipped = Digest { group: GROUP, index, scheme: 1, state: None, replies: Some(RIGHT.1) };
+    hosts.submit(3, Request::Fact(Fact::Digest(skipped))).expect("a fact");
+    hosts.run_seconds(1);
+
+    hosts.report(index, &[(1, RIGHT), (2, WRONG_STATE)]);
+    hosts.run_seconds(20);
+    assert_eq!(hosts.verdict(1), None);
+
+    hosts.run_seconds(11);
+    assert_eq!(hosts.verdict(1), Some(&Problem::Disputed { group: GROUP, index }));
+}
+
+#[test]
 fn disputed_replicas_keep_their_logs_across_a_restart() {
     let mut hosts = Hosts::three();
     let index = hosts.next_entry(1);
