@@ -13,7 +13,7 @@ use futures_channel::oneshot;
 use quorate::client::feed::{Delivery, Entry};
 use quorate::cluster::{Configure, Identity};
 use quorate::replicated::{DetachedState, WallClock};
-use quorate::{ClusterId, GroupId, Index, Position, SnapshotId};
+use quorate::{ClusterId, EntryMeta, GroupId, Index, Position, SnapshotId};
 use serde::{Deserialize, Serialize};
 
 use super::applier::Frozen;
@@ -219,6 +219,7 @@ fn recover_survivors<N: ReplicaKind>(settings: &Settings, directories: &[PathBuf
         }
     })?;
     replayed?;
+    check_log_reaches_state(log.application().last_delivered(), &open_state)?;
     // The positions are ahead of the log index, and the new cluster has to start above them too.
     clock.index_after(log.application().position())?;
 
@@ -230,6 +231,23 @@ fn recover_survivors<N: ReplicaKind>(settings: &Settings, directories: &[PathBuf
     let version = state.application().last_delivered().version;
     let identity = Identity { version: identity.version.max(version), ..identity };
     write_node(settings, identity, &state, open_state.body(true)?)
+}
+
+/// A snapshot holds the state from the time of its turn, so a survivor that has just received one may lack
+/// the last entries of that state. `last` is the end of its log.
+fn check_log_reaches_state<S>(last: EntryMeta, open: &OpenState<S>) -> Result<(), StateError> {
+    if open.applied <= last.index {
+        return Ok(());
+    }
+
+    let gap =
+        format!("the state is at index {}, but the log ends at {}", open.applied.get(), last.index.get());
+    if open.journal.version() > last.version {
+        // The new cluster would migrate the state a second time.
+        return Err(format!("{gap}, before an upgrade: use another survivor, or restore a backup").into());
+    }
+    tracing::warn!(code = "Q401", "{gap}: do not repeat the commands in between, whose keys are lost");
+    Ok(())
 }
 
 /// Applies one entry during a recovery, discards its events, and commits the state at regular indexes.
