@@ -126,7 +126,7 @@ pub trait Service: Sized + Send + 'static {
     fn on_disk_space(&mut self, machine: &Cluster<Self::Machine>, space: &mut DiskSpace) {}
 
     /// Called every few seconds while the node writes little, so that the service can release unused space.
-    fn on_light_load(&mut self, now: Instant) {}
+    fn on_light_load(&mut self, now: Instant, space: &DiskSpace) {}
 
     /// The size of a state that the service keeps outside the machine, if it has measured that. A node under
     /// light load replaces a log and snapshots that are much larger.

@@ -113,7 +113,7 @@ impl<S: Service> RawNode<S> {
         }
 
         self.compact_if_worthwhile(space, 0);
-        self.outputs.service.on_light_load(self.now);
+        self.outputs.service.on_light_load(self.now, space);
 
         if load == Load::Idle {
             self.machine.release_memory();

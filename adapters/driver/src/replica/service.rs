@@ -492,8 +492,8 @@ impl Service for StateService {
         }
     }
 
-    fn on_light_load(&mut self, now: Instant) {
-        self.shrink_state_if_due(now);
+    fn on_light_load(&mut self, now: Instant, space: &DiskSpace) {
+        self.shrink_state_if_due(now, space);
     }
 
     fn state_bytes(&self) -> Option<u64> {

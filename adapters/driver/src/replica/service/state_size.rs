@@ -3,11 +3,14 @@
 use std::time::Duration;
 
 use quorate::client::feed::Entry;
+use quorate::cluster::DiskSpace;
 use quorate::{Index, Instant};
 
 use super::StateService;
 use crate::replica::applier::Task;
 
+/// A state on disk may copy its data in order to shrink, and a failed write would stop the node.
+const SPACE_TO_SHRINK_BYTES: u64 = 128 << 20;
 /// Commands wait for a measurement. The next one follows after this many times its duration, up to a limit.
 const PAUSE_FACTOR: u32 = 1000;
 const MAX_PAUSE: Duration = Duration::from_secs(600);
@@ -41,7 +44,12 @@ impl StateSize {
 
 impl StateService {
     /// Lets the state shrink and measures it, unless the application has other work.
-    pub(super) fn shrink_state_if_due(&mut self, now: Instant) {
+    pub(super) fn shrink_state_if_due(&mut self, now: Instant, space: &DiskSpace) {
+        let has_space = space.free_bytes >= SPACE_TO_SHRINK_BYTES.min(space.total_bytes / 2);
+        if self.config.state_type.is_durable && !has_space {
+            return;
+        }
+
         let index = self.log.delivered.index;
         let size = &mut self.log.state_size;
         // A reader may have kept a state on disk from shrinking at the last attempt.
