@@ -31,7 +31,7 @@ pub trait Query<S>: Send + 'static {
     /// The result. For a client, its encoding may have up to 8 MiB.
     type Reply: Send + 'static;
 
-    /// Looks at the state, on the thread of the application. `now` is an estimate of the time of the cluster.
+    /// Looks at the state between two commands. `now` is an estimate of the time of the cluster.
     ///
     /// # Errors
     /// An error fails only this query.

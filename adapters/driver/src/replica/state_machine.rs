@@ -30,7 +30,8 @@ pub enum SnapshotCost {
     Low,
     /// Commands continue, but another thread may have much work. Nodes take turns.
     Background,
-    /// Commands wait for long. Nodes take turns, a leader hands over first, and clients use another node.
+    /// Commands wait for long, and clients use another node. Nodes take turns at snapshots, for which a
+    /// leader hands over. One node is spared from each digest.
     LongPause,
 }
 
