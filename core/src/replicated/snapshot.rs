@@ -195,6 +195,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.evict_if_due(self.applied.index, is_full)
     }
 
+    /// Returns true if this node leads, and a follower receives its snapshot or waits for the next one.
+    pub fn owes_snapshot(&self) -> bool {
+        let only_with_snapshot = true;
+        self.raft.is_follower_catching_up(only_with_snapshot) || self.raft.is_snapshot_needed()
+    }
+
     /// Returns true if a snapshot should replace the log now.
     pub(super) fn is_snapshot_due(&self) -> bool {
         let log_size = self.with_batched(self.uncompacted_size());

@@ -228,9 +228,11 @@ impl StateService {
     fn begin_turn(&mut self, machine: &mut Cluster<CommandLog>) {
         let is_long = matches!(self.turns.wanted.front(), Some((_, SnapshotCost::LongPause)));
         let has_successor = self.serving_voters(machine.status()).next().is_some();
+        // Rule replica.turn.transfer: A leader stays for a follower that needs its snapshot.
+        let must_lead = !has_successor || machine.machine().is_some_and(CommandLog::owes_snapshot);
 
         // Rule replica.turn.leader: A leader hands over before a long pause.
-        if is_long && self.health.is_leader() && has_successor {
+        if is_long && self.health.is_leader() && !must_lead {
             // The machine refuses this request while an earlier handover continues.
             let _ = machine.request(self.now, cluster::Request::HandOver);
             self.turns.stage = Stage::HandingOver { until: self.now.after(HAND_OVER_TIMEOUT) };

@@ -119,6 +119,7 @@ impl Nodes {
         (0..3).filter(|at| self.hosts[*at].walks.iter().any(|(running, ..)| *running == walk)).collect()
     }
 
+    #[track_caller]
     pub(super) fn run_until(&mut self, limit: Duration, mut is_done: impl FnMut(&Self) -> bool) {
         let deadline = self.now.after(limit);
         while !is_done(self) {

@@ -48,6 +48,29 @@ fn nodes_take_turns_and_no_leader_encodes() {
 }
 
 #[test]
+fn leader_does_not_hand_over_while_a_follower_needs_its_snapshot() {
+    let (mut nodes, [leader, odd, _]) = start(SnapshotCost::Low, Duration::ZERO);
+    nodes.job_times = [Duration::MAX, Duration::ZERO, Duration::MAX];
+    ERROR.set(1);
+    assert_eq!(nodes.complete(odd.command(7)), Ok(7));
+    nodes.job_times = [Duration::ZERO; 3];
+    let is_outvoted = || odd.status().problems.iter().any(Problem::distrusts_state);
+
+    // The state becomes costly after the comparison has begun, so that no node is spared.
+    nodes.walk_times = [TIMEOUT / 4; 3];
+    nodes.run_until(5 * TIMEOUT, |nodes| {
+        nodes.walking(Walk::Hash).len() + nodes.walking(Walk::Encode).len() == 3
+    });
+    COST.set(SnapshotCost::LongPause);
+    nodes.run_until(5 * TIMEOUT, |_| is_outvoted());
+
+    nodes.run_until(10 * TIMEOUT, |_| {
+        assert!(leader.status().is_leader);
+        !is_outvoted()
+    });
+}
+
+#[test]
 fn spared_node_takes_no_turn_while_the_others_hash() {
     let (mut nodes, handles) = start(SnapshotCost::LongPause, Duration::MAX);
     nodes.complete(append(&handles[0], 1));
@@ -119,9 +142,13 @@ fn slow_encoder_is_no_hang_unless_it_never_returns() {
 
 #[test]
 fn costly_replica_that_differs_is_repaired_without_a_dispute() {
-    for cost in [SnapshotCost::LongPause, SnapshotCost::Background] {
+    for (cost, walk_time) in [
+        (SnapshotCost::LongPause, TIMEOUT / 4),
+        (SnapshotCost::LongPause, 3 * SECOND),
+        (SnapshotCost::Background, TIMEOUT / 4),
+    ] {
         for odd in 0..3 {
-            let (mut nodes, handles) = start(cost, TIMEOUT / 4);
+            let (mut nodes, handles) = start(cost, walk_time);
             nodes.job_times = [Duration::MAX; 3];
             nodes.job_times[odd] = Duration::ZERO;
             ERROR.set(1);
@@ -129,7 +156,7 @@ fn costly_replica_that_differs_is_repaired_without_a_dispute() {
             nodes.job_times = [Duration::ZERO; 3];
 
             for _ in 0..100 {
-                nodes.run_for(TIMEOUT / 8);
+                nodes.run_for(walk_time / 2);
                 let mut problems = handles.iter().flat_map(|node| node.status().problems);
                 assert!(
                     !problems.any(|problem| matches!(problem, Problem::Disputed { .. })),
