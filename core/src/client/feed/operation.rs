@@ -39,10 +39,12 @@ pub enum Operation {
 /// A step of a node in the queue for snapshots. The log orders these steps, and the hosts keep the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TurnRequest {
-    /// The node enters the queue, or renews its place.
+    /// The node enters the queue at its end, unless it has a place.
     Enter(NodeId),
     /// The node leaves the queue.
     Leave(NodeId),
+    /// The node keeps its place, which has this number in its own queue.
+    Renew(NodeId, u64),
 }
 
 /// What the log has done with an operation.

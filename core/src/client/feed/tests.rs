@@ -190,8 +190,9 @@ fn comparisons_and_turns_have_their_golden_bytes() {
         Operation::Compare { spared: Some(node) },
         Operation::Turn(TurnRequest::Enter(node)),
         Operation::Turn(TurnRequest::Leave(node)),
+        Operation::Turn(TurnRequest::Renew(node, 5)),
     ];
     let mut bytes = Vec::new();
     encode(&operations, &mut bytes).expect("a vector is never full");
-    assert_eq!(bytes, [0, 1, 7, 3, 0, 7, 3, 1, 7]);
+    assert_eq!(bytes, [0, 1, 7, 3, 0, 7, 3, 1, 7, 3, 2, 7, 5]);
 }

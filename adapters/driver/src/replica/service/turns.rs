@@ -3,6 +3,9 @@
 //! A node enters a queue through the log, so all nodes see the same order. The first node has its turn until
 //! its copy is written or checked. A place in the queue is a lease, which a node that has stopped loses.
 //!
+//! A node that restarts or loads a snapshot has missed requests. So places are numbered, and each renewal
+//! repeats its number. Otherwise two nodes could each see the other one first, and wait for it.
+//!
 //! No safety rests on turns. A node copies its state out of turn if it needs the space, if the log does not
 //! commit its request, or if it has waited for too long.
 //!
@@ -50,8 +53,8 @@ impl Turn {
 
 #[derive(Default)]
 pub(super) struct Turns {
-    /// The nodes in their order, each with the end of its lease. No node is listed twice.
-    queue: Vec<(NodeId, Instant)>,
+    /// Ordered by number, then by node. No node is listed twice.
+    queue: Vec<Place>,
     /// The copies that this node has yet to make. Each gets a turn of its own.
     wanted: VecDeque<(Wanted, SnapshotCost)>,
     stage: Stage,
@@ -62,6 +65,12 @@ pub(super) struct Turns {
     enter_at: Instant,
     /// A comparison came while no node had a turn, and the check of the encoding has yet to follow.
     is_check_due: bool,
+}
+
+struct Place {
+    node: NodeId,
+    number: u64,
+    expires_at: Instant,
 }
 
 enum Wanted {
@@ -92,15 +101,36 @@ impl Turns {
     /// Handles a request that the log has delivered.
     pub(super) fn on_request(&mut self, now: Instant, request: TurnRequest, own_id: NodeId) {
         match request {
-            TurnRequest::Enter(node) => match self.queue.iter_mut().find(|(queued, _)| *queued == node) {
-                Some((_, expires_at)) => *expires_at = now.after(LEASE),
-                None => self.queue.push((node, now.after(LEASE))),
-            },
-            TurnRequest::Leave(node) => self.queue.retain(|(queued, _)| *queued != node),
+            TurnRequest::Enter(node) => {
+                let next_number = self.queue.last().map_or(0, |last| last.number.saturating_add(1));
+                self.set_place(now, node, self.number_of(node).unwrap_or(next_number));
+            }
+            TurnRequest::Renew(node, number) => self.set_place(now, node, number),
+            TurnRequest::Leave(node) => self.queue.retain(|place| place.node != node),
         }
 
         if let Stage::Queued { has_place, .. } = &mut self.stage {
             *has_place |= request == TurnRequest::Enter(own_id);
+        }
+    }
+
+    fn set_place(&mut self, now: Instant, node: NodeId, number: u64) {
+        self.queue.retain(|place| place.node != node);
+        self.queue.push(Place { node, number, expires_at: now.after(LEASE) });
+        self.queue.sort_by_key(|place| (place.number, place.node));
+    }
+
+    fn number_of(&self, node: NodeId) -> Option<u64> {
+        self.queue.iter().find(|place| place.node == node).map(|place| place.number)
+    }
+
+    /// The request with which this node gets its place, or keeps it.
+    fn next_request(&self, own_id: NodeId) -> TurnRequest {
+        // The queue may still list the place of the previous turn.
+        let is_entering = matches!(self.stage, Stage::Queued { has_place: false, .. });
+        match self.number_of(own_id) {
+            Some(number) if !is_entering => TurnRequest::Renew(own_id, number),
+            Some(_) | None => TurnRequest::Enter(own_id),
         }
     }
 
@@ -109,7 +139,7 @@ impl Turns {
     pub(super) fn on_comparison(&mut self, now: Instant, asked: Comparison, own_id: NodeId) -> Comparison {
         self.is_check_due = !self.is_taken();
         match self.queue.first() {
-            Some((first, _)) if asked == Comparison::Sparing(*first) => return Comparison::Replies,
+            Some(first) if asked == Comparison::Sparing(first.node) => return Comparison::Replies,
             None if asked == Comparison::Sparing(own_id) => self.enter_at = now.after(HEAD_START),
             Some(_) | None => {}
         }
@@ -177,7 +207,7 @@ impl StateService {
         let now = self.now;
         let own_id = self.log.own_id();
         // Rule replica.turn.lease: A node that has stopped loses its turn.
-        self.turns.queue.retain(|(_, expires_at)| now < *expires_at);
+        self.turns.queue.retain(|place| now < place.expires_at);
 
         // A node enters the queue while it still hashes, so that the spared node waits behind it.
         if self.backlog.is_in_long_pause() {
@@ -208,7 +238,7 @@ impl StateService {
 
         if now >= self.turns.renew_at {
             self.turns.renew_at = now.after(RENEWAL_INTERVAL);
-            propose(machine, now, Operation::Turn(TurnRequest::Enter(own_id)));
+            propose(machine, now, Operation::Turn(self.turns.next_request(own_id)));
         }
     }
 
@@ -219,7 +249,7 @@ impl StateService {
 
     fn has_wait_ended(&self, machine: &Cluster<CommandLog>, since: Instant, has_place: bool) -> bool {
         // Rule replica.turn.order: A node waits for the nodes that have asked before it.
-        let is_first = self.turns.queue.first().is_none_or(|(node, _)| *node == self.log.own_id());
+        let is_first = self.turns.queue.first().is_none_or(|first| first.node == self.log.own_id());
         let timeout = if has_place { TURN_TIMEOUT } else { LEASE };
         let is_hopeless = self.now.since(since) >= timeout || lacks_majority(machine.status());
         (has_place && is_first) || is_hopeless || needs_space(machine)
@@ -298,4 +328,28 @@ pub(super) fn has_difference(status: &cluster::Status) -> bool {
         .problems
         .iter()
         .any(|problem| matches!(problem, Problem::Differs { .. }) || problem.distrusts_state())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_that_have_seen_different_orders_agree_after_a_renewal() {
+        let now = Instant::default();
+        let [a, b] = [1, 2].map(NodeId::new);
+        let mut nodes = [(a, b), (b, a)].map(|(own_id, other)| {
+            let mut turns = Turns::default();
+            turns.on_request(now, TurnRequest::Enter(other), own_id);
+            turns.on_request(now, TurnRequest::Enter(own_id), own_id);
+            (own_id, turns)
+        });
+
+        for request in nodes.each_ref().map(|(own_id, turns)| turns.next_request(*own_id)) {
+            for (own_id, turns) in &mut nodes {
+                turns.on_request(now, request, *own_id);
+            }
+        }
+        assert_eq!(nodes.map(|(_, turns)| turns.queue[0].node), [a, a]);
+    }
 }
