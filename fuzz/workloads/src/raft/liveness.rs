@@ -79,10 +79,12 @@ impl LivenessPhase {
             .iter()
             .filter(|&&(node, _)| workload.applied.applied(node) < workload.history.committed())
             .count();
-        if owed + behind > 0 {
+        if owed > 0 {
             // A proposal that was lost with its leader completes once another entry is committed at its
-            // index.
+            // index. A node that is only behind has to catch up without such help.
             workload.propose(leader, context);
+        }
+        if owed + behind > 0 {
             return Ok(Some(format!("{owed} pending requests, {behind} nodes behind")));
         }
         let since = self.leader.map_or(now, |(_, _, since)| since);
