@@ -223,6 +223,27 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.applied.index
     }
 
+    /// The number of commands that are committed but not applied, with each command of a
+    /// [batch](Application::batch_len). The count is extrapolated if more than 256 entries wait, or if some
+    /// are only on the disk.
+    pub fn committed_backlog(&self) -> u64 {
+        const MAX_SAMPLES: u64 = 256;
+
+        let waiting = self.raft.status().commit.get().saturating_sub(self.applied.index.get());
+        let stride = waiting.div_ceil(MAX_SAMPLES).max(1);
+        let indexes = (1..=waiting / stride).map(|step| Index::new(self.applied.index.get() + step * stride));
+
+        let mut entries = 0;
+        let mut commands = 0;
+        for entry in indexes.filter_map(|index| self.raft.entry(index)) {
+            entries += 1;
+            if let Content::Command(stamped) = &entry.content {
+                commands += stamped.operation.command().map_or(0, A::batch_len) as u64;
+            }
+        }
+        waiting.saturating_mul(commands).checked_div(entries).unwrap_or(waiting)
+    }
+
     /// The unapplied commands that this node has in memory, newest first. They may never commit. After a
     /// restart, these are all commands after the snapshot until a leader is known.
     pub fn unapplied(&self) -> impl Iterator<Item = &A::Command> {

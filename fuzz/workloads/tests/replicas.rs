@@ -85,3 +85,11 @@ fn clients_outlive_their_cluster() {
         assert_eq!(machine("replica").run(Simulation::new(seed, 3, Faults::none())).violation, None);
     }
 }
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn overload_is_refused_whatever_the_sizes_of_batches() {
+    for seed in [280, 354] {
+        assert_eq!(machine("replica").run(Simulation::random(seed, 5)).violation, None);
+    }
+}

@@ -89,6 +89,7 @@ pub(super) struct RunningJob {
     /// The time at which the oldest step of the job was queued.
     due_since: Instant,
     size_bytes: usize,
+    command_count: usize,
     /// The last entry that the job applies, or skips by loading a snapshot.
     through: Index,
     /// One caller for each read. `None` for a caller that has got an error meanwhile.
@@ -185,6 +186,7 @@ impl Backlog {
             began_at: now,
             due_since: self.steps.front().map_or(now, |(since, _)| *since),
             size_bytes: 0,
+            command_count: 0,
             through: Index::default(),
             readers: Vec::new(),
             signals: Arc::default(),
@@ -244,6 +246,7 @@ impl Backlog {
             job.size_bytes += step.size_bytes(self.max_bytes);
             let Step::Entry(mut entry) = step else { unreachable!("only entries were counted") };
             job.through = entry.last().index;
+            job.command_count += entry.commands.len();
             self.unapplied_commands -= entry.commands.len();
             // A node that replays its log may find thousands of comparisons. Hashing the state is expensive,
             // so all comparisons but the last cover only the replies.
@@ -466,14 +469,13 @@ impl Backlog {
         (self.pace / JOBS_PER_PERIOD).clamp(1, MAX_BATCH)
     }
 
-    /// The average number of commands in the waiting entries, and at least 1.
-    pub(super) fn commands_per_entry(&self) -> usize {
-        self.unapplied_commands.checked_div(self.steps.len()).unwrap_or(0).max(1)
-    }
-
-    /// The number of commands, of any node, that no job has taken.
+    /// The number of commands, of any node, that wait here or in the running job.
     pub(super) const fn unapplied_commands(&self) -> usize {
-        self.unapplied_commands
+        match &self.activity {
+            // One batch of a faster node can keep a job busy for longer than a timeout.
+            Activity::Running(job) => self.unapplied_commands + job.command_count,
+            Activity::Idle(_) => self.unapplied_commands,
+        }
     }
 
     /// The number of callers that wait here for the reply to a command.

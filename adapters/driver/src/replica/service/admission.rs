@@ -263,15 +263,10 @@ impl StateService {
     }
 
     /// Estimates the load of the application from the commands in the backlog. If the backlog has overflowed,
-    /// the committed entries that wait in the log are added.
+    /// the committed commands that wait in the log are added.
     fn load(&self, machine: &Cluster<CommandLog>) -> Load {
-        let waiting_in_log = match machine.machine() {
-            Some(log) if self.health.has_overflow() => {
-                log.status().commit.get().saturating_sub(log.applied().get())
-            }
-            Some(_) | None => 0,
-        };
-        let commands_in_log = waiting_in_log.saturating_mul(self.backlog.commands_per_entry() as u64);
+        let overflowing_log = machine.machine().filter(|_| self.health.has_overflow());
+        let commands_in_log = overflowing_log.map_or(0, CommandLog::committed_backlog);
         let unapplied = commands_in_log.saturating_add(self.backlog.unapplied_commands() as u64);
 
         // Rule replica.overload.others: The entries of other nodes take the time of the application too.
