@@ -74,6 +74,8 @@ pub struct RawNode<S: Service> {
     now: Instant,
     wall_time: WallTime,
     phase: Phase,
+    /// A job of [`Queue::Check`] is running.
+    is_checking: bool,
     shrinking: Shrinking,
     disk: Option<DiskSpace>,
 }
@@ -154,6 +156,7 @@ impl<S: Service> RawNode<S> {
             now,
             wall_time: WallTime::UNIX_EPOCH,
             phase: Phase::Running,
+            is_checking: false,
             shrinking: Shrinking::new(now),
             disk: None,
         })
@@ -291,6 +294,7 @@ impl<S: Service> RawNode<S> {
             }
             DoneKind::Application(done) => self.outputs.service.on_done(self.now, done),
             DoneKind::Check(result) => {
+                self.is_checking = false;
                 self.outputs.service.on_checked(self.now, result);
                 Ok(())
             }
@@ -298,7 +302,8 @@ impl<S: Service> RawNode<S> {
                 match queue {
                     Queue::Log => self.outputs.store.on_job_panicked(),
                     Queue::Snapshot => self.outputs.store.snapshots.on_job_panicked(),
-                    Queue::Application | Queue::Check | Queue::LookUp => {}
+                    Queue::Check => self.is_checking = false,
+                    Queue::Application | Queue::LookUp => {}
                 }
                 Err(reason)
             }
@@ -517,7 +522,10 @@ impl<S: Service> RawNode<S> {
         while let Some(order) = service.poll() {
             match order {
                 Order::Run(job) => return Some(Job(JobKind::Application(job))),
-                Order::Check(job) => return Some(Job(JobKind::Check(job))),
+                Order::Check(job) => {
+                    self.is_checking = true;
+                    return Some(Job(JobKind::Check(job)));
+                }
                 Order::Body(body) => {
                     if let Some(task) = store.snapshots.on_body(self.now, body) {
                         store.add(task);

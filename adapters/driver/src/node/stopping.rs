@@ -124,12 +124,15 @@ impl<S: Service> RawNode<S> {
         // A caller may restart the node as soon as it has stopped, and would find the directory locked.
         // Rule node.stop.storage: Storage is closed before the node reports that it has stopped.
         let is_closed = is_storage_closed && self.outputs.service.is_idle();
-        if !is_closed && Some(self.now) < self.phase_deadline() {
+        let is_shutdown = matches!(reason, StopReason::Shutdown);
+        // A check has a copy of the state, which may share its files. The check of a large state can outlast
+        // the timeout, and that is no failure.
+        let awaits_check = is_shutdown && self.is_checking;
+        if (!is_closed || awaits_check) && Some(self.now) < self.phase_deadline() {
             return None;
         }
 
         // A shutdown that times out becomes a failure. An earlier failure keeps its reason.
-        let is_shutdown = matches!(reason, StopReason::Shutdown);
         let reason = if is_closed || !is_shutdown {
             reason.clone()
         } else if is_storage_closed {
