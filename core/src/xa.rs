@@ -16,6 +16,9 @@
 //! - A transaction is decided as long as a majority of the nodes runs, whichever node began it.
 //! - A resource prepares a transaction at most once. One process never has two calls for the same transaction
 //!   in progress.
+//! - Transactions do not deadlock across resources, unless a node moves while they run. The resources of a
+//!   transaction prepare it one after another, in the order of their addresses. Different transactions are
+//!   prepared concurrently.
 //! - **No abort is presumed.** A transaction is in the log before any resource prepares it. So if a prepared
 //!   transaction has no record, the log with that record was lost. The transaction stays prepared, *in
 //!   doubt*, until an operator decides it.

@@ -186,8 +186,8 @@ impl<W> Postgres<W> {
         })
     }
 
-    /// Sets the time for which a statement waits for a lock. The default is 1 s. No server can detect a
-    /// deadlock that spans two databases, so only this timeout resolves such a deadlock.
+    /// Sets the time for which a statement waits for a lock. The default is 1 s. A transaction keeps its
+    /// locks until all its databases have prepared it, so allow for that time.
     #[must_use]
     pub fn lock_timeout(self, lock_timeout: Duration) -> Self {
         Self { lock_timeout, ..self }

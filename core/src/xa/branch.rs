@@ -23,6 +23,8 @@ pub(super) struct Branch {
 /// What the coordinator expects of a branch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Demand {
+    /// Do not prepare the transaction yet, because another resource has to vote first.
+    Defer,
     /// Prepare the transaction, and report the vote.
     Vote,
     /// Stay prepared, because other votes are missing.
@@ -68,7 +70,7 @@ impl Branch {
     /// `on_listing` instead.
     pub(super) fn follow(&mut self, now: Instant) {
         self.step = match (&self.step, self.demand) {
-            (Step::Queued(..), Some(Demand::Vote)) => return,
+            (Step::Queued(..), Some(Demand::Defer | Demand::Vote)) => return,
             (Step::Queued(..), _) => Step::Ended(None),
             (Step::Prepared | Step::Checking, Some(Demand::Apply(Decision::Abort))) => {
                 Step::Due(Decision::Abort, now)

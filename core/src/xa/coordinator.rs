@@ -71,8 +71,8 @@ pub(super) enum Access {
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum BranchState {
-    /// The transaction is undecided, and the registered incarnation has to prepare this write. The index is
-    /// that of the log entry which began the transaction.
+    /// The transaction is undecided, and the registered incarnation has to prepare this write in its turn.
+    /// The index is that of the log entry which began the transaction.
     Requested(Index, Bytes),
     /// The resource may have prepared the transaction, and has to apply its decision.
     Pending,
@@ -308,20 +308,19 @@ impl Coordinator {
         }
     }
 
-    /// Aborts a transaction whose votes have timed out. The resources that have not voted accept no new
-    /// transactions until they register again.
+    /// Aborts a transaction whose votes have timed out. The resource whose vote is next accepts no new
+    /// transactions until it registers again.
     fn on_overdue(&mut self, entry: EntryMeta, tx: TxId) {
-        let mut reason = None;
-        for late_resource in self.resources.iter_mut().filter(|resource| resource.owes_vote(tx)) {
-            if late_resource.access != Access::Closed {
-                late_resource.access = Access::Silent;
-            }
-            reason = Some(Abort::TimedOut(late_resource.address.clone()));
+        let next_voter = self.next_voter(tx);
+        let late_resource =
+            self.resources.iter_mut().find(|resource| Some(resource.incarnation) == next_voter);
+        let Some(late_resource) = late_resource else { return };
+        if late_resource.access != Access::Closed {
+            late_resource.access = Access::Silent;
         }
 
-        if let Some(reason) = reason {
-            self.decide(entry, tx, Outcome::Aborted(reason));
-        }
+        let reason = Abort::TimedOut(late_resource.address.clone());
+        self.decide(entry, tx, Outcome::Aborted(reason));
     }
 
     /// Applies an operator's decision, unless it contradicts the recorded one or commits before all votes are
@@ -457,6 +456,13 @@ impl Coordinator {
     /// The transactions that still have a branch at some resource.
     pub(super) fn unfinished(&self) -> BTreeSet<TxId> {
         self.resources.iter().flat_map(|resource| resource.branches.keys().copied()).collect()
+    }
+
+    /// The incarnation that has to prepare a transaction now: of the resources that have not voted, the one
+    /// with the lowest address. Returns `None` once the voting has ended.
+    pub(super) fn next_voter(&self, tx: TxId) -> Option<Incarnation> {
+        let voters = self.resources.iter().filter(|resource| resource.owes_vote(tx));
+        voters.min_by_key(|resource| &resource.address).map(|resource| resource.incarnation)
     }
 
     /// The outcome of a transaction, as in its [`status`](Self::status).

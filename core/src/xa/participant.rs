@@ -222,13 +222,20 @@ impl Participant {
         let queued_through = self.requested_through;
         let mut in_doubt_count = 0;
         for (&tx, state) in &own_resource.branches {
+            // If all resources prepared at once, two transactions could each lock a row at one resource, and
+            // wait for each other at another. No database can detect that deadlock. With one order for all,
+            // a transaction that waits at a resource holds nothing at a later one, so no cycle spans two.
+            // Rule xa.prepare.turn: A resource prepares only after those with lower addresses have voted.
+            let is_next_voter = coordinator.next_voter(tx) == Some(own_resource.incarnation);
+            let vote_demand = if is_next_voter { Demand::Vote } else { Demand::Defer };
+
             let (demand, initial_step) = match (state, coordinator.outcome(tx)) {
                 // Rule xa.prepare.once: A copy of the coordinator that has gone back repeats no prepare.
                 (BranchState::Requested(index, write), _) if *index > queued_through => {
                     self.requested_through = self.requested_through.max(*index);
-                    (Demand::Vote, Step::Queued(*index, write.clone()))
+                    (vote_demand, Step::Queued(*index, write.clone()))
                 }
-                (BranchState::Requested(..), _) => (Demand::Vote, Step::Uncertain),
+                (BranchState::Requested(..), _) => (vote_demand, Step::Uncertain),
                 (BranchState::Pending, Some(Outcome::Undecided)) => (Demand::Wait, Step::Prepared),
                 (BranchState::Pending, outcome) => {
                     let decision = outcome.and_then(Outcome::decision);
@@ -343,7 +350,7 @@ impl Participant {
         }
     }
 
-    /// Starts as many of the queued prepares as the limits allow.
+    /// Starts the queued prepares that are not deferred, as many as the limits allow.
     fn start_prepares(&mut self, calls: &mut Vec<Call>) {
         let active_count = self.count_branches(|step| !matches!(step, Step::Queued(..) | Step::Ended(_)));
         let free_capacity = (self.limits.branches as usize).saturating_sub(active_count);
@@ -353,13 +360,14 @@ impl Participant {
 
         let mut queued = Vec::new();
         for (&tx, branch) in &self.branches {
-            if let Step::Queued(index, _) = branch.step {
+            if let Step::Queued(index, _) = branch.step
+                && branch.demand == Some(Demand::Vote)
+            {
                 queued.push((index, tx));
             }
         }
-        // If two resources prepared in different orders, each could fill up with transactions that wait for
-        // capacity at the other one.
-        // Rule xa.prepare.order: All resources prepare transactions in the order of the log.
+        // In the order of their IDs, the transactions of one node could starve those of the others.
+        // Rule xa.prepare.order: Transactions that wait for capacity are prepared in the order of the log.
         queued.sort_by_key(|(index, _)| *index);
 
         for (_, tx) in queued.into_iter().take(limit) {
@@ -515,8 +523,9 @@ impl Participant {
         self.counters
     }
 
-    /// Time limit for the votes. It is longer than the limit for a call, so that a call which hangs fails
-    /// first. The caller then gets that resource's error instead of a plain timeout.
+    /// Time limit for all votes together. It is longer than the limit for a call, so that a call which hangs
+    /// fails first, unless the earlier votes were slow. The caller then gets that resource's error instead of
+    /// a plain timeout.
     fn vote_timeout(&self) -> Duration {
         self.timeout.saturating_add(self.timeout / 4)
     }

@@ -2,7 +2,7 @@
 //! the rest.
 
 use quorate::xa::{
-    Begin, Call, Command, Coordinator, Decision, Failure, Incarnation, Limits, Outcome, Participant,
+    Abort, Begin, Call, Command, Coordinator, Decision, Failure, Incarnation, Limits, Outcome, Participant,
     Rejection, Reply, Report,
 };
 use quorate::{ClusterId, EntryMeta, Index, Instant, NodeId, State, Timestamp, TxId, WallTime, codec};
@@ -176,6 +176,26 @@ fn resource_prepares_in_the_order_of_the_log() {
     let mut world = World::new();
     assert_eq!(world.apply(begin(0, "later", None)), Ok(Some(tx(0))));
     assert_eq!(world.turn(), [1, 0].map(|number| Call::Prepare(tx(number), "+".into())));
+}
+
+#[test]
+fn resource_prepares_after_the_vote_of_a_lower_address() {
+    let mut world = World::new();
+    world.register(A, "c");
+    assert_eq!(world.turn(), []);
+
+    world.report(&[B], 1, Report::Prepared);
+    assert_eq!(world.turn(), [Call::Prepare(tx(1), "+".into())]);
+}
+
+#[test]
+fn timeout_spares_a_resource_that_waits_for_its_turn() {
+    let mut world = World::new();
+    world.report(&[B], 1, Report::Overdue);
+
+    assert_eq!(world.coordinator.outcome(tx(1)), Some(&Outcome::Aborted(Abort::TimedOut("a".into()))));
+    assert_eq!(world.coordinator.check_resource("a"), Err(Rejection::Unavailable("a".into())));
+    assert_eq!(world.coordinator.check_resource("b"), Ok(()));
 }
 
 #[test]

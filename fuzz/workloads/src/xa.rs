@@ -38,6 +38,8 @@ quorate_sim::paths! {
         Unknown = "a caller got no outcome",
         Repeated = "a key was repeated after its commit",
         LatePrepare = "a prepare took effect after its abort",
+        RowWait = "a prepare waited for a row lock",
+        Contention = "callers contended for one row in all databases",
         FailedWithEffect = "a call failed after its effect",
         Mixed = "a database lost a committed transaction",
         Resolved = "an operator resolved a transaction",

@@ -27,3 +27,10 @@ fn recovery_decides_nothing_from_an_uncommitted_entry() {
     let runs = (0..400).map(|seed| machine("xa").run(Simulation::new(seed, 3, Faults::none())));
     assert_passes_path("a new cluster was bootstrapped from survivors", 25, runs);
 }
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn transactions_on_the_same_rows_do_not_deadlock() {
+    let runs = (0..100).map(|seed| machine("xa").run(Simulation::new(seed, 3, Faults::none())));
+    assert_passes_path("callers contended for one row in all databases", 5, runs);
+}

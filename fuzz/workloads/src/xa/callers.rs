@@ -17,6 +17,8 @@ pub(super) struct Order {
     pub(super) writes: Vec<(String, Write)>,
     pub(super) key: Option<String>,
     pub(super) refused_at: Option<usize>,
+    /// Each database has one hot row. The other orders write rows of their own.
+    pub(super) writes_hot_row: bool,
     /// The attempts that have taken effect, or still may.
     pub(super) attempts: u32,
     pub(super) committed: Option<TxId>,
@@ -31,6 +33,7 @@ impl Bank {
             let order =
                 self.new_order(self.all().filter(|at| *at == first || self.below(3) > 0), self.below(2) == 0);
             self.orders.borrow_mut()[order].refused_at = Some(first).filter(|_| self.below(8) == 0);
+            self.orders.borrow_mut()[order].writes_hot_row = self.below(4) == 0;
             let may_repeat = self.order(order).key.is_some() && self.outcomes > FEW_OUTCOMES;
             for _ in 0..if may_repeat { 1 + self.below(3) } else { 1 } {
                 self.spawn(Rc::clone(&self).call(order));

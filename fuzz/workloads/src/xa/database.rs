@@ -27,6 +27,8 @@ pub(super) struct Database {
     pub(super) hangs_until: [u64; 3],
     pub(super) fails_until: [u64; 3],
     pub(super) is_unsure_until: [u64; 3],
+    /// An application that bypasses the cluster has locked the hot row.
+    pub(super) has_foreign_lock: bool,
     /// The number of calls so far.
     pub(super) calls: u64,
     /// The latest call for each transaction.
@@ -161,6 +163,15 @@ impl Bank {
         while self.now() < self.database(at).hangs_until[kind] {
             self.tasks.sleep(20_000).await;
         }
+        while self.waits_for_row(at, call) {
+            // The wait ends with its session.
+            if answer.strong_count() == 0 {
+                return Ok(());
+            }
+            self.reach(Path::RowWait);
+            self.tasks.sleep(latency()).await;
+        }
+
         let fails = self.now() < self.database(at).fails_until[kind];
         let mut result = if fails { Err("the database is down".into()) } else { self.execute(at, call) };
         if result.is_ok() && self.now() < self.database(at).is_unsure_until[kind] {
@@ -175,6 +186,15 @@ impl Bank {
             answer.update(|answer| *answer = Some(result));
         }
         Ok(())
+    }
+
+    /// Returns true if a call needs the hot row, and that row is locked. A prepared transaction keeps its
+    /// lock until it ends. As in PostgreSQL, any of the waiting calls may get the lock next.
+    fn waits_for_row(&self, at: usize, call: Call) -> bool {
+        let Call::Prepare(tx, _) = call else { return false };
+        let writes_hot_row = |tx: &TxId| self.orders.borrow()[self.fate(*tx).order].writes_hot_row;
+        let database = self.database(at);
+        writes_hot_row(&tx) && (database.has_foreign_lock || database.prepared.iter().any(writes_hot_row))
     }
 
     fn execute(&self, at: usize, call: Call) -> Result<Vec<TxId>, ResourceError> {

@@ -84,7 +84,7 @@ impl Bank {
             self.tasks.sleep(self.below(cut_at - self.now())).await;
             has_backup = uses_backup && self.running(leader).replica().backup(&backup, None).await.is_ok();
         };
-        let callers = join_all((0..6).map(|_| self.send_one_order()));
+        let callers = join_all((0..6).map(|_| self.send_one_order(self.choose(&[slow, self.any_host()]))));
         let activity = join(join(callers, back_up), self.cut_off(leader, cut_at, lost_at));
         self.tasks.within(lost_at - self.now(), activity).await;
         self.tasks.sleep_until(lost_at).await;
@@ -98,10 +98,10 @@ impl Bank {
         Origin::Survivors(survivors.into_iter().map(|at| directories[at].clone()).collect())
     }
 
-    async fn send_one_order(&self) {
+    /// Sends an order whose last vote is that of the host `last`.
+    async fn send_one_order(&self, last: usize) {
         self.tasks.sleep(self.below(BURST_MICROS)).await;
-        let first = self.any_host();
-        let hosts = self.all().filter(|at| *at == first || self.below(3) > 0);
+        let hosts = (0..=last).filter(|at| *at == last || self.below(3) > 0);
         let order = self.new_order(hosts, self.below(2) == 0);
         self.expect(self.transact(&self.any_node(), order).await.map(drop));
     }

@@ -2,7 +2,7 @@
 
 use super::database::{END, LIST, PREPARE};
 use super::{Bank, FEW_OUTCOMES, Node, Path, SECOND};
-use futures_util::future::{join, try_join_all};
+use futures_util::future::{join, try_join, try_join_all};
 use quorate::TxId;
 use quorate::xa::{Decision, Outcome, Status};
 use quorate_driver::replica::{Change, Error, ErrorKind};
@@ -34,7 +34,7 @@ impl Bank {
         )?;
         for _ in 0..SCENARIOS {
             let (at, nodes) = (self.any_host(), self.hosts.len());
-            match self.below(12) {
+            match self.below(13) {
                 0 => self.try_keys(at).await?,
                 1 => self.try_hung_prepare(at).await?,
                 2 => self.try_failing_commit(at).await?,
@@ -44,9 +44,10 @@ impl Bank {
                 6 if nodes > 2 => self.try_dead_node(at).await?,
                 6 | 10 if nodes == 2 => self.try_copy_from_before_a_loss(at).await?,
                 7 if nodes > 1 => self.try_removal(at).await?,
-                8 if nodes > 1 => self.try_without_majority(at).await?,
+                8 if nodes > 1 => self.try_without_majority(at % (nodes - 1)).await?,
                 9 if nodes > 1 => self.try_changed_node(at).await?,
                 11 => self.try_cancelled_prepare(at).await?,
+                12 => self.try_hot_row(at).await?,
                 _ => self.try_load().await?,
             }
             self.settle().await?;
@@ -104,6 +105,30 @@ impl Bank {
         let change = self.tasks.within(SECOND, self.running(0).replica().changes().next()).await;
         expect(self.database(0).calls - calls, "an idle database gets few calls", |calls| *calls <= 4)?;
         expect(change, "an idle cluster has no commands", Option::is_none)
+    }
+
+    /// Callers on all nodes write the same row of several databases. At first, one database has it locked.
+    async fn try_hot_row(&self, at: usize) -> Check {
+        self.reach(Path::Contention);
+        let write_hot_row = async || {
+            let first = self.any_host();
+            let order = self.new_order(self.all().filter(|at| *at == first || self.below(4) > 0), false);
+            self.orders.borrow_mut()[order].writes_hot_row = true;
+            let result = self.transact(&self.any_node(), order).await?;
+            expect(result, "transactions on the same rows commit in turn", Result::is_ok)
+        };
+        let write_other_rows = async {
+            self.tasks.sleep(PROMPT_MICROS).await;
+            let committed = self.tasks.within(PROMPT_MICROS, self.commit(self.all())).await.transpose()?;
+            self.database(at).has_foreign_lock = false;
+            expect(committed, "a locked row delays no transaction on other rows", Option::is_some)
+        };
+
+        // Three callers leave capacity for a fourth, even with the smallest `max_transactions`.
+        self.database(at).has_foreign_lock = true;
+        try_join(try_join_all((0..3).map(|_| write_hot_row())), write_other_rows).await?;
+
+        try_join_all((0..8).map(|_| write_hot_row())).await.map(drop)
     }
 
     async fn try_keys(&self, at: usize) -> Check {
@@ -330,9 +355,9 @@ impl Bank {
         .await
     }
 
-    /// A node is cut off after its vote, and an operator decides for it.
+    /// A node is cut off after its vote, and an operator decides for it. The next host has not voted yet.
     async fn try_without_majority(&self, at: usize) -> Check {
-        let (node, slow) = (self.running(at), (at + 1) % self.hosts.len());
+        let (node, slow) = (self.running(at), at + 1);
         self.database(slow).hangs_until[PREPARE] = self.now() + 2 * PROMPT_MICROS;
         let tx = self.begin(&node).await?;
         self.tasks.sleep(PROMPT_MICROS).await;
