@@ -4,7 +4,7 @@
     cargo build -p quorate-tokio -p quorate-driver -p quorate-server --examples --bins
     adapters/tokio/e2e/run.py target/debug
 
-`postgres` and `transfers` need PostgreSQL, and run only if --only names them.
+`postgres`, `transfers` and `rate` need PostgreSQL, and run only if --only names them.
 """
 
 import argparse
@@ -435,11 +435,11 @@ def scheduler(scope):
     return f"{len(jobs) - 1} jobs in {len(posts)} posts"
 
 
-def start_postgres(scope):
+def start_postgres(scope, name="postgres", slots=100):
     """Returns the settings of a server with accounts, a function that asks it, and one that crashes it."""
     programs, data = (
         pathlib.Path(sorted(glob.glob("/usr/lib/postgresql/*/bin"))[-1]),
-        scope.directory / "postgres",
+        scope.directory / name,
     )
     [server], user = addresses(1), "postgres" if os.getuid() == 0 else None
     scope.directory.chmod(0o777)
@@ -447,7 +447,7 @@ def start_postgres(scope):
         [programs / name, *words], user=user, cwd="/", check=True, capture_output=True, text=True
     )
     port = server.split(":")[1]
-    options = f"-c listen_addresses=127.0.0.1 -p {port} -c max_prepared_transactions=100 -k {data}"
+    options = f"-c listen_addresses=127.0.0.1 -p {port} -c max_prepared_transactions={slots} -k {data}"
     control = lambda *words: run("pg_ctl", "-D", data, "-l", data / "log", "-o", options, "-w", *words)
     run("initdb", "-D", data, "-U", "postgres", "-A", "trust")
     control("start")
@@ -550,10 +550,27 @@ def transfers(scope):
     )
 
 
+def rate(scope):
+    """at least 95 % of the transfers between two PostgreSQL servers commit, also on one pair of rows"""
+    first, ask_first, _ = start_postgres(scope, "first")
+    second, ask_second, _ = start_postgres(scope, "second")
+    for ask in [ask_first, ask_second]:
+        ask("TRUNCATE accounts; INSERT INTO accounts SELECT generate_series(0, 15), 1000")
+
+    seconds = 10
+    for callers, rows in [(1, 1), (16, 16), (16, 1)]:
+        figures = Process(scope, "transfer_rate", callers, rows, seconds, first, second, *addresses(3)).line()
+        print(f"callers: {callers:2}, pairs of rows: {rows:2}: {figures}", flush=True)
+        committed, begun = map(int, re.match(r"(\d+) of (\d+)", figures).groups())
+        assert committed >= 0.95 * begun, figures
+
+    equal(sum(int(ask("SELECT sum(balance) FROM accounts")[0]) for ask in [ask_first, ask_second]), 32_000)
+
+
 def main():
     parts = {
         part.__name__: part
-        for part in [tutorial, seats, smol, statements, sqlite, scheduler, postgres, transfers]
+        for part in [tutorial, seats, smol, statements, sqlite, scheduler, postgres, transfers, rate]
     }
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
