@@ -7,16 +7,14 @@
 
 use std::fmt;
 use std::marker::PhantomData;
-use std::sync::Mutex;
+use std::ops::Deref;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use deadpool_postgres::{Manager, Object, Pool, PoolError};
 use quorate::{Position, SnapshotId, TxId};
-use quorate_driver::sync::lock;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::task::JoinSet;
+use tokio::sync::Semaphore;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::types::Type;
@@ -26,11 +24,11 @@ pub use tokio_postgres::{self, Client, NoTls};
 
 use crate::{Refusal, Resource, ResourceError};
 
-/// Maximum number of connections for prepares. Other calls have separate connections, because a prepare may
+/// Size of the pool.
+const CONNECTIONS: usize = 16;
+/// Maximum number of connections for prepares. The rest is reserved for other calls, because a prepare may
 /// wait for locks that only a commit frees.
 const PREPARE_CONNECTIONS: usize = 12;
-/// Maximum number of connections for commits, aborts and listings.
-const OTHER_CONNECTIONS: usize = 4;
 /// Timeouts that the server applies to each transaction. A node may vanish between `BEGIN` and the prepare.
 /// Without these timeouts, the server would keep the transaction's locks for hours, until TCP gives up.
 const SERVER_TIMEOUTS: &str =
@@ -103,7 +101,7 @@ pub struct SqlError {
 }
 
 /// A database whose writes are of the type `W`. It opens up to 16 connections when it needs them, and
-/// outlives restarts of the server.
+/// outlives restarts of the server. After a call has timed out, all idle connections are replaced.
 ///
 /// ```
 /// use quorate_tokio::ResourceError;
@@ -124,21 +122,14 @@ pub struct Postgres<W> {
     /// The start of the names of its prepared transactions.
     prefix: String,
     lock_timeout: Duration,
-    connect: Box<dyn Fn() -> BoxFuture<'static, Result<Connection, tokio_postgres::Error>> + Send + Sync>,
-    /// The pool of idle connections. A connection returns to the pool only after its call has ended, outside
-    /// of a transaction, and with its settings reset.
-    idle: Mutex<Vec<Connection>>,
+    pool: Pool,
     prepares: Semaphore,
-    others: Semaphore,
     write: PhantomData<fn(W)>,
 }
 
-/// A client, and the task that drives its socket. Dropping the connection aborts the task, which closes the
-/// socket.
-struct Connection {
-    client: Client,
-    _task: JoinSet<()>,
-}
+/// A connection that one call has taken from the pool. Dropping it without a `release` closes it, because its
+/// session may be inside a transaction.
+struct Connection(Option<Object>);
 
 impl<W> Postgres<W> {
     /// A resource for the database that a [connection string](Config) names. `tls` is [`NoTls`], or a
@@ -151,7 +142,11 @@ impl<W> Postgres<W> {
     /// The name is not 1 to 64 letters, digits, `-` or `_`, or the connection string is not valid.
     pub fn new<T>(name: &str, connection: &str, tls: T) -> Result<Self, ResourceError>
     where
-        T: MakeTlsConnect<Socket, Stream: Send, TlsConnect: Send> + Clone + Send + Sync + 'static,
+        T: MakeTlsConnect<Socket, Stream: Send + Sync, TlsConnect: Send + Sync>
+            + Clone
+            + Send
+            + Sync
+            + 'static,
         <T::TlsConnect as TlsConnect<Socket>>::Future: Send,
     {
         let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_".contains(letter);
@@ -164,24 +159,12 @@ impl<W> Postgres<W> {
         let mut config: Config = connection.parse()?;
         let options = format!("{} {SESSION_OPTIONS}", config.get_options().unwrap_or_default());
         config.options(options);
-        let connect = move || -> BoxFuture<'static, _> {
-            let config = config.clone();
-            let tls = tls.clone();
-            Box::pin(async move {
-                let (client, socket) = config.connect(tls).await?;
-                let mut task = JoinSet::new();
-                task.spawn(async { drop(socket.await) });
-                Ok(Connection { client, _task: task })
-            })
-        };
 
         Ok(Self {
             prefix: format!("quorate {name} "),
             lock_timeout: Duration::from_secs(1),
-            connect: Box::new(connect),
-            idle: Mutex::default(),
+            pool: Pool::builder(Manager::new(config, tls)).max_size(CONNECTIONS).build()?,
             prepares: Semaphore::new(PREPARE_CONNECTIONS),
-            others: Semaphore::new(OTHER_CONNECTIONS),
             write: PhantomData,
         })
     }
@@ -193,17 +176,12 @@ impl<W> Postgres<W> {
         Self { lock_timeout, ..self }
     }
 
-    /// Waits for one of the `permits`. Then takes an open connection from the pool, or connects if the pool
-    /// has none. Closed connections in the pool are discarded.
-    async fn take_connection<'p>(
-        &self,
-        permits: &'p Semaphore,
-    ) -> Result<(Connection, SemaphorePermit<'p>), ResourceError> {
-        let permit = permits.acquire().await?;
-        let idle = std::iter::from_fn(|| lock(&self.idle).pop()).find(|idle| !idle.client.is_closed());
-        match idle {
-            Some(idle) => Ok((idle, permit)),
-            None => Ok(((self.connect)().await?, permit)),
+    /// Takes an idle connection from the pool, or opens one. Waits while all connections are in use.
+    async fn take_connection(&self) -> Result<Connection, ResourceError> {
+        match self.pool.get().await {
+            Ok(pooled) => Ok(Connection(Some(pooled))),
+            Err(PoolError::Backend(error)) => Err(error.into()),
+            Err(error) => Err(error.into()),
         }
     }
 
@@ -284,43 +262,72 @@ impl<W: Statements> Resource for Postgres<W> {
     type Write = W;
 
     async fn prepare(&self, tx: TxId, write: &W) -> Result<(), ResourceError> {
-        let (connection, _permit) = self.take_connection(&self.prepares).await?;
-        let Err(error) = self.run_and_prepare(&connection.client, tx, write).await else {
-            lock(&self.idle).push(connection);
+        let _permit = self.prepares.acquire().await?;
+        let connection = self.take_connection().await?;
+        let Err(error) = self.run_and_prepare(&connection, tx, write).await else {
+            connection.release();
             return Ok(());
         };
 
         // The prepare has failed. The connection returns to the pool only if it can be reset.
         let reset = format!("ROLLBACK; {RESET_ROLE}; {RESET_SESSION}");
-        if connection.client.batch_execute(&reset).await.is_ok() {
-            lock(&self.idle).push(connection);
+        if connection.batch_execute(&reset).await.is_ok() {
+            connection.release();
         }
         Err(SqlError::of(&error).map_or(error, |reason| Refusal::new(&reason).into()))
     }
 
     async fn commit(&self, tx: TxId) -> Result<(), ResourceError> {
-        let (connection, _permit) = self.take_connection(&self.others).await?;
-        self.end(&connection.client, "COMMIT", tx).await?;
-        lock(&self.idle).push(connection);
+        let connection = self.take_connection().await?;
+        self.end(&connection, "COMMIT", tx).await?;
+        connection.release();
         Ok(())
     }
 
     async fn abort(&self, tx: TxId) -> Result<(), ResourceError> {
-        let (connection, _permit) = self.take_connection(&self.others).await?;
-        self.stop_statements(&connection.client, tx).await?;
-        self.end(&connection.client, "ROLLBACK", tx).await?;
-        lock(&self.idle).push(connection);
+        let connection = self.take_connection().await?;
+        self.stop_statements(&connection, tx).await?;
+        self.end(&connection, "ROLLBACK", tx).await?;
+        connection.release();
         Ok(())
     }
 
     async fn prepared(&self) -> Result<Vec<TxId>, ResourceError> {
-        let (connection, _permit) = self.take_connection(&self.others).await?;
+        let connection = self.take_connection().await?;
         let list = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()";
-        let rows = connection.client.query_typed(list, &[]).await?;
-        lock(&self.idle).push(connection);
+        let rows = connection.query_typed(list, &[]).await?;
+        connection.release();
 
         let names = rows.iter().filter_map(|row| row.try_get::<_, &str>(0).ok());
         Ok(names.filter_map(|name| name.strip_prefix(&self.prefix)?.parse().ok()).collect())
+    }
+}
+
+impl Connection {
+    /// Returns the connection to the pool, once its session is outside of a transaction and has been reset.
+    fn release(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Deref for Connection {
+    type Target = Client;
+
+    fn deref(&self) -> &Client {
+        self.0.as_ref().expect("`release` consumes the connection")
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        let Some(pooled) = self.0.take() else { return };
+
+        // The call has failed or was given up. After a failover, or if a firewall has forgotten this
+        // connection, the idle ones are dead too. Each of them would cost another timeout.
+        if let Some(pool) = Object::pool(&pooled) {
+            pool.retain(|_, _| false);
+        }
+        drop(Object::take(pooled));
     }
 }
 

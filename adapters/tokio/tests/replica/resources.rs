@@ -6,11 +6,14 @@ mod accounts;
 use std::time::Duration;
 
 use accounts::{Change, Sqlite};
+use futures_util::future::try_join_all;
 use quorate::{NodeId, TxId};
 use quorate_tokio::postgres::{Client, NoTls, Postgres, SqlError, Statements, tokio_postgres};
 use quorate_tokio::transactions::check_resource;
 use quorate_tokio::{ErrorKind, Resource, ResourceError, Transactions};
 use tempfile::TempDir;
+
+use crate::nodes::within;
 
 /// Checks SQLite, with statements that run at each start.
 async fn check_sqlite(mistake: &str) -> Result<(), ResourceError> {
@@ -114,6 +117,16 @@ async fn number(client: &Client, query: &str) -> Result<i64, ResourceError> {
     Ok(client.query_one(query, &[]).await?.get(0))
 }
 
+/// Polls a condition until it holds.
+async fn until(holds: impl AsyncFn() -> bool) {
+    within(async {
+        while !holds().await {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+}
+
 const fn tx(number: u64) -> TxId {
     TxId { coordinator: NodeId::new(1), number }
 }
@@ -185,4 +198,30 @@ async fn postgres_stops_the_statements_of_an_aborted_transaction() -> Result<(),
     }
     assert_eq!(resource.prepared().await?, [tx(1)]);
     resource.abort(tx(1)).await
+}
+
+#[tokio::test]
+#[ignore = "`e2e/run.py --only postgres` starts its server"]
+async fn postgres_replaces_all_connections_after_one_hangs() -> Result<(), ResourceError> {
+    let (client, resource) = table_with_login("pool").await?;
+    let sessions = async |condition: &str| {
+        let count = format!("SELECT count(*) FROM pg_stat_activity WHERE usename = 'pool' AND {condition}");
+        number(&client, &count).await.expect("the server runs")
+    };
+    try_join_all((0..8).map(|_| resource.prepared())).await?;
+    let pids = "SELECT string_agg(pid::text, ',') FROM pg_stat_activity WHERE usename = 'pool'";
+    let is_old = format!("pid IN ({})", client.query_one(pids, &[]).await?.get::<_, &str>(0));
+
+    // A refusal costs no connection.
+    resource.prepare(tx(1), &Sql("SELECT 1 / 0".into(), false)).await.expect_err("it divides by zero");
+    assert_eq!(sessions(&is_old).await, 8);
+
+    let hang = Sql("SELECT pg_sleep(600)".into(), false);
+    tokio::select! {
+        vote = resource.prepare(tx(2), &hang) => panic!("{vote:?}"),
+        () = until(async || sessions("wait_event = 'PgSleep'").await == 1) => {}
+    }
+    resource.abort(tx(2)).await?;
+    until(async || sessions(&is_old).await == 0).await;
+    Ok(())
 }
