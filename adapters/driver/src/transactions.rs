@@ -318,7 +318,8 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     }
 
     /// Checks three things: that the [replica is healthy](replica::ReplicaHandle::health), that this node's
-    /// resource answers, and that no transaction of the resource waits for an operator.
+    /// resource answers and [can prepare](Resource::health), and that no transaction of the resource waits
+    /// for an operator.
     ///
     /// # Errors
     /// The first of these checks that fails, with its cause.

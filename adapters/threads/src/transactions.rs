@@ -113,8 +113,8 @@ impl<T: Resource> Transactions<T> {
         self.transactions.status()
     }
 
-    /// Checks that the replica is healthy, that the resource answers, and that no transaction of the resource
-    /// waits for an operator.
+    /// Checks that the replica is healthy, that the resource answers and can prepare, and that no transaction
+    /// of the resource waits for an operator.
     pub fn health(&self) -> Result<(), Error> {
         block_on(self.transactions.health())
     }

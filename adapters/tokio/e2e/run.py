@@ -436,7 +436,7 @@ def scheduler(scope):
 
 
 def start_postgres(scope, name="postgres", slots=100):
-    """Returns the settings of a server with accounts, a function that asks it, and one that crashes it."""
+    """Returns the settings of a server with accounts, a function that asks it, and one that restarts it."""
     programs, data = (
         pathlib.Path(sorted(glob.glob("/usr/lib/postgresql/*/bin"))[-1]),
         scope.directory / name,
@@ -456,7 +456,7 @@ def start_postgres(scope, name="postgres", slots=100):
     ask = lambda query: run("psql", settings, "-Atc", query).stdout.split()
     ask("CREATE TABLE accounts (id int PRIMARY KEY, balance bigint CHECK (balance >= 0))")
     ask("INSERT INTO accounts SELECT generate_series(0, 9), 100")
-    return settings, ask, lambda: control("restart", "-m", "immediate")
+    return settings, ask, lambda mode="immediate": control("restart", "-m", mode)
 
 
 def postgres(scope):
@@ -473,7 +473,16 @@ def postgres(scope):
         "--ignored",
         "postgres",
     ]
-    subprocess.run(test, env={**os.environ, "QUORATE_POSTGRES": start_postgres(scope)[0]}, check=True)
+    standby, _, restart_standby = start_postgres(scope, "standby", slots=1)
+    (scope.directory / "standby" / "standby.signal").touch()
+    restart_standby("fast")
+
+    servers = {
+        "QUORATE_POSTGRES": start_postgres(scope)[0],
+        "QUORATE_POSTGRES_STANDBY": standby,
+        "QUORATE_POSTGRES_WITHOUT_SLOTS": start_postgres(scope, "without-slots", slots=0)[0],
+    }
+    subprocess.run(test, env={**os.environ, **servers}, check=True)
 
 
 def transfers(scope):

@@ -59,6 +59,21 @@ const END_HOLDER: &str = "SELECT pg_catalog.pg_terminate_backend(pid) FROM pg_ca
 /// How often an abort runs `END_HOLDER` before it gives up, with `END_PAUSE` between two attempts.
 const END_ATTEMPTS: usize = 100;
 const END_PAUSE: Duration = Duration::from_millis(10);
+/// Returns the reason why the server cannot prepare a transaction, with its remedy, or else `NULL`. A slot
+/// counts as used only after a second, because a busy resource may fill all slots for a moment.
+const FIND_PROBLEM: &str = "SELECT CASE \
+    WHEN pg_is_in_recovery() \
+    THEN 'the server is a standby: connect to the primary, or promote this server' \
+    WHEN slots = 0 \
+    THEN '`max_prepared_transactions` is 0: set it to 100 or more for each resource, and restart the server' \
+    WHEN slots <= (SELECT count(*) FROM pg_prepared_xacts WHERE prepared < now() - interval '1s') \
+    THEN 'all slots for prepared transactions are in use (' || slots || '): have their owners end those in \
+          `pg_prepared_xacts`, or raise `max_prepared_transactions` and restart the server' \
+    WHEN current_setting('synchronous_standby_names') <> '' \
+         AND current_setting('synchronous_commit') NOT IN ('local', 'off') \
+         AND NOT EXISTS (SELECT FROM pg_stat_replication) \
+    THEN 'no synchronous standby is connected: start one, or change `synchronous_standby_names`' \
+    END FROM CAST(current_setting('max_prepared_transactions') AS int) AS slots";
 
 /// The part of a transaction for one PostgreSQL database.
 pub trait Statements: Serialize + DeserializeOwned + Send + Sync + 'static {
@@ -300,6 +315,20 @@ impl<W: Statements> Resource for Postgres<W> {
 
         let names = rows.iter().filter_map(|row| row.try_get::<_, &str>(0).ok());
         Ok(names.filter_map(|name| name.strip_prefix(&self.prefix)?.parse().ok()).collect())
+    }
+
+    /// Fails if the server is a standby, has no free slot for a prepared transaction, or needs a synchronous
+    /// standby and has no standby at all.
+    async fn health(&self) -> Result<(), ResourceError> {
+        let connection = self.take_connection().await?;
+        let row = connection.query_typed_one(FIND_PROBLEM, &[]).await?;
+        if let Some(problem) = row.try_get::<_, Option<String>>(0)? {
+            // The connection is not released: after a failover, only new connections reach the new primary.
+            return Err(problem.into());
+        }
+
+        connection.release();
+        Ok(())
     }
 }
 

@@ -260,8 +260,22 @@ impl Worker {
 
         match self.participant.read(|participant| self.problem_of(participant)) {
             Some(problem) => Err(Error::new(ErrorKind::Unavailable, problem)),
-            None => Ok(()),
+            None => self.check_resource_health().await,
         }
+    }
+
+    /// Fails if the resource cannot prepare. After the start of the node, waits for the first result.
+    async fn check_resource_health(&self) -> Result<(), Error> {
+        let latest = self.resource_health.until(|latest| latest.clone());
+        let health = self.node.tasks().until(self.after(self.timeout), latest).await;
+        let cause = match &health {
+            Some(Ok(())) => return Ok(()),
+            Some(Err(failure)) => failure.message(),
+            None => "it does not answer",
+        };
+
+        let problem = format!("the resource of this node cannot prepare transactions: {cause}");
+        Err(Error::new(ErrorKind::Unavailable, problem))
     }
 
     /// Returns the first reason why the participant is not healthy, if there is any.

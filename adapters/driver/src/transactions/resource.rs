@@ -89,6 +89,15 @@ pub trait Resource: Send + Sync + 'static {
     /// coordinator does not expect. The node also calls it before commits, to detect lost transactions. So
     /// the call has to be fast, and must not wait for the locks of a transaction.
     fn prepared(&self) -> impl Future<Output = Result<Vec<TxId>, ResourceError>> + Send;
+
+    /// Checks that the database can prepare a new transaction. An error should name the cause and the remedy.
+    ///
+    /// The node calls this once a second, and its [`health`](super::Transactions::health) fails with the
+    /// latest error. The result affects no transaction. By default, a database counts as healthy as long as
+    /// it lists and ends its transactions.
+    fn health(&self) -> impl Future<Output = Result<(), ResourceError>> + Send {
+        async { Ok(()) }
+    }
 }
 
 /// Converts an error of a resource into a form that can be sent to other nodes. A `Refusal` keeps its message

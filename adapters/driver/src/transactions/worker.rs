@@ -20,6 +20,8 @@ use crate::sync::Monitor;
 /// The interval at which the worker reads the coordinator even without a change. Also the pause after a
 /// request that has failed.
 pub(super) const TICK: Duration = Duration::from_millis(100);
+/// The pause between two calls to [`Resource::health`].
+const HEALTH_PAUSE: Duration = Duration::from_secs(1);
 
 type Spawner = fn(BoxFuture<'static, ()>);
 /// Checks whether the coordinator has reached the state that a caller waits for. Returns true while the
@@ -33,6 +35,8 @@ pub(super) struct Worker {
     pub(super) timeout: Duration,
     pub(super) participant: Monitor<Participant>,
     pub(super) permits: Monitor<Permits>,
+    /// The latest result of [`Resource::health`], or `None` until the first call has ended.
+    pub(super) resource_health: Monitor<Option<Result<(), Failure>>>,
     /// One waiter for each future of a caller. Each read of the coordinator for the participant also runs all
     /// waiters.
     waiters: Monitor<Vec<Waiter>>,
@@ -62,6 +66,7 @@ impl Worker {
             timeout,
             participant: Monitor::new(participant),
             permits,
+            resource_health: Monitor::default(),
             waiters: Monitor::default(),
             prepares: Monitor::default(),
         }
@@ -72,6 +77,7 @@ impl Worker {
         let tasks = self.node.tasks();
         tasks.spawn(Box::pin(Arc::clone(self).follow_changes()));
         tasks.spawn(Box::pin(Arc::clone(self).follow_time()));
+        tasks.spawn(Box::pin(Arc::clone(self).follow_health(Arc::clone(&resource), spawn)));
         tasks.spawn(Box::pin(Arc::clone(self).send_commands()));
         tasks.spawn(Box::pin(Arc::clone(self).make_calls(resource, spawn)));
     }
@@ -119,6 +125,23 @@ impl Worker {
 
             was_failing = failure.is_some();
             previous_in_doubt = in_doubt;
+        }
+    }
+
+    /// Checks the health of the resource regularly, and warns when it starts to fail. Probes only read the
+    /// result, so they put no load on the database.
+    async fn follow_health<T: Resource>(self: Arc<Self>, resource: Arc<T>, spawn: Spawner) {
+        let mut was_failing = false;
+        loop {
+            let resource = Arc::clone(&resource);
+            let health = self.run(spawn, async move { resource.health().await }).await;
+            if !was_failing && let Err(failure) = &health {
+                warn!(code = "Q208", "the resource cannot prepare transactions: {}", failure.message());
+            }
+
+            was_failing = health.is_err();
+            self.resource_health.update(|latest| *latest = Some(health));
+            self.node.tasks().sleep(HEALTH_PAUSE).await;
         }
     }
 

@@ -13,7 +13,7 @@ use quorate_tokio::transactions::check_resource;
 use quorate_tokio::{ErrorKind, Resource, ResourceError, Transactions};
 use tempfile::TempDir;
 
-use crate::nodes::within;
+use crate::nodes::{TIMEOUT, within};
 
 /// Checks SQLite, with statements that run at each start.
 async fn check_sqlite(mistake: &str) -> Result<(), ResourceError> {
@@ -223,5 +223,46 @@ async fn postgres_replaces_all_connections_after_one_hangs() -> Result<(), Resou
     }
     resource.abort(tx(2)).await?;
     until(async || sessions(&is_old).await == 0).await;
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "`e2e/run.py --only postgres` starts its server"]
+async fn postgres_without_slots_names_the_setting() -> Result<(), ResourceError> {
+    let resource = Postgres::<Sql>::new("bank", &std::env::var("QUORATE_POSTGRES_WITHOUT_SLOTS")?, NoTls)?;
+    let error = resource.health().await.expect_err("it cannot prepare");
+    assert!(error.to_string().starts_with("`max_prepared_transactions` is 0"), "{error}");
+    Ok(())
+}
+
+/// The server starts as a standby, and has one slot.
+#[tokio::test]
+#[ignore = "`e2e/run.py --only postgres` starts its server"]
+async fn postgres_is_unhealthy_while_it_cannot_prepare() -> Result<(), ResourceError> {
+    let settings = std::env::var("QUORATE_POSTGRES_STANDBY")?;
+    let (client, connection) = tokio_postgres::connect(&settings, NoTls).await?;
+    tokio::spawn(connection);
+    let run = async |statement| {
+        client.batch_execute(statement).await?;
+        client.batch_execute("SELECT pg_reload_conf()").await
+    };
+
+    let here = "127.0.0.1:0";
+    let directory = TempDir::new()?;
+    let resource = Postgres::new("bank", &settings, NoTls)?;
+    let bank = Transactions::at(here, directory.path(), resource).timeout(TIMEOUT).alone().start().await?;
+
+    for (fault, words, repair) in [
+        ("", "is a standby", "SELECT pg_promote()"),
+        ("BEGIN; PREPARE TRANSACTION 'foreign'", "in use (1)", "ROLLBACK PREPARED 'foreign'"),
+        ("ALTER SYSTEM SET synchronous_standby_names = 'a'", "no synchronous", "ALTER SYSTEM RESET ALL"),
+    ] {
+        run(fault).await?;
+        until(async || bank.health().await.is_err_and(|error| error.to_string().contains(words))).await;
+
+        run(repair).await?;
+        until(async || bank.health().await.is_ok()).await;
+        bank.applied(bank.begin(None, [(here, Change(0, 1))]).await?).await?;
+    }
     Ok(())
 }

@@ -78,6 +78,12 @@ impl Resource for Connection {
     async fn prepared(&self) -> Result<Vec<TxId>, ResourceError> {
         self.call(Call::List).await
     }
+
+    async fn health(&self) -> Result<(), ResourceError> {
+        let bank = current::<Bank>();
+        let fails = bank.now() < bank.database(self.0).fails_until[PREPARE];
+        if fails { Err("the database is read-only".into()) } else { Ok(()) }
+    }
 }
 
 impl Connection {

@@ -34,7 +34,7 @@ impl Bank {
         )?;
         for _ in 0..SCENARIOS {
             let (at, nodes) = (self.any_host(), self.hosts.len());
-            match self.below(13) {
+            match self.below(14) {
                 0 => self.try_keys(at).await?,
                 1 => self.try_hung_prepare(at).await?,
                 2 => self.try_failing_commit(at).await?,
@@ -48,6 +48,7 @@ impl Bank {
                 9 if nodes > 1 => self.try_changed_node(at).await?,
                 11 => self.try_cancelled_prepare(at).await?,
                 12 => self.try_hot_row(at).await?,
+                13 => self.try_failing_prepare(at).await?,
                 _ => self.try_load().await?,
             }
             self.settle().await?;
@@ -193,6 +194,15 @@ impl Bank {
         self.repair_databases();
         self.tasks.sleep(PROMPT_MICROS).await;
         self.soon(2 * SECOND, "an orphan gets its decision", async || self.prepared() == 0).await
+    }
+
+    /// A database answers, but would refuse each prepare. No transaction is needed to notice that.
+    async fn try_failing_prepare(&self, at: usize) -> Check {
+        self.database(at).fails_until[PREPARE] = FOR_EVER;
+        let names_cause = async || {
+            self.running(at).health().await.is_err_and(|error| error.to_string().contains("read-only"))
+        };
+        self.soon(2 * SECOND, "health shows a database that cannot prepare", names_cause).await
     }
 
     async fn try_failing_commit(&self, at: usize) -> Check {
