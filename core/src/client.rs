@@ -27,6 +27,7 @@
 //! **Leaves out** the order of commands that are in flight together, and the replies: the node that runs the
 //! application stores them by the positions of their commands.
 
+mod addresses;
 mod affiliation;
 mod executions;
 pub mod feed;

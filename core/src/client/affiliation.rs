@@ -52,6 +52,10 @@ impl Affiliation {
         self.unrelated_addresses
     }
 
+    pub(super) const fn is_searching(&self) -> bool {
+        self.search.is_some()
+    }
+
     /// Decides from a node's heartbeat whether the client uses the node. The first heartbeat determines the
     /// client's cluster. `address_count` is the number of addresses that the client knows.
     pub(super) fn on_heartbeat(

@@ -1,5 +1,6 @@
 //! The client's side: which node it uses, and what it sends again.
 
+use super::addresses::{Addresses, Need};
 use super::affiliation::{Affiliation, Verdict};
 use super::{CommandId, CommandName, Heartbeat, Refusal, Remedy, Request, Response};
 use crate::{ClusterId, Index, Instant, Rng};
@@ -19,10 +20,9 @@ const MAX_QUEUED_BYTES: usize = 64 << 20;
 const RESERVED_REQUESTS: usize = MAX_REQUESTS / 4;
 /// The maximum number of further nodes on which a request is retried after [`Remedy::AnyOther`].
 const MAX_OTHER_NODES: usize = 5;
-/// The maximum number of addresses that a session learns from a node.
-const MAX_NODES: usize = 64;
-/// The session leaves a node that is silent or not ready for this long. While no node answers, the timeout
-/// for connecting doubles, up to four times this value.
+/// The number of failed connections, since the last answer, after which a session probes other addresses.
+const MAX_RECONNECTS: u32 = 2;
+/// The session leaves a node that is silent or not ready for this long.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time for which a [busy](Response::Busy) node may answer urgent requests, while the others wait.
 const BUSY_TIMEOUT: Duration = Duration::from_millis(150);
@@ -67,16 +67,10 @@ pub struct Session<C, A, E> {
     /// The session has switched to a restored cluster, and has yet to report the restore by failing a
     /// foreground request.
     is_restore_unreported: bool,
-    /// The seed addresses from the caller, followed by the addresses that nodes have reported.
-    nodes: Vec<String>,
-    seed_count: usize,
-    /// The index of the present node in `nodes`.
-    node: usize,
+    addresses: Addresses,
     link: Link,
     /// The number of pauses since the last answer.
     pause_count: u32,
-    /// The number of connections that have timed out since the last heartbeat.
-    timeout_count: u32,
     /// A request is large. It is boxed, because each removal moves the others of its tree node.
     requests: BTreeMap<u64, Box<Pending<C, E>>>,
     /// The numbers of the requests that wait to be sent, in the order of sending.
@@ -115,7 +109,18 @@ enum Link {
     Stalled {
         until: Instant,
     },
-    Closing,
+    Closing(Departure),
+}
+
+/// Why a session leaves its connection.
+#[derive(Clone, Copy, Debug)]
+enum Departure {
+    /// The connection was refused or closed.
+    Failed,
+    /// The node was silent, or not ready for too long.
+    TimedOut,
+    /// The node has answered, but the session needs another one.
+    Declined,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -230,17 +235,14 @@ impl<C: Clone, A, E> Session<C, A, E> {
         let mut rng = Rng::new(seed);
         Self {
             client: rng.next(),
-            node: usize::try_from(rng.below(nodes.len() as u64)).unwrap_or_default(),
+            addresses: Addresses::new(now, nodes, &mut rng),
             rng,
             timeout,
             release,
             affiliation: Affiliation::default(),
             is_restore_unreported: false,
-            seed_count: nodes.len(),
-            nodes,
             link: Link::Paused { until: now },
             pause_count: 0,
-            timeout_count: 0,
             requests: BTreeMap::new(),
             unsent: BTreeSet::new(),
             deferred_count: 0,
@@ -326,14 +328,14 @@ impl<C: Clone, A, E> Session<C, A, E> {
         if let Link::Open { until, index: Some(_), .. } = &mut self.link {
             *until = now.after(SILENCE_TIMEOUT);
         }
-        if matches!(self.link, Link::Paused { .. } | Link::Closing) {
+        if matches!(self.link, Link::Paused { .. } | Link::Closing(_)) {
             return;
         }
 
         match input {
             Input::Response(response) => self.on_response(now, response),
             Input::Progress => {}
-            Input::Disconnected => self.link = Link::Closing,
+            Input::Disconnected => self.link = Link::Closing(Departure::Failed),
         }
     }
 
@@ -346,17 +348,16 @@ impl<C: Clone, A, E> Session<C, A, E> {
 
         match self.link {
             Link::Paused { until } if until <= now => {
-                let timeout = SILENCE_TIMEOUT * (1 << self.timeout_count.min(2));
+                let timeout = self.addresses.timeout(now);
                 self.link = Link::Connecting { until: now.after(timeout) };
-                self.nodes.get(self.node).cloned().map(Action::Connect)
+                self.addresses.connect(now).map(Action::Connect)
             }
             Link::Connecting { until } | Link::Open { until, .. } if until <= now => {
-                self.timeout_count = self.timeout_count.saturating_add(1);
-                Some(self.become_paused(now))
+                Some(self.become_paused(now, Departure::TimedOut))
             }
-            Link::Closing => Some(self.become_paused(now)),
+            Link::Closing(departure) => Some(self.become_paused(now, departure)),
             Link::Stalled { until } if until <= now || !self.needs_stalled_node() => {
-                Some(self.become_paused(now))
+                Some(self.become_paused(now, Departure::Declined))
             }
             // Rule client.stalled: A node whose application is stalled still gets the urgent requests.
             Link::Stalled { .. } => self.poll_request(None).map(Action::Send),
@@ -366,7 +367,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
                 if self.deferred_count > 0
                     && (self.deferred_count == self.requests.len() || self.deferred_until <= now) =>
             {
-                Some(self.become_paused(now))
+                self.addresses.set_need(Need::OtherNode);
+                Some(self.become_paused(now, Departure::Declined))
             }
             Link::Open { until, index, send_at } if send_at.is_none_or(|send_time| send_time <= now) => {
                 self.link = Link::Open { until, index, send_at: None };
@@ -381,7 +383,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
         let mut deadline = match self.link {
             Link::Paused { until } | Link::Connecting { until } | Link::Stalled { until } => until,
             Link::Open { until, send_at, .. } => send_at.map_or(until, |send_time| send_time.min(until)),
-            Link::Closing => Instant::default(),
+            Link::Closing(_) => Instant::default(),
         };
 
         if self.deferred_count > 0 && matches!(self.link, Link::Open { .. }) {
@@ -401,12 +403,14 @@ impl<C: Clone, A, E> Session<C, A, E> {
                     self.on_ready(now, heartbeat.index, members);
                 }
             }
-            Response::Stalled(heartbeat, _) => self.on_stalled(now, heartbeat, SILENCE_TIMEOUT),
-            Response::Busy(heartbeat, _) => self.on_stalled(now, heartbeat, BUSY_TIMEOUT),
+            Response::Stalled(heartbeat, _) => {
+                self.on_stalled(now, heartbeat, SILENCE_TIMEOUT, Need::OtherNode)
+            }
+            Response::Busy(heartbeat, _) => self.on_stalled(now, heartbeat, BUSY_TIMEOUT, Need::AnyNode),
             Response::NotReady(_) => match &mut self.link {
                 // Keep the connection: the node may be waiting for an election, and can still answer.
                 Link::Open { index, .. } => *index = None,
-                link => *link = Link::Closing,
+                link => *link = Link::Closing(Departure::Declined),
             },
             Response::Reply { number, version, result } => {
                 self.affiliation.on_version(version);
@@ -426,21 +430,26 @@ impl<C: Clone, A, E> Session<C, A, E> {
     }
 
     /// Handles a node that serves only urgent requests. The session stays there for at most `timeout`.
-    fn on_stalled(&mut self, now: Instant, heartbeat: Heartbeat, timeout: Duration) {
+    fn on_stalled(&mut self, now: Instant, heartbeat: Heartbeat, timeout: Duration, need: Need) {
         let is_admitted = self.admit(now, heartbeat);
         if is_admitted && !matches!(self.link, Link::Stalled { .. }) {
             self.link = Link::Stalled { until: now.after(timeout) };
+            self.addresses.set_need(need);
         }
     }
 
     /// Returns true if the session may use the node with this heartbeat. Otherwise closes the link.
     fn admit(&mut self, now: Instant, heartbeat: Heartbeat) -> bool {
-        self.timeout_count = 0;
-
-        let verdict = self.affiliation.on_heartbeat(now, heartbeat, self.nodes.len());
+        let verdict = self.affiliation.on_heartbeat(now, heartbeat, self.addresses.count());
         match verdict {
             Verdict::Use => {}
-            Verdict::Leave => self.link = Link::Closing,
+            Verdict::Leave => {
+                self.link = Link::Closing(Departure::Declined);
+                if self.affiliation.is_searching() {
+                    self.addresses.set_need(Need::Original);
+                }
+                return false;
+            }
             Verdict::Follow => {
                 self.is_restore_unreported = self.requests.values().all(|request| request.is_background);
                 // Rule client.restore.requests: No request for a cluster is repeated in its successor.
@@ -448,7 +457,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
             }
         }
 
-        verdict != Verdict::Leave
+        self.addresses.on_heartbeat(now);
+        true
     }
 
     /// Opens the link to a node that has reported that it is ready, and replaces the learned addresses with
@@ -456,19 +466,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
     fn on_ready(&mut self, now: Instant, index: Index, members: Vec<String>) {
         let send_at = if let Link::Open { send_at, .. } = self.link { send_at } else { None };
         self.link = Link::Open { until: now.after(SILENCE_TIMEOUT), index: Some(index), send_at };
-
-        // The seed addresses stay in the list, because they may be names that always resolve to some member.
-        // The current address also stays: a node that has just started may not list itself, and the seeds may
-        // no longer exist.
-        let current_address = self.nodes.get(self.node).cloned();
-        self.nodes.truncate(self.seed_count);
-        for address in members.into_iter().take(MAX_NODES).chain(current_address.clone()) {
-            if !self.nodes.contains(&address) {
-                self.nodes.push(address);
-            }
-        }
-        self.node =
-            self.nodes.iter().position(|node| Some(node) == current_address.as_ref()).unwrap_or_default();
+        self.addresses.on_members(members);
     }
 
     /// Completes, fails or retries the request `number`, according to the node's reply. Ignores a reply to a
@@ -501,7 +499,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
             // The limit allows one attempt more than there are nodes, so that one node is asked twice. That
             // node may have missed the result of the first attempt, because it skipped the entry by loading a
             // snapshot.
-            Remedy::AnyOther => request.refusals > self.nodes.len().min(MAX_OTHER_NODES),
+            Remedy::AnyOther => request.refusals > self.addresses.count().min(MAX_OTHER_NODES),
             // Rule client.since: A command keeps its ID once an attempt may have taken effect.
             Remedy::NewId => request.is_in_doubt,
         };
@@ -535,7 +533,9 @@ impl<C: Clone, A, E> Session<C, A, E> {
         request.stage = Stage::Unsent;
         self.unsent.insert((request.priority, number));
         match (remedy, self.link) {
-            (Remedy::Elsewhere, _) | (_, Link::Stalled { .. }) => self.link = Link::Closing,
+            (Remedy::Elsewhere, _) | (_, Link::Stalled { .. }) => {
+                self.link = Link::Closing(Departure::Declined)
+            }
             (_, Link::Open { until, index, send_at: None }) => {
                 self.link = Link::Open { until, index, send_at: Some(self.end_of_pause(now)) };
             }
@@ -544,7 +544,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
     }
 
     /// Leaves the present node, and schedules all requests for the next one.
-    fn become_paused(&mut self, now: Instant) -> Action<C, A, E> {
+    fn become_paused(&mut self, now: Instant, departure: Departure) -> Action<C, A, E> {
         let slow = self.requests.iter().filter(|(_, request)| request.stage == Stage::Slow);
         // Rule client.slow: A request that has kept one node busy is not carried to the next.
         for number in Vec::from_iter(slow.map(|(number, _)| *number)) {
@@ -558,9 +558,17 @@ impl<C: Clone, A, E> Session<C, A, E> {
             self.unsent.insert((request.priority, *number));
         }
 
+        // A probe needs no backoff, because each round includes a proven address.
+        let was_probe = self.addresses.is_probe();
         self.affiliation.on_next_address();
-        self.node = if self.node + 1 < self.nodes.len() { self.node + 1 } else { 0 };
-        self.link = Link::Paused { until: self.end_of_pause(now) };
+        match departure {
+            Departure::Failed if self.pause_count < MAX_RECONNECTS => self.addresses.advance_after_failure(),
+            Departure::Failed | Departure::Declined => self.addresses.advance(),
+            Departure::TimedOut => self.addresses.advance_after_timeout(),
+        }
+
+        let until = if was_probe { now } else { self.end_of_pause(now) };
+        self.link = Link::Paused { until };
         self.sent_bytes = 0;
         self.deferred_count = 0;
         Action::Disconnect
@@ -616,7 +624,8 @@ impl<C: Clone, A, E> Session<C, A, E> {
             self.fail_all(Cause::Outdated(cluster.version));
         }
 
-        let are_all_addresses_unrelated = self.affiliation.unrelated_addresses() >= self.nodes.len().max(1);
+        let are_all_addresses_unrelated =
+            self.affiliation.unrelated_addresses() >= self.addresses.count().max(1);
         let cause = if are_all_addresses_unrelated { Cause::OtherCluster } else { Cause::TimedOut };
         while let Some((&number, oldest)) = self.requests.first_key_value()
             && oldest.expires_at <= now

@@ -10,6 +10,7 @@ mod sum;
 
 mod balancer;
 mod client;
+mod client_addresses;
 mod cluster;
 mod crdt;
 mod deferral;

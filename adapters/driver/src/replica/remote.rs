@@ -156,7 +156,10 @@ impl Remote {
         let is_cut_off =
             matches!(error, ConnectionError::Io(cause) if cause.kind() == io::ErrorKind::UnexpectedEof);
         if is_cut_off && !was_accepted {
-            self.note_error(&"the node has closed the connection: use `tls` on both, or on neither");
+            self.note_error(
+                &"the node has closed the connection: use `tls` on both, or on neither; behind a load \
+                  balancer, check that a node runs",
+            );
         } else {
             self.note_error(error);
             if error.is_lasting() {
