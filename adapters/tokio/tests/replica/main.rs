@@ -3,6 +3,7 @@
 mod application;
 mod backups;
 mod bad_input;
+mod balancer;
 mod certificates;
 mod clients;
 mod durable;
