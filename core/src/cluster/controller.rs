@@ -15,7 +15,7 @@ use super::steering::Steering;
 use super::table::{Command, MAX_MEMBERS, MAX_REMOVED, Proposal, Rejection, Removal, Role, Row, Table};
 use crate::groups::{GroupStatus, Groups};
 use crate::space::Heap;
-use crate::{Instant, Machine, NodeId, Replicated, raft, replicated};
+use crate::{Application, EntryMeta, Instant, Machine, NodeId, Replicated, Timestamp, raft, replicated};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -36,6 +36,9 @@ pub(super) type TableEvent<'a> = replicated::Event<'a, Table, TableSpace, 32, 16
 pub(super) struct Controller {
     pub(super) config: Config,
     table: TableGroup,
+    /// The table as this node knew it before its restart. A restarted node applies its log only once it has a
+    /// leader, and the status shows this table meanwhile. No decision rests on it.
+    pub(super) recalled_table: Option<Table>,
     /// The table's group may have outputs.
     pub(super) is_table_ready: bool,
     /// The status of the table's group at the last tick.
@@ -73,6 +76,7 @@ impl Controller {
         Self {
             config,
             table,
+            recalled_table: None,
             is_table_ready: true,
             group: None,
             raft_status: None,
@@ -143,6 +147,7 @@ impl Controller {
         self.leaderless = if has_leader { Duration::ZERO } else { self.leaderless + node.elapsed };
         self.has_had_leader |= has_leader;
 
+        self.update_recalled_table(node);
         self.update_contacts(node);
         self.forget_departed(node);
         self.follow_answers(node);
@@ -165,6 +170,26 @@ impl Controller {
         if self.is_current() && self.proposal.is_none() {
             self.propose_correction(node);
         }
+    }
+
+    /// Recalls the table after a restart, until this node has applied as much again or serves.
+    fn update_recalled_table(&mut self, node: &LocalNode) {
+        let is_behind = self.table.applied() < self.table.last_known_committed().index;
+        if !is_behind || node.condition.can_serve {
+            self.recalled_table = None;
+        } else if self.recalled_table.is_none() && !self.has_had_leader {
+            self.recalled_table = self.recall_table();
+        }
+    }
+
+    /// Applies the committed log to a copy of the table. `None` until the table's snapshot is loaded.
+    fn recall_table(&self) -> Option<Table> {
+        let mut table = self.table().clone();
+        for (index, proposal) in self.table.unapplied_commits()? {
+            // A rejected proposal changes nothing.
+            let _ = table.apply(EntryMeta::new(index, Timestamp::default()), proposal);
+        }
+        (!table.rows.is_empty()).then_some(table)
     }
 
     /// Stops the node if a peer has answered its request with a new ID (an *invitation*) or with a rejection.

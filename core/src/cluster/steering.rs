@@ -114,13 +114,17 @@ impl Controller {
     /// The status of each row. Until the table has its first rows, the founders stand in for them.
     pub(super) fn nodes(&self, node: &LocalNode) -> Vec<NodeStatus> {
         let identity = &node.record.identity;
-        let founders: &[_] = if self.table().rows.is_empty() { &identity.founders } else { &[] };
+        let table = self.recalled_table.as_ref().unwrap_or(self.table());
+        let founders: &[_] = if table.rows.is_empty() { &identity.founders } else { &[] };
         let founders = founders.iter().map(|founder| Row::of_founder(founder, identity.version));
 
         let status = |row: Row| {
             let info = node.info_of(row.id);
             NodeStatus {
-                state: self.state_of(node, &row),
+                state: match self.recalled_table {
+                    Some(_) => self.recalled_state_of(&row),
+                    None => self.state_of(node, &row),
+                },
                 settled_groups: node.groups.iter().filter(|group| is_settled(group, &row)).count(),
                 is_in_groups: node.groups.iter().any(|group| group.keeps(row.id)),
                 is_live: info.is_some(),
@@ -130,7 +134,7 @@ impl Controller {
                 row: Row { node: info.cloned().unwrap_or(row.node), ..row },
             }
         };
-        self.table().rows.iter().cloned().chain(founders).map(status).collect()
+        table.rows.iter().cloned().chain(founders).map(status).collect()
     }
 
     pub(super) fn state_of(&self, node: &LocalNode, row: &Row) -> NodeState {
@@ -143,6 +147,21 @@ impl Controller {
             None if is_settled_in_all && row.joining.is_none() && !self.table().rows.is_empty() => {
                 NodeState::Active
             }
+            None => NodeState::Joining,
+        }
+    }
+
+    /// The state of a row of the recalled table. No group has applied its log yet, so the members at the end
+    /// of the table's log stand in for those of all groups.
+    fn recalled_state_of(&self, row: &Row) -> NodeState {
+        let member = self.table_group().members().iter().find(|member| member.id == row.id);
+        let role = member.map_or(MemberRole::Stranger, |member| member.role);
+        let is_settled = fulfils(role, wanted_role(row));
+
+        match row.removal {
+            Some(_) if is_settled => NodeState::Removed,
+            Some(_) => NodeState::Leaving,
+            None if is_settled && row.joining.is_none() => NodeState::Active,
             None => NodeState::Joining,
         }
     }
@@ -191,9 +210,13 @@ fn is_settled(group: &GroupStatus, row: &Row) -> bool {
 }
 
 fn has_role(group: &GroupStatus, id: NodeId, wanted: WantedRole) -> bool {
+    fulfils(group.role_of(id), wanted)
+}
+
+fn fulfils(role: MemberRole, wanted: WantedRole) -> bool {
     match wanted {
-        WantedRole::Voter => group.role_of(id) == MemberRole::Voter,
-        WantedRole::Learner => group.role_of(id) == MemberRole::Learner,
-        WantedRole::Removed => !group.role_of(id).is_member(),
+        WantedRole::Voter => role == MemberRole::Voter,
+        WantedRole::Learner => role == MemberRole::Learner,
+        WantedRole::Removed => !role.is_member(),
     }
 }

@@ -2,6 +2,7 @@
 
 use super::Replicated;
 use crate::groups::{GroupStatus, Groups, Stall, Trust, WantedMember};
+use crate::raft::Content;
 use crate::space::{HeapOnly, Profile};
 use crate::{Application, GroupId, Index, Instant, NodeId, Space, Timestamp, WallTime};
 use alloc::vec::Vec;
@@ -12,6 +13,20 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// Returns true if the state is lost or wrong, and no snapshot from a leader has arrived yet.
     pub const fn lacks_state(&self) -> bool {
         self.raft.lacks_state()
+    }
+
+    /// The commands that this node knows to be committed and has not applied, with any duplicates. `None`
+    /// while some of their entries are not in memory.
+    pub(crate) fn unapplied_commits(&self) -> Option<Vec<(Index, &A::Command)>> {
+        let mut commands = Vec::new();
+        let mut index = self.applied.index;
+        while index < self.last_known_committed().index {
+            index = index.next();
+            if let Content::Command(stamped) = &self.raft.entry(index)?.content {
+                commands.extend(stamped.operation.command().map(|command| (index, command)));
+            }
+        }
+        Some(commands)
     }
 
     /// Stops applying entries until a leader has sent a snapshot.

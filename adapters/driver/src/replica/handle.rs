@@ -167,8 +167,9 @@ impl<S: StateMachine> ReplicaHandle<S> {
         // Bounded by the life of the node. A node that runs on an old copy of its data may first look active,
         // and then have to join under a new ID.
         loop {
-            self.port.status_where(is_active).await?;
+            // Until a restarted node serves, its status may show the members from before the restart.
             self.port.until_serving().await?;
+            self.port.status_where(is_active).await?;
             match self.read(|_| ()).await {
                 Err(_) if self.port.node.stop_reason().is_none() => self.port.pause().await,
                 result => return result,

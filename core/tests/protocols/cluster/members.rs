@@ -400,3 +400,23 @@ fn node_that_may_rejoin_stops_at_its_removal_and_returns_at_its_next_start() {
     hosts.settle(1, &[1, 4, 5]);
     assert_eq!(hosts.add(3, 1), Some(6));
 }
+
+#[test]
+fn restarted_node_without_peers_shows_the_members_that_it_knew() {
+    let mut hosts = Hosts::three();
+    hosts.launch(4, joining(4, 1, Role::Voter, Some(3)));
+    hosts.settle(1, &[1, 2, 4]);
+    hosts.run_seconds(1);
+    for host in [1, 2, 4] {
+        hosts.kill(host);
+    }
+
+    for host in [1, 4] {
+        hosts.relaunch(host);
+        hosts.run_seconds(1);
+        let states: Vec<_> = hosts.node(host).status().nodes.iter().map(|node| node.state).collect();
+        assert_eq!(states, [NodeState::Active, NodeState::Active, NodeState::Removed, NodeState::Active]);
+        assert!(!hosts.node(host).status().can_serve());
+        hosts.kill(host);
+    }
+}

@@ -31,8 +31,9 @@ impl Limit {
     pub(super) fn on_status(&mut self, status: &Status) {
         for node in &status.nodes {
             let id = node.row.id;
+            let is_settled = node.settled_groups as u64 == status.groups;
             match node.state {
-                NodeState::Active if node.row.role == Role::Voter => _ = self.voters.insert(id),
+                NodeState::Active if node.row.role == Role::Voter && is_settled => _ = self.voters.insert(id),
                 NodeState::Active | NodeState::Joining => {}
                 NodeState::Leaving => _ = self.leaving.insert(id),
                 NodeState::Removed => _ = self.removed.insert(id),
