@@ -108,10 +108,12 @@ impl<M: Shape> Site<M> {
     }
 
     /// Restarts a node in quarantine, and causes the comparisons that end the other differences.
-    fn end_differences(&mut self, node: NodeId, status: &Status, context: &mut Context<M>) {
+    fn end_differences(&mut self, node: NodeId, status: &Status, is_copying: bool, context: &mut Context<M>) {
         for problem in &status.problems {
             match *problem {
                 Problem::Quarantined { .. } => context.restart(node, Duration::ZERO),
+                // Further commands could overtake each snapshot transfer, if the log is tiny.
+                Problem::Differs { .. } if is_copying => {}
                 Problem::Differs { group, .. } | Problem::Disputed { group, .. } => {
                     self.submit_command(node, group, context);
                 }
@@ -124,6 +126,8 @@ impl<M: Shape> Site<M> {
     /// members at addresses that no host has any more. Also sends a command through each host to each group.
     pub(super) fn tidy(&mut self, machines: &[(NodeId, &Cluster<M>)], context: &mut Context<M>) {
         self.attend(context);
+        let mut problems = machines.iter().flat_map(|(_, machine)| &machine.status().problems);
+        let is_copying = problems.any(|problem| matches!(problem, Problem::Outvoted { .. }));
         let addresses = self.addresses();
         for &(node, machine) in machines {
             let is_bootstrapped = self.cluster.is_some();
@@ -134,7 +138,7 @@ impl<M: Shape> Site<M> {
                     context.restart(node, Duration::ZERO);
                 }
             }
-            self.end_differences(node, machine.status(), context);
+            self.end_differences(node, machine.status(), is_copying, context);
             let host = self.host(node);
             // An old copy from before a move looks like the original of a copy that runs elsewhere.
             let is_forked =
