@@ -79,8 +79,8 @@ pub trait Start<N, E = Error> {
 impl<N: NodeKind> Builder<N> {
     /// Lists nodes of the cluster, each once and in any order.
     ///
-    /// - A replica needs the first nodes of its cluster, or any running members. A cluster has up to 15
-    ///   nodes.
+    /// - A replica needs the first nodes of its cluster, or any running members. A list of all voters and
+    ///   some new nodes adds the new ones. A cluster has up to 15 nodes.
     /// - A fleet needs one running member. The first member of a fleet needs no list.
     /// - Any other service needs all its nodes, including this node. A service has up to 16 nodes.
     pub fn cluster(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {

@@ -4,11 +4,12 @@
 
 use super::admission::{Relation, Standing};
 use super::controller::Controller;
+use super::growth::Growth;
 use super::member::LocalNode;
 use super::message::{Answer, JoinRequest};
 use super::peers::{LIVE_TIME, Peer};
 use super::settings::{Identity, Start};
-use super::table::{Command, Join, Rejection, Role, Row};
+use super::table::{Command, Join, Rejection, Row};
 use crate::{NodeId, raft};
 use alloc::vec::Vec;
 
@@ -44,6 +45,7 @@ impl Controller {
             nonce: None,
             knows_cluster: true,
             rejoins,
+            listed_role: self.config.listed_role,
         })
     }
 
@@ -113,7 +115,7 @@ impl Controller {
             return Some(Err(Rejection::Duplicate(original.address.clone())));
         }
 
-        let command = Command::Join(self.join_for(peer, request)?);
+        let command = Command::Join(self.join_for(node, peer, request)?);
         Some(self.table().after(&command).map(|_| command))
     }
 
@@ -126,7 +128,7 @@ impl Controller {
 
     /// Builds the `Join` command for a peer's request: whether the peer may become an additional member, with
     /// which role, and which member it replaces. `None` if the peer has not greeted.
-    fn join_for(&self, peer: &Peer, request: &JoinRequest) -> Option<Join> {
+    fn join_for(&self, node: &LocalNode, peer: &Peer, request: &JoinRequest) -> Option<Join> {
         let previous = request.previous.map(|(_, id)| id);
         let (role, replaces) = match request.start {
             Start::Join { role, replaces, .. } => (Some(role), replaces),
@@ -137,7 +139,9 @@ impl Controller {
         // rejoin only if it has data of this cluster, or if the table lists its address.
         let is_known_to_cluster =
             previous.is_some() || self.table().rows.iter().any(|row| row.node.address == peer.address);
-        let rejoins_as = (request.rejoins && is_known_to_cluster).then(|| role.unwrap_or(Role::Voter));
+        let rejoins_as =
+            (request.rejoins && is_known_to_cluster).then(|| role.unwrap_or(request.listed_role));
+        let listed_as = (self.growth(node, peer) == Some(Growth::Admitted)).then_some(request.listed_role);
 
         // The instruction to join applies only to the first start, when the node has no data.
         let is_empty = previous.is_none();
@@ -146,7 +150,7 @@ impl Controller {
             node: peer.info().clone(),
             process: peer.process()?,
             previous,
-            as_new: first_role.or(rejoins_as),
+            as_new: first_role.or(rejoins_as).or(listed_as),
             relieves,
             max_members: self.config.max_members,
         })
@@ -174,7 +178,10 @@ impl Controller {
         Some(match self.decide(node, peer) {
             // Any member rejects a duplicate, because the copied node may be the leader itself.
             Some(Err(rejection @ Rejection::Duplicate(_))) => Answer::Rejected(rejection),
-            Some(Err(rejection)) if may_reject => Answer::Rejected(rejection),
+            Some(Err(rejection)) if may_reject => match self.growth(node, peer) {
+                Some(Growth::Awaits(absent)) => Answer::AwaitsNodes(absent),
+                Some(Growth::Admitted) | None => Answer::Rejected(rejection),
+            },
             Some(_) | None => Answer::Pending,
         })
     }

@@ -62,6 +62,7 @@ impl Joiner {
             start: self.config.start.clone(),
             groups: self.config.groups,
             rejoins: self.config.rejoins,
+            listed_role: self.config.listed_role,
             previous: self.identity().map(|identity| (identity.cluster, identity.id)),
             // Rule cluster.bootstrap.distinct: Copies of one empty directory do not share an ID.
             nonce: stored_nonce.zip(founder_id).map(|(nonce, id)| mix(nonce) ^ id),
@@ -213,14 +214,20 @@ impl Joiner {
         }
         match self.directory {
             Directory::Unusable(_, loss) => problems.push(Problem::AwaitsId(loss)),
-            Directory::Empty(_) if has_waited_long => problems.push(self.reason_to_wait(&own_request)),
+            Directory::Empty(_) if has_waited_long => problems.push(self.reason_to_wait(now, &own_request)),
             Directory::Empty(_) => {}
         }
         problems
     }
 
     /// Why this empty node has no ID yet.
-    fn reason_to_wait(&self, own_request: &JoinRequest) -> Problem {
+    fn reason_to_wait(&self, now: Instant, own_request: &JoinRequest) -> Problem {
+        for (_, member) in self.trusted_members(now) {
+            if let Some(Answer::AwaitsNodes(absent)) = &member.answer {
+                return Problem::AwaitsNodes(absent.clone());
+            }
+        }
+
         let has_found_cluster = self.known_data == Some(KnownData::Cluster);
         match &own_request.start {
             Start::Join { .. } if has_found_cluster => Problem::AwaitsMajority,

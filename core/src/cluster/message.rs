@@ -5,7 +5,7 @@ use super::comparison::{Digest, Verdicts};
 use super::lineage::Claim;
 use super::settings::{Identity, IdentityFile, Start};
 use super::status::Stop;
-use super::table::{MAX_MEMBERS, NodeInfo, Proposal, Rejection};
+use super::table::{MAX_MEMBERS, NodeInfo, Proposal, Rejection, Role};
 use crate::{ClusterId, NodeId, replicated};
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -85,6 +85,8 @@ pub(super) struct JoinRequest {
     pub(super) knows_cluster: bool,
     /// The sender wants a new ID even if it was removed.
     pub(super) rejoins: bool,
+    /// The role of the sender if its list adds it to the cluster.
+    pub(super) listed_role: Role,
 }
 
 impl JoinRequest {
@@ -169,6 +171,8 @@ pub(super) enum Answer {
     Pending,
     /// The joiner may be looking for another cluster that had this address.
     Unlisted,
+    /// The cluster grows once the nodes with these IDs in the joiner's list ask too.
+    AwaitsNodes(Vec<NodeId>),
 }
 
 impl Answer {
@@ -178,7 +182,7 @@ impl Answer {
         match self {
             Self::Invitation(identity) => Some(Stop::Restart(IdentityFile::Member(identity.clone()))),
             Self::Rejected(rejection) => Some(Stop::Rejected(rejection.clone())),
-            Self::Pending | Self::Unlisted => None,
+            Self::Pending | Self::Unlisted | Self::AwaitsNodes(_) => None,
         }
     }
 }

@@ -102,6 +102,8 @@ pub struct Config {
     pub node: NodeInfo,
     /// What the node does without data.
     pub start: Start,
+    /// The role in which [`Start::Listed`] adds this node to a cluster that exists. First nodes always vote.
+    pub listed_role: Role,
     /// Addresses of nodes that may belong to the cluster. The node tries them until it knows a leader.
     pub seeds: Vec<String>,
     /// The names from which the application resolves the seeds, if it uses a lookup. The node does not dial
@@ -136,6 +138,7 @@ impl Config {
         Self {
             node: NodeInfo { address: address.into(), client_address: String::new(), version: 1 },
             start,
+            listed_role: Role::Voter,
             seeds: Vec::new(),
             lookups: Vec::new(),
             groups: 1,
@@ -210,11 +213,11 @@ pub enum Start {
     /// The node waits for the cluster that knows its address.
     Wait,
     /// Like `Wait`. But if three or more nodes are listed and all of them are empty, they bootstrap a
-    /// cluster.
+    /// cluster. If the list names all voters of a cluster that exists, the node joins that cluster instead.
     Listed {
         /// The ID of this node in a new cluster.
         id: NodeId,
-        /// The first voters, with their addresses.
+        /// The nodes of the cluster, with their addresses.
         nodes: BTreeMap<NodeId, String>,
     },
     /// The node joins as an additional member.

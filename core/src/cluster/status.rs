@@ -231,7 +231,9 @@ impl fmt::Display for Problem {
             without a new `VERSION`, or faulty hardware";
         match self {
             Self::AwaitsNodes(nodes) => {
-                f.write_str("this node is empty, and a cluster bootstraps once all listed nodes have met")?;
+                f.write_str(
+                    "this node is empty, and a cluster bootstraps or grows once all listed nodes have met",
+                )?;
                 nodes.iter().try_for_each(|node| write!(f, "; waiting for node {}", node.get()))
             }
             Self::NoCluster => f.write_str(

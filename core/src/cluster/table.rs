@@ -172,6 +172,8 @@ pub enum Command {
     AddList(u64),
     /// Deletes the row of a node that has left all groups.
     Forget(NodeId),
+    /// No voter lists this removed node any more, so a later list may add its address again.
+    Delist(NodeId),
 }
 
 /// Why the table was not changed, or why a node is not admitted.
@@ -191,7 +193,7 @@ pub enum Rejection {
     TooOld(u8),
     /// The node was removed.
     Removed,
-    /// The node has no data, and the cluster has no member at its address.
+    /// The node has no data, the cluster has no member at its address, and the node does not list all voters.
     UnknownAddress,
     /// A node with the same ID runs at this address.
     Duplicate(String),
@@ -222,7 +224,8 @@ impl fmt::Display for Rejection {
                 "this node was removed: let it rejoin with its directory, or let it join with an empty one",
             ),
             Self::UnknownAddress => f.write_str(
-                "the cluster has no member at the address of this node: correct the address, or let it join",
+                "the cluster has no member at the address of this node: correct the address, list all \
+                 voters beside it, or let it join",
             ),
             Self::Duplicate(address) => write!(
                 f,
@@ -258,6 +261,8 @@ pub struct Table {
     pub(super) removed: Vec<NodeId>,
     /// The hashes of the lists with which members were started, the oldest one first.
     pub(super) lists: Vec<u64>,
+    /// The removed rows whose address a list may add again.
+    pub(super) delisted: BTreeSet<NodeId>,
 }
 
 impl Table {
@@ -342,6 +347,11 @@ impl Table {
             Command::Forget(id) => {
                 self.rows.retain(|row| row.id != id);
                 self.removed.retain(|removed| *removed != id);
+                self.delisted.remove(&id);
+            }
+            Command::Delist(id) => {
+                self.row(id).ok_or(Rejection::NotMember(id))?;
+                self.delisted.insert(id);
             }
         }
         Ok(())

@@ -17,6 +17,7 @@ mod liveness;
 mod operator;
 mod past;
 mod path;
+mod scaling;
 mod scenario;
 mod search;
 mod service;

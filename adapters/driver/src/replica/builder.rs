@@ -51,9 +51,9 @@ impl<N: ReplicaKind> Builder<N> {
         self
     }
 
-    /// Lets a node that is started after its removal join as a new member, which replaces its old data. Set
-    /// it for pods that are scaled down and up with their volumes. A node that is removed while it runs still
-    /// stops.
+    /// Lets a node that is started after its removal join as a new member, which replaces its old data. A
+    /// node that is removed while it runs still stops. Do not leave this set where stopped nodes restart by
+    /// themselves, as pods do: the restart would undo each removal.
     pub fn rejoin(mut self) -> Self {
         self.replica().rejoins = true;
         self

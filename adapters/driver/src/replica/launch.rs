@@ -245,9 +245,9 @@ impl ReplicaLaunch {
         }
     }
 
-    /// Decides how the node enters its cluster. A node whose address is in the list of nodes is a founder,
-    /// and its ID is its position in the list. An unlisted node joins the listed ones. Without a list, the
-    /// node waits.
+    /// Decides how the node enters its cluster. A node whose address is in the list of nodes bootstraps or
+    /// grows their cluster, and its ID as a founder is its position in the list. An unlisted node joins the
+    /// listed ones. Without a list, the node waits.
     fn membership(&self) -> Config {
         let Self { settings: Settings { address, nodes, .. }, replica } = self;
         let listed = (1..).map(NodeId::new).zip(nodes.iter().cloned());
@@ -261,6 +261,7 @@ impl ReplicaLaunch {
         config.seeds = nodes.iter().filter(|other| *other != address).cloned().collect();
         config.node.version = replica.version;
         config.election_timeout = replica.election_timeout;
+        config.listed_role = replica.role;
         config.rejoins = replica.rejoins;
         config.allows_pair = replica.allows_pair;
         config.max_members = if replica.is_alone { 1 } else { MAX_MEMBERS };

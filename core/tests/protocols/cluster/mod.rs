@@ -9,6 +9,7 @@ mod fixed;
 mod healing;
 mod hosts;
 mod lineage;
+mod lists;
 mod members;
 mod pairs;
 mod serving;

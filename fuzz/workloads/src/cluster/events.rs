@@ -3,6 +3,7 @@
 use super::application::Shape;
 use super::host::{Heard, Host, RESTART_STEPS};
 use super::operator::LATEST_VERSION;
+use super::past::OTHER_CLUSTER;
 use super::path::Path;
 use super::workload::{Context, Site};
 use quorate::cluster::{
@@ -111,7 +112,8 @@ impl<M: Shape> Site<M> {
                     Rejection::Removed | Rejection::UnknownAddress => {
                         let is_removed =
                             host.directory.id().is_some_and(|id| self.roster.removed.contains_key(&id));
-                        let is_astray = host.directory.id().is_none() && has_visitors;
+                        let is_astray =
+                            host.directory.id().is_none() && (has_visitors || host.is_listed_late);
                         (
                             host.is_dismissed || host.has_moved || is_astray,
                             is_removed.then_some(Path::Removed),
@@ -145,6 +147,13 @@ impl<M: Shape> Site<M> {
             self.dismiss_visitors(context);
             return Ok(());
         }
+        if matches!(&file, IdentityFile::Member(identity) if identity.cluster == OTHER_CLUSTER) {
+            let has_reason = self.looks_like_growth(at.node);
+            self.dismiss_visitors(context);
+            return ensure(has_reason, "a list is not split between two clusters", || {
+                format!("host {} gets {file:?}", at.node)
+            });
+        }
         let host = &mut self.hosts[node_index(at.node)];
         host.new_file = Some(file.clone());
         let (directory, rejoins) = (&host.directory, host.config.rejoins && !host.process.has_had_leader);
@@ -156,9 +165,11 @@ impl<M: Shape> Site<M> {
         self.ensure_unambiguous(old.is_none() || is_removed, "a healthy member keeps its data", || {
             format!("host {} gives up {old:?} for {file:?}", at.node)
         })?;
-        self.ensure_within_limit(!is_dismissed || rejoins, "a removed node stays out", || {
-            format!("host {} returns with {file:?}", at.node)
-        })?;
+        self.ensure_within_limit(
+            !is_dismissed || rejoins || self.is_regrowing(),
+            "a removed node stays out",
+            || format!("host {} returns with {file:?}", at.node),
+        )?;
         let has_data = self.host(at.node).directory.id().is_some();
         self.host(at.node).has_had_mishap |= has_data;
         if let Some(id) = old.filter(|_| !is_removed) {

@@ -136,6 +136,10 @@ pub(super) struct Host {
     pub(super) has_moved: bool,
     /// Its address still resolves to another machine, so nobody gets a connection to it.
     pub(super) is_name_stale: bool,
+    /// It was added by a longer list, which may be outdated by now.
+    pub(super) is_listed_late: bool,
+    /// It has run without an ID since another cluster took over an address.
+    pub(super) has_been_joiner: bool,
     pub(super) has_run_latest: bool,
     pub(super) has_had_mishap: bool,
     /// Set while it is lent to a node that does not belong to the cluster: its own command line.
@@ -171,6 +175,8 @@ impl Host {
             is_dismissed: false,
             has_moved: false,
             is_name_stale: false,
+            is_listed_late: false,
+            has_been_joiner: false,
             has_run_latest: false,
             has_had_mishap: false,
             own_config: None,

@@ -150,10 +150,10 @@ impl<M: Shape> Site<M> {
             let knows_all = addresses.iter().all(|address| host.config.seeds.contains(address));
             let is_joining = matches!(host.config.start, Start::Join { .. }) && knows_all;
             // The addresses in its command line may all be out of use, and the table may lack its own.
-            let is_astray =
-                host.has_moved || host.is_dismissed || matches!(host.config.start, Start::Join { .. });
+            let may_be_unknown = host.has_moved || host.is_dismissed || host.is_listed_late;
+            let is_astray = may_be_unknown || matches!(host.config.start, Start::Join { .. });
             if is_bootstrapped && machine.status().member.is_none() && is_astray && !is_joining {
-                if host.has_moved || host.is_dismissed {
+                if may_be_unknown {
                     self.rejoin(node);
                 } else {
                     host.config.seeds.clone_from(&addresses);

@@ -129,6 +129,7 @@ impl<M: Shape> Site<M> {
             Act::Backup => context.copy_disk(node),
             Act::SwitchOff if self.has_spares => context.restart(node, Duration::from_secs(6)),
             Act::SwitchOff if is_bootstrapped => self.grow(Role::Spare, None, context),
+            Act::Grow if is_bootstrapped && context.rng.below(4) == 0 => _ = self.grow_by_list(context),
             Act::Grow if is_bootstrapped => {
                 match context.rng.choose(&[Role::Voter, Role::Voter, Role::Learner]) {
                     Role::Voter if context.rng.below(2) == 0 => self.grow(Role::Voter, Some(node), context),

@@ -20,6 +20,8 @@ const REMOVED_NODES: u64 = 32;
 const LISTS: u64 = 128;
 /// The ID of the voter that has joined after those nodes.
 pub(super) const LAST_ID: NodeId = NodeId::new(1 << 24);
+/// The cluster that takes over an address which a member has left.
+pub(super) const OTHER_CLUSTER: ClusterId = ClusterId::new(2);
 
 /// The IDs that an old cluster has removed.
 pub(super) fn removed_ids() -> impl Iterator<Item = NodeId> {
@@ -205,9 +207,15 @@ impl<M: Shape> Site<M> {
 
     /// Starts another cluster of one node at an address that a member has left.
     pub(super) fn start_other_cluster(&mut self, address: String, context: &mut Context<M>) {
+        if self.hosts.iter().all(|host| host.directory.cluster() != Some(OTHER_CLUSTER)) {
+            for host in &mut self.hosts {
+                host.has_been_joiner = !host.process.is_member;
+            }
+        }
+
         let (id, config) = (NodeId::new(1), Config::new(&address, Start::Wait));
         let identity =
-            Identity::first(ClusterId::new(2), id, &[(id, address)].into(), self.chains.len() as u64, 1);
+            Identity::first(OTHER_CLUSTER, id, &[(id, address)].into(), self.chains.len() as u64, 1);
         let directory = Directory {
             file: Some(IdentityFile::Member(identity)),
             is_foreign: true,
@@ -216,6 +224,14 @@ impl<M: Shape> Site<M> {
         if self.start_visitor(config, directory, Disk::default(), context).is_some() {
             self.hit(Path::OtherCluster);
         }
+    }
+
+    /// Returns true if the other cluster may take the list of a host for its own growth, because no listed
+    /// host has always had an ID.
+    pub(super) fn looks_like_growth(&self, node: NodeId) -> bool {
+        let Start::Listed { nodes, .. } = &self.hosts[node_index(node)].config.start else { return false };
+        let is_listed = |host: &&Host| nodes.values().any(|address| *address == host.config.node.address);
+        self.hosts.iter().filter(is_listed).all(|host| host.own_config.is_some() || host.has_been_joiner)
     }
 
     /// Lends an unused host to a node that does not belong to the cluster.

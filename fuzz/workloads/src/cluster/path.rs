@@ -39,6 +39,8 @@ quorate_sim::paths! {
         Duplicate = "cluster: duplicate of a running node",
         /// A removed node joined with its old directory.
         Rejoined = "cluster: removed node rejoined",
+        /// Hosts with one list grew, shrank, and grew again.
+        Scaled = "cluster: scaled up, down and up by a list",
         /// The table gave an ID to a node.
         Joined = "cluster: node joined",
         /// A node learned from a peer that it has lost data.

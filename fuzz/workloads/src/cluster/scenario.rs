@@ -5,8 +5,11 @@ use super::application::Shape;
 use super::host::{Host, Skew};
 use super::operator::Mishap;
 use super::path::Path;
+use super::scaling::Scaling;
 use super::workload::{Context, Site};
-use quorate::cluster::{Cluster, DiskSpace, Fact, Loss, Operation, Problem, Removal, Request, Role, Start};
+use quorate::cluster::{
+    Cluster, DiskSpace, Fact, Loss, NodeState, Operation, Problem, Removal, Request, Role, Start,
+};
 use quorate::{Instant, NodeId};
 use quorate_sim::{At, BrokenInvariant, ensure, node_index};
 use std::collections::BTreeMap;
@@ -46,6 +49,11 @@ pub(super) enum Scenario {
     /// A host is empty and waits, because only one member runs. Then all others are emptied too.
     Witness(NodeId),
     AllEmpty(Instant),
+    /// Hosts are added, removed and added again by changes of one list.
+    Scaling(Scaling),
+    /// The cluster is idle since this time. Then this voter restarts, and reaches no peer.
+    Idle(NodeId, Instant),
+    Alone(NodeId, Instant),
     /// The cluster has to settle again.
     Over,
 }
@@ -81,7 +89,16 @@ impl<M: Shape> Site<M> {
         self.scenario = Scenario::Over;
         let is_late = self.healed_at.is_some_and(|at| now.since(at) > LATEST_BEGIN);
         let is_intact = |node: &NodeId| self.hosts[node_index(*node)].directory.is_intact();
-        if voters.len() < 3 || is_late || !used.iter().all(is_intact) {
+        if is_late || !used.iter().all(is_intact) {
+            return false;
+        }
+        // Scaling takes longer than the other scenarios.
+        let is_early = self.healed_at.is_some_and(|at| now.since(at) < LATEST_BEGIN / 2);
+        let should_scale = is_early && !self.has_spares && (voters.len() < 3 || context.rng.below(4) == 0);
+        if should_scale {
+            return self.begin_scaling(now, context);
+        }
+        if voters.len() < 3 {
             return false;
         }
         let victim = context.rng.choose(&voters);
@@ -148,6 +165,7 @@ impl<M: Shape> Site<M> {
                 self.empty(victim, context);
                 Scenario::Witness(victim)
             }
+            9 | 10 => Scenario::Idle(victim, now),
             _ => return false,
         };
         self.hit(Path::Scenario);
@@ -226,7 +244,25 @@ impl<M: Shape> Site<M> {
                 false
             }
             Scenario::AllEmpty(since) if now.since(since) > BOOTSTRAP_TIME => return Ok(None),
-            Scenario::AllEmpty(_) => false,
+            Scenario::Scaling(ref scaling) => {
+                self.continue_scaling(scaling.clone(), now, machines, context)?
+            }
+            Scenario::Idle(node, since) if now.since(since) > self.handshake_time() => {
+                self.isolate(node);
+                context.restart(node, START_TIME / 2);
+                self.scenario = Scenario::Alone(node, now);
+                false
+            }
+            Scenario::Alone(node, since) if now.since(since) > START_TIME => {
+                let own = machines.iter().filter(|(other, _)| *other == node);
+                let mut members = own.flat_map(|(_, machine)| &machine.status().nodes);
+                let joining = members.find(|member| member.state == NodeState::Joining);
+                ensure(joining.is_none(), "a restart shows no established member as joining", || {
+                    format!("host {node} shows {joining:?}")
+                })?;
+                true
+            }
+            Scenario::AllEmpty(_) | Scenario::Idle(..) | Scenario::Alone(..) => false,
         };
         if is_over {
             self.scenario = Scenario::Over;
@@ -248,13 +284,13 @@ impl<M: Shape> Site<M> {
         self.cut.links = self.used_hosts().into_iter().map(|other| [node, other]).collect();
     }
 
-    fn switch_on(&mut self, context: &mut Context<M>) {
+    pub(super) fn switch_on(&mut self, context: &mut Context<M>) {
         for node in self.used_hosts() {
             std::mem::take(&mut self.host(node).is_lost).then(|| context.restart(node, Duration::ZERO));
         }
     }
 
-    fn switch_off(&mut self, nodes: &[NodeId], context: &mut Context<M>) {
+    pub(super) fn switch_off(&mut self, nodes: &[NodeId], context: &mut Context<M>) {
         for &node in nodes {
             self.host(node).is_lost = true;
             context.restart(node, Duration::ZERO);

@@ -330,7 +330,8 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
     }
 
     fn on_restored(&mut self, at: At, machine: &Cluster<M>) -> Check {
-        let Host { process, directory, .. } = self.host(at.node);
+        let Host { process, directory, has_been_joiner, .. } = self.host(at.node);
+        *has_been_joiner |= machine.machine().is_none();
         (process.started_at, process.is_member) = (Some(at.now), machine.machine().is_some());
         ensure(!process.is_member || !directory.is_given_up, "a known loss outlasts a restart", || {
             format!("host {} starts as {:?}", at.node, machine.status().member)

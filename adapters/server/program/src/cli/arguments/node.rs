@@ -50,10 +50,11 @@ pub(crate) struct ServeArgs {
     /// ID of this node; one of those in --cluster.
     #[arg(long, value_parser = id, value_name = "N")]
     pub(crate) id: Option<NodeId>,
-    /// The nodes that bootstrap a new cluster, each with its peer address.
+    /// The nodes of the cluster, each with its peer address.
     ///
     /// The cluster is bootstrapped when all listed nodes have met and none has data. This needs three or more
-    /// nodes. Use `quorate init` for a smaller cluster.
+    /// nodes. Use `quorate init` for a smaller cluster. A list of all voters and some new nodes adds the new
+    /// ones to the cluster that exists.
     #[arg(long, value_name = "1=HOST:PORT,2=HOST:PORT,...")]
     pub(crate) cluster: Option<ClusterMembers>,
     /// Client addresses of a running cluster that this new node joins.
@@ -95,8 +96,8 @@ pub(crate) struct ServeArgs {
     pub(crate) replace_after: Option<Duration>,
     /// If this node was removed, join as a new member and replace its old data.
     ///
-    /// For pods that are scaled down and up with their volumes. A node that is removed while it runs still
-    /// stops.
+    /// A node that is removed while it runs still stops. Do not leave this set where stopped nodes restart by
+    /// themselves, as pods do: the restart would undo each removal.
     #[arg(long)]
     pub(crate) rejoin: bool,
     /// Shortest time without a leader after which a node starts an election [default: 300ms].

@@ -65,8 +65,14 @@ pub(crate) async fn run(arguments: ServeArgs) -> Result<ExitCode, BoxError> {
     };
 
     match reason {
-        // A removed node that has no data is rejected as an unknown address, so both rejections mean removal.
-        StopReason::Rejected(Rejection::Removed | Rejection::UnknownAddress) => {
+        StopReason::Rejected(Rejection::UnknownAddress) => {
+            tracing::info!(
+                "to add this node, list it and all voters in `--cluster`, or use `--join` instead"
+            );
+            // The cluster may have removed this node long ago, and a restart would not help.
+            Ok(ExitCode::from(REMOVED_STATUS))
+        }
+        StopReason::Rejected(Rejection::Removed) => {
             tracing::info!("to take part again, start this node with `--rejoin`, or empty and with `--join`");
             Ok(ExitCode::from(REMOVED_STATUS))
         }
