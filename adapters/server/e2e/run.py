@@ -27,6 +27,7 @@ from operation.distance import distance
 from operation.formats import formats
 from operation.full_disk import full_disk
 from operation.healing import healing
+from operation.kubernetes import kubernetes
 from operation.members import members
 from operation.monitoring import monitoring, page
 from operation.recover import recover
@@ -55,6 +56,7 @@ def main():
         "addresses": addresses,
         "healing": healing,
         "bootstrap": bootstrap,
+        "kubernetes": kubernetes,
         "monitoring": monitoring,
         "recover": recover,
         "backup": backup,

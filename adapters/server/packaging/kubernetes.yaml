@@ -35,10 +35,12 @@ metadata:
   name: quorate
 spec:
   serviceName: quorate-nodes
+  # Change QUORATE_CLUSTER with this number, and remove nodes before you lower it: see the section "Kubernetes"
+  # in docs/server/guides/deployment.md.
   replicas: 3
   # IDs of nodes begin with 1.
   ordinals: {start: 1}
-  # The nodes of a new cluster wait for each other.
+  # New nodes wait for each other.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: quorate}
