@@ -49,6 +49,12 @@ fn scenario_of(seed: u64) -> impl Iterator<Item = Outcome> {
 
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
+fn shutdown_closes_all_files() {
+    assert_passes_path("a node was shut down", 6, scenario_of(4));
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn slow_query_holds_back_one_node() {
     assert_passes_path("a slow query held back one node", 2, scenario_of(28));
 }

@@ -127,6 +127,7 @@ impl<S: Service> RawNode<S> {
         let is_shutdown = matches!(reason, StopReason::Shutdown);
         // A check has a copy of the state, which may share its files. The check of a large state can outlast
         // the timeout, and that is no failure.
+        // Rule node.stop.check: A shutdown waits for the check that is running.
         let awaits_check = is_shutdown && self.is_checking;
         if (!is_closed || awaits_check) && Some(self.now) < self.phase_deadline() {
             return None;

@@ -243,6 +243,10 @@ impl<S: Checkable> Cluster<S> {
     async fn try_shutdown(self: &Rc<Self>) -> Check {
         let at = self.leader().filter(|_| self.below(2) == 0).unwrap_or_else(|| self.any_host());
         self.tasks.sleep(RESIGNATION_MICROS).await;
+        if self.below(2) == 0 {
+            self.await_slow_check(at).await?;
+        }
+
         let was_leader = self.running(at)?.status().is_leader;
         self.host(at).slow_application = Delay { micros: self.below(2_000), until: self.now() + SECOND };
         let answers = self.send_commands(at, 12)?;
@@ -257,6 +261,17 @@ impl<S: Checkable> Cluster<S> {
         let has_successor = !was_leader || self.hosts.len() < 3 || self.leader().is_some();
         ensure(has_successor, "a leader hands over when it is shut down", || format!("n{}", at + 1))?;
         none_in_doubt(&answers, 12, "a shutdown answers the commands that it has accepted")
+    }
+
+    /// Waits until the comparison after a command starts a check of the state, which then takes a second.
+    async fn await_slow_check(self: &Rc<Self>, at: usize) -> Check {
+        self.send_commands(at, 1)?;
+        let deadline = self.now() + 4 * self.settings.timeout_micros;
+        while self.now() < deadline && !self.host(at).process.jobs.contains(&Queue::Check) {
+            self.hang(at, Queue::Check, self.now() + SECOND);
+            self.tasks.sleep(SECOND / 10).await;
+        }
+        Ok(())
     }
 
     /// The others serve while a node is down or its disk hangs, and it serves soon after its return.
