@@ -38,6 +38,8 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 const HEAD_START: Duration = Duration::from_millis(500);
 /// The most copies that wait for a turn. Further backups are refused.
 const MAX_WANTED: usize = 8;
+/// The number of each place whose node has begun its copy. Several have it if one could not wait.
+const BEGUN: u64 = 0;
 
 /// The permission to make a costly copy. The turn ends when this value is dropped.
 pub(in crate::replica) struct Turn {
@@ -102,7 +104,7 @@ impl Turns {
     pub(super) fn on_request(&mut self, now: Instant, request: TurnRequest, own_id: NodeId) {
         match request {
             TurnRequest::Enter(node) => {
-                let next_number = self.queue.last().map_or(0, |last| last.number.saturating_add(1));
+                let next_number = self.queue.last().map_or(BEGUN, |last| last.number).saturating_add(1);
                 self.set_place(now, node, self.number_of(node).unwrap_or(next_number));
             }
             TurnRequest::Renew(node, number) => self.set_place(now, node, number),
@@ -126,11 +128,11 @@ impl Turns {
 
     /// The request with which this node gets its place, or keeps it.
     fn next_request(&self, own_id: NodeId) -> TurnRequest {
-        // The queue may still list the place of the previous turn.
-        let is_entering = matches!(self.stage, Stage::Queued { has_place: false, .. });
-        match self.number_of(own_id) {
-            Some(number) if !is_entering => TurnRequest::Renew(own_id, number),
-            Some(_) | None => TurnRequest::Enter(own_id),
+        match (&self.stage, self.number_of(own_id)) {
+            (Stage::HandingOver { .. } | Stage::Copying { .. }, _) => TurnRequest::Renew(own_id, BEGUN),
+            // The queue may still list the place of the previous turn.
+            (Stage::Queued { has_place: false, .. }, _) | (_, None) => TurnRequest::Enter(own_id),
+            (_, Some(number)) => TurnRequest::Renew(own_id, number),
         }
     }
 
@@ -138,9 +140,10 @@ impl Turns {
     /// pause for a turn while the others hash.
     pub(super) fn on_comparison(&mut self, now: Instant, asked: Comparison, own_id: NodeId) -> Comparison {
         self.is_check_due = !self.is_taken();
+        let Comparison::Sparing(spared) = asked else { return asked };
         match self.queue.first() {
-            Some(first) if asked == Comparison::Sparing(first.node) => return Comparison::Replies,
-            None if asked == Comparison::Sparing(own_id) => self.enter_at = now.after(HEAD_START),
+            Some(first) if self.number_of(spared) == Some(first.number) => return Comparison::Replies,
+            None if spared == own_id => self.enter_at = now.after(HEAD_START),
             Some(_) | None => {}
         }
         asked
@@ -256,6 +259,11 @@ impl StateService {
     }
 
     fn begin_turn(&mut self, machine: &mut Cluster<CommandLog>) {
+        // The others cannot tell from the queue that this node does not wait.
+        if needs_space(machine) {
+            self.turns.renew_at = self.now;
+        }
+
         let is_long = matches!(self.turns.wanted.front(), Some((_, SnapshotCost::LongPause)));
         let has_successor = self.serving_voters(machine.status()).next().is_some();
         // Rule replica.turn.transfer: A leader stays for a follower that needs its snapshot.
@@ -333,6 +341,24 @@ pub(super) fn has_difference(status: &cluster::Status) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_comparison_relies_on_a_node_that_pauses_out_of_turn() {
+        let now = Instant::default();
+        let [first, hurried, other] = [1, 2, 3].map(NodeId::new);
+        let mut turns = Turns::default();
+        for node in [first, other, hurried] {
+            turns.on_request(now, TurnRequest::Enter(node), other);
+        }
+
+        let pausing = Turns { stage: Stage::HandingOver { until: now }, ..Turns::default() };
+        for node in [first, hurried] {
+            turns.on_request(now, pausing.next_request(node), other);
+        }
+        let covered =
+            [first, hurried, other].map(|node| turns.on_comparison(now, Comparison::Sparing(node), other));
+        assert_eq!(covered, [Comparison::Replies, Comparison::Replies, Comparison::Sparing(other)]);
+    }
 
     #[test]
     fn nodes_that_have_seen_different_orders_agree_after_a_renewal() {
