@@ -61,6 +61,8 @@ mod lineage;
 pub use lineage::{Claim, Finding, Incarnation, Lineage};
 
 #[cfg(feature = "alloc")]
+mod admin;
+#[cfg(feature = "alloc")]
 mod admission;
 #[cfg(feature = "alloc")]
 mod bootstrap;
@@ -101,7 +103,9 @@ mod table;
 
 #[cfg(feature = "alloc")]
 pub use {
+    admin::{AdminMessage, DiskReport, GroupReport, Report},
     comparison::Digest,
+    controller::TableGroup,
     durable_machine::{NODE_GROUP, StoredRecord, TABLE_GROUP},
     health::{DiskSpace, DiskState},
     machine::Cluster,

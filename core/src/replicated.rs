@@ -48,7 +48,7 @@ mod tick;
 mod upgrade;
 
 pub use call::{Call, CallStatus};
-pub use detached::{DetachedState, WallClock, WrongClock};
+pub use detached::{DetachedState, Replayed, WallClock, WrongClock};
 pub use durable_machine::Settings;
 pub use operation::{LogOperation, StampedOperation};
 pub use output::{Event, Message};

@@ -278,6 +278,7 @@ impl Application for Feed {
             }
             Operation::Commands(batch) => Reply::Commands(self.apply_commands(batch, &mut entry)),
             Operation::Lock(call) => Reply::Lock(self.apply_lock_call(entry.meta, call)),
+            Operation::BreakLock(name) => Reply::BreakLock(self.locks.revoke(entry.meta, name)),
             Operation::Turn(request) => {
                 self.next_turn = Some(*request);
                 Reply::Turn
@@ -286,7 +287,7 @@ impl Application for Feed {
         self.next = Some(Delivery::Entry(entry));
 
         // Rule replica.locks.apart: Locks do not pass through the application.
-        if matches!(operation, Operation::Lock(_) | Operation::Turn(_)) {
+        if matches!(operation, Operation::Lock(_) | Operation::BreakLock(_) | Operation::Turn(_)) {
             self.withhold_entry();
         }
         reply
@@ -295,7 +296,9 @@ impl Application for Feed {
     fn batch_len(operation: &Operation) -> usize {
         match operation {
             Operation::Commands(batch) => batch.count(),
-            Operation::Compare { .. } | Operation::Lock(_) | Operation::Turn(_) => 1,
+            Operation::Compare { .. } | Operation::Lock(_) | Operation::BreakLock(_) | Operation::Turn(_) => {
+                1
+            }
         }
     }
 

@@ -28,7 +28,8 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 const ISOLATED_AFTER: Duration = Duration::from_secs(2);
 
 pub(super) type TableSpace = Heap<{ 2 * MAX_MEMBERS + 2 }, 256, { 16 << 10 }, 32>;
-pub(super) type TableGroup = Replicated<Table, TableSpace, 32, 16>;
+/// The Raft group that replicates the [`Table`].
+pub type TableGroup = Replicated<Table, TableSpace, 32, 16>;
 pub(super) type TableEvent<'a> = replicated::Event<'a, Table, TableSpace, 32, 16>;
 
 /// The part of a member that exists only if the cluster manages its members.
@@ -308,28 +309,30 @@ impl Controller {
         &mut self,
         node: &LocalNode,
         operation: Operation,
+        failed: Vec<NodeId>,
     ) -> Result<replicated::Ticket, Reason> {
-        let command = match operation {
-            Operation::Remove(id) => Command::Remove(id, Removal::Requested),
-            Operation::SetRole(id, role) => Command::SetRole(id, role),
-            Operation::Replace { spare, replaced } => Command::Replace(spare, replaced, Removal::Requested),
-            Operation::SetLeadership(id, leadership) => Command::SetLeadership(id, leadership),
-            // Without a table, this node cannot check the versions of the members.
-            Operation::Upgrade(_) if self.table().rows.is_empty() => return Err(Reason::Busy),
-            Operation::Upgrade(version) => {
-                // Rule cluster.version.all: The version rises only while all nodes run and can run it. A node
-                // that is down may return with an earlier release.
-                let can_run = |id| node.info_of(id).is_some_and(|info| info.version >= version);
-                let mut remaining_nodes = self.table().rows.iter().filter(|row| !self.has_left(node, row.id));
-                if let Some(row) =
-                    remaining_nodes.find(|row| version > node.record.identity.version && !can_run(row.id))
-                {
-                    return Err(Reason::Rejected(Rejection::Outdated(row.id)));
-                }
-                Command::Upgrade(version)
-            }
-        };
+        if let Operation::Upgrade(version) = operation {
+            self.check_upgrade(node, version)?;
+        }
+
+        let command = Command::Operate(operation, failed);
         self.propose(node.now, Proposal { command, after: None }).ok_or(Reason::Busy)
+    }
+
+    fn check_upgrade(&self, node: &LocalNode, version: u8) -> Result<(), Reason> {
+        // Without a table, this node cannot check the versions of the members.
+        if self.table().rows.is_empty() {
+            return Err(Reason::Busy);
+        }
+
+        // Rule cluster.version.all: The version rises only while all nodes run and can run it. A node that is
+        // down may return with an earlier release.
+        let can_run = |id| node.info_of(id).is_some_and(|info| info.version >= version);
+        let mut remaining_nodes = self.table().rows.iter().filter(|row| !self.has_left(node, row.id));
+        match remaining_nodes.find(|row| version > node.record.identity.version && !can_run(row.id)) {
+            Some(row) => Err(Reason::Rejected(Rejection::Outdated(row.id))),
+            None => Ok(()),
+        }
     }
 
     fn propose(&mut self, now: Instant, proposal: Proposal) -> Option<replicated::Ticket> {
@@ -360,7 +363,10 @@ impl Controller {
             dialled.extend(greeting.contacts().map(|(_, address)| address.into()));
         }
         dialled.extend(contacts.iter().cloned());
-        if !self.has_had_leader || self.is_isolated() {
+        // Empty nodes may not list a restored node, and would bootstrap a second cluster beside it.
+        // Rule cluster.bootstrap.restored: A node dials its list until its cluster has had another member.
+        let is_first_node = self.table().rows.len() <= 1;
+        if is_first_node || !self.has_had_leader || self.is_isolated() {
             dialled.extend(self.config.first_contacts().cloned());
         }
 

@@ -32,12 +32,14 @@ pub const TABLE_GROUP: GroupId = GroupId::new(u32::MAX as u64 - 1);
 pub const NODE_GROUP: GroupId = GroupId::new(u32::MAX as u64);
 
 const MAX_GREETING_BYTES: usize = 64 << 10;
+const MAX_ADMIN_BYTES: usize = 1 << 20;
 
 /// The first byte of a message.
 const GREETING_MESSAGE: u8 = 0;
 const MACHINE_MESSAGE: u8 = 1;
 const TABLE_MESSAGE: u8 = 2;
 const DIGEST_MESSAGE: u8 = 3;
+const ADMIN_MESSAGE: u8 = 4;
 
 /// The first byte of a record. A machine that ran without a cluster has its format version there instead.
 const MACHINE_TAG: u8 = 0xC0;
@@ -307,6 +309,10 @@ impl<M: DurableMachine> DurableMachine for Cluster<M> {
                 encode_header(DIGEST_MESSAGE, session)?;
                 encode(digest, sink)
             }
+            Message::Admin { session, message } => {
+                encode_header(ADMIN_MESSAGE, session)?;
+                encode(message, sink)
+            }
         }
     }
 
@@ -322,6 +328,9 @@ impl<M: DurableMachine> DurableMachine for Cluster<M> {
             MACHINE_MESSAGE => Ok(Message::Machine { session, message: M::decode_message(bytes)? }),
             TABLE_MESSAGE => Ok(Message::Table { session, message: TableGroup::decode_message(bytes)? }),
             DIGEST_MESSAGE => Ok(Message::Digest { session, digest: decode_exact(bytes)? }),
+            ADMIN_MESSAGE if bytes.len() <= MAX_ADMIN_BYTES => {
+                Ok(Message::Admin { session, message: decode_exact(bytes)? })
+            }
             _ => Err(Malformed::Content),
         }
     }
@@ -330,14 +339,18 @@ impl<M: DurableMachine> DurableMachine for Cluster<M> {
         match message {
             Message::Machine { message, .. } => M::is_urgent(message),
             // The cluster's own messages are small, and must not wait behind the data of the application.
-            Message::Greeting(_) | Message::Table { .. } | Message::Digest { .. } => true,
+            Message::Greeting(_) | Message::Table { .. } | Message::Digest { .. } | Message::Admin { .. } => {
+                true
+            }
         }
     }
 
     fn request_lane(message: &Self::Message<'_>) -> Option<Lane> {
         match message {
             Message::Machine { message, .. } => M::request_lane(message),
-            Message::Greeting(_) | Message::Table { .. } | Message::Digest { .. } => None,
+            Message::Greeting(_) | Message::Table { .. } | Message::Digest { .. } | Message::Admin { .. } => {
+                None
+            }
         }
     }
 

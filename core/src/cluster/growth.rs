@@ -53,6 +53,14 @@ impl Controller {
             return None;
         }
 
+        let strangers = nodes.iter().filter(|(_, address)| node.hears_stranger_at(address));
+        let strangers: Vec<_> = strangers.map(|(id, _)| *id).collect();
+        // This cluster may be a backup of the other one, which was restored by mistake.
+        // Rule cluster.grow.stranger: A list adds no node while another cluster answers at a listed address.
+        if !strangers.is_empty() {
+            return Some(Growth::Awaits(strangers));
+        }
+
         let absent = nodes.iter().filter(|(_, address)| !self.is_accounted_for(node, address, peer.list()));
         let absent: Vec<_> = absent.map(|(id, _)| *id).collect();
         // This cluster may merely have taken over an address in the list of another one. An emptied node of
@@ -90,6 +98,12 @@ impl Controller {
 }
 
 impl LocalNode {
+    /// Returns true if a member of another cluster runs at an address.
+    fn hears_stranger_at(&self, address: &str) -> bool {
+        let peer = self.peers.get(address_id(address)).filter(|peer| peer.is_live(self.now));
+        peer.and_then(Peer::as_member).is_some_and(|greeting| greeting.cluster != self.identity().cluster)
+    }
+
     /// Returns true if the member `id` is this node or a running peer, and its list has this hash.
     fn runs_with(&self, id: NodeId, list: Option<u64>) -> bool {
         if id == self.id() {

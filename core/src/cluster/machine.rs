@@ -1,5 +1,6 @@
 //! The machine that a driver runs: a joiner, or a member with the machine of the application.
 
+use super::admin::AdminMessage;
 use super::admission::{PeerSession, Standing};
 use super::comparison::Digest;
 use super::health::DiskState;
@@ -98,6 +99,7 @@ enum Plan<T> {
     Table(ReplicatedPlan<Table>),
     Greeting(NodeId, Box<Greeting>),
     Digest(PeerSession, Digest),
+    Admin(PeerSession, AdminMessage),
     Dial(BTreeMap<NodeId, String>),
     Identity,
     Status,
@@ -148,6 +150,14 @@ impl<M: DurableMachine> Cluster<M> {
             && let Some(groups) = machine.as_groups()
         {
             groups.set_wall_time(time);
+        }
+    }
+
+    /// Sets a problem of the application for the [reports](Status::reports) of this node, until the next
+    /// call.
+    pub fn set_application_problem(&mut self, problem: Option<String>) {
+        if let State::Member(member, _) = &mut self.state {
+            member.admin.application_problem = problem;
         }
     }
 
@@ -271,6 +281,7 @@ impl<M: DurableMachine> Cluster<M> {
                 let (state, should_free_storage) = space.assess(member.node.disk, has_catch_up);
 
                 member.node.disk = state;
+                member.admin.disk_bytes = Some((space.total_bytes, space.free_bytes));
                 if let Some(groups) = machine.as_groups() {
                     groups.set_lacks_space(state != DiskState::Ample);
                 }
@@ -292,6 +303,12 @@ impl<M: DurableMachine> Cluster<M> {
                     groups.set_wall_deadline(deadline);
                 }
             }
+            Fact::CertificateExpired(is_expired) => member.node.is_certificate_expired = is_expired,
+            Fact::ReportsWanted => {
+                member.tick(machine.as_groups());
+                member.collect_reports();
+                self.tick();
+            }
             Fact::Damage => member.node.lose(Loss::Damaged),
             Fact::LostState => {
                 if let Some(groups) = machine.as_groups() {
@@ -309,6 +326,26 @@ impl<M: DurableMachine> Cluster<M> {
         if has_new_verdict {
             self.tick();
         }
+    }
+
+    fn on_admin_message(&mut self, from: NodeId, message: AdminMessage) {
+        let Some((member, machine)) = self.running(self.now) else { return };
+        match message {
+            AdminMessage::RequestReport(asked_at) => {
+                member.tick(machine.as_groups());
+                let report = member.admin.own_report(&member.node, member.status());
+                member.admin.send(&member.node, from, AdminMessage::Report(asked_at, report.into()));
+            }
+            AdminMessage::Report(asked_at, report) => {
+                member.admin.on_report(from, Instant::from_micros(asked_at), *report);
+            }
+            AdminMessage::Transfer(to) => {
+                if let Some(groups) = machine.as_groups() {
+                    groups.hand_over(member.node.now, Some(to));
+                }
+            }
+        }
+        self.tick();
     }
 
     fn on_greeting(&mut self, from: NodeId, greeting: Greeting) {
@@ -346,6 +383,11 @@ impl<M: DurableMachine> Cluster<M> {
             Message::Digest { session, digest } => {
                 if let Some(node_id) = sender(session) {
                     self.on_digest(node_id, digest);
+                }
+            }
+            Message::Admin { session, message } => {
+                if let Some(node_id) = member.node.sender(from, session) {
+                    self.on_admin_message(node_id, message);
                 }
             }
         }
@@ -397,6 +439,9 @@ impl<M: DurableMachine> Cluster<M> {
                 if let Some((session, digest)) = member.node.comparisons.plan_digest() {
                     return Some(Plan::Digest(session, digest));
                 }
+                if let Some((session, message)) = member.admin.plan_message() {
+                    return Some(Plan::Admin(session, message));
+                }
             }
         }
 
@@ -443,7 +488,7 @@ impl<M: DurableMachine> Cluster<M> {
     /// requests are handled here, and messages to peers without a session are dropped.
     fn plan_table(&mut self) -> Option<Plan<M::Ticket>> {
         loop {
-            let (Member { node, controller }, _) = self.running(self.now)?;
+            let (Member { node, controller, .. }, _) = self.running(self.now)?;
             let controller = controller.as_mut().filter(|controller| controller.is_table_ready)?;
             let Some(plan) = controller.table_mut().plan_output() else {
                 controller.is_table_ready = false;
@@ -477,6 +522,9 @@ impl<M: DurableMachine> Cluster<M> {
             Plan::Greeting(to, greeting) => Output::Send { to, message: Message::Greeting(greeting) },
             Plan::Digest(PeerSession { address_id, outgoing, .. }, digest) => {
                 Output::Send { to: address_id, message: Message::Digest { session: outgoing, digest } }
+            }
+            Plan::Admin(PeerSession { address_id, outgoing, .. }, message) => {
+                Output::Send { to: address_id, message: Message::Admin { session: outgoing, message } }
             }
             Plan::Table(plan) => match member?.controller.as_ref()?.table_group().build_output(plan) {
                 Output::Save(write) => Output::Save(write.map(Record::Table)),
@@ -547,9 +595,14 @@ impl<M: DurableMachine> Machine for Cluster<M> {
                 }
                 _ => machine.request(now, request).map(Ticket::Machine).map_err(Refusal::Machine),
             },
-            (Request::Operation(operation), Some((Member { node, controller }, _))) => {
-                let result = match controller {
-                    Some(controller) => controller.request(node, operation),
+            (Request::Operation(operation), Some((member, _))) => {
+                let status = member.status();
+                let failed = status.failed_nodes();
+                let checked = status.check_majority(operation).map_err(Reason::Rejected);
+                let result = match &mut member.controller {
+                    Some(controller) => {
+                        checked.and_then(|()| controller.request(&member.node, operation, failed))
+                    }
                     None => Err(Reason::Fixed),
                 };
                 match result {
@@ -557,7 +610,8 @@ impl<M: DurableMachine> Machine for Cluster<M> {
                     Err(reason) => refuse(Request::Operation(operation), reason),
                 }
             }
-            (Request::Transfer(to), Some((_, machine))) => {
+            (Request::Transfer(to), Some((member, machine))) => {
+                member.admin.broadcast(&member.node, &AdminMessage::Transfer(to));
                 if let Some(groups) = machine.as_groups() {
                     groups.hand_over(now, Some(to));
                 }

@@ -1,5 +1,6 @@
 //! A node with an ID: what it stores about itself, what it tells its peers, and what it reports.
 
+use super::admin::{Admin, AdminMessage};
 use super::admission::{AddressHistory, PeerSession, Relation, Standing};
 use super::comparison::{Comparisons, Verdicts};
 use super::controller::Controller;
@@ -12,7 +13,7 @@ use super::settings::Identity;
 use super::status::{Loss, Problem, Status, Stop};
 use super::table::{NodeInfo, Rejection};
 use crate::durable::{Gated, Ledger};
-use crate::groups::{GroupStatus, Groups, MemberRole};
+use crate::groups::{GroupStatus, Groups, MemberRole, Stall};
 use crate::rng::mix;
 use crate::{GroupId, Instant, NodeId, Receipt, Write};
 use alloc::collections::BTreeSet;
@@ -78,6 +79,7 @@ pub(super) struct LocalNode {
     pub(super) groups: Vec<GroupStatus>,
     pub(super) condition: Condition,
     pub(super) disk: DiskState,
+    pub(super) is_certificate_expired: bool,
     /// The identity file differs from the record, and has to be rewritten.
     pub(super) is_file_due: bool,
     pub(super) started_at: Instant,
@@ -94,6 +96,7 @@ pub(super) struct Member {
     pub(super) node: LocalNode,
     /// `None` if the members are fixed.
     pub(super) controller: Option<Controller>,
+    pub(super) admin: Admin,
 }
 
 impl Member {
@@ -130,6 +133,7 @@ impl Member {
             groups: Vec::new(),
             condition: Condition { standing, ..Condition::default() },
             disk: DiskState::default(),
+            is_certificate_expired: false,
             is_file_due: false,
             started_at: now,
             begun: ledger.gate(()),
@@ -138,7 +142,7 @@ impl Member {
             freshness: Freshness::default(),
             comparisons,
         };
-        Self { node, controller }
+        Self { node, controller, admin: Admin::default() }
     }
 
     /// Returns true if the receipt is for the node's own record, and not for the table or the wrapped
@@ -158,13 +162,14 @@ impl Member {
     /// Updates the condition of this node from its groups, and its relations and sessions from the latest
     /// greetings. Then runs the controller.
     pub(super) fn tick(&mut self, mut groups: Option<&mut (dyn Groups + '_)>) {
-        let Self { node, controller } = self;
+        let Self { node, controller, .. } = self;
         // Rule cluster.silence.frozen: The time in which this node was frozen does not count against its
         // peers.
         // Without the limit, the node would find all peers silent after a long pause, and start to replace
         // them.
         node.elapsed = node.now.since(node.ticked_at).min(2 * INTERVAL);
         node.ticked_at = node.now;
+        self.admin.expire_reports(node.now);
 
         // Observe the groups.
         if let Some(groups) = groups.as_deref_mut() {
@@ -243,7 +248,7 @@ impl Member {
 
     /// The greeting for a peer.
     pub(super) fn greeting(&self, to: NodeId) -> Option<MemberGreeting> {
-        let Self { node, controller } = self;
+        let Self { node, controller, .. } = self;
         let peer = node.peers.get(to)?;
         let &Identity { cluster, id, version, .. } = node.identity();
 
@@ -266,7 +271,7 @@ impl Member {
     }
 
     pub(super) fn status(&self) -> Status {
-        let Self { node, controller } = self;
+        let Self { node, controller, .. } = self;
         let identity = node.identity();
 
         let mut problems = Vec::new();
@@ -275,6 +280,7 @@ impl Member {
         problems.extend(node.differences());
         problems.extend(self.lost_members().map(Problem::LostData));
         self.report_waits(&mut problems);
+        problems.extend(node.is_certificate_expired.then_some(Problem::CertificateExpired));
 
         Status {
             member: Some((identity.cluster, identity.id)),
@@ -285,13 +291,21 @@ impl Member {
             disk: node.disk,
             refuses_data: node.refuses_data(),
             problems,
+            reports: self.admin.reports.clone(),
         }
+    }
+
+    /// Makes the report of this node, and asks the peers for theirs.
+    pub(super) fn collect_reports(&mut self) {
+        let report = self.admin.own_report(&self.node, self.status());
+        self.admin.on_report(self.node.id(), self.node.now, report);
+        self.admin.broadcast(&self.node, &AdminMessage::RequestReport(self.node.now.as_micros()));
     }
 
     /// Adds the problems with this node's own data: a diverged log, a lost state, or a peer's accusation that
     /// the data are outdated.
     fn report_own_loss(&self, problems: &mut Vec<Problem>) {
-        let Self { node, controller } = self;
+        let Self { node, controller, .. } = self;
         if node.condition.has_diverged {
             problems.push(Problem::Diverged(node.id()));
         }
@@ -319,6 +333,8 @@ impl Member {
                 Relation::Forked | Relation::Accuser => Some(Problem::OtherHistory { address }),
                 Relation::TooNew => Some(Problem::TooOld { address, version: greeting.version }),
                 Relation::Accepted if greeting.condition.has_diverged => Some(Problem::Diverged(greeting.id)),
+                // Rule cluster.status.disk: Each member names a peer whose disk hangs.
+                Relation::Accepted if greeting.condition.is_disk_hung => Some(Problem::HungDisk(greeting.id)),
                 Relation::Accepted | Relation::Suspended | Relation::Departed => None,
                 Relation::Duplicate | Relation::Moved | Relation::TooOld => None,
             }
@@ -327,7 +343,7 @@ impl Member {
 
     /// The members of any group that are known to have lost data.
     fn lost_members(&self) -> impl Iterator<Item = NodeId> {
-        let Self { node, controller } = self;
+        let Self { node, controller, .. } = self;
         // A restarted node applies old membership changes again, so a group may list members that left long
         // ago. `keeps` excludes those former members.
         let members: BTreeSet<_> = self
@@ -344,7 +360,7 @@ impl Member {
 
     /// Adds what this node is waiting for: an answer from its peers, or a commit.
     fn report_waits(&self, problems: &mut Vec<Problem>) {
-        let Self { node, controller } = self;
+        let Self { node, controller, .. } = self;
         let is_joining = controller.is_some() && !node.condition.is_ready;
         let has_waited = node.now >= node.started_at.after(REPORT_WAIT_AFTER);
         if is_joining && has_waited && node.live_members().next().is_none() {
@@ -384,10 +400,12 @@ impl LocalNode {
         self.stalled = if is_stalled { self.stalled + self.elapsed } else { Duration::ZERO };
 
         let all_groups = || self.groups.iter().chain(table);
+        let waits_for_disk = self.groups.iter().any(|group| group.stall == Some(Stall::Disk));
         self.condition = Condition {
             has_entries: all_groups().any(|group| group.has_entries),
             is_ready: all_groups().all(|group| group.role_of(self.id()).is_member()),
             has_diverged: all_groups().any(|group| group.has_diverged),
+            is_disk_hung: waits_for_disk && self.stalled >= STALL_TIME,
             is_disk_almost_full: self.disk != DiskState::Ample,
             has_lost_state: self.condition.has_lost_state && all_groups().any(|group| group.lacks_state),
             ..self.condition

@@ -1,5 +1,6 @@
 //! The messages between the nodes of a cluster.
 
+use super::admin::AdminMessage;
 use super::admission::{AddressHistory, Standing};
 use super::comparison::{Digest, Verdicts};
 use super::lineage::Claim;
@@ -38,6 +39,13 @@ pub enum Message<'a, V> {
         session: u64,
         /// The receiver compares this digest with its own digest at the same index.
         digest: Digest,
+    },
+    /// A message for an operator.
+    Admin {
+        /// Derived from the incarnations of sender and receiver.
+        session: u64,
+        /// The payload, which counts only if the session is current.
+        message: AdminMessage,
     },
 }
 
@@ -146,6 +154,8 @@ pub(super) struct Condition {
     pub(super) differs: bool,
     /// The application has lost the state that it stores itself, and no copy has arrived yet.
     pub(super) has_lost_state: bool,
+    /// A write to the member's disk has not completed for seconds.
+    pub(super) is_disk_hung: bool,
 }
 
 impl Condition {
@@ -155,6 +165,7 @@ impl Condition {
         self.has_diverged
             || self.differs
             || self.has_lost_state
+            || self.is_disk_hung
             || self.is_disk_almost_full
             || !matches!(self.standing, Standing::Undisputed)
     }

@@ -12,6 +12,7 @@ use crate::{NodeId, Timestamp, WallTime, raft};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use core::fmt;
+use serde::{Deserialize, Serialize};
 
 /// A request to a node.
 #[derive(Clone, Debug)]
@@ -21,7 +22,8 @@ pub enum Request<R> {
     /// Changes the table. The outcome arrives when the change is committed. The groups adopt the change
     /// afterwards.
     Operation(Operation),
-    /// Transfers the leaderships of this node to a voter, in those groups in which that voter is ready.
+    /// Asks all members to transfer their leaderships to a voter, in those groups in which that voter is
+    /// ready. Nothing is retried: repeat the request until the voter leads.
     Transfer(NodeId),
     /// Transfers the leaderships of this node to any other voters, before a shutdown. The outcome arrives
     /// when no group with a possible successor is left, or after six election timeouts.
@@ -31,7 +33,7 @@ pub enum Request<R> {
 }
 
 /// What an operator can ask of a cluster that manages its members.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
     /// Removes a node. It stops once it has left all groups.
     Remove(NodeId),
@@ -78,6 +80,10 @@ pub enum Fact {
     /// [`Replicated`](crate::Replicated) with [`is_state_durable`](replicated::Settings::is_state_durable)
     /// acts on this fact.
     LostState,
+    /// Whether the certificate of this node has expired. Peers and clients then cannot open connections.
+    CertificateExpired(bool),
+    /// An operator waits for [`Status::reports`]. The node asks each peer once.
+    ReportsWanted,
 }
 
 /// Identifies an accepted request.

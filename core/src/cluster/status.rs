@@ -1,10 +1,13 @@
 //! What a node reports: the state of its cluster, its problems, and why it stops.
 
+use super::admin::Report;
 use super::health::DiskState;
+use super::request::Operation;
 use super::settings::IdentityFile;
-use super::table::{Rejection, Row};
+use super::table::{Rejection, Role, Row, check_majority};
 use crate::groups::Stall;
-use crate::{ClusterId, GroupId, Index, NodeId};
+use crate::{ClusterId, GroupId, Index, Instant, NodeId};
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
@@ -30,6 +33,9 @@ pub struct Status {
     pub refuses_data: bool,
     /// Everything that needs an operator's attention.
     pub problems: Vec<Problem>,
+    /// The reports that were [wanted](super::Fact::ReportsWanted) in the last five seconds, including that of
+    /// this node. Each report was made after the time beside it.
+    pub reports: BTreeMap<NodeId, (Instant, Report)>,
 }
 
 impl Status {
@@ -38,6 +44,41 @@ impl Status {
     pub fn can_serve(&self) -> bool {
         let own = self.member.map(|(_, id)| id);
         self.nodes.iter().any(|node| node.can_serve && Some(node.row.id) == own)
+    }
+
+    /// Checks that the voters which work stay a majority after a change. A cluster refuses any other change.
+    ///
+    /// # Errors
+    /// [`Rejection::CostsMajority`].
+    pub fn check_majority(&self, operation: Operation) -> Result<(), Rejection> {
+        let votes_now = |row: &Row| row.is_active(Role::Voter);
+        let votes_then = |row: &Row| match operation {
+            Operation::Remove(id) | Operation::Replace { replaced: id, .. } if id == row.id => false,
+            Operation::Replace { spare, .. } if spare == row.id => row.is_active(row.role),
+            Operation::SetRole(id, role) if id == row.id => row.is_active(row.role) && role == Role::Voter,
+            _ => votes_now(row),
+        };
+
+        let rows = self.nodes.iter().map(|node| &node.row);
+        let before = Vec::from_iter(rows.clone().filter(|row| votes_now(row)).map(|row| row.id));
+        let after = Vec::from_iter(rows.filter(|row| votes_then(row)).map(|row| row.id));
+        check_majority(&before, &after, &self.failed_nodes())
+    }
+
+    /// The nodes that are down or cannot write.
+    pub(super) fn failed_nodes(&self) -> Vec<NodeId> {
+        let hung_node = |problem: &Problem| match problem {
+            Problem::HungDisk(id) => Some(*id),
+            Problem::Stalled { stall: Stall::Disk, .. } => self.member.map(|(_, id)| id),
+            _ => None,
+        };
+        let is_hung = |id| self.problems.iter().any(|problem| hung_node(problem) == Some(id));
+
+        self.nodes
+            .iter()
+            .filter(|node| !node.is_live || is_hung(node.row.id))
+            .map(|node| node.row.id)
+            .collect()
     }
 }
 
@@ -107,7 +148,7 @@ impl fmt::Display for Loss {
 }
 
 /// Something that an operator should know, and may have to correct.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Problem {
     /// This node is empty, and waits for these listed nodes.
     AwaitsNodes(Vec<NodeId>),
@@ -194,6 +235,10 @@ pub enum Problem {
         /// The entry after which they were compared.
         index: Index,
     },
+    /// A write to the disk of this peer does not complete, so the peer counts towards no majority.
+    HungDisk(NodeId),
+    /// The certificate of this node, or one in its chain, has expired.
+    CertificateExpired,
 }
 
 impl Problem {
@@ -201,7 +246,7 @@ impl Problem {
     pub fn concerns_peer(&self, own_id: NodeId) -> bool {
         match self {
             Self::Differs { .. } | Self::OtherCluster { .. } | Self::OtherHistory { .. } => true,
-            Self::LostData(node) | Self::Diverged(node) => *node != own_id,
+            Self::LostData(node) | Self::Diverged(node) | Self::HungDisk(node) => *node != own_id,
             Self::AwaitsNodes(_)
             | Self::NoCluster
             | Self::Unanswered
@@ -212,6 +257,7 @@ impl Problem {
             | Self::TooOld { .. }
             | Self::Stalled { .. }
             | Self::LostState
+            | Self::CertificateExpired
             | Self::Outvoted { .. }
             | Self::Quarantined { .. }
             | Self::Disputed { .. } => false,
@@ -279,6 +325,13 @@ impl fmt::Display for Problem {
             Self::LostState => f.write_str(
                 "the state of this node is missing: it waits for a copy from a voter that has the state; if \
                  none has it, restore a backup",
+            ),
+            Self::HungDisk(node) => {
+                write!(f, "the disk of node {} hangs: check that disk, or replace the node", node.get())
+            }
+            Self::CertificateExpired => f.write_str(
+                "the certificate of this node, or one in its chain, has expired, so nobody can connect: \
+                 replace the files",
             ),
             Self::LostData(node) => write!(f, "node {} has lost data and does not vote", node.get()),
             Self::Diverged(node) => write!(

@@ -1,6 +1,7 @@
 //! The table of nodes: the replicated state of a cluster, apart from that of its application.
 
 use super::peers::{MAX_ADDRESS_BYTES, hash_list};
+use super::request::Operation;
 use super::settings::Founder;
 use crate::codec::{BufferFull, Malformed, Sink, decode_exact, encode};
 use crate::{Application, EntryMeta, Index, NodeId, Timestamp};
@@ -145,6 +146,27 @@ pub struct Proposal {
     pub after: Option<Index>,
 }
 
+/// Checks that the voters `after` a change have a majority without the `failed` nodes.
+pub(super) fn check_majority(
+    before: &[NodeId],
+    after: &[NodeId],
+    failed: &[NodeId],
+) -> Result<(), Rejection> {
+    let blocking_voter = |voters: &[NodeId]| {
+        let mut failed_voters = voters.iter().copied().filter(|id| failed.contains(id));
+        let has_majority = 2 * failed_voters.clone().count() < voters.len();
+        if has_majority { None } else { failed_voters.next() }
+    };
+
+    // A node that hears no majority cannot judge. If it is right, the change does not commit anyway.
+    let blocking_voter = blocking_voter(after).filter(|_| blocking_voter(before).is_none());
+    // Rule cluster.operation.majority: An operator's change leaves a majority of voters that work.
+    if let Some(id) = blocking_voter {
+        return Err(Rejection::CostsMajority(id));
+    }
+    Ok(())
+}
+
 /// A change of the table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
@@ -174,6 +196,21 @@ pub enum Command {
     Forget(NodeId),
     /// No voter lists this removed node any more, so a later list may add its address again.
     Delist(NodeId),
+    /// The change of an operator, unless it leaves no majority without these nodes, which were down or could
+    /// not write. Two concurrent changes may cost the majority although neither does alone.
+    Operate(Operation, Vec<NodeId>),
+}
+
+impl From<Operation> for Command {
+    fn from(operation: Operation) -> Self {
+        match operation {
+            Operation::Remove(id) => Self::Remove(id, Removal::Requested),
+            Operation::SetRole(id, role) => Self::SetRole(id, role),
+            Operation::Replace { spare, replaced } => Self::Replace(spare, replaced, Removal::Requested),
+            Operation::SetLeadership(id, leadership) => Self::SetLeadership(id, leadership),
+            Operation::Upgrade(version) => Self::Upgrade(version),
+        }
+    }
 }
 
 /// Why the table was not changed, or why a node is not admitted.
@@ -203,6 +240,8 @@ pub enum Rejection {
     Unconfirmed,
     /// This leader sends entries that the node cannot decode.
     Undecodable(NodeId),
+    /// After the change, the voters would have no majority without this node, which is down or cannot write.
+    CostsMajority(NodeId),
 }
 
 impl fmt::Display for Rejection {
@@ -211,6 +250,12 @@ impl fmt::Display for Rejection {
             Self::NotMember(id) => write!(f, "node {} is not a member: see the list of members", id.get()),
             Self::NotSpare(id) => write!(f, "node {} is not a spare that has all data", id.get()),
             Self::LastVoter => f.write_str("the last voter has to stay: add or promote another node first"),
+            Self::CostsMajority(id) => write!(
+                f,
+                "the change would cost the majority, because node {} is down or its disk hangs: repair or \
+                 remove that node first",
+                id.get()
+            ),
             Self::TooManyMembers(count) => {
                 write!(f, "the cluster has {count} members, which is the maximum: remove one first")
             }
@@ -349,6 +394,12 @@ impl Table {
                 self.removed.retain(|removed| *removed != id);
                 self.delisted.remove(&id);
             }
+            Command::Operate(operation, ref failed) => {
+                let before = self.voter_ids();
+                self.change(&Command::from(operation))?;
+                // Rule cluster.operation.concurrent: The majority is checked in the order of the log.
+                check_majority(&before, &self.voter_ids(), failed)?;
+            }
             Command::Delist(id) => {
                 self.row(id).ok_or(Rejection::NotMember(id))?;
                 self.delisted.insert(id);
@@ -448,6 +499,10 @@ impl Table {
             }
         };
         Ok(result)
+    }
+
+    fn voter_ids(&self) -> Vec<NodeId> {
+        self.rows.iter().filter(|row| row.is_active(Role::Voter)).map(|row| row.id).collect()
     }
 
     fn member_mut(&mut self, id: NodeId) -> Result<&mut Row, Rejection> {

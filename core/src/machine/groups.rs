@@ -190,7 +190,7 @@ pub enum WantedRole {
 }
 
 /// The reason why a node cannot commit commands.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Stall {
     /// A write to the disk of this node does not complete.
     Disk,

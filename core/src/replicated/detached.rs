@@ -18,7 +18,7 @@
 use super::snapshot::StateSnapshot;
 use super::{Replicated, StampedOperation};
 use crate::application::{Application, EntryMeta};
-use crate::raft::{Member, MemberRole, Record};
+use crate::raft::{Entry, Member, MemberRole, Record};
 use crate::space::List;
 use crate::{Batch, ClusterId, Index, NodeId, Position, SnapshotId, Space};
 use core::fmt;
@@ -148,6 +148,15 @@ impl fmt::Display for WrongClock {
 
 impl core::error::Error for WrongClock {}
 
+/// A step of [`DetachedState::apply_log`].
+#[derive(Debug)]
+pub enum Replayed<'e, A: Application, S: Space> {
+    /// The entry at this index was applied. Its notifications follow.
+    Entry(Index, &'e Entry<StampedOperation<A::Command, S::Profile>>),
+    /// A notification of the application.
+    Notification(A::Notification),
+}
+
 /// The state of a group after the last entry of a log, and the commands that were applied to it since.
 #[derive(Debug)]
 pub struct DetachedState<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>(
@@ -168,12 +177,16 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     pub fn new(
         mut node: Replicated<A, S, SESSIONS, REPLIES>,
         clock: WallClock,
-        notify: impl FnMut(A::Notification),
+        mut notify: impl FnMut(A::Notification),
     ) -> Result<Self, WrongClock> {
         let last = node.last_entry();
         let index = clock.index_after(last.index)?;
 
-        Self::apply_log(&mut node, notify);
+        Self::apply_log(&mut node, |step| {
+            if let Replayed::Notification(notification) = step {
+                notify(notification);
+            }
+        });
         assert!(node.applied == last, "a node loads its snapshot before it applies its log");
 
         node.applied.index = index;
@@ -185,12 +198,15 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// The node must not run afterwards.
     pub fn apply_log(
         node: &mut Replicated<A, S, SESSIONS, REPLIES>,
-        mut notify: impl FnMut(A::Notification),
+        mut visit: impl FnMut(Replayed<'_, A, S>),
     ) -> Option<Index> {
         node.commit_index = node.last_entry().index;
         while node.apply_next() {
+            if let Some(entry) = node.raft.entry(node.applied.index) {
+                visit(Replayed::Entry(node.applied.index, entry));
+            }
             while let Some(notification) = node.application.next_notification() {
-                notify(notification);
+                visit(Replayed::Notification(notification));
             }
         }
         if node.applied.index >= node.commit_index {

@@ -65,6 +65,16 @@ pub enum Decision {
 }
 
 impl Outcome {
+    /// `undecided`, `in doubt`, `committed` or `aborted`.
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::Undecided => "undecided",
+            Self::InDoubt => "in doubt",
+            Self::Committed => "committed",
+            Self::Aborted(_) => "aborted",
+        }
+    }
+
     /// The decision, if there is one.
     pub const fn decision(&self) -> Option<Decision> {
         match self {
@@ -91,13 +101,7 @@ impl fmt::Display for Abort {
 /// One line for an operator.
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let outcome = match self.outcome {
-            Outcome::Undecided => "undecided",
-            Outcome::InDoubt => "in doubt",
-            Outcome::Committed => "committed",
-            Outcome::Aborted(_) => "aborted",
-        };
-
+        let outcome = self.outcome.name();
         write!(f, "{}: {outcome}, {} s old", self.id, self.age.as_secs())?;
         if let Some(key) = &self.key {
             write!(f, ", key {key:?}")?;

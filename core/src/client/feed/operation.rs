@@ -34,6 +34,8 @@ pub enum Operation {
     Lock(Box<LockCall>),
     /// A node asks for its turn to take a snapshot, or ends that turn.
     Turn(TurnRequest),
+    /// Takes a lock from its holders, for an operator.
+    BreakLock(Box<LockName>),
 }
 
 /// A step of a node in the queue for snapshots. The log orders these steps, and the hosts keep the queue.
@@ -58,6 +60,8 @@ pub enum Reply {
     Lock(lock_service::Reply),
     /// The request for a turn is passed on to the host.
     Turn,
+    /// The reply to [`Operation::BreakLock`]: true if the lock was held.
+    BreakLock(bool),
 }
 
 /// What the log has done with a command.

@@ -30,7 +30,11 @@ fn greeting_and_node_record_have_these_bytes() {
 #[test]
 fn messages_of_a_session_have_these_bytes() {
     // A `FlushReply` of the machine and one of the table, and a digest.
-    for (tag, content) in [(1, &[3, 5, 6][..]), (2, &[3, 5, 6]), (3, &[4, 5, 6, 1, 7, 1, 8])] {
+    let of_groups = [(1, &[3, 5, 6][..]), (2, &[3, 5, 6]), (3, &[4, 5, 6, 1, 7, 1, 8])];
+    // A request for a report, a report with one group and a disk, and a transfer.
+    let report = [1, 9, 1, 0, 2, 1, 3, 5, 4, 1, 0, 1, 100, 50, 0, 0, 0, 0];
+    let for_operators = [(4, &[0, 9][..]), (4, &report), (4, &[2, 3])];
+    for (tag, content) in of_groups.into_iter().chain(for_operators) {
         let bytes = [&[tag, 1, 2, 3, 4, 5, 6, 7, 8], content].concat();
         let (message, mut encoded) = (Node::decode_message(&bytes).expect("a message"), Vec::new());
         let decoded = match message {
@@ -38,6 +42,7 @@ fn messages_of_a_session_have_these_bytes() {
             Message::Machine { session, .. } => Some((1, session)),
             Message::Table { session, .. } => Some((2, session)),
             Message::Digest { session, .. } => Some((3, session)),
+            Message::Admin { session, .. } => Some((4, session)),
         };
         Node::encode_message(&message, &mut encoded).expect("a vector grows");
         assert_eq!((decoded, &encoded), (Some((tag, 0x0807_0605_0403_0201)), &bytes));

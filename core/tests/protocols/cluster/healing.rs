@@ -424,5 +424,5 @@ fn node_whose_disk_hangs_says_so() {
     assert_eq!(hosts.add(2, 1), Some(1));
     hosts.run_seconds(5);
     assert_eq!(hosts.problems(1), [Problem::Stalled { group: GroupId::default(), stall: Stall::Disk }]);
-    assert_eq!(hosts.problems(2), []);
+    assert_eq!(hosts.problems(2), [Problem::HungDisk(id(1))]);
 }

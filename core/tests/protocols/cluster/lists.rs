@@ -1,6 +1,6 @@
 //! Nodes that share one list, as the pods of a set do.
 
-use super::hosts::{Disk, Hosts, id, listed};
+use super::hosts::{Disk, Hosts, id, joining, listed};
 use quorate::cluster::{Config, Operation, Problem, Rejection, Role, Stop};
 
 const THREE: [u64; 3] = [1, 2, 3];
@@ -76,6 +76,28 @@ fn emptied_node_does_not_grow_a_stranger_at_a_listed_address() {
     hosts.swap_disk(3, Disk::default());
     hosts.run_seconds(10);
     assert_eq!((hosts.id(3), hosts.node(2).status().nodes.len()), (None, 1));
+}
+
+#[test]
+fn emptied_node_does_not_grow_a_restored_copy_while_the_original_answers() {
+    let mut hosts = Hosts::three();
+    hosts.init(1, 7);
+    hosts.roll(&[1], &THREE);
+    hosts.swap_disk(3, Disk::default());
+    hosts.run_seconds(10);
+    assert_eq!((hosts.id(3), hosts.node(1).status().nodes.len()), (None, 1));
+}
+
+#[test]
+fn listed_nodes_bootstrap_nothing_beside_a_restored_node_that_they_do_not_list() {
+    let mut hosts = Hosts::default();
+    hosts.init(4, 7);
+    hosts.launch(4, joining(4, 1, Role::Voter, None));
+    hosts.run_seconds(10);
+
+    hosts.roll(&THREE, &THREE);
+    hosts.run_seconds(5);
+    assert_eq!(THREE.map(|host| hosts.id(host)), [None; 3]);
 }
 
 #[test]

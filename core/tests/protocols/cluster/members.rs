@@ -420,3 +420,40 @@ fn restarted_node_without_peers_shows_the_members_that_it_knew() {
         hosts.kill(host);
     }
 }
+
+#[test]
+fn change_that_costs_the_majority_is_refused() {
+    let mut hosts = Hosts::three();
+    hosts.kill(3);
+    hosts.run_seconds(5);
+
+    for change in [Operation::Remove(id(2)), Operation::SetRole(id(1), Role::Learner)] {
+        let refusal = quorate::cluster::Reason::Rejected(Rejection::CostsMajority(id(3)));
+        assert_eq!(hosts.submit(1, Request::Operation(change)), Err(refusal));
+    }
+    hosts.operate(1, Operation::Remove(id(3))).expect("the others are a majority");
+    hosts.settle(1, &[1, 2]);
+}
+
+#[test]
+fn concurrent_removals_do_not_cost_the_majority_together() {
+    let mut hosts = Hosts::three();
+    hosts.launch(4, joining(4, 1, Role::Voter, None));
+    hosts.settle(1, &[1, 2, 3, 4]);
+    hosts.kill(4);
+    hosts.run_seconds(5);
+
+    for removed in [2, 3] {
+        hosts.submit(1, Request::Operation(Operation::Remove(id(removed)))).expect("alone it is harmless");
+    }
+    hosts.run_seconds(5);
+    assert_eq!(hosts.node(1).status().nodes.iter().filter(|node| node.row.removal.is_some()).count(), 1);
+}
+
+#[test]
+fn follower_relays_a_request_for_the_leadership() {
+    let mut hosts = Hosts::three();
+    let follower = hosts.leader(1).expect("one is elected") % 3 + 1;
+    hosts.submit(follower, Request::Transfer(id(follower))).expect("it runs");
+    hosts.until(|hosts| hosts.leader(1) == Some(follower));
+}

@@ -30,7 +30,7 @@ fn log_grows_beyond_memory_while_a_snapshot_is_written() {
         for result in host.disk.results(next).expect("it is stored") {
             survivor.handle_snapshot_result(now, result).expect("it is valid");
         }
-        job = DetachedState::apply_log(survivor, drop).map(|_| Job::ReadEntries(GroupId::default()));
+        job = DetachedState::apply_log(survivor, |_| {}).map(|_| Job::ReadEntries(GroupId::default()));
     }
     assert_eq!(survivor.applied(), applied, "a recovery applies them too");
 }
