@@ -11,15 +11,16 @@
 //! - A [`Runtime`] makes an `Io` and polls the driver. A [`Builder`] starts a [`Node`] on one.
 //! - A [`start::Builder`] starts a replica, or any other typed node.
 //! - The module [`services`] has typed nodes for the other engines, such as registers and counters.
+//! - The module [`admin`] has the requests of operators.
 //! - [`Storage`] keeps records and snapshots.
 //!
-//! The features `tls`, `prometheus` and `backup` add the modules with these names, and `redb` adds one to
-//! [`replica`].
+//! The features `tls`, `prometheus` and `http` add the modules with these names, and `redb` adds one to
+//! [`replica`]. The feature `backup` lets a program write and read the files of backups itself.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-#[cfg(feature = "backup")]
+pub mod admin;
 pub mod backup;
 mod bare;
 mod driver;
@@ -38,6 +39,8 @@ pub mod transactions;
 pub use bare::{Bare, PendingOutcome, RequestError, RequestResult};
 pub use driver::{Builder, Clock, Drivable, Driver, Handle, Io, Launch, Node, Runtime, Task, system};
 pub use limits::Limits;
+#[cfg(feature = "http")]
+pub use monitoring::http;
 #[cfg(feature = "prometheus")]
 pub use monitoring::prometheus;
 pub use monitoring::{BUCKETS, Counter, Counters, Durations, Histogram, Metrics, OperationTimer};

@@ -17,6 +17,7 @@ mod frames;
 pub(crate) mod handshake;
 pub(crate) mod lane;
 mod on_demand;
+pub(crate) mod operators;
 mod stream;
 #[cfg(feature = "tls")]
 pub mod tls;
@@ -42,6 +43,7 @@ use error::ConnectionError;
 use handshake::{Caller, LocalNode};
 use lane::Route;
 use on_demand::{AddressBook, MAX_SILENCE};
+use operators::{Operator, Operators};
 use stream::Stream;
 
 /// Shortest time between two trims of the buffers. Trimming needs no timer of its own, because even an idle
@@ -74,7 +76,7 @@ pub(crate) struct Network {
     pub(crate) local: LocalNode,
     limits: Limits,
     metrics: Arc<Metrics>,
-    security: Option<Arc<dyn Security>>,
+    pub(crate) security: Option<Arc<dyn Security>>,
     now: Instant,
     trimmed_at: Instant,
     rng: Rng,
@@ -83,7 +85,7 @@ pub(crate) struct Network {
     peers: BTreeMap<NodeId, Peer>,
     /// Empty unless the membership is open.
     book: AddressBook,
-    /// Bounded by the peers, the handshakes, the clients and `MAX_CALLERS`.
+    /// Bounded by the peers, the handshakes, the clients, the operators and `MAX_CALLERS`.
     connections: BTreeMap<ConnectionId, Connection>,
     /// The accepted connections that carry replies back, by the address ID of the caller.
     reply_connections: BTreeMap<(NodeId, Lane), ConnectionId>,
@@ -96,6 +98,8 @@ pub(crate) struct Network {
     intake: clients::Intake,
     /// The clients that have connected (`true`) or disconnected (`false`) since the service last asked.
     client_changes: Vec<(ConnectionId, bool)>,
+    /// `None` if this port serves no operators.
+    pub(crate) operators: Option<Operators>,
     /// The address IDs whose names are being looked up.
     look_ups: BTreeSet<NodeId>,
     /// The address IDs of the peers that a test has cut off. Messages to and from these peers are dropped.
@@ -126,6 +130,8 @@ enum Role {
     Receiving(Caller),
     /// The connection carries the requests of a client, and the responses.
     Client,
+    /// The connection carries the requests of an operator, and the answers.
+    Operator(Operator),
     /// The driver makes one last attempt to send the buffered bytes, such as the reason for a refusal.
     Closed,
 }
@@ -156,6 +162,7 @@ impl Network {
             clients: 0,
             intake: clients::Intake::default(),
             client_changes: Vec::new(),
+            operators: None,
             look_ups: BTreeSet::new(),
             cuts: BTreeSet::new(),
             reported: ReportedErrors::default(),
@@ -199,7 +206,7 @@ impl Network {
             Role::Closed => return,
             Role::Unknown => self.handshakes.on_received(id, bytes.len()),
             Role::Client => self.intake.on_received(id, bytes.len()),
-            Role::Dialling { .. } | Role::Sending(..) | Role::Receiving(_) => {}
+            Role::Dialling { .. } | Role::Sending(..) | Role::Receiving(_) | Role::Operator(_) => {}
         }
 
         if let Err(error) = self.receive(id, bytes, deliver) {
@@ -232,7 +239,7 @@ impl Network {
         let handshake_bytes = match self.connection(id).role {
             Role::Dialling { peer, lane, .. } => self.read_reply(id, peer, lane, bytes)?,
             Role::Unknown => self.read_hello(id, bytes)?,
-            Role::Sending(..) | Role::Receiving(_) | Role::Client | Role::Closed => 0,
+            Role::Sending(..) | Role::Receiving(_) | Role::Client | Role::Operator(_) | Role::Closed => 0,
         };
 
         // The role is read again, because a completed handshake changes it.
@@ -247,6 +254,7 @@ impl Network {
                 let unread = &bytes[handshake_bytes..];
                 Ok(handshake_bytes + clients::read_frames(unread, clients::MAX_REQUEST_BYTES, deliver)?)
             }
+            Role::Operator(_) => Ok(handshake_bytes + self.read_operator(id, &bytes[handshake_bytes..])?),
             // Behind an alias is another node than `peer`, which could otherwise vote in the name of `peer`.
             // Rule network.reply.alias: Only the node that was dialled may reply on a connection.
             Role::Sending(peer, Reached::Peer) => {
@@ -305,7 +313,7 @@ impl Network {
             Role::Dialling { peer, .. } | Role::Sending(peer, _) => self.on_dialled_error(peer, id, error),
             Role::Unknown => self.log_refusal(address, error),
             Role::Receiving(caller) => self.log_end(&caller, address, error),
-            Role::Client => debug!(%address, "lost a client: {error}"),
+            Role::Client | Role::Operator(_) => debug!(%address, "lost a client: {error}"),
             Role::Closed => {}
         }
     }

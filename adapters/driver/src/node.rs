@@ -40,6 +40,7 @@ use tracing::warn;
 use crate::limits::Limits;
 use crate::monitoring::Metrics;
 use crate::network::handshake::LocalNode;
+use crate::network::operators::Operators;
 use crate::network::{ClientConnections, ConnectionId, Network, NetworkAction, Sender};
 use crate::storage::{Contents, Storage};
 use job::{DoneKind, JobKind};
@@ -162,6 +163,10 @@ impl<S: Service> RawNode<S> {
         })
     }
 
+    pub(crate) fn serve_operators(&mut self, operators: Operators) {
+        self.outputs.network.operators = Some(operators);
+    }
+
     /// Sets the monotonic time and the time of day for the calls that follow. The monotonic time never goes
     /// back, so an earlier `now` is ignored.
     ///
@@ -200,6 +205,9 @@ impl<S: Service> RawNode<S> {
             Control::HandOver(reply) => self.request_cluster(Request::HandOver, Some(reply)),
             Control::Report(fact) => self.request_cluster(Request::Fact(fact), None),
             Control::Cut(peer, is_cut) => self.outputs.network.set_cut(self.address_id(peer), is_cut),
+            Control::AnswerOperator(connection, answer) => {
+                self.outputs.network.answer_operator(connection, &answer)
+            }
             Control::Shutdown => self.shut_down(),
             Control::Kill => self.stop(StopReason::Killed),
         }
@@ -421,6 +429,7 @@ impl<S: Service> RawNode<S> {
 
         if self.phase.has_machine() {
             self.outputs.network.on_wake();
+            self.check_certificate();
             self.outputs.service.before_poll(self.now, &mut self.machine);
             if self.machine.deadline().is_some_and(|deadline| deadline <= self.now) {
                 self.machine.handle(self.now, Input::Wake);
@@ -443,6 +452,13 @@ impl<S: Service> RawNode<S> {
         let has_waiting_clients = self.outputs.network.end_step();
         self.assert_invariants();
         has_more || has_waiting_clients
+    }
+
+    /// Open connections outlast a certificate, so its expiry would otherwise show only at the next restart.
+    fn check_certificate(&mut self) {
+        if let Some(expiry) = self.outputs.network.security.as_ref().and_then(|security| security.expiry()) {
+            self.request_cluster(Request::Fact(Fact::CertificateExpired(self.wall_time >= expiry)), None);
+        }
     }
 
     /// Carries out the outputs of the machine, and lets it apply entries one by one. Returns true if entries

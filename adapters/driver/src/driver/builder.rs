@@ -7,6 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use futures_channel::mpsc::UnboundedSender;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use quorate::cluster::{Members, Settings};
@@ -18,6 +19,7 @@ use super::system::{self, Listen};
 use super::{Clock, Drivable, Driver, Handle, Io};
 use crate::limits::Limits;
 use crate::network::Security;
+use crate::network::operators::{OperatorSession, Operators};
 use crate::node::{Control, RawNode, Service, Setup, StartError, StopReason};
 use crate::replica::{Error, ReplicaLaunch, RunningReplica};
 use crate::start::Start;
@@ -100,6 +102,8 @@ pub struct Builder<S: Service, R> {
     pub(crate) setup: Setup<S::Machine>,
     pub(crate) service: S,
     pub(crate) listen: Option<Listen>,
+    /// Receives the connections of operators, if the node serves them.
+    pub(crate) operators: Option<UnboundedSender<OperatorSession>>,
     runtime: PhantomData<fn() -> R>,
 }
 
@@ -111,7 +115,7 @@ impl<S: Service, R: Runtime> Builder<S, R> {
             Members::Fixed { .. } => None,
             Members::Managed(config) => Some(Listen::Address(config.node.address.clone())),
         };
-        Self { setup, service, listen, runtime: PhantomData }
+        Self { setup, service, listen, operators: None, runtime: PhantomData }
     }
 
     /// Adds the addresses of the nodes, as `host:port`. A managed cluster assigns IDs itself, so it ignores
@@ -192,10 +196,12 @@ impl<S: Service, R: Runtime> Builder<S, R> {
         self,
         open: impl FnOnce() -> Result<Box<dyn Storage>, StorageError> + Send + 'static,
     ) -> Result<Node<S, R>, StartError> {
-        let Self { mut setup, service, listen, .. } = self;
+        let Self { mut setup, service, listen, operators, .. } = self;
         let clock = R::clock();
 
         let restore = move || {
+            // A runtime without real sockets has no listener, so the requested address stands in for it.
+            let requested = if let Some(Listen::Address(text)) = &listen { text.parse().ok() } else { None };
             let listener = listen.map(Listen::open::<R>).transpose()?.flatten();
             let limits = setup.limits;
             let address = listener.as_ref().and_then(|listener| listener.local_addr().ok());
@@ -211,7 +217,14 @@ impl<S: Service, R: Runtime> Builder<S, R> {
 
             let mut storage = open().map_err(StartError::Storage)?;
             let contents = storage.load().map_err(StartError::Storage)?;
-            let node = Box::new(RawNode::new(setup, service, (storage, contents), R::seed(), clock.now())?);
+            let mut node =
+                Box::new(RawNode::new(setup, service, (storage, contents), R::seed(), clock.now())?);
+            if let Some(sessions) = operators {
+                let is_loopback =
+                    address.or(requested).is_some_and(|bound| bound.ip().to_canonical().is_loopback());
+                node.serve_operators(Operators::new(sessions, is_loopback));
+            }
+
             let shared = Shared::new(node.view(), &limits, clock, Arc::clone(node.metrics()), address);
             Ok(Launch { listener, limits, node, shared })
         };

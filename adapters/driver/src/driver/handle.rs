@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::future::{BoxFuture, Either, select};
-use quorate::cluster::{DiskSpace, Fact, Operation, Reason, Rejection, Status};
+use quorate::cluster::{DiskReport, DiskSpace, DiskState, Fact, Operation, Reason, Rejection, Status};
 use quorate::{ClusterId, Instant, NodeId, WallTime};
 
 use super::{Clock, Drivable, Input};
@@ -115,8 +115,8 @@ impl<S: Service> Handle<S> {
         self.control(Control::Report(fact));
     }
 
-    /// Starts to transfer leadership to the voter `to`, in each group that this node leads and in which that
-    /// voter is ready to take over.
+    /// Starts to transfer leadership to the voter `to`, in each group in which that voter is ready
+    /// to take over.
     pub fn transfer_leaderships(&self, to: NodeId) {
         self.control(Control::Transfer(to));
     }
@@ -186,6 +186,15 @@ impl<S: Service> Handle<S> {
     #[must_use]
     pub fn disk(&self) -> Option<DiskSpace> {
         self.0.state.read(|state| state.view.disk)
+    }
+
+    /// As [`disk`](Self::disk), in the form that operators see.
+    #[must_use]
+    pub fn disk_report(&self) -> Option<DiskReport> {
+        self.0.state.read(|State { view, .. }| {
+            let DiskSpace { total_bytes, free_bytes, .. } = view.disk?;
+            Some(DiskReport { total_bytes, free_bytes, almost_full: view.status.disk != DiskState::Ample })
+        })
     }
 
     /// A copy of the counters, which begin at zero with each start.

@@ -11,6 +11,7 @@ use super::error::ConnectionError;
 use super::handshake::{Caller, Hello};
 use super::stream::Stream;
 use super::{Connection, ConnectionId, Network, Role};
+use crate::admin;
 
 /// Maximum number of accepted connections from nodes. A machine has up to 128 peers, and each peer opens two
 /// connections. The other half is for peers that dial this node under another name, and for unknown nodes.
@@ -77,6 +78,11 @@ impl Network {
 
     /// Answers a hello. Returns the size of the hello, or zero while it is incomplete.
     pub(super) fn read_hello(&mut self, id: ConnectionId, bytes: &[u8]) -> Result<usize, ConnectionError> {
+        if bytes.starts_with(admin::HELLO) {
+            self.admit_operator(id)?;
+            return Ok(admin::HELLO.len());
+        }
+
         let Some(hello) = Hello::decode(bytes)? else { return Ok(0) };
         if hello.is_client() {
             self.admit_client(id, &hello)?;
@@ -202,7 +208,12 @@ impl Network {
     fn callers(&self) -> impl Iterator<Item = (ConnectionId, &Caller)> {
         self.connections.iter().filter_map(|(id, connection)| match &connection.role {
             Role::Receiving(caller) => Some((*id, caller)),
-            Role::Dialling { .. } | Role::Sending(..) | Role::Unknown | Role::Client | Role::Closed => None,
+            Role::Dialling { .. }
+            | Role::Sending(..)
+            | Role::Unknown
+            | Role::Client
+            | Role::Operator(_)
+            | Role::Closed => None,
         })
     }
 }

@@ -122,7 +122,7 @@ impl ClientConnections<'_> {
     pub(crate) fn send(&mut self, id: ConnectionId, message: &impl Serialize) -> bool {
         match self.0.connections.get_mut(&id) {
             Some(connection) if connection.is_client() => {
-                write_frame(&mut connection.stream, MAX_RESPONSE_BYTES, message)
+                append_message(connection.stream.buffer(), MAX_RESPONSE_BYTES, message)
             }
             Some(_) | None => true,
         }
@@ -175,19 +175,19 @@ impl NodeConnection {
     }
 
     pub(crate) fn send(&mut self, message: &impl Serialize) {
-        let fits = write_frame(&mut self.stream, MAX_REQUEST_BYTES, message);
+        let fits = append_message(self.stream.buffer(), MAX_REQUEST_BYTES, message);
         assert!(fits, "a call is measured before its session takes it");
     }
 }
 
-/// Appends a message to the send buffer, as a frame of at most `limit` bytes. Returns false if the message is
+/// Appends a message to a send buffer, as a frame of at most `limit` bytes. Returns false if the message is
 /// too long or cannot be encoded.
-fn write_frame(stream: &mut Stream, limit: usize, message: &impl Serialize) -> bool {
-    frames::append_frame(stream.buffer(), HEADER, limit, |buffer| codec::encode(message, buffer)).is_ok()
+pub(crate) fn append_message(bytes: &mut Vec<u8>, limit: usize, message: &impl Serialize) -> bool {
+    frames::append_frame(bytes, HEADER, limit, |buffer| codec::encode(message, buffer)).is_ok()
 }
 
 /// Delivers the messages of all complete frames. Returns the number of bytes used.
-pub(super) fn read_frames(
+pub(crate) fn read_frames(
     bytes: &[u8],
     limit: usize,
     mut deliver: impl FnMut(&[u8]) -> Result<(), Malformed>,

@@ -46,6 +46,8 @@ pub(crate) enum ConnectionError {
     OtherApplication,
     /// The dialled node serves no clients.
     NoClients,
+    /// This node has refused an operator, for this reason.
+    OperatorRefused(&'static str),
     /// The dialled node has `Limits::clients` clients already.
     Crowded,
     /// A newer connection has displaced this one during its handshake.
@@ -87,6 +89,7 @@ impl ConnectionError {
             | Self::UnknownPeer(_)
             | Self::Rejected
             | Self::NoClients
+            | Self::OperatorRefused(_)
             | Self::WrongCredential(_) => metrics.refused_node.add(1),
             Self::Displaced | Self::Crowded => metrics.refused_busy.add(1),
             Self::BadLength(_) => metrics.malformed_length.add(1),
@@ -140,6 +143,7 @@ impl fmt::Display for ConnectionError {
             Self::Misaddressed { from, addressee } => {
                 write!(f, "node {from} dialled this node as node {addressee}: check its list of peers")
             }
+            Self::OperatorRefused(reason) => write!(f, "refused an operator: {reason}"),
             Self::UnknownPeer(from) => {
                 write!(f, "rejected node {from}: it is not a member of the cluster")
             }

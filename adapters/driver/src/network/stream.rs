@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 use std::{fmt, io};
 
+use quorate::WallTime;
+
 /// Capacity that an emptied buffer keeps. It holds the entries that a leader has in flight.
 const MAX_RETAINED_BYTES: usize = 4 << 20;
 /// Capacity that an empty buffer keeps when it is [trimmed](Stream::trim).
@@ -21,6 +23,11 @@ pub trait Security: fmt::Debug + Send + Sync {
     /// # Errors
     /// The settings are not usable.
     fn accept(&self) -> io::Result<Box<dyn Encryption>>;
+
+    /// The time from which other nodes refuse the credential of this node. `None` if it does not expire.
+    fn expiry(&self) -> Option<WallTime> {
+        None
+    }
 }
 
 /// The encryption of one connection. No plaintext passes in either direction until the other end has proved
@@ -38,6 +45,11 @@ pub trait Encryption: Send {
 
     /// Returns true if the credential of the other end is valid for `address`, which is `host:port`.
     fn covers(&self, address: &str) -> bool;
+
+    /// The name of the other end, if its credential is that of an [operator](crate::admin).
+    fn operator(&self) -> Option<&str> {
+        None
+    }
 }
 
 #[derive(Default)]

@@ -5,8 +5,9 @@
 //!
 //! The certificate of a node names its hosts and its cluster. A node accepts only nodes of the same cluster
 //! as peers, and only at addresses for which their certificates are valid. A client that presents the
-//! certificate of a user is logged in as that user. An [`Authority`] issues such certificates, and so does
-//! `quorate certificates`.
+//! certificate of a user is logged in as that user, and that of an operator gives access to
+//! [administration](crate::admin). An [`Authority`] issues such certificates, and so does `quorate
+//! certificates`.
 
 mod authority;
 mod certificate;
@@ -20,14 +21,15 @@ use std::sync::{Arc, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
 use std::{fmt, fs};
 
+use quorate::WallTime;
 use rustls::client::{Resumption, verify_server_name};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
-    CertificateError, ClientConfig, ClientConnection, CommonState, Connection, Error, RootCertStore,
-    ServerConfig, ServerConnection,
+    AlertDescription, CertificateError, ClientConfig, ClientConnection, CommonState, Connection, Error,
+    RootCertStore, ServerConfig, ServerConnection,
 };
 
 use super::{Encryption, Security};
@@ -58,7 +60,7 @@ pub struct Tls {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Node,
-    /// A node that lets users connect as clients to its port for peers.
+    /// A node that lets users and operators connect to its port for peers.
     NodeWithClients,
     /// A client of a node, which may have the certificate of a user instead of a node's certificate.
     Client,
@@ -134,6 +136,11 @@ pub fn server_name(address: &str) -> io::Result<ServerName<'static>> {
 #[must_use]
 pub fn explain_tls_error(error: io::Error) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
+    if let Some(Error::AlertReceived(AlertDescription::CertificateRequired)) = inner {
+        return invalid(format!(
+            "the other end requires a certificate: add {CERTIFICATE_FILE} and {KEY_FILE}"
+        ));
+    }
     let Some(Error::InvalidCertificate(reason)) = inner else { return error };
 
     let reason = match reason {
@@ -251,7 +258,10 @@ impl Files {
         let for_clients = self.acceptor(ClientCertificate::Optional)?;
 
         let pem = self.credentials.as_ref().map_or(&[][..], |(certificate, _)| certificate);
-        let leaf = Certificate::read_all(pem)?.swap_remove(0);
+        let mut chain = Certificate::read_all(pem)?;
+        let leaf = chain.remove(0);
+        let expires_at = leaf.path_expiry(&chain, &Certificate::read_all(&self.authorities)?);
+
         let cluster = match leaf.owner {
             Some(Owner { cluster, role: Role::Node }) => cluster,
             Some(Owner { cluster, role: Role::User(_) }) if purpose == Purpose::Client => cluster,
@@ -261,7 +271,7 @@ impl Files {
             }
         };
 
-        Ok(NodeTls { files: self, cluster, expires_at: leaf.expires_at, connector, for_peers, for_clients })
+        Ok(NodeTls { files: self, cluster, expires_at, connector, for_peers, for_clients })
     }
 }
 
@@ -300,7 +310,7 @@ impl Tls {
         Ok(tls)
     }
 
-    /// The time at which the certificate of the node expires.
+    /// The time at which the certificate of the node expires, or an earlier one in its chain.
     #[must_use]
     pub fn expires_at(&self) -> SystemTime {
         self.current().expires_at
@@ -348,6 +358,10 @@ impl Security for Tls {
             admits_users: self.purpose == Purpose::NodeWithClients,
             peer: None,
         }))
+    }
+
+    fn expiry(&self) -> Option<WallTime> {
+        self.expires_at().duration_since(SystemTime::UNIX_EPOCH).ok().map(WallTime::from_unix)
     }
 }
 
@@ -402,6 +416,10 @@ impl Encryption for TlsEncryption {
         // Rule tls.user: A user is not a member, whatever hosts its certificate names.
         let is_node = *role == Role::Node;
         is_node && certificate.covers(address)
+    }
+
+    fn operator(&self) -> Option<&str> {
+        if let Some((Role::Operator(name), _)) = &self.peer { Some(name) } else { None }
     }
 }
 
@@ -470,7 +488,8 @@ impl Watcher {
         let directory = directory.display();
         tracing::warn!(
             code = "Q304",
-            "the certificate in {directory} {expiry}; replace it (`quorate certificates issue`)"
+            "the certificate in {directory} {expiry}, or one in its chain; replace it (`quorate \
+             certificates issue`)"
         );
     }
 
@@ -515,8 +534,8 @@ impl NodeTls {
 
         match self.check_cluster(owner)? {
             role @ Role::Node => Ok((role, certificate)),
-            role @ Role::User(_) if admits_users => Ok((role, certificate)),
-            Role::User(name) => {
+            role @ (Role::User(_) | Role::Operator(_)) if admits_users => Ok((role, certificate)),
+            Role::User(name) | Role::Operator(name) => {
                 Err(invalid(format!("the peer has the certificate of user '{name}', and not of a node")))
             }
             Role::Authority => {

@@ -6,6 +6,9 @@ use quorate::NodeId;
 use quorate::cluster::{Fact, Operation, Reason};
 
 use super::reply::Reply;
+use crate::admin::Answer;
+use crate::network::ConnectionId;
+use crate::start::error::Error;
 
 /// Calls a function with the machine, or with `None` while the node has no ID.
 type Inspector<M> = Box<dyn FnOnce(Option<&M>) + Send>;
@@ -19,7 +22,7 @@ pub enum Control<M> {
     FreeStorage,
     /// Changes the members or the version of the cluster.
     Operate(Operation, Reply<Result<(), Reason>>),
-    /// Transfers the leaderships of the node to a voter.
+    /// Asks all members to transfer their leaderships to a voter.
     Transfer(NodeId),
     /// Transfers the leaderships of the node to any other voters. The reply is answered when the attempt is
     /// over, whether or not it has succeeded.
@@ -28,6 +31,8 @@ pub enum Control<M> {
     Report(Fact),
     /// Drops all messages to and from a peer from now on (`true`), or delivers them again (`false`).
     Cut(NodeId, bool),
+    /// Sends the answer to the request of an operator.
+    AnswerOperator(ConnectionId, Box<Result<Answer, Error>>),
     /// Hands over the leaderships, answers the requests in flight, and stops the node.
     Shutdown,
     /// Stops the node as a crash would.

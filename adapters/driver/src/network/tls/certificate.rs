@@ -10,7 +10,7 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 const SCHEME: &str = "quorate://";
 
 /// The owner of a certificate, stored as a URI among its subject alternative names: `quorate://CLUSTER/node`,
-/// `quorate://CLUSTER/user/NAME` or `quorate://CLUSTER/ca`.
+/// `quorate://CLUSTER/user/NAME`, `quorate://CLUSTER/operator/NAME` or `quorate://CLUSTER/ca`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Owner {
     /// The cluster to which the certificate gives access.
@@ -28,16 +28,19 @@ pub enum Role {
     Node,
     /// Sends commands with the permissions of this user.
     User(String),
+    /// Administers the cluster. The log names this operator with each change.
+    Operator(String),
 }
 
 impl Owner {
     /// Parses a URI of the form `quorate://CLUSTER/ROLE`. Returns `None` for any other URI.
     fn parse(uri: &str) -> Option<Self> {
         let (cluster, role) = uri.strip_prefix(SCHEME)?.split_once('/')?;
-        let role = match (role, role.strip_prefix("user/")) {
+        let role = match (role, role.split_once('/')) {
             ("ca", _) => Role::Authority,
             ("node", _) => Role::Node,
-            (_, Some(user)) if !user.is_empty() => Role::User(user.to_owned()),
+            (_, Some(("user", name))) if !name.is_empty() => Role::User(name.to_owned()),
+            (_, Some(("operator", name))) if !name.is_empty() => Role::Operator(name.to_owned()),
             _ => return None,
         };
         Some(Self { cluster: cluster.to_owned(), role })
@@ -51,6 +54,7 @@ impl fmt::Display for Owner {
             Role::Authority => f.write_str("ca"),
             Role::Node => f.write_str("node"),
             Role::User(name) => write!(f, "user/{name}"),
+            Role::Operator(name) => write!(f, "operator/{name}"),
         }
     }
 }
@@ -80,6 +84,28 @@ impl Certificate {
             .map(|der| Self::read(&der.map_err(|error| error.to_string())?))
             .collect::<Result<_, String>>()?;
         if certificates.is_empty() { Err("no certificate in PEM".to_owned()) } else { Ok(certificates) }
+    }
+
+    /// The time at which the first certificate expires on the path from this one to a trusted authority. If
+    /// there are several paths, as while an authority is renewed, the path that lasts longest counts.
+    pub(super) fn path_expiry(&self, intermediates: &[Self], authorities: &[Self]) -> SystemTime {
+        let latest_named = |certificates: &[Self], name: &str| {
+            let named = certificates.iter().filter(|certificate| certificate.subject == name);
+            named.max_by_key(|certificate| certificate.expires_at).cloned()
+        };
+
+        let mut expires_at = self.expires_at;
+        let mut issuer = self.issuer.clone();
+        for _ in 0..=intermediates.len() {
+            if let Some(authority) = latest_named(authorities, &issuer) {
+                return expires_at.min(authority.expires_at);
+            }
+            let Some(intermediate) = latest_named(intermediates, &issuer) else { break };
+            // Rule tls.expiry.chain: A certificate is of no use after an intermediate one has expired.
+            expires_at = expires_at.min(intermediate.expires_at);
+            issuer = intermediate.issuer;
+        }
+        expires_at
     }
 
     pub(super) fn read(der: &CertificateDer<'_>) -> Result<Self, String> {
@@ -120,11 +146,34 @@ mod tests {
     use super::*;
 
     #[test]
+    fn earliest_expiry_on_the_path_counts() {
+        let certificate = |subject: &str, issuer: &str, seconds| Certificate {
+            owner: None,
+            hosts: Vec::new(),
+            subject: subject.into(),
+            issuer: issuer.into(),
+            expires_at: UNIX_EPOCH + Duration::from_secs(seconds),
+        };
+
+        for [leaf, lower, upper, root] in [[5, 9, 9, 9], [9, 5, 9, 9], [9, 9, 5, 9], [9, 9, 9, 5]] {
+            let intermediates = [certificate("upper", "root", upper), certificate("lower", "upper", lower)];
+            let authorities = [
+                certificate("retired", "retired", 1),
+                certificate("root", "root", 2),
+                certificate("root", "root", root),
+            ];
+            let expiry = certificate("node", "lower", leaf).path_expiry(&intermediates, &authorities);
+            assert_eq!(expiry, UNIX_EPOCH + Duration::from_secs(5));
+        }
+    }
+
+    #[test]
     fn owner_has_this_form() {
         let owner = |role| Owner { cluster: "billing".to_owned(), role };
         for (uri, role) in [
             ("quorate://billing/ca", Role::Authority),
             ("quorate://billing/node", Role::Node),
+            ("quorate://billing/operator/ann", Role::Operator("ann".to_owned())),
             ("quorate://billing/user/ann", Role::User("ann".to_owned())),
         ] {
             assert_eq!(Owner::parse(uri), Some(owner(role.clone())));

@@ -1,0 +1,238 @@
+//! The requests of operators, which the command line `quorate` sends to the port of a replica.
+//!
+//! The lock server accepts the same requests as Redis commands, and answers with the same reports.
+//!
+//! **Access.** With TLS, a request needs an operator's certificate. Without TLS, only a node that listens on
+//! a loopback address serves operators. The address of the caller proves nothing, because a local proxy makes
+//! every caller look local.
+//!
+//! **Protocol.** The operator sends [`HELLO`]. The node sends [`WELCOME`], and one answer that accepts or
+//! refuses the connection. Then the operator sends one request at a time, and reads its answer.
+//! `docs/internals/reference/wire-format.md` describes the bytes.
+
+mod status;
+
+pub use status::{
+    ClusterReport, GroupStatus, MemberReport, NodeMembership, client_address, leadership_name, not_member,
+};
+
+use std::{fmt, io};
+
+use bytes::Bytes;
+use quorate::cluster::Operation;
+use quorate::xa::Decision;
+use quorate::{NodeId, TxId, codec};
+use serde::{Deserialize, Serialize};
+
+use crate::network::clients::{MAX_RESPONSE_BYTES, append_message, read_frames};
+use crate::start::error::Error;
+
+/// The first bytes from an operator. They are also a harmless Redis command, so the reply shows whether the
+/// port is that of a replica or of the lock server.
+pub const HELLO: &[u8] = b"PING quorate-operator-1\r\n";
+/// The first bytes from a node. No Redis reply begins like this.
+pub const WELCOME: &[u8] = b"quorate";
+/// The most locks in one answer.
+pub const MAX_LISTED_LOCKS: usize = 1000;
+/// The largest frame from an operator.
+pub(crate) const MAX_REQUEST_BYTES: usize = 1024;
+
+/// A request of an operator. Unless it names another [`Answer`], it gets [`Answer::Done`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Request {
+    /// Collects an [`Answer::Status`] from all members. Needs no majority.
+    Status,
+    /// Lists the [`Answer::Members`] that the node knows. Needs no majority.
+    Members,
+    /// Changes the members. The answer comes when a majority has stored the change.
+    Change(Operation),
+    /// Asks the leader to hand over to this voter, without waiting for that.
+    Transfer(NodeId),
+    /// Activates the version of the node's release.
+    FinishUpgrade,
+    /// Lists the held [`Answer::Locks`] whose names have this prefix.
+    Locks(String),
+    /// Takes a lock from its holders. [`Answer::Found`] tells whether it was held.
+    BreakLock(String),
+    /// Lists the [`Answer::Transactions`] that are in doubt or overdue. Needs no majority.
+    Transactions,
+    /// Decides a transaction for all its resources. [`Answer::Found`] tells whether it was listed.
+    Resolve(TxId, Decision),
+    /// As `Resolve`, for the resource of this node only. Needs no majority.
+    ResolveHere(TxId, Decision),
+    /// Starts a backup. The answer is its first [`Answer::Block`].
+    Backup,
+    /// Asks for the next [`Answer::Block`] of the connection's backup. [`Answer::Done`] follows the last one.
+    NextBlock,
+}
+
+/// The result of a [`Request`] that has succeeded.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Answer {
+    /// The request has no further result.
+    Done,
+    /// The reports of the members.
+    Status(ClusterReport),
+    /// The members, sorted by ID.
+    Members(Vec<NodeMembership>),
+    /// The first [`MAX_LISTED_LOCKS`], sorted by name.
+    Locks(Vec<HeldLock>),
+    /// False if the request has changed nothing, because its object does not exist.
+    Found(bool),
+    /// The oldest transactions first.
+    Transactions(Vec<PendingTransaction>),
+    /// A block of a [backup](crate::backup), neither compressed nor encrypted.
+    Block(Bytes),
+}
+
+/// A lock, with its holders and its wait queue.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeldLock {
+    /// Bytes that are not UTF-8 are replaced.
+    pub name: String,
+    /// The number of holders, which may exceed those that are listed.
+    pub holder_count: u64,
+    /// The oldest holders first.
+    pub holders: Vec<LockRequest>,
+    /// The number of waiters, which may exceed those that are listed.
+    pub waiter_count: u64,
+    /// In the order of the queue.
+    pub waiters: Vec<LockRequest>,
+}
+
+/// A holder of a lock, or a waiter.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockRequest {
+    /// `None` if the session is unknown or has expired.
+    pub session: Option<u64>,
+    /// The fencing token. `None` for a waiter.
+    pub token: Option<u64>,
+    /// The most holders that the request allows. `None` for a shared lock.
+    pub limit: Option<u64>,
+    /// A description of the holder, such as its host.
+    pub value: String,
+    /// The time since the grant, or since the start of the wait.
+    pub age_ms: Option<u64>,
+}
+
+/// A transaction over several resources that waits for an operator, or takes longer than the timeout.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PendingTransaction {
+    /// The ID, such as `n1.17`.
+    pub transaction: String,
+    /// The caller's idempotency key.
+    pub key: Option<String>,
+    /// The time since the transaction began.
+    pub since_ms: u64,
+    /// `undecided`, `in doubt`, `committed` or `aborted`.
+    pub state: String,
+    /// The addresses of the resources that have not applied a decision.
+    pub pending: Vec<String>,
+    /// The addresses of the resources that have lost the transaction, or ended it against the decision.
+    pub mixed: Vec<String>,
+}
+
+impl Request {
+    /// The frame of this request. `user` is the caller's login name, which the node logs without verifying
+    /// it.
+    ///
+    /// # Errors
+    /// The names in the request exceed 1 KiB.
+    pub fn encode(&self, user: &str) -> io::Result<Vec<u8>> {
+        let mut frame = Vec::new();
+        let fits = append_message(&mut frame, MAX_REQUEST_BYTES, &(user, self));
+        if fits { Ok(frame) } else { Err(io::Error::other("the name is too long")) }
+    }
+
+    /// Returns true if the request changes the cluster or copies its data. Such a request is logged.
+    pub(crate) const fn is_audited(&self) -> bool {
+        !matches!(self, Self::Status | Self::Members | Self::Locks(_) | Self::Transactions | Self::NextBlock)
+    }
+}
+
+impl Answer {
+    /// Removes the answer from the bytes that have followed [`WELCOME`]. Returns `None` while the answer is
+    /// incomplete. The inner error is the refusal or the failure that the node reports.
+    ///
+    /// # Errors
+    /// The bytes are no answer, or exceed 8 MiB.
+    pub fn take(received: &mut Vec<u8>) -> io::Result<Option<Result<Self, Error>>> {
+        let mut answer = None;
+        let decoded = read_frames(received, MAX_RESPONSE_BYTES, |message| {
+            answer = Some(codec::decode_exact(message)?);
+            Ok(())
+        });
+
+        let used_bytes = decoded.map_err(|error| io::Error::other(error.to_string()))?;
+        received.drain(..used_bytes);
+        Ok(answer)
+    }
+}
+
+/// The words of the subcommand that sends the request.
+impl fmt::Display for Request {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let verb = |decision: &Decision| if *decision == Decision::Commit { "commit" } else { "abort" };
+        match self {
+            Self::Status => f.write_str("status"),
+            Self::Members => f.write_str("members"),
+            Self::Change(Operation::Remove(node)) => write!(f, "members remove {}", node.get()),
+            Self::Change(Operation::SetRole(node, quorate::cluster::Role::Voter)) => {
+                write!(f, "members promote {}", node.get())
+            }
+            Self::Change(Operation::SetRole(node, _)) => write!(f, "members demote {}", node.get()),
+            Self::Change(Operation::Replace { spare, replaced }) => {
+                write!(f, "members replace {} {}", replaced.get(), spare.get())
+            }
+            Self::Change(Operation::SetLeadership(node, leadership)) => {
+                write!(f, "members leadership {} {}", node.get(), leadership_name(*leadership))
+            }
+            Self::Transfer(node) => write!(f, "members transfer {}", node.get()),
+            Self::Change(Operation::Upgrade(_)) | Self::FinishUpgrade => f.write_str("upgrade"),
+            Self::Locks(prefix) => write!(f, "locks {prefix:?}"),
+            Self::BreakLock(name) => write!(f, "locks break {name:?}"),
+            Self::Transactions => f.write_str("transactions"),
+            Self::Resolve(tx, decision) => write!(f, "transactions force {tx} {}", verb(decision)),
+            Self::ResolveHere(tx, decision) => write!(f, "transactions force {tx} {} --here", verb(decision)),
+            Self::Backup | Self::NextBlock => f.write_str("backup"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn bytes_of(value: &impl Serialize) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        codec::encode(value, &mut bytes).expect("a vector grows");
+        bytes
+    }
+
+    #[test]
+    fn requests_and_answers_have_these_bytes() {
+        let node = NodeId::new(3);
+        let tx = TxId { coordinator: node, number: 17 };
+        let requests = [
+            Request::Status,
+            Request::Members,
+            Request::Change(Operation::Remove(node)),
+            Request::Transfer(node),
+            Request::FinishUpgrade,
+            Request::Locks("a".into()),
+            Request::BreakLock("a".into()),
+            Request::Transactions,
+            Request::Resolve(tx, Decision::Commit),
+            Request::ResolveHere(tx, Decision::Abort),
+            Request::Backup,
+            Request::NextBlock,
+        ];
+        assert_eq!(
+            bytes_of(&requests),
+            [0, 1, 2, 0, 3, 3, 3, 4, 5, 1, b'a', 6, 1, b'a', 7, 8, 3, 17, 0, 9, 3, 17, 1, 10, 11]
+        );
+
+        let answers = [Answer::Done, Answer::Found(true), Answer::Block(Bytes::from_static(&[9]))];
+        assert_eq!(bytes_of(&answers), [0, 4, 1, 6, 1, 9]);
+    }
+}

@@ -1,0 +1,217 @@
+//! The members of a cluster and their reports, as operators see them.
+
+use std::time::Duration;
+
+use quorate::cluster::{Fact, Leadership, NodeState, NodeStatus, Report, Role, Status};
+use quorate::raft::{self, Member, MemberRole};
+use quorate::{ClusterId, GroupId, Instant, NodeId};
+use serde::{Deserialize, Serialize};
+
+/// The pause between two requests for reports.
+const REPORT_INTERVAL: Duration = Duration::from_millis(25);
+/// The most requests for one status. Together they outlast the two seconds for which a member that has just
+/// stopped still counts as live.
+const REPORT_ATTEMPTS: u32 = 100;
+
+/// A cluster, as its members have reported it to one of them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterReport {
+    /// The cluster of the node that was asked.
+    pub cluster: ClusterId,
+    /// The node that was asked.
+    pub node: NodeId,
+    /// The version of the application that the cluster uses.
+    pub version: u8,
+    /// The nodes that have not been removed, sorted by ID.
+    pub members: Vec<MemberReport>,
+}
+
+/// A member in a [`ClusterReport`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberReport {
+    /// The ID that the cluster has given to the node.
+    pub id: NodeId,
+    /// The address for clients, if known.
+    pub address: Option<String>,
+    /// The address for peers.
+    pub peer_address: String,
+    /// The role of the member. `None` while it joins or leaves.
+    pub role: Option<Role>,
+    /// The latest version that the member's release can run.
+    pub version: u8,
+    /// `None` if the member has not answered.
+    pub report: Option<Report>,
+}
+
+impl ClusterReport {
+    /// Collects reports that were made after `now`, from all members that run. This takes up to 2.5 s.
+    /// `ask` has to pass a fact to the cluster, sleep for a pause, and return the status.
+    ///
+    /// # Errors
+    /// The node is no member. The text names what it waits for.
+    pub async fn collect<F: Future<Output = Status>>(
+        now: Instant,
+        ask: impl Fn(Fact, Duration) -> F,
+    ) -> Result<Self, String> {
+        let mut status = Status::default();
+        for _ in 0..REPORT_ATTEMPTS {
+            status = ask(Fact::ReportsWanted, REPORT_INTERVAL).await;
+            // Rule operator.status.fresh: A status has no report from before its request.
+            status.reports.retain(|_, (asked_at, _)| *asked_at >= now);
+
+            let mut live_nodes = status.nodes.iter().filter(|node| node.is_live);
+            if live_nodes.all(|node| status.reports.contains_key(&node.row.id)) {
+                break;
+            }
+        }
+
+        let (cluster, node) =
+            status.member.filter(|_| !status.nodes.is_empty()).ok_or_else(|| not_member(&status))?;
+        let member = |node: &NodeStatus| MemberReport {
+            id: node.row.id,
+            address: client_address(node),
+            peer_address: node.row.node.address.clone(),
+            role: (node.state == NodeState::Active).then_some(node.row.role),
+            version: node.row.node.version,
+            report: status.reports.get(&node.row.id).map(|(_, report)| report.clone()),
+        };
+        let members =
+            status.nodes.iter().filter(|node| node.state != NodeState::Removed).map(member).collect();
+        Ok(Self { cluster, node, version: status.version, members })
+    }
+}
+
+/// Raft status of a group on a node.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct GroupStatus {
+    /// Number of the group, from 0.
+    pub group: u64,
+    /// Role of the node, such as `leader`.
+    pub role: String,
+    /// Latest term.
+    pub term: u64,
+    /// Leader that the node follows.
+    pub leader: Option<u64>,
+    /// Last entry that a majority has stored.
+    pub commit: u64,
+    /// Last entry that the node has applied.
+    pub applied: u64,
+}
+
+impl GroupStatus {
+    /// Converts the status of a group for display.
+    #[must_use]
+    pub fn new(group: GroupId, status: &raft::Status) -> Self {
+        Self {
+            group: group.get(),
+            role: status.role.to_string(),
+            term: status.term.get(),
+            leader: status.leader.map(NodeId::get),
+            commit: status.commit.get(),
+            applied: status.applied.get(),
+        }
+    }
+}
+
+/// A node and its roles in the groups, as `quorate members` shows them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeMembership {
+    /// ID that the cluster has given to the node.
+    pub id: u64,
+    /// `member`, `spare`, `learner` or `removed`; or `joining`, `demoted` or `leaving` with the number of
+    /// groups that are done.
+    pub state: String,
+    /// `preferred`, `normal` or `avoided`.
+    pub leadership: String,
+    /// Address for clients, if known.
+    pub address: Option<String>,
+    /// Address for peers.
+    pub peer_address: String,
+    /// True if the node was removed.
+    pub removed: bool,
+    /// True if the node is a spare, which does not vote.
+    pub spare: bool,
+    /// Number of groups of the cluster.
+    pub groups: usize,
+    /// Number of groups in which the node votes.
+    pub voter_in: usize,
+    /// Number of groups in which the node receives the log and does not vote.
+    pub learner_in: usize,
+    /// Number of groups that have not removed the node yet.
+    pub leaving: usize,
+}
+
+impl NodeMembership {
+    /// Lists the nodes in a status. `groups` has the members of each group, as the node has applied them.
+    ///
+    /// # Errors
+    /// The node is no member. The text names what it waits for.
+    pub fn list(status: &Status, groups: &[Vec<Member>]) -> Result<Vec<Self>, String> {
+        if status.member.is_none() {
+            return Err(not_member(status));
+        }
+        Ok(status.nodes.iter().map(|node| membership(node, status, groups)).collect())
+    }
+}
+
+/// Summarizes a node's state and its roles in the groups.
+fn membership(node: &NodeStatus, status: &Status, groups: &[Vec<Member>]) -> NodeMembership {
+    let NodeStatus { row, state, settled_groups, .. } = node;
+    let count_groups_with_role = |roles: &[MemberRole]| {
+        let members = groups.iter().flatten();
+        members.filter(|member| member.id == row.id && roles.contains(&member.role)).count()
+    };
+    let leaving = if *state == NodeState::Leaving { groups.len().saturating_sub(*settled_groups) } else { 0 };
+
+    NodeMembership {
+        id: row.id.get(),
+        state: state_name(node, status.groups),
+        leadership: leadership_name(row.leadership).to_owned(),
+        address: client_address(node),
+        peer_address: row.node.address.clone(),
+        removed: row.removal.is_some(),
+        spare: row.role == Role::Spare,
+        groups: groups.len(),
+        voter_in: count_groups_with_role(&[MemberRole::Voter, MemberRole::Incoming]),
+        learner_in: count_groups_with_role(&[MemberRole::Learner]),
+        leaving,
+    }
+}
+
+/// The text for [`NodeMembership::state`].
+fn state_name(NodeStatus { row, state, settled_groups, .. }: &NodeStatus, groups: u64) -> String {
+    match (state, row.role) {
+        (NodeState::Joining, Role::Learner) if row.joining.is_none() => {
+            format!("demoted ({settled_groups}/{groups})")
+        }
+        (NodeState::Joining, _) => format!("joining ({settled_groups}/{groups})"),
+        (NodeState::Leaving, _) => format!("leaving ({settled_groups}/{groups})"),
+        (NodeState::Removed, _) => "removed".to_owned(),
+        (NodeState::Active, Role::Voter) => "member".to_owned(),
+        (NodeState::Active, Role::Spare) => "spare".to_owned(),
+        (NodeState::Active, Role::Learner) => "learner".to_owned(),
+    }
+}
+
+/// `preferred`, `normal` or `avoided`.
+#[must_use]
+pub const fn leadership_name(leadership: Leadership) -> &'static str {
+    match leadership {
+        Leadership::Preferred => "preferred",
+        Leadership::Normal => "normal",
+        Leadership::Avoided => "avoided",
+    }
+}
+
+/// The address at which a node serves clients, if it has a separate one.
+#[must_use]
+pub fn client_address(node: &NodeStatus) -> Option<String> {
+    Some(node.row.node.client_address.clone()).filter(|address| !address.is_empty())
+}
+
+/// The error of a node without an ID. It lists the problems that keep the node from joining.
+#[must_use]
+pub fn not_member(status: &Status) -> String {
+    let problems: String = status.problems.iter().map(|problem| format!("; {problem}")).collect();
+    format!("this node is not a member of a cluster yet{problems}")
+}

@@ -1,0 +1,142 @@
+//! The connections of [operators](crate::admin). They use the port for peers.
+//!
+//! The network decides who is an operator. A task beside the node carries out the requests.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_channel::mpsc::{self, UnboundedReceiver, UnboundedSender};
+use quorate::codec::{self, Malformed};
+
+use super::clients::{MAX_RESPONSE_BYTES, append_message, read_frames};
+use super::error::ConnectionError;
+use super::{Connection, ConnectionId, Network, Role};
+use crate::admin::{Answer, MAX_REQUEST_BYTES, Request, WELCOME};
+use crate::start::error::{Error, ErrorKind};
+
+/// The most operators that a node serves at a time. Clients do not count, so they cannot keep operators out.
+const MAX_OPERATORS: usize = 16;
+/// A connection is closed if no request follows an answer within this time.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+const NOT_SERVED: &str = "this port serves no operators: for the lock server, name its address for clients";
+const NO_CERTIFICATE: &str =
+    "the certificate is not an operator's: `quorate certificates issue --operator NAME` makes one";
+const NOT_LOOPBACK: &str = "this node has no TLS, and its port is open to other machines, so it serves no \
+    operators: start the nodes with certificates";
+const CROWDED: &str = "too many operators are connected to this node: retry, or name another node";
+
+/// Passes admitted operators to the task that serves them.
+pub(crate) struct Operators {
+    sessions: UnboundedSender<OperatorSession>,
+    listens_on_loopback: bool,
+    /// Each session has a clone, because its last request may outlast its connection.
+    permits: Arc<()>,
+}
+
+/// An admitted operator, as the serving task sees the connection.
+pub(crate) struct OperatorSession {
+    pub(crate) connection: ConnectionId,
+    /// The name in the certificate, if there is TLS.
+    pub(crate) verified_name: Option<String>,
+    pub(crate) address: std::net::SocketAddr,
+    /// Each request, with the user that it claims to come from. Ends with the connection.
+    pub(crate) requests: UnboundedReceiver<(String, Request)>,
+    _permit: Arc<()>,
+}
+
+/// An admitted operator, as the network sees the connection.
+pub(super) struct Operator {
+    requests: UnboundedSender<(String, Request)>,
+    awaits_answer: bool,
+}
+
+impl Operators {
+    pub(crate) fn new(sessions: UnboundedSender<OperatorSession>, listens_on_loopback: bool) -> Self {
+        Self { sessions, listens_on_loopback, permits: Arc::default() }
+    }
+
+    /// Starts the session of a connection, or returns the reason for its refusal.
+    fn admit(&self, id: ConnectionId, connection: &Connection) -> Result<Operator, &'static str> {
+        let encryption = connection.stream.encryption();
+        let verified_name = encryption.and_then(|encryption| encryption.operator()).map(String::from);
+        // Rule operator.certificate: With TLS, only the certificate of an operator gives access.
+        if encryption.is_some() && verified_name.is_none() {
+            return Err(NO_CERTIFICATE);
+        }
+        // Rule operator.loopback: Without TLS, only a listener on a loopback address serves operators.
+        if encryption.is_none() && !self.listens_on_loopback {
+            return Err(NOT_LOOPBACK);
+        }
+        if Arc::strong_count(&self.permits) > MAX_OPERATORS {
+            return Err(CROWDED);
+        }
+
+        let (sender, requests) = mpsc::unbounded();
+        let session = OperatorSession {
+            connection: id,
+            verified_name,
+            address: connection.address,
+            requests,
+            _permit: Arc::clone(&self.permits),
+        };
+        self.sessions.unbounded_send(session).map_err(|_| NOT_SERVED)?;
+        Ok(Operator { requests: sender, awaits_answer: false })
+    }
+}
+
+impl Network {
+    /// Answers the hello of an operator.
+    pub(super) fn admit_operator(&mut self, id: ConnectionId) -> Result<(), ConnectionError> {
+        let operators = self.operators.as_ref().ok_or(NOT_SERVED);
+        let admitted = operators.and_then(|operators| operators.admit(id, &self.connections[&id]));
+
+        let connection = self.connection(id);
+        connection.stream.buffer().extend(WELCOME);
+        match admitted {
+            Ok(operator) => connection.role = Role::Operator(operator),
+            Err(reason) => {
+                append_answer(connection, &Err(Error::new(ErrorKind::Refused, reason)));
+                return Err(ConnectionError::OperatorRefused(reason));
+            }
+        }
+
+        self.handshakes.remove(id);
+        self.answer_operator(id, &Ok(Answer::Done));
+        Ok(())
+    }
+
+    /// Passes on the request of an operator, if it is complete. Returns the number of bytes consumed.
+    pub(super) fn read_operator(&mut self, id: ConnectionId, bytes: &[u8]) -> Result<usize, ConnectionError> {
+        let Connection { role: Role::Operator(operator), stream, deadline, .. } = self.connection(id) else {
+            unreachable!("the connection is an operator's")
+        };
+
+        read_frames(bytes, MAX_REQUEST_BYTES, |message| {
+            // Rule operator.flood: An operator reads each answer before it sends another request.
+            if operator.awaits_answer || stream.unsent_bytes() > 0 {
+                return Err(Malformed::Content);
+            }
+            operator.awaits_answer = true;
+            *deadline = None;
+            operator.requests.unbounded_send(codec::decode_exact(message)?).map_err(|_| Malformed::Content)
+        })
+    }
+
+    /// Sends an answer, unless the operator has disconnected.
+    pub(crate) fn answer_operator(&mut self, id: ConnectionId, answer: &Result<Answer, Error>) {
+        let Some(connection) = self.connections.get_mut(&id) else { return };
+        let Role::Operator(operator) = &mut connection.role else { return };
+
+        operator.awaits_answer = false;
+        connection.deadline = Some(self.now.after(IDLE_TIMEOUT));
+        append_answer(connection, answer);
+    }
+}
+
+fn append_answer(connection: &mut Connection, answer: &Result<Answer, Error>) {
+    let fits = append_message(connection.stream.buffer(), MAX_RESPONSE_BYTES, answer);
+    if !fits {
+        append_answer(connection, &Err(Error::new(ErrorKind::Refused, "the answer has more than 8 MiB")));
+    }
+}
