@@ -80,6 +80,9 @@ impl DataDirectory for PathBuf {
 pub struct DirectoryLock(#[allow(dead_code, reason = "unlocks when it is dropped")] RealDirectory);
 
 impl DirectoryLock {
+    /// The name of the file that is locked.
+    pub const FILE: &str = crate::names::LOCK;
+
     /// Locks a directory. Creates it if it does not exist.
     ///
     /// # Errors

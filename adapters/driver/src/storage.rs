@@ -15,7 +15,6 @@ mod memory;
 
 pub use body::{Body, StoredBody};
 pub use check::check_storage;
-#[cfg(feature = "backup")]
 pub(crate) use disk::reader::DiskReader;
 pub use disk::{DiskStorage, IDENTITY_FILE, read_identity};
 pub use memory::MemoryDisk;

@@ -4,7 +4,7 @@
 //! They use the STREAM construction with XChaCha20-Poly1305, which detects segments that are altered, moved
 //! or missing.
 
-use super::{BLOCK_BYTES, BlockReader};
+use super::BlockReader;
 use aead_stream::{DecryptorBE32, EncryptorBE32, Nonce, StreamBE32};
 use chacha20poly1305::XChaCha20Poly1305;
 use chacha20poly1305::aead::Generate;
@@ -50,7 +50,7 @@ impl<W: Write> BackupWriter<W> {
         Ok(Self(FrameEncoder::with_frame_info(frame_info, file)))
     }
 
-    /// Appends a block of at most [`BLOCK_BYTES`].
+    /// Appends a block of at most [`BLOCK_BYTES`](super::BLOCK_BYTES).
     ///
     /// # Errors
     /// The file cannot be written.
@@ -60,43 +60,12 @@ impl<W: Write> BackupWriter<W> {
         self.0.write_all(block)
     }
 
-    /// Appends the bytes that `write` produces as a series of blocks, followed by an empty block.
-    ///
-    /// # Errors
-    /// The file cannot be written, or `write` fails.
-    pub(crate) fn write_state(
-        &mut self,
-        write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-    ) -> io::Result<()> {
-        let mut blocks = BufWriter::with_capacity(BLOCK_BYTES, Blocks(self));
-        write(&mut blocks)?;
-
-        let Blocks(writer) = blocks.into_inner().map_err(io::IntoInnerError::into_error)?;
-        writer.write_block(&[])
-    }
-
     /// Writes the checksum and any buffered bytes, and returns the file.
     ///
     /// # Errors
     /// The file cannot be written.
     pub fn finish(self) -> io::Result<W> {
         self.0.finish().map_err(io::Error::other)?.finish()
-    }
-}
-
-/// Turns each write into one block.
-struct Blocks<'w, W: Write>(&'w mut BackupWriter<W>);
-
-impl<W: Write> Write for Blocks<'_, W> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // An empty write appends no block, because an empty block marks the end of a state.
-        let Some(block) = bytes.chunks(BLOCK_BYTES).next() else { return Ok(0) };
-        self.0.write_block(block)?;
-        Ok(block.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
     }
 }
 

@@ -11,8 +11,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate::cluster::{self, Cluster, Identity, IdentityFile, StoredRecord, TABLE_GROUP};
 use quorate::codec::Malformed;
-use quorate::raft::Record;
-use quorate::replicated::{DetachedState, Settings, StampedOperation, WallClock};
+use quorate::raft::{MemberRole, Record};
+use quorate::replicated::{DetachedState, Replayed, Settings, StampedOperation, WallClock};
 use quorate::{
     Application, Batch, ClusterId, DurableMachine, GroupId, Index, Instant, NodeId, Output, Position,
     Replicated, Snapshot, SnapshotId, SnapshotRequest, SnapshotResult, Space, StoredState,
@@ -25,7 +25,7 @@ use crate::storage::{Contents, DiskReader, DiskStorage, Storage, StorageError};
 #[derive(Debug)]
 pub struct Survivors<G> {
     /// There is at least one node, and all nodes belong to the same cluster.
-    nodes: Vec<Rc<Survivor>>,
+    pub(crate) nodes: Vec<Rc<Survivor>>,
     /// The highest node ID among the survivors, and among the members that their logs and snapshots name.
     highest_id: NodeId,
     /// For each group: the most up-to-date log, the node that has this log, and the snapshot that was loaded.
@@ -48,8 +48,19 @@ pub(crate) struct Survivor {
 /// Extracts the record of a group from a record of the machine that contains the group.
 type ExtractRecord = fn(&[u8]) -> Result<&[u8], Malformed>;
 
+/// How the machine `M` stores its groups, each of which is a `G`.
+#[derive(Debug)]
+pub struct Layout<M: DurableMachine, G> {
+    /// The settings with which the machine of a node is restored. That machine never runs.
+    pub settings: fn(&Identity) -> M::Settings,
+    /// Divides the machine into its groups.
+    pub split: fn(M) -> Vec<(GroupId, G)>,
+    /// Extracts the record of a group from a record of the machine.
+    pub extract_record: ExtractRecord,
+}
+
 impl Survivor {
-    fn is_trusted(&self, group: GroupId) -> bool {
+    pub(super) fn is_trusted(&self, group: GroupId) -> bool {
         !self.divergent_groups.contains(&group)
     }
 
@@ -80,10 +91,10 @@ impl Survivor {
         &self,
         group: GroupId,
         log: &mut Replicated<A, S, SESSIONS, REPLIES>,
-        mut notify: impl FnMut(A::Notification),
+        mut visit: impl FnMut(Replayed<'_, A, S>),
     ) -> Result<(), StorageError> {
         let mut last_read = None;
-        while let Some(first) = DetachedState::apply_log(log, &mut notify) {
+        while let Some(first) = DetachedState::apply_log(log, &mut visit) {
             if log.is_outdated() {
                 let directory = self.directory.display();
                 return Err(StorageError::new(format!(
@@ -115,8 +126,7 @@ impl Survivor {
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Survivors<Replicated<A, S, SESSIONS, REPLIES>>
 {
-    /// Reads the directories of nodes that ran the machine `M`. `split` divides that machine into its groups,
-    /// and `extract_record` extracts the record of a group from a record of `M`.
+    /// Reads the directories of nodes that ran the machine `M`.
     ///
     /// For each group, this keeps the most up-to-date log, which is the log that would win an election. Among
     /// equal logs, it prefers a node whose state has not diverged.
@@ -125,11 +135,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// No directory is given, a directory is in use or has no intact state, or the directories belong to
     /// different clusters. The call also fails if the state of the most up-to-date node has diverged, while
     /// another survivor's state has not.
-    pub fn read<M: DurableMachine, I: IntoIterator<Item = (GroupId, Replicated<A, S, SESSIONS, REPLIES>)>>(
+    pub fn read<M: DurableMachine>(
         directories: &[PathBuf],
-        split: impl Fn(M) -> I,
-        extract_record: ExtractRecord,
-        settings: impl Fn(&Identity) -> M::Settings,
+        layout: &Layout<M, Replicated<A, S, SESSIONS, REPLIES>>,
     ) -> Result<Self, StorageError> {
         let mut nodes = Vec::<Rc<Survivor>>::new();
         let mut node_ids = Vec::new();
@@ -139,12 +147,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         for directory in directories {
             let unreadable =
                 |error| StorageError::new(format!("cannot read {}: {error}", directory.display()));
-            let (node, machine) = read_node(directory, extract_record, &settings).map_err(unreadable)?;
+            let reader = DiskReader::open(directory).map_err(unreadable)?;
+            let (node, machine) = read_node(directory, reader, layout).map_err(unreadable)?;
             if nodes.iter().any(|other| other.identity.cluster != node.identity.cluster) {
                 return Err(StorageError::new("the directories belong to different clusters"));
             }
 
-            for (group, log) in split(machine) {
+            for (group, log) in (layout.split)(machine) {
                 node_ids.extend(log.members().iter().map(|member| member.id));
                 committed.entry(group).or_default().push(log.last_known_committed());
 
@@ -179,6 +188,24 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.nodes.iter().filter_map(|node| Some((&*node.directory, node.reader.damage()?)))
     }
 
+    /// Returns true if the intact survivors are a majority of the voters that each chosen log names. If their
+    /// directories are current, the logs then have every entry that was acknowledged.
+    #[must_use]
+    pub fn are_majority(&self) -> bool {
+        let has_survived =
+            |id| self.nodes.iter().any(|node| node.identity.id == id && node.reader.damage().is_none());
+        self.groups.values().all(|(log, ..)| {
+            // In a joint configuration, only the nodes that vote in both halves count as survivors.
+            let voters = log
+                .members()
+                .iter()
+                .filter(|member| member.role.is_member() && member.role != MemberRole::Learner);
+            let survivors =
+                voters.clone().filter(|member| member.role == MemberRole::Voter && has_survived(member.id));
+            2 * survivors.count() > voters.count()
+        })
+    }
+
     /// The last entry of each group.
     pub fn last_entries(&self) -> impl Iterator<Item = (GroupId, Position)> {
         self.groups.iter().map(|(group, (log, ..))| (*group, log.last_entry()))
@@ -205,19 +232,18 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self,
     ) -> impl Iterator<Item = Result<(GroupId, Replicated<A, S, SESSIONS, REPLIES>), StorageError>> {
         self.groups.into_iter().map(|(group, (mut log, node, _))| {
-            node.apply_log(group, &mut log, drop)?;
+            node.apply_log(group, &mut log, |_| {})?;
             Ok((group, log))
         })
     }
 }
 
 /// Reads a data directory, and restores the machine from its records. No snapshot is loaded yet.
-fn read_node<M: DurableMachine>(
+pub(super) fn read_node<M: DurableMachine, G>(
     directory: &Path,
-    extract_record: ExtractRecord,
-    settings: impl FnOnce(&Identity) -> M::Settings,
+    reader: DiskReader,
+    &Layout { settings, extract_record, .. }: &Layout<M, G>,
 ) -> Result<(Rc<Survivor>, M), StorageError> {
-    let reader = DiskReader::open(directory)?;
     let Contents { identity, records, mut snapshots, .. } = reader.load()?;
 
     // The copy of the identity in the log takes precedence over the identity file.
@@ -252,7 +278,7 @@ fn read_node<M: DurableMachine>(
 }
 
 /// Loads the snapshot of a restored machine, and applies no entries. Returns the snapshot, if there is one.
-fn load_snapshot<M: DurableMachine>(
+pub(super) fn load_snapshot<M: DurableMachine>(
     machine: &mut M,
     read: impl FnOnce(SnapshotId) -> Result<Vec<u8>, StorageError>,
 ) -> Result<Option<SnapshotId>, StorageError> {

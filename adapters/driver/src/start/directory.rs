@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use quorate::{ClusterId, NodeId};
 
 use super::Error;
+use crate::backup::check_not_interrupted;
 use crate::storage::{IDENTITY_FILE, read_identity};
 
 /// The file that names the application.
@@ -76,26 +77,41 @@ fn is_reserved(name: &str) -> bool {
 /// Checks that a directory has no data of another application. Returns true if the directory already belongs
 /// to this application, and false if no application has claimed it yet.
 pub(crate) fn check_directory(directory: &Path, application: &str) -> Result<bool, Error> {
+    check_not_interrupted(directory).map_err(Error::setup)?;
+
     let shown = directory.display();
-    let message = match std::fs::read_to_string(directory.join(NAME_FILE)) {
-        Ok(found) if found.trim_end() == application => return Ok(true),
-        Ok(found) => {
-            let found = found.trim_end();
-            let advice = rename_advice(found, application);
+    let message = match read_application(directory)? {
+        Some(found) if found == application => return Ok(true),
+        Some(found) => {
+            let advice = rename_advice(&found, application);
             format!(
                 "{shown} has the data of the application '{found}', and this is '{application}': choose \
                  another directory{advice}"
             )
         }
-        Err(error) if error.kind() != ErrorKind::NotFound => format!("cannot read {shown}: {error}"),
         // The name file is missing, so the directory must not contain a log.
-        Err(_) if directory.exists() && !matches!(quorate_disk::owner(directory), Ok(None)) => format!(
+        None if directory.exists() && !matches!(quorate_disk::owner(directory), Ok(None)) => format!(
             "{shown} has the log of another program, or lacks its file `{NAME_FILE}`: choose another \
              directory"
         ),
-        Err(_) => return Ok(false),
+        None => return Ok(false),
     };
     Err(Error::setup(message))
+}
+
+/// Returns true if a directory has the spare of a [`NAME_FILE`], and a log.
+pub(crate) fn was_claimed(directory: &Path) -> bool {
+    directory.join(format!("{NAME_FILE}.new")).exists()
+        && matches!(quorate_disk::owner(directory), Ok(Some(_)))
+}
+
+/// The application that has claimed a directory, if any.
+pub(crate) fn read_application(directory: &Path) -> Result<Option<String>, Error> {
+    match std::fs::read_to_string(directory.join(NAME_FILE)) {
+        Ok(name) => Ok(Some(name.trim_end().into())),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(Error::setup(format!("cannot read {}: {error}", directory.display()))),
+    }
 }
 
 /// Returns the advice to set `name` to the name that was found in the directory. A full name has the form

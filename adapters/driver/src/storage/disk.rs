@@ -1,6 +1,5 @@
 //! Storage in files, with `quorate-disk`.
 
-#[cfg(feature = "backup")]
 pub(super) mod reader;
 
 use std::io::{ErrorKind, Write};
