@@ -124,7 +124,6 @@ pub(super) struct Backup {
 }
 
 /// The contents of a backup: the head and the body of a snapshot that ends with the entry `last`.
-#[cfg_attr(not(feature = "backup"), allow(dead_code, reason = "backups read it"))]
 pub(super) struct Frozen {
     pub(super) last: Position,
     pub(super) head: Vec<u8>,
@@ -708,7 +707,10 @@ fn explain_panic(panic: &(dyn Any + Send), applying: Option<Applying>) -> String
         Some(Applying { index, runs_migration: false }) => format!(" in entry {}", index.get()),
         None => String::new(),
     };
-    format!("its application panicked{place}: {}; correct it, and restart", panic_message(panic))
+    let advice = applying.map_or_else(String::new, |Applying { index, .. }| {
+        format!("; `quorate inspect DIR --command {}` shows the command, and how to skip it", index.get())
+    });
+    format!("its application panicked{place}: {}; correct it, and restart{advice}", panic_message(panic))
 }
 
 /// Returns true if the error, or any of its sources, says that the process is out of file descriptors.

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use quorate::client::feed::{Encoded, Feed, Operation};
+use quorate::cluster::Configure;
 use quorate::replicated::{Request, Settings};
-use quorate::{Index, NodeId, Replicated, raft, space::Heap};
+use quorate::{GroupId, Index, NodeId, Replicated, raft, space::Heap};
 
 use super::{Error, ErrorKind, MAX_COMMAND_BYTES, StateMachine};
+use crate::backup::Layout;
 
 /// Maximum number of members. The log also has capacity for one replacement of each member.
 pub(super) const MAX_MEMBERS: usize = 15;
@@ -26,8 +28,16 @@ pub(super) type Space = Heap<{ 2 * MAX_MEMBERS + 1 }, LOG_ENTRIES, CHUNK_BYTES, 
 /// The machine that a driver runs for a replica.
 pub type CommandLog = Replicated<Feed, Space, SESSIONS, IN_FLIGHT>;
 
-#[cfg(feature = "backup")]
 pub(super) type Detached = quorate::replicated::DetachedState<Feed, Space, SESSIONS, IN_FLIGHT>;
+
+/// An arbitrary election timeout, for machines that only load stored data and never run.
+pub(super) const ANY_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) const LAYOUT: Layout<CommandLog, CommandLog> = Layout {
+    settings: |identity| settings(ANY_TIMEOUT, false).for_node(identity),
+    split: |log| vec![(GroupId::default(), log)],
+    extract_record: |record| Ok(record),
+};
 
 /// Encodes a command of the application for the log.
 pub(super) fn encode_command<S: StateMachine>(command: &S::Command) -> Result<Encoded, Error> {

@@ -182,6 +182,19 @@ impl<S: StateMachine> OpenState<S> {
         Ok(command.zip(reply))
     }
 
+    /// Applies a step as if the state had refused its command, without showing the command to the state.
+    pub(super) fn skip(&mut self, step: Step<'_>) -> Result<(), StateError> {
+        // Rule recover.skip.time: The time and the version of a skipped command still apply.
+        self.apply(Step { command: None, ..step })?;
+
+        // Rule recover.skip.retry: The retry of a skipped command is refused.
+        if step.command.is_some_and(|command| command.keeps_reply) {
+            let refusal = Error::new(ErrorKind::Refused, "an operator has skipped the command in a recovery");
+            self.journal.add(Record::Reply(step.meta.index, Err(refusal)));
+        }
+        Ok(())
+    }
+
     fn tick(&mut self, entry: EntryMeta) -> Result<(), StateError> {
         let refusal = self.call(entry, |state| state.tick(entry))?.err();
         self.refused_tick = refusal.map(|error| (entry.time, error));
@@ -232,7 +245,6 @@ impl<S: StateMachine> OpenState<S> {
     }
 
     /// Changes a state in memory outside of the log, before it becomes the first state of a new cluster.
-    #[cfg(feature = "backup")]
     pub(super) fn amend(&mut self, change: impl FnOnce(&mut S)) {
         change(&mut self.state);
     }

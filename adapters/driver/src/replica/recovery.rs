@@ -1,0 +1,455 @@
+//! A new cluster from the directories of surviving nodes, without the commands that an operator names.
+//!
+//! A command is never skipped within a running cluster. One node replays the log from a state before the
+//! command, and all other nodes of the new cluster copy the result. So no replica has the command, even in
+//! part.
+
+pub(super) mod plan;
+
+use std::borrow::Borrow;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::Duration;
+use std::{fmt, io};
+
+use quorate::client::feed::{Delivery, Entry, Step};
+use quorate::cluster::Identity;
+use quorate::replicated::{DetachedState, Replayed, WallClock};
+use quorate::{EntryMeta, GroupId, Index, SnapshotId, WallTime};
+use serde::{Deserialize, Serialize};
+
+use super::log::{self, CommandLog, Detached};
+use super::state_directory::OpenState;
+use super::{Error, ReplicaKind, ReplicaSettings, StateError, StateMachine};
+use crate::backup::{Body, FirstNode, Survivor, Survivors, all_or_nothing, check_not_interrupted, files_in};
+use crate::driver::Runtime;
+use crate::node::reason::panic_message;
+use crate::start::directory::{check_directory, claim_directory, state_directory};
+use crate::start::{Builder, Settings};
+use crate::storage::body;
+
+/// A recovery commits the state after this many entries. A recovery may apply gigabytes, which are too many
+/// for one transaction.
+const ENTRIES_PER_COMMIT: u64 = 64;
+
+/// Names one command of a log by its position and the CRC-32 of its bytes, as `quorate inspect` prints it.
+/// The hash keeps a mistyped position from naming another command.
+///
+/// ```
+/// use quorate_driver::replica::CommandRef;
+///
+/// assert_eq!("17:09f3a61c".parse::<CommandRef>()?.to_string(), "17:09f3a61c");
+/// assert!("17".parse::<CommandRef>().is_err());
+/// # Ok::<(), String>(())
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommandRef {
+    position: Index,
+    hash: u32,
+}
+
+impl CommandRef {
+    pub(super) fn of(step: &Step<'_>) -> Option<Self> {
+        Some(Self { position: step.meta.index, hash: crc32fast::hash(&step.command?.bytes) })
+    }
+}
+
+impl fmt::Display for CommandRef {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{:08x}", self.position.get(), self.hash)
+    }
+}
+
+impl FromStr for CommandRef {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let parse = || {
+            let (position, hash) = text.split_once(':')?;
+            Some(Self {
+                position: Index::new(position.parse().ok()?),
+                hash: u32::from_str_radix(hash, 16).ok()?,
+            })
+        };
+        parse().ok_or_else(|| format!("'{text}' is not a POSITION:HASH, as `quorate inspect` prints it"))
+    }
+}
+
+/// A new cluster from surviving nodes. `quorate recover` does the same without any code in the program.
+impl<N: ReplicaKind> Builder<N> {
+    /// Bootstraps a new cluster from the directories of nodes whose majority is lost for good, as
+    /// [`init`](Self::init) does from nothing. Stop these nodes first, and never start them or the lost ones
+    /// again. The directory of this node has to be empty.
+    ///
+    /// The most up-to-date log is used, with all its commands. **Commands that only the lost nodes had are
+    /// lost**, although they were answered. The last commands of that log take effect although the old
+    /// cluster may have discarded them. If such a command decides a transaction, `Transactions` lists the
+    /// transaction as in doubt.
+    ///
+    /// # Errors
+    /// As [`init`](Self::init), or the directory of this node is not empty, or the directory of a survivor is
+    /// in use, is damaged, or belongs to another cluster, or the clock is behind their data.
+    pub fn recover(self, survivors: impl IntoIterator<Item = impl AsRef<Path>>) -> Result<Self, Error> {
+        self.recover_without(survivors, &[])
+    }
+
+    /// As [`recover`](Self::recover), but skips commands at which the application panics or fails. The time,
+    /// the version and the other commands of their entries still apply. A retry of such a command is refused.
+    ///
+    /// # Errors
+    /// As [`recover`](Self::recover). Or the log lacks one of the commands, or the survivor's state has it.
+    pub fn recover_without(
+        self,
+        survivors: impl IntoIterator<Item = impl AsRef<Path>>,
+        skipped: &[CommandRef],
+    ) -> Result<Self, Error> {
+        let directories: Vec<PathBuf> = survivors.into_iter().map(|path| path.as_ref().into()).collect();
+        let now = N::Runtime::clock().wall_time();
+        self.bootstrap(|settings, replica, target| {
+            Recovery { settings, replica, skipped, now }.run(&directories, target)
+        })
+    }
+
+    /// Checks the settings, and lets `write` create the first node in the empty directory.
+    pub(super) fn bootstrap(
+        self,
+        write: impl FnOnce(&Settings, &ReplicaSettings, &Path) -> Result<(), StateError>,
+    ) -> Result<Self, Error> {
+        let settings = &self.settings;
+        if settings.storage.is_some() {
+            return Err(Error::setup("`restore` and `recover` write files: use them without `storage`"));
+        }
+        check_empty(&settings.directory)?;
+        let replica: &ReplicaSettings = self.own.borrow();
+        replica.check_start::<N::Runtime>(settings)?;
+
+        fill_empty_directory(&settings.directory, &settings.application(), |target| {
+            write(settings, replica, target)
+        })?;
+        Ok(self)
+    }
+}
+
+/// Claims an empty directory for an application, and lets `write` fill it. An error leaves nothing behind.
+pub(super) fn fill_empty_directory(
+    directory: &Path,
+    application: &str,
+    write: impl FnOnce(&Path) -> Result<(), StateError>,
+) -> Result<(), Error> {
+    check_empty(directory)?;
+    let filled = all_or_nothing(directory, |target| {
+        claim_directory(target, application)?;
+        write(target)
+    });
+    filled.map_err(|error| Error::setup(format!("no cluster was bootstrapped: {error}")))
+}
+
+fn check_empty(directory: &Path) -> Result<(), Error> {
+    check_not_interrupted(directory).map_err(Error::setup)?;
+    if files_in(directory).map_err(Error::setup)?.is_empty() {
+        return Ok(());
+    }
+    Err(Error::setup(format!("{} is not empty: choose a new directory", directory.display())))
+}
+
+struct Recovery<'r> {
+    settings: &'r Settings,
+    replica: &'r ReplicaSettings,
+    skipped: &'r [CommandRef],
+    now: WallTime,
+}
+
+impl Recovery<'_> {
+    /// Creates the first node of a new cluster in `target`.
+    fn run(&self, directories: &[PathBuf], target: &Path) -> Result<(), StateError> {
+        let survivors = read_survivors(&self.settings.application(), directories)?;
+        for (directory, damage) in survivors.damages() {
+            let directory = directory.display();
+            tracing::warn!(code = "Q401", "the log in {directory} is read only up to its damage: {damage}");
+        }
+        catch_panic(|| self.write_successor(survivors, target))
+    }
+
+    /// Copies the state of the survivor with the most up-to-date log, and replays that log on the copy.
+    fn write_successor(&self, mut survivors: Survivors<CommandLog>, target: &Path) -> Result<(), StateError> {
+        let clock = WallClock { now: self.now.as_unix(), written_at: Duration::ZERO };
+        let last_index =
+            survivors.last_entries().map(|(_, position)| position.index).max().unwrap_or_default();
+        let first_index = clock.index_after(last_index)?;
+        let identity = survivors.first_identity(|old| old.successor(first_index), &self.settings.address);
+        check_version(identity.version, self.replica.state_type.release)?;
+
+        let committed = survivors.known_commit(GroupId::default());
+        let (_, (mut log, survivor, snapshot)) = survivors.groups.pop_first().ok_or("there is no log")?;
+        let directory = state_directory(target, (identity.cluster, identity.id));
+        let mut state = (self.replica.copy_state)(
+            &survivor,
+            snapshot,
+            log.application().last_delivered().index,
+            &directory,
+        )?;
+
+        let (applied, _) = state.progress();
+        // Rule recover.skip.before: A command is skipped only on a state from before it.
+        if let Some(command) = self.skipped.iter().find(|command| command.position <= applied) {
+            return Err(format!(
+                "the state of node {} has already applied the command {command}",
+                survivor.identity.id.get()
+            )
+            .into());
+        }
+
+        let mut committed_position = log.application().position();
+        replay_log(&survivor, &mut log, self.skipped, &mut |entry| {
+            if entry.log_index <= committed {
+                committed_position = entry.last().index;
+            }
+            self.replay_entry(&mut *state, entry)
+        })?;
+        check_log_reaches_state(log.application().last_delivered(), state.progress())?;
+        // The positions are ahead of the log index, and the new cluster has to start above them too.
+        clock.index_after(log.application().position())?;
+
+        let head = DetachedState::new(log, clock, drop)?;
+        let version = head.application().last_delivered().version;
+        let identity = Identity { version: identity.version.max(version), ..identity };
+        write_node(target, identity, &head, state.finish(committed_position)?)
+    }
+
+    /// Applies one entry, and commits the state at regular indexes.
+    fn replay_entry(&self, state: &mut dyn RecoveredState, entry: &Entry) -> Result<(), StateError> {
+        for step in entry.steps() {
+            let command = CommandRef::of(&step);
+            let is_skipped = command.is_some_and(|command| self.skipped.contains(&command));
+
+            catch_panic(|| state.replay(step, is_skipped)).map_err(|error| match command {
+                Some(command) if !is_skipped => {
+                    format!("{error}; correct the program, or skip the command {command}")
+                }
+                Some(_) | None => format!(
+                    "{error}, in the tick or migration of entry {}; correct the program",
+                    step.meta.index.get()
+                ),
+            })?;
+        }
+
+        if entry.log_index.get().is_multiple_of(ENTRIES_PER_COMMIT) {
+            state.commit()?;
+        }
+        Ok(())
+    }
+}
+
+fn catch_panic(call: impl FnOnce() -> Result<(), StateError>) -> Result<(), StateError> {
+    let result = catch_unwind(AssertUnwindSafe(call));
+    result.map_err(|panic| format!("the application panicked: {}", panic_message(&*panic)))?
+}
+
+/// Passes each entry of a survivor's log to `apply`. Fails if the log lacks one of the `skipped` commands.
+pub(super) fn replay_log(
+    survivor: &Survivor,
+    log: &mut CommandLog,
+    skipped: &[CommandRef],
+    apply: &mut dyn FnMut(&Entry) -> Result<(), StateError>,
+) -> Result<(), StateError> {
+    let mut missing = skipped.to_vec();
+    let mut applied = Ok(());
+    survivor.apply_log(GroupId::default(), log, |step| {
+        let Replayed::Notification(Delivery::Entry(entry)) = step else { return };
+        missing.retain(|command| entry.steps().all(|step| CommandRef::of(&step) != Some(*command)));
+        if applied.is_ok() {
+            applied = apply(&entry);
+        }
+    })?;
+
+    // Rule recover.skip.hash: Both the position and the hash of a skipped command match the log.
+    if let Some(command) = missing.first() {
+        let directory = survivor.directory.display();
+        return Err(format!(
+            "the log has no command {command} after its snapshot: see `quorate inspect {directory}`"
+        )
+        .into());
+    }
+    applied
+}
+
+/// A snapshot holds the state from the time of its turn, so a survivor that has just received one may lack
+/// the last entries of that state. `last` is the end of its log.
+fn check_log_reaches_state(last: EntryMeta, (applied, version): (Index, u8)) -> Result<(), StateError> {
+    if applied <= last.index {
+        return Ok(());
+    }
+
+    let gap = format!("the state is at index {}, but the log ends at {}", applied.get(), last.index.get());
+    if version > last.version {
+        // The new cluster would migrate the state a second time.
+        return Err(format!("{gap}, before an upgrade: use another survivor, or restore a backup").into());
+    }
+    tracing::warn!(code = "Q401", "{gap}: do not repeat the commands in between, whose keys are lost");
+    Ok(())
+}
+
+pub(super) fn read_survivors(
+    application: &str,
+    directories: &[PathBuf],
+) -> Result<Survivors<CommandLog>, StateError> {
+    for directory in directories {
+        if !directory.is_dir() {
+            return Err(format!("there is no directory {}: check the path", directory.display()).into());
+        }
+        check_directory(directory, application)?;
+    }
+    Ok(Survivors::read(directories, &log::LAYOUT)?)
+}
+
+/// Writes the data directory of the first node of a new cluster, with the head and the body of its snapshot.
+pub(super) fn write_node(
+    directory: &Path,
+    identity: Identity,
+    head: &Detached,
+    body: Body<'_>,
+) -> Result<(), StateError> {
+    let mut first = FirstNode::<CommandLog>::create(identity, directory, log::disk_options())?;
+    first.write_group(GroupId::default(), head, Some(body), |record| record)?;
+    first.finish()?;
+    Ok(())
+}
+
+pub(super) fn check_version(version: u8, release: u8) -> Result<(), String> {
+    if version > release {
+        return Err(format!(
+            "the data have version {version} of the application: use a release that knows it"
+        ));
+    }
+    Ok(())
+}
+
+/// The state of any application during a recovery. A program compiles only this part for its own type.
+pub(super) trait RecoveredState {
+    /// The last position that the state has applied, and its version.
+    fn progress(&self) -> (Index, u8);
+
+    fn replay(&mut self, step: Step<'_>, is_skipped: bool) -> Result<(), StateError>;
+
+    fn commit(&mut self) -> Result<(), StateError>;
+
+    /// Makes the state durable, and returns the body of its snapshot. Positions up to `committed` are known
+    /// to be committed.
+    fn finish(&mut self, committed: Index) -> Result<Body<'static>, StateError>;
+}
+
+struct StateOf<N: ReplicaKind>(OpenState<N::State>);
+
+impl<N: ReplicaKind> RecoveredState for StateOf<N> {
+    fn progress(&self) -> (Index, u8) {
+        (self.0.applied, self.0.journal.version())
+    }
+
+    fn replay(&mut self, step: Step<'_>, is_skipped: bool) -> Result<(), StateError> {
+        if is_skipped {
+            self.0.skip(step)?;
+        } else {
+            self.0.apply(step)?;
+        }
+        drop(self.0.take_events());
+        Ok(())
+    }
+
+    fn commit(&mut self) -> Result<(), StateError> {
+        self.0.commit().map(drop)
+    }
+
+    fn finish(&mut self, committed: Index) -> Result<Body<'static>, StateError> {
+        // Rule replica.recover.tail: A recovered state learns which of its entries may not be committed.
+        self.0.amend(|state| N::on_recovery(state, committed));
+        self.0.sync()?;
+        Ok(self.0.body(true)?)
+    }
+}
+
+/// [`copy_state`] for some type of node.
+pub(super) type CopyState =
+    fn(&Survivor, Option<SnapshotId>, Index, &Path) -> Result<Box<dyn RecoveredState>, StateError>;
+
+pub(super) fn copy_state<N: ReplicaKind>(
+    node: &Survivor,
+    snapshot: Option<SnapshotId>,
+    last: Index,
+    directory: &Path,
+) -> Result<Box<dyn RecoveredState>, StateError> {
+    Ok(Box::new(StateOf::<N>(copy_survivor_state(node, snapshot, last, directory)?)))
+}
+
+/// Copies the state of a surviving node to `directory`. The copy includes at least the entries up to `last`,
+/// at which the survivor's snapshot ends. Without a snapshot, the state starts empty.
+fn copy_survivor_state<S: StateMachine>(
+    node: &Survivor,
+    snapshot: Option<SnapshotId>,
+    last: Index,
+    directory: &Path,
+) -> Result<OpenState<S>, StateError> {
+    let Some(snapshot) = snapshot else { return OpenState::open(directory) };
+    let loaded = body::load(snapshot, node.reader.open_snapshot(snapshot)?)?;
+    let body = loaded.and_then(|(_, body)| body).ok_or("a snapshot is incomplete")?;
+    if let Some(restored) = body.read(&|| false, |body| OpenState::restore(directory, body))?? {
+        return Ok(restored);
+    }
+
+    // The snapshot has no state, so the survivor's own state on disk is the source.
+    let survivor_directory = state_directory(&node.directory, (node.identity.cluster, node.identity.id));
+    let mut source =
+        survivor_directory.exists().then(|| OpenState::<S>::open(&survivor_directory)).transpose()?;
+    let source = source.as_mut().filter(|source| source.applied >= last);
+    let source =
+        source.ok_or_else(|| format!("{} is missing or an old copy", survivor_directory.display()))?;
+
+    let body = source.body(true)?;
+
+    // One side writes the body and the other reads it, so they run on two threads with a pipe between them.
+    let (from, mut to) = io::pipe()?;
+    let writer = std::thread::Builder::new().spawn(move || body(&mut to))?;
+    let restored = OpenState::restore(directory, from)?;
+    writer.join().map_err(|_| "the application panicked")??;
+    restored.ok_or_else(|| "the state was not copied".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::backup;
+    use quorate::{ClusterId, DurableMachine, Instant, NodeId, StoredState};
+
+    #[test]
+    fn state_that_is_an_upgrade_ahead_of_its_log_is_refused() {
+        let last = EntryMeta { version: 1, ..EntryMeta::new(Index::new(10), quorate::Timestamp::default()) };
+        assert!(check_log_reaches_state(last, (Index::new(12), 1)).is_ok());
+        assert!(check_log_reaches_state(last, (Index::new(12), 2)).is_err());
+    }
+
+    #[test]
+    fn id_and_version_follow_from_all_survivors_whichever_log_counts() {
+        let root = tempfile::tempdir().expect("a directory");
+        let settings = log::LAYOUT.settings;
+        // The log of a node that is written later ends at a greater index.
+        let [behind, ahead] = [(9, 2, 0), (3, 1, 1)].map(|(id, version, later)| {
+            let identity = backup::first_identity([NodeId::new(id - 1)], ClusterId::new(7), "", 1, version);
+            let empty = StoredState { records: std::iter::empty(), snapshots: &[] };
+            let log =
+                CommandLog::restore(&settings(&identity), 1, Instant::default(), empty).expect("it is valid");
+            let now = Duration::from_secs((1 << 31) + later);
+            let directory = root.path().join(id.to_string());
+            let state = Detached::new(log, WallClock { now, written_at: now }, drop).expect("a right clock");
+            let mut node =
+                FirstNode::<CommandLog>::create(identity, &directory, log::disk_options()).expect("new");
+            node.write_group(GroupId::default(), &state, None, |record| record).expect("there is space");
+            node.finish().map(|_| directory).expect("there is space")
+        });
+        for both in [[behind.clone(), ahead.clone()], [ahead.clone(), behind]] {
+            let all = Survivors::read(&both, &log::LAYOUT).expect("logs");
+            assert_eq!(all.groups[&GroupId::default()].1.directory, ahead);
+            let identity = all.first_identity(|_| ClusterId::new(8), "");
+            assert_eq!((identity.id, identity.version), (NodeId::new(10), 2));
+        }
+    }
+}
