@@ -1,8 +1,13 @@
 //! The HTTP port of a node, for probes, Prometheus and browsers. It changes nothing, and reveals no keys or
-//! values.
+//! values. The lock server uses it, and so does a replica with the setting
+//! [`http`](crate::start::Builder::http).
 
-use super::metrics::exposition;
-use super::observation::Monitor;
+mod page;
+mod traffic;
+
+pub use page::{MAX_LOCKS, ObservedPeer, ShownLock, as_seconds, observe_peers};
+pub use traffic::Traffic;
+
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use hyper::header::{self, HeaderValue};
@@ -11,8 +16,9 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use quorate::cluster::Problem;
-use quorate_driver::Service;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::text;
+use prometheus_client::registry::Registry;
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -34,6 +40,8 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
 const MAX_REQUEST_BYTES: usize = 16 << 10;
 /// Time within which a healthy node answers, and a healthy disk completes a sync.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time in which a majority has to confirm a read.
+pub const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause after a failed `accept`.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -54,10 +62,25 @@ const PATHS: &str = "/         status page\n\
 type Reply = Response<Full<Bytes>>;
 
 /// The name of a health check, and the reason for its failure if it has failed.
-type Check = (String, Option<String>);
+pub type Check = (String, Option<String>);
+
+/// A node, as its HTTP port sees it. An error is a text for the reply.
+pub trait Monitored: Send + Sync + 'static {
+    /// The values of the status page. The names and holders of locks are left out unless `shows_locks`.
+    fn status(&self, shows_locks: bool) -> impl Future<Output = Result<serde_json::Value, String>> + Send;
+
+    /// The values for Prometheus.
+    fn metrics(&self) -> impl Future<Output = Result<Box<dyn Collector>, String>> + Send;
+
+    /// Waits for a step of the node, and returns the time since its current sync began.
+    fn sync_running_for(&self) -> impl Future<Output = Result<Duration, String>> + Send;
+
+    /// Checks that new requests would succeed, within about [`READ_TIMEOUT`].
+    fn readiness(&self) -> impl Future<Output = Vec<Check>> + Send;
+}
 
 /// Answers requests until the future is dropped.
-pub(crate) async fn serve(monitor: &Arc<Monitor<impl Service>>, listener: TcpListener) {
+pub async fn serve(monitor: &Arc<impl Monitored>, listener: TcpListener) {
     let mut connections = JoinSet::new();
     let large_pages = Arc::new(Semaphore::new(MAX_LARGE_PAGES));
 
@@ -77,13 +100,14 @@ pub(crate) async fn serve(monitor: &Arc<Monitor<impl Service>>, listener: TcpLis
 }
 
 async fn serve_connection(
-    monitor: Arc<Monitor<impl Service>>,
+    monitor: Arc<impl Monitored>,
     large_pages: Arc<Semaphore>,
     socket: TcpStream,
     from: SocketAddr,
 ) {
-    let service =
-        service_fn(async |request| Ok::<_, Infallible>(answer(&monitor, &large_pages, from, &request).await));
+    let service = service_fn(async |request| {
+        Ok::<_, Infallible>(answer(&*monitor, &large_pages, from, &request).await)
+    });
     let mut connection = http1::Builder::new();
     connection.timer(TokioTimer::new()).header_read_timeout(REQUEST_TIMEOUT);
     connection.keep_alive(false).max_buf_size(MAX_REQUEST_BYTES);
@@ -95,7 +119,7 @@ async fn serve_connection(
 
 /// Routes a request to its page. `large_pages` limits how many expensive pages are produced at a time.
 async fn answer(
-    monitor: &Monitor<impl Service>,
+    monitor: &impl Monitored,
     large_pages: &Semaphore,
     from: SocketAddr,
     request: &Request<Incoming>,
@@ -111,22 +135,16 @@ async fn answer(
     let _permit = if is_large { large_pages.acquire().await.ok() } else { None };
 
     match request.uri().path() {
-        "/" => reply(StatusCode::OK, HTML, include_str!("status.html")),
-        "/status" => match monitor.observe().await {
-            Ok(mut observation) => {
-                // The names of locks are shown only to clients on this machine.
-                if !is_local(from, request) {
-                    observation.node.locks.clear();
-                }
-                let json = serde_json::to_string(&observation).expect("strings and numbers have a JSON form");
-                reply(StatusCode::OK, JSON, json)
-            }
-            Err(error) => reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, error.to_string()),
+        "/" => reply(StatusCode::OK, HTML, include_str!("http/status.html")),
+        // The names of locks are shown only to clients on this machine.
+        "/status" => match monitor.status(is_local(from, request)).await {
+            Ok(values) => reply(StatusCode::OK, JSON, values.to_string()),
+            Err(error) => reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, error),
         },
         "/livez" => report(&check_liveness(monitor).await, is_verbose),
-        "/readyz" => report(&check_readiness(monitor).await, is_verbose),
-        "/metrics" => match monitor.observe().await {
-            Ok(observation) => reply(StatusCode::OK, OPEN_METRICS, exposition(observation)),
+        "/readyz" => report(&monitor.readiness().await, is_verbose),
+        "/metrics" => match monitor.metrics().await {
+            Ok(metrics) => reply(StatusCode::OK, OPEN_METRICS, exposition(metrics)),
             Err(error) => reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{error}\n")),
         },
         _ => reply(StatusCode::NOT_FOUND, TEXT, PATHS),
@@ -149,40 +167,29 @@ fn is_local<B>(from: SocketAddr, request: &Request<B>) -> bool {
 
 /// Checks that the node responds and that its disk does not hang. Liveness does not depend on other nodes,
 /// because a restart of this node would not bring back a majority.
-async fn check_liveness(monitor: &Monitor<impl Service>) -> Vec<Check> {
-    let observed = timeout(LIVENESS_TIMEOUT, monitor.observe_node()).await;
+async fn check_liveness(monitor: &impl Monitored) -> Vec<Check> {
+    let observed = timeout(LIVENESS_TIMEOUT, monitor.sync_running_for()).await;
     let limit = LIVENESS_TIMEOUT.as_secs();
     let node_failure = match &observed {
         Ok(Ok(_)) => None,
-        Ok(Err(error)) => Some(error.to_string()),
+        Ok(Err(error)) => Some(error.clone()),
         Err(_) => Some(format!("no answer within {limit} s")),
     };
 
-    let sync_duration = observed.ok().and_then(Result::ok).unwrap_or_default().counters.sync_running_for;
+    let sync_duration = observed.ok().and_then(Result::ok).unwrap_or_default();
     let disk_failure = (sync_duration > LIVENESS_TIMEOUT)
         .then(|| format!("a sync has taken {} s so far", sync_duration.as_secs()));
     vec![("node".to_owned(), node_failure), ("disk".to_owned(), disk_failure)]
 }
 
-/// Checks that a majority confirms a read in each group, and that this node can serve writes.
-async fn check_readiness(monitor: &Monitor<impl Service>) -> Vec<Check> {
-    let mut checks = Vec::new();
-    for (group, is_readable) in monitor.readable_groups().await {
-        let failure = (!is_readable).then(|| "no majority confirmed a read within 1 s".to_owned());
-        checks.push((format!("group {group}"), failure));
-    }
+/// The metrics in the text format of OpenMetrics.
+fn exposition(metrics: Box<dyn Collector>) -> String {
+    let mut registry = Registry::default();
+    registry.register_collector(metrics);
 
-    // Reads are not enough: a node whose disk hangs still confirms reads of the entries that it has applied.
-    let cluster = monitor.frontend.cluster();
-    if !monitor.frontend.can_serve() {
-        let stall = cluster.problems.iter().find(|problem| matches!(problem, Problem::Stalled { .. }));
-        let cause = match stall {
-            Some(stall) => stall.to_string(),
-            None => "this node joins, leaves or is behind the others".to_owned(),
-        };
-        checks.push(("writes".to_owned(), Some(cause)));
-    }
-    checks
+    let mut text = String::new();
+    text::encode(&mut text, &registry).expect("a string has space");
+    text
 }
 
 /// Lists the failed checks, or all checks if `is_verbose`.

@@ -15,6 +15,8 @@ pub(crate) fn log_problem(problem: &Problem) {
         Problem::OtherCluster { .. } | Problem::OtherHistory { .. } => error!(code = "Q404", "{problem}"),
         Problem::TooOld { .. } => error!(code = "Q409", "{problem}"),
         Problem::Stalled { .. } => warn!(code = "Q101", "{problem}"),
+        Problem::HungDisk(_) => warn!(code = "Q102", "{problem}"),
+        Problem::CertificateExpired => error!(code = "Q304", "{problem}"),
         Problem::AwaitsNodes(_)
         | Problem::NoCluster
         | Problem::Unanswered

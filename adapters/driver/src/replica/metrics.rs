@@ -5,7 +5,6 @@ use std::fmt;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType::Gauge;
-use quorate::cluster::DiskState;
 use quorate::raft::Role;
 
 use super::node_port::NodePort;
@@ -70,19 +69,20 @@ impl<S: StateMachine> ReplicaHandle<S> {
 
 impl<S: StateMachine> Collector for ReplicaHandle<S> {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let observation = Observation { node: node_figures(&self.port), status: self.status() };
-        for metric in METRICS {
-            metric.encode(&observation, &mut encoder)?;
-        }
-        Ok(())
+        encode(&self.port, &mut encoder)
     }
+}
+
+pub(super) fn encode(port: &NodePort, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+    let observation =
+        Observation { node: node_figures(port), status: port.report(|report| report.status.clone()) };
+    METRICS.iter().try_for_each(|metric| metric.encode(&observation, encoder))
 }
 
 fn node_figures(port: &NodePort) -> NodeFigures {
     let progress = *lock(&port.published.progress);
     let metrics = port.node.metrics();
     let applied = port.published.applied.read(|applied| applied.unwrap_or(progress.delivered).get());
-    let is_almost_full = port.node.status().disk != DiskState::Ample;
     // The lag has two parts: committed entries that the log has not applied, and delivered entries that the
     // application has not applied. The log does not deliver every entry, so comparing the commit index with
     // the application's index would overstate the lag.
@@ -97,7 +97,7 @@ fn node_figures(port: &NodePort) -> NodeFigures {
         counters: metrics.read(),
         commits: port.published.commits.read(),
         syncs: metrics.sync_timer.finished.read(),
-        disk: port.node.disk().map(|disk| (disk.total_bytes, disk.free_bytes, is_almost_full)),
+        disk: port.node.disk_report().map(|disk| (disk.total_bytes, disk.free_bytes, disk.almost_full)),
         #[cfg(feature = "tls")]
         certificate_expires_at: port
             .shared

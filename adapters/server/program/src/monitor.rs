@@ -1,8 +1,6 @@
 //! Measurements, metrics, health checks and the status page.
 
-pub(crate) mod http;
 pub(crate) mod metrics;
 pub(crate) mod observation;
 pub(crate) mod observed_node;
 pub(crate) mod round_trips;
-pub(crate) mod traffic;

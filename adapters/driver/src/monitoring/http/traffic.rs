@@ -1,10 +1,10 @@
 //! The rate and the latency of requests in the last minutes, for the status page.
 
-use super::metrics::ClientMetrics;
-use quorate_driver::Durations;
+use crate::monitoring::Durations;
+use crate::sync::lock;
 use serde::Serialize;
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
@@ -12,9 +12,31 @@ const INTERVAL: Duration = Duration::from_secs(5);
 /// Number of intervals that are kept, which covers five minutes.
 const MAX_INTERVALS: usize = 60;
 
+/// The requests of the last five minutes. It serializes as a list of intervals.
+#[derive(Debug, Default, Serialize)]
+pub struct Traffic(Mutex<VecDeque<Interval>>);
+
+impl Traffic {
+    /// Appends a summary every few seconds, and drops the oldest ones. `requests` returns the cumulative
+    /// histogram of each kind of request. Runs until the future is dropped.
+    pub async fn record(&self, requests: impl Fn() -> Vec<(&'static str, Durations)>) {
+        loop {
+            let before = requests();
+            let begun_at = Instant::now();
+            sleep(INTERVAL).await;
+
+            let mut intervals = lock(&self.0);
+            if intervals.len() == MAX_INTERVALS {
+                intervals.pop_front();
+            }
+            intervals.push_back(Interval::between(&before, &requests(), begun_at.elapsed()));
+        }
+    }
+}
+
 /// A summary of the replies that this node sent during one interval.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub(crate) struct Interval {
+struct Interval {
     seconds: f64,
     requests: u64,
     /// The mean time of reads, writes and transactions, in seconds. `None` if there were none.
@@ -64,46 +86,31 @@ fn p99_bucket(counts: &[u64]) -> Option<usize> {
     None
 }
 
-/// Appends a summary of the traffic to `intervals` every few seconds, and drops the oldest summaries. Runs
-/// until the future is dropped.
-pub(crate) async fn record(metrics: &ClientMetrics, intervals: &Mutex<VecDeque<Interval>>) {
-    loop {
-        let before = metrics.requests();
-        let begun_at = Instant::now();
-        sleep(INTERVAL).await;
-
-        let mut intervals = intervals.lock().unwrap_or_else(PoisonError::into_inner);
-        if intervals.len() == MAX_INTERVALS {
-            intervals.pop_front();
-        }
-        intervals.push_back(Interval::between(&before, &metrics.requests(), begun_at.elapsed()));
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_frontend::RequestKind::{Local, Read, Wait, Write};
-    use quorate_frontend::Value;
+    use crate::monitoring::Histogram;
+    use std::collections::BTreeMap;
 
     #[test]
     fn latency_leaves_out_waits_pings_and_earlier_requests() {
-        let metrics = ClientMetrics::default();
-        let interval = |replies: &[_]| {
-            let before = metrics.requests();
+        let kinds =
+            BTreeMap::from(["read", "write", "wait", "local"].map(|kind| (kind, Histogram::default())));
+        let read = || Vec::from_iter(kinds.iter().map(|(kind, times)| (*kind, times.read())));
+        let interval = |replies: &[(u32, &str, u64)]| {
+            let before = read();
             for &(count, kind, millis) in replies {
                 for _ in 0..count {
-                    metrics.on_reply(kind, Duration::from_millis(millis), &Value::Null);
+                    kinds[kind].record(Duration::from_millis(millis));
                 }
             }
-            let Interval { requests, mean, p99, .. } =
-                Interval::between(&before, &metrics.requests(), INTERVAL);
+            let Interval { requests, mean, p99, .. } = Interval::between(&before, &read(), INTERVAL);
             (requests, mean, p99)
         };
-        assert_eq!(interval(&[(2, Write, 9000)]), (2, Some(9.0), None));
-        assert_eq!(interval(&[(5, Wait, 1000), (5, Local, 0)]), (10, None, None));
+        assert_eq!(interval(&[(2, "write", 9000)]), (2, Some(9.0), None));
+        assert_eq!(interval(&[(5, "wait", 1000), (5, "local", 0)]), (10, None, None));
         assert_eq!(
-            interval(&[(98, Read, 1), (1, Write, 3), (1, Write, 899)]),
+            interval(&[(98, "read", 1), (1, "write", 3), (1, "write", 899)]),
             (100, Some(0.01), Some(0.0032))
         );
     }

@@ -1,11 +1,11 @@
 //! The metrics of a node, in the format of Prometheus.
 
 use super::observation::Observation;
-use super::observed_node::{ObservedGroup, ObservedPeer};
+use super::observed_node::ObservedGroup;
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{DescriptorEncoder, text};
+use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType::{Counter as Total, Gauge, Histogram as Times};
-use prometheus_client::registry::Registry;
+use quorate_driver::http::ObservedPeer;
 use quorate_driver::prometheus::{Metric, Sample, Samples, one};
 use quorate_driver::{Counter, Durations, Histogram};
 use quorate_frontend::{RequestKind, Value};
@@ -113,16 +113,6 @@ fn groups(observation: &Observation, read: impl Fn(&ObservedGroup) -> f64) -> Sa
 fn peers(observation: &Observation, read: impl Fn(&ObservedPeer) -> Option<f64>) -> Samples {
     let peers = observation.node.peers.iter();
     peers.filter_map(|peer| Some((peer.node.to_string(), Sample::Number(read(peer)?)))).collect()
-}
-
-/// The values of all metrics in the OpenMetrics format.
-pub(crate) fn exposition(observation: Observation) -> String {
-    let mut registry = Registry::default();
-    registry.register_collector(Box::new(observation));
-
-    let mut text = String::new();
-    text::encode(&mut text, &registry).expect("a string has space");
-    text
 }
 
 impl Collector for Observation {

@@ -1,26 +1,23 @@
 //! The state of a node and its clients at one moment, which metrics and the status page show.
 
 use super::metrics::ClientMetrics;
-use super::observed_node::{NodeCounters, ObservedNode, as_seconds};
+use super::observed_node::{NodeCounters, ObservedNode};
 use super::round_trips::RoundTrips;
-use super::traffic::Interval;
 use futures_util::future::join_all;
+use prometheus_client::collector::Collector;
 use quorate::NodeId;
-use quorate::cluster::Problem;
+use quorate::cluster::{DiskReport, Problem};
+use quorate_driver::http::{Check, Monitored, READ_TIMEOUT, Traffic, as_seconds};
 use quorate_driver::prometheus::NodeFigures;
 use quorate_driver::{Durations, Handle, Histogram, Service};
-use quorate_frontend::{DiskStatus, Frontend, Host, Unavailable, client_addresses, in_doubt};
+use quorate_frontend::{Frontend, Unavailable, client_addresses, in_doubt};
 use quorate_kv::numbering::Numbering;
 use quorate_tokio::tls::Tls;
 use serde::Serialize;
-use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::time::timeout;
-
-/// Time in which a majority has to confirm a read.
-const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A node at one moment.
 #[derive(Debug, Serialize)]
@@ -34,13 +31,13 @@ pub struct Observation {
     pub(crate) addresses: Vec<(u64, Option<String>)>,
     /// The members to which clients are sent.
     serving: Vec<u64>,
-    traffic: VecDeque<Interval>,
+    problems: Vec<String>,
     /// Number of reported problems in which the data of replicas differ.
     pub(crate) differences: u64,
     pub(crate) in_doubt: u64,
     #[serde(serialize_with = "as_seconds")]
     pub(crate) longest_in_doubt: Duration,
-    pub(crate) disk: Option<DiskStatus>,
+    pub(crate) disk: Option<DiskReport>,
     pub(crate) refuses_data: bool,
     /// Unix time at which the node's certificate expires, in seconds.
     pub(crate) certificate_expires_at: Option<u64>,
@@ -65,12 +62,58 @@ impl AsRef<NodeFigures> for Observation {
 pub(crate) struct Monitor<S: Service> {
     pub(crate) frontend: Arc<Frontend>,
     pub(crate) node: Handle<S>,
-    pub(crate) host: Arc<dyn Host>,
     pub(crate) metrics: Arc<ClientMetrics>,
     pub(crate) round_trips: RoundTrips,
-    pub(crate) traffic: Mutex<VecDeque<Interval>>,
+    pub(crate) traffic: Traffic,
     pub(crate) tls: Option<Arc<Tls>>,
     pub(crate) max_connections: usize,
+}
+
+impl<S: Service> Monitored for Monitor<S> {
+    async fn status(&self, shows_locks: bool) -> Result<serde_json::Value, String> {
+        let mut observation = self.observe().await.map_err(|error| error.to_string())?;
+        if !shows_locks {
+            observation.node.locks.clear();
+        }
+
+        let mut page = serde_json::json!(observation);
+        page["traffic"] = serde_json::json!(self.traffic);
+        Ok(page)
+    }
+
+    async fn metrics(&self) -> Result<Box<dyn Collector>, String> {
+        Ok(Box::new(self.observe().await.map_err(|error| error.to_string())?))
+    }
+
+    async fn sync_running_for(&self) -> Result<Duration, String> {
+        Ok(self.observe_node().await.map_err(|error| error.to_string())?.counters.sync_running_for)
+    }
+
+    /// Checks that a majority confirms a read in each group, and that this node can serve writes.
+    async fn readiness(&self) -> Vec<Check> {
+        let mut checks = Vec::new();
+        for (group, is_readable) in self.readable_groups().await {
+            let failure = (!is_readable).then(|| "no majority confirmed a read within 1 s".to_owned());
+            checks.push((format!("group {group}"), failure));
+        }
+
+        // Reads are not enough: a node whose disk hangs still confirms reads of the entries that it has
+        // applied.
+        let cluster = self.frontend.cluster();
+        if !self.frontend.can_serve() {
+            let stall = cluster.problems.iter().find(|problem| matches!(problem, Problem::Stalled { .. }));
+            let cause = match stall {
+                Some(stall) => stall.to_string(),
+                None => "this node joins, leaves or is behind the others".to_owned(),
+            };
+            checks.push(("writes".to_owned(), Some(cause)));
+        }
+
+        if cluster.problems.contains(&Problem::CertificateExpired) {
+            checks.push(("certificate".to_owned(), Some(Problem::CertificateExpired.to_string())));
+        }
+        checks
+    }
 }
 
 impl<S: Service> Monitor<S> {
@@ -124,7 +167,7 @@ impl<S: Service> Monitor<S> {
         let differs = |problem: &&Problem| {
             problem.distrusts_state() || matches!(problem, Problem::Differs { .. } | Problem::Diverged(_))
         };
-        let disk = self.host.disk();
+        let disk = self.node.disk_report();
         let counters = &node.counters;
         let certificate_expires_at = self
             .tls
@@ -156,7 +199,7 @@ impl<S: Service> Monitor<S> {
                 .filter(|node| node.can_serve)
                 .map(|node| node.row.id.get())
                 .collect(),
-            traffic: self.traffic.lock().unwrap_or_else(PoisonError::into_inner).clone(),
+            problems: cluster.problems.iter().map(ToString::to_string).collect(),
             differences: cluster.problems.iter().filter(differs).count() as u64,
             in_doubt: in_doubt.len() as u64,
             longest_in_doubt: in_doubt.iter().map(|(_, age)| *age).max().unwrap_or_default(),
