@@ -14,9 +14,9 @@
 //! The node is the same code for all applications. Only the handles, and the applier that calls the state,
 //! know the type of that state.
 
+pub(crate) mod admin;
 mod applier;
 mod backlog;
-#[cfg(feature = "backup")]
 mod backup;
 mod builder;
 mod call;
@@ -35,10 +35,14 @@ mod log;
 #[cfg(feature = "prometheus")]
 mod metrics;
 mod node_port;
+pub mod offline;
+#[cfg(feature = "http")]
+mod pages;
 mod parcel;
 mod pauses;
 mod port;
 mod query;
+mod recovery;
 #[cfg(feature = "redb")]
 pub mod redb;
 mod refusal;
@@ -67,6 +71,7 @@ pub use launch::{ReplicaLaunch, RunningReplica};
 pub use locks::{LockGuard, Locks};
 pub use log::CommandLog;
 pub use query::Query;
+pub use recovery::CommandRef;
 use refusal::find_cause;
 pub use refusal::{DamagedState, Refusal};
 pub use remote::Remote;
@@ -87,6 +92,7 @@ use futures_util::future::BoxFuture;
 use crate::driver::{Handle, Runtime};
 use crate::node::StopReason;
 use crate::start::Builder;
+use admin::Extension;
 
 /// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it, on the
 /// runtime `R`. It stores its data, finds or joins its cluster, and heals after the loss of its disk.
@@ -104,7 +110,7 @@ impl<S: StateMachine, R: Runtime> Replica<S, R> {
     /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
     /// End with [`start`](Builder::start).
     pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> ReplicaBuilder<S, R> {
-        Builder::new(None, address, directory, ReplicaSettings::of::<S>()).name(S::default_name())
+        Builder::new(None, address, directory, ReplicaSettings::of::<Self>()).name(S::default_name())
     }
 
     /// Releases the locks of dropped guards, refuses further requests, hands the leadership over, answers the
@@ -135,10 +141,21 @@ impl<S: StateMachine, R: Runtime> Replica<S, R> {
 
     /// Starts the node. The settings in `launch` have to be those for the state `S`.
     pub(crate) async fn launch_with(launch: ReplicaLaunch) -> Result<Self, Error> {
-        let running = R::launch_replica(launch).await?;
+        Self::launch_extended(launch, |_, _| ()).await.map(|(replica, _)| replica)
+    }
+
+    /// Starts the node of a service that operators see as more than a replica.
+    pub(crate) async fn launch_extended<E: Extension>(
+        launch: ReplicaLaunch,
+        extend: impl FnOnce(&ReplicaHandle<S>, &Handle<StateService>) -> E,
+    ) -> Result<(Self, Arc<E>), Error> {
+        let mut running = R::launch_replica(launch).await?;
         let client = ClientHandle::new(Arc::clone(&running.access));
         let handle = ReplicaHandle { port: Arc::clone(&running.port), client };
-        Ok(Self { running: Arc::new(running), handle, runtime: PhantomData })
+
+        let extension = Arc::new(extend(&handle, &running.port.node));
+        running.serve_operators(Arc::clone(&extension) as _)?;
+        Ok((Self { running: Arc::new(running), handle, runtime: PhantomData }, extension))
     }
 }
 

@@ -8,6 +8,7 @@
 //!
 //! [`quorate::xa`] makes all decisions. This module passes on commands, calls and results.
 
+mod admin;
 mod check;
 #[cfg(feature = "prometheus")]
 mod metrics;
@@ -111,12 +112,12 @@ impl<T: Resource, R: Spawn> NodeKind for Transactions<T, R> {
         Box::pin(async move {
             let timeout = settings.timeout;
             let participant = Participant::new(settings.address.clone(), R::seed(), limits, timeout);
-            let replica =
-                Replica::<Coordinator, R>::launch_with(ReplicaLaunch::new(settings, replica)).await?;
+            let launch = ReplicaLaunch::new(settings, replica);
+            let (replica, worker) = Replica::<Coordinator, R>::launch_extended(launch, |handle, node| {
+                Worker::new(handle.clone(), node.clone(), participant, limits.branches, timeout)
+            })
+            .await?;
 
-            let handle = (*replica).clone();
-            let worker = Worker::new(handle, replica.node().clone(), participant, limits.branches, timeout);
-            let worker = Arc::new(worker);
             worker.start(resource, R::spawn_call);
             Ok(Self { replica, worker, resource: PhantomData })
         })
@@ -149,7 +150,7 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     /// [`start`](start::Builder::start). The started node completes any transactions that are unfinished in
     /// its resource.
     pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>, resource: T) -> Builder<T, R> {
-        let mut replica = ReplicaSettings::of::<Coordinator>();
+        let mut replica = ReplicaSettings::of::<Self>();
         // Unlike other replicas, two nodes may bootstrap a cluster.
         replica.allows_pair = true;
 

@@ -47,7 +47,8 @@
 //! | `prometheus` | `metrics` of a replica, for `prometheus-client` |
 //! | `redb` | the module `redb`: a state on disk that needs only `apply`, and its `view` for any thread |
 //! | `postgres` | the module `postgres`: PostgreSQL as a [`Resource`] |
-//! | `backup` | `backup` of a replica, and `restore` and `recover` of its builder |
+//! | `backup` | `backup` of a replica, and `restore` of its builder; the command line needs no feature |
+//! | `http` | the setting `http`: a status page, `/metrics` and the probes |
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -67,9 +68,9 @@ pub use quorate_driver::backup;
 #[cfg(feature = "redb")]
 pub use quorate_driver::replica::redb;
 pub use quorate_driver::replica::{
-    Change, ClientHandle, EncodingCheck, Error, ErrorKind, Json, LockGuard, Locks, Query, Refusal,
-    ReplicaBuilder, ReplicaHandle, SnapshotCost, StateError, StateMachine, StateWriter, Status, Watch,
-    Watched,
+    Change, ClientHandle, CommandRef, EncodingCheck, Error, ErrorKind, Json, LockGuard, Locks, Query,
+    Refusal, ReplicaBuilder, ReplicaHandle, SnapshotCost, StateError, StateMachine, StateWriter, Status,
+    Watch, Watched,
 };
 pub use quorate_driver::services::{self, sagas};
 #[cfg(feature = "tls")]

@@ -83,6 +83,15 @@ impl<N: ReplicaKind> Builder<N> {
         self.serve_clients()
     }
 
+    /// Serves the status page, `/metrics`, `/livez` and `/readyz` over plain HTTP at `address`, which is
+    /// `host:port`. The pages change nothing and show no data. They have a thread of their own, so they also
+    /// answer while the runtime of the program is blocked.
+    #[cfg(feature = "http")]
+    pub fn http(mut self, address: impl Into<String>) -> Self {
+        self.replica().http = Some(address.into());
+        self
+    }
+
     /// The shortest time without a leader before an election. It grows by itself on slow networks and disks.
     /// The default is 300 ms.
     pub fn election_timeout(mut self, timeout: Duration) -> Self {

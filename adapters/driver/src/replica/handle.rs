@@ -2,11 +2,8 @@
 
 use std::fmt;
 use std::ops::Deref;
-use std::pin::pin;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
-use futures_util::future::{Either, select};
 use quorate::cluster::{Leadership, NodeState, Operation, Role};
 use quorate::{Index, NodeId};
 
@@ -15,9 +12,6 @@ use super::node_port::NodePort;
 use super::request::Request;
 use super::{Change, ClientHandle, Error, ErrorKind, StateMachine, Status, Updates};
 use crate::sync::lock;
-
-/// Within this time, a node notices that a member has stopped, or has started with another release.
-const UPGRADE_DELAY: Duration = Duration::from_secs(3);
 
 /// The requests to one node of a replicated state. They work on any node, and on any runtime. Clones refer to
 /// the same node. The handle also has all requests of a [client](ClientHandle):
@@ -183,24 +177,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// # Errors
     /// The node has a problem, such as a full disk. Or it has not caught up and served a read in time.
     pub async fn health(&self) -> Result<(), Error> {
-        if let Some(defect) = self.port.report(|report| report.defect.clone()) {
-            return Err(defect);
-        }
-
-        let problem = self.port.published.latest.until(|latest| latest.report.problem.clone());
-        let read = async {
-            self.port.within_timeout(self.port.until_serving()).await?;
-            self.read(|_| ()).await
-        };
-        // A reported problem fails the check at once. If the node has stopped, the read's error gives the
-        // reason.
-        match select(pin!(problem), pin!(read)).await {
-            Either::Left((problem, _)) if self.port.node.stop_reason().is_none() => {
-                Err(Error::new(ErrorKind::Unavailable, problem))
-            }
-            Either::Left((_, read)) => read.await,
-            Either::Right((read, _)) => read,
-        }
+        self.port.health().await
     }
 
     /// Activates the [version](quorate::State::VERSION) of this release, and returns when this node has run
@@ -211,25 +188,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// # Errors
     /// Some member, maybe this one, is down or runs an earlier release, or no majority has answered in time.
     pub async fn finish_upgrade(&self) -> Result<(), Error> {
-        let version = self.port.shared.version;
-        let status = self.status();
-        if status.version >= version && status.members.iter().any(|member| member.version > version) {
-            return Err(Error::new(
-                ErrorKind::Outdated,
-                "other members run a later release: upgrade this node first",
-            ));
-        } else if status.version < version {
-            // Rule replica.upgrade.delay: A member that was down when the call began prevents the upgrade.
-            self.port.node.tasks().sleep(UPGRADE_DELAY).await;
-            self.port.operate(Operation::Upgrade(version)).await?;
-        }
-        let migrated = async {
-            while self.port.read(Request::Read, |seen| seen.journal.version()).await? < version {
-                self.port.pause().await;
-            }
-            Ok(())
-        };
-        self.port.within_timeout(migrated).await.map_err(Error::in_doubt)
+        self.port.finish_upgrade().await
     }
 
     /// Removes the member at an address, whether or not it runs. Returns when a majority has stored the
@@ -264,7 +223,17 @@ impl<S: StateMachine> ReplicaHandle<S> {
 
     pub(crate) async fn shutdown(&self) -> Result<(), Error> {
         self.client.access.finish_releases().await;
-        super::unless_shut_down(self.port.node.shutdown().await)
+        let reason = self.port.node.shutdown().await;
+
+        // The program may start another node with the same port.
+        #[cfg(feature = "http")]
+        drop(self.port.shared.http_port.lock().await);
+        super::unless_shut_down(reason)
+    }
+
+    /// Sets a problem of the service on this replica, which `/readyz` and `quorate status` show.
+    pub(crate) fn set_service_problem(&self, problem: Option<String>) {
+        *lock(&self.port.published.service_problem) = problem;
     }
 
     /// The error for a wait that has timed out, or has ended with the node.

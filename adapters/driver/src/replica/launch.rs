@@ -6,22 +6,26 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_channel::mpsc::{self, UnboundedReceiver};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use quorate::cluster::{self, Config, Identity, IdentityFile, Role, Start};
 use quorate::{ClusterId, NodeId};
 
+use super::admin::{self, Extension};
 use super::client::Access;
 use super::log::{self, CommandLog, MAX_MEMBERS};
 use super::node_port::{NodePort, Shared};
 use super::port::Port;
 use super::query::Handler;
+use super::recovery::{self, CopyState, plan};
 use super::service::{self, MAX_WAITERS};
 use super::state_type::StateType;
 use super::updates::{Published, Publisher};
-use super::{Error, StateMachine, StateService};
+use super::{Error, ReplicaKind, StateMachine, StateService};
 use crate::driver::{self, Runtime};
 use crate::limits::Limits;
+use crate::network::operators::OperatorSession;
 #[cfg(feature = "tls")]
 use crate::network::tls::Purpose;
 use crate::node::{Setup, StartError};
@@ -32,7 +36,8 @@ use crate::storage::{DiskStorage, Storage, StorageError};
 /// The settings that a replica has besides those of all nodes. [`Builder`](crate::start::Builder) describes
 /// them.
 pub struct ReplicaSettings {
-    state_type: StateType,
+    pub(super) state_type: StateType,
+    pub(super) copy_state: CopyState,
     /// Two listed nodes suffice to bootstrap a cluster.
     pub(crate) allows_pair: bool,
     pub(super) role: Role,
@@ -46,6 +51,8 @@ pub struct ReplicaSettings {
     pub(super) snapshot_entries: Option<usize>,
     pub(super) log_bytes: u64,
     pub(super) limits: Limits,
+    #[cfg(feature = "http")]
+    pub(super) http: Option<String>,
 }
 
 /// All settings of a replica, for [`Runtime::launch_replica`].
@@ -58,6 +65,10 @@ pub struct ReplicaLaunch {
 pub struct RunningReplica {
     pub(super) port: Arc<NodePort>,
     pub(super) access: Arc<Access>,
+    /// `None` once the operators are served.
+    operators: Option<UnboundedReceiver<OperatorSession>>,
+    #[cfg(feature = "http")]
+    http: Option<std::net::TcpListener>,
     /// The [`Node`](driver::Node), without the type of its runtime.
     _node: Box<dyn Send + Sync>,
 }
@@ -69,15 +80,18 @@ struct Prepared {
     service: StateService,
     published: Arc<Published>,
     shared: Shared,
+    #[cfg(feature = "http")]
+    http: Option<std::net::TcpListener>,
 }
 
 impl ReplicaSettings {
-    pub(crate) fn of<S: StateMachine>() -> Self {
+    pub(crate) fn of<N: ReplicaKind>() -> Self {
         Self {
-            state_type: StateType::of::<S>(),
+            state_type: StateType::of::<N::State>(),
+            copy_state: recovery::copy_state::<N>,
             allows_pair: false,
             role: Role::Voter,
-            version: S::VERSION,
+            version: N::State::VERSION,
             rejoins: false,
             is_alone: false,
             serves_clients: false,
@@ -86,6 +100,8 @@ impl ReplicaSettings {
             lease_drift_percent: None,
             snapshot_entries: None,
             log_bytes: log::DISK_LOG_BYTES,
+            #[cfg(feature = "http")]
+            http: None,
             limits: Limits {
                 queued_requests: MAX_WAITERS,
                 max_backoff: Duration::from_secs(1),
@@ -98,6 +114,7 @@ impl ReplicaSettings {
     pub(super) fn init<R: Runtime>(&self, settings: &mut Settings) -> Result<(), Error> {
         self.check_start::<R>(settings)?;
         claim_directory(&settings.directory, &settings.application())?;
+        plan::check_absent(&settings.directory)?;
 
         let identity = self.first_identity(settings, R::seed());
         match &mut settings.storage {
@@ -112,7 +129,7 @@ impl ReplicaSettings {
     pub(super) fn check_start<R: Runtime>(&self, settings: &Settings) -> Result<(), Error> {
         self.check(settings)?;
         #[cfg(feature = "tls")]
-        settings.open_tls(self.tls_purpose())?;
+        settings.open_tls(Purpose::NodeWithClients)?;
         if settings.listener.is_some() {
             return Ok(());
         }
@@ -150,11 +167,6 @@ impl ReplicaSettings {
         Ok(())
     }
 
-    #[cfg(feature = "tls")]
-    const fn tls_purpose(&self) -> Purpose {
-        if self.serves_clients { Purpose::NodeWithClients } else { Purpose::Node }
-    }
-
     /// The identity of node 1 as the only member of a new cluster with one group. `seed` becomes the cluster
     /// ID.
     fn first_identity(&self, settings: &Settings, seed: u64) -> Identity {
@@ -172,30 +184,42 @@ impl ReplicaLaunch {
     pub fn run<R: Runtime>(self) -> BoxFuture<'static, Result<RunningReplica, Error>> {
         async {
             let prepared = R::unblock(|| self.prepare::<R>()).boxed().await?;
-            let Prepared { mut launch, setup, service, published, shared } = prepared;
+            let Prepared { mut launch, setup, service, published, shared, .. } = prepared;
             let release = launch.replica.state_type.release;
 
+            let (sessions, operators) = mpsc::unbounded();
             let mut builder = driver::Builder::<_, R>::with_service(setup, service);
             builder.listen = Some(launch.settings.take_listen());
+            builder.operators = Some(sessions);
             let node = builder.launch(move || launch.open_storage(R::seed)).await?;
 
             let timeout = shared.timeout;
             let tasks = Arc::clone(&node.handle().0);
             let port = Arc::new(NodePort { node: node.handle().clone(), published, shared });
             let access = Access::new(Port::Node(Arc::clone(&port)), tasks, timeout, release, R::seed());
-            Ok(RunningReplica { port, access, _node: Box::new(node) })
+            Ok(RunningReplica {
+                port,
+                access,
+                operators: Some(operators),
+                #[cfg(feature = "http")]
+                http: prepared.http,
+                _node: Box::new(node),
+            })
         }
         .boxed()
     }
 
     /// Does the blocking part of the start: checks the settings, loads the certificates, claims the
-    /// directory, and builds the service.
+    /// directory, completes a pending recovery, and builds the service.
     fn prepare<R: Runtime>(mut self) -> Result<Prepared, Error> {
         self.replica.check(&self.settings)?;
         #[cfg(feature = "tls")]
-        let tls = self.settings.open_tls(self.replica.tls_purpose())?;
+        let tls = self.settings.open_tls(Purpose::NodeWithClients)?;
         let application = self.settings.application();
         claim_directory(&self.settings.directory, &application)?;
+        #[cfg(feature = "http")]
+        let http = self.replica.http.as_deref().map(super::pages::bind::<R>).transpose()?.flatten();
+        plan::carry_out(&self.settings, &self.replica, R::clock().wall_time())?;
 
         let timeout = self.settings.timeout;
         let limits = self.replica.limits;
@@ -222,10 +246,20 @@ impl ReplicaLaunch {
             timeout,
             version: self.replica.version,
             spawn_thread: R::spawn_thread,
+            #[cfg(feature = "http")]
+            http_port: Arc::default(),
             #[cfg(feature = "tls")]
             tls,
         };
-        Ok(Prepared { launch: self, setup, service, published, shared })
+        Ok(Prepared {
+            launch: self,
+            setup,
+            service,
+            published,
+            shared,
+            #[cfg(feature = "http")]
+            http,
+        })
     }
 
     fn cluster_settings(&self) -> cluster::Settings<CommandLog> {
@@ -295,6 +329,20 @@ impl ReplicaLaunch {
         }
         storage.init(replica.first_identity(&settings, seed()))?;
         Ok(storage)
+    }
+}
+
+impl RunningReplica {
+    /// Starts to serve the command line, and the HTTP port if there is one.
+    pub(super) fn serve_operators(&mut self, extension: Arc<dyn Extension>) -> Result<(), Error> {
+        #[cfg(feature = "http")]
+        if let Some(listener) = self.http.take() {
+            super::pages::serve(&self.port, Arc::clone(&extension), listener)?;
+        }
+        if let Some(operators) = self.operators.take() {
+            admin::serve(&self.port, extension, operators);
+        }
+        Ok(())
     }
 }
 

@@ -364,7 +364,7 @@ impl LockRequest {
             Some(Reason::SessionEnded) => match self.origin.end.get() {
                 Some(error) if error.kind() == ErrorKind::Restored => Error::lock_lost(error),
                 Some(error) => error.clone(),
-                None => Error::lock_lost("its lease has expired"),
+                None => Error::lock_lost("its lease has expired, or an operator has broken it"),
             },
             Some(Reason::Released | Reason::Denied) => Error::lock_lost("its request has ended"),
         }

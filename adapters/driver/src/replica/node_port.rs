@@ -1,8 +1,10 @@
 //! Passes the requests of a handle to the node in the same process.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
 use quorate::client::feed::Encoded;
 use quorate::cluster::Operation;
 
@@ -16,6 +18,8 @@ use crate::node::{Reply, StopReason};
 
 /// The longest time before a request is repeated.
 const MAX_PAUSE: Duration = Duration::from_millis(100);
+/// Within this time, a node notices that a member has stopped, or has started with another release.
+const UPGRADE_DELAY: Duration = Duration::from_secs(3);
 
 type ThreadJob = Box<dyn FnOnce() + Send>;
 
@@ -27,13 +31,14 @@ pub(super) struct NodePort {
 
 /// The settings that the handles of a replica need.
 pub(super) struct Shared {
-    #[cfg_attr(not(feature = "backup"), expect(dead_code, reason = "backups have it"))]
     pub(super) name: String,
     pub(super) timeout: Duration,
     /// The latest version that this node runs.
     pub(super) version: u8,
-    #[cfg_attr(not(feature = "backup"), expect(dead_code, reason = "it writes backups"))]
     pub(super) spawn_thread: fn(&str, ThreadJob) -> std::io::Result<()>,
+    /// Locked while the HTTP port is open.
+    #[cfg(feature = "http")]
+    pub(super) http_port: Arc<futures_util::lock::Mutex<()>>,
     #[cfg(feature = "tls")]
     #[cfg_attr(not(feature = "prometheus"), expect(dead_code, reason = "the metrics show the expiry"))]
     pub(super) tls: Option<Arc<crate::network::tls::Tls>>,
@@ -80,6 +85,11 @@ impl NodePort {
         self.run_reader(request, Reader::new(read)).await.map(downcast)
     }
 
+    /// Waits until this node has applied all commands that any node has answered before.
+    pub(super) async fn catch_up(&self) -> Result<(), Error> {
+        self.read(Request::Read, |_| ()).await
+    }
+
     async fn run_reader(&self, request: ReadRequest, reader: Reader) -> Result<Value, Error> {
         self.ask(|reply| request(reader, reply)).await
     }
@@ -116,6 +126,51 @@ impl NodePort {
         tasks.until(deadline, upgrade).await.unwrap_or_else(|| Err(self.unavailable())).map_err(refused)?;
         let result = tasks.until(deadline, self.ask(|reply| Request::Command(command, reply))).await;
         result.unwrap_or_else(|| Err(self.unavailable().in_doubt()))
+    }
+
+    /// See `ReplicaHandle::health`.
+    pub(super) async fn health(&self) -> Result<(), Error> {
+        if let Some(defect) = self.report(|report| report.defect.clone()) {
+            return Err(defect);
+        }
+
+        let problem = self.published.latest.until(|latest| latest.report.problem.clone());
+        let read = async {
+            self.within_timeout(self.until_serving()).await?;
+            self.catch_up().await
+        };
+        // A reported problem fails the check at once. If the node has stopped, the read's error gives the
+        // reason.
+        match select(pin!(problem), pin!(read)).await {
+            Either::Left((problem, _)) if self.node.stop_reason().is_none() => {
+                Err(Error::new(ErrorKind::Unavailable, problem))
+            }
+            Either::Left((_, read)) => read.await,
+            Either::Right((read, _)) => read,
+        }
+    }
+
+    /// See `ReplicaHandle::finish_upgrade`.
+    pub(super) async fn finish_upgrade(&self) -> Result<(), Error> {
+        let version = self.shared.version;
+        let status = self.report(|report| report.status.clone());
+        if status.version >= version && status.members.iter().any(|member| member.version > version) {
+            return Err(Error::new(
+                ErrorKind::Outdated,
+                "other members run a later release: upgrade this node first",
+            ));
+        } else if status.version < version {
+            // Rule replica.upgrade.delay: A member that was down when the call began prevents the upgrade.
+            self.node.tasks().sleep(UPGRADE_DELAY).await;
+            self.operate(Operation::Upgrade(version)).await?;
+        }
+        let migrated = async {
+            while self.read(Request::Read, |seen| seen.journal.version()).await? < version {
+                self.pause().await;
+            }
+            Ok(())
+        };
+        self.within_timeout(migrated).await.map_err(Error::in_doubt)
     }
 
     pub(super) async fn stopped(&self) -> Error {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::client::feed::{Encoded, LockCall};
+use quorate::client::feed::{Encoded, LockCall, LockName, Operation};
 use quorate::{ClusterId, Index, Instant};
 
 use super::Error;
@@ -21,6 +21,8 @@ pub enum Request {
     Command(Encoded, Reply<Result<Executed, Error>>),
     /// Appends a call for the lock table to the log.
     Lock(Box<LockCall>, Reply<Result<Answer, Error>>),
+    /// Takes a lock from its holders. The result tells whether it was held.
+    BreakLock(Box<LockName>, Reply<Result<bool, Error>>),
     /// Reads the state after all commands that any node has answered.
     Read(Reader, Reply<Result<Value, Error>>),
     /// Reads the state as this node has it.
@@ -28,7 +30,6 @@ pub enum Request {
     /// Waits up to `timeout` for events under a key, after an entry.
     Watch { key: String, after: Index, timeout: Duration, reply: Reply<Result<Answer, Error>> },
     /// Copies the state for a backup.
-    #[cfg_attr(not(feature = "backup"), allow(dead_code, reason = "backups need it"))]
     Freeze(Reply<Result<Frozen, Error>>),
 }
 
@@ -41,11 +42,24 @@ pub(super) struct Waiter<T> {
 impl Request {
     /// Returns true if the request may change the state or the lock table.
     pub(super) const fn is_write(&self) -> bool {
-        matches!(self, Self::Command(..) | Self::Lock(..))
+        matches!(self, Self::Command(..) | Self::Lock(..) | Self::BreakLock(..))
     }
 
     pub(super) const fn command(&self) -> Option<&Encoded> {
         if let Self::Command(command, _) = self { Some(command) } else { None }
+    }
+
+    /// The entry for the log, if the request is for the lock table.
+    pub(super) fn lock_operation(&self) -> Option<Operation> {
+        match self {
+            Self::Lock(call, _) => Some(Operation::Lock(call.clone())),
+            Self::BreakLock(name, _) => Some(Operation::BreakLock(name.clone())),
+            Self::Command(..)
+            | Self::Read(..)
+            | Self::LocalRead(..)
+            | Self::Watch { .. }
+            | Self::Freeze(_) => None,
+        }
     }
 
     /// Returns false once the caller has left.
@@ -54,6 +68,7 @@ impl Request {
             Self::Command(_, reply) => reply.is_waiting(),
             Self::Lock(_, reply) | Self::Watch { reply, .. } => reply.is_waiting(),
             Self::Read(_, reply) | Self::LocalRead(_, reply) => reply.is_waiting(),
+            Self::BreakLock(_, reply) => reply.is_waiting(),
             Self::Freeze(reply) => reply.is_waiting(),
         }
     }
@@ -68,7 +83,11 @@ impl Request {
         match self {
             Self::Command(command, _) => command.fence.as_ref().map(|fence| fence.cluster),
             Self::Lock(call, _) => call.granting_cluster(),
-            Self::Read(..) | Self::LocalRead(..) | Self::Watch { .. } | Self::Freeze(_) => None,
+            Self::BreakLock(..)
+            | Self::Read(..)
+            | Self::LocalRead(..)
+            | Self::Watch { .. }
+            | Self::Freeze(_) => None,
         }
     }
 
@@ -77,6 +96,7 @@ impl Request {
             Self::Command(_, reply) => reply.answer(Err(error)),
             Self::Lock(_, reply) | Self::Watch { reply, .. } => reply.answer(Err(error)),
             Self::Read(_, reply) | Self::LocalRead(_, reply) => reply.answer(Err(error)),
+            Self::BreakLock(_, reply) => reply.answer(Err(error)),
             Self::Freeze(reply) => reply.answer(Err(error)),
         };
     }

@@ -58,6 +58,8 @@ pub(super) struct Published {
     receivers: Mutex<Option<Vec<Weak<Monitor<Changes>>>>>,
     pub(super) progress: Mutex<Progress>,
     pub(super) commits: Histogram,
+    /// A problem of the service that runs on the replica, such as a resource that fails.
+    pub(super) service_problem: Mutex<Option<String>>,
 }
 
 #[derive(Default)]
@@ -98,6 +100,7 @@ impl Published {
             receivers: Mutex::new(Some(Vec::new())),
             progress: Mutex::default(),
             commits: Histogram::default(),
+            service_problem: Mutex::default(),
         }
     }
 

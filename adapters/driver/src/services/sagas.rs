@@ -179,7 +179,7 @@ impl<R: Runtime> Sagas<R> {
     /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
     /// End with [`start`](Builder::start).
     pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> Builder<Self> {
-        Builder::new(Some("Sagas"), address, directory, ReplicaSettings::of::<Table>())
+        Builder::new(Some("Sagas"), address, directory, ReplicaSettings::of::<Self>())
     }
 
     /// Starts a saga. Repeating the call is safe, on any node, for as long as the saga is [kept](Saga::keep).

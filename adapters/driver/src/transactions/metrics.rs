@@ -64,10 +64,13 @@ impl<T, R> Transactions<T, R> {
 
 impl Collector for Metrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let counters = self.0.participant.read(Participant::counters);
-        for metric in METRICS {
-            metric.encode(&counters, &mut encoder)?;
-        }
+        encode(&self.0, &mut encoder)?;
         self.0.handle.encode(encoder)
     }
+}
+
+/// Writes the metrics of the resource.
+pub(super) fn encode(worker: &Worker, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+    let counters = worker.participant.read(Participant::counters);
+    METRICS.iter().try_for_each(|metric| metric.encode(&counters, encoder))
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use quorate::cluster::{NodeState, Role};
+use quorate::cluster::{NodeState, Operation, Reason, Role};
 use quorate::xa::{Begin, Command, Coordinator, Decision, Outcome, Participant, Rejection, Status};
 use quorate::{Instant, TxId, WallTime};
 use serde::Serialize;
@@ -257,48 +257,56 @@ impl Worker {
     pub(super) async fn health(self: &Arc<Self>) -> Result<(), Error> {
         self.handle.health().await?;
         self.refresh().await;
+        // After the start of the node, this waits for the first check of the resource.
+        let first_check = self.resource_health.until(|latest| latest.clone());
+        self.node.tasks().until(self.after(self.timeout), first_check).await;
 
         match self.participant.read(|participant| self.problem_of(participant)) {
             Some(problem) => Err(Error::new(ErrorKind::Unavailable, problem)),
-            None => self.check_resource_health().await,
+            None => Ok(()),
         }
     }
 
-    /// Fails if the resource cannot prepare. After the start of the node, waits for the first result.
-    async fn check_resource_health(&self) -> Result<(), Error> {
-        let latest = self.resource_health.until(|latest| latest.clone());
-        let health = self.node.tasks().until(self.after(self.timeout), latest).await;
-        let cause = match &health {
-            Some(Ok(())) => return Ok(()),
-            Some(Err(failure)) => failure.message(),
-            None => "it does not answer",
-        };
-
-        let problem = format!("the resource of this node cannot prepare transactions: {cause}");
-        Err(Error::new(ErrorKind::Unavailable, problem))
-    }
-
     /// Returns the first reason why the participant is not healthy, if there is any.
-    fn problem_of(&self, participant: &Participant) -> Option<String> {
+    pub(super) fn problem_of(&self, participant: &Participant) -> Option<String> {
         if let Some(failure) = participant.failure(self.node.now()) {
             return Some(format!("the resource of this node fails: {failure}"));
         }
         let count = participant.counters().in_doubt;
         if count > 0 {
             return Some(format!(
-                "transactions wait for an operator ({count}): see `in_doubt` and `resolve`"
+                "transactions wait for an operator ({count}): see `quorate transactions`, or `in_doubt`"
             ));
         }
-        (!participant.is_open()).then(|| "this node starts, stops or is being removed".into())
+        if !participant.is_open() {
+            return Some("this node starts, stops or is being removed".into());
+        }
+
+        let health = self.resource_health.read(Option::clone);
+        let cause = match &health {
+            Some(Ok(())) => return None,
+            Some(Err(failure)) => failure.message(),
+            None => "it has not answered yet",
+        };
+        Some(format!("the resource of this node cannot prepare transactions: {cause}"))
     }
 
-    /// Removes a member from the cluster. Unless it is the only member, first stops new transactions at its
+    /// Removes a member from the cluster. Unless it is the only voter, first stops new transactions at its
     /// resource, and waits up to twice the timeout for the running transactions to finish.
     pub(super) async fn remove(self: &Arc<Self>, address: String) -> Result<(), Error> {
+        // A removal that the cluster would refuse must not close the resource.
+        if let Some(member) = self.handle.status().members.iter().rfind(|member| member.address == address) {
+            self.node.status().check_majority(Operation::Remove(member.id)).map_err(Reason::Rejected)?;
+        }
+
+        let members = self.handle.status().members;
+        let leaves_a_voter =
+            members.iter().any(|other| other.role == Role::Voter && other.address != address);
+
         let member_address = address.clone();
         let registration = move |coordinator: &Coordinator| coordinator.registration(&member_address);
         if let Some((incarnation, _)) = self.handle.read(registration.clone()).await?
-            && self.handle.status().members.len() > 1
+            && leaves_a_voter
         {
             self.handle.command(Command::Close(incarnation)).await.map_err(Error::certain)??;
             let has_no_transactions = move |coordinator: &Coordinator| {

@@ -119,10 +119,12 @@ impl Worker {
             if in_doubt > previous_in_doubt {
                 warn!(
                     code = "Q209",
-                    in_doubt, "transactions wait for an operator: see `in_doubt` and `resolve`"
+                    in_doubt, "transactions wait for an operator: see `quorate transactions`"
                 );
             }
 
+            self.handle
+                .set_service_problem(self.participant.read(|participant| self.problem_of(participant)));
             was_failing = failure.is_some();
             previous_in_doubt = in_doubt;
         }

@@ -81,7 +81,7 @@ impl Admission {
     /// Queues a command, a lock call or a linearizable read.
     pub(super) fn push(&mut self, now: Instant, request: Request) {
         let lane = match request {
-            Request::Lock(..) => Lane::Locks,
+            Request::Lock(..) | Request::BreakLock(..) => Lane::Locks,
             Request::Command(..) => Lane::Commands,
             Request::Read(..) => Lane::Reads,
             Request::LocalRead(..) | Request::Watch { .. } | Request::Freeze(_) => {
@@ -191,7 +191,7 @@ impl StateService {
         }
 
         match request {
-            Request::Command(..) | Request::Lock(..) | Request::Read(..) => {
+            Request::Command(..) | Request::Lock(..) | Request::BreakLock(..) | Request::Read(..) => {
                 self.admission.push(self.now, request);
             }
             Request::LocalRead(read, reply) => {
@@ -290,8 +290,8 @@ impl StateService {
         match lane {
             // Rule replica.locks.stall: Locks do not wait for the application.
             Lane::Locks if self.applies_log() => {
-                let Request::Lock(call, _) = &queue.front()?.request else { return None };
-                Some((replicated::Request::Command(Operation::Lock(call.clone())), 1))
+                let operation = queue.front()?.request.lock_operation()?;
+                Some((replicated::Request::Command(operation), 1))
             }
             Lane::Locks => None,
             // Without a leader, the request stays in the queue. If it times out there, it is known to have
@@ -359,6 +359,9 @@ impl StateService {
             }
             (Request::Lock(call, reply), Applied { reply: Reply::Lock(outcome), .. }) => {
                 self.on_lock_outcome(&call, outcome.clone(), reply);
+            }
+            (Request::BreakLock(_, reply), Applied { reply: Reply::BreakLock(was_held), .. }) => {
+                reply.answer(Ok(*was_held));
             }
             (Request::Read(read, reply), Queried(())) => {
                 self.backlog.add_read(read, Waiter { arrived_at, reply });

@@ -13,6 +13,7 @@ use crate::node::{Conditions, StopReason};
 use crate::replica::pauses::Pauses;
 use crate::replica::updates::Publisher;
 use crate::replica::{CommandLog, Error, ErrorKind, Status};
+use crate::sync::lock;
 
 /// The time between two checks of the application and of the callers' deadlines. The cluster wakes an idle
 /// node at the same interval.
@@ -22,6 +23,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const SHORT_PAUSE_TIMEOUTS: u32 = 12;
 /// The same for a long pause, and for work on a copy of the state.
 const LONG_PAUSE_TIMEOUTS: u32 = 120;
+/// The longest text of a problem that is sent to peers.
+const MAX_PROBLEM_BYTES: usize = 1024;
 
 /// The problem of a node whose requests wait for a snapshot.
 pub(super) const BUSY: &str = "this node is busy with a snapshot or a hash of its state: use another node \
@@ -112,7 +115,7 @@ impl Health {
             && let Some(error) = &defect
         {
             match error.kind() {
-                ErrorKind::Refused => warn!(code = "Q101", "{error}"),
+                ErrorKind::Refused => warn!(code = "Q109", "{error}"),
                 _ => warn!(code = "Q401", "{error}"),
             }
         }
@@ -120,9 +123,19 @@ impl Health {
         self.is_report_due = true;
     }
 
+    /// The first problem that the cluster cannot detect itself, for operators.
+    fn application_problem(&self) -> Option<String> {
+        let hang = self.is_hung.then(|| Stall::Application.to_string());
+        let defect = || self.report.defect.as_ref().map(Error::to_string);
+        let mut problem = hang.or_else(defect).or_else(|| lock(&self.publisher.0.service_problem).clone())?;
+
+        problem.truncate(problem.floor_char_boundary(MAX_PROBLEM_BYTES));
+        Some(problem)
+    }
+
     fn set_hung(&mut self, is_hung: bool) {
         if is_hung && !self.is_hung {
-            warn!(code = "Q101", "{}", Stall::Application);
+            warn!(code = "Q109", "{}", Stall::Application);
         } else if !is_hung && self.is_hung {
             info!("the application keeps up again");
         }
@@ -148,6 +161,7 @@ impl StateService {
         self.health.is_report_due = true;
 
         self.check_application(machine);
+        machine.set_application_problem(self.health.application_problem());
         self.propose_due_comparisons(machine);
         self.fail_late_requests();
     }

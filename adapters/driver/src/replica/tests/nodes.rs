@@ -221,6 +221,8 @@ impl Host {
 
         let tasks = Shared::new(node.view(), &limits, Clock::new(Instant::default), Arc::default(), None);
         let shared = node_port::Shared {
+            #[cfg(feature = "http")]
+            http_port: Arc::default(),
             spawn_thread: |_, _| Ok(()),
             name: "List".into(),
             timeout: TIMEOUT,
