@@ -141,9 +141,11 @@ def status(claims, cluster):
                         "nodes",
                         "other_clusters",
                         "other_histories",
+                        "problems",
                         "redundancy",
                         "refuses_data",
                         "stalls",
+                        "version",
                     ],
                 )
                 equal([group["group"] for group in view["groups"]], list(range(GROUPS)))

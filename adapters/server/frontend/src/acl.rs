@@ -59,6 +59,10 @@ const NODE_USER: &str = "a node";
 const NODE_RULES: &str =
     "on +quorate.join +quorate.status +quorate.members +quorate.nodes +quorate.transactions +info +ping";
 static NODE: LazyLock<Arc<User>> = LazyLock::new(|| Arc::new(User::parse(NODE_RULES)));
+/// A client with an operator's certificate logs in under this prefix and its name. The prefix has a space
+/// too.
+const OPERATOR_PREFIX: &str = "operator ";
+static OPERATOR: LazyLock<Arc<User>> = LazyLock::new(|| Arc::new(User::parse("on ~* &* +@all")));
 
 /// The list of users in its stored form: the ACL rules of each user, by user name.
 type StoredUsers = BTreeMap<String, String>;

@@ -10,11 +10,10 @@ use crate::acl::{ClientList, Users};
 use crate::command::NodeCommand;
 use crate::node::machine::Machine;
 use crate::node::waits::{Topic, WaitEvent};
-use crate::node::{DiskStatus, Node, Unavailable};
+use crate::node::{Node, Unavailable};
 use crate::resp::Value;
 use futures_util::future::{join_all, try_join_all};
-use quorate::cluster::{self, Problem};
-use quorate::groups::{Groups, Stall};
+use quorate::cluster;
 use quorate::raft::{Member, MemberRole, Role, Status};
 use quorate::transaction::InDoubt;
 use quorate::{GroupId, NodeId, TxId};
@@ -42,19 +41,9 @@ pub(crate) async fn execute(node: &Node, users: &Users, clients: &ClientList, co
         }
         NodeCommand::Info => info(node, clients).await.unwrap_or_else(Value::from),
         NodeCommand::Status => {
-            let groups = node.inspect_or_default(|machine| {
-                let groups = machine.groups().iter().zip(machine.groups().statuses());
-                groups
-                    .map(|((id, group), status)| GroupReport {
-                        id,
-                        status: group.status(),
-                        stall: status.stall,
-                    })
-                    .collect()
-            });
-            let format = |groups: Vec<_>| format_status(&groups, &node.cluster(), node.host.disk());
-            groups.await.map_or_else(Value::from, format)
+            status(node).await.map_or_else(Value::from, |groups| format_status(&groups, &node.cluster()))
         }
+        NodeCommand::Reports => members::collect_reports(node).await,
         NodeCommand::Cluster(query) => slots::query(node, query).await,
         NodeCommand::Sentinel(query) => sentinel::query(node, query).await,
         NodeCommand::Role => sentinel::role(node).await,
@@ -136,42 +125,18 @@ async fn info(node: &Node, clients: &ClientList) -> Result<Value, Unavailable> {
     )))
 }
 
-/// The state of one group on this node.
-struct GroupReport {
-    id: GroupId,
-    status: Status,
-    stall: Option<Stall>,
-}
-
 /// The reply to `QUORATE.STATUS`.
-fn format_status(groups: &[GroupReport], cluster: &cluster::Status, disk: Option<DiskStatus>) -> Value {
-    let stalls = groups.iter().filter_map(|group| {
-        let cause = group.stall?.to_string();
-        Some(Value::map([("group", Value::integer(group.id.get())), ("cause", Value::text(&cause))]))
-    });
-    let voters = cluster
-        .nodes
-        .iter()
-        .filter(|node| node.row.role == cluster::Role::Voter && node.state == cluster::NodeState::Active);
-    let problems = ProblemLists::of(cluster);
-
+fn format_status(groups: &[(GroupId, Status)], cluster: &cluster::Status) -> Value {
+    let problems = cluster.problems.iter().map(|problem| Value::text(&problem.to_string()));
     Value::map([
         ("id", cluster.member.map_or(Value::Null, |(_, id)| node_value(id))),
         ("cluster", Value::text(&members::cluster_name(cluster))),
         ("groups", Value::Array(groups.iter().map(format_group).collect())),
-        ("voters", Value::Array(voters.map(|node| node_value(node.row.id)).collect())),
-        ("data-lost", Value::Array(problems.data_lost)),
-        ("state-differs", Value::Array(problems.state_differs)),
-        ("diverged", Value::Array(problems.diverged)),
-        ("other-clusters", Value::Array(problems.other_clusters)),
-        ("other-histories", Value::Array(problems.other_histories)),
-        ("stalls", Value::Array(stalls.collect())),
-        ("refuses-data", Value::integer(cluster.refuses_data.into())),
-        ("disk", disk.map_or(Value::Null, format_disk)),
+        ("problems", Value::Array(problems.collect())),
     ])
 }
 
-fn format_group(GroupReport { id, status, .. }: &GroupReport) -> Value {
+fn format_group((id, status): &(GroupId, Status)) -> Value {
     Value::map([
         ("group", Value::integer(id.get())),
         ("role", Value::text(&status.role.to_string())),
@@ -182,61 +147,8 @@ fn format_group(GroupReport { id, status, .. }: &GroupReport) -> Value {
     ])
 }
 
-fn format_disk(disk: DiskStatus) -> Value {
-    Value::map([
-        ("total-bytes", Value::integer(disk.total_bytes)),
-        ("free-bytes", Value::integer(disk.free_bytes)),
-        ("almost-full", Value::integer(disk.almost_full.into())),
-    ])
-}
-
 fn node_value(node: NodeId) -> Value {
     Value::integer(node.get())
-}
-
-/// The problems of a cluster, sorted into the fields of `QUORATE.STATUS`.
-#[derive(Default)]
-struct ProblemLists {
-    data_lost: Vec<Value>,
-    state_differs: Vec<Value>,
-    diverged: Vec<Value>,
-    other_clusters: Vec<Value>,
-    other_histories: Vec<Value>,
-}
-
-impl ProblemLists {
-    fn of(cluster: &cluster::Status) -> Self {
-        let mut lists = Self::default();
-        for problem in &cluster.problems {
-            match problem {
-                Problem::LostData(node) => lists.data_lost.push(node_value(*node)),
-                Problem::AwaitsId(_) => lists.data_lost.extend(cluster.member.map(|(_, id)| node_value(id))),
-                Problem::Differs { group, node } => {
-                    let fields = [("group", Value::integer(group.get())), ("node", node_value(*node))];
-                    lists.state_differs.push(Value::map(fields));
-                }
-                Problem::Diverged(node) => lists.diverged.push(node_value(*node)),
-                Problem::OtherCluster { address, .. } => lists.other_clusters.push(Value::text(address)),
-                Problem::OtherHistory { address } => lists.other_histories.push(Value::text(address)),
-                // These problems need no field, because the nodes involved also report `Problem::Differs`.
-                Problem::Outvoted { .. } | Problem::Quarantined { .. } | Problem::Disputed { .. } => {}
-                // The field `stalls` already reports these problems. That field comes directly from the
-                // groups, which detect a stall before the cluster status shows it.
-                Problem::Stalled { .. } | Problem::TooOld { .. } => {}
-                // Only an application with its own storage can lose its state; the server has none.
-                Problem::LostState => {}
-                // Only a node without an ID has these problems. It lists them in its error reply to
-                // `QUORATE.MEMBERS`.
-                Problem::AwaitsNodes(_)
-                | Problem::NoCluster
-                | Problem::Unanswered
-                | Problem::AwaitsMajority
-                | Problem::ListsDiffer { .. }
-                | Problem::Unlisted { .. } => {}
-            }
-        }
-        lists
-    }
 }
 
 fn format_in_doubt(transactions: Vec<(InDoubt, Duration)>) -> Value {

@@ -22,7 +22,6 @@ pub(crate) use parsed::{
 };
 pub(crate) use reply_format::{AnswerFormat, QueuedReply, ReplyFormat, refusal_error};
 pub(crate) use row::{Access, Categories, EVERY_KEY, NameKind, Order, Row};
-pub(crate) use server::leadership_name;
 pub(crate) use stream::StreamRead;
 pub(crate) use table::ROWS;
 pub use table::command_table;

@@ -31,7 +31,7 @@ mod sync;
 
 pub use acl::Certificate;
 pub use admin::in_doubt;
-pub use admin::members::{NodeMembership, SeedNodes, addresses as client_addresses};
+pub use admin::members::{SeedNodes, addresses as client_addresses};
 pub use command::command_table;
 pub use connection::{Connection, End};
 pub use frontend::{Config, Counters, Frontend};
@@ -40,7 +40,7 @@ pub use node::machine::{
     group_settings,
 };
 pub use node::{
-    Backup, DiskStatus, FrozenGroup, GROUPS, Host, Job, Placement, Release, RequestKind, Unavailable, Worker,
+    Backup, FrozenGroup, GROUPS, Host, Job, Placement, Release, RequestKind, Unavailable, Worker,
 };
 pub use resp::{Protocol, Value};
 pub use script::{ScriptLimits, dry_run_script};

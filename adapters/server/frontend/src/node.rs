@@ -23,7 +23,7 @@ pub(crate) mod waits;
 
 pub(crate) use admission::REQUEST_TIMEOUT;
 pub(crate) use database::Database;
-pub use host::{Backup, DiskStatus, FrozenGroup, Host, Job, RequestKind, Worker};
+pub use host::{Backup, FrozenGroup, Host, Job, RequestKind, Worker};
 pub(crate) use meter::Meter;
 pub(crate) use placement::group_index;
 pub use placement::{GROUPS, Placement};

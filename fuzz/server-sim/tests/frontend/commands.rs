@@ -334,9 +334,7 @@ fn status_members_and_info_describe_the_cluster() {
         .collect();
     assert_eq!(groups.len(), 4);
     let status = format!(
-        "[\"id\" 1 \"cluster\" \"0000000000000007\" \"groups\" [{}] \"voters\" [1] \"data-lost\" [] \
-         \"state-differs\" [] \"diverged\" [] \"other-clusters\" [] \"other-histories\" [] \"stalls\" [] \
-         \"refuses-data\" 0 \"disk\" nil]",
+        "[\"id\" 1 \"cluster\" \"0000000000000007\" \"groups\" [{}] \"problems\" []]",
         groups.join(" ")
     );
     assert_eq!(shown, status);

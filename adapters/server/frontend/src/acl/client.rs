@@ -14,6 +14,8 @@ pub enum Certificate {
     Node,
     /// The user with this name.
     User(String),
+    /// The operator with this name, who has all permissions.
+    Operator(String),
 }
 
 /// The other end of a connection.

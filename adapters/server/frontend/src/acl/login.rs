@@ -1,6 +1,6 @@
 //! The login of a connection.
 
-use super::{Caller, Certificate, Client, DEFAULT_USER, NODE_USER, User, UserList, Users};
+use super::{Caller, Certificate, Client, DEFAULT_USER, NODE_USER, OPERATOR_PREFIX, User, UserList, Users};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -39,13 +39,18 @@ impl LoginState {
     pub(crate) fn reset(&mut self) {
         let users = self.users.list();
         let user = match &self.client.certificate {
-            Some(Certificate::Node) => Some((NODE_USER, Arc::clone(&super::NODE))),
-            Some(Certificate::User(name)) => users.find(name).map(|user| (name.as_str(), user)),
-            None => users.find(DEFAULT_USER).filter(|user| user.is_open).map(|user| (DEFAULT_USER, user)),
+            Some(Certificate::Node) => Some((NODE_USER.to_owned(), Arc::clone(&super::NODE))),
+            Some(Certificate::Operator(name)) => {
+                Some((format!("{OPERATOR_PREFIX}{name}"), Arc::clone(&super::OPERATOR)))
+            }
+            Some(Certificate::User(name)) => users.find(name).map(|user| (name.clone(), user)),
+            None => {
+                users.find(DEFAULT_USER).filter(|user| user.is_open).map(|user| (DEFAULT_USER.into(), user))
+            }
         };
 
         self.client.user.lock().clear();
-        self.caller = user.map(|(name, user)| self.new_caller(name.to_owned(), user));
+        self.caller = user.map(|(name, user)| self.new_caller(name, user));
         self.is_provisional = !users.is_confirmed;
         self.last_list = Some(users);
     }
@@ -100,8 +105,13 @@ impl LoginState {
         let was_confirmed = self.is_confirmed();
         let users = self.last_list.insert(self.users.list());
         let Some(caller) = &mut self.caller else { return Permissions::Kept };
-        let user =
-            if caller.name == NODE_USER { Some(Arc::clone(&super::NODE)) } else { users.find(&caller.name) };
+        let user = if caller.name == NODE_USER {
+            Some(Arc::clone(&super::NODE))
+        } else if caller.name.starts_with(OPERATOR_PREFIX) {
+            Some(Arc::clone(&super::OPERATOR))
+        } else {
+            users.find(&caller.name)
+        };
 
         // A login against an unconfirmed list of users may have accepted any password, or a removed password.
         // Such a login stays valid only if the current user needs no password, or still has every password

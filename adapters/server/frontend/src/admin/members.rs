@@ -1,12 +1,12 @@
 //! Replies about the nodes of the cluster, from the table that [`quorate::cluster`] keeps.
 
-use crate::command::leadership_name;
 use crate::node::machine::Group;
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
-use quorate::cluster::{NodeState, NodeStatus, Operation, Reason, Rejection, Role, Status};
-use quorate::raft::{Member, MemberRole};
+use quorate::cluster::{NodeState, NodeStatus, Operation, Reason, Rejection, Status};
+use quorate::raft::Member;
 use quorate::{ClusterId, GroupId, NodeId};
+use quorate_driver::admin::{ClusterReport, NodeMembership, client_address, not_member};
 use serde::{Deserialize, Serialize};
 
 /// What a new node has to know before it asks a cluster for an ID.
@@ -18,34 +18,6 @@ pub struct SeedNodes {
     pub groups: u64,
     /// Peer addresses of the members.
     pub peers: Vec<String>,
-}
-
-/// A node and its roles in the groups, as `quorate members` shows them.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeMembership {
-    /// ID that the cluster has given to the node.
-    pub id: u64,
-    /// `member`, `spare`, `learner` or `removed`; or `joining`, `demoted` or `leaving` with the number of
-    /// groups that are done.
-    pub state: String,
-    /// `preferred`, `normal` or `avoided`.
-    pub leadership: String,
-    /// Address for clients, if known.
-    pub address: Option<String>,
-    /// Address for peers.
-    pub peer_address: String,
-    /// True if the node was removed.
-    pub removed: bool,
-    /// True if the node is a spare, which does not vote.
-    pub spare: bool,
-    /// Number of groups of the cluster.
-    pub groups: usize,
-    /// Number of groups in which the node votes.
-    pub voter_in: usize,
-    /// Number of groups in which the node receives the log and does not vote.
-    pub learner_in: usize,
-    /// Number of groups that have not removed the node yet.
-    pub leaving: usize,
 }
 
 /// The ID of this node. Zero while it has none.
@@ -97,53 +69,18 @@ pub(crate) async fn applied(node: &Node) -> Result<Vec<(GroupId, Vec<Member>)>, 
 
 /// `QUORATE.NODES`.
 pub(crate) async fn describe(node: &Node) -> Result<Value, Unavailable> {
-    let groups = applied(node).await?;
-    let status = node.cluster();
-    if status.member.is_none() {
-        return Ok(not_member_error(&status));
-    }
-
-    let nodes: Vec<_> = status.nodes.iter().map(|node| membership(node, &status, &groups)).collect();
-    Ok(json(&nodes))
+    let groups = Vec::from_iter(applied(node).await?.into_iter().map(|(_, members)| members));
+    Ok(NodeMembership::list(&node.cluster(), &groups).map_or_else(cluster_down, |nodes| json(&nodes)))
 }
 
-/// Summarizes a node's state and its roles in the groups, for `QUORATE.NODES`.
-fn membership(node: &NodeStatus, status: &Status, groups: &[(GroupId, Vec<Member>)]) -> NodeMembership {
-    let NodeStatus { row, state, settled_groups, .. } = node;
-    let count_groups_with_role = |roles: &[MemberRole]| {
-        let members = groups.iter().flat_map(|(_, members)| members);
-        members.filter(|member| member.id == row.id && roles.contains(&member.role)).count()
-    };
-    let leaving = if *state == NodeState::Leaving { groups.len().saturating_sub(*settled_groups) } else { 0 };
-
-    NodeMembership {
-        id: row.id.get(),
-        state: state_name(node, status.groups),
-        leadership: leadership_name(row.leadership).to_owned(),
-        address: client_address(node),
-        peer_address: row.node.address.clone(),
-        removed: row.removal.is_some(),
-        spare: row.role == Role::Spare,
-        groups: groups.len(),
-        voter_in: count_groups_with_role(&[MemberRole::Voter, MemberRole::Incoming]),
-        learner_in: count_groups_with_role(&[MemberRole::Learner]),
-        leaving,
-    }
-}
-
-/// The text for [`NodeMembership::state`].
-fn state_name(NodeStatus { row, state, settled_groups, .. }: &NodeStatus, groups: u64) -> String {
-    match (state, row.role) {
-        (NodeState::Joining, Role::Learner) if row.joining.is_none() => {
-            format!("demoted ({settled_groups}/{groups})")
-        }
-        (NodeState::Joining, _) => format!("joining ({settled_groups}/{groups})"),
-        (NodeState::Leaving, _) => format!("leaving ({settled_groups}/{groups})"),
-        (NodeState::Removed, _) => "removed".to_owned(),
-        (NodeState::Active, Role::Voter) => "member".to_owned(),
-        (NodeState::Active, Role::Spare) => "spare".to_owned(),
-        (NodeState::Active, Role::Learner) => "learner".to_owned(),
-    }
+/// `QUORATE.STATUS ALL`.
+pub(crate) async fn collect_reports(node: &Node) -> Value {
+    let report = ClusterReport::collect(node.timers.now(), |fact, pause| async move {
+        node.report(fact);
+        node.timers.sleep(pause).await;
+        Status::clone(&node.cluster())
+    });
+    report.await.map_or_else(cluster_down, |report| json(&report))
 }
 
 /// Executes a membership change, and returns the reply for the client.
@@ -163,14 +100,12 @@ fn unremoved_nodes(status: &Status) -> impl Iterator<Item = &NodeStatus> {
     status.nodes.iter().filter(|node| node.state != NodeState::Removed)
 }
 
-fn client_address(node: &NodeStatus) -> Option<String> {
-    Some(node.row.node.client_address.clone()).filter(|address| !address.is_empty())
+fn not_member_error(status: &Status) -> Value {
+    cluster_down(not_member(status))
 }
 
-/// The error reply of a node without an ID. It lists the problems that keep the node from joining.
-fn not_member_error(status: &Status) -> Value {
-    let problems: String = status.problems.iter().map(|problem| format!("; {problem}")).collect();
-    Value::error(format!("CLUSTERDOWN this node is not a member of a cluster yet{problems}"))
+fn cluster_down(reason: String) -> Value {
+    Value::error(format!("CLUSTERDOWN {reason}"))
 }
 
 fn json(value: &impl Serialize) -> Value {

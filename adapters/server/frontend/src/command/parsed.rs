@@ -197,6 +197,8 @@ pub(crate) enum NodeCommand {
     DeleteSaga(Blob),
     /// `QUORATE.STATUS`.
     Status,
+    /// `QUORATE.STATUS ALL`.
+    Reports,
     /// `QUORATE.MEMBERS`.
     Members,
     /// `QUORATE.NODES`.

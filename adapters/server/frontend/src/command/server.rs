@@ -9,6 +9,7 @@ use crate::node::Database;
 use crate::resp::{Parts, Request, Value};
 use quorate::cluster::{Leadership, Operation, Role};
 use quorate::{NodeId, TxId};
+use quorate_driver::admin::leadership_name;
 use quorate_kv::keyspace::Blob;
 use quorate_kv::keyspace::limits::KEY_BYTES;
 
@@ -239,6 +240,15 @@ pub(super) fn leadership(request: &Request<'_>, _: &Context<'_>) -> ParseResult 
     Ok(operate(Operation::SetLeadership(node_id(request, 1)?, leadership)))
 }
 
+/// `QUORATE.STATUS [ALL]`
+pub(super) fn status(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    match request.len() {
+        1 => Ok(ParsedCommand::Node(NodeCommand::Status)),
+        _ if request.is(1, "all") => Ok(ParsedCommand::Node(NodeCommand::Reports)),
+        _ => Err(Value::error("ERR syntax error")),
+    }
+}
+
 /// `QUORATE.TRANSFER node`
 pub(super) fn transfer(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     Ok(ParsedCommand::Node(NodeCommand::Transfer { to: node_id(request, 1)? }))
@@ -279,12 +289,4 @@ pub(super) fn decide_heuristically(request: &Request<'_>, _: &Context<'_>) -> Pa
 /// Parses a transaction ID such as `n1.17`.
 fn parse_transaction_id(text: &[u8]) -> Option<TxId> {
     str::from_utf8(text).ok()?.parse().ok()
-}
-
-pub(crate) const fn leadership_name(leadership: Leadership) -> &'static str {
-    match leadership {
-        Leadership::Preferred => "preferred",
-        Leadership::Normal => "normal",
-        Leadership::Avoided => "avoided",
-    }
 }

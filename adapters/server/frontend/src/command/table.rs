@@ -145,7 +145,7 @@ pub(crate) static ROWS: &[Row] = &[
     row("lock.break", (2, 2), ALL_KEYS, ADMIN | DANGEROUS, AUDITED, lock::break_lock),
     row("saga.delete", (2, 2), ALL_KEYS, ADMIN | DANGEROUS, AUDITED, saga::delete),
     row("quorate.usage", (1, 1), NONE, ADMIN | DANGEROUS, USUAL, |_, _| Ok(Node(N::Usage))),
-    row("quorate.status", (1, 1), NONE, ADMIN | DANGEROUS, LOCAL, |_, _| Ok(Node(N::Status))),
+    row("quorate.status", (1, 2), NONE, ADMIN | DANGEROUS, LOCAL, server::status),
     row("quorate.members", (1, 1), NONE, ADMIN | DANGEROUS, LOCAL, |_, _| Ok(Node(N::Members))),
     row("quorate.nodes", (1, 1), NONE, ADMIN | DANGEROUS, LOCAL, |_, _| Ok(Node(N::Nodes))),
     row("quorate.join", (1, 1), NONE, ADMIN | DANGEROUS, LOCAL | AUDITED, |_, _| Ok(Node(N::Join))),

@@ -4,7 +4,6 @@ use crate::resp::Value;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use quorate::codec::BufferFull;
 use quorate::{FrozenSnapshot, NodeId, Position};
-use serde::Serialize;
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::fmt;
@@ -35,11 +34,6 @@ pub trait Host: Send + Sync + 'static {
     fn is_connected(&self, node: NodeId) -> bool {
         let _ = node;
         true
-    }
-
-    /// The disk of this node, if it was measured.
-    fn disk(&self) -> Option<DiskStatus> {
-        None
     }
 
     /// Counts a reply, and the time since its request arrived.
@@ -113,17 +107,6 @@ impl fmt::Debug for FrozenGroup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "FrozenGroup({:?})", self.last)
     }
-}
-
-/// Space on the disk of a data directory.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct DiskStatus {
-    /// Size of the disk.
-    pub total_bytes: u64,
-    /// Free space.
-    pub free_bytes: u64,
-    /// True if the free space may not suffice for the next snapshots.
-    pub almost_full: bool,
 }
 
 /// Kind of a request. The metrics separate the kinds, because their latencies differ.

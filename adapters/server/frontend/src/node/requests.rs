@@ -367,7 +367,7 @@ impl Node {
         self.enqueue(Work::Transfer(to));
     }
 
-    pub(super) fn report(&self, fact: Fact) {
+    pub(crate) fn report(&self, fact: Fact) {
         self.enqueue(Work::Fact(fact));
     }
 

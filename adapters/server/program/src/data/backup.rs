@@ -12,7 +12,7 @@ use quorate::{FrozenSnapshot, NodeId, Position};
 use quorate_frontend::{Backup, FrozenGroup, GROUPS};
 use quorate_kv::VERSION;
 use quorate_kv::keyspace::limits::STATE_BYTES;
-use quorate_tokio::backup::{BLOCK_BYTES, BackupKey, BlockReader, open_blocks};
+use quorate_tokio::backup::{BLOCK_BYTES, BackupKey, BlockReader, LATEST_TIME, open_blocks};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read};
@@ -22,8 +22,6 @@ use tokio::sync::mpsc;
 const FORMAT: u32 = 2;
 /// Maximum number of encoded blocks that wait for the client.
 const QUEUED_BLOCKS: usize = 4;
-/// The end of the year 9999, in seconds. Later times cannot be shown.
-const LATEST_TIME: u64 = 253_402_300_799;
 /// Maximum size of the state of a group, with all its tables.
 const MAX_STATE_BYTES: u64 = 4 * STATE_BYTES;
 

@@ -8,7 +8,9 @@ use quorate::multi_raft::{MultiRaft, WithGroup};
 use quorate::replicated::WallClock;
 use quorate::{ClusterId, GroupId, Index, NodeId, Position};
 use quorate_frontend::{Group, GroupState, LOG_BYTES, group_settings};
-use quorate_tokio::backup::{FirstNode, Survivors, first_identity, from_snapshot, wall_clock};
+use quorate_tokio::backup::{
+    FirstNode, Inspection, Layout, Selection, Survivors, first_identity, from_snapshot, wall_clock,
+};
 use quorate_tokio::storage::StorageError;
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
@@ -17,17 +19,26 @@ use std::time::Duration;
 /// A placeholder election timeout for groups that are loaded but never run.
 const ANY_TIMEOUT: Duration = Duration::from_secs(1);
 
+const LAYOUT: Layout<MultiRaft<Group>, Group> = Layout {
+    settings: |node| group_settings(node, ANY_TIMEOUT, LOG_BYTES),
+    split: |machine| Vec::from_iter(machine.into_groups()),
+    extract_record: |record| Ok(quorate::multi_raft::decode_record(record)?.1),
+};
+
+/// Describes the directory of a node that has stopped. Changes nothing.
+///
+/// # Errors
+/// As [`Inspection::read`].
+pub fn inspect(directory: &Path, selection: Selection) -> Result<Inspection, StorageError> {
+    Inspection::read(directory, &LAYOUT, selection, |command| format!("{command:?}"), |_| Vec::new())
+}
+
 /// Reads the directories of nodes of one cluster.
 ///
 /// # Errors
 /// As [`Survivors::read`].
 pub fn read_survivors(directories: &[PathBuf]) -> Result<Survivors<Group>, StorageError> {
-    Survivors::read(
-        directories,
-        MultiRaft::<Group>::into_groups,
-        |record| Ok(quorate::multi_raft::decode_record(record)?.1),
-        |node| group_settings(node, ANY_TIMEOUT, LOG_BYTES),
-    )
+    Survivors::read(directories, &LAYOUT)
 }
 
 /// Writes the data directory of the only node of a new cluster. `address` is the node's peer address. Returns

@@ -4,9 +4,8 @@ use crate::data::backup;
 use crate::monitor::metrics::ClientMetrics;
 use futures_util::stream::BoxStream;
 use quorate::NodeId;
-use quorate::cluster::{DiskSpace, DiskState};
 use quorate::codec::BufferFull;
-use quorate_frontend::{Backup, DiskStatus, Host, Job, NodeHandle, RequestKind, Time, Value, Worker};
+use quorate_frontend::{Backup, Host, Job, NodeHandle, RequestKind, Time, Value, Worker};
 use rustix::time::{ClockId, clock_gettime};
 use std::cell::RefCell;
 use std::sync::{Arc, LazyLock, OnceLock};
@@ -63,12 +62,6 @@ impl Host for Program {
 
     fn is_connected(&self, peer: NodeId) -> bool {
         self.node.get().is_some_and(|node| node.is_connected(peer))
-    }
-
-    fn disk(&self) -> Option<DiskStatus> {
-        let node = self.node.get()?;
-        let DiskSpace { total_bytes, free_bytes, .. } = node.disk()?;
-        Some(DiskStatus { total_bytes, free_bytes, almost_full: node.status().disk != DiskState::Ample })
     }
 
     fn on_reply(&self, kind: RequestKind, time: Duration, reply: &Value) {

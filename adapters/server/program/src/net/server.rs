@@ -9,9 +9,9 @@ use super::host::Program;
 use super::replica::{Replica, node_runtime};
 use super::{socket, tls};
 use crate::monitor::observation::Monitor;
-use crate::monitor::{http, traffic};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
+use quorate_driver::http;
 use quorate_frontend::{End, Frontend};
 use quorate_tokio::tls::Tls;
 use socket2::{SockRef, TcpKeepalive};
@@ -99,7 +99,6 @@ impl Server {
         let monitor = Arc::new(Monitor {
             frontend: self.frontend(),
             node: self.replica.handle().clone(),
-            host: program.clone(),
             metrics: Arc::clone(&program.metrics),
             round_trips: Arc::clone(round_trips),
             traffic: Default::default(),
@@ -114,7 +113,7 @@ impl Server {
             pages.spawn(async move { http::serve(&monitor, listener).await });
         }
         if !pages.is_empty() {
-            pages.spawn(async move { traffic::record(&monitor.metrics, &monitor.traffic).await });
+            pages.spawn(async move { monitor.traffic.record(|| monitor.metrics.requests()).await });
         }
 
         let runtime =

@@ -29,6 +29,7 @@ pub(crate) async fn accept_client(
         let certificate = match current.check_client(stream.get_ref().1)? {
             Some(Role::Node) => Some(Certificate::Node),
             Some(Role::User(name)) => Some(Certificate::User(name)),
+            Some(Role::Operator(name)) => Some(Certificate::Operator(name)),
             Some(Role::Authority) | None => None,
         };
         Ok((stream, certificate))
