@@ -1,5 +1,6 @@
 //! The subcommands.
 
+mod admin;
 mod arguments;
 mod certificates;
 mod client;
@@ -16,7 +17,7 @@ mod terminal;
 
 use arguments::{Command, LogFormat, ServeArgs};
 use cluster::{catalog, lock_list, membership, problems, status, transactions};
-use data::{archive, export, recover};
+use data::{archive, export, inspect, recover};
 use error::BoxError;
 use node::{config, dev, prepare, serve};
 use std::error::Error;
@@ -29,9 +30,6 @@ use tracing_subscriber::EnvFilter;
 
 /// Time that blocking threads get to finish when the command ends.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time limit for `quorate upgrade`. It is longer than the node's own timeout, so that the user sees the
-/// node's error message.
-const UPGRADE_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(crate) fn main() -> ExitCode {
     let arguments = config::parse_arguments();
@@ -96,10 +94,11 @@ async fn run(command: Command, screen: Option<LiveText>) -> Result<ExitCode, Box
         Command::Export(arguments) => export::export(&arguments).await?,
         Command::Import(arguments) => export::import(&arguments).await?,
         Command::Init(arguments) => prepare::init(&arguments)?,
+        Command::Inspect(arguments) => return inspect::run(&arguments),
         Command::Join(arguments) => prepare::join(arguments).await?,
         Command::Lock(arguments) => return Ok(lock::run(arguments).await),
         Command::Elect(arguments) => return Ok(lock::run(arguments.into()).await),
-        Command::Locks(arguments) => lock_list::list(&arguments).await?,
+        Command::Locks(arguments) => return lock_list::run(&arguments).await,
         Command::Watch(arguments) => lock_list::watch(&arguments).await?,
         Command::LockGuard(arguments) => return lock::guard::run(arguments).await,
         Command::Members(arguments) => membership::run(&arguments).await?,
@@ -109,13 +108,7 @@ async fn run(command: Command, screen: Option<LiveText>) -> Result<ExitCode, Box
         Command::Recover(arguments) => recover::run(&arguments)?,
         Command::Restore(arguments) => archive::restore(arguments)?,
         Command::Status(arguments) => return status::run(&arguments).await,
-        Command::Upgrade(contact) => {
-            let node = contact.node()?;
-            client::send_request_within(UPGRADE_TIMEOUT, &node, &["QUORATE.UPGRADE"])
-                .await
-                .map_err(|error| format!("{node}: {error}"))?;
-            println!("the upgrade is finished; earlier releases can no longer read the data of this cluster");
-        }
+        Command::Upgrade(contact) => membership::upgrade(&contact).await?,
         Command::Transactions(arguments) => return transactions::run(&arguments).await,
     }
     Ok(ExitCode::SUCCESS)

@@ -6,8 +6,10 @@ mod lock;
 mod node;
 mod plan;
 
-pub(crate) use archive::{BackupArgs, BackupCommand, Encryption, ExportArgs, ImportArgs, RestoreArgs};
-pub(crate) use lock::{ElectArgs, GuardArgs, LockArgs, LocksArgs, OnLost, WatchArgs};
+pub(crate) use archive::{
+    BackupArgs, BackupCommand, Encryption, ExportArgs, ImportArgs, InspectArgs, RestoreArgs,
+};
+pub(crate) use lock::{ElectArgs, GuardArgs, LockArgs, LocksArgs, LocksCommand, OnLost, WatchArgs};
 pub(crate) use node::{
     ConfigArgs, ConfigCommand, DevArgs, InitArgs, JoinArgs, JoinOptions, LogFormat, NodeArgs, ServeArgs,
 };
@@ -16,7 +18,10 @@ pub(crate) use plan::PlanArgs;
 use crate::cli::endpoint::Contact;
 use certificates::CertificatesArgs;
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use quorate::NodeId;
+use quorate::cluster::Leadership;
+use quorate::{NodeId, TxId};
+use quorate_driver::admin::leadership_name;
+use quorate_driver::replica::CommandRef;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -26,6 +31,9 @@ use std::str::FromStr;
 pub(crate) const DEFAULT_GROUPS: u64 = 1;
 
 /// A replicated lock service that speaks the Redis protocol.
+///
+/// These commands also operate any service on the library: status, members, locks, transactions, upgrade,
+/// backup, restore, recover, inspect, certificates and explain.
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, max_term_width = 80)]
 pub(crate) struct Arguments {
@@ -62,7 +70,7 @@ pub(crate) enum Command {
     ///
     /// Each line has the token and the value of each holder, the oldest first, or `free`.
     Watch(WatchArgs),
-    /// List the held locks, with their holders and waiters.
+    /// List the held locks, with their holders and waiters, or break one.
     Locks(LocksArgs),
     /// Run one node of a cluster.
     ///
@@ -88,7 +96,7 @@ pub(crate) enum Command {
     /// When the node starts, it gets an ID, copies the data, and then becomes a voter. If its --peer-address
     /// is that of an earlier node, it replaces that node.
     Join(JoinArgs),
-    /// Issue certificates for nodes and users, and show when they expire.
+    /// Issue certificates for nodes, users and operators, and show when they expire.
     ///
     /// Nodes and clients that have certificates encrypt their connections (`--tls`). Keep the directory on a
     /// machine of your own: its ca.key can issue a certificate for anyone. Copy only a node's own
@@ -111,7 +119,7 @@ pub(crate) enum Command {
     Status(StatusWatchArgs),
     /// List the members of a cluster, or change them.
     ///
-    /// A new node joins with `quorate join`.
+    /// A new node of the lock server joins with `quorate join`, and a replica by starting.
     Members(MembersArgs),
     /// Explain a code in the log or an alert, and what to do.
     Explain(ExplainArgs),
@@ -130,9 +138,11 @@ pub(crate) enum Command {
     /// Copy all data of a running cluster to a file.
     ///
     /// The backup has every write that was acknowledged before the command began. Transactions are in it
-    /// completely or not at all. For a moment, one node leads all groups.
+    /// completely or not at all. In the lock server, for a moment one node leads all groups.
     Backup(BackupArgs),
     /// Start a new cluster from a backup.
+    ///
+    /// For a service on the library, only --data matters: start the program with that directory.
     ///
     /// Locks stay held until they are released or expire. New fencing tokens are higher than all earlier
     /// ones, if the clock of this machine is right.
@@ -142,7 +152,18 @@ pub(crate) enum Command {
     /// The new cluster lacks the writes that the nodes in --from had not received. Without
     /// --accept-data-loss, this command only shows where their logs end. It never changes the directories in
     /// --from. No running node may use these directories.
+    ///
+    /// For a service on the library, this copies the survivors into --data. The program replays their log
+    /// when it starts there.
     Recover(RecoverArgs),
+    /// Show the data directory of a stopped node, and check it for damage.
+    ///
+    /// Lists its identity, members, snapshots and last log entries, and changes nothing. The entries may
+    /// contain secrets.
+    ///
+    /// Exit status: 0; 3 if the directory is damaged; 2 if the command line is wrong; 1 for any other
+    /// failure.
+    Inspect(InspectArgs),
     /// Print keys and values as lines of JSON.
     ///
     /// Keys that change meanwhile may be printed with the old or the new value. `quorate backup` copies all
@@ -160,7 +181,8 @@ pub(crate) enum Command {
     /// List in-doubt transactions, or force-resolve one.
     ///
     /// A transaction over several groups is in doubt between its prepare and its decision, usually for
-    /// milliseconds. It stays in doubt while one of its groups has no majority.
+    /// milliseconds. It stays in doubt while one of its groups has no majority. For `Transactions` of the
+    /// library, this lists the transactions that wait for an operator or exceed their timeout.
     ///
     /// Exit status: 0 if no transaction is in doubt, or the named one was resolved; 3 if there are some; 4 if
     /// the named one is not in doubt; 2 if the command line is wrong; 1 for any other failure.
@@ -197,7 +219,11 @@ pub(crate) struct RecoverArgs {
     /// Start the new cluster, although acknowledged writes may be missing.
     #[arg(long)]
     pub(crate) accept_data_loss: bool,
-    /// Address at which the new node accepts its peers [default: that of the first node in --from].
+    /// Leave out commands at which a service on the library panics. `quorate inspect` prints their names.
+    #[arg(long, value_name = "POSITION:HASH,...", value_delimiter = ',')]
+    pub(crate) skip: Vec<CommandRef>,
+    /// Address at which the new node of a lock server accepts its peers [default: that of the first node in
+    /// --from].
     #[arg(long, value_parser = host_port, value_name = "HOST:PORT")]
     pub(crate) peer_address: Option<String>,
     /// Address for clients [default: that of the first node in --from].
@@ -279,9 +305,9 @@ pub(crate) enum MembersCommand {
         /// ID of the node.
         #[arg(value_parser = id, value_name = "N")]
         node: NodeId,
-        /// Preference for this node.
-        #[arg(value_parser = ["preferred", "normal", "avoided"])]
-        leadership: String,
+        /// Preference for this node: preferred, normal or avoided.
+        #[arg(value_parser = leadership)]
+        leadership: Leadership,
         #[command(flatten)]
         contact: Contact,
     },
@@ -314,12 +340,18 @@ pub(crate) enum TransactionsCommand {
     /// Commits or aborts the transaction in each group where it is in doubt, without asking its commit group.
     /// If that group decided otherwise, the transaction takes effect in part, and this cannot be repaired.
     /// Use this command only if the commit group is lost for good.
+    ///
+    /// For `Transactions` of the library, look at the databases first: commit if any of them has committed.
     Force {
         /// Transaction ID as listed, such as n1.17.
         #[arg(value_parser = transaction, value_name = "TRANSACTION")]
-        transaction: String,
+        transaction: TxId,
         /// Outcome to force.
         outcome: Decision,
+        /// Decide only in the database of this node of `Transactions`, while there is no majority. The
+        /// cluster may have decided otherwise.
+        #[arg(long)]
+        here: bool,
         #[command(flatten)]
         contact: Contact,
     },
@@ -391,13 +423,14 @@ fn peer_address(address: &str) -> Result<String, String> {
     host_port(address)
 }
 
-/// Validates a transaction ID of the form `n1.17`: a node ID and a number.
-fn transaction(name: &str) -> Result<String, String> {
-    let numbers = name.strip_prefix('n').and_then(|numbers| numbers.split_once('.'));
-    match numbers.map(|(node, number)| (node.parse::<u64>(), number.parse::<u64>())) {
-        Some((Ok(_), Ok(_))) => Ok(name.to_owned()),
-        Some(_) | None => Err(format!("'{name}' is not of the form n1.17")),
-    }
+fn transaction(name: &str) -> Result<TxId, String> {
+    name.parse().map_err(|_| format!("'{name}' is not of the form n1.17"))
+}
+
+fn leadership(name: &str) -> Result<Leadership, String> {
+    let mut all = [Leadership::Preferred, Leadership::Normal, Leadership::Avoided].into_iter();
+    all.find(|leadership| leadership_name(*leadership) == name)
+        .ok_or_else(|| "choose preferred, normal or avoided".into())
 }
 
 #[cfg(test)]

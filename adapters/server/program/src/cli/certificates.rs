@@ -41,8 +41,8 @@ struct CertificateRequest {
 pub(crate) fn run(arguments: &CertificatesArgs) -> Result<ExitCode, BoxError> {
     match &arguments.command {
         None => return list(&arguments.directory.dir, arguments.output),
-        Some(CertificatesCommand::Issue { nodes, user, days, cluster, directory }) => {
-            issue(&directory.dir, nodes, user, *days, cluster)?;
+        Some(CertificatesCommand::Issue { nodes, user, operator, days, cluster, directory }) => {
+            issue(&directory.dir, nodes, user, operator, *days, cluster)?;
         }
         Some(CertificatesCommand::AddCa { directory: Directory { dir } }) => add_authority(dir)?,
         Some(CertificatesCommand::RemoveOldCa { directory: Directory { dir } }) => remove_old_authority(dir)?,
@@ -50,9 +50,16 @@ pub(crate) fn run(arguments: &CertificatesArgs) -> Result<ExitCode, BoxError> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Issues a certificate for each of the nodes and users. If both lists are empty, renews all existing
-/// certificates.
-fn issue(dir: &Path, nodes: &[String], users: &[String], days: u32, cluster: &str) -> Result<(), BoxError> {
+/// Issues a certificate for each of the nodes, users and operators. If all lists are empty, renews all
+/// existing certificates.
+fn issue(
+    dir: &Path,
+    nodes: &[String],
+    users: &[String],
+    operators: &[String],
+    days: u32,
+    cluster: &str,
+) -> Result<(), BoxError> {
     let authority = Authority::open(dir, cluster)?;
 
     let mut requests = Vec::new();
@@ -67,6 +74,14 @@ fn issue(dir: &Path, nodes: &[String], users: &[String], days: u32, cluster: &st
             subdirectory: format!("user-{user}"),
             hosts: Vec::new(),
             role: Role::User(user),
+        });
+    }
+    for operator in operators {
+        let operator = name(operator)?;
+        requests.push(CertificateRequest {
+            subdirectory: format!("operator-{operator}"),
+            hosts: Vec::new(),
+            role: Role::Operator(operator),
         });
     }
 
@@ -223,7 +238,8 @@ mod tests {
             let known = Certificate::read_all(&read(&dir.join(name), AUTHORITY_FILE).expect("it was made"));
             known.expect("valid").into_iter().map(|one| one.subject).collect::<Vec<_>>()
         };
-        issue(dir, &["host,10.0.0.1".to_owned()], &["ann".to_owned()], 90, "billing").expect("it is new");
+        issue(dir, &["host,10.0.0.1".to_owned()], &["ann".to_owned()], &[], 90, "billing")
+            .expect("it is new");
         let [old] = &authorities("host")[..] else { panic!("one authority") };
         let both = |issuer: &str| ["host", "user-ann"].map(|name| (name.to_owned(), issuer.to_owned()));
         assert_eq!(issuers(), both(old));
@@ -238,7 +254,7 @@ mod tests {
         let [new, kept] = &authorities("user-ann")[..] else { panic!("two authorities") };
         assert!(kept == old && new != old);
         assert!(remove_old_authority(dir).is_err(), "its certificates are still in use");
-        issue(dir, &[], &[], 90, "").expect("all are known");
+        issue(dir, &[], &[], &[], 90, "").expect("all are known");
         assert_eq!(issuers(), both(new));
         remove_old_authority(dir).expect("no certificate needs it");
         assert_eq!(authorities("host"), std::slice::from_ref(new));

@@ -1,6 +1,7 @@
 //! A client of one node, for the subcommands that send requests.
 
 use crate::cli::endpoint::Endpoint;
+use quorate_driver::admin::{self, Answer};
 use quorate_tokio::tls::{explain_tls_error, server_name};
 use redis_protocol::resp2::decode::decode;
 use redis_protocol::resp2::types::OwnedFrame;
@@ -12,12 +13,24 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// Time limit for a connection, and for a reply that needs no quorum.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Largest accepted reply.
 const MAX_REPLY_BYTES: usize = 2 << 20;
 /// The error for a reply that cannot be decoded, such as the alert of a node that expects TLS.
-const NOT_REDIS: &str = "not a reply of the Redis protocol; if the node uses TLS, pass --tls DIR";
+const NOT_REDIS: &str =
+    "not a reply of the Redis protocol or of a replica; if the node uses TLS, pass --tls DIR";
+const CLOSED: &str = "the connection was closed at once; check that a node runs behind this address, and \
+    pass --tls DIR, with the certificates of its cluster, only if it uses TLS";
 pub(crate) const NO_ANSWER: &str = "no node answers; start it, or name another one";
+
+/// The kind of port that an operator has reached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Protocol {
+    /// The port for clients of the lock server.
+    Redis,
+    /// The port of a replica of the library.
+    Replica,
+}
 
 /// A socket, with or without TLS.
 trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
@@ -42,14 +55,30 @@ impl Client {
     pub(crate) async fn connect(endpoint: &Endpoint) -> Result<Self> {
         endpoint.check_login().map_err(Error::other)?;
         let addresses = endpoint.look_up().await?;
-        let connected = with_timeout(REQUEST_TIMEOUT, Self::try_connect(endpoint, &addresses)).await;
-        connected.map_err(|error| match error.kind() {
-            ErrorKind::ConnectionRefused | ErrorKind::TimedOut => Error::new(error.kind(), NO_ANSWER),
-            _ => error,
+        expect_answer(async {
+            let mut client = Self::open(endpoint, &addresses).await?;
+            client.log_in(endpoint).await?;
+            Ok(client)
         })
+        .await
     }
 
-    async fn try_connect(endpoint: &Endpoint, addresses: &[SocketAddr]) -> Result<Self> {
+    /// Connects to either kind of port. Only the lock server gets a password.
+    pub(crate) async fn connect_as_operator(endpoint: &Endpoint) -> Result<(Self, Protocol)> {
+        endpoint.check_login().map_err(Error::other)?;
+        let addresses = endpoint.look_up().await?;
+        expect_answer(async {
+            let mut client = Self::open(endpoint, &addresses).await?;
+            let protocol = client.greet().await?;
+            if protocol == Protocol::Redis {
+                client.log_in(endpoint).await?;
+            }
+            Ok((client, protocol))
+        })
+        .await
+    }
+
+    async fn open(endpoint: &Endpoint, addresses: &[SocketAddr]) -> Result<Self> {
         let socket = TcpStream::connect(addresses).await?;
         socket.set_nodelay(true)?;
         let stream: Box<dyn Stream> = match endpoint.tls() {
@@ -60,15 +89,58 @@ impl Client {
             None => Box::new(socket),
         };
 
-        let mut client = Self { stream, received: Vec::new() };
-        if !endpoint.login.is_empty() {
-            let login: Vec<_> =
-                ["AUTH"].into_iter().chain(endpoint.login.iter().map(String::as_str)).collect();
-            if let OwnedFrame::Error(error) = client.request(&login).await? {
-                return Err(Error::other(error));
-            }
+        Ok(Self { stream, received: Vec::new() })
+    }
+
+    /// Sends the hello of an operator, and recognises the port by its reply.
+    async fn greet(&mut self) -> Result<Protocol> {
+        self.write(admin::HELLO).await?;
+        while admin::WELCOME.starts_with(&self.received) {
+            self.read().await?;
         }
-        Ok(client)
+
+        if self.received.starts_with(admin::WELCOME) {
+            self.received.drain(..admin::WELCOME.len());
+            return self.receive_answer().await.map(|_| Protocol::Replica);
+        }
+        match self.receive().await? {
+            // `NOAUTH` and the like are expected before the login. `ERR` comes from a node that is full.
+            OwnedFrame::Error(error) if error.starts_with("ERR") => Err(Error::other(error)),
+            _ => Ok(Protocol::Redis),
+        }
+    }
+
+    async fn log_in(&mut self, endpoint: &Endpoint) -> Result<()> {
+        if !endpoint.login.is_empty() {
+            self.checked_request(&[&["AUTH".to_owned()], &endpoint.login[..]].concat()).await?;
+        }
+        Ok(())
+    }
+
+    /// Sends a request to a replica, and returns its answer.
+    pub(crate) async fn call(&mut self, request: &admin::Request) -> Result<Answer> {
+        let user = ["SUDO_USER", "USER"].into_iter().find_map(|name| std::env::var(name).ok());
+        let user = user.unwrap_or_else(|| format!("uid {}", rustix::process::getuid().as_raw()));
+        self.write(&request.encode(&user)?).await?;
+        self.receive_answer().await
+    }
+
+    async fn receive_answer(&mut self) -> Result<Answer> {
+        // Bounded by the size of a frame.
+        loop {
+            if let Some(answer) = Answer::take(&mut self.received)? {
+                return answer.map_err(Error::other);
+            }
+            self.read().await?;
+        }
+    }
+
+    /// As [`request`](Self::request), and an error reply becomes an error.
+    pub(crate) async fn checked_request<P: AsRef<[u8]>>(&mut self, parts: &[P]) -> Result<OwnedFrame> {
+        match self.request(parts).await? {
+            OwnedFrame::Error(error) => Err(Error::other(error)),
+            frame => Ok(frame),
+        }
     }
 
     /// Sends a request and returns its reply. If the future is dropped before the reply arrives, the
@@ -87,9 +159,12 @@ impl Client {
             request.extend_from_slice(part);
             request.extend_from_slice(b"\r\n");
         }
+        self.write(&request).await
+    }
 
+    async fn write(&mut self, bytes: &[u8]) -> Result<()> {
         let written = async {
-            self.stream.write_all(&request).await?;
+            self.stream.write_all(bytes).await?;
             self.stream.flush().await
         };
         // `main` treats a broken pipe as a closed standard output, and exits with 0. So a broken connection
@@ -113,65 +188,29 @@ impl Client {
             if self.received.len() >= MAX_REPLY_BYTES {
                 return Err(ErrorKind::InvalidData.into());
             }
-            let count = self.stream.read_buf(&mut self.received).await?;
-            if count == 0 {
-                return Err(ErrorKind::UnexpectedEof.into());
-            }
+            self.read().await?;
         }
     }
+
+    async fn read(&mut self) -> Result<()> {
+        let count = self.stream.read_buf(&mut self.received).await.map_err(explain_tls_error)?;
+        if count == 0 { Err(ErrorKind::UnexpectedEof.into()) } else { Ok(()) }
+    }
+}
+
+/// Limits the time for a connection, and words the errors of an address at which no node runs.
+async fn expect_answer<T>(connect: impl Future<Output = Result<T>>) -> Result<T> {
+    with_timeout(REQUEST_TIMEOUT, connect).await.map_err(|error| match error.kind() {
+        ErrorKind::ConnectionRefused | ErrorKind::TimedOut => Error::new(error.kind(), NO_ANSWER),
+        ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset => Error::new(error.kind(), CLOSED),
+        _ => error,
+    })
 }
 
 /// Sends a request that needs no quorum. An error reply becomes an error.
 pub(crate) async fn send_request(node: &Endpoint, request: &[&str]) -> Result<OwnedFrame> {
-    send_request_within(REQUEST_TIMEOUT, node, request).await
-}
-
-/// Sends a request and waits up to `timeout` for its reply. An error reply becomes an error.
-pub(crate) async fn send_request_within(
-    timeout: Duration,
-    node: &Endpoint,
-    request: &[&str],
-) -> Result<OwnedFrame> {
     let mut client = Client::connect(node).await?;
-    match with_timeout(timeout, client.request(request)).await? {
-        OwnedFrame::Error(error) => Err(Error::other(error)),
-        frame => Ok(frame),
-    }
-}
-
-/// The nodes that `node` lists, with their client addresses if known.
-pub(crate) async fn fetch_members(
-    node: &Endpoint,
-) -> std::result::Result<Vec<(u64, Option<String>)>, String> {
-    let reply = send_request(node, &["QUORATE.MEMBERS"]).await.map_err(|error| format!("{node}: {error}"))?;
-    let member = |member: &OwnedFrame| match items(member)? {
-        [id, client_address] => Some((number(id)?, text(client_address))),
-        _ => None,
-    };
-    let members = items(&reply).and_then(|members| members.iter().map(member).collect());
-    members.ok_or_else(|| format!("{node}: unexpected reply; is this a quorate node?"))
-}
-
-/// The error message for the case that `contact` answers, but no member answers at the client address that
-/// [`fetch_members`] has returned for that member.
-pub(crate) fn no_member_answers(contact: &Endpoint, members: &[(u64, Option<String>)]) -> String {
-    let addresses: Vec<_> = members.iter().filter_map(|(_, address)| address.as_deref()).collect();
-    format!(
-        "{contact} answers, but no node does at its own address ({}); \
-         start the nodes with an --advertise that can be reached from here",
-        addresses.join(", ")
-    )
-}
-
-/// Asks all other nodes to transfer the leadership of their groups to one node.
-pub(crate) async fn transfer_leaderships(contact: &Endpoint, to: u64) -> std::result::Result<(), String> {
-    for (_, address) in fetch_members(contact).await?.into_iter().filter(|(id, _)| *id != to) {
-        if let Some(address) = address {
-            // Ignore errors: a node that is down has no leadership to transfer.
-            let _ = send_request(&contact.at(&address), &["QUORATE.TRANSFER", &to.to_string()]).await;
-        }
-    }
-    Ok(())
+    with_timeout(REQUEST_TIMEOUT, client.checked_request(request)).await
 }
 
 pub(crate) fn items(frame: &OwnedFrame) -> Option<&[OwnedFrame]> {

@@ -240,10 +240,12 @@ impl Nodes {
 /// A node that executes a command, and how to log in there.
 #[derive(Debug, Args)]
 pub(crate) struct Contact {
-    /// Client address of any node, or rediss://[USER@]HOST:PORT with the password in QUORATE_PASSWORD.
+    /// Address of any node, or of a load balancer. The lock server also takes rediss://[USER@]HOST:PORT, with
+    /// the password in QUORATE_PASSWORD.
     #[arg(long, default_value = DEFAULT_ENDPOINT, value_name = "HOST:PORT", value_parser = NodeParser)]
     connect: Endpoint,
     /// Use TLS, and trust the ca.crt in this directory. If it also has tls.crt and tls.key, log in with them.
+    /// A replica needs those of an operator.
     #[arg(long, value_name = "DIR")]
     tls: Option<PathBuf>,
 }

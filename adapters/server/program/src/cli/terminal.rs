@@ -1,6 +1,6 @@
-//! The terminal of `quorate dev`: a table that is redrawn in place, and single keys as input.
+//! The terminal: tables, progress, text that is redrawn in place, and single keys as input.
 
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressFinish, ProgressStyle};
 use rustix::process::getpgrp;
 use rustix::termios::{
     LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetpgrp, tcgetwinsize, tcsetattr,
@@ -15,6 +15,45 @@ const MAX_PENDING_KEYS: usize = 16;
 const CTRL_C: u8 = 3;
 /// Terminal height if the terminal does not report one.
 const DEFAULT_HEIGHT: usize = 24;
+/// The width of tables and paragraphs.
+const COLUMNS: usize = 80;
+
+/// Formats rows under their headings. A line that exceeds 80 columns is cut.
+pub(crate) fn table<const N: usize>(
+    headings: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
+    let rows = Vec::from_iter([headings.map(String::from)].into_iter().chain(rows));
+    let widths: [usize; N] = std::array::from_fn(|column| {
+        rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default().min(COLUMNS)
+    });
+
+    let line = |row: &[String; N]| {
+        let line: String = row.iter().zip(widths).map(|(cell, width)| format!("{cell:<width$}  ")).collect();
+        let line = line.trim_end();
+        if line.chars().count() > COLUMNS { format!("{line:.*}…", COLUMNS - 1) } else { line.to_owned() }
+    };
+    Vec::from_iter(rows.iter().map(line)).join("\n")
+}
+
+/// Breaks a paragraph into lines of at most 80 columns.
+pub(crate) fn wrap(text: &str) -> String {
+    let mut lines = Vec::<String>::new();
+    for word in text.split_whitespace() {
+        match lines.last_mut() {
+            Some(line) if line.len() + 1 + word.len() <= COLUMNS => line.extend([" ", word]),
+            Some(_) | None => lines.push(word.into()),
+        }
+    }
+    lines.join("\n")
+}
+
+/// Shows on a terminal that work of unknown length is in progress, until the result is dropped.
+pub(crate) fn spinner(work: &'static str) -> ProgressBar {
+    let spinner = ProgressBar::new_spinner().with_message(work).with_finish(ProgressFinish::AndClear);
+    spinner.enable_steady_tick(std::time::Duration::from_millis(100));
+    spinner
+}
 
 /// A style of text, with its code in ECMA-48.
 #[derive(Clone, Copy, Debug)]

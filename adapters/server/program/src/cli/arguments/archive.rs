@@ -66,3 +66,22 @@ pub(crate) struct ImportArgs {
     #[command(flatten)]
     pub(crate) contact: Contact,
 }
+
+#[derive(Debug, Args)]
+pub(crate) struct InspectArgs {
+    /// Data directory of a node that does not run.
+    #[arg(value_name = "DIR")]
+    pub(crate) directory: PathBuf,
+    /// Number of log entries to list for each group.
+    #[arg(long, default_value_t = 10, value_name = "N")]
+    pub(crate) entries: u64,
+    /// List the entries from this one on [default: the last ones].
+    #[arg(long, value_name = "INDEX")]
+    pub(crate) first: Option<u64>,
+    /// Show all bytes of the command at this position, which the panic of a replica names.
+    #[arg(long, value_name = "POSITION", conflicts_with_all = ["entries", "first"])]
+    pub(crate) command: Option<u64>,
+    /// Output format [default: tables].
+    #[arg(short, long, value_name = "FORMAT")]
+    pub(crate) output: Option<Output>,
+}

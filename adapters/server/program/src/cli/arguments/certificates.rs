@@ -25,7 +25,7 @@ pub(crate) struct Directory {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CertificatesCommand {
-    /// Issue certificates for nodes and users. Without names, renew all existing certificates.
+    /// Issue certificates for nodes, users and operators. Without names, renew all existing certificates.
     ///
     /// The first call also creates the certificate authority.
     Issue {
@@ -36,6 +36,9 @@ pub(crate) enum CertificatesCommand {
         /// Users who log in with a certificate.
         #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
         user: Vec<String>,
+        /// Operators, who may administer the cluster and read all its data.
+        #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+        operator: Vec<String>,
         /// Days until the certificates expire.
         #[arg(long, default_value_t = 365, value_parser = clap::value_parser!(u32).range(1..=3_650))]
         days: u32,

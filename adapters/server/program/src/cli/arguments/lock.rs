@@ -133,8 +133,27 @@ pub(crate) struct GuardArgs {
     pub(crate) command: Vec<OsString>,
 }
 
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum LocksCommand {
+    /// Take a lock from its holders, and pass it to the next waiter.
+    ///
+    /// A holder that still runs learns of this only at its next renewal. Until then, only fencing tokens keep
+    /// it from acting beside the next holder.
+    ///
+    /// Exit status: 0; 4 if the lock was not held; 2 if the command line is wrong; 1 for any other failure.
+    Break {
+        /// Name of the lock.
+        name: String,
+        #[command(flatten)]
+        contact: super::Contact,
+    },
+}
+
 #[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct LocksArgs {
+    #[command(subcommand)]
+    pub(crate) command: Option<LocksCommand>,
     /// Only locks whose names begin with this.
     #[arg(default_value = "")]
     pub(crate) prefix: String,

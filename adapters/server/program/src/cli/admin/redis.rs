@@ -1,0 +1,73 @@
+//! The requests of operators, as the commands of the lock server.
+
+use super::UNEXPECTED;
+use crate::cli::client::Client;
+use crate::cli::endpoint::Endpoint;
+use quorate::NodeId;
+use quorate::cluster::{Operation, Role};
+use quorate::xa::Decision;
+use quorate_driver::admin::{Answer, HeldLock, LockRequest, Request, leadership_name};
+use quorate_server_client::Participant;
+use redis_protocol::resp2::types::OwnedFrame;
+use std::io::{Error, Result};
+
+pub(super) async fn call(client: &mut Client, endpoint: &Endpoint, request: &Request) -> Result<Answer> {
+    let id = |node: &NodeId| node.get().to_string();
+    let (name, arguments) = match request {
+        Request::Status => ("QUORATE.STATUS", vec!["ALL".into()]),
+        Request::Members => ("QUORATE.NODES", vec![]),
+        Request::Change(Operation::Remove(node)) => ("QUORATE.REMOVE", vec![id(node)]),
+        Request::Change(Operation::SetRole(node, Role::Voter)) => ("QUORATE.PROMOTE", vec![id(node)]),
+        Request::Change(Operation::SetRole(node, Role::Learner | Role::Spare)) => {
+            ("QUORATE.DEMOTE", vec![id(node)])
+        }
+        Request::Change(Operation::Replace { spare, replaced }) => {
+            ("QUORATE.PROMOTE", vec![id(spare), id(replaced)])
+        }
+        Request::Change(Operation::SetLeadership(node, leadership)) => {
+            ("QUORATE.LEADERSHIP", vec![id(node), leadership_name(*leadership).into()])
+        }
+        Request::Change(Operation::Upgrade(_)) | Request::FinishUpgrade => ("QUORATE.UPGRADE", vec![]),
+        Request::Transfer(node) => ("QUORATE.TRANSFER", vec![id(node)]),
+        Request::BreakLock(name) => ("LOCK.BREAK", vec![name.clone()]),
+        Request::Resolve(tx, Decision::Commit) => ("QUORATE.FORCE", vec![tx.to_string(), "commit".into()]),
+        Request::Resolve(tx, Decision::Abort) => ("QUORATE.FORCE", vec![tx.to_string(), "abort".into()]),
+        Request::Backup | Request::NextBlock => ("QUORATE.BACKUP", vec![]),
+        Request::Locks(prefix) => return list_locks(endpoint, prefix).await.map(Answer::Locks),
+        Request::Transactions | Request::ResolveHere(..) => {
+            return Err(Error::other("a node of the lock server has no database of its own; omit --here"));
+        }
+    };
+
+    let reply = client.checked_request(&[vec![name.to_owned()], arguments].concat()).await?;
+    match (request, reply) {
+        (Request::Status, OwnedFrame::BulkString(json)) => Ok(Answer::Status(serde_json::from_slice(&json)?)),
+        (Request::Members, OwnedFrame::BulkString(json)) => {
+            Ok(Answer::Members(serde_json::from_slice(&json)?))
+        }
+        (_, OwnedFrame::BulkString(block)) => Ok(Answer::Block(block.into())),
+        (_, OwnedFrame::Integer(count)) => Ok(Answer::Found(count > 0)),
+        (_, OwnedFrame::SimpleString(_) | OwnedFrame::Null) => Ok(Answer::Done),
+        (_, OwnedFrame::Array(_) | OwnedFrame::Error(_)) => Err(Error::other(UNEXPECTED)),
+    }
+}
+
+async fn list_locks(endpoint: &Endpoint, prefix: &str) -> Result<Vec<HeldLock>> {
+    let node = endpoint.client().map_err(Error::other)?;
+    let client = quorate_server_client::Client::connect_with(vec![node]).await.map_err(Error::other)?;
+    let locks = client.locks(prefix).await.map_err(Error::other)?.into_iter().map(|lock| HeldLock {
+        name: lock.name,
+        holder_count: lock.holder_count,
+        holders: lock.holders.into_iter().map(lock_request).collect(),
+        waiter_count: lock.waiter_count,
+        waiters: lock.waiters.into_iter().map(lock_request).collect(),
+    });
+    Ok(locks.collect())
+}
+
+pub(crate) fn lock_request(
+    Participant { session, token, limit, value, age, .. }: Participant,
+) -> LockRequest {
+    let age_ms = age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+    LockRequest { session, token, limit, value, age_ms }
+}
