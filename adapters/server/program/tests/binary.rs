@@ -323,7 +323,7 @@ fn files_of_another_program_are_kept() {
 }
 
 #[test]
-fn status_fails_if_no_node_answers_at_its_advertised_address() {
+fn commands_work_if_no_node_answers_at_its_advertised_address() {
     let data = TempDir::new().expect("a directory");
     let [own, listen, advertised] = [(); 3].map(|()| free_address());
     let cluster = format!("1={own}");
@@ -331,9 +331,10 @@ fn status_fails_if_no_node_answers_at_its_advertised_address() {
     let mut arguments = serve("1", &cluster, &listen, data.path());
     arguments.extend(["--advertise", &advertised]);
     let _node = Process::start(&arguments);
-    for command in ["status", "transactions"] {
-        let said = run_failing(&[command, "--connect", &listen]);
-        assert!(said.contains(&format!("no node does at its own address ({advertised})")), "{said}");
+    wait_for_status(&listen, 1);
+    for command in ["status", "transactions", "members", "upgrade"] {
+        let output = run(&[command, "--connect", &listen]);
+        assert!(output.status.success(), "{output:?}");
     }
 }
 
@@ -421,14 +422,16 @@ fn interrupted_backup_leaves_no_file() {
 #[test]
 fn heuristic_decision_has_its_own_timeout_and_reports_failure() {
     for (answer, code, says) in [
-        (":2\r\n", 0, "n1.17: commit in 2 groups"),
-        (":1\r\n", 0, "n1.17: commit in 1 group\n"),
+        (":2\r\n", 0, "n1.17: commit\n"),
+        (":0\r\n", 4, "n1.17 is not in doubt"),
         ("-CLUSTERDOWN so it is\r\n", 1, "CLUSTERDOWN so it is; see `quorate transactions`"),
     ] {
         let node = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = node.local_addr().expect("an address").to_string();
         let node = std::thread::spawn(move || {
             let (mut client, _) = node.accept().expect("it connects");
+            assert!(client.read(&mut [0; 1024]).expect("it greets") > 0);
+            client.write_all(b"+PONG\r\n").expect("it listens");
             assert!(client.read(&mut [0; 1024]).expect("it asks") > 0);
             // Longer than the timeout of other requests.
             std::thread::sleep(Duration::from_secs(3));

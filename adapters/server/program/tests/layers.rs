@@ -28,7 +28,7 @@ const LAYERS: &[(&str, &str, &[&str])] = &[
         &[
             "endpoint error scalability terminal",
             "client security",
-            "arguments",
+            "admin arguments",
             "certificates cluster lock plan",
             "node",
             "data",

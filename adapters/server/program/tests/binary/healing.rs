@@ -72,7 +72,7 @@ fn node_without_data_finds_its_peers_if_they_advertise_addresses_for_others() {
     }
     nodes.push(start(2));
     assert_eq!(request_until_available(&clients[2], "GET k", 19), "$12\r\nacknowledged\r\n");
-    assert!(request(&clients[2], "QUORATE.STATUS", 16).ends_with("id\r\n:4\r"), "it has kept its ID");
+    assert!(request(&clients[2], "QUORATE.STATUS", 15).ends_with("id\r\n:4\r"), "it has kept its ID");
 }
 
 /// Writes to the group of the key `k` until its replicas have been compared.

@@ -1,30 +1,48 @@
 //! `quorate locks` and `quorate watch`: who holds locks, and who waits for them.
 
-use crate::cli::arguments::{LocksArgs, Output, WatchArgs};
+use crate::cli::admin::{Admin, UNEXPECTED, lock_request};
+use crate::cli::arguments::{LocksArgs, LocksCommand, Output, WatchArgs};
 use crate::cli::error::BoxError;
-use quorate_server_client::{Client, HeldLock, Participant};
-use serde_json::{Value, json};
+use quorate_driver::admin::{Answer, HeldLock, LockRequest, MAX_LISTED_LOCKS, Request};
+use quorate_server_client::{Client, Participant};
+use serde_json::json;
 use std::io::{self, Write};
+use std::process::ExitCode;
 use std::time::Duration;
 
-/// Maximum number of locks in a list.
-const MAX_LISTED: usize = 1000;
+const NOT_HELD_STATUS: u8 = 4;
 
-/// Lists the held locks.
-pub(crate) async fn list(arguments: &LocksArgs) -> Result<(), BoxError> {
-    let node = arguments.list.contact.node()?.client()?;
-    let locks = Client::connect_with(vec![node]).await?.locks(&arguments.prefix).await?;
+/// Lists the held locks, or breaks one.
+pub(crate) async fn run(arguments: &LocksArgs) -> Result<ExitCode, BoxError> {
+    let Some(LocksCommand::Break { name, contact }) = &arguments.command else {
+        return list(arguments).await.map(|()| ExitCode::SUCCESS);
+    };
+
+    let answer = Admin::connect(&contact.node()?).await?.call(&Request::BreakLock(name.clone())).await?;
+    if answer == Answer::Found(false) {
+        eprintln!("quorate: no session holds the lock {name}; nothing was changed");
+        return Ok(ExitCode::from(NOT_HELD_STATUS));
+    }
+    println!("{name}: taken from its holders");
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn list(arguments: &LocksArgs) -> Result<(), BoxError> {
+    let mut admin = Admin::connect(&arguments.list.contact.node()?).await?;
+    let Answer::Locks(locks) = admin.call(&Request::Locks(arguments.prefix.clone())).await? else {
+        return Err(UNEXPECTED.into());
+    };
 
     match arguments.list.output {
-        Some(Output::Json) => println!("{}", Value::from_iter(locks.iter().map(lock_json))),
+        Some(Output::Json) => println!("{}", json!(locks)),
         None => {
             println!("{}", format_row(["state", "mode", "token", "session", "since", "lock  value"]));
             for row in locks.iter().flat_map(rows) {
-                println!("{row}");
+                println!("{}", row.replace(char::is_control, "?"));
             }
         }
     }
-    if locks.len() == MAX_LISTED {
+    if locks.len() == MAX_LISTED_LOCKS {
         eprintln!("quorate: there may be more locks; list those with a prefix: `quorate locks PREFIX`");
     }
     Ok(())
@@ -36,7 +54,7 @@ pub(crate) async fn watch(arguments: &WatchArgs) -> Result<(), BoxError> {
     loop {
         let holders = observer.next().await?;
         let line = match arguments.output {
-            Some(Output::Json) => Value::from_iter(holders.iter().map(participant_json)).to_string(),
+            Some(Output::Json) => json!(Vec::from_iter(holders.into_iter().map(lock_request))).to_string(),
             None if holders.is_empty() => "free".to_owned(),
             None => {
                 let holder = |holder: &Participant| {
@@ -49,26 +67,10 @@ pub(crate) async fn watch(arguments: &WatchArgs) -> Result<(), BoxError> {
     }
 }
 
-fn lock_json(lock: &HeldLock) -> Value {
-    json!({
-        "name": lock.name,
-        "holder_count": lock.holder_count,
-        "holders": Value::from_iter(lock.holders.iter().map(participant_json)),
-        "waiter_count": lock.waiter_count,
-        "waiters": Value::from_iter(lock.waiters.iter().map(participant_json)),
-    })
-}
-
-fn participant_json(participant: &Participant) -> Value {
-    let Participant { session, token, limit, value, age, .. } = participant;
-    let age_ms = age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
-    json!({ "session": session, "token": token, "limit": limit, "value": value, "age_ms": age_ms })
-}
-
 /// Formats one table row for each listed holder and waiter of a lock, and a summary row for those that the
 /// reply omits.
 fn rows(lock: &HeldLock) -> Vec<String> {
-    let row = |participant: &Participant| {
+    let row = |participant: &LockRequest| {
         let state = if participant.token.is_some() { "holds" } else { "waits" };
         let mode = match participant.limit {
             None => "shared".to_owned(),
@@ -77,9 +79,16 @@ fn rows(lock: &HeldLock) -> Vec<String> {
         };
         let [token, session] = [participant.token, participant.session].map(number);
         let name = format!("{}  {}", lock.name, participant.value);
-        format_row([state, &mode, &token, &session, &short_duration(participant.age), name.trim_end()])
+        format_row([
+            state,
+            &mode,
+            &token,
+            &session,
+            &short_duration(participant.age_ms.map(Duration::from_millis)),
+            name.trim_end(),
+        ])
     };
-    let summary_row = |count: u64, listed: &[Participant], verb| {
+    let summary_row = |count: u64, listed: &[LockRequest], verb| {
         let hidden = count.saturating_sub(listed.len() as u64);
         (hidden > 0).then(|| format!("and {hidden} more that {verb} {}", lock.name))
     };

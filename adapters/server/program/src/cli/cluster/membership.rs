@@ -1,16 +1,16 @@
-//! `quorate members`: lists the members of a cluster and changes them.
+//! `quorate members` and `quorate upgrade`: list the members of a cluster and change them.
 
+use crate::cli::admin::Admin;
 use crate::cli::arguments::{MembersArgs, MembersCommand, Output, StatusArgs};
-use crate::cli::client::{field, items, send_request, send_request_within, text, transfer_leaderships};
-use crate::cli::endpoint::Endpoint;
+use crate::cli::endpoint::Contact;
 use crate::cli::error::BoxError;
+use crate::cli::terminal::spinner;
+use futures_util::future::join_all;
 use quorate::NodeId;
-use quorate_frontend::NodeMembership;
+use quorate::cluster::{Operation, Role};
+use quorate_driver::admin::{ClusterReport, Request, leadership_name};
 use std::time::{Duration, Instant};
 
-/// Time limit for a membership change. It is longer than the node's own timeout, so that the user sees the
-/// node's error message.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time that a command waits for all groups to apply a change.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that `transfer` waits for the elections.
@@ -27,30 +27,47 @@ pub(crate) async fn run(arguments: &MembersArgs) -> Result<(), BoxError> {
     match &arguments.command {
         None => list(&arguments.list).await,
         Some(MembersCommand::Remove { node, contact }) => {
-            change(&contact.node()?, &["QUORATE.REMOVE", &node.get().to_string()], *node, REMOVED).await
+            change(contact, Operation::Remove(*node), *node, REMOVED).await
         }
         Some(MembersCommand::Replace { node, spare, contact }) => {
-            let [replaced, spare_id] = [node, spare].map(|id| id.get().to_string());
-            change(&contact.node()?, &["QUORATE.PROMOTE", &spare_id, &replaced], *node, REMOVED).await
+            change(contact, Operation::Replace { spare: *spare, replaced: *node }, *node, REMOVED).await
         }
         Some(MembersCommand::Promote { node, contact }) => {
-            change(&contact.node()?, &["QUORATE.PROMOTE", &node.get().to_string()], *node, MEMBER).await
+            change(contact, Operation::SetRole(*node, Role::Voter), *node, MEMBER).await
         }
         Some(MembersCommand::Demote { node, contact }) => {
-            change(&contact.node()?, &["QUORATE.DEMOTE", &node.get().to_string()], *node, LEARNER).await
+            change(contact, Operation::SetRole(*node, Role::Learner), *node, LEARNER).await
         }
         Some(MembersCommand::Leadership { node, leadership, contact }) => {
-            request_change(&contact.node()?, &["QUORATE.LEADERSHIP", &node.get().to_string(), leadership])
-                .await?;
-            println!("node {}: {leadership} as leader", node.get());
+            let mut admin = Admin::connect(&contact.node()?).await?;
+            admin.change(&Request::Change(Operation::SetLeadership(*node, *leadership))).await?;
+            println!("node {}: {} as leader", node.get(), leadership_name(*leadership));
             Ok(())
         }
-        Some(MembersCommand::Transfer { node, contact }) => transfer(*node, &contact.node()?).await,
+        Some(MembersCommand::Transfer { node, contact }) => transfer(*node, contact).await,
     }
 }
 
+/// Activates the version of the release that all members run.
+pub(crate) async fn upgrade(contact: &Contact) -> Result<(), BoxError> {
+    let mut admin = Admin::connect(&contact.node()?).await?;
+    let before = admin.status().await?.version;
+
+    let progress = spinner("checking the members, and migrating the data");
+    admin.change(&Request::FinishUpgrade).await?;
+    drop(progress);
+
+    let active = admin.status().await?.version;
+    if active == before {
+        println!("version {active} is active already, and this node runs no later release");
+    } else {
+        println!("the upgrade to version {active} is finished; earlier releases can no longer start");
+    }
+    Ok(())
+}
+
 async fn list(arguments: &StatusArgs) -> Result<(), BoxError> {
-    let nodes = fetch(&arguments.contact.node()?).await?;
+    let nodes = Admin::connect(&arguments.contact.node()?).await?.members().await?;
     match arguments.output {
         Some(Output::Json) => println!("{}", serde_json::to_string(&nodes)?),
         None => {
@@ -70,31 +87,44 @@ async fn list(arguments: &StatusArgs) -> Result<(), BoxError> {
 
 /// Sends a request that changes a node, and waits until the node has the state `goal` in all groups. Prints
 /// the progress.
-async fn change(connect: &Endpoint, request: &[&str], changed: NodeId, goal: &str) -> Result<(), BoxError> {
-    let unaffected_contacts = |nodes: &[NodeMembership]| -> Vec<Endpoint> {
-        let unaffected = nodes.iter().filter(|node| node.id != changed.get() && !node.removed);
-        unaffected.filter_map(|node| Some(connect.at(node.address.as_ref()?))).collect()
-    };
-    let mut fallback_contacts = unaffected_contacts(&fetch(connect).await?);
-    request_change(connect, request).await?;
+async fn change(
+    contact: &Contact,
+    operation: Operation,
+    changed: NodeId,
+    goal: &str,
+) -> Result<(), BoxError> {
+    let mut admin = Admin::connect(&contact.node()?).await?;
+    // This also waits until the node has noticed a member that has just stopped, so that it can refuse a
+    // change that costs the majority.
+    let cluster = admin.status().await?;
+    admin.change(&Request::Change(operation)).await?;
 
-    let mut contact = connect.clone();
     let mut printed_state = String::new();
     let started = Instant::now();
-    loop {
-        let nodes = match fetch(&contact).await {
+    while started.elapsed() < COMPLETION_TIMEOUT {
+        let nodes = match admin.members().await {
             Ok(nodes) => nodes,
-            // The contact may be the removed node, which has stopped. Ask another node.
-            Err(error) => {
-                let no_contact_error =
-                    || format!("the change continues, and `quorate members` shows how far it is: {error}");
-                contact = fallback_contacts.pop().ok_or_else(no_contact_error)?;
-                continue;
-            }
+            Err(error) => match reconnect(&admin, &cluster, changed).await {
+                Some(other) => {
+                    admin = other;
+                    continue;
+                }
+                // The only node that can be reached from here stops once it has left.
+                None if cluster.node == changed && goal == REMOVED => {
+                    println!("node {} has accepted to be removed, and no longer answers.", changed.get());
+                    println!(
+                        "Before you switch it off, confirm that with `quorate members` at another node."
+                    );
+                    return Ok(());
+                }
+                None => {
+                    return Err(format!(
+                        "the change continues, and `quorate members` shows how far it is: {error}"
+                    )
+                    .into());
+                }
+            },
         };
-        // Refresh the other contacts, because the first list may be outdated: a node that has just started
-        // lists the members of its snapshot until it has applied its log.
-        fallback_contacts = unaffected_contacts(&nodes);
 
         // A removed node is no longer listed after a while.
         let node = nodes.iter().find(|node| node.id == changed.get());
@@ -107,56 +137,57 @@ async fn change(connect: &Endpoint, request: &[&str], changed: NodeId, goal: &st
         if printed_state == goal {
             return Ok(());
         }
-        if started.elapsed() > COMPLETION_TIMEOUT {
-            return Err(
-                "not all groups have made the change: they have no majority for it, or a new node is still \
-                        copying its data; they continue, and `quorate members` shows the progress"
-                    .into(),
-            );
-        }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+
+    Err("not all groups have made the change: they have no majority for it, or a new node is still copying \
+         its data; they continue, and `quorate members` shows the progress"
+        .into())
 }
 
-async fn request_change(connect: &Endpoint, request: &[&str]) -> Result<(), String> {
-    let changed = send_request_within(CHANGE_TIMEOUT, connect, request).await;
-    changed.map(drop).map_err(|error| format!("{connect}: {error}"))
+/// Connects to the cluster again, after the end of a connection. The address that has worked comes first,
+/// because it may be a load balancer.
+async fn reconnect(lost: &Admin, cluster: &ClusterReport, changed: NodeId) -> Option<Admin> {
+    tokio::time::sleep(POLL_INTERVAL).await;
+    if let Ok(mut admin) = Admin::connect(&lost.endpoint).await
+        && admin.status().await.is_ok_and(|status| status.cluster == cluster.cluster)
+    {
+        return Some(admin);
+    }
+
+    let others = cluster.members.iter().filter(|member| member.id != changed);
+    let reached = join_all(others.map(|member| lost.connect_to_member(cluster, member))).await;
+    reached.into_iter().flatten().next().map(|(admin, _)| admin)
 }
 
-/// Asks all nodes to transfer the leadership of their groups to the node `to`, until that node leads all
-/// groups or the time limit has passed. Prints how many groups the node leads.
-async fn transfer(to: NodeId, connect: &Endpoint) -> Result<(), BoxError> {
-    let nodes = fetch(connect).await?;
-    let number = to.get().to_string();
-    let voter = nodes.iter().find(|node| node.id == to.get() && node.state == MEMBER);
-    let voter =
-        voter.ok_or_else(|| format!("node {number} does not vote; `quorate members` lists the members"))?;
-    let address = voter.address.as_deref();
-    let target = connect.at(address.ok_or_else(|| format!("the address of node {number} is unknown"))?);
+/// Asks for the leadership of all groups for the node `to`, until it leads them or the time limit has passed.
+async fn transfer(to: NodeId, contact: &Contact) -> Result<(), BoxError> {
+    let mut admin = Admin::connect(&contact.node()?).await?;
+    let number = to.get();
 
     let started = Instant::now();
     loop {
-        let status =
-            send_request(&target, &["QUORATE.STATUS"]).await.map_err(|error| format!("{target}: {error}"))?;
-        let groups = field(&status, "groups").and_then(items).unwrap_or_default();
-        let is_leader = |group: &&_| field(group, "role").and_then(text).as_deref() == Some("leader");
-        let led_groups = groups.iter().filter(is_leader).count();
-        if led_groups == groups.len() || started.elapsed() > TRANSFER_TIMEOUT {
-            println!("node {number} leads {led_groups} of {} groups", groups.len());
+        let mut members = admin.status().await?.members.into_iter();
+        let voter = members.find(|member| member.id == to && member.role == Some(Role::Voter));
+        let voter = voter
+            .ok_or_else(|| format!("node {number} does not vote; `quorate members` lists the members"))?;
+        let groups = voter.report.ok_or_else(|| format!("node {number} does not answer; start it"))?.groups;
+
+        let led_groups = groups.iter().filter(|group| group.leader == Some(to)).count();
+        let summary = format!("node {number} leads {led_groups} of {} groups", groups.len());
+        if led_groups == groups.len() {
+            println!("{summary}");
             return Ok(());
         }
+        if started.elapsed() > TRANSFER_TIMEOUT {
+            return Err(
+                format!("{summary}: it is behind, or has just handed over; see `quorate status`").into()
+            );
+        }
 
-        transfer_leaderships(connect, to.get()).await?;
+        admin.call(&Request::Transfer(to)).await?;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-pub(crate) async fn fetch(connect: &Endpoint) -> Result<Vec<NodeMembership>, BoxError> {
-    let reply = send_request_within(CHANGE_TIMEOUT, connect, &["QUORATE.NODES"])
-        .await
-        .map_err(|error| format!("{connect}: {error}"))?;
-    let nodes = text(&reply).and_then(|text| serde_json::from_str(&text).ok());
-    nodes.ok_or_else(|| format!("{connect}: unexpected reply; is this a quorate node?").into())
 }
 
 /// A row fits 80 columns with any IPv4 addresses.

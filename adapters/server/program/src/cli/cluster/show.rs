@@ -1,9 +1,9 @@
 //! Nodes and their groups, as rows of a table and as JSON.
 
+use quorate::cluster::{DiskReport, GroupReport, Role};
 use quorate::raft::Status;
 use quorate::{GroupId, NodeId};
-use quorate_frontend::DiskStatus;
-use quorate_server::GroupStatus;
+use quorate_driver::admin::{GroupStatus, MemberReport};
 use serde::Serialize;
 
 /// A node, as `status` and `dev` show it.
@@ -17,7 +17,7 @@ pub(crate) struct NodeStatus {
     /// counts towards a majority.
     pub(crate) data_lost: bool,
     /// The disk, if known.
-    pub(crate) disk: Option<DiskStatus>,
+    pub(crate) disk: Option<DiskReport>,
     /// Empty if the node cannot be reached.
     pub(crate) groups: Vec<GroupStatus>,
 }
@@ -26,6 +26,28 @@ impl NodeStatus {
     /// A node that does not answer.
     pub(crate) const fn unreachable(id: u64, address: Option<String>) -> Self {
         Self { id, address, reachable: false, data_lost: false, disk: None, groups: Vec::new() }
+    }
+
+    /// The status that a member has reported.
+    pub(crate) fn reported(member: &MemberReport) -> Self {
+        let unreachable = Self::unreachable(member.id.get(), member.address.clone());
+        let Some(report) = &member.report else { return unreachable };
+
+        let role = |group: &GroupReport| match member.role {
+            _ if group.leader == Some(member.id) => "leader",
+            Some(Role::Learner) => "learner",
+            Some(Role::Spare) => "spare",
+            Some(Role::Voter) | None => "follower",
+        };
+        let groups = report.groups.iter().map(|group| GroupStatus {
+            group: group.group.get(),
+            role: role(group).into(),
+            term: group.term.get(),
+            leader: group.leader.map(NodeId::get),
+            commit: group.commit.get(),
+            applied: group.applied.get(),
+        });
+        Self { reachable: true, disk: report.disk, groups: groups.collect(), ..unreachable }
     }
 
     /// The status of a stopped node of `quorate dev`. `groups` is the last status from before the stop, and
@@ -68,7 +90,7 @@ pub(crate) fn status_rows(nodes: &[NodeStatus]) -> Vec<String> {
     let reachable = rows.into_iter().map(|(group, node)| {
         let leader = group.leader.map_or("-".to_owned(), |leader| leader.to_string());
         let numbers = [group.group, node.id, group.term, group.commit, group.applied];
-        let [number, id, term, commit, applied] = numbers.map(|number| number.to_string());
+        let [number, id, term, commit, applied] = numbers.map(shorten);
         format_row([&number, &id, &group.role, &term, &leader, &commit, &applied, &address(node)])
     });
     let unreachable = nodes.iter().filter(|node| !node.reachable).map(|node| {
@@ -76,6 +98,12 @@ pub(crate) fn status_rows(nodes: &[NodeStatus]) -> Vec<String> {
         format_row(["-", &node.id.to_string(), role, "-", "-", "-", "-", &address(node)])
     });
     reachable.chain(unreachable).collect()
+}
+
+/// A number in at most nine columns. The indexes of a restored cluster are longer, but differ only at the
+/// end.
+fn shorten(number: u64) -> String {
+    if number < 1_000_000_000 { number.to_string() } else { format!("…{:08}", number % 100_000_000) }
 }
 
 /// A row fits 80 columns with any IPv4 address.

@@ -1,16 +1,15 @@
 //! `quorate status`: requests the status of each node and prints it.
 
+use crate::cli::admin::Admin;
 use crate::cli::arguments::{Output, StatusArgs, StatusWatchArgs};
-use crate::cli::client::{fetch_members, field, items, no_member_answers, number, send_request, text};
 use crate::cli::cluster::show::{NodeStatus, status_rows, table_heading};
 use crate::cli::endpoint::Endpoint;
 use crate::cli::error::BoxError;
-use crate::cli::terminal::LiveText;
+use crate::cli::terminal::{LiveText, wrap};
 use futures_util::future::join_all;
+use quorate::cluster::{self, Problem, Role};
 use quorate::raft;
-use quorate_frontend::DiskStatus;
-use quorate_server::GroupStatus;
-use redis_protocol::resp2::types::OwnedFrame;
+use quorate_driver::admin::{ClusterReport, MemberReport};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -28,6 +27,8 @@ struct ClusterStatus {
     groups: Vec<GroupLeader>,
     nodes: Vec<NodeStatus>,
     redundancy: Option<Redundancy>,
+    /// The version of the application that the cluster uses.
+    version: u8,
     #[serde(flatten)]
     findings: Findings,
 }
@@ -47,13 +48,75 @@ struct Findings {
     /// Peer addresses of nodes whose history has diverged, because they were started from copies of this
     /// cluster's data directories.
     other_histories: BTreeSet<String>,
-    stalls: Vec<Stall>,
+    stalls: BTreeSet<Stall>,
     /// Writes that add data are refused, because disks are almost full.
     refuses_data: bool,
+    /// The problems that have no field of their own.
+    problems: Vec<NodeProblem>,
+}
+
+#[derive(Debug, Serialize)]
+struct NodeProblem {
+    node: u64,
+    cause: String,
+}
+
+impl Findings {
+    fn of(cluster: &ClusterReport) -> Self {
+        let mut findings = Self::default();
+        for member in &cluster.members {
+            if member.role == Some(Role::Voter) {
+                findings.voters.insert(member.id.get());
+            }
+            if let Some(report) = &member.report {
+                findings.add_report(member.id.get(), report);
+            }
+        }
+        findings
+    }
+
+    fn add_report(&mut self, node: u64, report: &cluster::Report) {
+        self.refuses_data |= report.refuses_data;
+        self.problems.extend(report.application_problem.clone().map(|cause| NodeProblem { node, cause }));
+
+        for group in &report.groups {
+            if let Some(stall) = group.stall {
+                self.stalls.insert(Stall { node, group: group.group.get(), cause: stall.to_string() });
+            }
+        }
+        for problem in &report.problems {
+            self.add_problem(node, problem);
+        }
+    }
+
+    fn add_problem(&mut self, node: u64, problem: &Problem) {
+        match problem {
+            Problem::LostData(lost) => _ = self.lost.insert(lost.get()),
+            Problem::AwaitsId(_) => _ = self.lost.insert(node),
+            Problem::Diverged(diverged) => _ = self.diverged_nodes.insert(diverged.get()),
+            Problem::OtherCluster { address, .. } => _ = self.other_clusters.insert(address.clone()),
+            Problem::OtherHistory { address } => _ = self.other_histories.insert(address.clone()),
+            Problem::Differs { group, node: other } => {
+                let nodes = [node.min(other.get()), node.max(other.get())];
+                self.differing_states.insert(DifferingStates { group: group.get(), nodes });
+            }
+            // A node with many writes queued behind a hung disk stops reading, and sends no report itself.
+            Problem::HungDisk(hung) => {
+                self.stalls.insert(Stall {
+                    node: hung.get(),
+                    group: 0,
+                    cause: raft::Stall::Disk.to_string(),
+                });
+            }
+            // The groups of the report show a stall sooner.
+            Problem::Stalled { .. } => {}
+            other => self.problems.push(NodeProblem { node, cause: other.to_string() }),
+        }
+    }
 }
 
 /// A node that cannot commit in a group.
-#[derive(Debug, Serialize)]
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 struct Stall {
     node: u64,
     group: u64,
@@ -153,42 +216,32 @@ pub(crate) async fn run(arguments: &StatusWatchArgs) -> Result<ExitCode, BoxErro
     }
 }
 
-/// Requests the status of each member that `contact` lists.
-async fn collect(contact: &Endpoint) -> Result<(Vec<NodeStatus>, Findings), BoxError> {
-    let members = fetch_members(contact).await?;
-    let fetch = async |node: &Endpoint| send_request(node, &["QUORATE.STATUS"]).await.ok();
-    let cluster = fetch(contact).await.and_then(|reply| text(field(&reply, "cluster")?));
-    let replies = members.iter().map(async |(_, address)| fetch(&contact.at(address.as_ref()?)).await);
+/// Requests the reports of all members from `contact`. A member that `contact` cannot reach is asked
+/// directly.
+async fn collect(contact: &Endpoint) -> Result<ClusterReport, BoxError> {
+    let mut admin = Admin::connect(contact).await?;
+    let cluster = admin.status().await?;
 
-    let mut nodes = Vec::new();
-    let mut findings = Findings::default();
-    for ((id, address), reply) in members.iter().zip(join_all(replies).await) {
-        // Another node may listen at this address by now.
-        let is_member = |reply: &OwnedFrame| {
-            field(reply, "id").and_then(number) == Some(*id)
-                && field(reply, "cluster").and_then(text) == cluster
-        };
-        let unreachable_status = NodeStatus::unreachable(*id, address.clone());
-        let reported_status = match reply {
-            Some(reply) if is_member(&reply) => parse_node_status(&reply, &unreachable_status, &mut findings),
-            Some(_) | None => None,
-        };
-        nodes.push(reported_status.unwrap_or(unreachable_status));
-    }
-    if !nodes.iter().any(|node| node.reachable) {
-        return Err(no_member_answers(contact, &members).into());
-    }
-
-    for node in &mut nodes {
-        node.data_lost = findings.lost.contains(&node.id);
-    }
-    Ok((nodes, findings))
+    let ask_directly = async |member: &MemberReport| {
+        let (_, own_view) = admin.connect_to_member(&cluster, member).await?;
+        own_view.members.into_iter().find(|listed| listed.id == member.id)?.report
+    };
+    let members = cluster.members.iter().map(async |member| match member.report {
+        Some(_) => member.clone(),
+        None => MemberReport { report: ask_directly(member).await, ..member.clone() },
+    });
+    Ok(ClusterReport { members: join_all(members).await, ..cluster })
 }
 
 /// Collects the status of all nodes, formats it as a table or as JSON, and derives the exit code.
 async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
     let StatusArgs { contact, output } = arguments;
-    let (nodes, findings) = collect(&contact.node()?).await?;
+    let cluster = collect(&contact.node()?).await?;
+    let findings = Findings::of(&cluster);
+    let nodes = Vec::from_iter(cluster.members.iter().map(|member| NodeStatus {
+        data_lost: findings.lost.contains(&member.id.get()),
+        ..NodeStatus::reported(member)
+    }));
     let groups = group_leaders(&nodes);
     let redundancy = Redundancy::of(&findings, &nodes);
 
@@ -200,7 +253,8 @@ async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
     let is_leader_stalled = findings.stalls.iter().any(|stall| {
         groups.iter().any(|group| group.group == stall.group && group.leader == Some(stall.node))
     });
-    let accepts_writes = leaderless.is_empty() && !findings.refuses_data && !is_leader_stalled;
+    let accepts_writes =
+        !groups.is_empty() && leaderless.is_empty() && !findings.refuses_data && !is_leader_stalled;
     let exit_code = if !accepts_writes {
         ExitCode::from(NO_WRITES_STATUS)
     } else if has_two_histories {
@@ -213,14 +267,38 @@ async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
     let warning = if may_warn { redundancy.and_then(Redundancy::warning) } else { None };
     let lines = match output {
         Some(Output::Json) => {
-            vec![serde_json::to_string(&ClusterStatus { groups, nodes, redundancy, findings })?]
+            vec![serde_json::to_string(&ClusterStatus {
+                groups,
+                nodes,
+                redundancy,
+                version: cluster.version,
+                findings,
+            })?]
         }
         None => {
             let problems = problems(&nodes, &leaderless, &findings);
-            [table_heading()].into_iter().chain(status_rows(&nodes)).chain(problems).collect()
+            [table_heading()]
+                .into_iter()
+                .chain(status_rows(&nodes))
+                .chain(problems)
+                .chain(pending_upgrade(&cluster))
+                .collect()
         }
     };
     Ok(Report { text: lines.join("\n"), warning, exit_code })
+}
+
+/// The next step of an upgrade that has begun.
+fn pending_upgrade(cluster: &ClusterReport) -> Option<String> {
+    let active = cluster.version;
+    let latest =
+        cluster.members.iter().map(|member| member.version).max().filter(|latest| *latest > active)?;
+    let outdated = cluster.members.iter().filter(|member| member.version < latest);
+
+    Some(match Vec::from_iter(outdated.map(|member| member.id.get().to_string())).join(", ").as_str() {
+        "" => format!("\nversion {active} is active; `quorate upgrade` activates version {latest}."),
+        nodes => format!("\nversion {active} is active; node {nodes} cannot run version {latest} yet."),
+    })
 }
 
 /// Describes each problem of the cluster for an operator, with its remedy.
@@ -229,7 +307,7 @@ fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) ->
     if !leaderless.is_empty() {
         lines.push(format!(
             "\nno leader in group {}: {} of {} nodes answer. A leader needs a majority of the voters.\n\
-             Until there is one, the keys and locks of the group cannot be used.",
+             Until there is one, the data and locks of the group cannot be used.",
             leaderless.join(", "),
             nodes.iter().filter(|node| node.reachable).count(),
             nodes.len()
@@ -244,6 +322,10 @@ fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) ->
     }
     for (node, Stall { group, cause, .. }) in first_stalls {
         lines.push(format!("\nnode {node} cannot commit in group {group}:\n{}.", cause.replace(": ", ":\n")));
+    }
+
+    for NodeProblem { node, cause } in &findings.problems {
+        lines.push(format!("\n{}", wrap(&format!("node {node}: {cause}."))));
     }
 
     for node in nodes.iter().filter(|node| node.data_lost) {
@@ -290,8 +372,8 @@ fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) ->
     for (id, disk) in nodes.iter().filter_map(|node| Some((node.id, node.disk.as_ref()?))) {
         if disk.almost_full {
             lines.push(format!(
-                "\nnode {id} has {} of {} MiB left on its disk. Writes that add data are refused\n\
-                 while half of the voters or more have too little: delete keys, or free space.",
+                "\nnode {id} has {} of {} MiB left on its disk: delete data, or free space.\n\
+                 The lock server refuses new data while half of the voters have too little.",
                 disk.free_bytes >> 20,
                 disk.total_bytes >> 20
             ));
@@ -315,56 +397,6 @@ fn group_leaders(nodes: &[NodeStatus]) -> Vec<GroupLeader> {
         .collect()
 }
 
-/// Parses the reply of `node`, and adds what the reply reports about the cluster to `findings`.
-fn parse_node_status(reply: &OwnedFrame, node: &NodeStatus, findings: &mut Findings) -> Option<NodeStatus> {
-    let list = |name| field(reply, name).and_then(items).unwrap_or_default().iter();
-    let groups = list("groups").map(parse_group_status).collect::<Option<_>>()?;
-
-    findings.voters.extend(list("voters").filter_map(number));
-    findings.lost.extend(list("data-lost").filter_map(number));
-    findings.diverged_nodes.extend(list("diverged").filter_map(number));
-    findings.other_clusters.extend(list("other-clusters").filter_map(text));
-    findings.other_histories.extend(list("other-histories").filter_map(text));
-    findings.stalls.extend(list("stalls").filter_map(|stall| {
-        Some(Stall {
-            node: node.id,
-            group: number(field(stall, "group")?)?,
-            cause: text(field(stall, "cause")?)?,
-        })
-    }));
-    findings.refuses_data |= field(reply, "refuses-data").and_then(number) == Some(1);
-    findings.differing_states.extend(list("state-differs").filter_map(|differing| {
-        let [group, other] = ["group", "node"].map(|name| field(differing, name).and_then(number));
-        Some(DifferingStates { group: group?, nodes: [node.id.min(other?), node.id.max(other?)] })
-    }));
-
-    let disk = field(reply, "disk").and_then(parse_disk_status);
-    Some(NodeStatus { reachable: true, disk, groups, ..node.clone() })
-}
-
-/// Parses the disk status of a node. Returns `None` if the node has no disk or has not measured its free
-/// space yet.
-fn parse_disk_status(reply: &OwnedFrame) -> Option<DiskStatus> {
-    let number_of = |name| number(field(reply, name)?);
-    Some(DiskStatus {
-        total_bytes: number_of("total-bytes")?,
-        free_bytes: number_of("free-bytes")?,
-        almost_full: number_of("almost-full")? != 0,
-    })
-}
-
-fn parse_group_status(reply: &OwnedFrame) -> Option<GroupStatus> {
-    let number_of = |name| number(field(reply, name)?);
-    Some(GroupStatus {
-        group: number_of("group")?,
-        role: text(field(reply, "role")?)?,
-        term: number_of("term")?,
-        leader: number_of("leader"),
-        commit: number_of("commit")?,
-        applied: number_of("applied")?,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -377,7 +409,7 @@ mod tests {
         let findings = Findings {
             voters: (1..=5).collect(),
             lost: [1].into(),
-            stalls: vec![stall(2, raft::Stall::Disk), stall(3, raft::Stall::NoLeader)],
+            stalls: [stall(2, raft::Stall::Disk), stall(3, raft::Stall::NoLeader)].into(),
             ..Findings::default()
         };
         assert_eq!(Redundancy::of(&findings, &nodes).and_then(|it| it.tolerated_failures), Some(0));

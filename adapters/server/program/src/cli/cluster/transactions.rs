@@ -1,21 +1,18 @@
 //! `quorate transactions`: lists in-doubt transactions and force-resolves them.
 
+use crate::cli::admin::{Admin, UNEXPECTED};
 use crate::cli::arguments::{Decision, Output, StatusArgs, TransactionsArgs, TransactionsCommand};
-use crate::cli::client::{
-    fetch_members, field, items, no_member_answers, number, send_request, send_request_within, text,
-};
-use crate::cli::endpoint::Endpoint;
+use crate::cli::client::{Protocol, field, items, number, text};
 use crate::cli::error::BoxError;
+use crate::cli::terminal::table;
 use futures_util::future::join_all;
+use quorate::{TxId, xa};
+use quorate_driver::admin::{Answer, PendingTransaction, Request};
 use redis_protocol::resp2::types::OwnedFrame;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
-
-/// Time limit for a forced decision. It is longer than the node's own timeout, so that the user sees the
-/// node's error message.
-const DECISION_TIMEOUT: Duration = Duration::from_secs(15);
 
 const SOME_IN_DOUBT: u8 = 3;
 const NOT_IN_DOUBT_STATUS: u8 = 4;
@@ -34,8 +31,8 @@ struct InDoubtTransaction {
 
 /// Output of `quorate transactions -o json`.
 #[derive(Debug, Serialize)]
-struct TransactionList {
-    transactions: Vec<InDoubtTransaction>,
+struct TransactionList<T> {
+    transactions: Vec<T>,
     /// Nodes that did not answer.
     unreachable: Vec<u64>,
 }
@@ -44,15 +41,63 @@ struct TransactionList {
 pub(crate) async fn run(arguments: &TransactionsArgs) -> Result<ExitCode, BoxError> {
     match &arguments.command {
         None => list(&arguments.list).await,
-        Some(TransactionsCommand::Force { transaction, outcome, contact }) => {
-            decide_heuristically(transaction, *outcome, &contact.node()?).await
+        Some(TransactionsCommand::Force { transaction, outcome, here, contact }) => {
+            force(Admin::connect(&contact.node()?).await?, *transaction, *outcome, *here).await
         }
     }
 }
 
 async fn list(arguments: &StatusArgs) -> Result<ExitCode, BoxError> {
     let StatusArgs { contact, output } = arguments;
-    let in_doubt = collect_in_doubt(&contact.node()?).await?;
+    let admin = Admin::connect(&contact.node()?).await?;
+    let count = match admin.protocol {
+        Protocol::Redis => list_over_groups(admin, *output).await?,
+        Protocol::Replica => list_over_resources(admin, *output).await?,
+    };
+    Ok(if count == 0 { ExitCode::SUCCESS } else { ExitCode::from(SOME_IN_DOUBT) })
+}
+
+/// Prints the pending transactions of the library's `Transactions`, and returns their number.
+async fn list_over_resources(mut admin: Admin, output: Option<Output>) -> Result<usize, BoxError> {
+    let Answer::Transactions(transactions) = admin.call(&Request::Transactions).await? else {
+        return Err(UNEXPECTED.into());
+    };
+    let silent = admin.status().await?.members.into_iter().filter(|member| member.report.is_none());
+    let list = TransactionList { transactions, unreachable: silent.map(|member| member.id.get()).collect() };
+
+    match output {
+        Some(Output::Json) => println!("{}", serde_json::to_string(&list)?),
+        None => {
+            let rows = list.transactions.iter().flat_map(resource_rows);
+            println!("{}", table(["transaction", "age", "state", "resource"], rows));
+            for node in &list.unreachable {
+                println!("node {node} cannot be reached");
+            }
+        }
+    }
+    Ok(list.transactions.len())
+}
+
+/// One row for each resource that has not finished a transaction as decided.
+fn resource_rows(transaction: &PendingTransaction) -> Vec<[String; 4]> {
+    let PendingTransaction { transaction, since_ms, state, pending, mixed, .. } = transaction;
+    let age = humantime::format_duration(Duration::from_secs(since_ms / 1000));
+
+    let pending = pending.iter().map(|address| format!("pending at {address}"));
+    let mut resources =
+        Vec::from_iter(pending.chain(mixed.iter().map(|address| format!("mixed at {address}"))));
+    if resources.is_empty() {
+        resources.push("-".into());
+    }
+    resources
+        .into_iter()
+        .map(|resource| [transaction.clone(), age.to_string(), state.clone(), resource])
+        .collect()
+}
+
+/// Prints the in-doubt transactions of the lock server, and returns their number.
+async fn list_over_groups(admin: Admin, output: Option<Output>) -> Result<usize, BoxError> {
+    let in_doubt = collect_in_doubt(admin).await?;
     match output {
         Some(Output::Json) => println!("{}", serde_json::to_string(&in_doubt)?),
         None => {
@@ -68,33 +113,40 @@ async fn list(arguments: &StatusArgs) -> Result<ExitCode, BoxError> {
             }
         }
     }
-
-    Ok(if in_doubt.transactions.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(SOME_IN_DOUBT) })
+    Ok(in_doubt.transactions.len())
 }
 
 fn format_row([transaction, group, commit_group, since, state]: [&str; 5]) -> String {
     format!("{transaction:<16}  {group:>5}  {commit_group:>10}  {since:>17}  {state}")
 }
 
-/// Collects the in-doubt transactions of all nodes. If several nodes report the same transaction, the report
-/// with the longest time is kept.
-async fn collect_in_doubt(node: &Endpoint) -> Result<TransactionList, BoxError> {
-    let members = fetch_members(node).await?;
-    let requests = members.iter().map(|(id, address)| async move {
-        let reply = match address {
-            Some(address) => send_request(&node.at(address), &["QUORATE.TRANSACTIONS"]).await.ok(),
-            None => None,
-        };
+/// Collects the in-doubt transactions of all nodes that can be reached from here. If several nodes report the
+/// same transaction, the report with the longest time is kept.
+async fn collect_in_doubt(mut admin: Admin) -> Result<TransactionList<InDoubtTransaction>, BoxError> {
+    const COMMAND: &str = "QUORATE.TRANSACTIONS";
+
+    let cluster = admin.status().await?;
+    let own_reply = admin.redis(COMMAND).await?;
+    let ask_directly = async |member| {
+        let (mut other, _) = admin.connect_to_member(&cluster, member).await?;
+        other.redis(COMMAND).await.ok()
+    };
+    let requests = cluster.members.iter().map(async |member| {
+        let reply =
+            if member.id == cluster.node { Some(own_reply.clone()) } else { ask_directly(member).await };
         let reported: Option<Vec<_>> =
             reply.and_then(|reply| items(&reply)?.iter().map(parse_in_doubt).collect());
-        (*id, reported)
+        (member, reported)
     });
 
     let mut longest_reports = BTreeMap::<(String, u64), InDoubtTransaction>::new();
     let mut unreachable = Vec::new();
-    for (id, reported) in join_all(requests).await {
+    for (member, reported) in join_all(requests).await {
         let Some(reported) = reported else {
-            unreachable.push(id);
+            // Each node has all groups. If the first node reaches the member, they replicate the same logs.
+            if member.report.is_none() {
+                unreachable.push(member.id.get());
+            }
             continue;
         };
         for entry in reported {
@@ -105,9 +157,6 @@ async fn collect_in_doubt(node: &Endpoint) -> Result<TransactionList, BoxError> 
         }
     }
 
-    if unreachable.len() == members.len() {
-        return Err(no_member_answers(node, &members).into());
-    }
     Ok(TransactionList { transactions: longest_reports.into_values().collect(), unreachable })
 }
 
@@ -123,33 +172,27 @@ fn parse_in_doubt(reply: &OwnedFrame) -> Option<InDoubtTransaction> {
     })
 }
 
-/// Force-resolves a transaction in each group where it is in doubt.
-async fn decide_heuristically(
-    transaction: &str,
-    outcome: Decision,
-    connect: &Endpoint,
-) -> Result<ExitCode, BoxError> {
-    let outcome = match outcome {
-        Decision::Commit => "commit",
-        Decision::Abort => "abort",
+/// Decides a transaction wherever it is in doubt, or only in the resource of the node.
+async fn force(mut admin: Admin, tx: TxId, outcome: Decision, is_local: bool) -> Result<ExitCode, BoxError> {
+    let (decision, verb) = match outcome {
+        Decision::Commit => (xa::Decision::Commit, "commit"),
+        Decision::Abort => (xa::Decision::Abort, "abort"),
     };
-    eprintln!(
-        "quorate: forcing {transaction} to {outcome}; if its commit group decided otherwise, it takes \
-         effect in part"
-    );
+    eprintln!("quorate: forcing {tx} to {verb}; if it was decided otherwise, it takes effect in part");
 
-    let reply =
-        send_request_within(DECISION_TIMEOUT, connect, &["QUORATE.FORCE", transaction, outcome]).await;
-    let resolved = reply.map_err(|error| format!("{connect}: {error}; see `quorate transactions`"))?;
-    match number(&resolved) {
-        Some(0) => {
-            eprintln!("quorate: {transaction} is not in doubt on {connect}; nothing was changed");
-            Ok(ExitCode::from(NOT_IN_DOUBT_STATUS))
-        }
-        Some(groups) => {
-            println!("{transaction}: {outcome} in {groups} group{}", if groups == 1 { "" } else { "s" });
-            Ok(ExitCode::SUCCESS)
-        }
-        None => Err(format!("{connect}: unexpected reply; is this a quorate node?").into()),
+    let request = if is_local { Request::ResolveHere(tx, decision) } else { Request::Resolve(tx, decision) };
+    let answer =
+        admin.call(&request).await.map_err(|error| format!("{error}; see `quorate transactions`"))?;
+    if answer == Answer::Found(false) {
+        eprintln!("quorate: {tx} is not in doubt on {}; nothing was changed", admin.endpoint);
+        return Ok(ExitCode::from(NOT_IN_DOUBT_STATUS));
     }
+    println!("{tx}: {verb}");
+    if is_local {
+        eprintln!(
+            "quorate: only the node at {} has decided; the list changes with a majority",
+            admin.endpoint
+        );
+    }
+    Ok(ExitCode::SUCCESS)
 }
