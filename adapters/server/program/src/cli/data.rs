@@ -2,4 +2,5 @@
 
 pub(crate) mod archive;
 pub(crate) mod export;
+pub(crate) mod inspect;
 pub(crate) mod recover;

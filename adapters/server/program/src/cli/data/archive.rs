@@ -2,27 +2,27 @@
 
 mod file;
 
+use crate::cli::admin::Admin;
 use crate::cli::arguments::{BackupArgs, BackupCommand, Output, RestoreArgs};
-use crate::cli::client::{
-    Client, NO_ANSWER, field, number, send_request, transfer_leaderships, with_timeout,
-};
-use crate::cli::cluster::membership;
-use crate::cli::data::recover::finish_bootstrap;
+use crate::cli::client::{NO_ANSWER, Protocol};
+use crate::cli::data::recover::{bootstrap_server, print_replica_steps};
 use crate::cli::endpoint::Endpoint;
 use crate::cli::error::BoxError;
 use crate::cli::node::prepare::check_unused;
 use crate::cli::node::settings::NodeSettings;
 use crate::cli::node::stop;
-use file::{Key, open};
-use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+use crate::cli::terminal::spinner;
+use bytes::Bytes;
+use file::{Key, open, open_of_replica};
+use indicatif::{HumanBytes, ProgressStyle};
+use quorate::cluster::Role;
+use quorate_driver::admin::Request;
+use quorate_driver::replica::offline;
 use quorate_server::{BackupHeader, check_backup, restore_backup};
 use quorate_tokio::backup::{NewBackup, explain};
-use redis_protocol::resp2::types::OwnedFrame;
 use std::path::Path;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-/// Time limit for one block.
-const BLOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time within which the node has to become the leader of all groups.
 const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause between two requests for the first block.
@@ -41,6 +41,10 @@ pub(crate) async fn run(arguments: &BackupArgs) -> Result<(), BoxError> {
         (None, Some(file)) => {
             let node = contact.node()?;
             let key = Key::read(encryption)?;
+            let key_file = encryption.key.as_deref().and_then(|path| path.canonicalize().ok());
+            if key_file.is_some() && key_file == file.canonicalize().ok() {
+                return Err("the backup would overwrite its key; choose another file".into());
+            }
             let stopped = stop::requested()?;
 
             let created = tokio::select! {
@@ -56,32 +60,42 @@ pub(crate) async fn run(arguments: &BackupArgs) -> Result<(), BoxError> {
 /// Downloads a backup from a node block by block into a new file, and shows the progress.
 async fn create(connect: &Endpoint, path: &Path, key: &Key) -> Result<(), BoxError> {
     let mut file = NewBackup::create(path, key.0.as_ref())?;
-    let (mut client, header_block) = first_block(connect).await?;
-    let header: BackupHeader = serde_json::from_slice(&header_block)?;
-    file.blocks.write_block(&header_block)?;
+    let progress = spinner("waiting for a copy of the state");
+    let (mut admin, header) = first_block(connect).await?;
+    file.blocks.write_block(&header)?;
 
-    let style = ProgressStyle::with_template("{bar:40} {bytes} of about {total_bytes}, {bytes_per_sec}")?;
-    let progress = ProgressBar::new(header.groups.iter().map(|group| group.bytes).sum()).with_style(style);
-    while let Some(block) = next_block(&mut client).await? {
+    let (content, template) = match offline::BackupHeader::decode(&header) {
+        Some(header) => {
+            (format!("the application '{}'", header.application), "{spinner} {bytes}, {bytes_per_sec}")
+        }
+        None => {
+            let BackupHeader { groups, .. } = serde_json::from_slice(&header)?;
+            progress.set_length(groups.iter().map(|group| group.bytes).sum());
+            let keys: u64 = groups.iter().map(|group| group.keys).sum();
+            (format!("{keys} keys"), "{bar:40} {bytes} of about {total_bytes}, {bytes_per_sec}")
+        }
+    };
+    progress.set_style(ProgressStyle::with_template(template)?);
+
+    while let Some(block) = admin.block(&Request::NextBlock).await? {
         file.blocks.write_block(&block)?;
         progress.inc(block.len() as u64);
     }
     progress.finish_and_clear();
 
     let bytes = file.finish()?;
-    let keys: u64 = header.groups.iter().map(|group| group.keys).sum();
-    println!("{}: {keys} keys, {}", path.display(), HumanBytes(bytes));
+    println!("{}: {content}, {}", path.display(), HumanBytes(bytes));
     Ok(())
 }
 
 /// Requests the first block of a backup, and returns it with the connection for the other blocks. Retries
 /// while the node starts, joins its cluster, or becomes the leader of all groups.
-async fn first_block(connect: &Endpoint) -> Result<(Client, Vec<u8>), BoxError> {
+async fn first_block(connect: &Endpoint) -> Result<(Admin, Bytes), BoxError> {
     let started = Instant::now();
     loop {
-        let error = match try_first_block(connect).await {
+        let error = match try_first_block(connect, started).await {
             Ok(first) => return Ok(first),
-            Err(error) => error.to_string(),
+            Err(error) => error,
         };
 
         let mentions_any = |texts: [&str; 2]| texts.iter().any(|text| error.contains(text));
@@ -97,37 +111,52 @@ async fn first_block(connect: &Endpoint) -> Result<(Client, Vec<u8>), BoxError> 
     }
 }
 
-/// Requests the first block of a backup once. If the node does not lead all groups, asks the other nodes to
-/// transfer their leaderships to it, and fails.
-async fn try_first_block(connect: &Endpoint) -> Result<(Client, Vec<u8>), BoxError> {
-    let nodes = membership::fetch(connect).await?;
-    let status = send_request(connect, &["QUORATE.STATUS"]).await?;
-    let id = field(&status, "id").and_then(number).ok_or("this is no quorate node")?;
-    // A voter is listed as joining until it has applied its log, so that state is accepted too.
-    let is_voter = |state: &str| state == "member" || state.starts_with("joining");
-    if nodes.iter().any(|node| node.id == id && !is_voter(&node.state)) {
-        return Err(format!("node {id} {NO_VOTE}").into());
+/// Requests the first block of a backup on one connection. A node of the lock server has to lead all groups
+/// for that, and asks the other nodes for their leaderships.
+async fn try_first_block(connect: &Endpoint, started: Instant) -> Result<(Admin, Bytes), String> {
+    let mut admin = Admin::connect(connect).await?;
+    let cluster = admin.status().await?;
+    let own_role =
+        cluster.members.iter().find(|member| member.id == cluster.node).and_then(|member| member.role);
+    if admin.protocol == Protocol::Redis && own_role != Some(Role::Voter) {
+        return Err(format!("node {} {NO_VOTE}", cluster.node.get()));
     }
 
-    let mut client = Client::connect(connect).await?;
-    let first = next_block(&mut client).await;
-    if first.as_ref().is_err_and(|error| error.to_string().starts_with("TRYAGAIN")) {
-        transfer_leaderships(connect, id).await?;
-    }
-    Ok((client, first?.ok_or("the node sent an empty backup")?))
-}
-
-/// Requests the next block of a backup. Returns `None` after the last block.
-async fn next_block(client: &mut Client) -> Result<Option<Vec<u8>>, BoxError> {
-    match with_timeout(BLOCK_TIMEOUT, client.request(&["QUORATE.BACKUP"])).await? {
-        OwnedFrame::BulkString(block) => Ok(Some(block)),
-        OwnedFrame::Null => Ok(None),
-        OwnedFrame::Error(error) => Err(error.into()),
-        _ => Err("unexpected reply; is this a quorate node?".into()),
+    loop {
+        match admin.block(&Request::Backup).await {
+            Err(error) if error.contains("TRYAGAIN") && started.elapsed() < LEAD_TIMEOUT => {}
+            first => return Ok((admin, first?.ok_or("the node sent an empty backup")?)),
+        }
+        admin.call(&Request::Transfer(cluster.node)).await?;
+        tokio::time::sleep(LEAD_INTERVAL).await;
     }
 }
 
 fn inspect(path: &Path, key: &Key, output: Option<Output>) -> Result<(), BoxError> {
+    let Some((header, blocks)) = open_of_replica(path, key)? else {
+        return inspect_of_server(path, key, output);
+    };
+    let progress = spinner("checking the backup");
+    let bytes = offline::check_backup(&header, blocks).map_err(|error| explain(path, &error))?;
+    drop(progress);
+
+    let offline::BackupHeader { application, cluster, created, last, .. } = header;
+    let cluster = format!("{:016x}", cluster.get());
+    if let Some(Output::Json) = output {
+        let fields = serde_json::json!({
+            "application": application, "cluster": cluster, "created": created, "last": last, "bytes": bytes,
+        });
+        println!("{fields}");
+        return Ok(());
+    }
+
+    let created = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(created));
+    println!("Backup of cluster {cluster}, made at {created}\n");
+    println!("the application '{application}': {} after entry {}", HumanBytes(bytes), last.index.get());
+    Ok(())
+}
+
+fn inspect_of_server(path: &Path, key: &Key, output: Option<Output>) -> Result<(), BoxError> {
     let header = check(path, key)?;
     if let Some(Output::Json) = output {
         println!("{}", serde_json::to_string(&header)?);
@@ -157,10 +186,21 @@ pub(crate) fn restore(arguments: RestoreArgs) -> Result<(), BoxError> {
     let RestoreArgs { file, encryption, node } = arguments;
     let key = Key::read(&encryption)?;
 
+    let progress = spinner("restoring the backup");
+    if let Some((header, blocks)) = open_of_replica(&file, &key)? {
+        offline::restore(&file, &header, blocks, &node.peer_address, &node.data)?;
+        drop(progress);
+        print_replica_steps(&header.application, &node.data);
+        return Ok(());
+    }
+
     // Check the whole backup before anything is written.
     check(&file, &key)?;
     check_unused(&node.data)?;
 
-    let id = restore_backup(open(&file, &key)?, &node.peer_address, &node.data)?;
-    finish_bootstrap(&node.data, id, &NodeSettings::prepared(&node))
+    bootstrap_server(&node.data, &NodeSettings::prepared(&node), |target| {
+        let id = restore_backup(open(&file, &key)?, &node.peer_address, target)?;
+        drop(progress);
+        Ok(id)
+    })
 }

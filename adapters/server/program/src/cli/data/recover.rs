@@ -5,38 +5,61 @@ use crate::cli::endpoint::is_loopback;
 use crate::cli::error::BoxError;
 use crate::cli::node::prepare::check_unused;
 use crate::cli::node::settings::NodeSettings;
-use quorate::{NodeId, Position};
+use crate::cli::terminal::{spinner, wrap};
+use quorate::{Application, NodeId, Position, Replicated, Space};
 use quorate_disk::Error;
-use quorate_frontend::Group;
+use quorate_driver::replica::offline;
 use quorate_server::{read_survivors, recover};
-use quorate_tokio::backup::Survivors;
+use quorate_tokio::backup::{Survivors, all_or_nothing};
 use std::path::{Path, PathBuf};
 
 /// File in a data directory that each write changes.
 const LAST_WRITTEN_FILE: &str = "mark";
 
+const MAJORITY: &str = "These nodes are a majority of the voters that their logs name. Unless the \
+    directories are old copies, they have every write that was acknowledged. Their last entries also take \
+    effect if they were not: check the transactions in doubt and the running sagas afterwards.";
+const REPLICA_RISK: &str = "Commands that were acknowledged after this entry are lost. Transactions that the \
+    last entries decide are listed as in doubt, and a saga may lack steps that its services have performed.";
+const SERVER_RISK: &str = "Writes that were acknowledged after these entries are lost, and a transaction \
+    over several groups may have taken effect in some of them only. A saga may lack steps that its services \
+    have performed: check the running ones before you start workers.";
+
 /// Shows what is left of a cluster. With `--accept-data-loss`, bootstraps a new cluster from those data.
 pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
-    let RecoverArgs { from, data, accept_data_loss, peer_address, listen } = arguments;
-    let survivors = read_survivors(from)?;
-    if survivors.last_entries().all(|(_, last)| last == Position::default()) {
-        return Err(format!(
-            "{} has no data; choose the directory of a node that still has them",
-            join(from)
-        )
-        .into());
+    let applications = arguments.from.iter().map(|directory| offline::application_of(directory));
+    match applications.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().next() {
+        Some(application) => recover_replica(&application, arguments)?,
+        None => recover_server(arguments)?,
     }
 
-    print_assessment(from, &survivors);
-    if !accept_data_loss {
-        return Err(format!(
-            "nothing was changed. If a majority of the nodes can still be started with their data, start \
-             them instead: then nothing is lost. Otherwise repeat this command with --accept-data-loss, \
-             which starts a new cluster in {}",
-            data.display()
-        )
-        .into());
+    let from = join(&arguments.from);
+    let advice = format!(
+        "Never start the nodes of the old cluster again. Keep {from} until you have checked the data."
+    );
+    println!("\n{}", wrap(&advice));
+    Ok(())
+}
+
+fn recover_replica(application: &str, arguments: &RecoverArgs) -> Result<(), BoxError> {
+    let survivors = offline::read_survivors(application, &arguments.from)?;
+    assess(arguments, &survivors, REPLICA_RISK)?;
+
+    let progress = spinner("copying the survivors");
+    offline::plan_recovery(application, survivors, &arguments.skip, &arguments.data)?;
+    drop(progress);
+
+    print_replica_steps(application, &arguments.data);
+    Ok(())
+}
+
+fn recover_server(arguments: &RecoverArgs) -> Result<(), BoxError> {
+    let RecoverArgs { from, data, skip, peer_address, listen, .. } = arguments;
+    let survivors = read_survivors(from)?;
+    if !skip.is_empty() {
+        return Err("--skip is for services on the library, and this is a lock server; omit it".into());
     }
+    assess(arguments, &survivors, SERVER_RISK)?;
     check_unused(data)?;
 
     // Use the first settings that can be read. A directory may have lost its settings, and a directory that
@@ -58,18 +81,71 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
         ..NodeSettings::default()
     };
 
-    let id = recover(survivors, &settings.peer_address, data)?;
-    finish_bootstrap(data, id, &settings)?;
-    println!(
-        "\nNever start the nodes of the old cluster again. Keep {} until you have checked the data.",
-        join(from)
-    );
-    Ok(())
+    bootstrap_server(data, &settings, |target| Ok(recover(survivors, &settings.peer_address, target)?))
 }
 
-/// Stores the settings of the first node of a recovered or restored cluster, and prints the next steps.
-pub(crate) fn finish_bootstrap(data: &Path, id: NodeId, settings: &NodeSettings) -> Result<(), BoxError> {
-    settings.store(data)?;
+/// Prints what a recovery would lose, and fails unless the operator has accepted that.
+fn assess<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>(
+    RecoverArgs { from, data, accept_data_loss, skip, .. }: &RecoverArgs,
+    survivors: &Survivors<Replicated<A, S, SESSIONS, REPLIES>>,
+    risk: &str,
+) -> Result<(), BoxError> {
+    if survivors.last_entries().all(|(_, last)| last == Position::default()) {
+        return Err(format!(
+            "{} has no data; choose the directory of a node that still has them",
+            join(from)
+        )
+        .into());
+    }
+
+    println!("The data in {} end with these entries:\n\n group  last entry  term", join(from));
+    for (group, last) in survivors.last_entries() {
+        println!("{:>6}  {:>10}  {:>4}", group.get(), last.index.get(), last.term.get());
+    }
+    println!("\n{}", wrap(if survivors.are_majority() { MAJORITY } else { risk }));
+    for command in skip {
+        println!("The command {command} is to be left out, if the log has it.");
+    }
+    print_files(from, survivors.damages());
+
+    if *accept_data_loss {
+        return Ok(());
+    }
+    let alternative = if skip.is_empty() {
+        "If a majority of the nodes can still be started with their data, start them instead"
+    } else {
+        "If the program can be corrected in time, restart the nodes with it instead"
+    };
+    Err(format!(
+        "nothing was changed. {alternative}: then nothing is lost. Otherwise repeat this command with \
+         --accept-data-loss, which starts a new cluster in {}",
+        data.display()
+    )
+    .into())
+}
+
+/// Prints the next steps for the first node of a recovered or restored service on the library.
+pub(crate) fn print_replica_steps(application: &str, data: &Path) {
+    let steps = format!(
+        "Start one node of '{application}' with the directory {}, which you may move but must not duplicate. \
+         Its address must be in the list of nodes that the program has, or the listed nodes bootstrap an \
+         empty cluster. Once it is ready, start the other listed nodes with empty directories, and then \
+         the rest.",
+        data.display()
+    );
+    println!("\n{}", wrap(&steps));
+}
+
+/// Lets `write` create the first node of a recovered or restored lock server, and prints the next steps.
+pub(crate) fn bootstrap_server(
+    data: &Path,
+    settings: &NodeSettings,
+    write: impl FnOnce(&Path) -> Result<NodeId, BoxError>,
+) -> Result<(), BoxError> {
+    let id = all_or_nothing(data, |target| {
+        settings.store(target)?;
+        write(target)
+    })?;
 
     let NodeSettings { peer_address, listen, advertise, security, .. } = settings;
     let is_local = is_loopback(peer_address) && is_loopback(listen);
@@ -99,20 +175,9 @@ pub(crate) fn finish_bootstrap(data: &Path, id: NodeId, settings: &NodeSettings)
     Ok(())
 }
 
-/// Prints where the surviving log of each group ends, which files are damaged, and when each directory was
-/// last written.
-fn print_assessment(from: &[PathBuf], state: &Survivors<Group>) {
-    println!("The data in {} end with these entries:\n\n group  last entry  term", join(from));
-    for (group, last) in state.last_entries() {
-        println!("{:>6}  {:>10}  {:>4}", group.get(), last.index.get(), last.term.get());
-    }
-    println!(
-        "\nWrites that were acknowledged after these entries are lost, and a transaction over\n\
-         several groups may have taken effect in some of them only. A saga may lack steps\n\
-         that its services have performed: check the running ones before you start workers."
-    );
-
-    for (_, damage) in state.damages() {
+/// Prints which files are damaged, and when each directory was last written.
+fn print_files<'s>(from: &[PathBuf], damages: impl Iterator<Item = (&'s Path, &'s Error)>) {
+    for (_, damage) in damages {
         if let Error::Corrupt { file, offset, evidence } = damage {
             println!("{} is damaged at byte {offset}: {evidence}. What followed it is lost.", file.display());
         }

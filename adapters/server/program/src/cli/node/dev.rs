@@ -17,10 +17,9 @@ use events::Events;
 use quorate::cluster::{Config, Identity, Start};
 use quorate::raft::Status;
 use quorate::{GroupId, NodeId};
+use quorate_driver::http::ShownLock;
 use quorate_frontend::Frontend;
-use quorate_server::{
-    HeldLock, MAX_CONNECTIONS, Replica, ReplicaConfig, Server, create_node, held_locks, open_disk,
-};
+use quorate_server::{MAX_CONNECTIONS, Replica, ReplicaConfig, Server, create_node, held_locks, open_disk};
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -358,7 +357,7 @@ impl Cluster {
     }
 
     /// The held locks, according to the first running node.
-    async fn locks(&self) -> Vec<HeldLock> {
+    async fn locks(&self) -> Vec<ShownLock> {
         let running = self.nodes.iter().find_map(|node| {
             if let NodeState::Running(running) = &node.state { Some(running) } else { None }
         });
@@ -368,7 +367,7 @@ impl Cluster {
 
     /// The lines of the screen: the status table, the legend if the terminal is tall enough, the health of
     /// the cluster, its locks and events, and the help for the keys.
-    fn screen_lines(&self, nodes: &[NodeStatus], locks: &[HeldLock], has_keys: bool) -> Vec<String> {
+    fn screen_lines(&self, nodes: &[NodeStatus], locks: &[ShownLock], has_keys: bool) -> Vec<String> {
         let running = self.nodes.iter().filter(|node| matches!(node.state, NodeState::Running(_))).count();
         let redundancy = Redundancy::new(self.nodes.len(), running);
         let health = match (redundancy.summary(), redundancy.tolerated_failures) {
@@ -495,7 +494,7 @@ fn paint_row(row: &str) -> String {
 }
 
 /// Describes a held lock in one line of the screen. The name and the holder are cut to 16 characters.
-fn lock_line(HeldLock { name, value, token, held_for, key_expires_in, waiters, .. }: &HeldLock) -> String {
+fn lock_line(ShownLock { name, value, token, held_for, key_expires_in, waiters, .. }: &ShownLock) -> String {
     let [name, holder] = [name, value].map(|text| {
         let text = text.escape_debug();
         if text.clone().count() <= 16 { text.to_string() } else { text.take(15).chain(['…']).collect() }
@@ -514,7 +513,7 @@ fn lock_line(HeldLock { name, value, token, held_for, key_expires_in, waiters, .
 fn changed_groups(previous: &[NodeStatus], nodes: &[NodeStatus]) -> Vec<NodeStatus> {
     let changed = nodes.iter().map(|node| {
         let previous_node = previous.iter().find(|old| old.id == node.id);
-        let is_unchanged = |group: &quorate_server::GroupStatus| {
+        let is_unchanged = |group: &quorate_driver::admin::GroupStatus| {
             previous_node
                 .into_iter()
                 .flat_map(|old| &old.groups)

@@ -126,10 +126,19 @@ pub(crate) fn check_unused(data: &Path) -> Result<(), BoxError> {
     .into())
 }
 
-/// Refuses a directory in which a node would overwrite a file of another program.
-pub(crate) fn check_no_foreign_file(data: &Path) -> Result<(), quorate_disk::Error> {
+/// Refuses a directory in which a node would overwrite a file of another program, or miss restored data.
+pub(crate) fn check_no_foreign_file(data: &Path) -> Result<(), BoxError> {
+    if data.is_dir()
+        && let Some(application) = quorate_driver::replica::offline::application_of(data)?
+    {
+        let data = data.display();
+        return Err(
+            format!("{data} belongs to the application '{application}'; choose another --data").into()
+        );
+    }
+
     check_not_foreign::<IdentityFile>(data, IDENTITY_FILE)?;
-    check_not_foreign::<NodeSettings>(data, SETTINGS_FILE)
+    Ok(check_not_foreign::<NodeSettings>(data, SETTINGS_FILE)?)
 }
 
 /// Fails if the file `name` belongs to another program.

@@ -1,0 +1,193 @@
+//! `quorate inspect`: shows the data directory of a stopped node.
+
+use crate::cli::arguments::{InspectArgs, Output};
+use crate::cli::error::BoxError;
+use crate::cli::terminal::{spinner, table, wrap};
+use quorate::Index;
+use quorate::cluster::{Role, Row};
+use quorate_driver::backup::{InspectedGroup, Inspection, LoggedCommand, LoggedEntry, Selection};
+use quorate_driver::replica::offline;
+use serde_json::{Value, json};
+use std::process::ExitCode;
+
+const DAMAGED_STATUS: u8 = 3;
+/// Bytes in a line of a hexadecimal dump.
+const DUMP_WIDTH: usize = 16;
+
+pub(crate) fn run(arguments: &InspectArgs) -> Result<ExitCode, BoxError> {
+    let InspectArgs { directory, entries, first, command, output } = arguments;
+    let selection = match (command, first) {
+        (Some(position), _) => Selection::Command(Index::new(*position)),
+        (None, Some(first)) => Selection::From(Index::new(*first), *entries),
+        (None, None) => Selection::Last(*entries),
+    };
+
+    let application = offline::application_of(directory)?;
+    if application.is_none() && command.is_some() {
+        return Err("--command is for services on the library, and this is a lock server; omit it".into());
+    }
+
+    let progress = spinner("checking the snapshots and the log");
+    let inspection = match application {
+        Some(_) => offline::inspect(directory, selection)?,
+        None => quorate_server::inspect(directory, selection)?,
+    };
+    drop(progress);
+
+    let first_entry = inspection.groups.iter().flat_map(|group| &group.entries).next();
+    match (output, command, first_entry) {
+        (_, Some(position), None) if inspection.damage.is_empty() => {
+            return Err(format!(
+                "this log has no command at position {position}: it ends earlier, or its snapshot covers the \
+                 position, so try another node. If this very node has panicked there, it did so in a tick or \
+                 a migration, which only a corrected program can pass"
+            )
+            .into());
+        }
+        (Some(Output::Json), ..) => println!("{}", to_json(application.as_deref(), &inspection)),
+        (None, Some(_), Some(entry)) => print_commands(entry),
+        (None, ..) => print_directory(application.as_deref(), &inspection),
+    }
+    Ok(if inspection.damage.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(DAMAGED_STATUS) })
+}
+
+fn print_directory(application: Option<&str>, inspection: &Inspection) {
+    let program =
+        application.map_or_else(|| "the lock server".into(), |name| format!("the application '{name}'"));
+    match &inspection.identity {
+        Some(node) => {
+            println!(
+                "node {} of cluster {:016x}: {program}, version {}",
+                node.id.get(),
+                node.cluster.get(),
+                node.version
+            );
+        }
+        None => println!("a node of {program}, which has lost its identity"),
+    }
+
+    let members = inspection
+        .members
+        .iter()
+        .map(|row| [row.id.get().to_string(), state(row).into(), row.node.address.clone()]);
+    print_table(["node", "state", "peers"], members);
+
+    let groups = inspection.groups.iter().map(|InspectedGroup { group, snapshot, commit, last, .. }| {
+        [group.get(), snapshot.get(), commit.get(), last.index.get(), last.term.get()]
+            .map(|number| number.to_string())
+    });
+    print_table(["group", "snapshot", "committed", "last entry", "term"], groups);
+
+    let snapshots = inspection.snapshots.iter().map(|(id, stored_bytes)| {
+        [id.group.get(), id.last_included.index.get(), id.size_bytes, *stored_bytes]
+            .map(|number| number.to_string())
+    });
+    print_table(["group", "snapshot", "bytes", "stored"], snapshots);
+    print_table(["group", "entry", "term", "content"], inspection.groups.iter().flat_map(entry_rows));
+
+    for damage in &inspection.damage {
+        println!("\n{}", wrap(&format!("damage: {damage}")));
+    }
+    if inspection.damage.is_empty() {
+        println!("\nThe log and the snapshots have no damage.");
+        println!("Settings and a state on disk, such as redb's, are checked only at the start.");
+    }
+}
+
+/// Prints a table after an empty line, unless it has no rows.
+fn print_table<const N: usize>(titles: [&str; N], rows: impl Iterator<Item = [String; N]>) {
+    let mut rows = rows.peekable();
+    if rows.peek().is_some() {
+        println!("\n{}", table(titles, rows));
+    }
+}
+
+/// One row for each command of a replica, and one for each other entry.
+fn entry_rows(group: &InspectedGroup) -> Vec<[String; 4]> {
+    let mut rows = Vec::new();
+    for LoggedEntry { position, content, commands, .. } in &group.entries {
+        let row = |content: String| {
+            [
+                group.group.get().to_string(),
+                position.index.get().to_string(),
+                position.term.get().to_string(),
+                content,
+            ]
+        };
+
+        if commands.is_empty() {
+            rows.push(row(content.clone()));
+        }
+        rows.extend(
+            commands
+                .iter()
+                .map(|command| row(format!("command {}  {}", command.name, printable(&command.bytes)))),
+        );
+    }
+    rows
+}
+
+fn print_commands(entry: &LoggedEntry) {
+    let index = entry.position.index.get();
+    for LoggedCommand { name, bytes, .. } in &entry.commands {
+        println!("command {name} in entry {index}\n{} bytes in postcard's encoding:\n", bytes.len());
+        for line in bytes.chunks(DUMP_WIDTH) {
+            println!("  {:<48} {}", hexadecimal(line, " "), printable(line));
+        }
+        println!(
+            "\nTo start a new cluster without this command, stop all nodes, and run:\n\
+             \n  quorate recover --from DIR,... --data NEW --skip {name}"
+        );
+    }
+}
+
+fn to_json(application: Option<&str>, inspection: &Inspection) -> Value {
+    let command = |LoggedCommand { name, position, bytes, .. }: &LoggedCommand| {
+        let bytes = hexadecimal(bytes, "");
+        json!({ "name": name, "position": position, "bytes": bytes })
+    };
+    let entry = |LoggedEntry { position, content, commands, .. }: &LoggedEntry| {
+        let commands = Value::from_iter(commands.iter().map(command));
+        json!({ "index": position.index, "term": position.term, "content": content, "commands": commands })
+    };
+    let group = |InspectedGroup { group, snapshot, commit, last, entries, .. }: &InspectedGroup| {
+        let entries = Value::from_iter(entries.iter().map(entry));
+        json!({ "group": group, "snapshot": snapshot, "commit": commit, "last": last, "entries": entries })
+    };
+    let snapshots = inspection.snapshots.iter().map(|(id, stored_bytes)| {
+        json!({ "group": id.group, "last": id.last_included, "bytes": id.size_bytes, "stored": stored_bytes })
+    });
+    let member = |row: &Row| json!({ "id": row.id, "state": state(row), "peer_address": row.node.address });
+
+    let identity = inspection.identity.as_ref();
+    json!({
+        "application": application,
+        "cluster": identity.map(|identity| format!("{:016x}", identity.cluster.get())),
+        "node": identity.map(|identity| identity.id),
+        "version": identity.map(|identity| identity.version),
+        "members": Value::from_iter(inspection.members.iter().map(member)),
+        "snapshots": Value::from_iter(snapshots),
+        "groups": Value::from_iter(inspection.groups.iter().map(group)),
+        "damage": inspection.damage,
+    })
+}
+
+/// The state of a member, in the words of `quorate members`.
+const fn state(row: &Row) -> &'static str {
+    match (row.removal, row.joining, row.role) {
+        (Some(_), ..) => "removed",
+        (None, Some(_), _) => "joining",
+        (None, None, Role::Voter) => "member",
+        (None, None, Role::Spare) => "spare",
+        (None, None, Role::Learner) => "learner",
+    }
+}
+
+fn hexadecimal(bytes: &[u8], separator: &str) -> String {
+    Vec::from_iter(bytes.iter().map(|byte| format!("{byte:02x}"))).join(separator)
+}
+
+/// The bytes as ASCII, with a dot for each one that a terminal would not show.
+fn printable(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| if matches!(byte, b' '..=b'~') { char::from(*byte) } else { '.' }).collect()
+}
