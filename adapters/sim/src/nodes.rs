@@ -27,6 +27,7 @@ pub(crate) mod host;
 mod jobs;
 mod nemesis;
 pub(crate) mod network;
+mod operators;
 mod process;
 mod program;
 pub(crate) mod runtime;
@@ -37,6 +38,7 @@ pub use executor::Executor;
 pub use host::{Delay, Host, Process};
 pub use nemesis::SHUTDOWN_MICROS;
 pub use network::address_of;
+pub use operators::{LOOPBACK, Operator};
 pub use process::Nodes;
 pub use program::{Harness, Program, current, run};
 pub use runtime::Simulated;
@@ -104,7 +106,8 @@ impl Default for Setup {
 
 /// Hosts and their network, whatever they run.
 pub struct Site {
-    pub(crate) seed: u64,
+    /// The seed of the run. A scenario that is chosen by its remainder stays the same when schedules change.
+    pub seed: u64,
     forks: Vec<(u64, u64)>,
     max_steps: u64,
     setup: Setup,

@@ -22,6 +22,7 @@ mod harness;
 #[cfg(feature = "server")]
 pub mod import;
 pub mod lock_manager;
+pub mod operator;
 mod peer;
 #[cfg(test)]
 mod peer_tests;
@@ -86,6 +87,7 @@ const TARGETS: &[Target] = &[
     #[cfg(feature = "server")]
     Target::Function("import", import::run),
     Target::Function("lock_manager", lock_manager::run),
+    Target::Function("operator", operator::run),
     Target::Function("placement", placement::run),
     #[cfg(feature = "radio")]
     Target::Function("radio", radio::run),

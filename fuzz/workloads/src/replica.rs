@@ -45,9 +45,10 @@ pub(super) const NOT_OF_REPLICAS: &[Fault] = {
     ]
 };
 
-/// Even seeds keep the state in memory, and odd ones on disk. One seed in sixteen replaces the whole cluster.
+/// Even seeds keep the state in memory, and odd ones on disk. One seed in eight has an operator, who may
+/// replace the whole cluster.
 pub(super) fn run(simulation: Simulation) -> Outcome {
-    if simulation.seed() % 16 == 14 {
+    if simulation.seed() % 8 == 6 {
         succession::run(simulation)
     } else if simulation.seed().is_multiple_of(2) {
         check::<Digest>()

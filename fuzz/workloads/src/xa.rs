@@ -145,6 +145,7 @@ impl Bank {
     fn builder(&self, at: usize) -> Builder<Connection, Simulated> {
         let directory = self.host(at).directory.clone();
         Node::at(self.address(at), directory, Connection(at))
+            .listen(nodes::LOOPBACK)
             .rejoin()
             .timeout(Duration::from_micros(self.timeout_micros))
             .snapshot_entries(self.snapshot_entries)

@@ -99,3 +99,11 @@ fn overload_is_refused_whatever_the_sizes_of_batches() {
         assert_eq!(machine("replica").run(Simulation::random(seed, 5)).violation, None);
     }
 }
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn operator_needs_only_a_port_and_the_directories() {
+    for seed in (6..).step_by(16).take(8) {
+        assert_eq!(machine("replica").run(Simulation::new(seed, 3, Faults::none())).violation, None);
+    }
+}

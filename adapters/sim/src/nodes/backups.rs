@@ -6,7 +6,7 @@
 use super::{Nodes, Simulated};
 use quorate::GroupId;
 use quorate::cluster::IdentityFile;
-use quorate_driver::replica::{Error, ReplicaKind};
+use quorate_driver::replica::{CommandRef, Error, ReplicaKind};
 use quorate_driver::start::Builder;
 use quorate_driver::{Contents, DiskStorage, Storage, StorageError};
 use std::fs;
@@ -19,6 +19,8 @@ pub enum Origin {
     Backup(PathBuf),
     /// The directories of [retired](Nodes::retire) nodes.
     Survivors(Vec<PathBuf>),
+    /// The same, without a command that panics.
+    SurvivorsWithout(Vec<PathBuf>, CommandRef),
 }
 
 impl<N: Clone> Nodes<N> {
@@ -56,6 +58,9 @@ impl<N: Clone> Nodes<N> {
         let builder = match origin {
             Origin::Backup(file) => builder.restore(file, None)?,
             Origin::Survivors(directories) => builder.recover(directories)?,
+            Origin::SurvivorsWithout(directories, command) => {
+                builder.recover_without(directories, &[*command])?
+            }
         };
         self.import_log(at)?;
         Ok(builder.storage(self.open_storage(at)?))

@@ -166,7 +166,8 @@ impl Site {
         }
     }
 
-    pub(crate) fn hang(&self, at: usize, queue: Queue, until: u64) {
+    /// Lets no job of a queue begin on a host before the time `until`.
+    pub fn hang(&self, at: usize, queue: Queue, until: u64) {
         let mut host = self.host(at);
         let hung_until = host.hung_until.entry(queue).or_default();
         *hung_until = until.max(*hung_until);

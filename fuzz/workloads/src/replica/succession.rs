@@ -3,15 +3,20 @@
 //! Each client does one thing, so the first of its requests that meets another cluster is known: one sends
 //! commands, one watches, and two compete for a lock.
 
+mod operations;
+
 use quorate::cluster::Rejection;
 use quorate::replicated::WallClock;
 use quorate::{EntryMeta, Event, Index, State};
 use quorate_driver::StopReason;
 use quorate_driver::replica::{Client, ClientHandle, Error, ErrorKind, LockGuard, Replica, ReplicaBuilder};
-use quorate_sim::nodes::{self, Harness, Nodes, Origin, Program, SECOND, Setup, Simulated, address_of};
+use quorate_sim::nodes::{
+    self, Harness, LOOPBACK, Nodes, Origin, Program, SECOND, Setup, Simulated, address_of,
+};
 use quorate_sim::{BrokenInvariant, Check, Outcome, Simulation, ensure};
 use serde::{Deserialize, Serialize};
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::ops::Deref;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
@@ -29,16 +34,35 @@ type Handle = ClientHandle<Counter>;
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Counter {
     count: u64,
+    /// The positions of the last ticks.
+    ticks: VecDeque<Index>,
     #[serde(skip)]
     events: Vec<Event>,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Command {
+    Count,
+    /// Counts, and then panics.
+    Panic,
+}
+
 impl State for Counter {
-    type Command = ();
+    type Command = Command;
     type Reply = u64;
 
-    fn apply(&mut self, _: EntryMeta, (): &()) -> u64 {
+    fn tick(&mut self, entry: EntryMeta) {
+        self.ticks.push_front(entry.index);
+        self.ticks.truncate(256);
+    }
+
+    fn apply(&mut self, _: EntryMeta, command: &Command) -> u64 {
         self.count += 1;
+        if *command == Command::Panic {
+            // Unlike `panic!`, this neither prints nor ends a fuzzer.
+            std::panic::resume_unwind(Box::new("a defect of the application"));
+        }
+
         self.events.push(Event::new("count", &self.count));
         self.count
     }
@@ -51,6 +75,10 @@ impl State for Counter {
 struct Succession {
     nodes: Nodes<Node>,
     snapshot_entries: usize,
+    /// The setting `listen` for the next start.
+    listen: Cell<&'static str>,
+    /// The log may have a command that panics.
+    is_poisoned: Cell<bool>,
     /// The host that runs an unrelated cluster.
     stranger: Cell<Option<usize>>,
     /// The time at which the successor has started.
@@ -72,6 +100,8 @@ pub(super) fn run(mut simulation: Simulation) -> Outcome {
     let mut outcome = nodes::run(Succession {
         snapshot_entries: simulation.rng().choose(&[16, 400]),
         nodes: Nodes::new(simulation, Setup::default()),
+        listen: Cell::new(LOOPBACK),
+        is_poisoned: Cell::new(false),
         stranger: Cell::new(None),
         restored_at: Cell::new(None),
         acknowledged: Cell::default(),
@@ -106,13 +136,25 @@ impl Program for Succession {
         let reason = node.node().stopped().await;
         let is_removed = matches!(reason, StopReason::Rejected(Rejection::Removed));
         let is_full = matches!(&reason, StopReason::Storage(error) if error.is_full());
+        let is_poisoned = matches!(reason, StopReason::Application(_)) && self.is_poisoned.get();
         let process = &self.host(at).process;
-        let has_reason = is_removed || is_full || process.has_failed || process.is_shutting_down;
+        let has_reason =
+            is_removed || is_poisoned || is_full || process.has_failed || process.is_shutting_down;
         ensure(has_reason, "a node stops only for a reason", || format!("n{}: {reason}", at + 1))
+    }
+
+    fn spawn_tasks(self: &Rc<Self>) {
+        self.spawn(Rc::clone(self).operate_during_faults());
     }
 
     async fn run_scenarios(self: &Rc<Self>) -> Check {
         self.await_members().await?;
+        match self.seed % 32 {
+            6 => return self.try_operations().await,
+            22 => return self.try_poison().await,
+            _ => {}
+        }
+
         self.spawn(Rc::clone(self).send_commands(self.client().await?));
         self.spawn(Rc::clone(self).watch(self.client().await?));
         for holder in 0..HOLDERS {
@@ -156,7 +198,10 @@ impl Succession {
     /// The cluster is lost, and its successor gets the same addresses.
     async fn try_successor(self: &Rc<Self>) -> Check {
         let backup = self.backup_file(0);
-        let written = self.running(self.any_host()).backup(&backup, None).await;
+        let written = match self.below(2) {
+            0 => self.running(self.any_host()).backup(&backup, None).await.map_err(std::io::Error::other),
+            _ => self.download_backup(&backup).await,
+        };
         ensure(written.is_ok(), "a healthy cluster writes a backup", || format!("{written:?}"))?;
         self.tasks.sleep(self.below(2 * LEASE_MICROS)).await;
 
@@ -176,7 +221,7 @@ impl Succession {
         };
         self.bootstrap(&origin)?;
         if let Some(guard) = old_guard {
-            let result = self.client().await?.command_under(&guard, ()).await;
+            let result = self.client().await?.command_under(&guard, Command::Count).await;
             let is_refused = result.as_ref().is_err_and(|error| !error.may_have_taken_effect());
             ensure(is_refused, "a guard of the old cluster fences no command", || format!("{result:?}"))?;
         }
@@ -255,7 +300,11 @@ impl Succession {
 
     fn builder(&self, at: usize) -> ReplicaBuilder<Counter, Simulated> {
         let directory = self.host(at).directory.clone();
-        Node::at(address(at), directory).serve_clients().rejoin().snapshot_entries(self.snapshot_entries)
+        Node::at(address(at), directory)
+            .listen(self.listen.get())
+            .serve_clients()
+            .rejoin()
+            .snapshot_entries(self.snapshot_entries)
     }
 
     fn running(&self, at: usize) -> Node {
@@ -274,7 +323,7 @@ impl Succession {
         let mut restores = 0;
         // Bounded by the run, like the other loops.
         loop {
-            match client.command_with_index(()).await {
+            match client.command_with_index(Command::Count).await {
                 Ok((_, index)) => {
                     let detail = || format!("entry {index} after {restores} errors");
                     let is_later = index > self.acknowledged.replace(index);

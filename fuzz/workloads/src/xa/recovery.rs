@@ -6,6 +6,7 @@ use super::{Bank, Path, SECOND};
 use futures_util::future::{join, join_all};
 use quorate::TxId;
 use quorate::xa::{Command, Decision, Outcome};
+use quorate_driver::admin::{Answer, Request};
 use quorate_sim::nodes::{Harness, Origin, Program};
 use quorate_sim::{Check, ensure};
 use std::collections::BTreeSet;
@@ -155,12 +156,14 @@ impl Bank {
     /// Acts as an operator who knows what the databases and the callers were told.
     async fn resolve_doubts(&self) -> Check {
         let is_resolved = async || {
-            let node = self.any_node();
-            let listed = node.in_doubt().await;
-            for status in &listed {
-                let decision = self.fate(status.id).decision.unwrap_or(Decision::Abort);
+            let at = self.any_host();
+            let Ok(Answer::Transactions(listed)) = self.operate(at, Request::Transactions).await else {
+                return false;
+            };
+            for tx in listed.iter().flat_map(|pending| pending.transaction.parse()) {
+                let decision = self.fate(tx).decision.unwrap_or(Decision::Abort);
                 // A failure leaves it in the list.
-                let _ = node.resolve(status.id, decision).await;
+                let _ = self.operate(at, Request::Resolve(tx, decision)).await;
             }
             listed.is_empty() && self.all_prepared().is_empty()
         };

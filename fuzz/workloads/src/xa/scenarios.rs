@@ -4,7 +4,9 @@ use super::database::{END, LIST, PREPARE};
 use super::{Bank, FEW_OUTCOMES, Node, Path, SECOND};
 use futures_util::future::{join, try_join, try_join_all};
 use quorate::TxId;
+use quorate::cluster::Operation;
 use quorate::xa::{Decision, Outcome, Status};
+use quorate_driver::admin::Request;
 use quorate_driver::replica::{Change, Error, ErrorKind};
 use quorate_sim::nodes::{Disk, Harness};
 use quorate_sim::{BrokenInvariant, Check, ensure};
@@ -334,7 +336,14 @@ impl Bank {
         let order = self.new_order(self.all().filter(|other| *other != at), false);
         expect(self.transact(&other, order).await?, "the other databases continue", Result::is_ok)?;
         if self.below(2) == 0 {
-            expect(other.remove(&self.address(at)).await, "a dead node is removed", Result::is_ok)?;
+            let dead = other.status().members.into_iter().find(|member| member.address == self.address(at));
+            let removal =
+                Request::Change(Operation::Remove(dead.map(|member| member.id).unwrap_or_default()));
+            expect(
+                self.operate((at + 1) % self.hosts.len(), removal).await,
+                "a dead node is removed",
+                Result::is_ok,
+            )?;
             let resolved = (other.resolve(tx, Decision::Abort).await, other.in_doubt().await);
             expect(resolved, "an operator gives up a former member", |(it, left)| {
                 it.is_ok() && left.is_empty()
