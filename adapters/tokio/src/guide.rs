@@ -7,6 +7,7 @@
 //! | subject | page |
 //! |---|---|
 //! | the examples | `examples.md` |
+//! | operating a service from a shell | `runbook.md` |
 //! | checking a state, and an upgrade | `testing/tutorial.md`, `testing/guides/upgrades.md` |
 //! | fencing tokens in a storage | `server/guides/fencing.md` |
 //! | metrics, and the codes of problems | `server/reference` |

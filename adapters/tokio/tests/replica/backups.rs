@@ -62,7 +62,7 @@ async fn listed_node_joins_a_new_cluster_if_it_lists_all_voters() {
 }
 
 #[tokio::test]
-async fn unusable_backup_is_refused_and_leaves_the_directory_empty() {
+async fn unusable_backup_is_refused_and_leaves_nothing_behind() {
     let machines = Machines::new();
     let (node, file) =
         (ready(machines.unlisted::<List>(0).alone()).await, machines.root.path().join("backup"));
@@ -78,7 +78,7 @@ async fn unusable_backup_is_refused_and_leaves_the_directory_empty() {
         std::fs::write(&file, &bytes[..length]).expect("there is space");
         assert!(refusal("List", None).contains("truncated"), "{}", refusal("List", None));
     }
-    assert_eq!(std::fs::read_dir(machines.directory(1)).expect("it exists").count(), 0);
+    assert!(!machines.directory(1).exists());
     assert!(node.backup(machines.root.path().join("missing/backup"), None).await.is_err());
 }
 

@@ -152,3 +152,24 @@ async fn new_certificate_is_used_without_a_restart() {
     let written = fs::read(files.join("tls.crt")).expect("it exists");
     assert_eq!(Certificate::read_all(&written).expect("valid")[0].hosts, ["127.0.0.7"]);
 }
+
+#[tokio::test]
+async fn node_is_unhealthy_until_its_certificate_is_renewed() {
+    use crate::nodes::{List, Machines, ready, status_where};
+    use quorate::cluster::Problem;
+
+    let authority = Authority::new();
+    let issue = |year| {
+        authority.issue("1", "quorate://a/node", "127.0.0.1", |params| {
+            params.not_after = rcgen::date_time_ymd(year, 1, 1)
+        })
+    };
+    let machines = Machines::new();
+    let node = ready(machines.unlisted::<List>(0).alone().tls(issue(2020))).await;
+    status_where(&node, |status| status.problems == [Problem::CertificateExpired]).await;
+    assert!(node.health().await.is_err_and(|error| error.to_string().contains("has expired")));
+
+    issue(2200);
+    status_where(&node, |status| status.problems.is_empty()).await;
+    assert_eq!(node.health().await, Ok(()));
+}

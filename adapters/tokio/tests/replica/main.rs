@@ -12,6 +12,7 @@ mod idle;
 mod life;
 mod locks;
 mod nodes;
+mod operations;
 mod redb;
 mod resources;
 mod sagas;

@@ -1,0 +1,125 @@
+//! What operators do to a replica. `e2e/operations.py` does more of it with the command line.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+
+use quorate::EntryMeta;
+use quorate_driver::admin::{Answer, HELLO, WELCOME};
+use quorate_driver::backup::Selection;
+use quorate_driver::replica::offline;
+use quorate_tokio::redb::{Redb, RedbState, Result, Table, Transaction};
+use quorate_tokio::tls::{self, Authority, Role};
+use quorate_tokio::{CommandRef, Error};
+
+use crate::nodes::{List, Machines, kill, ready, within};
+
+const SHARES: Table<u32, u32> = Table::new("shares");
+const NAME: &str = "shares";
+
+/// The command 0 panics after its first write.
+struct Shares;
+
+impl RedbState for Shares {
+    type Command = u32;
+    type Reply = ();
+
+    fn apply(write: &Transaction, _: EntryMeta, people: &u32) -> Result<()> {
+        write.insert(SHARES, people, &0)?;
+        write.insert(SHARES, people, &(120 / people))
+    }
+}
+
+/// Runs the commands from 30 down to `last` on machine 0. Returns the name of the last one.
+async fn count_down(machines: &Machines, last: u32) -> Result<CommandRef> {
+    let builder = || machines.unlisted::<Redb<Shares>>(0).name(NAME).alone();
+    let node = ready(builder().snapshot_entries(8).log_on_disk(1)).await;
+    for people in (last + 1..=30).rev() {
+        node.command(people).await?;
+    }
+    node.shutdown().await?;
+
+    // Without a further snapshot, the last command stays in the log.
+    let node = ready(builder()).await;
+    assert_eq!(node.command(last).await.is_ok(), last > 0);
+    assert_eq!(within(node.shutdown()).await.is_ok(), last > 0);
+
+    let inspection = offline::inspect(&machines.directory(0), Selection::Last(u64::MAX))?;
+    let mut commands = inspection.groups[0].entries.iter().flat_map(|entry| &entry.commands);
+    Ok(commands.next_back().expect("a command").name.parse()?)
+}
+
+fn plan(machines: &Machines, skipped: CommandRef) -> std::result::Result<(), Error> {
+    let survivors = offline::read_survivors(NAME, &[machines.directory(0)])?;
+    offline::plan_recovery(NAME, survivors, &[skipped], &machines.directory(1))
+}
+
+#[tokio::test]
+async fn planned_recovery_drops_a_command_that_ran_halfway() -> Result<()> {
+    let machines = Machines::new();
+    plan(&machines, count_down(&machines, 0).await?)?;
+    // The plan needs neither the survivor nor its own path, and ignores the rest of an interrupted attempt.
+    fs::remove_dir_all(machines.directory(0))?;
+    fs::rename(machines.directory(1), machines.directory(2))?;
+    fs::create_dir(machines.directory(2).join("pending-recovery/replay"))?;
+    fs::write(machines.directory(2).join("pending-recovery/replay/0000000000000001.log"), "torn")?;
+
+    let builder = || machines.unlisted::<Redb<Shares>>(2).name(NAME);
+    assert!(builder().init().is_err_and(|error| error.to_string().contains("has not run yet")));
+    let node = ready(builder()).await;
+    node.command(60).await?;
+    kill(node).await;
+
+    let view = ready(builder()).await.view().await?;
+    assert_eq!(
+        [0, 1, 30, 60].map(|people| view.get(SHARES, &people).ok()),
+        [None, Some(120), Some(4), Some(2)].map(Some)
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn command_that_a_state_has_applied_is_not_skipped() -> Result<()> {
+    let machines = Machines::new();
+    plan(&machines, count_down(&machines, 1).await?)?;
+
+    let error =
+        machines.unlisted::<Redb<Shares>>(1).name(NAME).start().await.expect_err("it has the command");
+    assert!(error.to_string().contains("has already applied"), "{error}");
+    Ok(())
+}
+
+/// The node's answer to the hello of an operator with these certificates.
+fn greet(address: &str, certificates: &Path) -> Result<std::result::Result<Answer, Error>> {
+    let connection =
+        rustls::ClientConnection::new(tls::client_config(certificates)?, tls::server_name(address)?)?;
+    let mut stream = rustls::StreamOwned::new(connection, TcpStream::connect(address)?);
+    stream.write_all(HELLO)?;
+    stream.read_exact(&mut [0; WELCOME.len()])?;
+
+    let mut received = Vec::new();
+    for byte in std::io::BufReader::new(stream).bytes() {
+        received.push(byte?);
+        if let Some(answer) = Answer::take(&mut received)? {
+            return Ok(answer);
+        }
+    }
+    Err("the node has closed the connection".into())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_certificate_of_an_operator_gives_access() -> Result<()> {
+    let machines = Machines::new();
+    let authority = Authority::open(machines.directory(9), "list")?;
+    let of_node = authority.issue_node("127.0.0.1")?;
+    let _node = ready(machines.unlisted::<List>(0).alone().tls(&of_node)).await;
+
+    for other in [of_node, authority.issue_client("operator")?] {
+        let refusal = greet(&machines.addresses[0], &other)?.expect_err("it is refused");
+        assert!(refusal.to_string().contains("not an operator's"), "{refusal}");
+    }
+    let of_operator = authority.issue("ann", Vec::new(), Role::Operator("ann".into()), 1)?;
+    assert_eq!(greet(&machines.addresses[0], &of_operator)?, Ok(Answer::Done));
+    Ok(())
+}
