@@ -458,7 +458,9 @@ impl<M: Shape> Site<M> {
         }
         // A first voter that has not got its ID yet remembers nothing.
         let are_all_members = self.hosts.iter().all(|host| !host.is_in_use || host.directory.id().is_some());
-        let is_harmless = !was_alone && (is_noticed && are_all_members || self.limit.is_removed(id));
+        // A member that has missed the removal still counts the vote of the copy.
+        let has_no_vote = self.limit.is_removed(id) && (is_noticed || !self.is_contact_of_a_member(node));
+        let is_harmless = !was_alone && (is_noticed && are_all_members || has_no_vote);
         if !(is_harmless || self.exceed_limit(node)) || !self.try_lose(node) {
             return;
         }
@@ -468,6 +470,13 @@ impl<M: Shape> Site<M> {
         host.unmounted = None;
         self.limit.has_unnoticed_copy |= !is_harmless;
         self.hit(if is_harmless { Path::OldCopy } else { Path::UnnoticedCopy });
+    }
+
+    fn is_contact_of_a_member(&self, node: NodeId) -> bool {
+        let address = &self.hosts[node_index(node)].config.node.address;
+        let mut identities =
+            self.hosts.iter().filter_map(|host| Some(&host.directory.record.as_ref()?.identity));
+        identities.any(|identity| !self.limit.is_removed(identity.id) && identity.contacts.contains(address))
     }
 
     /// Puts back a copy from before the invitation, once all other first voters remember that it was used.
