@@ -266,7 +266,7 @@ class Scenario:
             assert node.status() in (None, 0), f"{node} has ended with status {node.status()}"
             assert "Q401" not in node.output(), f"{node} reports that it has lost data"
             # A cut between a new log and its identity leaves a log without batches, which the next start sets
-            # aside.
-            for log in node.data.glob("*/*.log"):
+            # aside. An interrupted restore leaves a log too, beside which no node starts.
+            for log in set(node.data.glob("*/*.log")) - set(node.data.glob("unfinished-bootstrap/*")):
                 assert not log.read_bytes()[HEADER_BYTES:].strip(b"\0"), f"{node} has set its log aside"
             assert not (node.data / "state-previous").exists(), f"{node} has set its state aside"
