@@ -150,7 +150,9 @@ impl Program for World {
             self.tasks.sleep(2 * SECOND).await;
         }
         for at in self.all().filter(|at| self.host(*at).process.has_failed) {
-            self.crash(at, false, None);
+            // After `crash`, the dead process would pass for healthy until its task has run.
+            self.stop(at);
+            self.start(at)?;
         }
 
         self.await_health().await?;
