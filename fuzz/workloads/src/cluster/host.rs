@@ -3,7 +3,7 @@
 use super::operator::Mishap;
 use quorate::cluster::{Config, Identity, IdentityFile, NodeRecord, Rejection, Role, Start, address_id};
 use quorate::raft::Member;
-use quorate::{ClusterId, Index, Instant, NodeId, Term};
+use quorate::{ClusterId, Index, Instant, NodeId, Term, replicated};
 use quorate_sim::Disk;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -98,6 +98,8 @@ pub(super) struct Process {
     pub(super) hears: BTreeMap<NodeId, Heard>,
     /// The peers that its status has shown as admitted.
     pub(super) admitted: Vec<NodeId>,
+    /// The changes of the table that it has accepted, and has not completed.
+    pub(super) operations: BTreeSet<replicated::Ticket>,
     /// The next digest is wrong.
     pub(super) miscomputes: bool,
 }

@@ -100,6 +100,9 @@ impl<M: Shape> Site<M> {
             if !status.problems.is_empty() {
                 return Some(format!("host {node} has a problem"));
             }
+            if !host.process.operations.is_empty() {
+                return Some(format!("host {node} has not completed an operation"));
+            }
             if host.served.len() < self.chains.len() || status.version > host.config.node.version {
                 return Some(format!("host {node} does not serve all groups"));
             }

@@ -12,12 +12,12 @@ use super::scenario::{Cut, Scenario};
 use super::service::{PROBE_INTERVAL, Service};
 use quorate::cluster::{
     Cluster, Config, Configure, DiskSpace, DiskState, Event, Fact, Identity, IdentityFile, Loss, Message,
-    NodeRecord, Problem, Record, Request, Role, Settings, Start, Status,
+    NodeRecord, Problem, Record, Request, Role, Settings, Start, Status, Ticket,
 };
 use quorate::{ClusterId, GroupId, Index, Instant, Machine, NodeId, raft, replicated};
 use quorate_sim::{
-    At, BrokenInvariant, Check, Coverage, Disk, Health, NodeView, SimRng, Workload, WorkloadContext, ensure,
-    node_id, node_index,
+    At, BrokenInvariant, Check, Coverage, Disk, Health, NodeView, SimRng, SubmitResult, Workload,
+    WorkloadContext, ensure, node_id, node_index,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -370,6 +370,19 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         self.hosts[node_index(node)].address_id
     }
 
+    fn on_submitted(
+        &mut self,
+        at: At,
+        _: u64,
+        answer: SubmitResult<Cluster<M>>,
+        _: &mut Context<M>,
+    ) -> Check {
+        if let SubmitResult::Accepted(Ticket::Operation(ticket)) = answer {
+            self.host(at.node).process.operations.insert(ticket);
+        }
+        Ok(())
+    }
+
     fn on_sent(&mut self, at: At, to: NodeId, message: &<Cluster<M> as Machine>::Message<'_>) -> Check {
         let host = &self.hosts[node_index(at.node)];
         ensure(
@@ -466,6 +479,9 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
                 });
             }
             Event::Problem(Problem::Disputed { .. }) => self.hit(Path::Disputed),
+            Event::Completed(Ticket::Operation(ticket), _) => {
+                self.host(at.node).process.operations.remove(&ticket);
+            }
             Event::Identity(_) | Event::Table(_) | Event::Problem(_) | Event::Completed(..) => {}
         }
         Ok(())
