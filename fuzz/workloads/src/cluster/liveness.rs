@@ -125,6 +125,17 @@ impl<M: Shape> Site<M> {
         }
     }
 
+    /// Returns true if a member and all its peers with data have moved, and neither side dials the other.
+    fn has_lost_all_contacts(&self, node: NodeId) -> bool {
+        let host = &self.hosts[node_index(node)];
+        let dials = |from: &Host, to: &Host| from.process.dialled.contains(&to.address_id);
+        let is_peer = |peer: &&Host| {
+            peer.is_in_use && peer.address_id != host.address_id && peer.directory.record.is_some()
+        };
+        let is_out_of_reach = |peer: &Host| peer.has_moved && !dials(host, peer) && !dials(peer, host);
+        host.has_moved && self.hosts.iter().filter(is_peer).all(is_out_of_reach)
+    }
+
     /// Does what only an operator can do: tells an empty host at a new address to join, and removes the
     /// members at addresses that no host has any more. Also sends a command through each host to each group.
     pub(super) fn tidy(&mut self, machines: &[(NodeId, &Cluster<M>)], context: &mut Context<M>) {
@@ -164,10 +175,13 @@ impl<M: Shape> Site<M> {
                 context.restart(node, Duration::ZERO);
             }
             // A removed node that has moved is not dialled, and all peers that it knows may have moved too.
-            let host = &mut self.hosts[node_index(node)];
-            if host.has_moved && !knows_all && host.directory.id().is_some_and(|id| self.limit.is_removed(id))
-            {
-                host.config.seeds.clone_from(&addresses);
+            let host = &self.hosts[node_index(node)];
+            let is_forgotten =
+                host.has_moved && host.directory.id().is_some_and(|id| self.limit.is_removed(id));
+            // The seeds of its peers do not help a stalled member: a peer with a leader stops dialling them.
+            let is_stalled = machine.status().problems.iter().any(|it| matches!(it, Problem::Stalled { .. }));
+            if !knows_all && (is_forgotten || is_stalled && self.has_lost_all_contacts(node)) {
+                self.host(node).config.seeds.clone_from(&addresses);
                 context.restart(node, Duration::ZERO);
             }
             for row in machine.status().nodes.iter().map(|node| &node.row).filter(|row| row.removal.is_none())
