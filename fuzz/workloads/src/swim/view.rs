@@ -23,6 +23,8 @@ struct Known {
     /// The claim after the node's last step, and the greatest one that it had to take over since.
     claim: Option<Claim>,
     received: Option<Claim>,
+    /// For each message of the member itself since that step: the greatest claim from that message on.
+    since_own_messages: Vec<Claim>,
     /// The last claim in an event.
     reported: Option<Claim>,
     /// The node's clock before the claim changed, and its running time after that.
@@ -33,6 +35,25 @@ struct Known {
     skipped: usize,
     /// Messages that have told others of its death, for each incarnation.
     obituaries: BTreeMap<Incarnation, u32>,
+}
+
+impl Known {
+    fn on_claim(&mut self, claim: Claim, is_from_member: bool) {
+        for greatest in &mut self.since_own_messages {
+            *greatest = claim.max(*greatest);
+        }
+        if is_from_member && claim.1 == Status::Alive {
+            self.since_own_messages.push(claim);
+        }
+    }
+
+    /// The claim that explains a fall to `current`, if the node has forgotten the member and added it again.
+    fn claim_after_return(&self, current: Claim) -> Option<Claim> {
+        if Some(current) >= self.claim.max(self.received) {
+            return None;
+        }
+        self.since_own_messages.iter().copied().filter(|claim| *claim <= current).max()
+    }
 }
 
 /// A node since its start.
@@ -55,6 +76,8 @@ impl View {
     pub(super) fn on_delivered(&mut self, at: At, from: NodeId, message: &Message<'_>) {
         message.updates.for_each(|update| {
             let known = self.members.entry(update.member).or_default();
+            known.on_claim((update.incarnation, update.status), update.member == from);
+
             // Only a living member is added, and only on its own word once a member was forgotten.
             let is_credible = !self.has_forgotten || update.member == from;
             if known.claim.or(known.received).is_some() || update.status == Status::Alive && is_credible {
@@ -125,15 +148,26 @@ impl View {
         for (&id, known) in &mut self.members {
             let Some((_, status)) = known.claim else { continue };
             let describe = || format!("{id} is {status:?} for {at} since {:?}", known.changed.0);
-            if machine.member(id).is_some() {
+            let is_due =
+                known.changed.0.zip(at.clock).is_none_or(|(since, clock)| clock.since(since) >= forget_after);
+            let may_forget = status == Status::Dead && is_due;
+            if let Some(member) = machine.member(id) {
+                // A step may have several inputs, so a forgotten member can return before the step ends.
+                let returned = known.claim_after_return((member.incarnation, member.status));
+                if may_forget && returned.is_some() {
+                    known.claim = None;
+                    known.received = returned;
+                    known.obituaries.clear();
+                    self.has_forgotten = true;
+                    continue;
+                }
+
                 let is_late =
                     status == Status::Dead && now - known.changed.1 > forget_after + 32 * probe_interval;
                 ensure(!is_late, "the dead are forgotten in time", describe)?;
                 continue;
             }
-            let is_due =
-                known.changed.0.zip(at.clock).is_none_or(|(since, clock)| clock.since(since) >= forget_after);
-            ensure(status == Status::Dead && is_due, "no member is forgotten early", describe)?;
+            ensure(may_forget, "no member is forgotten early", describe)?;
             *known = Known::default();
             forgotten.push(id);
         }
@@ -190,6 +224,9 @@ impl View {
             format!("{at} reports {reported} of {}", self.foreign_messages)
         })?;
         self.failed.clear();
+        for known in self.members.values_mut() {
+            known.since_own_messages.clear();
+        }
         (self.last_step, self.deadline) = (at.clock, machine.deadline());
         // The worst health stretches an interval eight times, and a pause adds as much again.
         machine
