@@ -162,6 +162,8 @@ pub mod placement;
 pub mod raft;
 pub mod replicated;
 pub mod saga;
+#[cfg(feature = "alloc")]
+pub mod shards;
 pub mod swim;
 mod textbook;
 #[cfg(feature = "alloc")]

@@ -21,6 +21,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("mutex", &[]),
     ("swim", &[]),
     ("placement", &[]),
+    ("shards", &[]),
     ("textbook", &[]),
     ("driver", &[]),
     ("base", &[]),

@@ -1,0 +1,50 @@
+//! Decides which machines host the replicas of each shard.
+//!
+//! A shard is an ordinary Raft cluster. The [`Assignment`] is a replicated state that lists the machines of
+//! each shard, and [`plan`] derives its next change. `Shards` of the runtimes starts and stops the replicas.
+//! In this module, a *machine* is a computer, and its address identifies it.
+//!
+//! # What it promises
+//!
+//! - A shard has one cluster. Only a restore or a recovery of that cluster replaces it.
+//! - A member is told to leave only after all assigned machines of its shard vote.
+//! - The files of a member may be deleted only after its shard has reported the removal.
+//! - Once the moves have ended, the numbers of replicas differ by at most one, if all disks have space.
+//!
+//! # How it works
+//!
+//! A move replaces one of the three machines of a shard. The members of the shard then follow:
+//!
+//! ```text
+//!  the machine starts      the shard has        all assigned machines vote,        the shard has
+//!  an empty replica        promoted it          and this one is not assigned       removed it
+//!  -----------> Joining -------------> Voter ---------------------------> Leaving -----------> (left)
+//! ```
+//!
+//! A member never returns to an earlier [`Stage`], and a shard never gives an ID to a second member. So
+//! an [`Observation`] may arrive late or twice, and a machine may act on an old assignment: a member that
+//! had to leave once still has to. A machine that gets a shard back joins it as a new member.
+//!
+//! # What it assumes
+//!
+//! Nobody else removes or demotes the members of a shard. The shard itself may replace a member that has lost
+//! its data.
+//!
+//! # What it leaves out
+//!
+//! Shards are not split, and all count the same, whatever their load. A silent machine is never replaced
+//! without an operator.
+
+mod assignment;
+mod leaders;
+mod planner;
+mod shard;
+
+pub use assignment::{Assignment, Command, Condition, Machine, Refusal, ReplicaCondition, Step};
+pub use planner::plan;
+pub use shard::{Member, Move, Observation, Phase, Shard, Stage};
+
+/// The most shards of one assignment.
+pub const MAX_SHARDS: usize = 64;
+/// The number of machines that host a shard.
+pub const REPLICAS: usize = 3;

@@ -1,0 +1,358 @@
+//! The replicated state that assigns shards to machines.
+
+use super::{MAX_SHARDS, Move, Observation, REPLICAS, Shard};
+use crate::{EntryMeta, NodeId, State, Timestamp};
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::fmt;
+use serde::{Deserialize, Serialize};
+
+/// The least disk space for a new replica.
+const EMPTY_REPLICA_BYTES: u64 = 64 << 20;
+
+/// The machines and their shards. Each machine is a member of the cluster that replicates this state.
+///
+/// ```
+/// use quorate::shards::{Assignment, Command, Condition, Refusal};
+/// use quorate::{EntryMeta, State};
+///
+/// let mut assignment = Assignment::default();
+/// let mut register = |machine: &str, count| {
+///     let command = Command::Register { machine: machine.into(), count, condition: Condition::default() };
+///     assignment.apply(EntryMeta::default(), &command)
+/// };
+/// assert_eq!(register("a:7500", 12), Ok(()));
+/// assert_eq!(register("b:7500", 16), Err(Refusal::OtherCount { cluster: 12, machine: 16 }));
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Assignment {
+    /// Rises with each change.
+    pub revision: u64,
+    /// Rises with each change that makes a planned [`Step`] invalid.
+    pub epoch: u64,
+    /// The registered machines, by address.
+    pub machines: BTreeMap<String, Machine>,
+    /// The shards, by number.
+    pub shards: Vec<Shard>,
+    /// The number of moves that have begun since the bootstrap or the last restore.
+    pub move_count: u64,
+    /// The time at which the latest machine has registered.
+    pub(super) grown_at: Timestamp,
+}
+
+/// The row of a machine in the [`Assignment`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Machine {
+    /// The machine gives up its replicas, and then leaves.
+    pub is_draining: bool,
+    /// The last report of the machine, which is old if the machine is silent.
+    pub condition: Condition,
+}
+
+/// What a machine reports about itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Condition {
+    /// The ID of the machine in the cluster of the assignment.
+    pub id: NodeId,
+    /// The free disk space that the present replicas do not need. Zero if the disk is almost full.
+    pub spare_bytes: u64,
+    /// The replicas that have files or cannot start, by shard.
+    pub replicas: BTreeMap<usize, ReplicaCondition>,
+}
+
+/// What a machine reports about one of its replicas.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaCondition {
+    /// The replica leads its shard.
+    pub is_leader: bool,
+    /// The replica has a leader, and has caught up.
+    pub can_serve: bool,
+    /// The active version of the application in the shard, or zero if it is unknown.
+    pub version: u8,
+    /// The approximate size of the files of the replica.
+    pub disk_bytes: u64,
+    /// The approximate number of bytes that a joining replica has received.
+    pub copied_bytes: u64,
+    /// The first problem of the replica, for an operator.
+    pub problem: Option<String>,
+}
+
+/// A change of the [`Assignment`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Command {
+    /// Adds a machine. The first machine determines the number of shards.
+    Register {
+        /// The address of the machine.
+        machine: String,
+        /// The number of shards in the settings of the machine.
+        count: usize,
+        /// The first report of the machine.
+        condition: Condition,
+    },
+    /// Replaces the condition of a machine.
+    Report(String, Condition),
+    /// Reports the members of the shard with this number.
+    Observe(usize, Observation),
+    /// Moves all replicas off these machines. A drain cannot be undone.
+    Drain(BTreeSet<String>),
+    /// Carries out a step that was planned in this [epoch](Assignment::epoch).
+    Step(u64, Step),
+}
+
+/// A decision of [the planner](super::plan).
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step {
+    /// Assigns the first machines of each shard, which then bootstrap it.
+    Place(Vec<BTreeSet<String>>),
+    /// Begins a [`Move`].
+    Move {
+        /// The number of the shard.
+        shard: usize,
+        /// The machine that is no longer assigned.
+        from: Option<String>,
+        /// The machine that is assigned instead.
+        to: String,
+    },
+    /// Sets the preferred leader of each shard.
+    PreferLeaders(Vec<String>),
+    /// Forgets a drained machine. The caller first removes the machine from the cluster of the assignment.
+    Release(String),
+}
+
+/// Why a [`Command`] has changed nothing.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Refusal {
+    /// The number of shards is not between 1 and [`MAX_SHARDS`].
+    InvalidCount(usize),
+    /// A machine is configured with another number of shards than its cluster.
+    OtherCount {
+        /// The number in the assignment.
+        cluster: usize,
+        /// The number in the settings of the machine.
+        machine: usize,
+    },
+    /// No machine has this address.
+    UnknownMachine(String),
+    /// A drain would leave only this many machines.
+    TooFewMachines(usize),
+    /// No remaining machine has the disk space for this shard.
+    NoSpace(usize),
+    /// This shard still needs its first machines.
+    NotBootstrapped(usize),
+    /// The command does not fit the present assignment.
+    Outdated,
+}
+
+impl State for Assignment {
+    /// The cluster of the assignment runs with the version of the sharded application, whichever that is. So
+    /// it keeps out a machine whose release is too old, and one upgrade of it decides for all shards.
+    const VERSION: u8 = u8::MAX;
+
+    type Command = Command;
+    type Reply = Result<(), Refusal>;
+
+    fn apply(&mut self, entry: EntryMeta, command: &Command) -> Self::Reply {
+        match command {
+            Command::Register { machine, count, condition } => {
+                self.register(machine, *count, entry.time)?;
+                self.report(machine, condition)?;
+            }
+            Command::Report(machine, condition) => self.report(machine, condition)?,
+            Command::Observe(shard, observation) => self.shard_mut(*shard)?.observe(observation),
+            Command::Drain(machines) => self.drain(machines)?,
+            Command::Step(epoch, step) => self.step(*epoch, step, entry.time)?,
+        }
+        self.revision += 1;
+        Ok(())
+    }
+}
+
+impl Assignment {
+    /// The assignment after a restore, which has put the only replica of each shard on one machine.
+    #[must_use]
+    pub fn restored(machine: &str, count: usize) -> Self {
+        Self {
+            machines: [(machine.into(), Machine::default())].into(),
+            shards: alloc::vec![Shard::on([machine.into()].into()); count],
+            ..Self::default()
+        }
+    }
+
+    fn register(&mut self, machine: &str, count: usize, now: Timestamp) -> Result<(), Refusal> {
+        if !(1..=MAX_SHARDS).contains(&count) {
+            return Err(Refusal::InvalidCount(count));
+        }
+
+        // The first machine may correct its own number.
+        if !self.is_placed() && self.machines.keys().all(|other| other == machine) {
+            self.shards.resize(count, Shard::default());
+        }
+        // Rule shards.count: A machine that maps keys to other shards is refused.
+        if count != self.shards.len() {
+            return Err(Refusal::OtherCount { cluster: self.shards.len(), machine: count });
+        }
+
+        self.machines.entry(machine.into()).or_default();
+        self.grown_at = now;
+        self.epoch += 1;
+        Ok(())
+    }
+
+    fn report(&mut self, machine: &str, condition: &Condition) -> Result<(), Refusal> {
+        let row = self.machines.get_mut(machine).ok_or_else(|| Refusal::UnknownMachine(machine.into()))?;
+        row.condition.clone_from(condition);
+        Ok(())
+    }
+
+    fn drain(&mut self, drained: &BTreeSet<String>) -> Result<(), Refusal> {
+        self.check_drain(drained)?;
+
+        for (address, machine) in &mut self.machines {
+            machine.is_draining |= drained.contains(address);
+        }
+        self.epoch += 1;
+        Ok(())
+    }
+
+    fn check_drain(&self, drained: &BTreeSet<String>) -> Result<(), Refusal> {
+        if let Some(unknown) = drained.iter().find(|machine| !self.machines.contains_key(*machine)) {
+            return Err(Refusal::UnknownMachine(unknown.clone()));
+        }
+
+        let remaining = Vec::from_iter(self.staying().filter(|machine| !drained.contains(*machine)));
+        // Rule shards.drain.three: A drain leaves three machines.
+        if remaining.len() < REPLICAS {
+            return Err(Refusal::TooFewMachines(remaining.len()));
+        }
+
+        for (number, shard) in self.shards.iter().enumerate() {
+            if shard.machines.is_disjoint(drained) {
+                continue;
+            }
+            if shard.cluster.is_none() {
+                return Err(Refusal::NotBootstrapped(number));
+            }
+
+            let can_host = |machine: &&&str| {
+                shard.needs(machine) || self.spare_bytes(machine) >= self.needed_bytes(number)
+            };
+            if remaining.iter().filter(can_host).count() < REPLICAS {
+                return Err(Refusal::NoSpace(number));
+            }
+        }
+        Ok(())
+    }
+
+    fn step(&mut self, epoch: u64, step: &Step, now: Timestamp) -> Result<(), Refusal> {
+        // A late placement would bootstrap the shards again, and a late move could leave two machines.
+        // Rule shards.step.epoch: A step applies only to the assignment for which it was planned.
+        if epoch != self.epoch {
+            return Err(Refusal::Outdated);
+        }
+
+        match step {
+            Step::Place(placement) => {
+                for (shard, machines) in self.shards.iter_mut().zip(placement) {
+                    *shard = Shard::on(machines.clone());
+                }
+            }
+            Step::Move { shard, from, to } => {
+                self.shard_mut(*shard)?.begin(Move { from: from.clone(), to: to.clone(), since: now });
+                self.move_count += 1;
+            }
+            Step::PreferLeaders(leaders) => {
+                for (shard, leader) in self.shards.iter_mut().zip(leaders) {
+                    shard.preferred_leader = Some(leader.clone());
+                }
+            }
+            Step::Release(machine) => {
+                self.machines.remove(machine);
+            }
+        }
+        self.epoch += 1;
+        Ok(())
+    }
+
+    /// Returns true once the shards have their first machines. The number of shards is final from then on.
+    pub fn is_placed(&self) -> bool {
+        self.shards.iter().any(|shard| !shard.machines.is_empty())
+    }
+
+    /// The number of moves that have not ended, including those that have yet to begin.
+    pub fn moves_left(&self) -> usize {
+        let begun = self.shards.iter().filter(|shard| shard.moving.is_some()).count();
+        let missing =
+            self.shares().into_iter().map(|(machine, share)| share.saturating_sub(self.load(machine)));
+        begun + missing.sum::<usize>()
+    }
+
+    /// The number of replicas that each staying machine should have. The fullest machines keep the remainder,
+    /// which takes the fewest moves.
+    pub(super) fn shares(&self) -> BTreeMap<&str, usize> {
+        let mut machines = Vec::from_iter(self.staying());
+        machines.sort_by_key(|machine| core::cmp::Reverse(self.load(machine)));
+
+        let count = machines.len();
+        let total = self.shards.len() * REPLICAS.min(count);
+        let share = |rank| total / count + usize::from(rank < total % count);
+        machines.into_iter().enumerate().map(|(rank, machine)| (machine, share(rank))).collect()
+    }
+
+    /// The number of shards that are assigned to a machine.
+    pub fn load(&self, machine: &str) -> usize {
+        self.shards.iter().filter(|shard| shard.machines.contains(machine)).count()
+    }
+
+    /// The machines that are not draining.
+    pub(super) fn staying(&self) -> impl Iterator<Item = &str> + Clone {
+        self.machines.iter().filter(|(_, machine)| !machine.is_draining).map(|(address, _)| address.as_str())
+    }
+
+    pub(super) fn spare_bytes(&self, machine: &str) -> u64 {
+        self.machines.get(machine).map_or(0, |machine| machine.condition.spare_bytes)
+    }
+
+    /// The disk space for a new replica of a shard: twice that of its smallest complete replica, because the
+    /// new one stores a snapshot beside the state.
+    pub fn needed_bytes(&self, shard: usize) -> u64 {
+        let replicas = self.machines.values().filter_map(|machine| machine.condition.replicas.get(&shard));
+        let sizes = replicas.filter(|replica| replica.can_serve).map(|replica| replica.disk_bytes);
+        sizes.min().unwrap_or_default().saturating_mul(2).max(EMPTY_REPLICA_BYTES)
+    }
+
+    fn shard_mut(&mut self, number: usize) -> Result<&mut Shard, Refusal> {
+        self.shards.get_mut(number).ok_or(Refusal::Outdated)
+    }
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::InvalidCount(count) => {
+                write!(f, "there cannot be {count} shards: set `count` to a number from 1 to {MAX_SHARDS}")
+            }
+            Self::OtherCount { cluster, machine } => write!(
+                f,
+                "the cluster has {cluster} shards, and this machine is set to {machine}: start it with \
+                 `count({cluster})`"
+            ),
+            Self::UnknownMachine(address) => {
+                write!(f, "no machine has the address {address}: `quorate status` lists the machines")
+            }
+            Self::TooFewMachines(count) => {
+                write!(f, "a shard needs {REPLICAS} machines, and {count} would be left: add machines first")
+            }
+            Self::NoSpace(shard) => write!(
+                f,
+                "the remaining machines lack the disk space for shard {shard}: free space, or add a machine"
+            ),
+            Self::NotBootstrapped(shard) => {
+                write!(f, "shard {shard} is not bootstrapped yet: start all of its machines first")
+            }
+            Self::Outdated => f.write_str("the assignment has changed since this command was planned"),
+        }
+    }
+}
+
+impl core::error::Error for Refusal {}

@@ -1,0 +1,205 @@
+//! Chooses the next change of an assignment.
+
+use super::{Assignment, Phase, REPLICAS, Shard, Step, leaders};
+use crate::Timestamp;
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::cmp::Reverse;
+use core::time::Duration;
+
+/// The most moves that copy data at a time: in all, and to one machine.
+const MAX_MOVES: usize = 4;
+const MAX_INCOMING: usize = 2;
+/// No move begins for this long after a machine has registered. Machines are often added together, and the
+/// first one would get replicas only to pass them on.
+const GROWTH_DELAY: Duration = Duration::from_secs(5);
+/// After these times, a move counts as stuck. It continues, and other moves begin beside it.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const COPY_TIMEOUT: Duration = Duration::from_secs(600);
+/// A drained machine that is silent for this long is released although it has not deleted its files.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns the next step, or `None` if there is nothing to do now.
+///
+/// `voters` has the machines that vote in the cluster of the assignment, each with the time for which it has
+/// been silent, if it is. `now` is the time of that cluster. The steps, from the most urgent on:
+///
+/// 1. Place the shards, once the first machines have registered.
+/// 2. Move replicas off draining machines, and give each shard its three replicas after a restore.
+/// 3. Release a drained machine.
+/// 4. Move replicas from the fullest machines to the emptiest, unless a machine is silent.
+/// 5. Spread the preferred leaders, unless a machine is silent.
+pub fn plan(
+    assignment: &Assignment,
+    voters: &BTreeMap<String, Option<Duration>>,
+    now: Timestamp,
+) -> Option<Step> {
+    let planner = Planner { assignment, voters, now };
+    if !assignment.is_placed() {
+        return planner.place();
+    }
+
+    let needed = planner.replace_replica().or_else(|| planner.release());
+    // The silent machine may be restarting, and a move would load the shards that have lost their redundancy.
+    // Rule shards.plan.silent: Balancing pauses while a machine is silent.
+    let is_paused = assignment.staying().any(|machine| planner.is_silent(machine));
+    if needed.is_some() || is_paused {
+        return needed;
+    }
+    planner.balance_replicas().or_else(|| planner.balance_leaders())
+}
+
+struct Planner<'p> {
+    assignment: &'p Assignment,
+    voters: &'p BTreeMap<String, Option<Duration>>,
+    now: Timestamp,
+}
+
+impl<'p> Planner<'p> {
+    /// Deals the replicas to the machines in turn.
+    fn place(&self) -> Option<Step> {
+        let Assignment { machines, shards, .. } = self.assignment;
+        let have_all_registered = self.voters.keys().all(|voter| machines.contains_key(voter));
+        if !have_all_registered || self.assignment.staying().count() < REPLICAS {
+            return None;
+        }
+
+        let mut turns = self.assignment.staying().map(String::from).cycle();
+        Some(Step::Place(shards.iter().map(|_| turns.by_ref().take(REPLICAS).collect()).collect()))
+    }
+
+    /// A move that a shard needs, whatever the balance is.
+    fn replace_replica(&self) -> Option<Step> {
+        self.shards().find_map(|(number, shard)| {
+            let source = self.unfit_machine(shard);
+            let lacks_replica = shard.machines.len() < REPLICAS && shard.is_settled();
+            if source.is_none() && !lacks_replica {
+                return None;
+            }
+
+            let target = self.best_target(number, shard)?;
+            Some(Step::Move { shard: number, from: source.cloned(), to: target.into() })
+        })
+    }
+
+    /// An assigned machine that has to be replaced, and can be now. A silent one comes first, because the
+    /// shard already lacks its vote.
+    fn unfit_machine(&self, shard: &'p Shard) -> Option<&'p String> {
+        let is_unfit = |machine: &&String| {
+            let is_draining = self.assignment.staying().all(|staying| staying != *machine);
+            if shard.votes(machine) {
+                return is_draining && shard.is_settled();
+            }
+
+            // A move is never cancelled. A second move takes the place of its target.
+            let is_target = shard.moving.as_ref().is_some_and(|moving| moving.to == **machine);
+            is_draining || (is_target && self.assignment.spare_bytes(machine) == 0)
+        };
+        shard.machines.iter().filter(is_unfit).max_by_key(|machine| self.is_silent(machine))
+    }
+
+    /// A machine that still votes in the shard, or else one of the emptiest that can take it. If these are
+    /// busy, the shard waits: a fuller machine would have to pass a replica on.
+    fn best_target(&self, number: usize, shard: &Shard) -> Option<&'p str> {
+        let others = self.assignment.staying().filter(|machine| !shard.machines.contains(*machine));
+        if let Some(voter) = others.clone().find(|machine| shard.votes(machine)) {
+            return Some(voter);
+        }
+
+        let mut candidates = others.filter(|machine| self.can_host(machine, number));
+        let least_load = candidates.clone().map(|machine| self.assignment.load(machine)).min()?;
+        candidates.find(|machine| self.assignment.load(machine) == least_load && self.has_turn(machine))
+    }
+
+    fn release(&self) -> Option<Step> {
+        let (address, _) = self.assignment.machines.iter().find(|(address, machine)| {
+            let is_host = self.shards().any(|(_, shard)| shard.hosts().contains(address.as_str()));
+            let is_gone = self.silence(address) >= Some(RELEASE_TIMEOUT);
+            machine.is_draining && !is_host && (machine.condition.replicas.is_empty() || is_gone)
+        })?;
+        Some(Step::Release(address.clone()))
+    }
+
+    /// A move from a machine above its share to a machine below its share.
+    fn balance_replicas(&self) -> Option<Step> {
+        let load = |machine: &str| self.assignment.load(machine);
+        let shares = self.assignment.shares();
+        let is_above_share =
+            |machine: &&String| shares.get(machine.as_str()).is_some_and(|share| load(machine) > *share);
+
+        let mut moves = Vec::new();
+        for (target, _) in
+            shares.iter().filter(|(machine, share)| load(machine) < **share && self.has_turn(machine))
+        {
+            for (number, shard) in self.shards() {
+                if shard.is_settled() && !shard.machines.contains(*target) && self.can_host(target, number) {
+                    let sources = shard.machines.iter().filter(is_above_share);
+                    moves.extend(sources.map(|source| (number, source, *target)));
+                }
+            }
+        }
+
+        let (shard, source, target) =
+            moves.into_iter().min_by_key(|(_, source, target)| (load(target), Reverse(load(source))))?;
+        Some(Step::Move { shard, from: Some(source.clone()), to: target.into() })
+    }
+
+    fn balance_leaders(&self) -> Option<Step> {
+        if self.active_targets().next().is_some() {
+            return None;
+        }
+
+        let leaders = leaders::spread(&self.assignment.shards)?;
+        let present = self.shards().map(|(_, shard)| shard.preferred_leader.as_deref());
+        let is_unchanged = present.eq(leaders.iter().copied().map(Some));
+        (!is_unchanged).then(|| Step::PreferLeaders(leaders.into_iter().map(String::from).collect()))
+    }
+
+    /// Returns true if a machine runs, and has the space for a shard beside those that it is still copying.
+    fn can_host(&self, machine: &str, number: usize) -> bool {
+        let incoming =
+            self.shards().filter(|(_, shard)| shard.machines.contains(machine) && !shard.votes(machine));
+        let numbers = incoming.map(|(number, _)| number).chain([number]);
+        let needed_bytes =
+            numbers.map(|number| self.assignment.needed_bytes(number)).fold(0, u64::saturating_add);
+
+        // Rule shards.plan.space: No replica moves to a disk that it would fill.
+        let has_space = self.assignment.spare_bytes(machine) >= needed_bytes;
+        has_space && !self.is_silent(machine)
+    }
+
+    /// Returns true if a further move to a machine may begin now.
+    fn has_turn(&self, target: &str) -> bool {
+        self.now.since(self.assignment.grown_at) >= GROWTH_DELAY
+            && self.active_targets().count() < MAX_MOVES
+            && self.active_targets().filter(|active| *active == target).count() < MAX_INCOMING
+    }
+
+    /// The target of each move that copies data, or is about to.
+    fn active_targets(&self) -> impl Iterator<Item = &'p str> {
+        self.shards().filter_map(|(_, shard)| {
+            let moving = shard.moving.as_ref()?;
+            let timeout = match shard.phase()? {
+                Phase::Starting => START_TIMEOUT,
+                Phase::Copying => COPY_TIMEOUT,
+                Phase::Removing => return None,
+            };
+            // Rule shards.plan.stuck: A stuck move blocks no other.
+            let is_stuck = self.is_silent(&moving.to) || self.now.since(moving.since) >= timeout;
+            (!is_stuck).then_some(moving.to.as_str())
+        })
+    }
+
+    fn shards(&self) -> impl Iterator<Item = (usize, &'p Shard)> + use<'p> {
+        self.assignment.shards.iter().enumerate()
+    }
+
+    fn is_silent(&self, machine: &str) -> bool {
+        self.silence(machine).is_some()
+    }
+
+    fn silence(&self, machine: &str) -> Option<Duration> {
+        self.voters.get(machine).copied().unwrap_or(Some(Duration::MAX))
+    }
+}

@@ -1,0 +1,219 @@
+//! One shard: the machines that should host it, and the members that it has reported.
+
+use crate::{ClusterId, Index, NodeId, Timestamp};
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use serde::{Deserialize, Serialize};
+
+/// The row of a shard in the [`Assignment`](super::Assignment).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Shard {
+    /// `None` until the shard is bootstrapped. No request is sent to the shard before that.
+    pub cluster: Option<ClusterId>,
+    /// The assigned machines. There are three, except before the first placement and after a restore.
+    pub machines: BTreeSet<String>,
+    /// The machine that should lead the shard whenever it can.
+    pub preferred_leader: Option<String>,
+    /// The members that have not left, as far as the shard has reported them.
+    pub members: BTreeMap<NodeId, Member>,
+    /// The latest move, until the members match the assigned machines.
+    pub moving: Option<Move>,
+    /// The greatest ID that the shard has reported.
+    last_id: NodeId,
+    /// An index that `cluster` has committed. A recovered cluster starts above it.
+    committed: Index,
+}
+
+/// A member of the cluster of a shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Member {
+    /// The address of the machine, and not that of the replica.
+    pub machine: String,
+    /// The latest stage that the member is known to have reached.
+    pub stage: Stage,
+}
+
+/// The stages of a member, in their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Stage {
+    /// The member copies the data.
+    Joining,
+    /// The member has the data, and votes.
+    Voter,
+    /// Any replica of the shard may remove the member, at any later time.
+    Leaving,
+}
+
+/// A change of the assigned machines.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Move {
+    /// `None` if the shard gains a replica after a restore.
+    pub from: Option<String>,
+    /// The newly assigned machine.
+    pub to: String,
+    /// The cluster time of the assignment at which the move began.
+    pub since: Timestamp,
+}
+
+/// The progress of a [`Move`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Phase {
+    /// The target is not a member yet.
+    Starting,
+    /// The target receives the data.
+    Copying,
+    /// The target votes, and the source has not left yet.
+    Removing,
+}
+
+/// The committed members of a shard, as one of its replicas has seen them at any earlier time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Observation {
+    /// The cluster of the replica.
+    pub cluster: ClusterId,
+    /// Any index that the cluster has committed.
+    pub committed: Index,
+    /// The greatest ID that the replica knows. Any member up to this ID that is not listed has left.
+    pub last_id: NodeId,
+    /// The members that have not left.
+    pub members: BTreeMap<NodeId, Member>,
+}
+
+impl Shard {
+    /// A shard without a cluster.
+    pub(super) fn on(machines: BTreeSet<String>) -> Self {
+        Self { machines, ..Self::default() }
+    }
+
+    /// Adds an observation to what is known about the members. Observations may arrive in any order.
+    pub fn observe(&mut self, observation: &Observation) {
+        if self.adopts(observation) {
+            self.cluster = Some(observation.cluster);
+            self.committed = observation.committed;
+            self.members.clear();
+            self.last_id = NodeId::default();
+        }
+        // Rule shards.observe.cluster: The members of any other cluster do not count.
+        if self.cluster != Some(observation.cluster) {
+            return;
+        }
+
+        self.members.retain(|id, _| *id > observation.last_id || observation.members.contains_key(id));
+        for (id, observed) in &observation.members {
+            self.observe_member(*id, observed);
+        }
+        self.last_id = self.last_id.max(observation.last_id);
+        self.advance();
+    }
+
+    /// Returns true if the observed cluster becomes the cluster of this shard.
+    fn adopts(&self, observation: &Observation) -> bool {
+        let Some(cluster) = self.cluster else {
+            let has_voter = |machine: &String| votes(&observation.members, machine);
+            return !self.machines.is_empty() && self.machines.iter().all(has_voter);
+        };
+
+        // Rule shards.bootstrap.once: Only a later recovery of its own data replaces the cluster of a shard.
+        let is_successor = observation.cluster.family() == cluster.family()
+            && observation.cluster.first_index(observation.committed) > self.committed;
+        is_successor && observation.cluster != cluster
+    }
+
+    fn observe_member(&mut self, id: NodeId, observed: &Member) {
+        // Rule shards.observe.left: A late observation does not bring back a member that has left.
+        if self.has_left(id) {
+            return;
+        }
+
+        let member = self.members.entry(id).or_insert_with(|| observed.clone());
+        // The removal of a leaving member may still be on its way to the shard. If that member counted as a
+        // voter again, another one would be removed too, and two voters would be left.
+        // Rule shards.observe.stage: A member never returns to an earlier stage.
+        if observed.stage > member.stage {
+            member.stage = observed.stage;
+        }
+    }
+
+    pub(super) fn begin(&mut self, new_move: Move) {
+        if let Some(source) = &new_move.from {
+            self.machines.remove(source);
+        }
+        self.machines.insert(new_move.to.clone());
+        self.moving = Some(new_move);
+        self.advance();
+    }
+
+    /// Tells the members on other than the assigned machines to leave, and ends the move once they have left.
+    fn advance(&mut self) {
+        // Rule shards.move.votes: No member leaves before all assigned machines vote.
+        if !self.machines.iter().all(|machine| self.votes(machine)) {
+            return;
+        }
+
+        for member in self.members.values_mut() {
+            if !self.machines.contains(&member.machine) {
+                member.stage = Stage::Leaving;
+            }
+        }
+        if self.is_settled() {
+            self.moving = None;
+        }
+    }
+
+    /// Returns true if the shard is bootstrapped, and its members are one voter on each assigned machine.
+    pub fn is_settled(&self) -> bool {
+        self.cluster.is_some()
+            && self.members.len() == self.machines.len()
+            && self.machines.iter().all(|machine| self.votes(machine))
+    }
+
+    /// The progress of the move, if there is one.
+    pub fn phase(&self) -> Option<Phase> {
+        let target = &self.moving.as_ref()?.to;
+        Some(if self.votes(target) {
+            Phase::Removing
+        } else if has_member(&self.members, target, Stage::Joining) {
+            Phase::Copying
+        } else {
+            Phase::Starting
+        })
+    }
+
+    /// The assigned machines, and those that still have a member.
+    pub fn hosts(&self) -> BTreeSet<&str> {
+        let with_member = self.members.values().map(|member| &member.machine);
+        self.machines.iter().chain(with_member).map(String::as_str).collect()
+    }
+
+    /// Returns true if a machine should run a replica, even an empty one. The source of a move does until it
+    /// may leave, because the move may take long.
+    pub fn needs(&self, machine: &str) -> bool {
+        self.machines.contains(machine) || has_member(&self.members, machine, Stage::Voter)
+    }
+
+    /// Returns true if the shard has reported the removal of a member, so that its files may be deleted. The
+    /// answer of an old assignment is safe too.
+    pub fn has_removed(&self, cluster: ClusterId, id: NodeId) -> bool {
+        self.cluster == Some(cluster) && self.has_left(id)
+    }
+
+    fn has_left(&self, id: NodeId) -> bool {
+        // Rule shards.delete.known: The absence of a member proves nothing before its ID was reported.
+        let was_reported = id <= self.last_id;
+        was_reported && !self.members.contains_key(&id)
+    }
+
+    pub(super) fn votes(&self, machine: &str) -> bool {
+        votes(&self.members, machine)
+    }
+}
+
+/// Returns true if a machine has a voter. A joining member beside it shows that the voter has lost its data.
+fn votes(members: &BTreeMap<NodeId, Member>, machine: &str) -> bool {
+    has_member(members, machine, Stage::Voter) && !has_member(members, machine, Stage::Joining)
+}
+
+fn has_member(members: &BTreeMap<NodeId, Member>, machine: &str, stage: Stage) -> bool {
+    members.values().any(|member| member.machine == machine && member.stage == stage)
+}
