@@ -33,6 +33,7 @@ mod replicated;
 mod restores;
 mod retirement;
 mod saga;
+mod shards;
 mod swim;
 mod transaction;
 mod two_phase;

@@ -1,0 +1,314 @@
+//! The assignment and its planner, against shards whose members follow one stage at a time.
+
+use quorate::shards::{Assignment, Command, Condition, Member, Observation, Refusal, Stage, Step, plan};
+use quorate::{ClusterId, EntryMeta, Index, NodeId, Rng, State, Timestamp, codec};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+const CLUSTER: ClusterId = ClusterId::new(7);
+
+fn name(machine: usize) -> String {
+    format!("m{machine:04}")
+}
+
+fn with_space(spare_bytes: u64) -> Condition {
+    Condition { spare_bytes, ..Condition::default() }
+}
+
+struct Site {
+    assignment: Assignment,
+    /// The true members of each shard.
+    shards: Vec<Observation>,
+    voters: BTreeMap<String, Option<Duration>>,
+    /// These shards make no progress.
+    stuck: BTreeSet<usize>,
+    now: Timestamp,
+    rng: Rng,
+}
+
+impl Site {
+    /// Bootstraps the shards on the machines 0 to 2.
+    fn new(count: usize) -> Self {
+        let empty = Observation {
+            cluster: CLUSTER,
+            committed: Index::new(1),
+            last_id: NodeId::new(0),
+            members: [].into(),
+        };
+        let mut site = Self {
+            assignment: Assignment::default(),
+            shards: vec![empty; count],
+            voters: BTreeMap::new(),
+            stuck: BTreeSet::new(),
+            now: Timestamp::default(),
+            rng: Rng::new(count as u64),
+        };
+        site.add(0..3);
+        site.settle();
+        site
+    }
+
+    fn apply(&mut self, command: Command) -> Result<(), Refusal> {
+        self.assignment.apply(EntryMeta::new(Index::new(1), self.now), &command)
+    }
+
+    fn add(&mut self, machines: impl IntoIterator<Item = usize>) {
+        for machine in machines.into_iter().map(name) {
+            self.voters.insert(machine.clone(), None);
+            let command =
+                Command::Register { machine, count: self.shards.len(), condition: with_space(1 << 40) };
+            self.apply(command).expect("the counts are equal");
+        }
+    }
+
+    fn drain(&mut self, machines: impl IntoIterator<Item = usize>) -> Result<(), Refusal> {
+        self.apply(Command::Drain(machines.into_iter().map(name).collect()))
+    }
+
+    fn begin_move(&mut self, from: usize, to: usize) {
+        let step = Step::Move { shard: 0, from: Some(name(from)), to: name(to) };
+        self.apply(Command::Step(self.assignment.epoch, step)).expect("the epoch is current");
+    }
+
+    /// Lets the members of a shard take one step, and reports them.
+    fn advance(&mut self, number: usize) {
+        let row = &self.assignment.shards[number];
+        let Observation { members, last_id, .. } = &mut self.shards[number];
+        members.retain(|id, _| row.members.get(id).is_none_or(|member| member.stage != Stage::Leaving));
+        for member in members.values_mut() {
+            member.stage = Stage::Voter;
+        }
+
+        for machine in &row.machines {
+            if members.values().all(|member| member.machine != *machine) {
+                *last_id = last_id.next();
+                members.insert(*last_id, Member { machine: machine.clone(), stage: Stage::Joining });
+            }
+        }
+        self.apply(Command::Observe(number, self.shards[number].clone())).expect("the shard exists");
+    }
+
+    /// Runs for a second. Returns true if the planner had a step.
+    fn tick(&mut self) -> bool {
+        self.now = self.now.after(Duration::from_secs(1));
+        for number in 0..self.shards.len() {
+            let can_advance = !self.stuck.contains(&number) && !self.assignment.shards[number].is_settled();
+            if can_advance && self.rng.below(2) == 0 {
+                self.advance(number);
+            }
+        }
+
+        let Some(step) = plan(&self.assignment, &self.voters, self.now) else { return false };
+        if let Step::Release(machine) = &step {
+            self.voters.remove(machine);
+        }
+        self.apply(Command::Step(self.assignment.epoch, step)).expect("the epoch is current");
+        true
+    }
+
+    /// Runs until the planner has been idle for 40 s. Returns the number of moves.
+    fn settle(&mut self) -> usize {
+        let before = self.assignment.move_count;
+        let has_settled = (0..1000).any(|_| !(0..40).any(|_| self.tick()));
+        assert!(has_settled, "replicas bounce");
+        (self.assignment.move_count - before) as usize
+    }
+
+    fn loads(&self) -> Vec<usize> {
+        self.assignment.machines.keys().map(|machine| self.assignment.load(machine)).collect()
+    }
+
+    fn leaderships(&self) -> Vec<usize> {
+        let leaders = self.assignment.shards.iter().filter_map(|shard| shard.preferred_leader.as_ref());
+        let count = |machine| leaders.clone().filter(|leader| *leader == machine).count();
+        self.assignment.machines.keys().map(count).collect()
+    }
+
+    fn stages(&self) -> Vec<(u64, Stage)> {
+        self.assignment.shards[0].members.iter().map(|(id, member)| (id.get(), member.stage)).collect()
+    }
+}
+
+#[test]
+fn growth_to_nine_and_back_moves_the_minimum() {
+    let mut site = Site::new(12);
+
+    // The machines start a second apart.
+    for machine in 3..9 {
+        site.add([machine]);
+        site.tick();
+    }
+    assert_eq!((site.assignment.move_count, site.assignment.moves_left()), (0, 24));
+    assert_eq!(site.settle(), 24);
+    assert_eq!(site.loads(), [4; 9]);
+
+    assert_eq!(site.drain(3..9), Ok(()));
+    assert_eq!(site.settle(), 24);
+    assert_eq!((site.loads(), site.leaderships()), (vec![12; 3], vec![4; 3]));
+}
+
+#[test]
+fn loads_stay_within_one_through_joins_and_drains() {
+    for count in [1, 5, 12, 24] {
+        let mut site = Site::new(count);
+        let mut moved = 0;
+        let mut needed = 0;
+
+        for new in 3..40 {
+            let machines = Vec::from_iter(site.voters.keys().cloned());
+            if machines.len() == 3 || (machines.len() < 15 && site.rng.below(5) < 3) {
+                site.add([new]);
+            } else {
+                let drained = machines[site.rng.below(machines.len() as u64) as usize].clone();
+                site.apply(Command::Drain([drained].into())).expect("three are left");
+            }
+            needed += site.assignment.moves_left();
+            moved += site.settle();
+
+            for counts in [site.loads(), site.leaderships()] {
+                assert!(counts.iter().all(|one| counts.iter().all(|other| *one <= other + 1)), "{counts:?}");
+            }
+            assert!(
+                site.assignment.shards.iter().all(|shard| shard.is_settled() && shard.machines.len() == 3)
+            );
+        }
+        assert!(moved * 10 <= needed * 11, "{moved} moves instead of {needed}, with {count} shards");
+    }
+}
+
+#[test]
+fn silent_machine_pauses_balancing_until_it_is_drained() {
+    let mut site = Site::new(12);
+    site.voters.insert(name(0), Some(Duration::from_secs(86_400)));
+    site.add([3]);
+    assert_eq!(site.settle(), 0);
+
+    assert_eq!(site.drain([0]), Ok(()));
+    assert_eq!(site.settle(), 12);
+    assert_eq!(site.loads(), [12; 3]);
+}
+
+#[test]
+fn few_moves_run_at_a_time_and_stuck_ones_give_way() {
+    for (machines, at_a_time, in_all) in [(4, 2, 9), (6, 4, 12)] {
+        let mut site = Site::new(12);
+        site.stuck = (0..12).collect();
+        site.add(3..machines);
+        for _ in 0..25 {
+            site.tick();
+        }
+
+        assert_eq!(site.assignment.move_count, at_a_time);
+        site.settle();
+        assert_eq!(site.assignment.move_count, in_all);
+    }
+}
+
+#[test]
+fn move_to_a_disk_that_fills_is_followed_by_a_move_back() {
+    let mut site = Site::new(4);
+    site.add([3]);
+    site.begin_move(0, 3);
+    site.advance(0);
+    site.stuck.insert(0);
+
+    site.apply(Command::Report(name(3), with_space(0))).expect("it is registered");
+    assert_eq!(site.settle(), 1);
+    assert_eq!(site.stages(), [(1, Stage::Voter), (2, Stage::Voter), (3, Stage::Voter), (4, Stage::Leaving)]);
+    assert_eq!(site.drain([0]), Err(Refusal::NoSpace(0)));
+}
+
+#[test]
+fn source_leaves_after_the_target_votes() {
+    let mut site = Site::new(1);
+    site.begin_move(0, 3);
+    let is_deletable = |site: &Site, id| site.assignment.shards[0].has_removed(CLUSTER, NodeId::new(id));
+    assert!(!is_deletable(&site, 4), "the shard may have given this ID already");
+
+    site.advance(0);
+    assert_eq!(site.stages()[0], (1, Stage::Voter));
+    site.advance(0);
+    assert_eq!(site.stages()[0], (1, Stage::Leaving));
+    assert!(!is_deletable(&site, 1));
+
+    site.advance(0);
+    assert!(is_deletable(&site, 1));
+}
+
+#[test]
+fn move_back_with_late_observations_keeps_three_voters() {
+    let mut site = Site::new(1);
+    let late = Command::Observe(0, site.shards[0].clone());
+    site.begin_move(0, 3);
+    site.advance(0);
+    site.advance(0);
+
+    // The removal of member 1 is on its way, so member 4 has to stay.
+    site.begin_move(3, 0);
+    site.apply(late.clone()).expect("the shard exists");
+    assert_eq!(site.stages(), [(1, Stage::Leaving), (2, Stage::Voter), (3, Stage::Voter), (4, Stage::Voter)]);
+
+    site.advance(0);
+    site.apply(late).expect("the shard exists");
+    assert_eq!(site.stages(), [(2, Stage::Voter), (3, Stage::Voter), (4, Stage::Voter), (5, Stage::Joining)]);
+}
+
+#[test]
+fn only_a_recovery_replaces_the_cluster_of_a_shard() {
+    let Site { mut assignment, shards, .. } = Site::new(1);
+    let shard = &mut assignment.shards[0];
+    let recovered_at = Index::new(1_800_000_000 << 20);
+    let of =
+        |cluster| Observation { cluster, committed: recovered_at, members: [].into(), ..shards[0].clone() };
+
+    let before = shard.clone();
+    shard.observe(&of(ClusterId::new(u64::MAX).successor(recovered_at)));
+    assert_eq!(*shard, before);
+
+    shard.observe(&of(CLUSTER.successor(recovered_at)));
+    shard.observe(&shards[0]);
+    assert_eq!(shard.cluster, Some(CLUSTER.successor(recovered_at)));
+    assert!(!shard.has_removed(CLUSTER, NodeId::new(1)));
+}
+
+#[test]
+fn refused_commands_change_nothing() {
+    let mut site = Site::new(2);
+    site.add([3]);
+    let before = site.assignment.clone();
+    let register = |count| Command::Register { machine: name(9), count, condition: with_space(0) };
+    let late_placement = Command::Step(3, Step::Place(vec![(0..3).map(name).collect()]));
+
+    assert_eq!(site.apply(register(3)), Err(Refusal::OtherCount { cluster: 2, machine: 3 }));
+    assert_eq!(site.apply(register(65)), Err(Refusal::InvalidCount(65)));
+    assert_eq!(site.apply(late_placement), Err(Refusal::Outdated));
+    assert_eq!(site.drain([0, 1]), Err(Refusal::TooFewMachines(2)));
+    assert_eq!(site.drain([9]), Err(Refusal::UnknownMachine(name(9))));
+    assert_eq!(site.assignment, before);
+}
+
+#[test]
+fn commands_and_state_have_these_bytes() {
+    let member = Member { machine: "a".into(), stage: Stage::Voter };
+    let id = NodeId::new(4);
+    let observation = Observation {
+        cluster: CLUSTER,
+        committed: Index::new(9),
+        last_id: id,
+        members: [(id, member)].into(),
+    };
+    let commands = [
+        Command::Register { machine: "a".into(), count: 1, condition: with_space(5) },
+        Command::Observe(0, observation.clone()),
+        Command::Drain(["a".into()].into()),
+        Command::Step(6, Step::Move { shard: 0, from: None, to: "b".into() }),
+    ];
+    let expected =
+        b"\0\x01a\x01\0\x05\0\x02\0\x07\x09\x04\x01\x04\x01a\x01\x03\x01\x01a\x04\x06\x01\0\0\x01b";
+    assert_eq!(codec::encode_checked(&commands).expect("they are valid"), expected);
+
+    let mut assignment = Assignment::restored("a", 1);
+    assignment.shards[0].observe(&observation);
+    let expected = b"\0\0\x01\x01a\0\0\0\0\x01\x01\x07\x01\x01a\0\x01\x04\x01a\x01\0\x04\x09\0\0";
+    assert_eq!(codec::encode_checked(&assignment).expect("it is valid"), expected);
+}
