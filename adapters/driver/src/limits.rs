@@ -33,6 +33,11 @@ pub struct Limits {
     pub backlog_bytes: usize,
     /// Bytes of the latest events that a replica keeps for watches.
     pub event_bytes: usize,
+    /// Bytes of the latest entries that a replica keeps in memory, at least 4 MiB and at most 64 MiB. Use the
+    /// same number on all nodes: a follower has to hold all uncommitted entries of its leader.
+    pub window_bytes: usize,
+    /// Bytes of the requests of all clients of a replica together. Further ones are refused as overload.
+    pub client_bytes: usize,
     /// Maximum number of accepted connections that are in their handshake. At this limit, a new connection
     /// displaces an older handshake. Established connections do not count: a peer has one connection for
     /// urgent messages and one for data, for each name under which it dials this node.
@@ -66,6 +71,8 @@ impl Default for Limits {
             storage_bytes: 64 << 20,
             backlog_bytes: 16 << 20,
             event_bytes: 16 << 20,
+            window_bytes: 64 << 20,
+            client_bytes: 64 << 20,
             handshakes: 64,
             clients: 512,
             connect_timeout: Duration::from_secs(2),

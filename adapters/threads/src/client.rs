@@ -22,7 +22,10 @@ use crate::runtime::Starting;
 /// The client stays with the first cluster that serves it, and never sends requests to an unrelated cluster.
 /// If its cluster is restored from a backup or recovered, the client continues with the new cluster, and
 /// reports [`Restored`](crate::ErrorKind::Restored) once.
-pub struct Client<S>(ClientHandle<S>);
+pub struct Client<S: StateMachine> {
+    handle: ClientHandle<S>,
+    connection: replica::Client<S, Threads>,
+}
 
 impl<S: StateMachine> Client<S> {
     /// Configures a client of the cluster that has any of these nodes, as `host:port`. The nodes have to
@@ -30,28 +33,35 @@ impl<S: StateMachine> Client<S> {
     pub fn of(nodes: impl IntoIterator<Item = impl Into<String>>) -> ClientBuilder<S, Threads> {
         replica::Client::of(nodes)
     }
+
+    /// The client of the driver, which can also be [redirected](replica::Client::redirect), and receives
+    /// [announcements](replica::Client::announcement).
+    #[must_use]
+    pub const fn connection(&self) -> &replica::Client<S, Threads> {
+        &self.connection
+    }
 }
 
 impl<S: StateMachine> Start<replica::Client<S, Threads>> for Threads {
     type Output = Result<Client<S>, Error>;
 
     fn start(launch: Starting<replica::Client<S, Threads>>) -> Self::Output {
-        let client = block_on(launch)?;
-        Ok(Client(ClientHandle((*client).clone())))
+        let connection = block_on(launch)?;
+        Ok(Client { handle: ClientHandle((*connection).clone()), connection })
     }
 }
 
-impl<S> Deref for Client<S> {
+impl<S: StateMachine> Deref for Client<S> {
     type Target = ClientHandle<S>;
 
     fn deref(&self) -> &ClientHandle<S> {
-        &self.0
+        &self.handle
     }
 }
 
-impl<S> Clone for Client<S> {
+impl<S: StateMachine> Clone for Client<S> {
     fn clone(&self) -> Self {
-        Self(self.0.clone())
+        Self { handle: self.handle.clone(), connection: self.connection.clone() }
     }
 }
 

@@ -70,6 +70,13 @@ impl<S: StateMachine> Client<S> {
     pub fn of(nodes: impl IntoIterator<Item = impl Into<String>>) -> ClientBuilder<S, Tokio> {
         replica::Client::of(nodes)
     }
+
+    /// The client of the driver, which can also be [redirected](replica::Client::redirect), and receives
+    /// [announcements](replica::Client::announcement).
+    #[must_use]
+    pub const fn connection(&self) -> &replica::Client<S, Tokio> {
+        &self.0
+    }
 }
 
 impl<S: StateMachine> Start<replica::Replica<S, Tokio>> for Tokio {

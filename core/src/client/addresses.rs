@@ -99,16 +99,35 @@ impl Addresses {
             address.is_advertised = members.contains(&address.name);
         }
 
+        self.forget_unlisted();
+        for name in members {
+            self.add(Address { name, is_advertised: true, ..Address::default() });
+        }
+    }
+
+    /// Replaces the addresses that the caller has given.
+    pub(super) fn set_seeds(&mut self, seeds: Vec<String>) {
+        for address in &mut self.queue {
+            address.is_seed = seeds.contains(&address.name);
+        }
+
+        self.forget_unlisted();
+        for name in seeds {
+            self.add(Address { name, is_seed: true, ..Address::default() });
+        }
+    }
+
+    fn forget_unlisted(&mut self) {
         // The present address stays: a node that has just started may not list itself, and the seeds may no
         // longer exist.
         let Some(present) = self.queue.pop_front() else { return };
         self.queue.retain(|address| address.is_seed || address.is_advertised);
         self.queue.push_front(present);
+    }
 
-        for name in members {
-            if self.queue.iter().all(|address| address.name != name) {
-                self.queue.push_back(Address { name, is_advertised: true, ..Address::default() });
-            }
+    fn add(&mut self, new: Address) {
+        if self.queue.iter().all(|address| address.name != new.name) {
+            self.queue.push_back(new);
         }
     }
 

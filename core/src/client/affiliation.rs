@@ -7,7 +7,7 @@
 //! its addresses, for longer than an election takes.
 
 use super::Heartbeat;
-use crate::{Index, Instant};
+use crate::{ClusterId, Index, Instant};
 use core::time::Duration;
 
 /// How long a client keeps looking for its cluster after it has connected to a restored copy of that cluster.
@@ -54,6 +54,11 @@ impl Affiliation {
 
     pub(super) const fn is_searching(&self) -> bool {
         self.search.is_some()
+    }
+
+    /// Determines the client's cluster, unless it has one.
+    pub(super) fn expect(&mut self, cluster: ClusterId) {
+        self.own.get_or_insert(Heartbeat { cluster, version: 0, index: Index::default() });
     }
 
     /// Decides from a node's heartbeat whether the client uses the node. The first heartbeat determines the

@@ -67,6 +67,8 @@ pub enum Response<A, E> {
     /// The application of the node is busy with a snapshot, and another node serves. This node serves only
     /// [urgent](super::Kind::Urgent) requests, and the client leaves it soon even if it has some.
     Busy(Heartbeat, E),
+    /// A value that a node of this cluster sends to all its clients, even while it cannot serve.
+    Announcement(ClusterId, A),
 }
 
 /// A node's view of its cluster.

@@ -318,6 +318,18 @@ impl<C: Clone, A, E> Session<C, A, E> {
         self.affiliation.own().map(|own| own.cluster)
     }
 
+    /// Replaces the nodes that the session began with. A session that no node has served yet belongs to
+    /// `cluster` from now on. Requests and the present connection continue.
+    pub fn redirect(&mut self, now: Instant, cluster: ClusterId, nodes: Vec<String>) {
+        if self.addresses.count() == 0 {
+            self.link = Link::Paused { until: now };
+        }
+
+        // Rule client.redirect.cluster: A redirected client uses no other cluster at the given addresses.
+        self.affiliation.expect(cluster);
+        self.addresses.set_seeds(nodes);
+    }
+
     /// Ends a request without an outcome. A command may still take effect, unless it was never sent.
     pub fn cancel(&mut self, number: u64) {
         self.remove(number);
@@ -419,6 +431,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
                     self.on_reply(now, number, result);
                 }
             }
+            Response::Announcement(..) => {}
             Response::Slow(number) => {
                 if let Some(request) = self.requests.get_mut(&number)
                     && request.stage == Stage::Sent

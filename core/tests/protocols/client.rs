@@ -383,3 +383,22 @@ fn commands_take_effect_once_whatever_the_table_forgets() {
     }
     assert!(outcomes.iter().all(|count| *count > 100), "{outcomes:?}");
 }
+
+#[test]
+fn redirected_client_uses_only_the_named_cluster() {
+    let now = Instant::default();
+    let mut client = Client::new(now, 1, 1, Vec::new(), TIMEOUT);
+    client.request(now, 7, 1, Kind::Command).expect("there is capacity");
+    assert_eq!(client.poll(now), None);
+
+    client.redirect(now, CLUSTER, vec!["a".into(), "b".into()]);
+    assert_eq!(client.poll(now), Some(Action::Connect("a".into())));
+    let unrelated = Heartbeat { cluster: ClusterId::new(u64::MAX), ..heartbeat(1) };
+    client.handle(now, Input::Response(Response::Ready(unrelated, Vec::new())));
+    assert_eq!(client.poll(now), Some(Action::Disconnect));
+
+    let now = client.deadline();
+    assert_eq!(client.poll(now), Some(Action::Connect("b".into())));
+    client.handle(now, ready(1, &[]));
+    assert!(matches!(client.poll(now), Some(Action::Send(_))));
+}

@@ -48,9 +48,9 @@ impl StopReason {
         Self::Panicked(panic_message(panic))
     }
 
-    /// Logs that a node has stopped. This is an error, unless the node was shut down or killed.
+    /// Logs that a node has stopped. This is an error, unless the node was shut down, killed or removed.
     pub(crate) fn log(&self, node: &str) {
-        if matches!(self, Self::Shutdown | Self::Killed) {
+        if matches!(self, Self::Shutdown | Self::Killed | Self::Rejected(Rejection::Removed)) {
             info!(node, "{self}");
         } else {
             error!(code = "Q205", node, "{self}");

@@ -1,16 +1,17 @@
 //! The settings that only nodes on a replica have.
 
-use std::borrow::BorrowMut;
+use std::borrow::{Borrow, BorrowMut};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate::Index;
 use quorate::cluster::Role;
+use quorate::{ClusterId, Index};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::launch::{ReplicaLaunch, ReplicaSettings};
 use super::query::{self, Query};
+use super::service::ClientAccess;
 use super::{Error, Replica, StateMachine};
 use crate::driver::Runtime;
 use crate::limits::Limits;
@@ -38,6 +39,13 @@ impl<N: ReplicaKind> Builder<N> {
         self
     }
 
+    /// Makes an empty node join the cluster with this ID, and no other. The node never bootstraps a cluster,
+    /// even if [`cluster`](Self::cluster) lists its own address.
+    pub fn join(mut self, cluster: ClusterId) -> Self {
+        self.replica().joins = Some(cluster);
+        self
+    }
+
     /// The role in which this node joins. The default is a voter.
     pub fn role(mut self, role: Role) -> Self {
         self.replica().role = role;
@@ -62,7 +70,16 @@ impl<N: ReplicaKind> Builder<N> {
     /// Lets clients connect to the port of this node. They can send commands, take locks and watch events,
     /// and have no rights of a member. With `tls` they need a certificate.
     pub fn serve_clients(mut self) -> Self {
-        self.replica().serves_clients = true;
+        let clients = &mut self.replica().clients;
+        if *clients == ClientAccess::None {
+            *clients = ClientAccess::Full;
+        }
+        self
+    }
+
+    /// [Serves clients](Self::serve_clients), but refuses their commands and locks.
+    pub fn read_only_clients(mut self) -> Self {
+        self.replica().clients = ClientAccess::ReadOnly;
         self
     }
 
@@ -150,6 +167,15 @@ impl<N: ReplicaKind> Builder<N> {
         let replica: &mut ReplicaSettings = self.own.borrow_mut();
         replica.init::<N::Runtime>(&mut self.settings)?;
         Ok(self)
+    }
+
+    /// Checks the settings, the certificates and the port, without a change to the directory. This may block.
+    ///
+    /// # Errors
+    /// The port is in use, or a certificate or a setting is not valid.
+    pub fn check(&self) -> Result<(), Error> {
+        let replica: &ReplicaSettings = self.own.borrow();
+        replica.check_start::<N::Runtime>(&self.settings)
     }
 
     fn replica(&mut self) -> &mut ReplicaSettings {

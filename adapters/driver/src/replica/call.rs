@@ -31,6 +31,13 @@ pub(super) enum Call {
     },
 }
 
+impl Call {
+    /// Returns true if the call may change the state or the lock table.
+    pub(super) const fn is_write(&self) -> bool {
+        matches!(self, Self::Command(_) | Self::Lock(_))
+    }
+}
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum Answer {
     /// The reply to a command with the index of the command, or the reply to a query with the index that the
@@ -46,6 +53,7 @@ pub(super) enum Answer {
         events: Vec<(Index, Event)>,
     },
     Index(Index),
+    Announcement(Parcel),
 }
 
 /// Encodes a value of the application. `role` names it in the error, as in "the reply".

@@ -8,20 +8,24 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::Rng;
 use quorate::client::MAX_REQUESTS;
+use quorate::{ClusterId, Rng};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::client::Access;
+use super::parcel::Parcel;
 use super::port::{Port, RemotePort};
-use super::remote::Remote;
+use super::remote::{Remote, RemoteControl};
 use super::{ClientHandle, Error, StateMachine};
-use crate::driver::handle::Shared;
-use crate::driver::{Launch, Runtime};
+use crate::driver::handle::{Shared, Tasks};
+use crate::driver::{Input, Launch, Runtime};
 use crate::limits::Limits;
 #[cfg(feature = "tls")]
 use crate::network::tls::{Purpose, Tls};
 use crate::node::{StartError, View};
 use crate::start::{Start, application_id, check_address};
+use crate::sync::Monitor;
 
 /// A client of the cluster that replicates `S`, on the runtime `R`. It is no member and stores nothing. It
 /// finds the members, and moves to another one when its node fails.
@@ -33,7 +37,12 @@ use crate::start::{Start, application_id, check_address};
 /// A client binds itself to the first cluster that serves it, and never uses an unrelated cluster. If that
 /// cluster is restored or recovered, the client follows it, and reports
 /// [`Restored`](super::ErrorKind::Restored) once.
-pub struct Client<S: StateMachine, R>(ClientHandle<S>, PhantomData<fn() -> R>);
+pub struct Client<S: StateMachine, R> {
+    handle: ClientHandle<S>,
+    driver: Arc<Shared<Remote>>,
+    announcement: Arc<Monitor<Option<Parcel>>>,
+    runtime: PhantomData<fn() -> R>,
+}
 
 /// The settings of a client. Create the builder with [`Client::of`], then call [`connect`](Self::connect).
 #[must_use = "a builder does nothing until it connects"]
@@ -41,6 +50,7 @@ pub struct ClientBuilder<S, R> {
     nodes: Vec<String>,
     name: String,
     timeout: Duration,
+    is_lazy: bool,
     #[cfg(feature = "tls")]
     certificates: Option<PathBuf>,
     types: PhantomData<fn() -> (S, R)>,
@@ -54,10 +64,39 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
             nodes: nodes.into_iter().map(Into::into).collect(),
             name: S::default_name(),
             timeout: Duration::from_secs(30),
+            is_lazy: false,
             #[cfg(feature = "tls")]
             certificates: None,
             types: PhantomData,
         }
+    }
+
+    /// Replaces the nodes that the client began with, for a cluster whose members may all change while the
+    /// client is away. Requests, locks and watches continue. A client that no node has served yet tries the
+    /// nodes in this order, and uses only `cluster` and its successors.
+    pub fn redirect(&self, cluster: ClusterId, nodes: impl IntoIterator<Item = impl Into<String>>) {
+        let nodes = nodes.into_iter().map(Into::into).collect();
+        // This fails only if the client has stopped with its runtime.
+        drop(self.driver.inbox.send(Input::Control(RemoteControl::Redirect(cluster, nodes))));
+    }
+
+    /// Waits for the next [announcement](super::ReplicaHandle::announce), or returns the latest one that no
+    /// call has returned. Each new connection brings the value of its node, which may be older than the last.
+    ///
+    /// # Errors
+    /// The value is no `T`.
+    pub async fn announcement<T: Serialize + DeserializeOwned>(&self) -> Result<T, Error> {
+        self.announcement.until(Option::take).await.unpack::<S, T>("the announcement")
+    }
+
+    /// Waits up to the timeout until the locks of all dropped guards are released. A lock that is not
+    /// released before the program ends stays held until its lease expires.
+    pub async fn finish_releases(&self) {
+        self.handle.access.finish_releases().await;
+    }
+
+    pub(crate) fn tasks(&self) -> &dyn Tasks {
+        &*self.driver
     }
 }
 
@@ -83,6 +122,13 @@ impl<S: StateMachine, R: Runtime> ClientBuilder<S, R> {
         self
     }
 
+    /// Lets [`connect`](Self::connect) return before a node serves the client. Such a client may begin
+    /// without nodes, and get them from [`redirect`](Client::redirect).
+    pub const fn lazy(mut self) -> Self {
+        self.is_lazy = true;
+        self
+    }
+
     /// Starts the client, and waits until a node serves it. On tokio this returns a future, and on threads it
     /// blocks. Dropping the future stops the client.
     ///
@@ -97,12 +143,13 @@ impl<S: StateMachine, R: Runtime> ClientBuilder<S, R> {
     }
 
     /// Spawns the driver of the client, and waits until a node has answered a first request.
-    async fn launch(self) -> Result<Client<S, R>, Error> {
+    pub(crate) async fn launch(self) -> Result<Client<S, R>, Error> {
         let clock = R::clock();
         let mut seeds = Rng::new(R::seed());
         let now = clock.now();
         let seed = seeds.next();
         let timeout = self.timeout;
+        let is_lazy = self.is_lazy;
         let remote = Box::new(R::unblock(move || self.prepare(now, seed)).await?);
 
         let limits = Limits { queued_requests: MAX_REQUESTS, ..Limits::default() };
@@ -110,11 +157,18 @@ impl<S: StateMachine, R: Runtime> ClientBuilder<S, R> {
         let port =
             Port::Remote(RemotePort { driver: Arc::clone(&shared), cluster: Arc::clone(&remote.cluster) });
         let access = Access::new(port, Arc::clone(&shared) as _, timeout, S::VERSION, seeds.next());
+        let client = Client {
+            handle: ClientHandle::new(access),
+            driver: Arc::clone(&shared),
+            announcement: Arc::clone(&remote.announcement),
+            runtime: PhantomData,
+        };
         R::spawn(Launch { listener: None, limits, node: remote, shared }).map_err(StartError::Thread)?;
 
-        let handle = ClientHandle::<S>::new(access);
-        handle.index().await?;
-        Ok(Client(handle, PhantomData))
+        if !is_lazy {
+            client.index().await?;
+        }
+        Ok(client)
     }
 
     /// Checks the addresses, loads the certificates, and creates the client's state. It may block on files.
@@ -122,7 +176,7 @@ impl<S: StateMachine, R: Runtime> ClientBuilder<S, R> {
         for address in &self.nodes {
             check_address(address)?;
         }
-        if self.nodes.is_empty() {
+        if self.nodes.is_empty() && !self.is_lazy {
             return Err(Error::setup("a client needs the address of at least one node"));
         }
 
@@ -139,13 +193,18 @@ impl<S: StateMachine, R: Runtime> Deref for Client<S, R> {
     type Target = ClientHandle<S>;
 
     fn deref(&self) -> &Self::Target {
-        &self.0
+        &self.handle
     }
 }
 
 impl<S: StateMachine, R: Runtime> Clone for Client<S, R> {
     fn clone(&self) -> Self {
-        Self(self.0.clone(), PhantomData)
+        Self {
+            handle: self.handle.clone(),
+            driver: Arc::clone(&self.driver),
+            announcement: Arc::clone(&self.announcement),
+            runtime: PhantomData,
+        }
     }
 }
 

@@ -6,11 +6,14 @@ use std::sync::{Arc, Mutex};
 
 use quorate::cluster::{Leadership, NodeState, Operation, Role};
 use quorate::{Index, NodeId};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::applier::Seen;
 use super::node_port::NodePort;
+use super::parcel::Parcel;
 use super::request::Request;
-use super::{Change, ClientHandle, Error, ErrorKind, StateMachine, Status, Updates};
+use super::{Change, ClientHandle, Error, ErrorKind, MAX_COMMAND_BYTES, StateMachine, Status, Updates};
 use crate::sync::lock;
 
 /// The requests to one node of a replicated state. They work on any node, and on any runtime. Clones refer to
@@ -214,6 +217,23 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// The address belongs to no member, or no majority has answered in time.
     pub async fn set_leadership(&self, address: &str, leadership: Leadership) -> Result<(), Error> {
         self.port.operate(Operation::SetLeadership(self.member_at(address).await?, leadership)).await
+    }
+
+    /// Sends a value to all clients of this node within 250 ms, and to each client that connects later. The
+    /// value replaces the previous one, and is not replicated or stored. It needs no majority, so it can tell
+    /// clients where to go while this cluster is unavailable.
+    /// [`Client::announcement`](super::Client::announcement) receives it.
+    ///
+    /// # Errors
+    /// The value cannot be encoded, or has more than 1 MiB.
+    pub fn announce<T: Serialize + DeserializeOwned>(&self, value: &T) -> Result<(), Error> {
+        let parcel = Parcel::pack::<S, T>("the announcement", value)?;
+        if parcel.bytes.len() > MAX_COMMAND_BYTES {
+            return Err(Error::new(ErrorKind::Refused, "the announcement has more than 1 MiB: shorten it"));
+        }
+
+        *lock(&self.port.published.new_announcement) = Some(parcel);
+        Ok(())
     }
 
     /// Waits until the node has stopped and has closed its state. Returns why.

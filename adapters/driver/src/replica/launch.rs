@@ -19,7 +19,7 @@ use super::node_port::{NodePort, Shared};
 use super::port::Port;
 use super::query::Handler;
 use super::recovery::{self, CopyState, plan};
-use super::service::{self, MAX_WAITERS};
+use super::service::{self, ClientAccess, MAX_WAITERS};
 use super::state_type::StateType;
 use super::updates::{Published, Publisher};
 use super::{Error, ReplicaKind, StateMachine, StateService};
@@ -44,7 +44,9 @@ pub struct ReplicaSettings {
     pub(super) version: u8,
     pub(super) rejoins: bool,
     pub(super) is_alone: bool,
-    pub(super) serves_clients: bool,
+    /// The only cluster that the node joins if it is empty.
+    pub(super) joins: Option<ClusterId>,
+    pub(super) clients: ClientAccess,
     pub(super) queries: BTreeMap<&'static str, Handler>,
     pub(super) election_timeout: Duration,
     pub(super) lease_drift_percent: Option<u8>,
@@ -94,7 +96,8 @@ impl ReplicaSettings {
             version: N::State::VERSION,
             rejoins: false,
             is_alone: false,
-            serves_clients: false,
+            joins: None,
+            clients: ClientAccess::None,
             queries: BTreeMap::new(),
             election_timeout: Duration::from_millis(300),
             lease_drift_percent: None,
@@ -236,7 +239,8 @@ impl ReplicaLaunch {
             state_type: self.replica.state_type,
             directory: self.settings.directory.clone(),
             timeout,
-            serves_clients: self.replica.serves_clients,
+            clients: self.replica.clients,
+            client_bytes: limits.client_bytes,
             queries: std::mem::take(&mut self.replica.queries),
         };
         let service = StateService::new(config, &limits, Publisher(Arc::clone(&published)));
@@ -265,6 +269,7 @@ impl ReplicaLaunch {
     fn cluster_settings(&self) -> cluster::Settings<CommandLog> {
         let replica = &self.replica;
         let mut machine = log::settings(replica.election_timeout, replica.state_type.is_durable);
+        log::set_window(&mut machine, replica.limits.window_bytes);
         machine.snapshot_entries = replica.snapshot_entries.unwrap_or(machine.snapshot_entries);
         machine.raft.trailing_entries = u32::try_from(machine.snapshot_entries / 4).unwrap_or(u32::MAX);
         machine.raft.lease_drift_percent = replica.lease_drift_percent;
@@ -281,14 +286,15 @@ impl ReplicaLaunch {
 
     /// Decides how the node enters its cluster. A node whose address is in the list of nodes bootstraps or
     /// grows their cluster, and its ID as a founder is its position in the list. An unlisted node joins the
-    /// listed ones. Without a list, the node waits.
+    /// listed ones, and so does a node that knows its cluster ID. Without a list, the node waits.
     fn membership(&self) -> Config {
         let Self { settings: Settings { address, nodes, .. }, replica } = self;
         let listed = (1..).map(NodeId::new).zip(nodes.iter().cloned());
-        let start = match listed.clone().find(|(_, listed_address)| listed_address == address) {
-            Some((id, _)) => Start::Listed { id, nodes: listed.collect() },
-            None if nodes.is_empty() => Start::Wait,
-            None => Start::Join { cluster: None, role: replica.role, replaces: None },
+        let own_id = listed.clone().find(|(_, listed_address)| listed_address == address).map(|(id, _)| id);
+        let start = match (replica.joins, own_id) {
+            (None, Some(id)) => Start::Listed { id, nodes: listed.collect() },
+            (None, None) if nodes.is_empty() => Start::Wait,
+            (cluster, _) => Start::Join { cluster, role: replica.role, replaces: None },
         };
 
         let mut config = Config::new(address, start);

@@ -15,6 +15,8 @@ pub(super) const MAX_MEMBERS: usize = 15;
 /// Limits of the log in memory. A snapshot is due when the log reaches half of either limit.
 const LOG_ENTRIES: usize = 1 << 18;
 const LOG_BYTES: u64 = 64 << 20;
+/// A smaller log in memory would hold too few of the largest commands.
+const MIN_LOG_BYTES: u64 = 4 << 20;
 /// The default for the log on the disk.
 pub(super) const DISK_LOG_BYTES: u64 = 8 << 30;
 const CHUNK_BYTES: usize = 1 << 20;
@@ -82,6 +84,12 @@ pub(super) fn settings(election_timeout: Duration, is_state_durable: bool) -> Se
         ..raft::Config::joining(NodeId::new(1))
     };
     Settings { is_state_durable, log_bytes: DISK_LOG_BYTES, ..Settings::with_raft(raft) }
+}
+
+/// Limits the log in memory.
+pub(super) fn set_window(settings: &mut Settings<Space>, window_bytes: usize) {
+    settings.raft.window_bytes = (window_bytes as u64).clamp(MIN_LOG_BYTES, LOG_BYTES);
+    settings.snapshot_bytes = settings.raft.window_bytes / 2;
 }
 
 /// The options of the log on disk. One checkpoint holds all entries that are not applied yet, so a record may

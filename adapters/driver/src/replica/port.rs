@@ -10,7 +10,7 @@ use quorate::{ClusterId, Index};
 use super::call::{Answer, Call};
 use super::client::unexpected_answer;
 use super::node_port::NodePort;
-use super::remote::{Remote, RemoteRequest};
+use super::remote::{Remote, RemoteControl, RemoteRequest};
 use super::request::Request;
 use super::{Error, ErrorKind};
 use crate::driver::Input;
@@ -53,7 +53,9 @@ impl Port {
             Self::Node(node) => node.read(Request::Read, |seen| seen.index).await,
             Self::Remote(remote) => match remote.call(Call::Index).await? {
                 Answer::Index(index) => Ok(index),
-                Answer::Value(..) | Answer::Lock(..) | Answer::Events { .. } => Err(unexpected_answer()),
+                Answer::Value(..) | Answer::Lock(..) | Answer::Events { .. } | Answer::Announcement(_) => {
+                    Err(unexpected_answer())
+                }
             },
         }
     }
@@ -105,6 +107,6 @@ impl RemotePort {
 
 impl Drop for RemotePort {
     fn drop(&mut self) {
-        drop(self.driver.inbox.send(Input::Control(())));
+        drop(self.driver.inbox.send(Input::Control(RemoteControl::Stop)));
     }
 }

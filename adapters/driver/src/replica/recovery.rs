@@ -121,18 +121,17 @@ impl<N: ReplicaKind> Builder<N> {
             return Err(Error::setup("`restore` and `recover` write files: use them without `storage`"));
         }
         check_empty(&settings.directory)?;
-        let replica: &ReplicaSettings = self.own.borrow();
-        replica.check_start::<N::Runtime>(settings)?;
+        self.check()?;
 
         fill_empty_directory(&settings.directory, &settings.application(), |target| {
-            write(settings, replica, target)
+            write(settings, self.own.borrow(), target)
         })?;
         Ok(self)
     }
 }
 
 /// Claims an empty directory for an application, and lets `write` fill it. An error leaves nothing behind.
-pub(super) fn fill_empty_directory(
+pub(crate) fn fill_empty_directory(
     directory: &Path,
     application: &str,
     write: impl FnOnce(&Path) -> Result<(), StateError>,

@@ -12,6 +12,7 @@ use quorate::{ClusterId, Instant, WallTime, codec};
 use tracing::debug;
 
 use super::call::{Answer, Call, Response};
+use super::parcel::Parcel;
 use super::{Error, ErrorKind, MAX_COMMAND_BYTES};
 use crate::driver::Drivable;
 use crate::network::clients::NodeConnection;
@@ -31,6 +32,8 @@ pub struct Remote {
     session: Session<Call, Answer, Error>,
     /// The cluster that serves the session. Lock guards watch it to notice a restore.
     pub(super) cluster: Arc<Monitor<Option<ClusterId>>>,
+    /// The latest announcement of a node of that cluster.
+    pub(super) announcement: Arc<Monitor<Option<Parcel>>>,
     security: Option<Arc<dyn Security>>,
     application: u64,
     timeout: Duration,
@@ -61,6 +64,15 @@ struct Caller {
 /// A request to a [`Remote`].
 pub struct RemoteRequest(pub(super) Call, pub(super) Reply<Result<Answer, Error>>);
 
+/// A change of a [`Remote`] itself.
+#[derive(Debug)]
+pub enum RemoteControl {
+    /// See [`Client::redirect`](super::Client::redirect).
+    Redirect(ClusterId, Vec<String>),
+    /// Fails all requests, and ends the driver.
+    Stop,
+}
+
 /// A DNS look-up: the number of the connection attempt, and the name to resolve.
 #[derive(Debug)]
 pub struct LookUp(u64, String);
@@ -85,6 +97,7 @@ impl Remote {
         Self {
             session: Session::new(now, seed, release, nodes.clone(), timeout),
             cluster: Arc::default(),
+            announcement: Arc::default(),
             security: None,
             application,
             timeout,
@@ -252,8 +265,7 @@ impl Remote {
 
 impl Drivable for Remote {
     type Request = RemoteRequest;
-    /// The only control stops the client.
-    type Control = ();
+    type Control = RemoteControl;
     type Job = LookUp;
 
     fn set_time(&mut self, now: Instant, _: WallTime) {
@@ -272,7 +284,7 @@ impl Drivable for Remote {
             return;
         }
 
-        let is_write = matches!(call, Call::Command(_) | Call::Lock(_));
+        let is_write = call.is_write();
         // The session assigns the ID of a command, so the ID is removed here. Only an idempotency key is
         // passed on.
         let kind = match &mut call {
@@ -300,8 +312,11 @@ impl Drivable for Remote {
         reply.answer(Err(Error::client_stopped()));
     }
 
-    fn control(&mut self, (): ()) {
-        self.stop(StopReason::Shutdown);
+    fn control(&mut self, control: RemoteControl) {
+        match control {
+            RemoteControl::Redirect(cluster, nodes) => self.session.redirect(self.now, cluster, nodes),
+            RemoteControl::Stop => self.stop(StopReason::Shutdown),
+        }
     }
 
     fn on_done(&mut self, (attempt, found): <LookUp as Work>::Done) {
@@ -339,19 +354,26 @@ impl Drivable for Remote {
     }
 
     fn on_received(&mut self, id: ConnectionId, bytes: &[u8]) {
-        let Self { session, connection, errors, unrefused_seeds, node, now, .. } = self;
+        let Self { session, connection, errors, unrefused_seeds, node, now, announcement, .. } = self;
         let Some(connection) = connection.as_mut().filter(|connection| connection.id == id) else { return };
         session.handle(*now, Input::Progress);
 
         let received = connection.receive(bytes, |message| {
             let response = codec::decode_exact(message)?;
+            if let Response::Announcement(cluster, Answer::Announcement(parcel)) = &response
+                // Rule replica.announcement.cluster: A client ignores the announcements of other clusters.
+                && session.cluster().is_none_or(|own| own == *cluster)
+            {
+                announcement.update(|latest| *latest = Some(parcel.clone()));
+            }
+
             let (heartbeat, problem) = match &response {
                 Response::Ready(heartbeat, _) => (Some(*heartbeat), None),
                 Response::Stalled(heartbeat, error) | Response::Busy(heartbeat, error) => {
                     (Some(*heartbeat), Some(error.to_string()))
                 }
                 Response::NotReady(error) => (None, Some(error.to_string())),
-                Response::Reply { .. } | Response::Slow(_) => (None, None),
+                Response::Reply { .. } | Response::Slow(_) | Response::Announcement(..) => (None, None),
             };
             session.handle(*now, Input::Response(response));
 

@@ -97,9 +97,19 @@ pub(super) struct Config {
     /// The data directory.
     pub(super) directory: PathBuf,
     pub(super) timeout: Duration,
-    pub(super) serves_clients: bool,
+    pub(super) clients: ClientAccess,
+    /// See [`Limits::client_bytes`].
+    pub(super) client_bytes: usize,
     /// The queries that clients may send, by name.
     pub(super) queries: BTreeMap<&'static str, Handler>,
+}
+
+/// What clients outside the cluster may do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ClientAccess {
+    None,
+    ReadOnly,
+    Full,
 }
 
 /// The life cycle of the service. It only moves forward.
@@ -331,7 +341,7 @@ impl Service for StateService {
     }
 
     fn serves_clients(&self) -> bool {
-        self.config.serves_clients
+        self.config.clients != ClientAccess::None
     }
 
     fn on_client(&mut self, now: Instant, client: ConnectionId, message: &[u8]) -> Result<(), Malformed> {
@@ -340,7 +350,7 @@ impl Service for StateService {
     }
 
     fn write_to_clients(&mut self, mut connections: ClientConnections<'_>) {
-        if self.config.serves_clients {
+        if self.serves_clients() {
             self.flush_clients(&mut connections);
         }
     }

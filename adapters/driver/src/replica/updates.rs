@@ -12,6 +12,7 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
 use quorate::{EntryMeta, Index, raft};
 
+use super::parcel::Parcel;
 use super::service::Report;
 use super::{StateMachine, Status};
 use crate::monitoring::Histogram;
@@ -60,6 +61,8 @@ pub(super) struct Published {
     pub(super) commits: Histogram,
     /// A problem of the service that runs on the replica, such as a resource that fails.
     pub(super) service_problem: Mutex<Option<String>>,
+    /// An announcement that the node has yet to send to its clients.
+    pub(super) new_announcement: Mutex<Option<Parcel>>,
 }
 
 #[derive(Default)]
@@ -101,6 +104,7 @@ impl Published {
             progress: Mutex::default(),
             commits: Histogram::default(),
             service_problem: Mutex::default(),
+            new_announcement: Mutex::default(),
         }
     }
 

@@ -318,3 +318,35 @@ async fn value_of_another_release_is_the_same_or_an_error() {
     let error = within(changed.watch::<u64>("echo", start).next()).await.expect_err("it would be 200");
     assert_eq!(error.kind(), ErrorKind::Encoding, "{error}");
 }
+
+#[tokio::test]
+async fn read_only_client_gets_queries_and_announcements() {
+    let machines = Machines::new();
+    let node = ready(machines.unlisted::<List>(0).alone().read_only_clients().serve_query::<Numbers>()).await;
+    node.announce(&1_u32).expect("it is small");
+
+    let client = client::<List>(&machines.addresses[..1]).await;
+    assert_eq!(within(client.connection().announcement()).await, Ok(1_u32));
+    node.announce(&2_u32).expect("it is small");
+    assert_eq!(within(client.connection().announcement()).await, Ok(2_u32));
+
+    assert_eq!(client.command(7).await.map_err(|error| error.kind()), Err(ErrorKind::Refused));
+    assert_eq!(client.query(Numbers(1)).await, Ok(Vec::new()));
+}
+
+#[tokio::test]
+async fn announcement_of_another_cluster_is_ignored() {
+    let machines = Machines::new();
+    let other = ready(machines.unlisted::<List>(0).alone().serve_clients()).await;
+    let own = ready(machines.unlisted::<List>(1).alone().serve_clients()).await;
+    other.announce(&1_u32).expect("it is small");
+
+    let client =
+        Client::<List>::of(None::<String>).lazy().timeout(TIMEOUT).connect().await.expect("it starts");
+    let (cluster, _) = own.node().joined().await.expect("it runs");
+    client.connection().redirect(cluster, &machines.addresses[..2]);
+    client.command(7).await.expect("the second address serves");
+
+    assert_eq!(numbers(&own).await, [7]);
+    assert_eq!(futures_util::FutureExt::now_or_never(client.connection().announcement::<u32>()), None);
+}

@@ -218,7 +218,9 @@ impl StateService {
         let cluster = self.log.cluster.ok_or_else(|| self.unavailable())?;
         // Rule replica.grant.cluster: A lock is valid only in the cluster that has granted it.
         if granting_cluster != cluster {
-            return Err(Error::lock_lost("another cluster has granted it, or this one before its restore"));
+            return Err(Error::lock_lost(
+                "another cluster or shard has granted it, or this one before its restore",
+            ));
         }
         Ok(())
     }

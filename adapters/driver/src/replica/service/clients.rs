@@ -14,16 +14,15 @@ use quorate::cluster::NodeState;
 use quorate::codec::{self, Malformed};
 
 use super::health::BUSY;
-use super::{Phase, StateService};
+use super::{ClientAccess, Phase, StateService};
 use crate::network::{ClientConnections, ConnectionId};
 use crate::node::{Caller, Reply, StopReason};
 use crate::replica::call::{Answer, Call, Response};
+use crate::replica::parcel::Parcel;
 use crate::replica::{Error, ErrorKind};
 use crate::sync::lock;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
-/// The bytes of the requests of all clients together. Further ones are refused as overload.
-const MAX_REQUEST_BYTES: usize = 64 << 20;
 /// A client with this many unread bytes gets refusals instead of answers.
 const MAX_UNSENT_BYTES: usize = 8 << 20;
 /// If all clients together have more unread bytes than this, those with the most are disconnected.
@@ -40,6 +39,8 @@ pub(super) struct Clients {
     request_bytes: Arc<AtomicUsize>,
     heartbeat_at: Instant,
     was_ready: bool,
+    /// The latest [announcement](crate::replica::ReplicaHandle::announce).
+    announcement: Option<Parcel>,
     /// The last query that the running job has begun.
     running: Arc<Mutex<Option<Ticket>>>,
     /// The value of `running` at the last heartbeat.
@@ -54,6 +55,7 @@ struct Client {
     request_bytes: usize,
     /// The [owner](owner_of) of the client's lock holders. The client's first lock call sets it.
     owner: Option<u32>,
+    has_announcement: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -158,9 +160,13 @@ impl StateService {
 
         // A lease would expire if its renewals were refused, so lock calls pass during overload.
         let is_lock_call = matches!(call, Call::Lock(_));
-        let lacks_space = total_bytes >= MAX_REQUEST_BYTES && !is_lock_call;
+        let lacks_space = total_bytes >= self.config.client_bytes && !is_lock_call;
+        // Rule replica.client.read-only: A client that may only read changes neither state nor locks.
+        let is_forbidden = self.config.clients == ClientAccess::ReadOnly && call.is_write();
         if self.phase != Phase::Running {
             reply.answer(Err(StopReason::Shutdown.into()));
+        } else if is_forbidden {
+            reply.answer(Err(Error::new(ErrorKind::Refused, "clients of this cluster may only read")));
         } else if lacks_space || !self.has_capacity_for_client(is_lock_call) {
             reply.answer(Err(Error::overloaded()));
         } else {
@@ -171,7 +177,9 @@ impl StateService {
     /// Registers new and closed connections, sends the answers to completed calls, and sends heartbeats when
     /// they are due.
     pub(super) fn flush_clients(&mut self, connections: &mut ClientConnections<'_>) {
-        for (id, has_connected) in connections.take_changes() {
+        let changes = connections.take_changes();
+        let has_changes = !changes.is_empty();
+        for (id, has_connected) in changes {
             if has_connected {
                 self.clients.connected.insert(id, Client::default());
                 connections.send(id, &self.heartbeat());
@@ -184,6 +192,10 @@ impl StateService {
         if is_periodic {
             self.clients.heartbeat_at = self.now.after(HEARTBEAT_INTERVAL);
             self.clients.report_slow_query(connections);
+        }
+
+        if is_periodic || has_changes {
+            self.send_announcement(connections);
         }
 
         let completed = std::mem::take(&mut *lock(&self.clients.outbox));
@@ -204,6 +216,24 @@ impl StateService {
 
         if is_heartbeat_due || has_answers {
             self.clients.limit_unsent(connections);
+        }
+    }
+
+    /// Sends the latest announcement to the clients that lack it.
+    fn send_announcement(&mut self, connections: &mut ClientConnections<'_>) {
+        let Clients { connected, announcement, .. } = &mut self.clients;
+        let new_announcement = lock(&self.health.publisher.0.new_announcement).take();
+        if new_announcement.is_some() {
+            *announcement = new_announcement;
+            for client in connected.values_mut() {
+                client.has_announcement = false;
+            }
+        }
+
+        let (Some(cluster), Some(parcel)) = (self.log.cluster, announcement) else { return };
+        for (id, client) in connected.iter_mut().filter(|(_, client)| !client.has_announcement) {
+            connections.send(*id, &Response::Announcement(cluster, Answer::Announcement(parcel.clone())));
+            client.has_announcement = true;
         }
     }
 

@@ -210,7 +210,8 @@ impl Host {
             state_type: StateType::of::<List>(),
             directory: "unused".into(),
             timeout: TIMEOUT,
-            serves_clients: false,
+            clients: service::ClientAccess::None,
+            client_bytes: 0,
             queries: [].into(),
         };
         let service = StateService::new(config, &limits, Publisher(Arc::clone(&published)));
