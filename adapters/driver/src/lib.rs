@@ -11,6 +11,7 @@
 //! - A [`Runtime`] makes an `Io` and polls the driver. A [`Builder`] starts a [`Node`] on one.
 //! - A [`start::Builder`] starts a replica, or any other typed node.
 //! - The module [`services`] has typed nodes for the other engines, such as registers and counters.
+//! - The module [`shards`] spreads a state over several clusters of replicas.
 //! - The module [`admin`] has the requests of operators.
 //! - [`Storage`] keeps records and snapshots.
 //!
@@ -30,6 +31,7 @@ mod network;
 mod node;
 pub mod replica;
 pub mod services;
+pub mod shards;
 pub mod start;
 mod storage;
 #[doc(hidden)]

@@ -75,6 +75,7 @@ pub use quorate_state::{
     DamagedState, EncodingCheck, Refusal, SnapshotCost, StateError, StateMachine, StateWriter,
 };
 pub use recovery::CommandRef;
+pub(crate) use recovery::fill_empty_directory;
 pub use remote::Remote;
 pub use service::StateService;
 pub use status::{Member, Status};

@@ -30,7 +30,7 @@ use crate::backup::{self, BlockReader, BlockSink, write_state};
 
 const FORMAT: u32 = 2;
 /// The limit for the head of a backup. All sessions, keys and locks together take less.
-const MAX_HEAD_BYTES: u64 = 64 << 20;
+pub(super) const MAX_HEAD_BYTES: u64 = 64 << 20;
 /// The most blocks that wait for an operator's connection.
 const QUEUED_BLOCKS: usize = 64;
 
@@ -148,11 +148,11 @@ pub(super) struct Target<'t> {
 /// Creates the first node of a new cluster from the blocks after the header. `explain` words their errors.
 pub(super) fn restore(
     header: &BackupHeader,
-    mut blocks: BlockReader<impl Read>,
+    blocks: &mut BlockReader<impl Read>,
     target: &Target<'_>,
     explain: &dyn Fn(io::Error) -> String,
 ) -> Result<(), StateError> {
-    let log = read_head(header, &mut blocks).map_err(explain)?;
+    let log = read_head(header, blocks).map_err(explain)?;
     let version = log.application().last_delivered().version;
     check_version(version, target.release)?;
 
@@ -169,7 +169,7 @@ pub(super) fn restore(
     );
 
     let copy_body = |to: &mut dyn Write| {
-        let copied = blocks.copy_state(u64::MAX, to).and_then(|_| blocks.finish());
+        let copied = blocks.copy_state(u64::MAX, to).map(drop);
         copied.map_err(|error| io::Error::other(explain(error)))
     };
     let state = DetachedState::new(log, clock, drop)?;

@@ -4,14 +4,17 @@
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use quorate::State;
 use quorate::client::feed::{Delivery, Operation, TurnRequest};
 use quorate::lock_service::lease_holder::Action;
 
 pub use super::backup::BackupHeader;
 use super::recovery::{self, plan};
-use super::{CommandLog, CommandRef, Error, backup, log};
+use super::state_directory::OpenState;
+use super::{CommandLog, CommandRef, Error, StateError, StateMachine, backup, log};
 use crate::backup::{
     BlockReader, Inspection, LoggedCommand, Selection, Survivors, check_not_interrupted, explain, wall_clock,
+    write_state,
 };
 use crate::start::directory;
 
@@ -121,25 +124,72 @@ pub fn plan_recovery(
 pub fn restore(
     file: &Path,
     header: &BackupHeader,
-    blocks: BlockReader<impl Read>,
+    mut blocks: BlockReader<impl Read>,
     address: &str,
     directory: &Path,
 ) -> Result<(), Error> {
-    let now = wall_clock(std::time::Duration::ZERO).now;
     recovery::fill_empty_directory(directory, &header.application, |directory| {
-        // The program checks the version when it starts.
-        let target = backup::Target { address, directory, now, release: u8::MAX };
-        backup::restore(header, blocks, &target, &|error| explain(file, &error))
+        restore_part(file, header, &mut blocks, address, directory)?;
+        Ok(blocks.finish().map_err(|error| explain(file, &error))?)
     })
 }
 
-/// Reads the blocks after the header of a backup. Returns the size of the state in bytes.
+/// As [`restore`], for one of several backups in a file. Call it within
+/// [`all_or_nothing`](crate::backup::all_or_nothing).
+///
+/// # Errors
+/// As [`restore`], but files may be left behind.
+pub fn restore_part(
+    file: &Path,
+    header: &BackupHeader,
+    blocks: &mut BlockReader<impl Read>,
+    address: &str,
+    directory: &Path,
+) -> Result<(), StateError> {
+    directory::claim_directory(directory, &header.application)?;
+
+    let now = wall_clock(std::time::Duration::ZERO).now;
+    // The program checks the version when it starts.
+    let target = backup::Target { address, directory, now, release: u8::MAX };
+    backup::restore(header, blocks, &target, &|error| explain(file, &error))
+}
+
+/// Reads the blocks after the header of a backup, and lets `edit` change their state, which may have up to
+/// 64 MiB. Returns the blocks of the changed backup.
+///
+/// # Errors
+/// The backup is truncated or damaged, or has another state.
+pub fn edit_backup<S: State + StateMachine>(
+    blocks: &mut BlockReader<impl Read>,
+    edit: impl FnOnce(&mut S),
+) -> io::Result<BlockReader<io::Cursor<Vec<u8>>>> {
+    let mut head = Vec::new();
+    let mut body = Vec::new();
+    blocks.copy_state(backup::MAX_HEAD_BYTES, &mut head)?;
+    blocks.copy_state(backup::MAX_HEAD_BYTES, &mut body)?;
+
+    // A state in memory needs no directory.
+    let state = OpenState::<S>::restore(Path::new(""), &body[..]).map_err(io::Error::other)?;
+    let mut state = state.ok_or_else(|| io::Error::other("it has no state"))?;
+    state.amend(edit);
+
+    let mut edited = Vec::new();
+    let mut append = |block: &[u8]| {
+        edited.extend((block.len() as u32).to_le_bytes());
+        edited.extend(block);
+        Ok(())
+    };
+    write_state(&mut append, |to| to.write_all(&head))?;
+    write_state(&mut append, state.body(true).map_err(io::Error::other)?)?;
+    Ok(BlockReader::new(io::Cursor::new(edited)))
+}
+
+/// Reads the blocks after the header of a backup, but not the [end of the file](BlockReader::finish). Returns
+/// the size of the state in bytes.
 ///
 /// # Errors
 /// The backup is truncated or damaged.
-pub fn check_backup(header: &BackupHeader, mut blocks: BlockReader<impl Read>) -> io::Result<u64> {
-    backup::read_head(header, &mut blocks)?;
-    let state_bytes = blocks.copy_state(u64::MAX, &mut io::sink())?;
-    blocks.finish()?;
-    Ok(state_bytes)
+pub fn check_backup(header: &BackupHeader, blocks: &mut BlockReader<impl Read>) -> io::Result<u64> {
+    backup::read_head(header, blocks)?;
+    blocks.copy_state(u64::MAX, &mut io::sink())
 }

@@ -63,7 +63,8 @@ impl<N: ReplicaKind> Builder<N> {
                 now: N::Runtime::clock().wall_time().as_unix(),
                 release: N::State::VERSION,
             };
-            restore(&header, blocks, &target, &explain)
+            restore(&header, &mut blocks, &target, &explain)?;
+            Ok(blocks.finish().map_err(explain)?)
         })
     }
 }

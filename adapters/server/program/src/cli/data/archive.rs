@@ -133,11 +133,12 @@ async fn try_first_block(connect: &Endpoint, started: Instant) -> Result<(Admin,
 }
 
 fn inspect(path: &Path, key: &Key, output: Option<Output>) -> Result<(), BoxError> {
-    let Some((header, blocks)) = open_of_replica(path, key)? else {
+    let Some((header, mut blocks)) = open_of_replica(path, key)? else {
         return inspect_of_server(path, key, output);
     };
     let progress = spinner("checking the backup");
-    let bytes = offline::check_backup(&header, blocks).map_err(|error| explain(path, &error))?;
+    let bytes = offline::check_backup(&header, &mut blocks).map_err(|error| explain(path, &error))?;
+    blocks.finish().map_err(|error| explain(path, &error))?;
     drop(progress);
 
     let offline::BackupHeader { application, cluster, created, last, .. } = header;

@@ -1,0 +1,184 @@
+//! A client outside the machines.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::ops::Deref;
+#[cfg(feature = "tls")]
+use std::path::PathBuf;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_channel::oneshot;
+use futures_util::future::select;
+use quorate::shards::Assignment;
+
+use super::layout::assignment_name;
+use super::router::{Router, Routes};
+use crate::driver::Runtime;
+use crate::replica::{Client, ClientBuilder, Error, ErrorKind, StateMachine};
+use crate::start::Start;
+
+/// A client of the [`Shards`](super::Shards) of a state `S`, on the runtime `R`. It has all methods of a
+/// [`Router`], and a connection for each shard.
+///
+/// Any one machine tells the client where the shards are, even without a majority of the machines. Clones
+/// share the connections. Keep one for as long as its guards and watches are in use.
+pub struct ShardsClient<S: StateMachine, R> {
+    router: Router<S, R>,
+    /// The client stops following the routes when this is dropped.
+    keeps_following: Arc<oneshot::Sender<()>>,
+}
+
+/// The settings of a [`ShardsClient`]. They are those of a [`ClientBuilder`].
+#[must_use = "a builder does nothing until it connects"]
+pub struct ShardsClientBuilder<S, R> {
+    machines: Vec<String>,
+    name: String,
+    options: ClientOptions,
+    types: PhantomData<fn() -> (S, R)>,
+}
+
+/// The settings that the clients of all shards share.
+pub(super) struct ClientOptions {
+    pub(super) timeout: Duration,
+    #[cfg(feature = "tls")]
+    pub(super) certificates: Option<PathBuf>,
+}
+
+impl<S: StateMachine, R: Runtime> ShardsClient<S, R> {
+    /// Configures a client of the cluster that has any of these machines, as `host:port`. End with
+    /// [`connect`](ShardsClientBuilder::connect).
+    pub fn of(machines: impl IntoIterator<Item = impl Into<String>>) -> ShardsClientBuilder<S, R> {
+        let options = ClientOptions {
+            timeout: Duration::from_secs(30),
+            #[cfg(feature = "tls")]
+            certificates: None,
+        };
+        let machines = machines.into_iter().map(Into::into).collect();
+        ShardsClientBuilder { machines, name: S::default_name(), options, types: PhantomData }
+    }
+}
+
+impl<S: StateMachine, R: Runtime> ShardsClientBuilder<S, R> {
+    /// [Encrypts](ClientBuilder::tls) the connections.
+    #[cfg(feature = "tls")]
+    pub fn tls(mut self, directory: impl Into<PathBuf>) -> Self {
+        self.options.certificates = Some(directory.into());
+        self
+    }
+
+    /// The name of the application, if the machines set one.
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.name = name.into();
+        self
+    }
+
+    /// The time for which a request is repeated. The default is 30 s.
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.options.timeout = timeout;
+        self
+    }
+
+    /// Starts the client, and waits until a machine has named the shards. On tokio this returns a future, and
+    /// on threads it blocks.
+    ///
+    /// # Errors
+    /// No machine has answered within the timeout, all machines refuse the client, or a certificate or an
+    /// address is not valid.
+    pub fn connect(self) -> R::Output
+    where
+        R: Start<ShardsClient<S, R>>,
+    {
+        R::start(Box::pin(self.launch()))
+    }
+
+    async fn launch(self) -> Result<ShardsClient<S, R>, Error> {
+        let Self { machines, name, options, .. } = self;
+        if machines.is_empty() {
+            return Err(Error::setup("a client needs the address of at least one machine"));
+        }
+
+        let builder = Client::<Assignment, R>::of(machines).name(assignment_name(&name)).lazy();
+        let source = options.apply(builder).launch().await?;
+        let routes = first_routes(&source, options.timeout).await?;
+        let router = Router::start(&name, routes.shards.len(), |builder| options.apply(builder)).await?;
+        router.follow(&routes);
+
+        let (keeps_following, dropped) = oneshot::channel();
+        let following = follow(source.clone(), router.clone(), routes);
+        source.tasks().spawn(Box::pin(async {
+            select(pin!(following), dropped).await;
+        }));
+        Ok(ShardsClient { router, keeps_following: Arc::new(keeps_following) })
+    }
+}
+
+/// Waits for an announcement. If none comes, the error of a read beside it names the cause.
+async fn first_routes<R: Runtime>(
+    source: &Client<Assignment, R>,
+    timeout: Duration,
+) -> Result<Routes, Error> {
+    let failure = async {
+        source.index().await?;
+        source.tasks().sleep(timeout).await;
+        Err(Error::new(ErrorKind::Unavailable, "the shards are not bootstrapped: start all listed machines"))
+    };
+    select(pin!(source.announcement()), pin!(failure)).await.factor_first().0
+}
+
+async fn follow<S: StateMachine, R: Runtime>(
+    source: Client<Assignment, R>,
+    router: Router<S, R>,
+    mut known: Routes,
+) {
+    // Bounded by the life of the client.
+    loop {
+        let announced = source.announcement::<Routes>().await;
+        if let Some(routes) = announced.ok().filter(|routes| routes.replace(&known)) {
+            // Rule shards.client.routes: A client finds a shard that has left all machines that it knew.
+            router.follow(&routes);
+            known = routes;
+        }
+    }
+}
+
+impl ClientOptions {
+    pub(super) fn apply<S: StateMachine, R: Runtime>(
+        &self,
+        builder: ClientBuilder<S, R>,
+    ) -> ClientBuilder<S, R> {
+        let builder = builder.timeout(self.timeout);
+        #[cfg(feature = "tls")]
+        if let Some(directory) = &self.certificates {
+            return builder.tls(directory);
+        }
+        builder
+    }
+}
+
+impl<S: StateMachine, R> Deref for ShardsClient<S, R> {
+    type Target = Router<S, R>;
+
+    fn deref(&self) -> &Router<S, R> {
+        &self.router
+    }
+}
+
+impl<S: StateMachine, R> Clone for ShardsClient<S, R> {
+    fn clone(&self) -> Self {
+        Self { router: self.router.clone(), keeps_following: Arc::clone(&self.keeps_following) }
+    }
+}
+
+impl<S: StateMachine, R> fmt::Debug for ShardsClient<S, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ShardsClient({})", S::default_name())
+    }
+}
+
+impl<S, R> fmt::Debug for ShardsClientBuilder<S, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ShardsClientBuilder({} at {:?})", self.name, self.machines)
+    }
+}

@@ -1,0 +1,147 @@
+//! The names, ports and files of a machine.
+//!
+//! ```text
+//!  application       the name, which keeps other programs out of the directory
+//!  machine.json      the address of the machine, and its latest copy of the assignment
+//!  assignment/       the replica of the assignment
+//!  shard-7/          the replica of shard 7
+//!  shard-7.deleted/  a former replica whose deletion was interrupted
+//! ```
+
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use quorate::ClusterId;
+use quorate::shards::Assignment;
+use serde::{Deserialize, Serialize};
+
+use crate::replica::Error;
+
+/// The prefix of the application's name in the cluster of the assignment.
+pub(super) const ENGINE: &str = "Shards";
+const MACHINE_FILE: &str = "machine.json";
+const FORMAT: u32 = 1;
+
+#[derive(Clone, Debug)]
+pub(super) struct Layout {
+    pub(super) name: String,
+    pub(super) count: usize,
+    pub(super) address: String,
+    pub(super) directory: PathBuf,
+}
+
+/// The content of [`MACHINE_FILE`]. A restarted replica applies nothing until it has a leader, so without
+/// this copy no shard could be found while the assignment lacks its majority.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Stored {
+    format: u32,
+    address: String,
+    pub(super) cluster: ClusterId,
+    pub(super) assignment: Assignment,
+}
+
+impl Layout {
+    pub(super) fn assignment_directory(&self) -> PathBuf {
+        self.directory.join("assignment")
+    }
+
+    pub(super) fn shard_directory(&self, shard: usize) -> PathBuf {
+        self.directory.join(format!("shard-{shard}"))
+    }
+
+    /// Reads the stored assignment, and checks that it belongs to this machine.
+    pub(super) fn load(&self) -> Result<Option<Stored>, Error> {
+        let path = self.directory.join(MACHINE_FILE);
+        let bytes = match fs::read(&path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(Error::setup(format!("cannot read {}: {error}", path.display()))),
+        };
+
+        let stored = serde_json::from_slice::<Stored>(&bytes).ok().filter(|stored| stored.format == FORMAT);
+        let Some(stored) = stored else {
+            return Err(Error::setup(format!(
+                "{} is damaged, or belongs to a later release: delete it, and the machine writes it again",
+                path.display()
+            )));
+        };
+        if stored.address != self.address {
+            return Err(Error::setup(format!(
+                "{} belongs to the machine {}, and a machine cannot change its address: use that address, or \
+                 an empty directory",
+                self.directory.display(),
+                stored.address
+            )));
+        }
+        self.check_count(&stored.assignment)?;
+        Ok(Some(stored))
+    }
+
+    pub(super) fn store(&self, cluster: ClusterId, assignment: Assignment) -> io::Result<()> {
+        let stored = Stored { format: FORMAT, address: self.address.clone(), cluster, assignment };
+        quorate_disk::replace_file(&self.directory, MACHINE_FILE, &serde_json::to_vec(&stored)?)
+    }
+
+    pub(super) fn check_count(&self, assignment: &Assignment) -> Result<(), Error> {
+        let cluster = assignment.shards.len();
+        if cluster != self.count {
+            return Err(Error::setup(quorate::shards::Refusal::OtherCount { cluster, machine: self.count }));
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn assignment_name(name: &str) -> String {
+    format!("{ENGINE}: {name}")
+}
+
+/// The name contains both numbers, so handshakes, directories and backups never confuse two shards.
+pub(super) fn shard_name(name: &str, shard: usize, count: usize) -> String {
+    format!("{name}, shard {shard} of {count}")
+}
+
+/// The address of a machine's replica of a shard.
+pub(super) fn replica_address(machine: &str, shard: usize) -> String {
+    let (host, port) = split(machine);
+    format!("{host}:{}", port + 1 + shard)
+}
+
+/// The inverse of [`replica_address`].
+pub(super) fn machine_address(replica: &str, shard: usize) -> String {
+    let (host, port) = split(replica);
+    format!("{host}:{}", port.saturating_sub(1 + shard))
+}
+
+/// The host and the port. The port is zero if the address has none.
+pub(super) fn split(address: &str) -> (&str, usize) {
+    let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
+    (host, port.parse::<u16>().unwrap_or_default().into())
+}
+
+/// Deletes the directory of a replica. It is renamed first, so that no replica starts from a part of it.
+pub(super) fn delete(directory: &Path) -> io::Result<()> {
+    finish_deletion(directory)?;
+    if !directory.try_exists()? {
+        return Ok(());
+    }
+
+    fs::rename(directory, directory.with_extension("deleted"))?;
+    quorate_disk::sync_directory(directory.parent().unwrap_or(directory))?;
+    finish_deletion(directory)
+}
+
+pub(super) fn finish_deletion(directory: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(directory.with_extension("deleted")) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
+}
+
+/// The size of the files below a directory, without those that vanish meanwhile.
+pub(super) fn size_bytes(directory: &Path) -> u64 {
+    let size_of = |entry: fs::DirEntry| {
+        let metadata = entry.metadata().ok()?;
+        Some(if metadata.is_dir() { size_bytes(&entry.path()) } else { metadata.len() })
+    };
+    fs::read_dir(directory).into_iter().flatten().flatten().filter_map(size_of).sum()
+}

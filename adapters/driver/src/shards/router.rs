@@ -1,0 +1,135 @@
+//! Sends the requests for a key to its shard.
+
+use std::fmt;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+
+use futures_util::future::{join_all, try_join_all};
+use quorate::ClusterId;
+use quorate::placement::Partition;
+use quorate::shards::{Assignment, MAX_SHARDS, Refusal, Shard};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::layout::{replica_address, shard_name};
+use crate::driver::Runtime;
+use crate::replica::{Client, ClientBuilder, ClientHandle, Error, Query, StateMachine};
+
+/// The requests to the shards of a state `S`. They are the same on a [machine](super::Shards) and on a
+/// [client](super::ShardsClient).
+///
+/// Each shard has its own log and its own locks. The indexes and the fencing tokens of two shards cannot be
+/// compared.
+pub struct Router<S: StateMachine, R> {
+    partition: Partition,
+    clients: Arc<[Client<S, R>]>,
+}
+
+/// Where the shards are. Each machine announces this to its clients.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Routes {
+    /// The cluster of the assignment, and the revision in that cluster.
+    cluster: ClusterId,
+    revision: u64,
+    /// The cluster and the replicas of each shard that is bootstrapped.
+    pub(super) shards: Vec<Option<(ClusterId, Vec<String>)>>,
+}
+
+impl<S: StateMachine, R: Runtime> Router<S, R> {
+    /// The commands, queries, locks and watches of the shard that owns a key.
+    pub fn shard(&self, key: impl AsRef<[u8]>) -> &ClientHandle<S> {
+        &self.clients[self.shard_of(key)]
+    }
+
+    /// The number of the shard that owns a key: its [`Partition`]. It never changes.
+    pub fn shard_of(&self, key: impl AsRef<[u8]>) -> usize {
+        self.partition.of(key.as_ref()) as usize
+    }
+
+    /// All shards, in the order of their numbers.
+    pub fn shards(&self) -> impl ExactSizeIterator<Item = &ClientHandle<S>> {
+        self.clients.iter().map(|client| &**client)
+    }
+
+    /// Runs a query on all shards at once, and returns the replies in the order of the shards. Each reply is
+    /// linearizable, but together they are no snapshot: each shard answers at its own moment.
+    ///
+    /// # Errors
+    /// The first error of [`query`](ClientHandle::query), with the number of its shard.
+    pub async fn query_all<Q>(&self, query: Q) -> Result<Vec<Q::Reply>, Error>
+    where
+        Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned + Clone,
+    {
+        let mut replies = Vec::new();
+        for (number, shard) in self.clients.iter().enumerate() {
+            let reply = shard.query(query.clone());
+            replies.push(async move {
+                reply.await.map_err(|error| Error::new(error.kind(), format!("shard {number}: {error}")))
+            });
+        }
+        try_join_all(replies).await
+    }
+
+    /// Starts a client for each shard. The clients wait for their [routes](Self::follow).
+    pub(super) async fn start(
+        name: &str,
+        count: usize,
+        configure: impl Fn(ClientBuilder<S, R>) -> ClientBuilder<S, R>,
+    ) -> Result<Self, Error> {
+        let partition = partition(count)?;
+
+        let mut clients = Vec::new();
+        for shard in 0..count {
+            let builder = Client::of(None::<String>).name(shard_name(name, shard, count)).lazy();
+            clients.push(configure(builder).launch().await?);
+        }
+        Ok(Self { partition, clients: clients.into() })
+    }
+
+    pub(super) fn follow(&self, routes: &Routes) {
+        for (client, route) in self.clients.iter().zip(&routes.shards) {
+            if let Some((cluster, replicas)) = route {
+                client.redirect(*cluster, replicas);
+            }
+        }
+    }
+
+    pub(super) async fn finish_releases(&self) {
+        join_all(self.clients.iter().map(Client::finish_releases)).await;
+    }
+}
+
+pub(super) fn partition(count: usize) -> Result<Partition, Error> {
+    let valid = u32::try_from(count).ok().and_then(NonZeroU32::new).filter(|_| count <= MAX_SHARDS);
+    valid.map(Partition::new).ok_or_else(|| Error::setup(Refusal::InvalidCount(count)))
+}
+
+impl Routes {
+    pub(super) fn of(cluster: ClusterId, assignment: &Assignment) -> Self {
+        let route = |(number, shard): (usize, &Shard)| {
+            // A request to the leader needs no forwarding.
+            let mut hosts = Vec::from_iter(shard.hosts());
+            hosts.sort_by_key(|host| Some(*host) != shard.preferred_leader.as_deref());
+            Some((shard.cluster?, hosts.iter().map(|host| replica_address(host, number)).collect()))
+        };
+        let shards = assignment.shards.iter().enumerate().map(route).collect();
+        Self { cluster, revision: assignment.revision, shards }
+    }
+
+    /// Returns false for the routes of a machine that lags. The revisions of a restored cluster begin anew.
+    pub(super) fn replace(&self, known: &Self) -> bool {
+        self.cluster != known.cluster || self.revision > known.revision
+    }
+}
+
+impl<S: StateMachine, R> Clone for Router<S, R> {
+    fn clone(&self) -> Self {
+        Self { partition: self.partition, clients: Arc::clone(&self.clients) }
+    }
+}
+
+impl<S: StateMachine, R> fmt::Debug for Router<S, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Router({} shards)", self.clients.len())
+    }
+}
