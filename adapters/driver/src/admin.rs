@@ -25,6 +25,7 @@ use quorate::{NodeId, TxId, codec};
 use serde::{Deserialize, Serialize};
 
 use crate::network::clients::{MAX_RESPONSE_BYTES, append_message, read_frames};
+use crate::shards::ShardsStatus;
 use crate::start::error::Error;
 
 /// The first bytes from an operator. They are also a harmless Redis command, so the reply shows whether the
@@ -34,6 +35,8 @@ pub const HELLO: &[u8] = b"PING quorate-operator-1\r\n";
 pub const WELCOME: &[u8] = b"quorate";
 /// The most locks in one answer.
 pub const MAX_LISTED_LOCKS: usize = 1000;
+/// The refusal of a [`Request::Drain`] by a cluster without shards.
+pub const NOT_SHARDED: &str = "this cluster has no shards: `quorate members remove` removes a node";
 /// The largest frame from an operator.
 pub(crate) const MAX_REQUEST_BYTES: usize = 1024;
 
@@ -64,6 +67,11 @@ pub enum Request {
     Backup,
     /// Asks for the next [`Answer::Block`] of the connection's backup. [`Answer::Done`] follows the last one.
     NextBlock,
+    /// Asks for [`Answer::Shards`]. Any other node than a machine of shards answers [`Answer::Done`]. Needs
+    /// no majority.
+    Shards,
+    /// Begins to move all shards off the machines at these addresses.
+    Drain(Vec<String>),
 }
 
 /// The result of a [`Request`] that has succeeded.
@@ -83,6 +91,8 @@ pub enum Answer {
     Transactions(Vec<PendingTransaction>),
     /// A block of a [backup](crate::backup), neither compressed nor encrypted.
     Block(Bytes),
+    /// The machines, their shards, and the moves.
+    Shards(ShardsStatus),
 }
 
 /// A lock, with its holders and its wait queue.
@@ -146,7 +156,15 @@ impl Request {
 
     /// Returns true if the request changes the cluster or copies its data. Such a request is logged.
     pub(crate) const fn is_audited(&self) -> bool {
-        !matches!(self, Self::Status | Self::Members | Self::Locks(_) | Self::Transactions | Self::NextBlock)
+        !matches!(
+            self,
+            Self::Status
+                | Self::Members
+                | Self::Locks(_)
+                | Self::Transactions
+                | Self::NextBlock
+                | Self::Shards
+        )
     }
 }
 
@@ -174,7 +192,8 @@ impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let verb = |decision: &Decision| if *decision == Decision::Commit { "commit" } else { "abort" };
         match self {
-            Self::Status => f.write_str("status"),
+            Self::Drain(machines) => write!(f, "drain {machines:?}"),
+            Self::Status | Self::Shards => f.write_str("status"),
             Self::Members => f.write_str("members"),
             Self::Change(Operation::Remove(node)) => write!(f, "members remove {}", node.get()),
             Self::Change(Operation::SetRole(node, quorate::cluster::Role::Voter)) => {
@@ -226,10 +245,15 @@ mod tests {
             Request::ResolveHere(tx, Decision::Abort),
             Request::Backup,
             Request::NextBlock,
+            Request::Shards,
+            Request::Drain(vec!["a".into()]),
         ];
         assert_eq!(
             bytes_of(&requests),
-            [0, 1, 2, 0, 3, 3, 3, 4, 5, 1, b'a', 6, 1, b'a', 7, 8, 3, 17, 0, 9, 3, 17, 1, 10, 11]
+            [
+                0, 1, 2, 0, 3, 3, 3, 4, 5, 1, b'a', 6, 1, b'a', 7, 8, 3, 17, 0, 9, 3, 17, 1, 10, 11, 12, 13,
+                1, 1, b'a'
+            ]
         );
 
         let answers = [Answer::Done, Answer::Found(true), Answer::Block(Bytes::from_static(&[9]))];

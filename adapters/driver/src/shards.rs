@@ -1,10 +1,15 @@
 //! A state that is partitioned by key, so that more machines give more capacity.
 #![allow(dead_code, reason = "no machine starts yet")]
 
+mod admin;
 mod client;
+mod controller;
 mod layout;
+mod machine;
 pub mod offline;
 mod router;
+mod status;
 
 pub use client::{ShardsClient, ShardsClientBuilder};
 pub use router::Router;
+pub use status::{MachineStatus, MoveStatus, ShardStatus, ShardsStatus};

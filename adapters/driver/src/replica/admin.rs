@@ -16,7 +16,9 @@ use tracing::subscriber::NoSubscriber;
 use super::backup::BackupStream;
 use super::node_port::NodePort;
 use super::{CommandLog, Error, ErrorKind, request};
-use crate::admin::{Answer, ClusterReport, HeldLock, LockRequest, MAX_LISTED_LOCKS, NodeMembership, Request};
+use crate::admin::{
+    Answer, ClusterReport, HeldLock, LockRequest, MAX_LISTED_LOCKS, NOT_SHARDED, NodeMembership, Request,
+};
 use crate::network::operators::OperatorSession;
 use crate::node::Control;
 
@@ -26,6 +28,10 @@ pub(crate) trait Extension: Send + Sync + 'static {
     fn serve(self: Arc<Self>, _request: &Request) -> Option<BoxFuture<'static, Result<Answer, Error>>> {
         None
     }
+
+    /// Adds values to the status page.
+    #[cfg(feature = "http")]
+    fn extend_page(&self, _page: &mut serde_json::Value) {}
 
     /// Writes the metrics that the replica lacks.
     #[cfg(feature = "http")]
@@ -95,6 +101,8 @@ impl Session {
             Request::BreakLock(name) => break_lock(port, name).await.map(Answer::Found),
             Request::Transactions => Ok(Answer::Transactions(Vec::new())),
             Request::Resolve(..) | Request::ResolveHere(..) => Ok(Answer::Found(false)),
+            Request::Shards => Ok(Answer::Done),
+            Request::Drain(_) => Err(Error::new(ErrorKind::Refused, NOT_SHARDED)),
             Request::Backup => {
                 // An unfinished backup would keep the turn for which the new one waits.
                 self.backup = None;

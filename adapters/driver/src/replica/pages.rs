@@ -90,6 +90,8 @@ impl Monitored for Pages {
             let member = status.members.iter().find(|member| peer["node"] == member.id.get());
             peer["is_connected"] = json!(member.is_some_and(|member| member.is_live));
         }
+
+        self.extension.extend_page(page);
         Ok(page.take())
     }
 

@@ -74,11 +74,12 @@ impl Admin {
     /// be used again.
     pub(crate) async fn call(&mut self, request: &Request) -> Result<Answer, String> {
         let (timeout, is_change) = match request {
-            Request::Status | Request::Members => (STATUS_TIMEOUT, false),
+            Request::Status | Request::Members | Request::Shards => (STATUS_TIMEOUT, false),
             Request::Locks(_) | Request::Transactions => (CHANGE_TIMEOUT, false),
             Request::Backup | Request::NextBlock => (BLOCK_TIMEOUT, false),
             Request::Change(_)
             | Request::Transfer(_)
+            | Request::Drain(_)
             | Request::FinishUpgrade
             | Request::BreakLock(_)
             | Request::Resolve(..)

@@ -1,0 +1,102 @@
+//! The requests of operators that concern all shards.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, ready};
+use quorate::NodeId;
+use quorate::cluster::Operation;
+use quorate::shards::{Assignment, Command};
+
+use super::machine::Machine;
+use crate::admin::{Answer, Request};
+use crate::replica::admin::Extension;
+use crate::replica::{Error, ErrorKind};
+
+/// The time for which a call waits until the shards have followed the assignment.
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl Machine {
+    pub(super) async fn drain(&self, addresses: BTreeSet<String>) -> Result<(), Error> {
+        self.command(Command::Drain(addresses.clone())).await?;
+
+        // The next status has to show the drain.
+        self.wait_until(|assignment| {
+            let mut rows = addresses.iter().filter_map(|address| assignment.machines.get(address));
+            rows.all(|machine| machine.is_draining)
+        })
+        .await;
+        Ok(())
+    }
+
+    /// Upgrades the assignment, which checks all machines. The leader of each shard then follows.
+    pub(super) async fn finish_upgrade(&self) -> Result<(), Error> {
+        self.replica.finish_upgrade().await?;
+        let version = self.node.status().version;
+
+        let first_outdated = |assignment: &Assignment| {
+            (0..assignment.shards.len()).find(|shard| {
+                let mut replicas =
+                    assignment.machines.values().filter_map(|machine| machine.condition.replicas.get(shard));
+                replicas.all(|replica| replica.version < version)
+            })
+        };
+        self.wait_until(|assignment| first_outdated(assignment).is_none()).await;
+
+        let Some(shard) = first_outdated(&self.view().assignment) else { return Ok(()) };
+        let message = format!("shard {shard} follows once all its replicas run: see `quorate status`");
+        Err(Error::new(ErrorKind::Unavailable, message).in_doubt())
+    }
+
+    async fn wait_until(&self, holds: impl Fn(&Assignment) -> bool) {
+        let reached = self.view.until(|view| holds(&view.assignment).then_some(()));
+        self.node.tasks().until(self.node.now().after(FOLLOW_TIMEOUT), reached).await;
+    }
+
+    /// The address of a member of the assignment, if that member is a registered machine.
+    fn machine_with(&self, id: NodeId) -> Option<String> {
+        let address = self.replica.status().members.into_iter().find(|member| member.id == id)?.address;
+        self.view().assignment.machines.contains_key(&address).then_some(address)
+    }
+}
+
+impl Extension for Machine {
+    fn serve(self: Arc<Self>, request: &Request) -> Option<BoxFuture<'static, Result<Answer, Error>>> {
+        let refuse = |reason: &str| ready(Err(Error::new(ErrorKind::Refused, reason))).boxed();
+
+        Some(match request {
+            Request::Shards => ready(Ok(Answer::Shards(self.status()))).boxed(),
+            Request::Drain(addresses) => {
+                let addresses = addresses.iter().cloned().collect();
+                async move { self.drain(addresses).await.map(|()| Answer::Done) }.boxed()
+            }
+            Request::FinishUpgrade | Request::Change(Operation::Upgrade(_)) => {
+                async move { self.finish_upgrade().await.map(|()| Answer::Done) }.boxed()
+            }
+            Request::Change(
+                Operation::Remove(id) | Operation::SetRole(id, _) | Operation::Replace { replaced: id, .. },
+            ) => {
+                refuse(&format!("this machine hosts shards: use `quorate drain {}`", self.machine_with(*id)?))
+            }
+            Request::Locks(_) | Request::BreakLock(_) => {
+                refuse("each shard has its own locks: connect to a machine of shard N, at its port + 1 + N")
+            }
+            Request::Status
+            | Request::Members
+            | Request::Change(Operation::SetLeadership(..))
+            | Request::Transfer(_)
+            | Request::Transactions
+            | Request::Resolve(..)
+            | Request::ResolveHere(..)
+            | Request::Backup
+            | Request::NextBlock => return None,
+        })
+    }
+
+    #[cfg(feature = "http")]
+    fn extend_page(&self, page: &mut serde_json::Value) {
+        page["sharding"] = serde_json::json!(self.status());
+    }
+}

@@ -1,0 +1,237 @@
+//! Follows the assignment, and reports the condition of this machine. On the leader of the assignment, it
+//! also carries out the steps of the planner.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use quorate::cluster::{self, NodeState, Operation, Role};
+use quorate::shards::{Assignment, Command, Shard, Step, plan};
+use quorate::{ClusterId, Instant, NodeId, Timestamp};
+use serde::{Deserialize, Serialize};
+use tracing::{debug, info};
+
+use super::layout::Stored;
+use super::machine::{Machine, View};
+use super::router::{Router, Routes};
+use crate::driver::Runtime;
+use crate::replica::{Error, ErrorKind, Query, StateError, StateMachine};
+use crate::sync::lock;
+
+pub(super) struct Controller<S: StateMachine, R> {
+    machine: Arc<Machine>,
+    router: Router<S, R>,
+    /// The cluster in the file of the machine when it started.
+    former_cluster: Option<ClusterId>,
+    /// The machines and the shards that this process has stored last.
+    stored: Option<(Vec<String>, Vec<Shard>)>,
+    /// The last time at which each voter could serve, or at which this process first saw the voter.
+    heard_at: BTreeMap<String, Instant>,
+}
+
+/// Returns the cluster time, and the assignment unless it still has this revision.
+#[derive(Serialize, Deserialize)]
+struct Latest(Option<u64>);
+
+impl Query<Assignment> for Latest {
+    type Reply = (Timestamp, Option<Assignment>);
+
+    fn run(self, assignment: &Assignment, now: Timestamp) -> Result<Self::Reply, StateError> {
+        Ok((now, (self.0 != Some(assignment.revision)).then(|| assignment.clone())))
+    }
+}
+
+impl<S: StateMachine, R: Runtime> Controller<S, R> {
+    /// Publishes the stored assignment, if there is one.
+    pub(super) fn new(
+        machine: Arc<Machine>,
+        router: Router<S, R>,
+        stored: Option<Stored>,
+    ) -> Result<Self, Error> {
+        let former_cluster = stored.as_ref().map(|stored| stored.cluster);
+        let controller = Self { machine, router, former_cluster, stored: None, heard_at: BTreeMap::new() };
+
+        if let Some(Stored { cluster, assignment, .. }) = stored {
+            // Rule shards.start.stored: A restarted machine finds the shards without the assignment's
+            // majority.
+            controller.publish(cluster, View { assignment: Arc::new(assignment), is_confirmed: false })?;
+        }
+        Ok(controller)
+    }
+
+    /// Runs until the machine stops. Fails if the machine does not fit its cluster.
+    pub(super) async fn run(mut self) -> Result<(), Error> {
+        let machine = Arc::clone(&self.machine);
+        let rounds = async {
+            // Bounded by the life of the machine.
+            loop {
+                match self.round().await {
+                    Err(error) if error.kind() == ErrorKind::Setup => return Err(error),
+                    Err(error) => debug!("the assignment is unavailable: {error}"),
+                    Ok(()) => {}
+                }
+                machine.pause().await;
+            }
+        };
+
+        let result = machine.unless_stopping(rounds).await;
+        machine.begin_stop();
+        result.unwrap_or(Ok(()))
+    }
+
+    async fn round(&mut self) -> Result<(), Error> {
+        // The members are older than the assignment, so a release cannot remove a later machine at its
+        // address.
+        let members = self.machine.node.status();
+        let Some((cluster, own_id)) = members.member else { return Ok(()) };
+        let voters = self.measure_silence(&members);
+
+        let now = self.read(cluster).await?;
+        let assignment = self.machine.view().assignment;
+        self.store(cluster, &assignment).await;
+        self.report(&assignment).await?;
+        self.claim_vote(&members, own_id).await?;
+
+        if self.machine.replica.status().is_leader
+            && members.can_serve()
+            && let Some(step) = plan(&assignment, &voters, now)
+        {
+            self.carry_out(&assignment, step, &members).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads the assignment from a majority, and publishes it. Returns the cluster time.
+    async fn read(&self, cluster: ClusterId) -> Result<Timestamp, Error> {
+        if self.former_cluster.is_some_and(|former| former.family() != cluster.family()) {
+            return Err(Error::setup(format!(
+                "the shards in {} belong to another cluster than its assignment: restore the whole \
+                 directory, or use an empty one",
+                self.machine.layout.directory.display()
+            )));
+        }
+
+        let known = self.machine.view.read(|view| view.is_confirmed.then_some(view.assignment.revision));
+        let (now, changed) = self.machine.replica.query(Latest(known)).await?;
+        *lock(&self.machine.time) = now;
+
+        if let Some(assignment) = changed {
+            self.publish(cluster, View { assignment: Arc::new(assignment), is_confirmed: true })?;
+        }
+        Ok(now)
+    }
+
+    /// Passes an assignment to the supervisors, and its routes to all clients.
+    fn publish(&self, cluster: ClusterId, view: View) -> Result<(), Error> {
+        let previous = self.machine.view();
+        let has_new_routes = !previous.is_confirmed || previous.assignment.shards != view.assignment.shards;
+        if view.assignment.is_placed() && has_new_routes {
+            self.machine.layout.check_count(&view.assignment)?;
+
+            let routes = Routes::of(cluster, &view.assignment);
+            self.router.follow(&routes);
+            self.machine.replica.announce(&routes)?;
+        }
+
+        self.machine.view.update(|published| *published = view);
+        Ok(())
+    }
+
+    /// Replaces the stored assignment if it differs in more than the conditions. An older copy is safe, so a
+    /// full disk does not keep the machine from deleting replicas.
+    async fn store(&mut self, cluster: ClusterId, assignment: &Assignment) {
+        let essentials = Some((assignment.machines.keys().cloned().collect(), assignment.shards.clone()));
+        if !assignment.is_placed() || essentials == self.stored {
+            return;
+        }
+
+        let layout = self.machine.layout.clone();
+        let copy = assignment.clone();
+        let result = R::unblock(move || layout.store(cluster, copy)).boxed().await;
+        if result.is_ok() {
+            self.stored = essentials;
+        }
+
+        let problem = result.err().map(|error| format!("cannot store the assignment: {error}"));
+        self.machine.replica.set_service_problem(problem);
+    }
+
+    /// Registers this machine, or reports its condition if that has changed.
+    async fn report(&self, assignment: &Assignment) -> Result<(), Error> {
+        let machine = self.machine.layout.address.clone();
+        let count = self.machine.layout.count;
+        let condition = self.machine.condition();
+
+        match assignment.machines.get(&machine).filter(|_| assignment.shards.len() == count) {
+            Some(row) if row.condition == condition => Ok(()),
+            Some(_) => self.machine.command(Command::Report(machine, condition)).await,
+            None => {
+                let reply =
+                    self.machine.replica.command(Command::Register { machine, count, condition }).await?;
+                reply.map_err(Error::setup)
+            }
+        }
+    }
+
+    /// A machine joins as a learner, and votes only once it has registered. So a machine that is refused does
+    /// not weaken the majority.
+    async fn claim_vote(&self, members: &cluster::Status, own_id: NodeId) -> Result<(), Error> {
+        let own = members.nodes.iter().find(|node| node.row.id == own_id);
+        if own.is_some_and(|own| own.state == NodeState::Active && own.row.role != Role::Voter) {
+            self.machine.node.operate(Operation::SetRole(own_id, Role::Voter)).await?;
+        }
+        Ok(())
+    }
+
+    /// The voters, each with the time for which it has been unable to serve, if it is.
+    fn measure_silence(&mut self, members: &cluster::Status) -> BTreeMap<String, Option<Duration>> {
+        let now = self.machine.node.now();
+        let voters =
+            members.nodes.iter().filter(|node| node.row.role == Role::Voter && node.row.removal.is_none());
+
+        // Of two members at one address, the later one counts.
+        let mut silence = BTreeMap::new();
+        for voter in voters {
+            let address = &voter.row.node.address;
+            let heard_at = self.heard_at.entry(address.clone()).or_insert(now);
+            // A machine without a leader cannot tell who is at fault.
+            if voter.can_serve || !members.can_serve() {
+                *heard_at = now;
+            }
+            silence.insert(address.clone(), (!voter.can_serve).then(|| now.since(*heard_at)));
+        }
+
+        self.heard_at.retain(|address, _| silence.contains_key(address));
+        silence
+    }
+
+    async fn carry_out(
+        &self,
+        assignment: &Assignment,
+        step: Step,
+        members: &cluster::Status,
+    ) -> Result<(), Error> {
+        if let Step::Release(address) = &step {
+            // A machine that is forgotten while it is a member would register again.
+            // Rule shards.release.known: A table that has not reached the ID of a machine shows no removal.
+            if members.nodes.iter().all(|node| node.row.id < assignment.machines[address].condition.id) {
+                return Ok(());
+            }
+
+            let mut remaining = members.nodes.iter().filter(|node| node.state != NodeState::Removed);
+            // The planner repeats the step until the machine has left.
+            if let Some(member) = remaining.rfind(|node| node.row.node.address == *address) {
+                return Ok(self.machine.node.operate(Operation::Remove(member.row.id)).await?);
+            }
+        }
+
+        self.machine.command(Command::Step(assignment.epoch, step.clone())).await?;
+        match step {
+            Step::Move { shard, from, to } => info!(shard, from, to, "a replica moves"),
+            Step::Release(machine) => info!(machine, "a drained machine has left"),
+            Step::Place(_) | Step::PreferLeaders(_) => {}
+        }
+        Ok(())
+    }
+}

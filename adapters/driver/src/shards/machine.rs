@@ -1,0 +1,151 @@
+//! What the tasks and the handles of a machine share. Nothing here knows the type of the state.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use quorate::Timestamp;
+use quorate::cluster::DiskState;
+use quorate::shards::{Assignment, Command, Condition, ReplicaCondition};
+
+use super::layout::Layout;
+use crate::driver::Handle;
+use crate::replica::{Error, ErrorKind, ReplicaHandle, StateService};
+use crate::sync::{Monitor, lock};
+
+/// The time between two rounds of the controller or of a supervisor.
+const ROUND_INTERVAL: Duration = Duration::from_millis(250);
+
+pub(super) struct Machine {
+    pub(super) layout: Layout,
+    /// The replica of the assignment, and its node.
+    pub(super) replica: ReplicaHandle<Assignment>,
+    pub(super) node: Handle<StateService>,
+    pub(super) view: Monitor<View>,
+    /// The cluster time at the last read of the assignment.
+    pub(super) time: Mutex<Timestamp>,
+    /// What the supervisors have found, by shard.
+    pub(super) findings: Mutex<BTreeMap<usize, Finding>>,
+    life: Monitor<Life>,
+}
+
+/// The latest assignment that this machine knows.
+#[derive(Clone, Default)]
+pub(super) struct View {
+    pub(super) assignment: Arc<Assignment>,
+    /// This process has read the assignment from a majority. Until then it is the stored copy, of any age.
+    pub(super) is_confirmed: bool,
+}
+
+pub(super) struct Finding {
+    pub(super) condition: ReplicaCondition,
+    pub(super) spare_bytes: u64,
+}
+
+enum Life {
+    Running,
+    Stopping,
+    Stopped(Result<(), Error>),
+}
+
+impl Machine {
+    pub(super) fn new(
+        layout: Layout,
+        replica: &ReplicaHandle<Assignment>,
+        node: &Handle<StateService>,
+    ) -> Self {
+        Self {
+            layout,
+            replica: replica.clone(),
+            node: node.clone(),
+            view: Monitor::default(),
+            time: Mutex::default(),
+            findings: Mutex::default(),
+            life: Monitor::new(Life::Running),
+        }
+    }
+
+    pub(super) fn view(&self) -> View {
+        self.view.read(View::clone)
+    }
+
+    /// Changes the assignment. A refusal has the kind `Refused`.
+    pub(super) async fn command(&self, command: Command) -> Result<(), Error> {
+        self.replica.command(command).await?.map_err(|refusal| Error::new(ErrorKind::Refused, refusal))
+    }
+
+    pub(super) fn condition(&self) -> Condition {
+        let findings = lock(&self.findings);
+        let spare_bytes =
+            findings.values().map(|finding| finding.spare_bytes).fold(spare_bytes(&self.node), u64::min);
+        let replicas = findings.iter().map(|(shard, finding)| (*shard, finding.condition.clone())).collect();
+        Condition { id: self.node.id(), spare_bytes: rounded(spare_bytes), replicas }
+    }
+
+    pub(super) async fn until_ready(&self) {
+        let is_ready = |Assignment { machines, shards, .. }: &Assignment| {
+            machines.contains_key(&self.layout.address) && shards.iter().all(|shard| shard.cluster.is_some())
+        };
+        self.view.until(|view| is_ready(&view.assignment).then_some(())).await;
+    }
+
+    /// Waits for the next round. Never returns once the node has stopped, so that no loop spins.
+    pub(super) async fn pause(&self) {
+        let expired = self.node.tasks().timer(self.node.now().after(ROUND_INTERVAL)).await;
+        if expired.is_err() {
+            std::future::pending().await
+        }
+    }
+
+    /// Waits for a future. Returns `None` if the machine begins to stop first.
+    pub(super) async fn unless_stopping<T>(&self, future: impl Future<Output = T>) -> Option<T> {
+        let is_asked = pin!(self.life.until(|life| (!matches!(life, Life::Running)).then_some(())));
+        let has_failed = pin!(self.node.stopped());
+
+        match select(select(is_asked, has_failed), pin!(future)).await {
+            Either::Left(_) => None,
+            Either::Right((output, _)) => Some(output),
+        }
+    }
+
+    pub(super) fn begin_stop(&self) {
+        self.life.update(|life| {
+            if matches!(life, Life::Running) {
+                *life = Life::Stopping;
+            }
+        });
+    }
+
+    /// Reports the end of the machine. Only the first result counts.
+    pub(super) fn on_stopped(&self, result: Result<(), Error>) {
+        self.life.update(|life| {
+            if !matches!(life, Life::Stopped(_)) {
+                *life = Life::Stopped(result);
+            }
+        });
+    }
+
+    pub(super) async fn stopped(&self) -> Result<(), Error> {
+        let result = |life: &mut Life| match life {
+            Life::Stopped(result) => Some(result.clone()),
+            Life::Running | Life::Stopping => None,
+        };
+        self.life.until(result).await
+    }
+}
+
+/// The free space that a node does not need for its own snapshots. A disk that is not measured has no limit.
+pub(super) fn spare_bytes(node: &Handle<StateService>) -> u64 {
+    if node.status().disk != DiskState::Ample {
+        return 0;
+    }
+    node.disk().map_or(u64::MAX, |disk| disk.free_bytes.saturating_sub(disk.needed_bytes()))
+}
+
+/// Rounds down to whole MiB and four significant bits, so that few changes of a size need a report.
+pub(super) fn rounded(bytes: u64) -> u64 {
+    let dropped_bits = (u64::BITS - bytes.leading_zeros()).saturating_sub(4).max(20);
+    bytes >> dropped_bits << dropped_bits
+}
