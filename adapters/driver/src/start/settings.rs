@@ -26,7 +26,7 @@ pub(crate) struct Settings {
     pub(crate) storage: Option<Box<dyn Storage>>,
     pub(crate) timeout: Duration,
     #[cfg(feature = "tls")]
-    pub(super) certificates: Option<PathBuf>,
+    pub(crate) certificates: Option<PathBuf>,
 }
 
 impl Settings {

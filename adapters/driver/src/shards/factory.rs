@@ -1,0 +1,173 @@
+//! Derives the settings of each replica and client from those of their machine.
+
+use std::path::Path;
+#[cfg(feature = "tls")]
+use std::path::PathBuf;
+use std::time::Duration;
+
+use quorate::cluster::{IdentityFile, Role};
+use quorate::shards::Assignment;
+use quorate::{ClusterId, NodeId};
+
+use super::builder::ShardsSettings;
+use super::client::ClientOptions;
+use super::layout::{Layout, Stored, assignment_name, replica_address, shard_name};
+use crate::driver::Runtime;
+use crate::limits::Limits;
+use crate::replica::{Error, Replica, ReplicaBuilder, StateMachine};
+use crate::start::{NodeKind, Settings};
+use crate::storage::read_identity;
+
+/// The memory of a replica is divided into this many units, in the proportions of the default [`Limits`].
+const MEMORY_UNITS: usize = 14;
+const MAX_UNIT_BYTES: usize = 16 << 20;
+pub(super) const MIN_REPLICA_BYTES: usize = MEMORY_UNITS << 20;
+/// No request waits for the assignment, so its cluster saves heartbeats.
+const ASSIGNMENT_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub(super) struct Factory<S: StateMachine, R: Runtime> {
+    pub(super) layout: Layout,
+    pub(super) own: ShardsSettings<S, R>,
+    /// The machines from `Builder::cluster`.
+    pub(super) listed: Vec<String>,
+    pub(super) listen: String,
+    timeout: Duration,
+    #[cfg(feature = "tls")]
+    certificates: Option<PathBuf>,
+}
+
+/// How an empty replica becomes a member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Entrance {
+    /// The only cluster that the replica joins. `None` if it bootstraps the shard with the other `machines`.
+    pub(super) cluster: Option<ClusterId>,
+    pub(super) machines: Vec<String>,
+}
+
+impl<S: StateMachine, R: Runtime> Factory<S, R> {
+    pub(super) fn new(settings: Settings, own: ShardsSettings<S, R>) -> Self {
+        let listen = settings.listen_address().into();
+        let Settings { name, address, directory, .. } = settings;
+        Self {
+            layout: Layout { name, count: own.count, address, directory },
+            own,
+            listed: settings.nodes,
+            listen,
+            timeout: settings.timeout,
+            #[cfg(feature = "tls")]
+            certificates: settings.certificates,
+        }
+    }
+
+    /// The settings of the assignment's replica. This may block on files.
+    pub(super) fn assignment(&self, stored: Option<&Stored>) -> Result<ReplicaBuilder<Assignment, R>, Error> {
+        let Layout { name, address, .. } = &self.layout;
+        let directory = self.layout.assignment_directory();
+
+        let mut machines = self.listed.clone();
+        // A machine that is not listed never bootstraps.
+        if let Some(stored) = stored
+            // Rule shards.assignment.once: A machine that knows an assignment bootstraps no second one.
+            && self.read_member(&directory)?.is_none()
+        {
+            machines.extend(
+                stored.assignment.machines.keys().filter(|known| !self.listed.contains(known)).cloned(),
+            );
+            machines.retain(|machine| machine != address);
+        }
+
+        let mut builder = self
+            .with_shared_settings(Replica::at(address, directory))
+            .name(assignment_name(name))
+            .listen(&self.listen)
+            .cluster(machines)
+            .role(Role::Learner)
+            .election_timeout(ASSIGNMENT_ELECTION_TIMEOUT)
+            .limits(|limits| limit_memory(limits, MIN_REPLICA_BYTES))
+            .snapshot_entries(4096)
+            .read_only_clients();
+        if self.own.rejoins {
+            builder = builder.rejoin();
+        }
+        #[cfg(feature = "http")]
+        if let Some(address) = &self.own.http {
+            builder = builder.http(address);
+        }
+        self.with_storage(builder)
+    }
+
+    pub(super) async fn start_replica(
+        &self,
+        shard: usize,
+        entrance: &Entrance,
+    ) -> Result<Replica<S, R>, Error> {
+        let replicas = entrance.machines.iter().map(|machine| replica_address(machine, shard));
+        let mut builder = self.replica(shard).cluster(replicas);
+        if let Some(cluster) = entrance.cluster {
+            builder = builder.join(cluster);
+        }
+        Replica::launch(self.with_storage(builder)?).await
+    }
+
+    /// The settings of a shard's replica, without its members.
+    pub(super) fn replica(&self, shard: usize) -> ReplicaBuilder<S, R> {
+        let Layout { name, count, address, .. } = &self.layout;
+        let builder = Replica::at(replica_address(address, shard), self.layout.shard_directory(shard));
+        let builder = self
+            .with_shared_settings(builder)
+            .name(shard_name(name, shard, *count))
+            .listen(replica_address(&self.listen, shard))
+            .limits(|limits| limit_memory(limits, self.own.memory_bytes / count))
+            .serve_clients();
+        self.own.configure.iter().fold(builder, |builder, configure| configure(builder))
+    }
+
+    pub(super) fn client_options(&self) -> ClientOptions {
+        ClientOptions {
+            // A request to a replica may take two timeouts too.
+            timeout: self.timeout.saturating_mul(2),
+            #[cfg(feature = "tls")]
+            certificates: self.certificates.clone(),
+        }
+    }
+
+    /// The cluster and the ID in the directory of a replica that does not run. This may block on files.
+    pub(super) fn read_member(&self, directory: &Path) -> Result<Option<(ClusterId, NodeId)>, Error> {
+        let identity = match &self.own.open_storage {
+            Some(open) if directory.exists() => open(directory)?.load()?.identity,
+            Some(_) | None => read_identity(directory)?,
+        };
+        Ok(match identity {
+            Some(IdentityFile::Member(identity)) => Some((identity.cluster, identity.id)),
+            Some(IdentityFile::Empty { .. }) | None => None,
+        })
+    }
+
+    fn with_shared_settings<T: StateMachine>(&self, builder: ReplicaBuilder<T, R>) -> ReplicaBuilder<T, R> {
+        let builder = builder.timeout(self.timeout).max_version(self.own.version);
+        #[cfg(feature = "tls")]
+        if let Some(directory) = &self.certificates {
+            return builder.tls(directory);
+        }
+        builder
+    }
+
+    fn with_storage<T: StateMachine>(
+        &self,
+        mut builder: ReplicaBuilder<T, R>,
+    ) -> Result<ReplicaBuilder<T, R>, Error> {
+        if let Some(open) = &self.own.open_storage {
+            builder.settings.storage = Some(open(&builder.settings.directory)?);
+        }
+        Ok(builder)
+    }
+}
+
+fn limit_memory(limits: &mut Limits, bytes: usize) {
+    let unit_bytes = MAX_UNIT_BYTES.min(bytes / MEMORY_UNITS);
+    limits.window_bytes = 4 * unit_bytes;
+    limits.storage_bytes = 4 * unit_bytes;
+    limits.client_bytes = 4 * unit_bytes;
+    limits.backlog_bytes = unit_bytes;
+    limits.event_bytes = unit_bytes;
+}

@@ -1,0 +1,313 @@
+//! Starts, stops and deletes this machine's replica of one shard.
+
+mod leader;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use quorate::cluster::Rejection;
+use quorate::shards::{ReplicaCondition, Shard};
+use quorate::{ClusterId, Instant, NodeId};
+use tracing::{debug, error, info};
+
+use super::factory::{Entrance, Factory};
+use super::layout;
+use super::machine::{Finding, Machine, View, rounded, spare_bytes};
+use crate::driver::Runtime;
+use crate::node::StopReason;
+use crate::replica::{Error, Replica, ReplicaHandle, StateMachine};
+use crate::sync::lock;
+
+/// The time before a replica starts again. It doubles with each failure, until the replica has served.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(16);
+/// The time between two measurements of the files.
+const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_PROBLEM_BYTES: usize = 512;
+
+/// The running replicas of a machine, by shard.
+pub(super) type LocalReplicas<S> = Mutex<BTreeMap<usize, ReplicaHandle<S>>>;
+
+pub(super) struct Supervisor<S: StateMachine, R: Runtime> {
+    number: usize,
+    machine: Arc<Machine>,
+    factory: Arc<Factory<S, R>>,
+    replicas: Arc<LocalReplicas<S>>,
+    directory: PathBuf,
+    running: Option<Running<S, R>>,
+    /// The size of the directory, or `None` if it does not exist.
+    disk_bytes: Option<u64>,
+    measure_at: Instant,
+    /// The last error, until the replica has served again or is deleted.
+    failure: Option<Error>,
+    restart_at: Instant,
+    restart_delay: Duration,
+}
+
+struct Running<S: StateMachine, R> {
+    replica: Replica<S, R>,
+    entrance: Entrance,
+}
+
+/// What the assignment means for a replica.
+enum Verdict {
+    Run(Entrance),
+    Delete,
+    /// Neither start nor stop it.
+    Wait,
+}
+
+impl<S: StateMachine, R: Runtime> Supervisor<S, R> {
+    pub(super) fn new(
+        number: usize,
+        machine: &Arc<Machine>,
+        factory: &Arc<Factory<S, R>>,
+        replicas: &Arc<LocalReplicas<S>>,
+    ) -> Self {
+        Self {
+            number,
+            machine: Arc::clone(machine),
+            factory: Arc::clone(factory),
+            replicas: Arc::clone(replicas),
+            directory: machine.layout.shard_directory(number),
+            running: None,
+            disk_bytes: None,
+            measure_at: Instant::default(),
+            failure: None,
+            restart_at: Instant::default(),
+            restart_delay: RESTART_DELAY,
+        }
+    }
+
+    /// Runs until the machine stops, and then shuts the replica down.
+    pub(super) async fn run(mut self) -> Result<(), Error> {
+        // Bounded by the life of the machine.
+        loop {
+            let view = self.machine.view();
+            self.measure_if_due().await;
+            // The machine is not released while it reports files, so it reports them before a slow start too.
+            self.publish_finding(&view);
+
+            if let Err(error) = self.reconcile(&view).await {
+                self.on_failure(error);
+            }
+            self.publish_finding(&view);
+
+            let continues = self.machine.unless_stopping(self.until_next_round(&view)).await.is_some();
+            if !continues {
+                return self.stop().await;
+            }
+        }
+    }
+
+    async fn until_next_round(&self, view: &View) {
+        let shard = view.assignment.shards.get(self.number);
+        if let (Some(Running { replica, .. }), Some(shard)) = (&self.running, shard)
+            && view.is_confirmed
+            && replica.status().is_leader
+            && let Err(error) = leader::lead(&self.machine, self.number, shard, replica.node()).await
+        {
+            debug!(shard = self.number, "cannot follow the assignment: {error}");
+        }
+
+        let is_needed = shard.is_some_and(|shard| shard.needs(&self.machine.layout.address));
+        if is_needed || self.disk_bytes.is_some() {
+            return self.machine.pause().await;
+        }
+        let has_changed = |latest: &View| !Arc::ptr_eq(&latest.assignment, &view.assignment);
+        self.machine.view.until(|latest| has_changed(latest).then_some(())).await;
+    }
+
+    /// Makes the replica match the assignment.
+    async fn reconcile(&mut self, view: &View) -> Result<(), Error> {
+        if let Some(running) = &self.running {
+            if !self.has_to_stop(running, view) {
+                self.clear_failure_if_serving();
+                return Ok(());
+            }
+            self.stop().await?;
+        }
+
+        // The replica may have got a new ID just before it stopped, so only the files count.
+        let factory = Arc::clone(&self.factory);
+        let directory = self.directory.clone();
+        let member = R::unblock(move || factory.read_member(&directory)).boxed().await?;
+
+        match self.verdict(view, member) {
+            Verdict::Run(entrance) if self.machine.node.now() >= self.restart_at => {
+                self.start(entrance).await
+            }
+            Verdict::Delete => self.delete().await,
+            Verdict::Run(_) | Verdict::Wait => Ok(()),
+        }
+    }
+
+    fn has_to_stop(&self, running: &Running<S, R>, view: &View) -> bool {
+        let has_stopped = running.replica.stopped().now_or_never().is_some();
+        let member = running.replica.node().status().member;
+
+        has_stopped
+            || match self.verdict(view, member) {
+                // A replica that is still empty must not bootstrap any more, or has to ask other machines.
+                Verdict::Run(entrance) => member.is_none() && entrance != running.entrance,
+                Verdict::Delete => true,
+                Verdict::Wait => false,
+            }
+    }
+
+    /// Decides about a replica that is this `member`, or has no ID.
+    fn verdict(&self, view: &View, member: Option<(ClusterId, NodeId)>) -> Verdict {
+        let address = self.machine.layout.address.as_str();
+        let unknown = Shard::default();
+        let shard = view.assignment.shards.get(self.number).unwrap_or(&unknown);
+        let machines = shard.hosts().into_iter().map(String::from).collect();
+
+        if let Some((cluster, id)) = member {
+            // Rule shards.delete.removed: The files of a member stay until its shard has reported the
+            // removal.
+            let is_removed = shard.has_removed(cluster, id);
+            if is_removed {
+                return Verdict::Delete;
+            }
+            // A founder keeps its list, in case the bootstrap has to start over.
+            let is_founder = shard.cluster.is_none() && shard.needs(address);
+            return Verdict::Run(Entrance { cluster: (!is_founder).then_some(cluster), machines });
+        }
+
+        // An old assignment may date from before the bootstrap.
+        if !view.is_confirmed {
+            Verdict::Wait
+        } else if shard.needs(address) {
+            // Rule shards.start.join: An empty replica of a bootstrapped shard only joins, with its cluster
+            // ID.
+            let cluster = shard.cluster;
+            Verdict::Run(Entrance { cluster, machines })
+        } else if shard.cluster.is_some() && !shard.hosts().contains(address) {
+            Verdict::Delete
+        } else {
+            Verdict::Wait
+        }
+    }
+
+    async fn start(&mut self, entrance: Entrance) -> Result<(), Error> {
+        self.restart_at = self.machine.node.now().after(RESTART_DELAY);
+        self.disk_bytes.get_or_insert(0);
+
+        let replica = self.factory.start_replica(self.number, &entrance).await?;
+        lock(&self.replicas).insert(self.number, ReplicaHandle::clone(&replica));
+        self.running = Some(Running { replica, entrance });
+        Ok(())
+    }
+
+    /// Shuts the replica down. Fails if the replica had failed.
+    async fn stop(&mut self) -> Result<(), Error> {
+        let Some(Running { replica, .. }) = self.running.take() else { return Ok(()) };
+        lock(&self.replicas).remove(&self.number);
+        let result = replica.shutdown().await;
+
+        if matches!(replica.node().stopped().await, StopReason::Rejected(Rejection::Removed)) {
+            // The assignment soon shows the removal too.
+            self.restart_at = self.machine.node.now().after(MAX_RESTART_DELAY);
+            return Ok(());
+        }
+        result
+    }
+
+    async fn delete(&mut self) -> Result<(), Error> {
+        if self.disk_bytes.is_some() {
+            let directory = self.directory.clone();
+            let deleted = R::unblock(move || layout::delete(&directory)).boxed().await;
+            deleted.map_err(|error| {
+                Error::setup(format!("cannot delete {}: {error}", self.directory.display()))
+            })?;
+            info!(shard = self.number, "deleted the files of a former replica");
+        }
+
+        *self = Self::new(self.number, &self.machine, &self.factory, &self.replicas);
+        Ok(())
+    }
+
+    fn on_failure(&mut self, failure: Error) {
+        if self.failure.as_ref() != Some(&failure) {
+            error!(code = "Q205", shard = self.number, "{failure}");
+        }
+
+        self.failure = Some(failure);
+        self.restart_at = self.machine.node.now().after(self.restart_delay);
+        self.restart_delay = MAX_RESTART_DELAY.min(self.restart_delay * 2);
+    }
+
+    fn clear_failure_if_serving(&mut self) {
+        let can_serve = |running: &Running<S, R>| running.replica.node().status().can_serve();
+        if self.failure.is_some() && self.running.as_ref().is_some_and(can_serve) {
+            self.failure = None;
+            self.restart_delay = RESTART_DELAY;
+        }
+    }
+
+    async fn measure_if_due(&mut self) {
+        let now = self.machine.node.now();
+        if now < self.measure_at {
+            return;
+        }
+
+        let directory = self.directory.clone();
+        self.disk_bytes =
+            R::unblock(move || directory.exists().then(|| layout::size_bytes(&directory))).boxed().await;
+        self.measure_at = now.after(MEASURE_INTERVAL);
+    }
+
+    fn publish_finding(&self, view: &View) {
+        if self.disk_bytes.is_none() && self.failure.is_none() {
+            lock(&self.machine.findings).remove(&self.number);
+            return;
+        }
+
+        let shard = view.assignment.shards.get(self.number);
+        let mut finding = match &self.running {
+            Some(running) => self.examine(&running.replica, shard),
+            None => Finding { condition: ReplicaCondition::default(), spare_bytes: u64::MAX },
+        };
+        let condition = &mut finding.condition;
+        condition.disk_bytes = rounded(self.disk_bytes.unwrap_or_default());
+        if let Some(failure) = &self.failure {
+            condition.problem = Some(failure.to_string());
+        }
+        if let Some(problem) = &mut condition.problem {
+            problem.truncate(problem.floor_char_boundary(MAX_PROBLEM_BYTES));
+        }
+
+        lock(&self.machine.findings).insert(self.number, finding);
+    }
+
+    fn examine(&self, replica: &Replica<S, R>, shard: Option<&Shard>) -> Finding {
+        let node = replica.node();
+        let members = node.status();
+        let status = replica.status();
+
+        let clusters = members.member.map(|(cluster, _)| cluster).zip(shard.and_then(|shard| shard.cluster));
+        let problem = if clusters.is_some_and(|(own, recorded)| own != recorded) {
+            Some(format!(
+                "{} belongs to another cluster than the shard: stop the machine, and move it away",
+                self.directory.display()
+            ))
+        } else {
+            status.problems.first().map(ToString::to_string)
+        };
+
+        let moving = shard.and_then(|shard| shard.moving.as_ref());
+        let is_target = moving.is_some_and(|moving| moving.to == self.machine.layout.address);
+        let condition = ReplicaCondition {
+            is_leader: status.is_leader,
+            can_serve: members.can_serve(),
+            version: status.version,
+            disk_bytes: 0,
+            copied_bytes: if is_target { rounded(node.counters().bytes_in) } else { 0 },
+            problem,
+        };
+        Finding { condition, spare_bytes: spare_bytes(node) }
+    }
+}

@@ -1,0 +1,79 @@
+//! What the leader of a shard does for the assignment. Each step is safe on a former leader too.
+
+use quorate::Index;
+use quorate::cluster::{self, Leadership, NodeState, NodeStatus, Operation, Role};
+use quorate::shards::{Command, Member, Observation, Shard, Stage};
+
+use crate::driver::Handle;
+use crate::replica::{Error, StateService};
+use crate::shards::layout::machine_address;
+use crate::shards::machine::Machine;
+
+/// Reports the members of a shard, and makes the changes that the assignment has decided.
+pub(super) async fn lead(
+    machine: &Machine,
+    number: usize,
+    shard: &Shard,
+    node: &Handle<StateService>,
+) -> Result<(), Error> {
+    let members = node.status();
+    let committed = node.inspect(|log| log.status().commit).await?;
+    let Some(observation) = observe(number, &members, committed) else { return Ok(()) };
+
+    let mut updated = shard.clone();
+    updated.observe(&observation);
+    if updated != *shard {
+        return machine.command(Command::Observe(number, observation)).await;
+    }
+    if shard.cluster != Some(observation.cluster) {
+        return Ok(());
+    }
+
+    let version = machine.replica.status().version;
+    let upgrade = (members.version < version).then_some(Operation::Upgrade(version));
+    let changes = members.nodes.iter().filter_map(|member| change_of(member, number, shard));
+
+    // A refused change must not hold up the next: removing a dead member may be what allows the other.
+    let mut result = Ok(());
+    for operation in Vec::from_iter(changes.chain(upgrade)) {
+        result = result.and(node.operate(operation).await);
+    }
+    Ok(result?)
+}
+
+/// `None` unless the replica serves. Until then, its status may show changes that are not committed.
+fn observe(number: usize, members: &cluster::Status, committed: Index) -> Option<Observation> {
+    let (cluster, _) = members.member.filter(|_| members.can_serve())?;
+
+    let member = |node: &NodeStatus| {
+        let stage = match node.state {
+            // A founder is active from the start, even if it has never received its ID.
+            NodeState::Active if node.row.role == Role::Voter && node.can_serve => Stage::Voter,
+            NodeState::Active | NodeState::Joining => Stage::Joining,
+            NodeState::Leaving => Stage::Leaving,
+            NodeState::Removed => return None,
+        };
+        Some((node.row.id, Member { machine: machine_address(&node.row.node.address, number), stage }))
+    };
+    let last_id = members.nodes.last()?.row.id;
+    Some(Observation {
+        cluster,
+        committed,
+        last_id,
+        members: members.nodes.iter().filter_map(member).collect(),
+    })
+}
+
+fn change_of(NodeStatus { row, .. }: &NodeStatus, number: usize, shard: &Shard) -> Option<Operation> {
+    if row.removal.is_some() {
+        return None;
+    }
+    // The removal names an ID and no address, because the machine may be a new member when it arrives.
+    if shard.members.get(&row.id)?.stage == Stage::Leaving {
+        return Some(Operation::Remove(row.id));
+    }
+
+    let is_preferred = shard.preferred_leader == Some(machine_address(&row.node.address, number));
+    let leadership = if is_preferred { Leadership::Preferred } else { Leadership::Normal };
+    (row.leadership != leadership).then_some(Operation::SetLeadership(row.id, leadership))
+}
