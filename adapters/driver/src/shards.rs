@@ -1,11 +1,26 @@
 //! A state that is partitioned by key, so that more machines give more capacity.
-#![allow(dead_code, reason = "no machine starts yet")]
+//!
+//! Each shard is an ordinary cluster of three [`Replica`](crate::replica::Replica)s. One further cluster, of
+//! all machines, replicates the [`Assignment`](quorate::shards::Assignment). A machine with the address
+//! `host:7500` has these parts:
+//!
+//! ```text
+//!  port 7500         a replica of the assignment <--- the controller reads, reports and plans
+//!                                                          | its latest copy, also in a file
+//!  port 7501 + n     a replica of shard n, or none <--- a supervisor starts, stops and deletes it
+//!                                                          |
+//!  `shard(key)`      a client of each shard <---------- the router tells it where the shard is
+//! ```
+//!
+//! Requests always pass through a [`Client`](crate::replica::Client), also to a replica on the same machine.
+//! So commands, locks and watches outlive the replica that served them.
 
 mod admin;
 mod builder;
 mod client;
 mod controller;
 mod factory;
+mod launch;
 mod layout;
 mod machine;
 pub mod offline;
@@ -13,6 +28,125 @@ mod router;
 mod status;
 mod supervisor;
 
+pub use builder::ShardsBuilder;
 pub use client::{ShardsClient, ShardsClientBuilder};
 pub use router::Router;
 pub use status::{MachineStatus, MoveStatus, ShardStatus, ShardsStatus};
+
+use std::fmt;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use futures_channel::oneshot;
+
+use crate::node::StopReason;
+use crate::replica::{Error, ReplicaHandle, StateMachine};
+use crate::sync::lock;
+use crate::transactions::Spawn;
+use machine::Machine;
+use supervisor::LocalReplicas;
+
+/// One of up to 15 machines that host the shards of a state `S`, on the runtime `R`. It has all methods of a
+/// [`Router`], which sends requests to any shard.
+///
+/// Clones refer to the same machine. Dropping the last clone stops its replicas as a crash would.
+#[must_use = "dropping a machine stops it as in a crash"]
+pub struct Shards<S: StateMachine, R> {
+    machine: Arc<Machine>,
+    router: Router<S, R>,
+    replicas: Arc<LocalReplicas<S>>,
+    /// The task of the machine ends when this is dropped.
+    keeps_running: Arc<oneshot::Sender<()>>,
+}
+
+impl<S: StateMachine, R: Spawn> Shards<S, R> {
+    /// Waits without a limit until this machine has joined, and all shards are bootstrapped. A restarted
+    /// machine knows that from its files, and waits for no other.
+    ///
+    /// # Errors
+    /// The machine has stopped, for example because its cluster has another number of shards.
+    pub async fn ready(&self) -> Result<(), Error> {
+        match self.machine.unless_stopping(self.machine.until_ready()).await {
+            Some(()) => Ok(()),
+            None => self.stopped().await.and(Err(StopReason::Shutdown.into())),
+        }
+    }
+
+    /// The machines, their shards and the moves, as this machine sees them.
+    #[must_use]
+    pub fn status(&self) -> ShardsStatus {
+        self.machine.status()
+    }
+
+    /// The replica of a shard on this machine, if there is one now. It has the metrics, and reads without
+    /// encoding. Its requests fail once it has moved.
+    #[must_use]
+    pub fn local(&self, shard: usize) -> Option<ReplicaHandle<S>> {
+        lock(&self.replicas).get(&shard).cloned()
+    }
+
+    /// Moves all replicas off the machines at these addresses, whether or not they run. Returns when a
+    /// majority has stored the decision. Each machine then leaves the [`status`](Self::status), and stops.
+    /// Name all machines in one call, so that no replica moves twice.
+    ///
+    /// # Errors
+    /// An address belongs to no machine, fewer than three machines would be left, their disks are too full,
+    /// or no majority has answered in time.
+    pub async fn drain(&self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Result<(), Error> {
+        self.machine.drain(addresses.into_iter().map(Into::into).collect()).await
+    }
+
+    /// Activates the [version](quorate::State::VERSION) of this release in all shards. The call is safe to
+    /// repeat.
+    ///
+    /// # Errors
+    /// Some machine is down or runs an earlier release, and no shard has changed. Or a shard is unavailable,
+    /// and follows once it serves again.
+    pub async fn finish_upgrade(&self) -> Result<(), Error> {
+        self.machine.finish_upgrade().await
+    }
+
+    /// Releases the locks of dropped guards, and shuts all replicas of this machine down. No replica moves.
+    ///
+    /// # Errors
+    /// The machine had stopped before for another reason, or a disk or the application hangs.
+    pub async fn shutdown(&self) -> Result<(), Error> {
+        self.router.finish_releases().await;
+        self.machine.begin_stop();
+        self.stopped().await
+    }
+
+    /// Waits until the machine has stopped and closed its files. The failure of one shard's replica does not
+    /// stop the machine: that replica restarts, and the [`status`](Self::status) has its error.
+    ///
+    /// # Errors
+    /// The machine was not shut down: it was drained or refused, or its disk has failed.
+    pub async fn stopped(&self) -> Result<(), Error> {
+        self.machine.stopped().await
+    }
+}
+
+impl<S: StateMachine, R> Deref for Shards<S, R> {
+    type Target = Router<S, R>;
+
+    fn deref(&self) -> &Router<S, R> {
+        &self.router
+    }
+}
+
+impl<S: StateMachine, R> Clone for Shards<S, R> {
+    fn clone(&self) -> Self {
+        Self {
+            machine: Arc::clone(&self.machine),
+            router: self.router.clone(),
+            replicas: Arc::clone(&self.replicas),
+            keeps_running: Arc::clone(&self.keeps_running),
+        }
+    }
+}
+
+impl<S: StateMachine, R> fmt::Debug for Shards<S, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Shards({})", self.machine.layout.address)
+    }
+}

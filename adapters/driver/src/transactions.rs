@@ -36,7 +36,8 @@ use crate::start::{self, NodeKind};
 use requests::Draft;
 use worker::Worker;
 
-/// A runtime that can make the calls to a [`Resource`].
+/// A runtime that can run futures which may block: the calls to a [`Resource`], and the tasks of
+/// [`Shards`](crate::shards::Shards).
 pub trait Spawn: Runtime {
     /// Runs a future beside the node, or drops it if that is not possible now.
     fn spawn_call(call: BoxFuture<'static, ()>);

@@ -55,6 +55,7 @@ pub mod replica;
 mod runtime;
 pub mod sagas;
 pub mod services;
+pub mod shards;
 pub mod transactions;
 
 pub use client::{Client, ClientHandle, LockGuard};
@@ -77,6 +78,8 @@ pub use runtime::Threads;
 pub use sagas::Sagas;
 #[doc(inline)]
 pub use services::{Fleet, Mutex, Quota, Registers, SharedCounter};
+#[doc(inline)]
+pub use shards::{Shards, ShardsClient};
 #[doc(inline)]
 pub use transactions::Transactions;
 

@@ -105,7 +105,7 @@ pub struct ReplicaHandle<S: StateMachine> {
 
 #[allow(clippy::missing_errors_doc, reason = "the handle has them")]
 impl<S: StateMachine> ReplicaHandle<S> {
-    fn new(handle: replica::ReplicaHandle<S>) -> Self {
+    pub(crate) fn new(handle: replica::ReplicaHandle<S>) -> Self {
         Self { client: ClientHandle((*handle).clone()), handle }
     }
 

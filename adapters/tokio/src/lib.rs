@@ -34,7 +34,8 @@
 //!
 //! The page of [`Replica`] lists the requests, and [`Builder`](replica::Builder) the settings. A
 //! [`StateMachine`] may live on disk. Each replica grants [locks](ClientHandle::lock), and [`Transactions`]
-//! commits to several databases together. [The guide](guide) leads through all of it.
+//! commits to several databases together. [`Shards`] spreads a state over more machines. [The guide](guide)
+//! leads through all of it.
 //!
 //! [`Registers`], [`Mutex`], [`SharedCounter`], [`Quota`] and [`Fleet`] run the other engines. The module
 //! [`node`] runs any machine.
@@ -73,6 +74,7 @@ pub use quorate_driver::replica::{
     Watch, Watched,
 };
 pub use quorate_driver::services::{self, sagas};
+pub use quorate_driver::shards;
 #[cfg(feature = "tls")]
 pub use quorate_driver::tls;
 pub use quorate_driver::transactions::{Resource, ResourceError};
@@ -96,6 +98,13 @@ pub mod transactions {
 /// One of several nodes that change their [`Resource`]s together or not at all. Create it with `at`.
 /// [`quorate_driver::transactions::Transactions`] has its requests.
 pub type Transactions<T> = quorate_driver::transactions::Transactions<T, Tokio>;
+
+/// One of the machines that host the shards of a state. Create it with `at`. [`shards::Shards`] has its
+/// requests.
+pub type Shards<S> = shards::Shards<S, Tokio>;
+
+/// A client of [`Shards`]. Create it with `of`. [`shards::Router`] has its requests.
+pub type ShardsClient<S> = shards::ShardsClient<S, Tokio>;
 
 /// One node of a cluster that runs sagas and their workers. See [`sagas::Sagas`].
 pub type Sagas = sagas::Sagas<Tokio>;

@@ -13,7 +13,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate_driver::replica::{Error, ReplicaLaunch, RunningReplica};
+use quorate_driver::replica::{Error, ReplicaLaunch, RunningReplica, StateMachine};
 use quorate_driver::services::RegisterValue;
 use quorate_driver::start::Start;
 use quorate_driver::system::{self, Workers};
@@ -81,6 +81,8 @@ trait Unwrapped {}
 impl<S: Service> Unwrapped for Node<S, Tokio> {}
 impl<T> Unwrapped for crate::Transactions<T> {}
 impl<V: RegisterValue> Unwrapped for crate::Registers<V> {}
+impl<S: StateMachine> Unwrapped for crate::Shards<S> {}
+impl<S: StateMachine> Unwrapped for crate::ShardsClient<S> {}
 impl Unwrapped for crate::Sagas {}
 impl Unwrapped for crate::Mutex {}
 impl Unwrapped for crate::Fleet {}

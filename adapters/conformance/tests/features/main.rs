@@ -5,7 +5,9 @@
 
 mod states;
 
+use std::net::TcpListener;
 use std::panic::resume_unwind;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
@@ -20,6 +22,7 @@ mod on_tokio {
     use std::sync::LazyLock;
 
     mod scenarios;
+    mod shards;
 
     fn wait<F: Future>(call: F) -> F::Output {
         static RUNTIME: LazyLock<tokio::runtime::Runtime> =
@@ -41,6 +44,18 @@ mod on_threads {
 
     #[allow(clippy::duplicate_mod, reason = "the same code has to compile for both runtimes")]
     mod scenarios;
+    #[allow(clippy::duplicate_mod, reason = "the same code has to compile for both runtimes")]
+    mod shards;
+}
+
+/// The address of a machine with ten free ports, below those that outgoing connections get.
+fn free_machine() -> String {
+    static NEXT_PORT: AtomicU16 = AtomicU16::new(16_000);
+
+    let is_free =
+        |first: &u16| (*first..first + 10).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok());
+    let port = (0..100).map(|_| NEXT_PORT.fetch_add(10, Ordering::Relaxed)).find(is_free);
+    format!("127.0.0.1:{}", port.expect("ports are free"))
 }
 
 /// Fails instead of hanging if a call never returns.

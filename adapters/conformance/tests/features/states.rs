@@ -19,7 +19,7 @@ pub trait Account: StateMachine<Command = u64, Reply = u64> {}
 
 impl<S: StateMachine<Command = u64, Reply = u64>> Account for S {}
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Balance;
 
 fn amount(entry: EntryMeta, euros: u64) -> u64 {

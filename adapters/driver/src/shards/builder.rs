@@ -1,10 +1,22 @@
 //! The settings of a machine.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use futures_util::future::BoxFuture;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::Shards;
+use super::launch::launch;
+use super::layout::ENGINE;
 use crate::driver::Runtime;
-use crate::replica::{ReplicaBuilder, StateMachine};
+use crate::replica::{Error, Query, ReplicaBuilder, StateMachine};
+use crate::start::{Builder, NodeKind};
 use crate::storage::{Storage, StorageError};
+use crate::transactions::Spawn;
+
+/// The settings of a machine of [`Shards`]. [`Builder`] lists them.
+pub type ShardsBuilder<S, R> = Builder<Shards<S, R>>;
 
 type Configure<S, R> = Box<dyn Fn(ReplicaBuilder<S, R>) -> ReplicaBuilder<S, R> + Send + Sync>;
 type OpenStorage = Box<dyn Fn(&Path) -> Result<Box<dyn Storage>, StorageError> + Send + Sync>;
@@ -19,4 +31,107 @@ pub struct ShardsSettings<S: StateMachine, R: Runtime> {
     pub(super) http: Option<String>,
     pub(super) configure: Vec<Configure<S, R>>,
     pub(super) open_storage: Option<OpenStorage>,
+}
+
+impl<S: StateMachine, R: Spawn> Shards<S, R> {
+    /// Configures the machine that the others reach at `address`, as `host:port`, with its data in
+    /// `directory`. **The machine also uses the next `count` ports**, one for each shard, and keeps its
+    /// address for life. Set `cluster` and `count`, and end with [`start`](Builder::start).
+    ///
+    /// The list in `cluster` works as for a replica: three or more listed machines bootstrap, and a machine
+    /// that is not listed joins them.
+    pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> ShardsBuilder<S, R> {
+        let own = ShardsSettings {
+            count: 0,
+            memory_bytes: 1 << 30,
+            version: S::VERSION,
+            rejoins: false,
+            #[cfg(feature = "http")]
+            http: None,
+            configure: Vec::new(),
+            open_storage: None,
+        };
+        Builder::new(Some(ENGINE), address, directory, own).name(S::default_name())
+    }
+}
+
+/// The settings of [`Shards`].
+impl<S: StateMachine, R: Spawn> Builder<Shards<S, R>> {
+    /// The number of shards, from 1 to 64. It has no default, because it can never change.
+    pub const fn count(mut self, count: usize) -> Self {
+        self.own.count = count;
+        self
+    }
+
+    /// Lets machines and clients send this query.
+    ///
+    /// # Panics
+    /// At the start, if another query has the same [name](Query::name).
+    pub fn serve_query<Q>(self) -> Self
+    where
+        Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned,
+    {
+        self.replicas(|replica| replica.serve_query::<Q>())
+    }
+
+    /// The memory that the logs, the queues and the events of this machine's replicas may take together. The
+    /// default is 1 GiB. Use the same number on all machines.
+    ///
+    /// A machine may come to host all shards, so each gets an equal part: at least 14 MiB, and at most the
+    /// 224 MiB of an unsharded replica. The states, their cached replies and the buffers of connections do
+    /// not count.
+    pub const fn memory(mut self, bytes: usize) -> Self {
+        self.own.memory_bytes = bytes;
+        self
+    }
+
+    /// Changes the settings of each shard's replica, as in `replicas(|replica| replica.lease_reads(10))`.
+    /// Leave the addresses, the members and the role as they are.
+    pub fn replicas(
+        mut self,
+        configure: impl Fn(ReplicaBuilder<S, R>) -> ReplicaBuilder<S, R> + Send + Sync + 'static,
+    ) -> Self {
+        self.own.configure.push(Box::new(configure));
+        self
+    }
+
+    /// Runs as the release of an earlier version would, so that no upgrade beyond it can be finished.
+    pub fn max_version(mut self, version: u8) -> Self {
+        self.own.version = version.clamp(1, S::VERSION);
+        self
+    }
+
+    /// Lets a drained machine join again with its directory. Do not leave this set where stopped machines
+    /// restart by themselves: the restart would undo each drain.
+    pub const fn rejoin(mut self) -> Self {
+        self.own.rejoins = true;
+        self
+    }
+
+    /// Serves the status page, which shows the shards of all machines, over plain HTTP at `address`. The
+    /// metrics and the probes on that port are those of the assignment's replica.
+    #[cfg(feature = "http")]
+    pub fn http(mut self, address: impl Into<String>) -> Self {
+        self.own.http = Some(address.into());
+        self
+    }
+
+    /// Stores each log in the storage that `open` returns for the directory of its replica. The machine
+    /// deletes a replica by deleting its directory, so a new directory has to get an empty storage.
+    pub fn storages(
+        mut self,
+        open: impl Fn(&Path) -> Result<Box<dyn Storage>, StorageError> + Send + Sync + 'static,
+    ) -> Self {
+        self.own.open_storage = Some(Box::new(open));
+        self
+    }
+}
+
+impl<S: StateMachine, R: Spawn> NodeKind for Shards<S, R> {
+    type Runtime = R;
+    type Settings = ShardsSettings<S, R>;
+
+    fn launch(builder: Builder<Self>) -> BoxFuture<'static, Result<Self, Error>> {
+        Box::pin(launch(builder))
+    }
 }

@@ -1,0 +1,81 @@
+//! Shards, through the handle of a machine and through a client.
+
+use super::library::{ErrorKind, Query, Shards, ShardsClient};
+use super::{events, wait};
+use crate::states::{Account, Balance, InMemory, InRedb, KEY};
+use crate::{SCENARIO_TIMEOUT, free_machine, run};
+use std::time::Duration;
+
+fn requests_outlive_their_replica<S: Account>()
+where
+    Balance: Query<S, Reply = u64>,
+{
+    let root = tempfile::tempdir().expect("a directory");
+    let addresses = [(); 4].map(|()| free_machine());
+    let start = |at: usize, count| {
+        let builder = Shards::<S>::at(&addresses[at], root.path().join(at.to_string()));
+        let builder = builder.cluster(&addresses[..3]).count(count).serve_query::<Balance>();
+        wait(builder.timeout(SCENARIO_TIMEOUT / 10).start())
+    };
+    let [old, first, second] = [0, 1, 2].map(|at| start(at, 2).expect("it starts"));
+    wait(old.ready()).expect("it runs");
+
+    // The guard and the watch belong to the machine whose replicas will leave.
+    let shard = old.shard("ann");
+    let guard = wait(shard.lock("ann")).expect("it is free");
+    let (_, index) = wait(shard.command_with_index(1)).expect("a majority runs");
+    let mut balances = events(shard.watch::<u64>(KEY, index));
+    let refusal = wait(first.drain([&addresses[0]])).expect_err("two machines would be left");
+    assert_eq!(refusal.kind(), ErrorKind::Refused);
+
+    let refusal = wait(start(3, 3).expect("it starts").ready()).expect_err("it has another count");
+    assert!(refusal.to_string().contains("count(2)"), "{refusal}");
+    let new = start(3, 2).expect("it starts");
+    wait(new.ready()).expect("it joins");
+
+    wait(first.drain([&addresses[0]])).expect("three machines are left");
+    let end = wait(old.stopped()).expect_err("it was not shut down");
+    assert!(end.to_string().contains("drained"), "{end}");
+    assert!(!root.path().join("0/shard-0").exists());
+
+    assert_eq!(wait(shard.command_under(&guard, 2)), Ok(300));
+    assert_eq!(balances.next().expect("a watch has no end").map(|event| event.value), Ok(300));
+
+    // The new replicas are needed for each majority now.
+    wait(second.shutdown()).expect("it runs");
+    let client = ShardsClient::<S>::of([&addresses[3]]).timeout(Duration::from_secs(120));
+    let client = wait(client.connect()).expect("the machine runs");
+    let all = wait(client.query_all(Balance)).expect("majorities run");
+    assert_eq!((all[client.shard_of("ann")], all.iter().sum()), (300, 300));
+
+    let refusal = start(2, 4).expect_err("its files have another count");
+    assert!(refusal.to_string().contains("count(2)"), "{refusal}");
+}
+
+#[test]
+fn requests_outlive_their_replica_in_memory() {
+    run(requests_outlive_their_replica::<InMemory>);
+}
+
+#[test]
+fn requests_outlive_their_replica_in_redb() {
+    run(requests_outlive_their_replica::<InRedb>);
+}
+
+#[test]
+fn invalid_settings_are_refused_before_anything_is_written() {
+    let root = tempfile::tempdir().expect("a directory");
+    let at = |address| Shards::<InMemory>::at(address, root.path().join("data"));
+
+    for (builder, remedy) in [
+        (at("127.0.0.1:7000"), "set `count`"),
+        (at("127.0.0.1:7000").count(65), "from 1 to 64"),
+        (at("127.0.0.1:65530").count(12), "a port from 1 to 65523"),
+        (at("127.0.0.1:7000").count(12).cluster(["127.0.0.1:7012"]), "more than 12 apart"),
+        (at("127.0.0.1:7000").count(12).memory(100 << 20), "need 168 MiB"),
+    ] {
+        let refusal = wait(builder.start()).expect_err(remedy);
+        assert!(refusal.to_string().contains(remedy), "{refusal}");
+    }
+    assert!(!root.path().join("data").exists());
+}

@@ -1,0 +1,150 @@
+//! Checks the settings of a machine, and runs its tasks.
+
+use std::pin::pin;
+use std::sync::Arc;
+
+use futures_channel::oneshot;
+use futures_util::FutureExt;
+use futures_util::future::{join, join_all, select};
+use quorate::cluster::Rejection;
+use quorate::shards::Assignment;
+
+use super::controller::Controller;
+use super::factory::{Factory, MIN_REPLICA_BYTES};
+use super::layout::{self, Layout, Stored, assignment_name};
+use super::machine::Machine;
+use super::router::{self, Router};
+use super::supervisor::Supervisor;
+use super::{Shards, ShardsBuilder};
+use crate::driver::Runtime;
+use crate::node::StopReason;
+use crate::replica::{Error, ErrorKind, Replica, ReplicaBuilder, ReplicaLaunch, StateMachine};
+use crate::start::check_address;
+use crate::start::directory::claim_directory;
+use crate::transactions::Spawn;
+
+pub(super) async fn launch<S: StateMachine, R: Spawn>(
+    builder: ShardsBuilder<S, R>,
+) -> Result<Shards<S, R>, Error> {
+    let ShardsBuilder { settings, own } = builder;
+    if settings.listener.is_some() || settings.storage.is_some() {
+        return Err(Error::setup("a machine has several ports and logs: use `listen` and `storages`"));
+    }
+
+    let factory = Arc::new(Factory::new(settings, own));
+    let for_job = Arc::clone(&factory);
+    let (builder, stored) = R::unblock(move || prepare(&for_job)).boxed().await?;
+
+    let layout = &factory.layout;
+    let launch = ReplicaLaunch::new(builder.settings, builder.own);
+    let (assignment, machine) =
+        Replica::launch_extended(launch, |replica, node| Machine::new(layout.clone(), replica, node)).await?;
+    let options = factory.client_options();
+    let router = Router::start(&layout.name, layout.count, |builder| options.apply(builder)).await?;
+
+    let replicas = Arc::default();
+    let supervisors = (0..layout.count).map(|shard| Supervisor::new(shard, &machine, &factory, &replicas));
+    let tasks = Tasks {
+        controller: Controller::new(Arc::clone(&machine), router.clone(), stored)?,
+        supervisors: supervisors.collect(),
+        assignment,
+        end: End(Arc::clone(&machine)),
+    };
+
+    let (keeps_running, dropped) = oneshot::channel();
+    R::spawn_call(Box::pin(async {
+        select(pin!(tasks.run()), dropped).await;
+    }));
+    Ok(Shards { machine, router, replicas, keeps_running: Arc::new(keeps_running) })
+}
+
+/// The blocking part of the start.
+fn prepare<S: StateMachine, R: Runtime>(
+    factory: &Factory<S, R>,
+) -> Result<(ReplicaBuilder<Assignment, R>, Option<Stored>), Error> {
+    let layout = &factory.layout;
+    router::partition(layout.count)?;
+    check_memory(factory.own.memory_bytes, layout.count)?;
+    check_ports(layout, &factory.listed)?;
+
+    claim_directory(&layout.directory, &assignment_name(&layout.name))?;
+    let stored = layout.load()?;
+    if stored.is_none() && factory.listed.iter().all(|listed| *listed == layout.address) {
+        return Err(Error::setup("shards need three machines: list them in `cluster`"));
+    }
+
+    for shard in 0..layout.count {
+        // Any shard may move here later, when nobody watches the machine start.
+        factory.replica(shard).check().map_err(|error| Error::setup(format!("shard {shard}: {error}")))?;
+
+        let directory = layout.shard_directory(shard);
+        let failed = |error| Error::setup(format!("cannot delete {}.deleted: {error}", directory.display()));
+        // Rule shards.delete.resumed: A deletion that a crash has interrupted ends at the next start.
+        layout::finish_deletion(&directory).map_err(failed)?;
+    }
+    Ok((factory.assignment(stored.as_ref())?, stored))
+}
+
+fn check_memory(bytes: usize, count: usize) -> Result<(), Error> {
+    let needed_bytes = count * MIN_REPLICA_BYTES;
+    if bytes < needed_bytes {
+        return Err(Error::setup(format!("{count} shards need {} MiB: raise `memory`", needed_bytes >> 20)));
+    }
+    Ok(())
+}
+
+/// Checks that the ports of the machine exist, and that no listed machine has one of them.
+fn check_ports(Layout { address, count, .. }: &Layout, listed: &[String]) -> Result<(), Error> {
+    check_address(address)?;
+    let (host, port) = layout::split(address);
+    let last_port = port + count;
+    if port == 0 || last_port > u16::MAX.into() || *address != format!("{host}:{port}") {
+        let highest = usize::from(u16::MAX) - count;
+        return Err(Error::setup(format!(
+            "{address} cannot have {count} shards: use a port from 1 to {highest}"
+        )));
+    }
+
+    let overlaps = |other: &&String| {
+        let (other_host, other_port) = layout::split(other);
+        other_host == host && (1..=*count).contains(&other_port.abs_diff(port))
+    };
+    match listed.iter().find(overlaps) {
+        Some(other) => Err(Error::setup(format!(
+            "{address} and {other} would share ports, because each shard takes one: choose ports that are \
+             more than {count} apart"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Owns the replicas of a machine. Dropping it stops them as a crash would.
+struct Tasks<S: StateMachine, R: Runtime> {
+    controller: Controller<S, R>,
+    supervisors: Vec<Supervisor<S, R>>,
+    assignment: Replica<Assignment, R>,
+    end: End,
+}
+
+impl<S: StateMachine, R: Runtime> Tasks<S, R> {
+    async fn run(self) {
+        let supervisors = join_all(self.supervisors.into_iter().map(Supervisor::run));
+        let (of_shards, of_controller) = join(supervisors, self.controller.run()).await;
+
+        let mut of_assignment = self.assignment.shutdown().await;
+        if let StopReason::Rejected(Rejection::Removed) = self.assignment.node().stopped().await {
+            let message = "this machine was drained: switch it off, or start it with `rejoin`";
+            of_assignment = Err(Error::new(ErrorKind::Stopped, message));
+        }
+        self.end.0.on_stopped(of_controller.and(of_assignment).and(of_shards.into_iter().collect()));
+    }
+}
+
+/// Tells the handles if the runtime drops the tasks.
+struct End(Arc<Machine>);
+
+impl Drop for End {
+    fn drop(&mut self) {
+        self.0.on_stopped(Err(StopReason::Killed.into()));
+    }
+}

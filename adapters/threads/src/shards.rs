@@ -1,0 +1,178 @@
+//! A state that is partitioned by key, with methods that block. [`quorate_driver::shards`] documents each
+//! method and its errors.
+#![allow(clippy::missing_errors_doc, reason = "the driver has them")]
+
+use std::fmt;
+use std::ops::Deref;
+use std::path::PathBuf;
+
+use pollster::block_on;
+use quorate_driver::replica::{Error, Query, StateMachine};
+use quorate_driver::shards;
+pub use quorate_driver::shards::{
+    MachineStatus, MoveStatus, ShardStatus, ShardsBuilder, ShardsClientBuilder, ShardsStatus,
+};
+use quorate_driver::start::Start;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::runtime::Starting;
+use crate::{ClientHandle, ReplicaHandle, Threads};
+
+/// One of the [machines](shards::Shards) that host the shards of a state. It has all methods of a [`Router`].
+/// Clones refer to the same machine, which stops as in a crash when the last one is dropped.
+#[must_use = "dropping a machine stops it as in a crash"]
+pub struct Shards<S: StateMachine> {
+    machine: shards::Shards<S, Threads>,
+    router: Router<S>,
+}
+
+/// A [client](shards::ShardsClient) of [`Shards`]. It has all methods of a [`Router`], and a thread for each
+/// shard.
+pub struct ShardsClient<S: StateMachine> {
+    client: shards::ShardsClient<S, Threads>,
+    router: Router<S>,
+}
+
+/// The [requests](shards::Router) to the shards.
+pub struct Router<S: StateMachine>(shards::Router<S, Threads>);
+
+impl<S: StateMachine> Shards<S> {
+    /// [Configures](shards::Shards::at) the machine at `address`, which also uses the next `count` ports.
+    pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> ShardsBuilder<S, Threads> {
+        shards::Shards::at(address, directory)
+    }
+
+    /// Waits without a limit until this machine has joined, and all shards are bootstrapped.
+    pub fn ready(&self) -> Result<(), Error> {
+        block_on(self.machine.ready())
+    }
+
+    /// The machines, their shards and the moves, as this machine sees them.
+    #[must_use]
+    pub fn status(&self) -> ShardsStatus {
+        self.machine.status()
+    }
+
+    /// The replica of a shard on this machine, if there is one now.
+    #[must_use]
+    pub fn local(&self, shard: usize) -> Option<ReplicaHandle<S>> {
+        self.machine.local(shard).map(ReplicaHandle::new)
+    }
+
+    /// Begins to [move all replicas off](shards::Shards::drain) the machines at these addresses.
+    pub fn drain(&self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Result<(), Error> {
+        block_on(self.machine.drain(addresses))
+    }
+
+    /// Activates the version of this release in all shards.
+    pub fn finish_upgrade(&self) -> Result<(), Error> {
+        block_on(self.machine.finish_upgrade())
+    }
+
+    /// Releases the locks of dropped guards, and shuts all replicas of this machine down.
+    pub fn shutdown(&self) -> Result<(), Error> {
+        block_on(self.machine.shutdown())
+    }
+
+    /// Waits until the machine has stopped. Fails unless it was shut down.
+    pub fn stopped(&self) -> Result<(), Error> {
+        block_on(self.machine.stopped())
+    }
+
+    fn new(machine: shards::Shards<S, Threads>) -> Self {
+        Self { router: Router((*machine).clone()), machine }
+    }
+}
+
+impl<S: StateMachine> ShardsClient<S> {
+    /// Configures a client of the cluster that has any of these machines, as `host:port`.
+    pub fn of(machines: impl IntoIterator<Item = impl Into<String>>) -> ShardsClientBuilder<S, Threads> {
+        shards::ShardsClient::of(machines)
+    }
+
+    fn new(client: shards::ShardsClient<S, Threads>) -> Self {
+        Self { router: Router((*client).clone()), client }
+    }
+}
+
+impl<S: StateMachine> Router<S> {
+    /// The commands, queries, locks and watches of the shard that owns a key.
+    pub fn shard(&self, key: impl AsRef<[u8]>) -> ClientHandle<S> {
+        ClientHandle(self.0.shard(key).clone())
+    }
+
+    /// The number of the shard that owns a key.
+    pub fn shard_of(&self, key: impl AsRef<[u8]>) -> usize {
+        self.0.shard_of(key)
+    }
+
+    /// All shards, in the order of their numbers.
+    pub fn shards(&self) -> impl ExactSizeIterator<Item = ClientHandle<S>> {
+        self.0.shards().cloned().map(ClientHandle)
+    }
+
+    /// Runs a query on [all shards](shards::Router::query_all). The replies together are no snapshot.
+    pub fn query_all<Q>(&self, query: Q) -> Result<Vec<Q::Reply>, Error>
+    where
+        Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned + Clone,
+    {
+        block_on(self.0.query_all(query))
+    }
+}
+
+impl<S: StateMachine> Start<shards::Shards<S, Threads>> for Threads {
+    type Output = Result<Shards<S>, Error>;
+
+    fn start(launch: Starting<shards::Shards<S, Threads>>) -> Self::Output {
+        block_on(launch).map(Shards::new)
+    }
+}
+
+impl<S: StateMachine> Deref for Shards<S> {
+    type Target = Router<S>;
+
+    fn deref(&self) -> &Router<S> {
+        &self.router
+    }
+}
+
+impl<S: StateMachine> Clone for Shards<S> {
+    fn clone(&self) -> Self {
+        Self::new(self.machine.clone())
+    }
+}
+
+impl<S: StateMachine> fmt::Debug for Shards<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.machine.fmt(f)
+    }
+}
+
+impl<S: StateMachine> Start<shards::ShardsClient<S, Threads>> for Threads {
+    type Output = Result<ShardsClient<S>, Error>;
+
+    fn start(launch: Starting<shards::ShardsClient<S, Threads>>) -> Self::Output {
+        block_on(launch).map(ShardsClient::new)
+    }
+}
+
+impl<S: StateMachine> Deref for ShardsClient<S> {
+    type Target = Router<S>;
+
+    fn deref(&self) -> &Router<S> {
+        &self.router
+    }
+}
+
+impl<S: StateMachine> Clone for ShardsClient<S> {
+    fn clone(&self) -> Self {
+        Self::new(self.client.clone())
+    }
+}
+
+impl<S: StateMachine> fmt::Debug for ShardsClient<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.client.fmt(f)
+    }
+}
