@@ -37,6 +37,7 @@ struct DiskState {
     unsynced: Vec<DirectoryChange>,
     /// Number of operations so far: writes, syncs, and changes of names.
     operations: usize,
+    written_bytes: u64,
     injected_fault: Option<InjectedFault>,
     /// Number of calls so far that need a file descriptor.
     opens: usize,
@@ -105,6 +106,10 @@ impl MemoryDisk {
 
     pub fn operations(&self) -> usize {
         self.lock().operations
+    }
+
+    pub fn written_bytes(&self) -> u64 {
+        self.lock().written_bytes
     }
 
     pub fn inject_fault(&self, fault: Option<InjectedFault>) {
@@ -472,6 +477,7 @@ impl DataFile for MemoryFile {
         }
 
         let fault_result = state.count_operation();
+        state.written_bytes += bytes.len() as u64;
         // A failed write may still have taken effect.
         let contents = &mut state.files[self.file];
         write(&mut contents.written, bytes, offset as usize);

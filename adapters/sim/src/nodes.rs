@@ -22,6 +22,7 @@
 mod backups;
 mod clients;
 mod executor;
+mod guests;
 pub(crate) mod host;
 mod jobs;
 mod nemesis;
@@ -34,6 +35,7 @@ pub(crate) mod storage;
 
 pub use backups::Origin;
 pub use executor::Executor;
+pub use guests::HostCopy;
 pub use host::{Delay, Host, Process};
 pub use nemesis::SHUTDOWN_MICROS;
 pub use network::address_of;
@@ -126,6 +128,7 @@ pub struct Site {
     pub trace: RefCell<Trace>,
     /// The number of segments that were sent.
     segments: Cell<u32>,
+    last_volume: Cell<u64>,
     alter_write: RefCell<Option<network::AlterWrite>>,
     /// So many connections of clients are reset when the answers to their requests arrive.
     pub(crate) lost_answers: Cell<u32>,
@@ -153,6 +156,7 @@ impl Site {
             hosts: (0..nodes).map(|at| Host::new(directory.join(format!("n{at}")), nodes).into()).collect(),
             trace: RefCell::default(),
             segments: Cell::new(0),
+            last_volume: Cell::new(0),
             alter_write: RefCell::default(),
             lost_answers: Cell::new(0),
             faults_hit: Coverage::of(Fault::NAMES).into(),
@@ -179,6 +183,7 @@ impl Site {
                 self.rng.borrow_mut().end_tape();
             }
             self.rng.borrow().begin_step(step, self.now(), task.owner.map_or(Topic::World, Topic::Node));
+            self.running.update(|previous| task.owner.unwrap_or(previous));
             self.tasks.poll(task);
             self.trace.borrow_mut().record(|recorder| recorder.links(self.cut_links()));
             if let Some(end) = self.end.take() {

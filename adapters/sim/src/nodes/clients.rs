@@ -1,14 +1,10 @@
 //! Real clients, which outlive the processes of their hosts.
 
-use super::runtime::{self, SimulatedIo};
-use super::{Simulated, Site};
+use super::{Simulated, Site, runtime};
 use quorate::Instant;
 use quorate_driver::Clock;
 use quorate_driver::replica::{ClientBuilder, ClientHandle, Error, StateMachine};
-use std::future::poll_fn;
-use std::pin::pin;
 use std::rc::Rc;
-use std::task::Poll;
 
 impl Site {
     /// Starts a client that shares the network of a host, and waits until a node serves it.
@@ -20,21 +16,15 @@ impl Site {
         at: usize,
         builder: ClientBuilder<S, Simulated>,
     ) -> Result<ClientHandle<S>, Error> {
+        let client = self.start_client(at, builder.connect()).await?;
+        Ok(ClientHandle::clone(&client))
+    }
+
+    /// The same for the future with which any kind of client connects.
+    pub async fn start_client<T>(&self, at: usize, connect: impl Future<Output = T>) -> T {
         let time = self.tasks.clock();
         let clock = Clock::new(move || Instant::from_micros(time()));
         let seed = self.rng.borrow_mut().next_u64();
-
-        let mut connect = pin!(builder.connect());
-        let (connected, launched) = runtime::start(clock, seed, connect.as_mut());
-        if let Some(launched) = launched {
-            let mut driver = launched(SimulatedIo::of_client(self, at));
-            self.tasks.spawn(None, poll_fn(move |context| driver.poll(context)));
-        }
-
-        let client = match connected {
-            Poll::Ready(client) => client?,
-            Poll::Pending => connect.await?,
-        };
-        Ok(ClientHandle::clone(&client))
+        runtime::start_client(at, clock, seed, connect).await
     }
 }

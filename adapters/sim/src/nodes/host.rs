@@ -2,11 +2,11 @@
 
 use super::network::Listener;
 use super::storage::Watch;
-use super::{Fault, Site};
+use super::{Disk, Fault, Site};
 use crate::base::directory::Image;
 use quorate::{ClusterId, Index, NodeId};
 use quorate_disk::memory::MemoryDisk;
-use quorate_driver::Queue;
+use quorate_driver::{Clock, Queue};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
@@ -19,6 +19,12 @@ pub struct Host {
     pub directory: PathBuf,
     /// Has the log. Each end of a process replaces it by what survives.
     pub disk: Arc<MemoryDisk>,
+    /// The logs of further nodes, by the numbers that their directories have.
+    pub(crate) volumes: BTreeMap<u64, Disk>,
+    /// The rate at which all its disks together write, if that is limited.
+    pub disk_bytes_per_second: Option<u64>,
+    /// The time at which the disks have written all bytes so far, at that rate.
+    pub(crate) disk_idle_at: u64,
     pub(crate) state: StateFiles,
     /// Reset at each end of the program.
     pub process: Process,
@@ -93,6 +99,11 @@ pub struct Process {
     pub(crate) listener: Option<Listener>,
     /// Wakes the task that polls the driver.
     pub(crate) waker: Option<Waker>,
+    /// The listeners and the tasks of further nodes, by port.
+    pub(crate) guests: BTreeMap<u16, (Listener, Waker)>,
+    /// The volume for the guest that starts next.
+    pub(crate) opened_volume: Option<Disk>,
+    pub(crate) clock: Option<Clock>,
     pub(crate) storage: Arc<Watch>,
     pub(crate) jobs: BTreeSet<Queue>,
     pub(crate) crash: Option<Crash>,
@@ -141,6 +152,7 @@ pub(crate) enum Fuse {
 /// What the disks had at the moment of a crash. Whatever the process writes while it is dropped is lost.
 pub(crate) struct Crash {
     pub(crate) disk: Arc<MemoryDisk>,
+    pub(crate) volumes: BTreeMap<u64, Disk>,
     pub(crate) state: Option<Image>,
     /// The time of the next start, unless that comes soon.
     pub(crate) restart_at: Option<u64>,
@@ -164,11 +176,14 @@ impl Site {
     pub fn crash(&self, at: usize, loses_power: bool, restart_at: Option<u64>) {
         let mut host = self.host(at);
         let Some(waker) = host.process.waker.take() else { return };
-        let disk = match loses_power {
+        let remains_of = |disk: &Disk| match loses_power {
             true if self.faults.disk.loses_synced_writes => MemoryDisk::new(),
-            true => host.disk.after_power_failure(&mut |choices| self.below(choices as u64) as usize),
-            false => host.disk.after_process_death(),
+            true => disk.after_power_failure(&mut |choices| self.below(choices as u64) as usize),
+            false => disk.after_process_death(),
         };
+        let disk = remains_of(&host.disk);
+        let volumes = host.volumes.iter().map(|(number, volume)| (*number, remains_of(volume))).collect();
+
         let StateFiles { directory, synced: (synced, _), .. } = &host.state;
         let state = directory.as_deref().map(|directory| {
             let written = Image::of(directory);
@@ -178,7 +193,9 @@ impl Site {
             }
             written
         });
-        (host.process.crash, host.is_off) = (Some(Crash { disk, state, restart_at }), loses_power);
+
+        host.process.crash = Some(Crash { disk, volumes, state, restart_at });
+        host.is_off = loses_power;
         waker.wake();
         if loses_power {
             self.hit(Fault::RecordsLost);

@@ -1,6 +1,6 @@
 //! The jobs that a driver hands to other threads.
 
-use super::{Fault, HostPath, Site};
+use super::{Disk, Fault, HostPath, SECOND, Site};
 use crate::{MicrosRange, ensure};
 use quorate_disk::memory::InjectedFault;
 use quorate_driver::{Queue, Task};
@@ -12,7 +12,8 @@ use std::time::Duration;
 
 impl Site {
     /// Runs a job as a thread would: some time after it was handed over, and with its result some time later.
-    pub(crate) fn begin_job(self: &Rc<Self>, at: usize, task: Task) {
+    /// The job of a guest works on its `volume`.
+    pub(crate) fn begin_job(self: &Rc<Self>, at: usize, task: Task, volume: Option<Disk>) {
         // An altered address must not reach a real name server.
         if task.queue == Queue::LookUp && self.alter_write.borrow().is_some() {
             self.tasks.spawn(None, async move {
@@ -23,7 +24,8 @@ impl Site {
         }
 
         let (this, queue) = (Rc::clone(self), task.queue);
-        let is_alone = self.host(at).process.jobs.insert(queue);
+        let is_of_guest = volume.is_some();
+        let is_alone = is_of_guest || self.host(at).process.jobs.insert(queue);
         self.expect(ensure(is_alone, "a node has one job of a class at a time", || format!("{queue:?}")));
         self.tasks.spawn(Some(at), async move {
             let is_of_disk = queue != Queue::Application;
@@ -32,17 +34,31 @@ impl Site {
             this.tasks.sleep(this.delay(usual) + slow).await;
             this.until_free(at, queue).await;
             let calls = this.host(at).process.calls;
-            let Some(pass_on) = this.run_job(at, task) else { return };
+            let disk = volume.unwrap_or_else(|| this.host(at).disk.clone());
+            let written_before = disk.written_bytes();
+            let Some(pass_on) = this.run_job(at, task, &disk) else { return };
+            let writing = this.queue_write(at, disk.written_bytes() - written_before);
             let calls = this.host(at).process.calls - calls;
             let late = match is_of_disk {
                 true => this.delay(this.faults.disk.receipt_delay),
                 false => calls * this.host(at).slow_application.at(this.now()),
             };
             let busy = std::mem::take(&mut this.host(at).process.busy_micros);
-            this.tasks.sleep(late + busy).await;
-            this.host(at).process.jobs.remove(&queue);
+            this.tasks.sleep(late + busy + writing).await;
+            if !is_of_guest {
+                this.host(at).process.jobs.remove(&queue);
+            }
             pass_on();
         });
+    }
+
+    /// Returns the time until the disks of a host have written these bytes too.
+    fn queue_write(&self, at: usize, bytes: u64) -> u64 {
+        let mut host = self.host(at);
+        let Some(rate) = host.disk_bytes_per_second.filter(|_| bytes > 0) else { return 0 };
+
+        host.disk_idle_at = host.disk_idle_at.max(self.now()) + bytes * SECOND / rate;
+        host.disk_idle_at - self.now()
     }
 
     async fn until_free(&self, at: usize, queue: Queue) {
@@ -56,24 +72,28 @@ impl Site {
     }
 
     /// Returns `None` if the process has crashed.
-    fn run_job(&self, at: usize, task: Task) -> Option<Box<dyn FnOnce()>> {
+    fn run_job(&self, at: usize, task: Task, disk: &Disk) -> Option<Box<dyn FnOnce()>> {
         let (queue, now, mut host) = (task.queue, self.now(), self.host(at));
         host.process.waker.as_ref()?;
         host.process.lacked_state = host.process.open_state.strong_count() == 0;
-        host.disk.set_time(Duration::from_micros(now));
-        host.disk.fail_opens(if now < host.short_until { 0..usize::MAX } else { 0..0 });
+        disk.set_time(Duration::from_micros(now));
+        disk.fail_opens(if now < host.short_until { 0..usize::MAX } else { 0..0 });
         if queue != Queue::Application
             && host.process.last_operation.is_none()
             && self.befalls(at, self.faults.disk.sync_failure, "has a disk that fails")
         {
-            let after_operation = host.disk.operations() + self.below(3) as usize;
-            host.disk.inject_fault(Some(InjectedFault {
-                after_operation,
-                kind: ErrorKind::Other,
-                once: true,
-            }));
+            let after_operation = disk.operations() + self.below(3) as usize;
+            disk.inject_fault(Some(InjectedFault { after_operation, kind: ErrorKind::Other, once: true }));
             host.process.has_failed = true;
             self.hit(Fault::SyncFailed);
+        }
+        // The main disk may be idle, so a pending loss of power strikes the next job of a guest's disk.
+        let loses_power = host.process.last_operation.is_some()
+            && queue != Queue::Application
+            && !Arc::ptr_eq(disk, &host.disk);
+        if loses_power {
+            let after_operation = disk.operations() + self.below(8) as usize;
+            disk.inject_fault(Some(InjectedFault { after_operation, kind: ErrorKind::Other, once: false }));
         }
         let storage = Arc::clone(&host.process.storage);
         // The log has segments in reserve, so a disk would seldom be full enough.
@@ -92,6 +112,9 @@ impl Site {
             } else {
                 HostPath::EntriesRead
             });
+        }
+        if loses_power {
+            self.crash(at, true, None);
         }
         self.check_power(
             at,

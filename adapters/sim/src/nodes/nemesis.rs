@@ -124,7 +124,9 @@ impl Site {
             let mut host = self.host(at);
             host.process.fuse = None;
             host.process.last_operation = None;
-            host.disk.inject_fault(None);
+            for disk in host.volumes.values().chain([&host.disk]) {
+                disk.inject_fault(None);
+            }
         }
     }
 

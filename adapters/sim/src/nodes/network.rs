@@ -110,10 +110,14 @@ impl Socket {
         let mut socket = end((here, there), (Rc::clone(&back), Rc::clone(&forth)), opens_at);
         site.host(here).sockets += 1;
         let host = &mut *site.host(there);
-        match (&mut host.process.listener, &host.process.waker) {
-            (Some(Listener(waiting)), Some(waker))
-                if known_host.is_some() && address.port() == address_of(there).port() + host.moves =>
-            {
+        let process = &mut host.process;
+        let listener = if address.port() == address_of(there).port() + host.moves {
+            process.listener.as_mut().zip(process.waker.as_ref())
+        } else {
+            process.guests.get_mut(&address.port()).map(|(listener, waker)| (listener, &*waker))
+        };
+        match listener {
+            Some((Listener(waiting), waker)) if known_host.is_some() => {
                 waiting.push((arrives_at, end((there, here), (forth, back), 0)));
                 site.tasks.wake_at(arrives_at, waker);
                 host.sockets += 1;

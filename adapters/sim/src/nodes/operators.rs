@@ -4,6 +4,7 @@ use super::network::Socket;
 use super::{Site, address_of};
 use quorate_driver::admin::{Answer, HELLO, Request, WELCOME};
 use std::future::poll_fn;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::{fmt, io};
 
@@ -27,6 +28,14 @@ impl Site {
     pub async fn operator(self: &Rc<Self>, at: usize) -> io::Result<Operator> {
         let mut address = address_of(at);
         address.set_port(address.port() + self.host(at).moves);
+        self.operator_at(at, address).await
+    }
+
+    /// Connects to the node at an address, from a host.
+    ///
+    /// # Errors
+    /// As [`operator`](Self::operator).
+    pub async fn operator_at(self: &Rc<Self>, at: usize, address: SocketAddr) -> io::Result<Operator> {
         let mut operator =
             Operator { socket: Socket::connect(self, at, address, WINDOW_BYTES), received: Vec::new() };
 

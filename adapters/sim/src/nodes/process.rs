@@ -62,6 +62,7 @@ impl<N: Clone> Nodes<N> {
 
         let mut host = self.host(at);
         host.disk = Disk::default();
+        host.volumes.clear();
         host.directory = self.scratch.path().join(format!("n{at}-{}", self.new_directories.get()));
         host.state = StateFiles::default();
     }
@@ -70,11 +71,12 @@ impl<N: Clone> Nodes<N> {
     /// next start, if the crash has set one.
     fn clean_up(&self, at: usize) -> Option<u64> {
         self.tasks.abort(|owner| owner == Some(at));
-        let Crash { disk, state, restart_at } = self.drop_process(at)?;
+        let Crash { disk, volumes, state, restart_at } = self.drop_process(at)?;
         self.trace.borrow_mut().note(at, || Happening::Crash { lost: 0 });
 
         let mut host = self.host(at);
         host.disk = disk;
+        host.volumes = volumes;
         if let (Some(image), Some(directory)) = (state, &host.state.directory) {
             image.put_back(directory);
         }
@@ -107,7 +109,7 @@ pub(super) fn start_later<P: Program>(program: &Rc<P>, at: usize, time: u64) {
 }
 
 pub(super) fn start<P: Program>(program: &Rc<P>, at: usize) -> Check {
-    if program.node(at).is_some() {
+    if program.node(at).is_some() || !program.is_enabled(at) {
         return Ok(());
     }
     program.tasks.abort(|owner| owner == Some(at));
@@ -137,6 +139,7 @@ pub(super) fn launch<P: Program>(
     program.boot(at);
     let late_reading = Arc::default();
     let clock = clock::<P>(program, at, Arc::clone(&late_reading));
+    program.host(at).process.clock = Some(clock.clone());
     let seed = program.rng.borrow_mut().next_u64();
 
     let (started, launched) = runtime::start(clock, seed, pin!(build));
@@ -218,11 +221,8 @@ impl Runner {
         let due = self.next_turn.max(program.host(at).paused_until);
         ready!(program.tasks.poll_time(due, &mut self.armed, context));
 
-        let now = program.now();
-        let batch =
-            if program.is_liveness_phase() { 0 } else { program.below(program.faults.max_batch_micros) };
-        self.next_turn = now + 1 + batch + program.host(at).slow.at(now);
-        self.count_turn(now)?;
+        self.next_turn = program.next_turn(at);
+        self.count_turn(program.now())?;
 
         // A pause may begin just after the driver has read its clock. Only leases depend on that.
         let paused_at = program.host(at).paused_at.take();
@@ -247,6 +247,12 @@ impl Runner {
 }
 
 impl Site {
+    /// The earliest time of a driver's turn after the one that begins now.
+    pub(super) fn next_turn(&self, at: usize) -> u64 {
+        let batch = if self.is_liveness_phase() { 0 } else { self.below(self.faults.max_batch_micros) };
+        self.now() + 1 + batch + self.host(at).slow.at(self.now())
+    }
+
     /// Gives a host a process that has no task yet.
     fn boot(&self, at: usize) {
         self.trace.borrow_mut().note(at, || Happening::Start);

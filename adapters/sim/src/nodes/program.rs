@@ -52,6 +52,11 @@ pub trait Program: Deref<Target = Nodes<<Self as Program>::Node>> + Sized + 'sta
         false
     }
 
+    /// Returns false while a host is to stay down. The workload [starts](Harness::start) it afterwards.
+    fn is_enabled(&self, _at: usize) -> bool {
+        true
+    }
+
     /// The time at which a host starts the program first.
     fn first_start(&self, _at: usize) -> u64 {
         0

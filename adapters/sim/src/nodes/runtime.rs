@@ -2,7 +2,7 @@
 
 use super::network::{Listener, Socket, address_of};
 use super::program::current_site;
-use super::{Fault, HostPath, Site};
+use super::{Disk, Fault, HostPath, Site};
 use crate::ensure;
 use futures_util::future::BoxFuture;
 use quorate_disk::memory::out_of_descriptors;
@@ -10,11 +10,12 @@ use quorate_driver::replica::{Error, ReplicaLaunch, RunningReplica};
 use quorate_driver::start;
 use quorate_driver::transactions::Spawn;
 use quorate_driver::{Clock, Drivable, Driver, Io, Launch, Runtime, Task};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::fmt::Debug;
+use std::future::poll_fn;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
@@ -41,9 +42,16 @@ struct Start {
     clock: Clock,
     seed: u64,
     launched: Option<Launched>,
+    /// The host whose network a client uses, if it is outside all processes.
+    client_host: Option<usize>,
 }
 
-thread_local!(static START: RefCell<Option<Start>> = const { RefCell::new(None) });
+thread_local! {
+    /// `None` while a running process starts a guest.
+    static START: RefCell<Option<Start>> = const { RefCell::new(None) };
+    /// The port of the node that starts.
+    static PORT: Cell<Option<u16>> = const { Cell::new(None) };
+}
 
 /// Polls the start of a node or a client once, and returns what it has launched. A node waits for nothing
 /// here.
@@ -52,25 +60,37 @@ pub(crate) fn start<T>(
     seed: u64,
     start: Pin<&mut impl Future<Output = T>>,
 ) -> (Poll<T>, Option<Launched>) {
-    START.set(Some(Start { clock, seed, launched: None }));
+    START.set(Some(Start { clock, seed, launched: None, client_host: None }));
     let started = start.poll(&mut Context::from_waker(Waker::noop()));
     (started, START.take().and_then(|start| start.launched))
 }
 
-fn with_start<T>(call: impl FnOnce(&mut Start) -> T) -> T {
-    START.with_borrow_mut(|start| call(start.as_mut().expect("a node is starting")))
+/// Waits for the start of a client, and runs each driver that it launches on the network of a host.
+pub(crate) async fn start_client<T>(at: usize, clock: Clock, seed: u64, start: impl Future<Output = T>) -> T {
+    let mut start = pin!(start);
+    poll_fn(|context| {
+        START.set(Some(Start { clock: clock.clone(), seed, launched: None, client_host: Some(at) }));
+        let started = start.as_mut().poll(context);
+        START.set(None);
+        started
+    })
+    .await
 }
 
 impl Runtime for Simulated {
     fn clock() -> Clock {
-        with_start(|start| start.clock.clone())
+        let site = current_site();
+        let of_start = START.with_borrow(|start| Some(start.as_ref()?.clock.clone()));
+        of_start.or_else(|| site.host(site.running.get()).process.clock.clone()).expect("a process runs")
     }
 
     fn seed() -> u64 {
-        with_start(|start| start.seed)
+        let of_start = START.with_borrow(|start| Some(start.as_ref()?.seed));
+        of_start.unwrap_or_else(|| current_site().rng.borrow_mut().next_u64())
     }
 
-    fn bind(_: &str) -> io::Result<Option<TcpListener>> {
+    fn bind(address: &str) -> io::Result<Option<TcpListener>> {
+        PORT.set(address.parse().ok().as_ref().map(SocketAddr::port));
         Ok(None)
     }
 
@@ -79,7 +99,18 @@ impl Runtime for Simulated {
     }
 
     fn spawn<N: Drivable>(launch: Launch<N>) -> io::Result<()> {
-        with_start(|start| start.launched = Some(Box::new(|io| Box::new(launch.driver(io)))));
+        let launched: Launched = Box::new(|io| Box::new(launch.driver(io)));
+        let port = PORT.take();
+        let site = current_site();
+
+        START.with_borrow_mut(|start| match start {
+            Some(Start { client_host: Some(at), .. }) => {
+                let mut driver = launched(SimulatedIo::of_client(&site, *at));
+                site.tasks.spawn(None, poll_fn(move |context| driver.poll(context)));
+            }
+            Some(Start { launched: main @ None, .. }) => *main = Some(launched),
+            Some(_) | None => site.spawn_guest(launched, port),
+        });
         Ok(())
     }
 
@@ -117,13 +148,19 @@ pub(crate) struct SimulatedIo {
     at: usize,
     /// It shares only the network of its host.
     is_client: bool,
+    /// The port and the volume of a guest.
+    guest: Option<(u16, Disk)>,
     /// The time of the timer, and the one for which the task is woken.
     timer: (u64, u64),
 }
 
 impl SimulatedIo {
     pub(crate) fn of_node(site: &Rc<Site>, at: usize) -> Self {
-        Self { site: Rc::clone(site), at, is_client: false, timer: (0, 0) }
+        Self { site: Rc::clone(site), at, is_client: false, guest: None, timer: (0, 0) }
+    }
+
+    pub(crate) fn of_guest(site: &Rc<Site>, at: usize, port: u16, volume: Disk) -> Self {
+        Self { guest: Some((port, volume)), ..Self::of_node(site, at) }
     }
 
     pub(crate) fn of_client(site: &Rc<Site>, at: usize) -> Self {
@@ -141,7 +178,11 @@ impl Io for SimulatedIo {
 
     fn poll_accept(&mut self, _: &mut Context<'_>) -> Poll<io::Result<(Socket, SocketAddr)>> {
         let (descriptors, mut host) = (self.check_descriptors(), self.site.host(self.at));
-        let Some(Listener(waiting)) = host.process.listener.as_mut().filter(|_| !self.is_client) else {
+        let listener = match &self.guest {
+            Some((port, _)) => host.process.guests.get_mut(port).map(|(listener, _)| listener),
+            None => host.process.listener.as_mut().filter(|_| !self.is_client),
+        };
+        let Some(Listener(waiting)) = listener else {
             return Poll::Pending;
         };
         let Some(first) = waiting.iter().position(|(at, _)| *at <= self.site.now()) else {
@@ -209,7 +250,7 @@ impl Io for SimulatedIo {
             self.site.reach(HostPath::ThreadRefused);
             return Err(task);
         }
-        self.site.begin_job(self.at, task);
+        self.site.begin_job(self.at, task, self.guest.as_ref().map(|(_, volume)| volume.clone()));
         Ok(())
     }
 }

@@ -1,6 +1,6 @@
 //! Stands between a node and its storage: it refuses records for a while, and sees what is left unsynced.
 
-use super::Site;
+use super::{Disk, Site};
 use quorate::cluster::{DiskSpace, IdentityFile};
 use quorate::{ClusterId, GroupId, Index, NodeId, Position, Retained, SnapshotId};
 use quorate_disk::Options;
@@ -17,9 +17,17 @@ impl Site {
     /// # Errors
     /// The disk fails.
     pub fn open_storage(&self, at: usize) -> Result<impl Storage + use<>, StorageError> {
-        let host = self.host(at);
-        let storage = DiskStorage::open_managed_in(Arc::clone(&host.disk), self.log_options())?;
-        Ok(WatchedStorage(storage, Arc::clone(&host.process.storage)))
+        let disk = Arc::clone(&self.host(at).disk);
+        self.open_storage_on(at, disk)
+    }
+
+    pub(super) fn open_storage_on(
+        &self,
+        at: usize,
+        disk: Disk,
+    ) -> Result<impl Storage + use<>, StorageError> {
+        let storage = DiskStorage::open_managed_in(disk, self.log_options())?;
+        Ok(WatchedStorage(storage, Arc::clone(&self.host(at).process.storage)))
     }
 
     /// The same for a node with fixed members. All these logs have one owner, so only the node itself can

@@ -145,6 +145,16 @@ impl Simulation {
         self.with_leases()
     }
 
+    /// Spreads about the same number of faults over `factor` times as long, for a workload with slow steps.
+    #[must_use]
+    pub fn stretched(mut self, factor: u32) -> Self {
+        let Faults { duration, interval, .. } = &mut self.faults;
+        *duration *= factor;
+        *interval =
+            crate::MicrosRange::new(interval.min * u64::from(factor), interval.max * u64::from(factor));
+        self
+    }
+
     /// The seed that the workload is made from, and that a violation reports. A fork does not change it.
     #[must_use]
     pub const fn seed(&self) -> u64 {
