@@ -9,6 +9,8 @@ pub mod mutex;
 pub mod paxos;
 pub mod raft;
 pub mod saga;
+#[cfg(not(target_family = "wasm"))]
+pub mod shards;
 pub mod stores;
 pub mod swim;
 pub mod three_phase;
@@ -95,6 +97,10 @@ pub const MACHINES: &[SimulatedMachine] = &[
     )
     .prepared(Simulation::for_replicas)
     .only_with(&[Fault::Dropped, Fault::Split, Fault::Crash]),
+    #[cfg(not(target_family = "wasm"))]
+    SimulatedMachine::new("shards", "Machines that move the replicas of shards", shards::run)
+        .prepared(shards::prepare)
+        .only_with(&[Fault::Dropped, Fault::Split, Fault::Crash]),
     SimulatedMachine::new("commit", "Two-phase commit between nodes", |run| {
         run.workload(two_phase::Transfers::new)
     })

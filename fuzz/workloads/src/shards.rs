@@ -1,0 +1,266 @@
+//! Simulates [`Shards`] on the harness for whole nodes, with six hosts.
+//!
+//! With an even seed, machines join, are drained and return among the faults, and crashes aim at each phase
+//! of a move. With an odd seed, the faults hit the bootstrap of the first three machines, and a scenario
+//! follows.
+
+mod clients;
+mod members;
+mod operator;
+mod scenarios;
+
+use clients::{Counter, History, Total};
+use members::Members;
+use quorate_driver::replica::Error;
+use quorate_driver::shards::{Shards, ShardsStatus};
+use quorate_driver::{Storage, StorageError};
+use quorate_sim::nodes::{self, Harness, Nodes, Program, SECOND, Setup, Simulated, Site, address_of};
+use quorate_sim::{BrokenInvariant, Check, Outcome, ProcessFault, Simulation, ensure};
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::ops::{Deref, Range};
+use std::path::PathBuf;
+use std::rc::Rc;
+
+const HOSTS: usize = 6;
+const FOUNDERS: Range<usize> = 0..3;
+
+type Machine = Shards<Counter, Simulated>;
+
+quorate_sim::paths! {
+    /// The rare paths that the seeds should reach.
+    enum Path {
+        CrashWhileStarting = "a crash hit a move whose target had no ID",
+        CrashWhileCopying = "a crash hit a move that copied data",
+        CrashWhileRemoving = "a crash hit a move whose source was leaving",
+        Emptied = "a machine continued with an empty disk",
+        Drained = "a drained machine stopped",
+        Deleted = "a former replica was deleted",
+    }
+}
+
+struct World {
+    nodes: Nodes<Machine>,
+    count: usize,
+    /// The hosts on which the program runs, and starts again whenever it ends.
+    enabled: RefCell<BTreeSet<usize>>,
+    /// The hosts that an operator has asked to drain at any time.
+    drained: RefCell<BTreeSet<usize>>,
+    /// The one host that has lost data.
+    damaged: Cell<Option<usize>>,
+    /// The version with which machines start.
+    version: Cell<u8>,
+    histories: Vec<RefCell<History>>,
+    members: Vec<RefCell<Members>>,
+}
+
+pub(crate) fn prepare(simulation: Simulation) -> Simulation {
+    let simulation = simulation.with_nodes(HOSTS).for_replicas();
+    // The first move begins after about ten seconds.
+    if simulation.seed().is_multiple_of(2) { simulation.stretched(4) } else { simulation }
+}
+
+pub(crate) fn run(mut simulation: Simulation) -> Outcome {
+    let count = simulation.rng().choose(&[2, 2, 3]);
+    nodes::run(World {
+        nodes: Nodes::new(simulation.with_nodes(HOSTS), Setup { paths: Path::NAMES, ..Setup::default() }),
+        count,
+        enabled: RefCell::new(FOUNDERS.collect()),
+        drained: RefCell::default(),
+        damaged: Cell::new(None),
+        version: Cell::new(1),
+        histories: (0..count).map(|_| RefCell::default()).collect(),
+        members: (0..count).map(|_| RefCell::default()).collect(),
+    })
+}
+
+impl Program for World {
+    type Node = Machine;
+
+    async fn build(&self, at: usize) -> Result<Machine, Error> {
+        // The founders keep their first list for ever, as a real program does.
+        let is_listed =
+            |other: &usize| if FOUNDERS.contains(&at) { FOUNDERS.contains(other) } else { *other != at };
+        let directory = self.host(at).directory.clone();
+        let builder = Machine::at(address(at), directory)
+            .cluster(self.all().filter(is_listed).map(address))
+            .listen(format!("127.0.0.1:{}", address_of(at).port()))
+            .count(self.count)
+            .max_version(self.version.get())
+            .serve_query::<Total>()
+            .replicas(|replica| replica.snapshot_entries(40))
+            .storages(move |directory| open_storage(&nodes::current::<Self>(), at, directory));
+        builder.rejoin().start().await
+    }
+
+    async fn shutdown(machine: &Machine) -> Result<(), Error> {
+        machine.shutdown().await
+    }
+
+    fn is_enabled(&self, at: usize) -> bool {
+        self.enabled.borrow().contains(&at)
+    }
+
+    async fn check_stop(&self, at: usize, _: Machine, _: bool) -> Check {
+        let host = self.host(at);
+        let lacked_threads = host.short_until > 0 && self.now() <= self.faults_end_at + SECOND;
+        if host.process.has_failed || host.process.is_shutting_down || lacked_threads {
+            return Ok(());
+        }
+
+        self.reach(Path::Drained);
+        self.enabled.borrow_mut().remove(&at);
+        ensure(self.drained.borrow().contains(&at), "a machine stops only for a reason", || address(at))
+    }
+
+    fn spawn_tasks(self: &Rc<Self>) {
+        self.spawn(Rc::clone(self).run_client());
+        self.spawn(Rc::clone(self).check_deletions());
+        if self.seed.is_multiple_of(2) {
+            self.spawn(Rc::clone(self).add_and_drain());
+            self.spawn(Rc::clone(self).crash_moves());
+        }
+    }
+
+    fn on_start(self: &Rc<Self>, at: usize, machine: Machine) {
+        self.spawn_on(at, Rc::clone(self).send_requests((*machine).clone(), 2 * SECOND));
+        for shard in 0..self.count {
+            self.spawn_on(at, Rc::clone(self).follow_replica(at, shard, machine.clone()));
+        }
+    }
+
+    async fn cause(self: &Rc<Self>, kind: ProcessFault, at: usize, until: u64) -> Check {
+        // A shard survives the loss of one disk.
+        if kind != ProcessFault::DataLoss || self.damaged.get().is_some() || !self.seed.is_multiple_of(2) {
+            return self.cause_on_host(kind, at, until).await;
+        }
+        self.reach(Path::Emptied);
+        self.on_data_loss(at);
+        self.wipe(at);
+        self.start(at)
+    }
+
+    async fn run_scenarios(self: &Rc<Self>) -> Check {
+        // A disk may have failed in the last job of the faults.
+        self.tasks.sleep(SECOND).await;
+        for at in self.all() {
+            let has_failed = self.host(at).process.has_failed;
+            if has_failed {
+                self.crash(at, false, None);
+            }
+        }
+        self.settle().await?;
+
+        if !self.seed.is_multiple_of(2) {
+            self.run_scenario().await?;
+            self.settle().await?;
+        }
+        self.check_service(&*self.connect_client(0).await?, 0..self.count).await
+    }
+}
+
+impl World {
+    /// Waits until the moves have ended, the machines have their shares, and no former replica has files.
+    async fn settle(&self) -> Check {
+        self.eventually(120, || self.check_balance()).await
+    }
+
+    fn check_balance(&self) -> Check {
+        let enabled = Vec::from_iter(self.enabled.borrow().iter().copied());
+        let mut loads = BTreeSet::new();
+
+        for &at in &enabled {
+            let status = self.node(at).map(|machine| machine.status());
+            let is_settled = |status: &&ShardsStatus| {
+                let machines = status.machines.iter().map(|machine| host_of(&machine.address));
+                status.is_current
+                    && status.is_balanced
+                    && status.problems.is_empty()
+                    && machines.eq(enabled.clone())
+            };
+            let Some(status) = status.as_ref().filter(is_settled) else {
+                let shown = status.map_or("it is down".into(), |status| status.to_string());
+                return ensure(false, "moves end", || {
+                    format!("{} of hosts {enabled:?}:\n{shown}", address(at))
+                });
+            };
+
+            let own = status.machines.iter().find(|machine| machine.address == address(at));
+            let assigned =
+                own.iter().flat_map(|own| &own.shards).map(|shard| self.shard_directory(at, *shard));
+            let stored = self.shard_directories(at);
+            ensure(stored == assigned.collect(), "no former replica has files", || address(at))?;
+            loads.insert(stored.len());
+        }
+
+        let spread = loads.last().zip(loads.first()).map(|(most, least)| most - least);
+        ensure(spread <= Some(1), "loads differ by at most one", || format!("{loads:?}"))
+    }
+
+    /// Repeats a check until it passes, for some seconds.
+    async fn eventually(&self, seconds: u64, check: impl Fn() -> Check) -> Check {
+        let deadline = self.now() + seconds * SECOND;
+        while self.now() < deadline && check().is_err() {
+            self.tasks.sleep(SECOND / 10).await;
+        }
+        check()
+    }
+
+    /// The status of any machine that reaches a majority.
+    fn current_status(&self) -> Option<ShardsStatus> {
+        self.all().filter_map(|at| Some(self.node(at)?.status())).find(|status| status.is_current)
+    }
+
+    fn shard_directory(&self, at: usize, shard: usize) -> PathBuf {
+        self.host(at).directory.join(format!("shard-{shard}"))
+    }
+
+    fn shard_directories(&self, at: usize) -> BTreeSet<PathBuf> {
+        let entries = std::fs::read_dir(&self.host(at).directory).into_iter().flatten().flatten();
+        let of_shards = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("shard"));
+        of_shards.map(|entry| entry.path()).collect()
+    }
+
+    fn enable(self: &Rc<Self>, hosts: impl IntoIterator<Item = usize>) {
+        for at in hosts {
+            self.enabled.borrow_mut().insert(at);
+            self.expect(self.start(at));
+        }
+    }
+
+    fn reach(&self, path: Path) {
+        self.paths.borrow_mut().hit(path as usize);
+    }
+}
+
+impl Deref for World {
+    type Target = Nodes<Machine>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.nodes
+    }
+}
+
+fn open_storage(
+    site: &Site,
+    at: usize,
+    directory: &std::path::Path,
+) -> Result<Box<dyn Storage>, StorageError> {
+    if directory.ends_with("assignment") {
+        return Ok(Box::new(site.open_storage(at)?));
+    }
+    site.open_guest_storage(at, directory)
+}
+
+fn address(at: usize) -> String {
+    address_of(at).to_string()
+}
+
+/// The host of a machine or of a replica.
+fn host_of(address: &str) -> usize {
+    (0..HOSTS).find(|at| address.starts_with(&format!("{}:", address_of(*at).ip()))).expect("a host")
+}
+
+fn succeeds<T>(invariant: &'static str, result: Result<T, impl ToString>) -> Result<T, BrokenInvariant> {
+    result.map_err(|error| BrokenInvariant { invariant, detail: error.to_string() })
+}

@@ -1,0 +1,103 @@
+//! Checks the members of each shard against the statuses of its own replicas, and not against the assignment.
+
+use super::{Machine, Path, World, address, host_of};
+use quorate::NodeId;
+use quorate::cluster::NodeState;
+use quorate_driver::replica::{Member, Status};
+use quorate_sim::nodes::Site;
+use quorate_sim::{Check, ensure};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+const POLL_MICROS: u64 = 50_000;
+
+/// What any replica of a shard has shown.
+#[derive(Default)]
+pub(super) struct Members {
+    have_voted: BTreeSet<NodeId>,
+    have_left: BTreeSet<NodeId>,
+    /// The volume of each host's replica, and the member that it holds.
+    stored: BTreeMap<usize, (Option<u64>, NodeId)>,
+}
+
+impl Members {
+    fn on_status(&mut self, previous: &Status, status: &Status, damaged: Option<usize>) -> Check {
+        let Some(latest) = status.members.last() else { return Ok(()) };
+        let active = status.members.iter().filter(|member| member.state == NodeState::Active);
+        self.have_voted.extend(active.map(|member| member.id));
+
+        let known =
+            (1..latest.id.get()).map(NodeId::new).chain(previous.members.iter().map(|member| member.id));
+        self.have_left.extend(known.filter(|id| status.members.iter().all(|member| member.id != *id)));
+
+        // The successor of a member that has lost its data takes the vote in one step.
+        let votes = |member: &&Member| {
+            self.have_voted.contains(&member.id) || damaged == Some(host_of(&member.address))
+        };
+        let (leaving, staying): (Vec<_>, Vec<_>) =
+            status.members.iter().filter(votes).partition(|member| member.state == NodeState::Leaving);
+        let machines = BTreeSet::from_iter(staying.iter().map(|member| &member.address));
+        ensure(leaving.is_empty() || machines.len() >= 3, "a move leaves three voters", || status.to_string())
+    }
+}
+
+impl World {
+    /// Reads the statuses of each replica that a machine runs for a shard.
+    pub(super) async fn follow_replica(self: Rc<Self>, at: usize, shard: usize, machine: Machine) -> Check {
+        // Bounded by the process.
+        loop {
+            self.tasks.sleep(POLL_MICROS).await;
+            let Some(mut statuses) = machine.local(shard).map(|replica| replica.statuses()) else { continue };
+            self.check_deletion(at, shard)?;
+            let volume = Site::volume_of(&self.shard_directory(at, shard));
+
+            let mut previous = Status::default();
+            while let Some(status) = statuses.next().await {
+                let mut members = self.members[shard].borrow_mut();
+                members.on_status(&previous, &status, self.damaged.get())?;
+                members.stored.extend(status.id.map(|id| (at, (volume, id))));
+                previous = status;
+            }
+        }
+    }
+
+    pub(super) async fn check_deletions(self: Rc<Self>) -> Check {
+        // Bounded by the run.
+        loop {
+            self.tasks.sleep(POLL_MICROS).await;
+            for at in self.all() {
+                let is_stopped =
+                    |shard: &usize| self.node(at).is_none_or(|machine| machine.local(*shard).is_none());
+                for shard in (0..self.count).filter(is_stopped) {
+                    self.check_deletion(at, shard)?;
+                }
+            }
+        }
+    }
+
+    fn check_deletion(&self, at: usize, shard: usize) -> Check {
+        let mut members = self.members[shard].borrow_mut();
+        let Some(&(volume, id)) = members.stored.get(&at) else { return Ok(()) };
+        if Site::volume_of(&self.shard_directory(at, shard)) == volume {
+            return Ok(());
+        }
+
+        self.reach(Path::Deleted);
+        members.stored.remove(&at);
+        ensure(members.have_left.contains(&id), "no replica is deleted while it is a member", || {
+            format!("{id} of shard {shard} on {}", address(at))
+        })
+    }
+
+    pub(super) fn on_data_loss(&self, at: usize) {
+        self.damaged.set(Some(at));
+        self.forget_files(at);
+    }
+
+    /// Excuses the files of a host from the checks, because a scenario is about to change them.
+    pub(super) fn forget_files(&self, at: usize) {
+        for members in &self.members {
+            members.borrow_mut().stored.remove(&at);
+        }
+    }
+}
