@@ -4,10 +4,13 @@
 //! of a move. With an odd seed, the faults hit the bootstrap of the first three machines, and a scenario
 //! follows.
 
+mod capacity;
 mod clients;
 mod members;
 mod operator;
 mod scenarios;
+
+pub use capacity::commits_per_second;
 
 use clients::{Counter, History, Total};
 use members::Members;

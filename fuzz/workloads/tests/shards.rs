@@ -1,0 +1,88 @@
+//! The scenarios of shards without other faults, and their capacity.
+
+mod support;
+
+use quorate_sim::{Faults, Simulation};
+use quorate_workloads::shards::commits_per_second;
+use support::{assert_passes_path, machine};
+
+/// Runs the scenario with this number. Each round makes other choices.
+fn passes(scenario: u64, rounds: u64) {
+    for seed in (0..rounds).map(|round| 20 * round + 2 * scenario + 1) {
+        assert_eq!(machine("shards").run(Simulation::new(seed, 6, Faults::none())).violation, None);
+    }
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn rolling_restart_moves_nothing() {
+    passes(0, 1);
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn replicas_move_away_and_back() {
+    passes(1, 2);
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn sleeping_machine_and_client_find_replaced_shards() {
+    passes(2, 1);
+}
+
+#[test]
+fn old_copy_of_a_machine_heals() {
+    passes(3, 1);
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn interrupted_deletion_ends() {
+    passes(4, 4);
+}
+
+#[test]
+fn full_target_gets_no_replica() {
+    passes(5, 1);
+}
+
+#[test]
+fn upgrade_and_backup_end_during_a_move() {
+    passes(6, 1);
+}
+
+#[test]
+fn shard_serves_without_a_majority_of_the_machines() {
+    passes(7, 1);
+}
+
+#[test]
+fn emptied_shard_is_not_bootstrapped_again() {
+    passes(8, 1);
+}
+
+#[test]
+fn emptied_assignment_is_not_bootstrapped_again() {
+    passes(9, 1);
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn moves_survive_crashes() {
+    let runs = (0..100).step_by(2).map(|seed| machine("shards").run(Simulation::random(seed, 6)));
+    assert_passes_path("a crash hit a move whose source was leaving", 2, runs);
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn restarted_leader_releases_no_machine_that_is_a_member() {
+    assert_eq!(machine("shards").run(Simulation::random(78, 3)).violation, None);
+}
+
+#[test]
+fn six_machines_commit_nearly_twice_as_much_as_three() {
+    let [three, six] = [3, 6].map(commits_per_second);
+    println!("{three} and {six} commands a second");
+    assert!(three > 0 && six * 10 >= three * 18);
+}
