@@ -16,7 +16,7 @@ mod security;
 mod terminal;
 
 use arguments::{Command, LogFormat, ServeArgs};
-use cluster::{catalog, lock_list, membership, problems, status, transactions};
+use cluster::{catalog, lock_list, membership, problems, shards, status, transactions};
 use data::{archive, export, inspect, recover};
 use error::BoxError;
 use node::{config, dev, prepare, serve};
@@ -90,6 +90,7 @@ async fn run(command: Command, screen: Option<LiveText>) -> Result<ExitCode, Box
         Command::Config(arguments) => config::run(&arguments)?,
         Command::Certificates(arguments) => return certificates::run(&arguments),
         Command::Dev(arguments) => dev::run(arguments, screen).await?,
+        Command::Drain(arguments) => shards::drain(&arguments).await?,
         Command::Serve(arguments) => return serve::run(arguments).await,
         Command::Export(arguments) => export::export(&arguments).await?,
         Command::Import(arguments) => export::import(&arguments).await?,

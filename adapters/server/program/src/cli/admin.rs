@@ -10,6 +10,7 @@ use crate::cli::client::{Client, Protocol, REQUEST_TIMEOUT, with_timeout};
 use crate::cli::endpoint::Endpoint;
 use bytes::Bytes;
 use quorate_driver::admin::{Answer, ClusterReport, MemberReport, NodeMembership, Request};
+use quorate_driver::shards::ShardsStatus;
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 
@@ -107,6 +108,15 @@ impl Admin {
             return Err(UNEXPECTED.into());
         };
         Ok(nodes)
+    }
+
+    /// Returns `None` unless the node is a machine of shards.
+    pub(crate) async fn shards(&mut self) -> Result<Option<ShardsStatus>, String> {
+        match self.call(&Request::Shards).await? {
+            Answer::Shards(status) => Ok(Some(status)),
+            Answer::Done => Ok(None),
+            _ => Err(UNEXPECTED.into()),
+        }
     }
 
     /// Requests a block of a backup. Returns `None` after the last block.

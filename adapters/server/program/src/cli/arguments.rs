@@ -111,7 +111,8 @@ pub(crate) enum Command {
     ///
     /// Each group holds a part of the keys and locks and has a leader of its own. `term` is the number of the
     /// group's last election, `commit` the last log entry that a majority has stored, `applied` the last one
-    /// that the node has executed.
+    /// that the node has executed. For `Shards` of the library, this shows the shards of each machine, and
+    /// the moves.
     ///
     /// Exit status: 0 if each group accepts writes; 3 if a group has no leader or cannot commit, or if disks
     /// are too full; 1 if no member answers, or if the nodes have met another cluster or a diverged copy of
@@ -121,6 +122,12 @@ pub(crate) enum Command {
     ///
     /// A new node of the lock server joins with `quorate join`, and a replica by starting.
     Members(MembersArgs),
+    /// Move all shards off some machines, and remove these machines.
+    ///
+    /// For `Shards` of the library. The machines may be down for good. Name all of them at once, so that no
+    /// replica moves twice. The command shows the progress; the drain continues without it, and cannot be
+    /// undone.
+    Drain(DrainArgs),
     /// Explain a code in the log or an alert, and what to do.
     Explain(ExplainArgs),
     /// List the metrics that a node serves to Prometheus.
@@ -138,11 +145,13 @@ pub(crate) enum Command {
     /// Copy all data of a running cluster to a file.
     ///
     /// The backup has every write that was acknowledged before the command began. Transactions are in it
-    /// completely or not at all. In the lock server, for a moment one node leads all groups.
+    /// completely or not at all. In the lock server, for a moment one node leads all groups. Shards are
+    /// copied one after the other, from their own ports.
     Backup(BackupArgs),
     /// Start a new cluster from a backup.
     ///
-    /// For a service on the library, only --data matters: start the program with that directory.
+    /// For a service on the library, only --data matters: start the program with that directory. A backup of
+    /// shards also needs --peer-address, the address of that machine.
     ///
     /// Locks stay held until they are released or expire. New fencing tokens are higher than all earlier
     /// ones, if the clock of this machine is right.
@@ -190,6 +199,15 @@ pub(crate) enum Command {
     /// The second process of `quorate lock`.
     #[command(hide = true)]
     LockGuard(GuardArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DrainArgs {
+    /// Addresses of the machines, as `quorate status` shows them.
+    #[arg(required = true, value_parser = host_port, value_name = "HOST:PORT")]
+    pub(crate) machines: Vec<String>,
+    #[command(flatten)]
+    pub(crate) contact: Contact,
 }
 
 #[derive(Debug, Args)]

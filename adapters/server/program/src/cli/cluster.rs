@@ -4,6 +4,7 @@ pub(crate) mod catalog;
 pub(crate) mod lock_list;
 pub(crate) mod membership;
 pub(crate) mod problems;
+pub(crate) mod shards;
 pub(crate) mod show;
 pub(crate) mod status;
 pub(crate) mod transactions;

@@ -2,12 +2,14 @@
 
 mod estimate;
 mod queueing;
+mod sharding;
 mod show;
 mod sync_time;
 
 use crate::cli::arguments::{Output, PlanArgs};
 use crate::cli::error::BoxError;
 use estimate::{Estimate, Scaling};
+use sharding::Sharding;
 use show::{grouped, time};
 use std::process::ExitCode;
 
@@ -18,6 +20,9 @@ const NOT_MODELLED: &str = "
 Not modelled: bursts, slow phases of disks, snapshots, elections (no writes for
 up to a second), transactions over several groups (2.3 times a write), and the
 size of the data. Test with your load before you rely on this.";
+const NOT_MODELLED_OF_SHARDS: &str = "
+Not modelled: hot keys, bursts, snapshots, elections and moves. The default
+times are those of the lock server: measure --write-time with your own state.";
 
 /// Prints an estimate, as JSON or as a table with its formulas.
 pub(crate) fn run(load: &PlanArgs) -> Result<ExitCode, BoxError> {
@@ -31,19 +36,32 @@ pub(crate) fn run(load: &PlanArgs) -> Result<ExitCode, BoxError> {
         None => load.sync_time,
     };
 
-    let estimate = Estimate::new(load, sync_time);
+    let (json, text, is_met) = if load.shards {
+        let plan = Sharding::new(load, sync_time);
+        let text =
+            format!("{}\n{}\n{NOT_MODELLED_OF_SHARDS}", plan.explain(), explain(&plan.estimate, &plan.load));
+        (serde_json::to_string(&plan)?, text, plan.estimate.met)
+    } else {
+        let estimate = Estimate::new(load, sync_time);
+        let nodes = format!(
+            "nodes      {:<15}  2 * {} + 1, so that a majority is left",
+            estimate.nodes, load.survive
+        );
+        let text = format!("{nodes}\n{}\n{NOT_MODELLED}", explain(&estimate, load));
+        (serde_json::to_string(&estimate)?, text, estimate.met)
+    };
+
     match load.output {
-        Some(Output::Json) => println!("{}", serde_json::to_string(&estimate)?),
-        None => println!("{}\n{NOT_MODELLED}", explain(&estimate, load)),
+        Some(Output::Json) => println!("{json}"),
+        None => println!("{text}"),
     }
-    Ok(if estimate.met { ExitCode::SUCCESS } else { ExitCode::from(NOT_MET) })
+    Ok(if is_met { ExitCode::SUCCESS } else { ExitCode::from(NOT_MET) })
 }
 
-/// The estimate with its formulas, in lines of at most 80 columns.
+/// The estimate for one node with its formulas, in lines of at most 80 columns.
 fn explain(estimate: &Estimate, load: &PlanArgs) -> String {
-    let Estimate { nodes, cores_per_node, busy_cores, p99, .. } = estimate;
+    let Estimate { cores_per_node, busy_cores, p99, .. } = estimate;
     let rate = grouped(load.rate);
-    let survive = load.survive;
     let cores = format!("{cores_per_node} a node");
     let link = estimate.link_mbit.map_or("-".to_owned(), |link| format!("{} Mbit/s", grouped(link.into())));
     let clients = format!("{} or more", grouped(estimate.requests_in_flight.ceil()));
@@ -58,7 +76,6 @@ fn explain(estimate: &Estimate, load: &PlanArgs) -> String {
 
     let mut text = format!(
         "\
-nodes      {nodes:<15}  2 * {survive} + 1, so that a majority is left
 cores      {cores:<15}  {busy_cores:.1} busy = {rate}/s * {service_time}
 disks      1 a node         {written} MB/s of values; sync within {longest_sync}
 network    {link:<15}  {sent} Mbit/s of values from a leader
@@ -150,6 +167,21 @@ mod tests {
                 "{estimate:#?}"
             );
         }
+    }
+
+    #[test]
+    fn shards_are_planned_only_if_three_machines_do_not_suffice() {
+        let plan = |arguments| {
+            let load = load(&format!("--shards --writes 1 --p99 1s {arguments}"));
+            let plan = Sharding::new(&load, load.sync_time);
+            assert!(plan.explain().lines().all(|line| line.len() <= 80));
+            (plan.machines, plan.shards, plan.estimate.met)
+        };
+
+        assert_eq!(plan("--rate 1000"), (3, 1, true));
+        assert_eq!(plan("--rate 1000 --state-gib 48"), (9, 18, true));
+        assert_eq!(plan("--rate 120000 --cores 64"), (6, 12, true));
+        assert_eq!(plan("--rate 120000 --cores 1"), (15, 30, false));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use std::time::Duration;
 /// Number of failures that the largest cluster survives.
 const MAX_SURVIVED: i64 = (quorate_frontend::MAX_MEMBERS as i64 - 1) / 2;
 
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub(crate) struct PlanArgs {
     /// Requests per second.
     #[arg(long, value_parser = rate, allow_hyphen_values = true, value_name = "NUMBER")]
@@ -49,6 +49,20 @@ pub(crate) struct PlanArgs {
     /// The universal scalability law is fitted to these rates, to estimate the peak rate.
     #[arg(long, value_parser = fit_measurements, value_name = "FILE|CLIENTS=RATE,...")]
     pub(crate) measured: Option<Scalability>,
+    /// Plan `Shards` of the library: the machines and the shards that the load needs.
+    #[arg(long, conflicts_with = "survive")]
+    pub(crate) shards: bool,
+    /// With --shards: the cores of a machine.
+    #[arg(long, default_value_t = 8, requires = "shards")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=64))]
+    pub(crate) cores: u32,
+    /// With --shards: the size of the whole state.
+    #[arg(long, default_value_t = 0, requires = "shards", value_name = "GIB")]
+    pub(crate) state_gib: u32,
+    /// With --shards: the state that one machine can hold, in its memory or on its disk.
+    #[arg(long, default_value_t = 16, requires = "shards", value_name = "GIB")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) machine_gib: u32,
     /// Output format [default: table].
     #[arg(short, long, value_name = "FORMAT")]
     pub(crate) output: Option<Output>,

@@ -2,14 +2,15 @@
 
 use crate::cli::admin::Admin;
 use crate::cli::arguments::{Output, StatusArgs, StatusWatchArgs};
+use crate::cli::cluster::shards;
 use crate::cli::cluster::show::{NodeStatus, status_rows, table_heading};
-use crate::cli::endpoint::Endpoint;
 use crate::cli::error::BoxError;
 use crate::cli::terminal::{LiveText, wrap};
 use futures_util::future::join_all;
 use quorate::cluster::{self, Problem, Role};
 use quorate::raft;
 use quorate_driver::admin::{ClusterReport, MemberReport};
+use quorate_driver::shards::ShardsStatus;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -216,10 +217,8 @@ pub(crate) async fn run(arguments: &StatusWatchArgs) -> Result<ExitCode, BoxErro
     }
 }
 
-/// Requests the reports of all members from `contact`. A member that `contact` cannot reach is asked
-/// directly.
-async fn collect(contact: &Endpoint) -> Result<ClusterReport, BoxError> {
-    let mut admin = Admin::connect(contact).await?;
+/// Requests the reports of all members from a node. A member that this node cannot reach is asked directly.
+async fn collect(mut admin: Admin) -> Result<ClusterReport, BoxError> {
     let cluster = admin.status().await?;
 
     let ask_directly = async |member: &MemberReport| {
@@ -236,7 +235,12 @@ async fn collect(contact: &Endpoint) -> Result<ClusterReport, BoxError> {
 /// Collects the status of all nodes, formats it as a table or as JSON, and derives the exit code.
 async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
     let StatusArgs { contact, output } = arguments;
-    let cluster = collect(&contact.node()?).await?;
+    let mut admin = Admin::connect(&contact.node()?).await?;
+    if let Some(shards) = admin.shards().await? {
+        return report_of_shards(admin, shards, *output).await;
+    }
+
+    let cluster = collect(admin).await?;
     let findings = Findings::of(&cluster);
     let nodes = Vec::from_iter(cluster.members.iter().map(|member| NodeStatus {
         data_lost: findings.lost.contains(&member.id.get()),
@@ -286,6 +290,44 @@ async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
         }
     };
     Ok(Report { text: lines.join("\n"), warning, exit_code })
+}
+
+/// The same for the machines of shards.
+async fn report_of_shards(
+    mut admin: Admin,
+    mut status: ShardsStatus,
+    output: Option<Output>,
+) -> Result<Report, BoxError> {
+    // A machine that waits for its cluster has only its own problems to show.
+    let cluster = admin.status().await.ok();
+    // That has taken long enough to notice a machine that has just stopped.
+    status = admin.shards().await?.unwrap_or(status);
+    if !status.is_current {
+        shards::ask_for_leaders(&admin, &mut status).await;
+    }
+
+    let leaderless = status.shards.iter().enumerate().filter(|(_, shard)| shard.leader.is_none());
+    let leaderless = Vec::from_iter(leaderless.map(|(number, _)| number.to_string()));
+    let accepts_writes = !status.shards.is_empty() && leaderless.is_empty();
+    let exit_code = if accepts_writes { ExitCode::SUCCESS } else { ExitCode::from(NO_WRITES_STATUS) };
+
+    if !leaderless.is_empty() {
+        let problem =
+            format!("no leader in shard {}: a shard needs two of its machines", leaderless.join(", "));
+        status.problems.insert(0, problem);
+    }
+    status.problems.extend(cluster.iter().flat_map(shards::problems_of_members));
+
+    let text = match output {
+        Some(Output::Json) => serde_json::to_string(&status)?,
+        None => {
+            let problems =
+                status.problems.iter().map(|problem| format!("\n{}", wrap(&format!("{problem}."))));
+            let upgrade = cluster.as_ref().and_then(pending_upgrade);
+            Vec::from_iter([status.tables()].into_iter().chain(problems).chain(upgrade)).join("\n")
+        }
+    };
+    Ok(Report { text, warning: None, exit_code })
 }
 
 /// The next step of an upgrade that has begun.

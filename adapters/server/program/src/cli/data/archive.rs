@@ -1,6 +1,7 @@
 //! `quorate backup` and `quorate restore`.
 
 mod file;
+mod shards;
 
 use crate::cli::admin::Admin;
 use crate::cli::arguments::{BackupArgs, BackupCommand, Output, RestoreArgs};
@@ -14,10 +15,11 @@ use crate::cli::node::stop;
 use crate::cli::terminal::spinner;
 use bytes::Bytes;
 use file::{Key, open, open_of_replica};
-use indicatif::{HumanBytes, ProgressStyle};
+use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use quorate::cluster::Role;
 use quorate_driver::admin::Request;
 use quorate_driver::replica::offline;
+use quorate_driver::shards::offline::sharded_name;
 use quorate_server::{BackupHeader, check_backup, restore_backup};
 use quorate_tokio::backup::{NewBackup, explain};
 use std::path::Path;
@@ -64,10 +66,11 @@ async fn create(connect: &Endpoint, path: &Path, key: &Key) -> Result<(), BoxErr
     let (mut admin, header) = first_block(connect).await?;
     file.blocks.write_block(&header)?;
 
-    let (content, template) = match offline::BackupHeader::decode(&header) {
-        Some(header) => {
-            (format!("the application '{}'", header.application), "{spinner} {bytes}, {bytes_per_sec}")
-        }
+    let (mut content, template) = match offline::BackupHeader::decode(&header) {
+        Some(header) => (
+            format!("the application '{}'", header.application),
+            "{spinner} {prefix}{bytes}, {bytes_per_sec}",
+        ),
         None => {
             let BackupHeader { groups, .. } = serde_json::from_slice(&header)?;
             progress.set_length(groups.iter().map(|group| group.bytes).sum());
@@ -77,14 +80,28 @@ async fn create(connect: &Endpoint, path: &Path, key: &Key) -> Result<(), BoxErr
     };
     progress.set_style(ProgressStyle::with_template(template)?);
 
-    while let Some(block) = admin.block(&Request::NextBlock).await? {
-        file.blocks.write_block(&block)?;
-        progress.inc(block.len() as u64);
+    copy_blocks(&mut admin, &mut file, &progress).await?;
+    if let Some(status) = admin.shards().await? {
+        content += &format!(" with {} shards", status.shards.len());
+        shards::append(connect, status.shards.len(), &mut file, &progress).await?;
     }
     progress.finish_and_clear();
 
     let bytes = file.finish()?;
     println!("{}: {content}, {}", path.display(), HumanBytes(bytes));
+    Ok(())
+}
+
+/// Downloads the blocks after the header.
+async fn copy_blocks(
+    admin: &mut Admin,
+    file: &mut NewBackup,
+    progress: &ProgressBar,
+) -> Result<(), BoxError> {
+    while let Some(block) = admin.block(&Request::NextBlock).await? {
+        file.blocks.write_block(&block)?;
+        progress.inc(block.len() as u64);
+    }
     Ok(())
 }
 
@@ -136,6 +153,10 @@ fn inspect(path: &Path, key: &Key, output: Option<Output>) -> Result<(), BoxErro
     let Some((header, mut blocks)) = open_of_replica(path, key)? else {
         return inspect_of_server(path, key, output);
     };
+    if sharded_name(&header).is_some() {
+        return shards::inspect(path, &header, blocks, output);
+    }
+
     let progress = spinner("checking the backup");
     let bytes = offline::check_backup(&header, &mut blocks).map_err(|error| explain(path, &error))?;
     blocks.finish().map_err(|error| explain(path, &error))?;
@@ -189,6 +210,9 @@ pub(crate) fn restore(arguments: RestoreArgs) -> Result<(), BoxError> {
 
     let progress = spinner("restoring the backup");
     if let Some((header, blocks)) = open_of_replica(&file, &key)? {
+        if sharded_name(&header).is_some() {
+            return shards::restore(&file, &header, blocks, &node, progress);
+        }
         offline::restore(&file, &header, blocks, &node.peer_address, &node.data)?;
         drop(progress);
         print_replica_steps(&header.application, &node.data);

@@ -1,0 +1,131 @@
+//! Backups of all shards, in one file.
+
+use super::copy_blocks;
+use crate::cli::admin::{Admin, UNEXPECTED};
+use crate::cli::arguments::{NodeArgs, Output};
+use crate::cli::endpoint::Endpoint;
+use crate::cli::error::BoxError;
+use crate::cli::terminal::{spinner, wrap};
+use bytes::Bytes;
+use indicatif::{HumanBytes, ProgressBar};
+use quorate::ClusterId;
+use quorate_driver::admin::Request;
+use quorate_driver::replica::offline::BackupHeader;
+use quorate_driver::shards::offline;
+use quorate_tokio::backup::{BlockReader, NewBackup, explain};
+use serde_json::json;
+use std::io::Read;
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+/// Appends the backup of each shard to that of the assignment.
+pub(super) async fn append(
+    contact: &Endpoint,
+    count: usize,
+    file: &mut NewBackup,
+    progress: &ProgressBar,
+) -> Result<(), BoxError> {
+    if count == 0 {
+        return Err("the shards are not bootstrapped; see `quorate status`".into());
+    }
+
+    for number in 0..count {
+        progress.set_prefix(format!("shard {number} of {count}: "));
+        let copied = async {
+            let (mut admin, header) = begin(contact, number).await?;
+            file.blocks.write_block(&header)?;
+            copy_blocks(&mut admin, file, progress).await
+        };
+        copied.await.map_err(|error| format!("shard {number}: {error}"))?;
+    }
+    Ok(())
+}
+
+/// Begins the backup of a shard at any of its replicas, and returns the header.
+async fn begin(contact: &Endpoint, number: usize) -> Result<(Admin, Bytes), String> {
+    // The shard may have moved while the earlier ones were copied.
+    let status = Admin::connect(contact).await?.shards().await?.ok_or(UNEXPECTED)?;
+    let shard = status.shards.get(number).ok_or(UNEXPECTED)?;
+
+    // A replica that is about to leave comes last, because it may stop during the copy.
+    let moving = status.moves.iter().find(|moving| moving.shard == number);
+    let is_source = |machine: &String| {
+        moving.is_some_and(|moving| moving.from.as_ref() == Some(machine))
+            || status.machines.iter().any(|listed| listed.address == *machine && listed.is_draining)
+    };
+    let mut replicas = Vec::from_iter(&shard.replicas);
+    replicas.sort_by_key(|(machine, _)| is_source(machine));
+
+    let mut last_error = "none of its replicas runs; see `quorate status`".to_owned();
+    for (_, address) in replicas {
+        match begin_at(&contact.at(address), shard.cluster).await {
+            Ok(begun) => return Ok(begun),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
+}
+
+async fn begin_at(replica: &Endpoint, cluster: Option<ClusterId>) -> Result<(Admin, Bytes), String> {
+    let mut admin = Admin::connect(replica).await?;
+    let header = admin.block(&Request::Backup).await?.ok_or(UNEXPECTED)?;
+
+    if BackupHeader::decode(&header).map(|header| header.cluster) != cluster {
+        return Err(format!("{replica} leads to another cluster; run this command on one of the machines"));
+    }
+    Ok((admin, header))
+}
+
+pub(super) fn inspect(
+    path: &Path,
+    first: &BackupHeader,
+    blocks: BlockReader<impl Read>,
+    output: Option<Output>,
+) -> Result<(), BoxError> {
+    let progress = spinner("checking the backup");
+    let shards = offline::check_backup(first, blocks).map_err(|error| explain(path, &error))?;
+    drop(progress);
+
+    if let Some(Output::Json) = output {
+        let describe = |(header, bytes): &(BackupHeader, u64)| {
+            let BackupHeader { created, last, .. } = header;
+            json!({ "created": created, "last": last, "bytes": bytes })
+        };
+        let shards = Vec::from_iter(shards.iter().map(describe));
+        println!("{}", json!({ "application": first.application, "shards": shards }));
+        return Ok(());
+    }
+
+    println!("Backup of the application '{}'\n", first.application);
+    println!("shard  made at                      size  last entry");
+    for (number, (header, bytes)) in shards.iter().enumerate() {
+        let created = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(header.created));
+        println!(
+            "{number:>5}  {created}  {:>11}  {:>10}",
+            HumanBytes(*bytes).to_string(),
+            header.last.index.get()
+        );
+    }
+    Ok(())
+}
+
+pub(super) fn restore(
+    path: &Path,
+    first: &BackupHeader,
+    blocks: BlockReader<impl Read>,
+    NodeArgs { data, peer_address, .. }: &NodeArgs,
+    progress: ProgressBar,
+) -> Result<(), BoxError> {
+    offline::restore(path, first, blocks, peer_address, data)?;
+    drop(progress);
+
+    let steps = format!(
+        "All shards are in {}. Start the machine {peer_address} with that directory; --peer-address sets \
+         another address. The address must be in the list of machines that the program has, or the listed \
+         machines bootstrap empty shards. Then start all other machines with empty directories: the shards \
+         spread by themselves.",
+        data.display()
+    );
+    println!("\n{}", wrap(&steps));
+    Ok(())
+}
