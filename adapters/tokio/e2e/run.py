@@ -135,6 +135,14 @@ def seats(scope):
     )
 
 
+def bank(scope):
+    """a saga transfers between two shards, and refunds a transfer to nobody"""
+    process = Process(scope, "bank")
+    assert process.line().split()[-1] != process.line().split()[-1], "the accounts share a shard"
+    equal(process.line(), '30 from ann to bob: Done, {"ann": 70, "bob": 130}')
+    equal(process.line(), '50 from ann to nobody: Undone, {"ann": 70, "bob": 130}')
+
+
 def smol(scope):
     """three nodes on smol count, and one that has lost its disk heals"""
     nodes = addresses(3)
@@ -577,10 +585,8 @@ def rate(scope):
 
 
 def main():
-    parts = {
-        part.__name__: part
-        for part in [tutorial, seats, smol, statements, sqlite, scheduler, postgres, transfers, rate]
-    }
+    usual = [tutorial, seats, bank, smol, statements, sqlite, scheduler]
+    parts = {part.__name__: part for part in [*usual, postgres, transfers, rate]}
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -594,7 +600,7 @@ def main():
         help="during the transfers, with a tenth as many of each other fault",
     )
     scope, results = parser.parse_args(), []
-    for part in [parts[scope.only]] if scope.only else [tutorial, seats, smol, statements, sqlite, scheduler]:
+    for part in [parts[scope.only]] if scope.only else usual:
         with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as scope.stack:
             scope.directory = pathlib.Path(directory)
             try:
