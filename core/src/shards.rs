@@ -41,7 +41,7 @@ mod planner;
 mod shard;
 
 pub use assignment::{Assignment, Command, Condition, Machine, Refusal, ReplicaCondition, Step};
-pub use planner::plan;
+pub use planner::{Roster, plan};
 pub use shard::{Member, Move, Observation, Phase, Shard, Stage};
 
 /// The most shards of one assignment.

@@ -1,7 +1,7 @@
 //! Chooses the next change of an assignment.
 
-use super::{Assignment, Phase, REPLICAS, Shard, Step, leaders};
-use crate::Timestamp;
+use super::{Assignment, Machine, Phase, REPLICAS, Shard, Step, leaders};
+use crate::{NodeId, Timestamp};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -17,25 +17,29 @@ const GROWTH_DELAY: Duration = Duration::from_secs(5);
 /// After these times, a move counts as stuck. It continues, and other moves begin beside it.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const COPY_TIMEOUT: Duration = Duration::from_secs(600);
-/// A drained machine that is silent for this long is released although it has not deleted its files.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A drain stops waiting for a machine that is silent for this long.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The cluster of the assignment, as the planning machine sees it.
+#[derive(Clone, Debug, Default)]
+pub struct Roster {
+    /// The machines that vote, each with the time for which it has been silent, if it is.
+    pub voters: BTreeMap<String, Option<Duration>>,
+    /// The greatest ID of a present or former member. A restarted machine may not know the latest ones yet.
+    pub last_id: NodeId,
+}
 
 /// Returns the next step, or `None` if there is nothing to do now.
 ///
-/// `voters` has the machines that vote in the cluster of the assignment, each with the time for which it has
-/// been silent, if it is. `now` is the time of that cluster. The steps, from the most urgent on:
+/// `now` is the cluster time of the assignment. The steps, from the most urgent on:
 ///
 /// 1. Place the shards, once the first machines have registered.
 /// 2. Move replicas off draining machines, and give each shard its three replicas after a restore.
 /// 3. Release a drained machine.
 /// 4. Move replicas from the fullest machines to the emptiest, unless a machine is silent.
 /// 5. Spread the preferred leaders, unless a machine is silent.
-pub fn plan(
-    assignment: &Assignment,
-    voters: &BTreeMap<String, Option<Duration>>,
-    now: Timestamp,
-) -> Option<Step> {
-    let planner = Planner { assignment, voters, now };
+pub fn plan(assignment: &Assignment, roster: &Roster, now: Timestamp) -> Option<Step> {
+    let planner = Planner { assignment, roster, now };
     if !assignment.is_placed() {
         return planner.place();
     }
@@ -52,7 +56,7 @@ pub fn plan(
 
 struct Planner<'p> {
     assignment: &'p Assignment,
-    voters: &'p BTreeMap<String, Option<Duration>>,
+    roster: &'p Roster,
     now: Timestamp,
 }
 
@@ -60,7 +64,7 @@ impl<'p> Planner<'p> {
     /// Deals the replicas to the machines in turn.
     fn place(&self) -> Option<Step> {
         let Assignment { machines, shards, .. } = self.assignment;
-        let have_all_registered = self.voters.keys().all(|voter| machines.contains_key(voter));
+        let have_all_registered = self.roster.voters.keys().all(|voter| machines.contains_key(voter));
         if !have_all_registered || self.assignment.staying().count() < REPLICAS {
             return None;
         }
@@ -87,16 +91,26 @@ impl<'p> Planner<'p> {
     /// shard already lacks its vote.
     fn unfit_machine(&self, shard: &'p Shard) -> Option<&'p String> {
         let is_unfit = |machine: &&String| {
-            let is_draining = self.assignment.staying().all(|staying| staying != *machine);
+            let is_draining = self.is_draining(machine);
             if shard.votes(machine) {
                 return is_draining && shard.is_settled();
             }
 
             // A move is never cancelled. A second move takes the place of its target.
-            let is_target = shard.moving.as_ref().is_some_and(|moving| moving.to == **machine);
-            is_draining || (is_target && self.assignment.spare_bytes(machine) == 0)
+            is_draining || self.failed_target(shard) == Some(*machine)
         };
         shard.machines.iter().filter(is_unfit).max_by_key(|machine| self.is_silent(machine))
+    }
+
+    /// The target of a shard's move if its disk is full, or if it holds up a drain. The drained machine may
+    /// be dead, and the shard one failure away from stopping.
+    fn failed_target(&self, shard: &'p Shard) -> Option<&'p String> {
+        let moving = shard.moving.as_ref()?;
+        let is_late = shard.phase() == Some(Phase::Starting) && self.now.since(moving.since) >= START_TIMEOUT;
+        let is_stuck = is_late || self.silence(&moving.to) >= Some(SILENCE_TIMEOUT);
+        let holds_up_drain = is_stuck && shard.hosts().iter().any(|host| self.is_draining(host));
+
+        (holds_up_drain || self.assignment.spare_bytes(&moving.to) == 0).then_some(&moving.to)
     }
 
     /// A machine that still votes in the shard, or else one of the emptiest that can take it. If these are
@@ -112,13 +126,22 @@ impl<'p> Planner<'p> {
         candidates.find(|machine| self.assignment.load(machine) == least_load && self.has_turn(machine))
     }
 
+    /// Silent machines come first. Releasing a running one before them could cost the majority.
     fn release(&self) -> Option<Step> {
-        let (address, _) = self.assignment.machines.iter().find(|(address, machine)| {
-            let is_host = self.shards().any(|(_, shard)| shard.hosts().contains(address.as_str()));
-            let is_gone = self.silence(address) >= Some(RELEASE_TIMEOUT);
-            machine.is_draining && !is_host && (machine.condition.replicas.is_empty() || is_gone)
-        })?;
+        let released =
+            self.assignment.machines.iter().filter(|(address, machine)| self.is_drained(address, machine));
+        let (address, _) = released.max_by_key(|(address, _)| self.silence(address))?;
         Some(Step::Release(address.clone()))
+    }
+
+    fn is_drained(&self, address: &str, machine: &Machine) -> bool {
+        // A machine that is forgotten while it is a member would register again.
+        // Rule shards.release.known: A roster that has not reached the ID of a machine shows no removal.
+        let is_in_roster = machine.condition.id <= self.roster.last_id;
+        let is_host = self.shards().any(|(_, shard)| shard.hosts().contains(address));
+        let is_gone = self.silence(address) >= Some(SILENCE_TIMEOUT);
+
+        machine.is_draining && is_in_roster && !is_host && (machine.condition.replicas.is_empty() || is_gone)
     }
 
     /// A move from a machine above its share to a machine below its share.
@@ -195,11 +218,15 @@ impl<'p> Planner<'p> {
         self.assignment.shards.iter().enumerate()
     }
 
+    fn is_draining(&self, machine: &str) -> bool {
+        self.assignment.staying().all(|staying| staying != machine)
+    }
+
     fn is_silent(&self, machine: &str) -> bool {
         self.silence(machine).is_some()
     }
 
     fn silence(&self, machine: &str) -> Option<Duration> {
-        self.voters.get(machine).copied().unwrap_or(Some(Duration::MAX))
+        self.roster.voters.get(machine).copied().unwrap_or(Some(Duration::MAX))
     }
 }

@@ -1,8 +1,10 @@
 //! The assignment and its planner, against shards whose members follow one stage at a time.
 
-use quorate::shards::{Assignment, Command, Condition, Member, Observation, Refusal, Stage, Step, plan};
+use quorate::shards::{
+    Assignment, Command, Condition, Member, Observation, Refusal, Roster, Stage, Step, plan,
+};
 use quorate::{ClusterId, EntryMeta, Index, NodeId, Rng, State, Timestamp, codec};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 const CLUSTER: ClusterId = ClusterId::new(7);
@@ -19,7 +21,7 @@ struct Site {
     assignment: Assignment,
     /// The true members of each shard.
     shards: Vec<Observation>,
-    voters: BTreeMap<String, Option<Duration>>,
+    roster: Roster,
     /// These shards make no progress.
     stuck: BTreeSet<usize>,
     now: Timestamp,
@@ -38,7 +40,7 @@ impl Site {
         let mut site = Self {
             assignment: Assignment::default(),
             shards: vec![empty; count],
-            voters: BTreeMap::new(),
+            roster: Roster::default(),
             stuck: BTreeSet::new(),
             now: Timestamp::default(),
             rng: Rng::new(count as u64),
@@ -54,7 +56,7 @@ impl Site {
 
     fn add(&mut self, machines: impl IntoIterator<Item = usize>) {
         for machine in machines.into_iter().map(name) {
-            self.voters.insert(machine.clone(), None);
+            self.roster.voters.insert(machine.clone(), None);
             let command =
                 Command::Register { machine, count: self.shards.len(), condition: with_space(1 << 40) };
             self.apply(command).expect("the counts are equal");
@@ -98,9 +100,9 @@ impl Site {
             }
         }
 
-        let Some(step) = plan(&self.assignment, &self.voters, self.now) else { return false };
+        let Some(step) = plan(&self.assignment, &self.roster, self.now) else { return false };
         if let Step::Release(machine) = &step {
-            self.voters.remove(machine);
+            self.roster.voters.remove(machine);
         }
         self.apply(Command::Step(self.assignment.epoch, step)).expect("the epoch is current");
         true
@@ -155,7 +157,7 @@ fn loads_stay_within_one_through_joins_and_drains() {
         let mut needed = 0;
 
         for new in 3..40 {
-            let machines = Vec::from_iter(site.voters.keys().cloned());
+            let machines = Vec::from_iter(site.roster.voters.keys().cloned());
             if machines.len() == 3 || (machines.len() < 15 && site.rng.below(5) < 3) {
                 site.add([new]);
             } else {
@@ -179,7 +181,7 @@ fn loads_stay_within_one_through_joins_and_drains() {
 #[test]
 fn silent_machine_pauses_balancing_until_it_is_drained() {
     let mut site = Site::new(12);
-    site.voters.insert(name(0), Some(Duration::from_secs(86_400)));
+    site.roster.voters.insert(name(0), Some(Duration::from_secs(86_400)));
     site.add([3]);
     assert_eq!(site.settle(), 0);
 
@@ -216,6 +218,35 @@ fn move_to_a_disk_that_fills_is_followed_by_a_move_back() {
     assert_eq!(site.settle(), 1);
     assert_eq!(site.stages(), [(1, Stage::Voter), (2, Stage::Voter), (3, Stage::Voter), (4, Stage::Leaving)]);
     assert_eq!(site.drain([0]), Err(Refusal::NoSpace(0)));
+}
+
+#[test]
+fn drain_passes_over_a_target_that_does_not_start() {
+    let mut site = Site::new(1);
+    site.add([3, 4]);
+    site.stuck.insert(0);
+    site.drain([0]).expect("four are left");
+    for _ in 0..40 {
+        site.tick();
+    }
+
+    site.stuck.clear();
+    site.settle();
+    assert_eq!((site.assignment.move_count, site.loads()), (2, vec![1, 1, 0, 1]));
+}
+
+#[test]
+fn silent_machines_are_released_first_once_the_roster_has_them() {
+    let mut site = Site::new(1);
+    site.add(3..6);
+    site.drain(3..6).expect("three are left");
+    let condition = Condition { id: NodeId::new(5), ..Condition::default() };
+    site.apply(Command::Report(name(4), condition)).expect("it is registered");
+
+    site.roster.voters.remove(&name(4));
+    assert_eq!(plan(&site.assignment, &site.roster, site.now), Some(Step::Release(name(5))));
+    site.roster.last_id = NodeId::new(5);
+    assert_eq!(plan(&site.assignment, &site.roster, site.now), Some(Step::Release(name(4))));
 }
 
 #[test]

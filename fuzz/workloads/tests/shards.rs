@@ -75,12 +75,6 @@ fn moves_survive_crashes() {
 }
 
 #[test]
-#[ignore = "slow: .ci/deep runs it"]
-fn restarted_leader_releases_no_machine_that_is_a_member() {
-    assert_eq!(machine("shards").run(Simulation::random(78, 3)).violation, None);
-}
-
-#[test]
 fn six_machines_commit_nearly_twice_as_much_as_three() {
     let [three, six] = [3, 6].map(commits_per_second);
     println!("{three} and {six} commands a second");

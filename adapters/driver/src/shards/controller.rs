@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use quorate::cluster::{self, NodeState, Operation, Role};
-use quorate::shards::{Assignment, Command, Shard, Step, plan};
+use quorate::shards::{Assignment, Command, Roster, Shard, Step, plan};
 use quorate::{ClusterId, Instant, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 use tracing::{debug, info};
@@ -85,7 +85,8 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
         // address.
         let members = self.machine.node.status();
         let Some((cluster, own_id)) = members.member else { return Ok(()) };
-        let voters = self.measure_silence(&members);
+        let last_id = members.nodes.last().map(|node| node.row.id).unwrap_or_default();
+        let roster = Roster { voters: self.measure_silence(&members), last_id };
 
         let now = self.read(cluster).await?;
         let assignment = self.machine.view().assignment;
@@ -95,9 +96,9 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
 
         if self.machine.replica.status().is_leader
             && members.can_serve()
-            && let Some(step) = plan(&assignment, &voters, now)
+            && let Some(step) = plan(&assignment, &roster, now)
         {
-            self.carry_out(&assignment, step, &members).await?;
+            self.carry_out(assignment.epoch, step, &members).await?;
         }
         Ok(())
     }
@@ -206,19 +207,8 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
         silence
     }
 
-    async fn carry_out(
-        &self,
-        assignment: &Assignment,
-        step: Step,
-        members: &cluster::Status,
-    ) -> Result<(), Error> {
+    async fn carry_out(&self, epoch: u64, step: Step, members: &cluster::Status) -> Result<(), Error> {
         if let Step::Release(address) = &step {
-            // A machine that is forgotten while it is a member would register again.
-            // Rule shards.release.known: A table that has not reached the ID of a machine shows no removal.
-            if members.nodes.iter().all(|node| node.row.id < assignment.machines[address].condition.id) {
-                return Ok(());
-            }
-
             let mut remaining = members.nodes.iter().filter(|node| node.state != NodeState::Removed);
             // The planner repeats the step until the machine has left.
             if let Some(member) = remaining.rfind(|node| node.row.node.address == *address) {
@@ -226,7 +216,7 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
             }
         }
 
-        self.machine.command(Command::Step(assignment.epoch, step.clone())).await?;
+        self.machine.command(Command::Step(epoch, step.clone())).await?;
         match step {
             Step::Move { shard, from, to } => info!(shard, from, to, "a replica moves"),
             Step::Release(machine) => info!(machine, "a drained machine has left"),
