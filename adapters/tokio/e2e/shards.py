@@ -9,11 +9,13 @@
 
 import contextlib
 import http.client
+import itertools
 import json
 import os
 import pathlib
 import random
 import re
+import shutil
 import statistics
 import subprocess
 import sys
@@ -88,10 +90,14 @@ class Site(contextlib.ExitStack):
         tls = "--tls certificates/operator-ann" if self.has_tls else ""
         return f"--connect 127.0.0.1:{port(machine)} {tls}"
 
-    def page(self, machine=0):
-        connection = http.client.HTTPConnection("127.0.0.1", port(machine) + PAGE_OFFSET, timeout=TIMEOUT)
+    def page(self):
+        return until(self.try_page)
+
+    def try_page(self):
+        connection = http.client.HTTPConnection("127.0.0.1", port(0) + PAGE_OFFSET, timeout=TIMEOUT)
         connection.request("GET", "/status")
-        return json.load(connection.getresponse())["sharding"]
+        response = connection.getresponse()
+        return response.status == 200 and json.load(response)["sharding"]
 
     def is_settled(self, count):
         status = self.page()
@@ -171,15 +177,21 @@ def restore(site):
 
 
 def recover(site):
-    """Two replicas of shard 1 are lost for good."""
+    """Shard 1 is recovered from one replica, and shard 2 from the backup. Their other replicas return."""
     for machine in range(3):
         site.machines[machine].kill()
-        (site.data(machine) / "shard-1").rename(site.directory / f"survivor-{machine}")
 
-    before = json.loads((site.data(0) / "machine.json").read_text())["assignment"]["shards"][1]["cluster"]
-    site.quorate(f"recover --from survivor-0 --data {site.data(0).name}/shard-1 --accept-data-loss")
+    first = site.data(0)
+    (first / "shard-1").rename(site.directory / "survivor")
+    site.quorate(f"recover --from survivor --data {first.name}/shard-1 --accept-data-loss")
+    site.quorate(f"restore all --data scratch --peer-address {site.founders[0]}")
+    shutil.rmtree(first / "shard-2")
+    (site.directory / "scratch/shard-2").rename(first / "shard-2")
+
     site.start(0, 1, 2)
-    until(lambda: site.page()["shards"][1]["cluster"] != before)
+    until(lambda: sum("recovered without" in problem for problem in site.page()["problems"]) == 4)
+    for machine, shard in itertools.product([1, 2], ["shard-1", "shard-2"]):
+        (site.data(machine) / shard).rename(site.directory / f"superseded-{machine}-{shard}")
     site.settle(3)
 
 

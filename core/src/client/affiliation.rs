@@ -17,6 +17,8 @@ const SEARCH_TIME: Duration = Duration::from_secs(2);
 pub(super) struct Affiliation {
     /// The client's cluster, with the greatest version and index that its nodes have reported.
     own: Option<Heartbeat>,
+    /// No node of that cluster has answered yet.
+    is_only_expected: bool,
     search: Option<Search>,
     /// The number of consecutive addresses before the present one that have led to an unrelated cluster.
     unrelated_addresses: usize,
@@ -56,9 +58,13 @@ impl Affiliation {
         self.search.is_some()
     }
 
-    /// Determines the client's cluster, unless it has one.
-    pub(super) fn expect(&mut self, cluster: ClusterId) {
-        self.own.get_or_insert(Heartbeat { cluster, version: 0, index: Index::default() });
+    /// Determines the client's cluster, unless a node has served the client. Without the `committed` index,
+    /// an earlier restore would pass for a successor.
+    pub(super) const fn expect(&mut self, cluster: ClusterId, committed: Index) {
+        if self.own.is_none() || self.is_only_expected {
+            self.own = Some(Heartbeat { cluster, version: 0, index: committed });
+            self.is_only_expected = true;
+        }
     }
 
     /// Decides from a node's heartbeat whether the client uses the node. The first heartbeat determines the
@@ -73,6 +79,7 @@ impl Affiliation {
         if own.cluster == heartbeat.cluster {
             own.version = own.version.max(heartbeat.version);
             own.index = own.index.max(heartbeat.index);
+            self.is_only_expected = false;
             self.search = None;
             self.unrelated_addresses = 0;
             return Verdict::Use;

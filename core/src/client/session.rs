@@ -319,14 +319,15 @@ impl<C: Clone, A, E> Session<C, A, E> {
     }
 
     /// Replaces the nodes that the session began with. A session that no node has served yet belongs to
-    /// `cluster` from now on. Requests and the present connection continue.
-    pub fn redirect(&mut self, now: Instant, cluster: ClusterId, nodes: Vec<String>) {
+    /// `cluster` from now on, which has committed the index `committed`. Requests and the present connection
+    /// continue.
+    pub fn redirect(&mut self, now: Instant, cluster: ClusterId, committed: Index, nodes: Vec<String>) {
         if self.addresses.count() == 0 {
             self.link = Link::Paused { until: now };
         }
 
         // Rule client.redirect.cluster: A redirected client uses no other cluster at the given addresses.
-        self.affiliation.expect(cluster);
+        self.affiliation.expect(cluster, committed);
         self.addresses.set_seeds(nodes);
     }
 

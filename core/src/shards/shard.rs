@@ -3,7 +3,10 @@
 use crate::{ClusterId, Index, NodeId, Timestamp};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
+use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
+
+const MAX_SUPERSEDED: usize = 16;
 
 /// The row of a shard in the [`Assignment`](super::Assignment).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +24,9 @@ pub struct Shard {
     /// The greatest ID that the shard has reported.
     last_id: NodeId,
     /// An index that `cluster` has committed. A recovered cluster starts above it.
-    committed: Index,
+    pub committed: Index,
+    /// The clusters that recoveries have replaced, the latest one first. Their replicas must not run.
+    pub superseded: Vec<ClusterId>,
 }
 
 /// A member of the cluster of a shard.
@@ -89,6 +94,8 @@ impl Shard {
     /// Adds an observation to what is known about the members. Observations may arrive in any order.
     pub fn observe(&mut self, observation: &Observation) {
         if self.adopts(observation) {
+            self.superseded.splice(..0, self.cluster);
+            self.superseded.truncate(MAX_SUPERSEDED);
             self.cluster = Some(observation.cluster);
             self.committed = observation.committed;
             self.members.clear();

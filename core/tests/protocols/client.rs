@@ -391,7 +391,8 @@ fn redirected_client_uses_only_the_named_cluster() {
     client.request(now, 7, 1, Kind::Command).expect("there is capacity");
     assert_eq!(client.poll(now), None);
 
-    client.redirect(now, CLUSTER, vec!["a".into(), "b".into()]);
+    client.redirect(now, ClusterId::new(u64::MAX), Index::new(1), vec!["a".into()]);
+    client.redirect(now, CLUSTER, Index::new(1), vec!["a".into(), "b".into()]);
     assert_eq!(client.poll(now), Some(Action::Connect("a".into())));
     let unrelated = Heartbeat { cluster: ClusterId::new(u64::MAX), ..heartbeat(1) };
     client.handle(now, Input::Response(Response::Ready(unrelated, Vec::new())));
@@ -401,4 +402,15 @@ fn redirected_client_uses_only_the_named_cluster() {
     assert_eq!(client.poll(now), Some(Action::Connect("b".into())));
     client.handle(now, ready(1, &[]));
     assert!(matches!(client.poll(now), Some(Action::Send(_))));
+}
+
+#[test]
+fn redirected_client_does_not_follow_an_earlier_restore() {
+    let later = Index::new(RESTORED_AT.get() + (1 << 20));
+    let mut script = Script::new();
+    script.0.redirect(script.1, CLUSTER.successor(later), later, vec!["seed".into()]);
+    script.request(Kind::Command);
+
+    let outcome = script.next_with(|_, _| Input::Response(Response::Ready(successor(), Vec::new())));
+    assert_eq!(outcome, Action::Complete(1, failure(Cause::OtherCluster, false)));
 }

@@ -299,6 +299,7 @@ fn only_a_recovery_replaces_the_cluster_of_a_shard() {
     shard.observe(&of(CLUSTER.successor(recovered_at)));
     shard.observe(&shards[0]);
     assert_eq!(shard.cluster, Some(CLUSTER.successor(recovered_at)));
+    assert_eq!(shard.superseded, [CLUSTER]);
     assert!(!shard.has_removed(CLUSTER, NodeId::new(1)));
 }
 
@@ -340,6 +341,6 @@ fn commands_and_state_have_these_bytes() {
 
     let mut assignment = Assignment::restored("a", 1);
     assignment.shards[0].observe(&observation);
-    let expected = b"\0\0\x01\x01a\0\0\0\0\x01\x01\x07\x01\x01a\0\x01\x04\x01a\x01\0\x04\x09\0\0";
+    let expected = b"\0\0\x01\x01a\0\0\0\0\x01\x01\x07\x01\x01a\0\x01\x04\x01a\x01\0\x04\x09\0\0\0";
     assert_eq!(codec::encode_checked(&assignment).expect("it is valid"), expected);
 }

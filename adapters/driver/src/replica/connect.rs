@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::client::MAX_REQUESTS;
-use quorate::{ClusterId, Rng};
+use quorate::{ClusterId, Index, Rng};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -73,11 +73,17 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
 
     /// Replaces the nodes that the client began with, for a cluster whose members may all change while the
     /// client is away. Requests, locks and watches continue. A client that no node has served yet tries the
-    /// nodes in this order, and uses only `cluster` and its successors.
-    pub fn redirect(&self, cluster: ClusterId, nodes: impl IntoIterator<Item = impl Into<String>>) {
+    /// nodes in this order, and uses only `cluster` and its successors. `committed` is any index that
+    /// `cluster` has committed, which tells its successors from its predecessors.
+    pub fn redirect(
+        &self,
+        cluster: ClusterId,
+        committed: Index,
+        nodes: impl IntoIterator<Item = impl Into<String>>,
+    ) {
         let nodes = nodes.into_iter().map(Into::into).collect();
         // This fails only if the client has stopped with its runtime.
-        drop(self.driver.inbox.send(Input::Control(RemoteControl::Redirect(cluster, nodes))));
+        drop(self.driver.inbox.send(Input::Control(RemoteControl::Redirect(cluster, committed, nodes))));
     }
 
     /// Waits for the next [announcement](super::ReplicaHandle::announce), or returns the latest one that no

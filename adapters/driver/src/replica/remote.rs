@@ -8,7 +8,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use quorate::client::{self, Cause, CommandName, Failure, Input, Kind, Session};
-use quorate::{ClusterId, Instant, WallTime, codec};
+use quorate::{ClusterId, Index, Instant, WallTime, codec};
 use tracing::debug;
 
 use super::call::{Answer, Call, Response};
@@ -68,7 +68,7 @@ pub struct RemoteRequest(pub(super) Call, pub(super) Reply<Result<Answer, Error>
 #[derive(Debug)]
 pub enum RemoteControl {
     /// See [`Client::redirect`](super::Client::redirect).
-    Redirect(ClusterId, Vec<String>),
+    Redirect(ClusterId, Index, Vec<String>),
     /// Fails all requests, and ends the driver.
     Stop,
 }
@@ -314,7 +314,9 @@ impl Drivable for Remote {
 
     fn control(&mut self, control: RemoteControl) {
         match control {
-            RemoteControl::Redirect(cluster, nodes) => self.session.redirect(self.now, cluster, nodes),
+            RemoteControl::Redirect(cluster, committed, nodes) => {
+                self.session.redirect(self.now, cluster, committed, nodes)
+            }
             RemoteControl::Stop => self.stop(StopReason::Shutdown),
         }
     }

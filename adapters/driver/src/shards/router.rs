@@ -5,9 +5,9 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use futures_util::future::{join_all, try_join_all};
-use quorate::ClusterId;
 use quorate::placement::Partition;
 use quorate::shards::{Assignment, MAX_SHARDS, Refusal, Shard};
+use quorate::{ClusterId, Index};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -31,8 +31,15 @@ pub(super) struct Routes {
     /// The cluster of the assignment, and the revision in that cluster.
     cluster: ClusterId,
     revision: u64,
-    /// The cluster and the replicas of each shard that is bootstrapped.
-    pub(super) shards: Vec<Option<(ClusterId, Vec<String>)>>,
+    /// `None` for a shard that is not bootstrapped.
+    pub(super) shards: Vec<Option<Route>>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Route {
+    cluster: ClusterId,
+    committed: Index,
+    replicas: Vec<String>,
 }
 
 impl<S: StateMachine, R: Runtime> Router<S, R> {
@@ -88,8 +95,8 @@ impl<S: StateMachine, R: Runtime> Router<S, R> {
 
     pub(super) fn follow(&self, routes: &Routes) {
         for (client, route) in self.clients.iter().zip(&routes.shards) {
-            if let Some((cluster, replicas)) = route {
-                client.redirect(*cluster, replicas);
+            if let Some(Route { cluster, committed, replicas }) = route {
+                client.redirect(*cluster, *committed, replicas);
             }
         }
     }
@@ -110,14 +117,15 @@ impl Routes {
             // A request to the leader needs no forwarding.
             let mut hosts = Vec::from_iter(shard.hosts());
             hosts.sort_by_key(|host| Some(*host) != shard.preferred_leader.as_deref());
-            Some((shard.cluster?, hosts.iter().map(|host| replica_address(host, number)).collect()))
+            let replicas = hosts.iter().map(|host| replica_address(host, number)).collect();
+            Some(Route { cluster: shard.cluster?, committed: shard.committed, replicas })
         };
         let shards = assignment.shards.iter().enumerate().map(route).collect();
         Self { cluster, revision: assignment.revision, shards }
     }
 
     /// Returns false for the routes of a machine that lags. The revisions of a restored cluster begin anew.
-    pub(super) fn replace(&self, known: &Self) -> bool {
+    pub(super) fn are_newer_than(&self, known: &Self) -> bool {
         self.cluster != known.cluster || self.revision > known.revision
     }
 }

@@ -56,6 +56,8 @@ struct Running<S: StateMachine, R> {
 enum Verdict {
     Run(Entrance),
     Delete,
+    /// Stop it, and keep its files: they may have commands that the recovered shard lacks.
+    Superseded,
     /// Neither start nor stop it.
     Wait,
 }
@@ -141,6 +143,10 @@ impl<S: StateMachine, R: Runtime> Supervisor<S, R> {
                 self.start(entrance).await
             }
             Verdict::Delete => self.delete().await,
+            Verdict::Superseded => Err(Error::setup(format!(
+                "the shard was recovered without {}: move that directory away",
+                self.directory.display()
+            ))),
             Verdict::Run(_) | Verdict::Wait => Ok(()),
         }
     }
@@ -153,7 +159,7 @@ impl<S: StateMachine, R: Runtime> Supervisor<S, R> {
             || match self.verdict(view, member) {
                 // A replica that is still empty must not bootstrap any more, or has to ask other machines.
                 Verdict::Run(entrance) => member.is_none() && entrance != running.entrance,
-                Verdict::Delete => true,
+                Verdict::Delete | Verdict::Superseded => true,
                 Verdict::Wait => false,
             }
     }
@@ -172,6 +178,10 @@ impl<S: StateMachine, R: Runtime> Supervisor<S, R> {
             if is_removed {
                 return Verdict::Delete;
             }
+            if shard.superseded.contains(&cluster) {
+                return Verdict::Superseded;
+            }
+
             // A founder keeps its list, in case the bootstrap has to start over.
             let is_founder = shard.cluster.is_none() && shard.needs(address);
             return Verdict::Run(Entrance { cluster: (!is_founder).then_some(cluster), machines });
