@@ -79,7 +79,8 @@ impl<S: StateMachine, R: Spawn> Shards<S, R> {
     }
 
     /// The replica of a shard on this machine, if there is one now. It has the metrics, and reads without
-    /// encoding. Its requests fail once it has moved.
+    /// encoding. Its requests fail once it has moved. Send commands through [`shard`](Router::shard): here,
+    /// one of a new version would upgrade this shard alone.
     #[must_use]
     pub fn local(&self, shard: usize) -> Option<ReplicaHandle<S>> {
         lock(&self.replicas).get(&shard).cloned()

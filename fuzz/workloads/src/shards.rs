@@ -24,6 +24,7 @@ use std::collections::BTreeSet;
 use std::ops::{Deref, Range};
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::time::Duration;
 
 const HOSTS: usize = 6;
 const FOUNDERS: Range<usize> = 0..3;
@@ -84,6 +85,7 @@ impl Program for World {
         // The founders keep their first list for ever, as a real program does.
         let is_listed =
             |other: &usize| if FOUNDERS.contains(&at) { FOUNDERS.contains(other) } else { *other != at };
+        let election_timeout = Duration::from_millis(if self.seed.is_multiple_of(3) { 300 } else { 1000 });
         let directory = self.host(at).directory.clone();
         let builder = Machine::at(address(at), directory)
             .cluster(self.all().filter(is_listed).map(address))
@@ -91,9 +93,10 @@ impl Program for World {
             .count(self.count)
             .max_version(self.version.get())
             .serve_query::<Total>()
-            .replicas(|replica| replica.snapshot_entries(40))
+            .replicas(move |replica| replica.snapshot_entries(40).election_timeout(election_timeout))
             .storages(move |directory| open_storage(&nodes::current::<Self>(), at, directory));
-        builder.rejoin().start().await
+        let builder = if self.drained.borrow().contains(&at) { builder.rejoin() } else { builder };
+        builder.start().await
     }
 
     async fn shutdown(machine: &Machine) -> Result<(), Error> {

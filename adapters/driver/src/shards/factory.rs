@@ -15,22 +15,20 @@ use super::layout::{Layout, Stored, assignment_name, replica_address, shard_name
 use crate::driver::Runtime;
 use crate::limits::Limits;
 use crate::replica::{Error, Replica, ReplicaBuilder, StateMachine};
-use crate::start::{NodeKind, Settings};
+use crate::start::Settings;
 use crate::storage::read_identity;
 
 /// The memory of a replica is divided into this many units, in the proportions of the default [`Limits`].
 const MEMORY_UNITS: usize = 14;
 const MAX_UNIT_BYTES: usize = 16 << 20;
 pub(super) const MIN_REPLICA_BYTES: usize = MEMORY_UNITS << 20;
-/// No request waits for the assignment, so its cluster saves heartbeats.
-const ASSIGNMENT_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// A machine runs many clusters, whose heartbeats add up and whose syncs wait for one disk.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct Factory<S: StateMachine, R: Runtime> {
     pub(super) layout: Layout,
     pub(super) own: ShardsSettings<S, R>,
-    /// The machines from `Builder::cluster`.
-    pub(super) listed: Vec<String>,
-    pub(super) listen: String,
+    listen: String,
     timeout: Duration,
     #[cfg(feature = "tls")]
     certificates: Option<PathBuf>,
@@ -49,9 +47,8 @@ impl<S: StateMachine, R: Runtime> Factory<S, R> {
         let listen = settings.listen_address().into();
         let Settings { name, address, directory, .. } = settings;
         Self {
-            layout: Layout { name, count: own.count, address, directory },
+            layout: Layout { name, count: own.count, address, directory, listed: settings.nodes },
             own,
-            listed: settings.nodes,
             listen,
             timeout: settings.timeout,
             #[cfg(feature = "tls")]
@@ -61,18 +58,17 @@ impl<S: StateMachine, R: Runtime> Factory<S, R> {
 
     /// The settings of the assignment's replica. This may block on files.
     pub(super) fn assignment(&self, stored: Option<&Stored>) -> Result<ReplicaBuilder<Assignment, R>, Error> {
-        let Layout { name, address, .. } = &self.layout;
+        let Layout { name, address, listed, .. } = &self.layout;
         let directory = self.layout.assignment_directory();
 
-        let mut machines = self.listed.clone();
+        let mut machines = listed.clone();
         // A machine that is not listed never bootstraps.
         if let Some(stored) = stored
             // Rule shards.assignment.once: A machine that knows an assignment bootstraps no second one.
             && self.read_member(&directory)?.is_none()
         {
-            machines.extend(
-                stored.assignment.machines.keys().filter(|known| !self.listed.contains(known)).cloned(),
-            );
+            machines
+                .extend(stored.assignment.machines.keys().filter(|known| !listed.contains(known)).cloned());
             machines.retain(|machine| machine != address);
         }
 
@@ -82,7 +78,6 @@ impl<S: StateMachine, R: Runtime> Factory<S, R> {
             .listen(&self.listen)
             .cluster(machines)
             .role(Role::Learner)
-            .election_timeout(ASSIGNMENT_ELECTION_TIMEOUT)
             .limits(|limits| limit_memory(limits, MIN_REPLICA_BYTES))
             .snapshot_entries(4096)
             .read_only_clients();
@@ -96,20 +91,17 @@ impl<S: StateMachine, R: Runtime> Factory<S, R> {
         self.with_storage(builder)
     }
 
-    pub(super) async fn start_replica(
-        &self,
-        shard: usize,
-        entrance: &Entrance,
-    ) -> Result<Replica<S, R>, Error> {
+    /// The settings of a shard's replica. This may block on files.
+    pub(super) fn member(&self, shard: usize, entrance: &Entrance) -> Result<ReplicaBuilder<S, R>, Error> {
         let replicas = entrance.machines.iter().map(|machine| replica_address(machine, shard));
         let mut builder = self.replica(shard).cluster(replicas);
         if let Some(cluster) = entrance.cluster {
             builder = builder.join(cluster);
         }
-        Replica::launch(self.with_storage(builder)?).await
+        self.with_storage(builder)
     }
 
-    /// The settings of a shard's replica, without its members.
+    /// The same without members and storage.
     pub(super) fn replica(&self, shard: usize) -> ReplicaBuilder<S, R> {
         let Layout { name, count, address, .. } = &self.layout;
         let builder = Replica::at(replica_address(address, shard), self.layout.shard_directory(shard));
@@ -144,7 +136,8 @@ impl<S: StateMachine, R: Runtime> Factory<S, R> {
     }
 
     fn with_shared_settings<T: StateMachine>(&self, builder: ReplicaBuilder<T, R>) -> ReplicaBuilder<T, R> {
-        let builder = builder.timeout(self.timeout).max_version(self.own.version);
+        let builder =
+            builder.timeout(self.timeout).election_timeout(ELECTION_TIMEOUT).max_version(self.own.version);
         #[cfg(feature = "tls")]
         if let Some(directory) = &self.certificates {
             return builder.tls(directory);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_channel::oneshot;
 use futures_util::FutureExt;
-use futures_util::future::{join, join_all, select};
+use futures_util::future::{Either, join, join_all, select};
 use quorate::cluster::Rejection;
 use quorate::shards::Assignment;
 
@@ -65,11 +65,11 @@ fn prepare<S: StateMachine, R: Runtime>(
     let layout = &factory.layout;
     router::partition(layout.count)?;
     check_memory(factory.own.memory_bytes, layout.count)?;
-    check_ports(layout, &factory.listed)?;
+    check_ports(layout)?;
 
     claim_directory(&layout.directory, &assignment_name(&layout.name))?;
     let stored = layout.load()?;
-    if stored.is_none() && factory.listed.iter().all(|listed| *listed == layout.address) {
+    if stored.is_none() && layout.listed.iter().all(|listed| *listed == layout.address) {
         return Err(Error::setup("shards need three machines: list them in `cluster`"));
     }
 
@@ -94,7 +94,7 @@ fn check_memory(bytes: usize, count: usize) -> Result<(), Error> {
 }
 
 /// Checks that the ports of the machine exist, and that no listed machine has one of them.
-fn check_ports(Layout { address, count, .. }: &Layout, listed: &[String]) -> Result<(), Error> {
+fn check_ports(Layout { address, count, listed, .. }: &Layout) -> Result<(), Error> {
     check_address(address)?;
     let (host, port) = layout::split(address);
     let last_port = port + count;
@@ -126,9 +126,10 @@ struct Tasks<S: StateMachine, R: Runtime> {
     end: End,
 }
 
-impl<S: StateMachine, R: Runtime> Tasks<S, R> {
+impl<S: StateMachine, R: Spawn> Tasks<S, R> {
     async fn run(self) {
-        let supervisors = join_all(self.supervisors.into_iter().map(Supervisor::run));
+        let supervisors =
+            join_all(self.supervisors.into_iter().map(|supervisor| supervise(supervisor, &self.end.0)));
         let (of_shards, of_controller) = join(supervisors, self.controller.run()).await;
 
         let mut of_assignment = self.assignment.shutdown().await;
@@ -138,6 +139,25 @@ impl<S: StateMachine, R: Runtime> Tasks<S, R> {
         }
         self.end.0.on_stopped(of_controller.and(of_assignment).and(of_shards.into_iter().collect()));
     }
+}
+
+/// Runs a supervisor as a task of its own, which may block while it reads or deletes a large log. Dropping
+/// the future drops the task.
+async fn supervise<S: StateMachine, R: Spawn>(
+    supervisor: Supervisor<S, R>,
+    machine: &Machine,
+) -> Result<(), Error> {
+    let (mut sender, result) = oneshot::channel();
+    R::spawn_call(Box::pin(async move {
+        let running = pin!(supervisor.run());
+        if let Either::Left((result, _)) = select(running, sender.cancellation()).await {
+            drop(sender.send(result));
+        }
+    }));
+
+    let result = result.await;
+    machine.begin_stop();
+    result.unwrap_or_else(|_| Err(Error::setup("the task of a shard has panicked, or has found no thread")))
 }
 
 /// Tells the handles if the runtime drops the tasks.

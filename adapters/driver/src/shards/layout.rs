@@ -28,6 +28,8 @@ pub(super) struct Layout {
     pub(super) count: usize,
     pub(super) address: String,
     pub(super) directory: PathBuf,
+    /// The machines from `Builder::cluster`.
+    pub(super) listed: Vec<String>,
 }
 
 /// The content of [`MACHINE_FILE`]. A restarted replica applies nothing until it has a leader, so without

@@ -67,7 +67,8 @@ pub fn restore(
 
         let count = count_of(&old).map_err(explain)?;
         let name = sharded_name(first).unwrap_or_default().into();
-        let layout = Layout { name, count, address: address.into(), directory: directory.into() };
+        let layout =
+            Layout { name, count, address: address.into(), directory: directory.into(), listed: Vec::new() };
         offline::restore_part(file, first, &mut edited, address, &layout.assignment_directory())?;
         layout.store(first.cluster, Assignment::restored(address, count))?;
 

@@ -11,6 +11,9 @@ use super::layout::replica_address;
 use super::machine::Machine;
 use crate::sync::lock;
 
+const OUTDATED_LIST: &str = "the list in `cluster` names none of the present machines, so new ones cannot \
+    join, or would bootstrap a separate cluster: correct the list";
+
 /// All machines and shards, as one machine sees them. It displays as tables.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -54,7 +57,7 @@ pub struct MachineStatus {
 pub struct ShardStatus {
     /// `None` until the shard is bootstrapped.
     pub cluster: Option<ClusterId>,
-    /// The machine that leads the shard, if one does.
+    /// The machine that leads the shard, if one does and can commit.
     pub leader: Option<String>,
     /// The voters on live machines, by machine. Each is the address at which operators reach the shard
     /// itself.
@@ -91,6 +94,13 @@ impl Machine {
         if !status.is_current && view.assignment.is_placed() {
             let problem = "the machines have no majority: nothing moves, and these values may be old";
             status.problems.insert(0, problem.into());
+        }
+        let is_machine = |listed: &String| view.assignment.machines.contains_key(listed);
+        if view.assignment.is_placed()
+            && self.layout.listed.len() >= REPLICAS
+            && !self.layout.listed.iter().any(is_machine)
+        {
+            status.problems.push(OUTDATED_LIST.into());
         }
         status.problems.extend(members.problems.iter().map(|problem| format!("the assignment: {problem}")));
         status
@@ -137,8 +147,9 @@ impl Facts<'_> {
 
     fn shard(&self, number: usize, shard: &Shard) -> ShardStatus {
         let members = shard.members.values().filter(|member| self.is_live(&member.machine));
-        let leads =
-            |machine: &&String| self.condition(machine, number).is_some_and(|replica| replica.is_leader);
+        let leads = |machine: &&String| {
+            self.condition(machine, number).is_some_and(|replica| replica.is_leader && replica.can_serve)
+        };
         let voters = members.clone().filter(|member| member.stage == Stage::Voter);
 
         ShardStatus {

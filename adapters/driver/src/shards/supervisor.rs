@@ -19,6 +19,7 @@ use super::machine::{Finding, Machine, View, rounded, spare_bytes};
 use crate::driver::Runtime;
 use crate::node::StopReason;
 use crate::replica::{Error, Replica, ReplicaHandle, StateMachine};
+use crate::start::NodeKind;
 use crate::sync::lock;
 
 /// The time before a replica starts again. It doubles with each failure, until the replica has served.
@@ -26,6 +27,8 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 const MAX_RESTART_DELAY: Duration = Duration::from_secs(16);
 /// The time between two measurements of the files.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
+/// A problem is reported once it has lasted this long. A replica that joins causes brief ones.
+const PROBLEM_DELAY: Duration = Duration::from_secs(2);
 const MAX_PROBLEM_BYTES: usize = 512;
 
 /// The running replicas of a machine, by shard.
@@ -43,6 +46,8 @@ pub(super) struct Supervisor<S: StateMachine, R: Runtime> {
     measure_at: Instant,
     /// The last error, until the replica has served again or is deleted.
     failure: Option<Error>,
+    /// The last time at which the running replica had no problem.
+    healthy_at: Instant,
     restart_at: Instant,
     restart_delay: Duration,
 }
@@ -79,6 +84,7 @@ impl<S: StateMachine, R: Runtime> Supervisor<S, R> {
             disk_bytes: None,
             measure_at: Instant::default(),
             failure: None,
+            healthy_at: Instant::default(),
             restart_at: Instant::default(),
             restart_delay: RESTART_DELAY,
         }
@@ -90,7 +96,7 @@ impl<S: StateMachine, R: Runtime> Supervisor<S, R> {
         loop {
             let view = self.machine.view();
             self.measure_if_due().await;
-            // The machine is not released while it reports files, so it reports them before a slow start too.
+            // A machine that reports no files may be released, so it reports them before a slow start too.
             self.publish_finding(&view);
 
             if let Err(error) = self.reconcile(&view).await {
@@ -204,9 +210,15 @@ impl<S: StateMachine, R: Runtime> Supervisor<S, R> {
 
     async fn start(&mut self, entrance: Entrance) -> Result<(), Error> {
         self.restart_at = self.machine.node.now().after(RESTART_DELAY);
+        self.healthy_at = self.machine.node.now();
         self.disk_bytes.get_or_insert(0);
 
-        let replica = self.factory.start_replica(self.number, &entrance).await?;
+        let factory = Arc::clone(&self.factory);
+        let number = self.number;
+        let for_job = entrance.clone();
+        let builder = R::unblock(move || factory.member(number, &for_job)).boxed().await?;
+
+        let replica = Replica::launch(builder).await?;
         lock(&self.replicas).insert(self.number, ReplicaHandle::clone(&replica));
         self.running = Some(Running { replica, entrance });
         Ok(())
@@ -270,7 +282,7 @@ impl<S: StateMachine, R: Runtime> Supervisor<S, R> {
         self.measure_at = now.after(MEASURE_INTERVAL);
     }
 
-    fn publish_finding(&self, view: &View) {
+    fn publish_finding(&mut self, view: &View) {
         if self.disk_bytes.is_none() && self.failure.is_none() {
             lock(&self.machine.findings).remove(&self.number);
             return;
@@ -281,16 +293,22 @@ impl<S: StateMachine, R: Runtime> Supervisor<S, R> {
             Some(running) => self.examine(&running.replica, shard),
             None => Finding { condition: ReplicaCondition::default(), spare_bytes: u64::MAX },
         };
-        let condition = &mut finding.condition;
-        condition.disk_bytes = rounded(self.disk_bytes.unwrap_or_default());
-        if let Some(failure) = &self.failure {
-            condition.problem = Some(failure.to_string());
-        }
-        if let Some(problem) = &mut condition.problem {
-            problem.truncate(problem.floor_char_boundary(MAX_PROBLEM_BYTES));
+        finding.condition.disk_bytes = rounded(self.disk_bytes.unwrap_or_default());
+        finding.condition.problem = self.problem_to_report(finding.condition.problem.take());
+        lock(&self.machine.findings).insert(self.number, finding);
+    }
+
+    /// The last failure, or else the `present` problem of the replica if that has lasted.
+    fn problem_to_report(&mut self, present: Option<String>) -> Option<String> {
+        let now = self.machine.node.now();
+        if present.is_none() {
+            self.healthy_at = now;
         }
 
-        lock(&self.machine.findings).insert(self.number, finding);
+        let lasting = present.filter(|_| now.since(self.healthy_at) >= PROBLEM_DELAY);
+        let mut problem = self.failure.as_ref().map(ToString::to_string).or(lasting)?;
+        problem.truncate(problem.floor_char_boundary(MAX_PROBLEM_BYTES));
+        Some(problem)
     }
 
     fn examine(&self, replica: &Replica<S, R>, shard: Option<&Shard>) -> Finding {

@@ -116,7 +116,7 @@ pub(crate) enum Command {
     ///
     /// Exit status: 0 if each group accepts writes; 3 if a group has no leader or cannot commit, or if disks
     /// are too full; 1 if no member answers, or if the nodes have met another cluster or a diverged copy of
-    /// their own.
+    /// their own. For shards: 3 if a shard has no leader that can commit, 1 if the machine does not answer.
     Status(StatusWatchArgs),
     /// List the members of a cluster, or change them.
     ///

@@ -78,13 +78,15 @@ async fn current_status(contact: &Endpoint, known: &ShardsStatus) -> Option<Shar
 /// Asks the shards themselves for their leaders. The assignment does not learn them without its majority.
 pub(super) async fn ask_for_leaders(admin: &Admin, status: &mut ShardsStatus) {
     let update = async |shard: &mut ShardStatus| {
-        shard.leader = timeout(ANSWER_TIMEOUT, leader_of(&admin.endpoint, shard)).await.ok().flatten();
+        let ask = |replica: &String| timeout(ANSWER_TIMEOUT, leader_of(admin.endpoint.at(replica), shard));
+        let answers = join_all(shard.replicas.values().map(ask)).await;
+        shard.leader = answers.into_iter().flatten().flatten().next();
     };
     join_all(status.shards.iter_mut().map(update)).await;
 }
 
-async fn leader_of(contact: &Endpoint, shard: &ShardStatus) -> Option<String> {
-    let mut replica = Admin::connect(&contact.at(shard.replicas.values().next()?)).await.ok()?;
+async fn leader_of(replica: Endpoint, shard: &ShardStatus) -> Option<String> {
+    let mut replica = Admin::connect(&replica).await.ok()?;
     let leads = |member: &MemberReport| {
         member.report.iter().flat_map(|report| &report.groups).any(|group| group.leader == Some(member.id))
     };

@@ -122,8 +122,8 @@ pub(super) fn restore(
     let steps = format!(
         "All shards are in {}. Start the machine {peer_address} with that directory; --peer-address sets \
          another address. The address must be in the list of machines that the program has, or the listed \
-         machines bootstrap empty shards. Then start all other machines with empty directories: the shards \
-         spread by themselves.",
+         machines bootstrap empty shards. Once it is ready, start the other listed machines with empty \
+         directories, and when those are ready, the rest. The shards spread by themselves.",
         data.display()
     );
     println!("\n{}", wrap(&steps));
