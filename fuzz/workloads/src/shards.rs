@@ -107,16 +107,23 @@ impl Program for World {
         self.enabled.borrow().contains(&at)
     }
 
-    async fn check_stop(&self, at: usize, _: Machine, _: bool) -> Check {
+    async fn check_stop(&self, at: usize, machine: Machine, _: bool) -> Check {
+        // The reason is known only if no replica was running, because those have ended with the process.
+        let reason = format!("{:?}", self.tasks.within(1, machine.stopped()).await);
+
         let host = self.host(at);
         let lacked_threads = host.short_until > 0 && self.now() <= self.faults_end_at + SECOND;
-        if host.process.has_failed || host.process.is_shutting_down || lacked_threads {
+        // A new log needs space.
+        let lacked_space = reason.contains("free some space");
+        if host.process.has_failed || host.process.is_shutting_down || lacked_threads || lacked_space {
             return Ok(());
         }
 
         self.reach(Path::Drained);
         self.enabled.borrow_mut().remove(&at);
-        ensure(self.drained.borrow().contains(&at), "a machine stops only for a reason", || address(at))
+        ensure(self.drained.borrow().contains(&at), "a machine stops only for a reason", || {
+            format!("{}: {reason}", address(at))
+        })
     }
 
     fn spawn_tasks(self: &Rc<Self>) {

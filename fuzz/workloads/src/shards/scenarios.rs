@@ -4,12 +4,14 @@
 use super::{FOUNDERS, HOSTS, Machine, World, address, host_of, succeeds};
 use futures_util::future::try_join_all;
 use quorate_driver::admin::{Answer, Request};
+use quorate_driver::backup::BlockReader;
 use quorate_driver::replica::ErrorKind;
-use quorate_driver::shards::ShardsStatus;
+use quorate_driver::replica::offline::BackupHeader;
+use quorate_driver::shards::{ShardsStatus, offline};
 use quorate_sim::nodes::{Delay, Disk, Harness, SECOND};
 use quorate_sim::{BrokenInvariant, Check, ensure};
-use std::fs;
 use std::rc::Rc;
+use std::{fs, io};
 
 impl World {
     pub(super) async fn run_scenario(self: &Rc<Self>) -> Check {
@@ -169,7 +171,7 @@ impl World {
 
         let machine = self.machine(0);
         let (upgrade, backup) =
-            futures_util::future::join(machine.finish_upgrade(), self.back_up_moving_shard()).await;
+            futures_util::future::join(machine.finish_upgrade(), self.back_up_during_move()).await;
         succeeds("an upgrade ends during a move", upgrade)?;
         backup?;
 
@@ -182,23 +184,38 @@ impl World {
         self.eventually(2, || ensure(!versions().contains(&1), "all shards are upgraded", String::new)).await
     }
 
-    async fn back_up_moving_shard(self: &Rc<Self>) -> Check {
+    async fn back_up_during_move(self: &Rc<Self>) -> Check {
         let status = self.until_move().await?;
-        let moving = &status.moves[0];
-        let source = moving.from.as_deref().map(host_of);
-        let replica =
-            status.shards[moving.shard].replicas.values().find(|replica| Some(host_of(replica)) != source);
+        let replicas = status.shards.iter().filter_map(|shard| shard.replicas.values().next().cloned());
 
-        let download = async {
-            let mut operator =
-                self.operator_at(0, replica.expect("a voter").parse().expect("an address")).await?;
-            let mut answer = operator.call(&Request::Backup).await?;
-            while answer != Answer::Done {
-                answer = operator.call(&Request::NextBlock).await?;
-            }
-            std::io::Result::Ok(())
-        };
-        succeeds("a backup ends during a move", download.await)
+        let mut parts = Vec::new();
+        for node in [address(0)].into_iter().chain(replicas) {
+            parts.push(succeeds("a backup ends during a move", self.download(&node).await)?);
+        }
+        succeeds("a backup is complete", check_backup(&parts))?;
+
+        let missing = self.below(self.count as u64) as usize;
+        parts.remove(1 + missing);
+        let refusal = format!("{:?}", check_backup(&parts));
+        ensure(
+            refusal.contains(&format!("lacks shard {missing}")),
+            "a backup that lacks a shard is refused",
+            || refusal,
+        )
+    }
+
+    /// The blocks of the backup of one node, each with its length.
+    async fn download(self: &Rc<Self>, node: &str) -> io::Result<Vec<u8>> {
+        let mut operator = self.operator_at(0, node.parse().expect("an address")).await?;
+        let mut answer = operator.call(&Request::Backup).await?;
+
+        let mut blocks = Vec::new();
+        while let Answer::Block(block) = answer {
+            blocks.extend((block.len() as u32).to_le_bytes());
+            blocks.extend(block);
+            answer = operator.call(&Request::NextBlock).await?;
+        }
+        Ok(blocks)
     }
 
     /// Only two machines of shard 0 are left, and both restart.
@@ -291,4 +308,10 @@ impl World {
     fn machine(&self, at: usize) -> Machine {
         self.node(at).expect("the machine runs")
     }
+}
+
+fn check_backup(parts: &[Vec<u8>]) -> io::Result<()> {
+    let mut blocks = BlockReader::new(io::Cursor::new(parts.concat()));
+    let first = BackupHeader::decode(&blocks.next_block()?).expect("a header");
+    offline::check_backup(&first, blocks).map(drop)
 }
