@@ -36,7 +36,7 @@ pub const WELCOME: &[u8] = b"quorate";
 /// The most locks in one answer.
 pub const MAX_LISTED_LOCKS: usize = 1000;
 /// The refusal of a [`Request::Drain`] by a cluster without shards.
-pub const NOT_SHARDED: &str = "this cluster has no shards: `quorate members remove` removes a node";
+pub const NOT_SHARDED: &str = "only `Shards` has machines to drain: connect to the first port of a machine";
 /// The largest frame from an operator.
 pub(crate) const MAX_REQUEST_BYTES: usize = 1024;
 

@@ -18,12 +18,12 @@ const EMPTY_REPLICA_BYTES: u64 = 64 << 20;
 /// use quorate::{EntryMeta, State};
 ///
 /// let mut assignment = Assignment::default();
-/// let mut register = |machine: &str, count| {
+/// for (machine, count) in [("a:7500", 16), ("b:7500", 12), ("c:7500", 12)] {
 ///     let command = Command::Register { machine: machine.into(), count, condition: Condition::default() };
-///     assignment.apply(EntryMeta::default(), &command)
-/// };
-/// assert_eq!(register("a:7500", 12), Ok(()));
-/// assert_eq!(register("b:7500", 16), Err(Refusal::OtherCount { cluster: 12, machine: 16 }));
+///     assignment.apply(EntryMeta::default(), &command)?;
+/// }
+/// assert_eq!(assignment.check_count(16), Err(Refusal::OtherCount { cluster: 12, machine: 16 }));
+/// # Ok::<(), Refusal>(())
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Assignment {
@@ -33,7 +33,7 @@ pub struct Assignment {
     pub epoch: u64,
     /// The registered machines, by address.
     pub machines: BTreeMap<String, Machine>,
-    /// The shards, by number.
+    /// The shards, by number. Empty until the first machines have registered with one number of shards.
     pub shards: Vec<Shard>,
     /// The number of moves that have begun since the bootstrap or the last restore.
     pub move_count: u64,
@@ -44,6 +44,8 @@ pub struct Assignment {
 /// The row of a machine in the [`Assignment`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Machine {
+    /// The number of shards in the settings of the machine.
+    pub count: usize,
     /// The machine gives up its replicas, and then leaves.
     pub is_draining: bool,
     /// The last report of the machine, which is old if the machine is silent.
@@ -81,7 +83,7 @@ pub struct ReplicaCondition {
 /// A change of the [`Assignment`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Adds a machine. The first machine determines the number of shards.
+    /// Adds a machine. Until the shards are placed, it may register again with another number of them.
     Register {
         /// The address of the machine.
         machine: String,
@@ -173,7 +175,7 @@ impl Assignment {
     #[must_use]
     pub fn restored(machine: &str, count: usize) -> Self {
         Self {
-            machines: [(machine.into(), Machine::default())].into(),
+            machines: [(machine.into(), Machine { count, ..Machine::default() })].into(),
             shards: alloc::vec![Shard::on([machine.into()].into()); count],
             ..Self::default()
         }
@@ -184,16 +186,12 @@ impl Assignment {
             return Err(Refusal::InvalidCount(count));
         }
 
-        // The first machine may correct its own number.
-        if !self.is_placed() && self.machines.keys().all(|other| other == machine) {
-            self.shards.resize(count, Shard::default());
-        }
         // Rule shards.count: A machine that maps keys to other shards is refused.
-        if count != self.shards.len() {
-            return Err(Refusal::OtherCount { cluster: self.shards.len(), machine: count });
+        if self.is_placed() {
+            self.check_count(count)?;
         }
 
-        self.machines.entry(machine.into()).or_default();
+        self.machines.entry(machine.into()).or_default().count = count;
         self.grown_at = now;
         self.epoch += 1;
         Ok(())
@@ -252,11 +250,7 @@ impl Assignment {
         }
 
         match step {
-            Step::Place(placement) => {
-                for (shard, machines) in self.shards.iter_mut().zip(placement) {
-                    *shard = Shard::on(machines.clone());
-                }
-            }
+            Step::Place(placement) => self.shards = placement.iter().cloned().map(Shard::on).collect(),
             Step::Move { shard, from, to } => {
                 self.shard_mut(*shard)?.begin(Move { from: from.clone(), to: to.clone(), since: now });
                 self.move_count += 1;
@@ -276,7 +270,24 @@ impl Assignment {
 
     /// Returns true once the shards have their first machines. The number of shards is final from then on.
     pub fn is_placed(&self) -> bool {
-        self.shards.iter().any(|shard| !shard.machines.is_empty())
+        !self.shards.is_empty()
+    }
+
+    /// Checks the number of shards in the settings of a machine.
+    ///
+    /// # Errors
+    /// The cluster has another number. Before the placement, that is the number of most registered machines,
+    /// so a mistake on the first machine does not prevail.
+    pub fn check_count(&self, machine: usize) -> Result<(), Refusal> {
+        let counts = self.machines.values().map(|row| row.count);
+        let is_of_most =
+            |count: &usize| 2 * counts.clone().filter(|other| other == count).count() > counts.len();
+        let agreed = if self.is_placed() { Some(self.shards.len()) } else { counts.clone().find(is_of_most) };
+
+        match agreed {
+            Some(cluster) if cluster != machine => Err(Refusal::OtherCount { cluster, machine }),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// The number of moves that have not ended, including those that have yet to begin.
@@ -330,7 +341,7 @@ impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::InvalidCount(count) => {
-                write!(f, "there cannot be {count} shards: set `count` to a number from 1 to {MAX_SHARDS}")
+                write!(f, "set `count` to the number of shards, from 1 to {MAX_SHARDS}: it is {count}")
             }
             Self::OtherCount { cluster, machine } => write!(
                 f,

@@ -63,14 +63,18 @@ struct Planner<'p> {
 impl<'p> Planner<'p> {
     /// Deals the replicas to the machines in turn.
     fn place(&self) -> Option<Step> {
-        let Assignment { machines, shards, .. } = self.assignment;
+        let machines = &self.assignment.machines;
+        let mut counts =
+            machines.values().filter(|machine| !machine.is_draining).map(|machine| machine.count);
+        let count = counts.next()?;
+        let do_all_agree = counts.all(|other| other == count);
         let have_all_registered = self.roster.voters.keys().all(|voter| machines.contains_key(voter));
-        if !have_all_registered || self.assignment.staying().count() < REPLICAS {
+        if !have_all_registered || !do_all_agree || self.assignment.staying().count() < REPLICAS {
             return None;
         }
 
         let mut turns = self.assignment.staying().map(String::from).cycle();
-        Some(Step::Place(shards.iter().map(|_| turns.by_ref().take(REPLICAS).collect()).collect()))
+        Some(Step::Place((0..count).map(|_| turns.by_ref().take(REPLICAS).collect()).collect()))
     }
 
     /// A move that a shard needs, whatever the balance is.
@@ -138,7 +142,10 @@ impl<'p> Planner<'p> {
         // A machine that is forgotten while it is a member would register again.
         // Rule shards.release.known: A roster that has not reached the ID of a machine shows no removal.
         let is_in_roster = machine.condition.id <= self.roster.last_id;
-        let is_host = self.shards().any(|(_, shard)| shard.hosts().contains(address));
+        // After a recovery, the source of a move may have no member.
+        let is_source =
+            |shard: &Shard| shard.moving.iter().any(|moving| moving.from.as_deref() == Some(address));
+        let is_host = self.shards().any(|(_, shard)| shard.hosts().contains(address) || is_source(shard));
         let is_gone = self.silence(address) >= Some(SILENCE_TIMEOUT);
 
         machine.is_draining && is_in_roster && !is_host && (machine.condition.replicas.is_empty() || is_gone)

@@ -13,7 +13,7 @@ const MAX_SUPERSEDED: usize = 16;
 pub struct Shard {
     /// `None` until the shard is bootstrapped. No request is sent to the shard before that.
     pub cluster: Option<ClusterId>,
-    /// The assigned machines. There are three, except before the first placement and after a restore.
+    /// The assigned machines. There are three, except after a restore.
     pub machines: BTreeSet<String>,
     /// The machine that should lead the shard whenever it can.
     pub preferred_leader: Option<String>,

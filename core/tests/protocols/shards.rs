@@ -93,7 +93,7 @@ impl Site {
     /// Runs for a second. Returns true if the planner had a step.
     fn tick(&mut self) -> bool {
         self.now = self.now.after(Duration::from_secs(1));
-        for number in 0..self.shards.len() {
+        for number in 0..self.assignment.shards.len() {
             let can_advance = !self.stuck.contains(&number) && !self.assignment.shards[number].is_settled();
             if can_advance && self.rng.below(2) == 0 {
                 self.advance(number);
@@ -304,6 +304,23 @@ fn only_a_recovery_replaces_the_cluster_of_a_shard() {
 }
 
 #[test]
+fn shards_are_placed_once_the_first_machines_agree_on_their_number() {
+    let mut site = Site::new(3);
+    site.assignment = Assignment::default();
+    let mistake = Command::Register { machine: name(0), count: 4, condition: with_space(0) };
+    site.apply(mistake).expect("it is the first");
+    site.add([1, 2]);
+
+    assert!(!site.tick());
+    assert_eq!(site.assignment.check_count(3), Ok(()));
+    assert_eq!(site.assignment.check_count(4), Err(Refusal::OtherCount { cluster: 3, machine: 4 }));
+
+    site.add([0]);
+    site.tick();
+    assert_eq!(site.loads(), [3; 3]);
+}
+
+#[test]
 fn refused_commands_change_nothing() {
     let mut site = Site::new(2);
     site.add([3]);
@@ -341,6 +358,6 @@ fn commands_and_state_have_these_bytes() {
 
     let mut assignment = Assignment::restored("a", 1);
     assignment.shards[0].observe(&observation);
-    let expected = b"\0\0\x01\x01a\0\0\0\0\x01\x01\x07\x01\x01a\0\x01\x04\x01a\x01\0\x04\x09\0\0\0";
+    let expected = b"\0\0\x01\x01a\x01\0\0\0\0\x01\x01\x07\x01\x01a\0\x01\x04\x01a\x01\0\x04\x09\0\0\0";
     assert_eq!(codec::encode_checked(&assignment).expect("it is valid"), expected);
 }

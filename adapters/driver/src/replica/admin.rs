@@ -29,6 +29,12 @@ pub(crate) trait Extension: Send + Sync + 'static {
         None
     }
 
+    /// Replaces the checks of `/readyz`, for a service that works without the majority of its replica.
+    #[cfg(feature = "http")]
+    fn readiness(&self) -> Option<Vec<crate::http::Check>> {
+        None
+    }
+
     /// Adds values to the status page.
     #[cfg(feature = "http")]
     fn extend_page(&self, _page: &mut serde_json::Value) {}

@@ -108,6 +108,10 @@ impl Monitored for Pages {
     }
 
     async fn readiness(&self) -> Vec<Check> {
+        if let Some(checks) = self.extension.readiness() {
+            return checks;
+        }
+
         let health = timeout(READ_TIMEOUT, self.port.health()).await;
         let health =
             health.unwrap_or_else(|_| Err(self.port.report(|report| report.unavailable(READ_TIMEOUT))));

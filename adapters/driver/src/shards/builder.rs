@@ -108,8 +108,8 @@ impl<S: StateMachine, R: Spawn> Builder<Shards<S, R>> {
         self
     }
 
-    /// Serves the status page, which shows the shards of all machines, over plain HTTP at `address`. The
-    /// metrics and the probes on that port are those of the assignment's replica.
+    /// Serves the status page, which shows the shards of all machines, over plain HTTP at `address`.
+    /// `/readyz` passes once the machine is [ready](Shards::ready). The metrics are those of the assignment.
     #[cfg(feature = "http")]
     pub fn http(mut self, address: impl Into<String>) -> Self {
         self.own.http = Some(address.into());

@@ -164,15 +164,16 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
         let count = self.machine.layout.count;
         let condition = self.machine.condition();
 
-        match assignment.machines.get(&machine).filter(|_| assignment.shards.len() == count) {
-            Some(row) if row.condition == condition => Ok(()),
-            Some(_) => self.machine.command(Command::Report(machine, condition)).await,
-            None => {
-                let reply =
-                    self.machine.replica.command(Command::Register { machine, count, condition }).await?;
-                reply.map_err(Error::setup)
-            }
+        let Some(row) = assignment.machines.get(&machine).filter(|row| row.count == count) else {
+            let reply = self.machine.replica.command(Command::Register { machine, count, condition }).await?;
+            return reply.map_err(Error::setup);
+        };
+
+        self.machine.layout.check_count(assignment)?;
+        if row.condition != condition {
+            self.machine.command(Command::Report(machine, condition)).await?;
         }
+        Ok(())
     }
 
     /// A machine joins as a learner, and votes only once it has registered. So a machine that is refused does

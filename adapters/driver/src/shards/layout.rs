@@ -85,11 +85,7 @@ impl Layout {
     }
 
     pub(super) fn check_count(&self, assignment: &Assignment) -> Result<(), Error> {
-        let cluster = assignment.shards.len();
-        if cluster != self.count {
-            return Err(Error::setup(quorate::shards::Refusal::OtherCount { cluster, machine: self.count }));
-        }
-        Ok(())
+        assignment.check_count(self.count).map_err(Error::setup)
     }
 }
 

@@ -85,10 +85,13 @@ impl Machine {
     }
 
     pub(super) async fn until_ready(&self) {
-        let is_ready = |Assignment { machines, shards, .. }: &Assignment| {
-            machines.contains_key(&self.layout.address) && shards.iter().all(|shard| shard.cluster.is_some())
-        };
-        self.view.until(|view| is_ready(&view.assignment).then_some(())).await;
+        self.view.until(|view| self.is_ready(view).then_some(())).await;
+    }
+
+    pub(super) fn is_ready(&self, View { assignment, .. }: &View) -> bool {
+        assignment.is_placed()
+            && assignment.machines.contains_key(&self.layout.address)
+            && assignment.shards.iter().all(|shard| shard.cluster.is_some())
     }
 
     /// Waits for the next round. Never returns once the node has stopped, so that no loop spins.

@@ -1,16 +1,18 @@
 //! The shards of each machine and the progress of moves, for people.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use quorate::shards::{Assignment, Phase, REPLICAS, ReplicaCondition, Shard, Stage};
-use quorate::{ClusterId, Timestamp};
+use quorate::{ClusterId, Timestamp, cluster};
 use serde::{Deserialize, Serialize};
 
 use super::layout::replica_address;
-use super::machine::Machine;
+use super::machine::{Machine, View};
 use crate::sync::lock;
 
+const NO_MAJORITY: &str = "the machines have no majority, so nothing moves, and these values may be old; if \
+    most of them have lost their data, see `quorate recover --help`";
 const OUTDATED_LIST: &str = "the list in `cluster` names none of the present machines, so new ones cannot \
     join, or would bootstrap a separate cluster: correct the list";
 
@@ -91,19 +93,36 @@ impl Machine {
         let facts = Facts { assignment: &view.assignment, live, now: *lock(&self.time) };
 
         let mut status = facts.status(view.is_confirmed && members.can_serve());
-        if !status.is_current && view.assignment.is_placed() {
-            let problem = "the machines have no majority: nothing moves, and these values may be old";
-            status.problems.insert(0, problem.into());
-        }
-        let is_machine = |listed: &String| view.assignment.machines.contains_key(listed);
-        if view.assignment.is_placed()
-            && self.layout.listed.len() >= REPLICAS
-            && !self.layout.listed.iter().any(is_machine)
-        {
-            status.problems.push(OUTDATED_LIST.into());
-        }
-        status.problems.extend(members.problems.iter().map(|problem| format!("the assignment: {problem}")));
+        let of_shards = std::mem::take(&mut status.problems);
+        status.problems = [self.problems_of_members(&view, &members), of_shards].concat();
         status
+    }
+
+    /// The problems of the cluster of the assignment.
+    fn problems_of_members(&self, view: &View, members: &cluster::Status) -> Vec<String> {
+        let is_machine = |address: &String| view.assignment.machines.contains_key(address);
+        let listed = &self.layout.listed;
+
+        let mut problems = Vec::new();
+        if view.assignment.is_placed() && !members.can_serve() {
+            problems.push(NO_MAJORITY.into());
+        }
+        if view.assignment.is_placed() && listed.len() >= REPLICAS && !listed.iter().any(is_machine) {
+            problems.push(OUTDATED_LIST.into());
+        }
+
+        let silent =
+            members.nodes.iter().filter(|node| view.is_confirmed && !node.is_live).map(|node| &node.row);
+        for row in silent.filter(|row| row.removal.is_none() && !is_machine(&row.node.address)) {
+            problems.push(format!(
+                "{} has stopped before it had joined, and blocks upgrades: start it with the right `count`, \
+                 or run `quorate members remove {}`",
+                row.node.address,
+                row.id.get()
+            ));
+        }
+        problems.extend(members.problems.iter().map(|problem| format!("the assignment: {problem}")));
+        problems
     }
 }
 
@@ -176,7 +195,11 @@ impl Facts<'_> {
     fn problems(&self) -> Vec<String> {
         let Assignment { machines, shards, .. } = self.assignment;
         let mut problems = Vec::new();
-        if machines.len() < REPLICAS {
+        let counts = BTreeSet::from_iter(machines.values().map(|machine| machine.count));
+        if counts.len() > 1 {
+            problems.push(format!("the machines are set to {counts:?} shards: start all with one `count`"));
+        }
+        if (1..REPLICAS).contains(&machines.len()) {
             problems.push(format!(
                 "a shard needs {REPLICAS} machines, and {} joined: start more",
                 machines.len()

@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use quorate::cluster::Rejection;
+use quorate::cluster::{Problem, Rejection};
+use quorate::groups::Stall;
 use quorate::shards::{ReplicaCondition, Shard};
 use quorate::{ClusterId, Instant, NodeId};
 use tracing::{debug, error, info};
@@ -315,6 +316,8 @@ impl<S: StateMachine, R: Runtime> Supervisor<S, R> {
         let node = replica.node();
         let members = node.status();
         let status = replica.status();
+        let moving = shard.and_then(|shard| shard.moving.as_ref());
+        let is_target = moving.is_some_and(|moving| moving.to == self.machine.layout.address);
 
         let clusters = members.member.map(|(cluster, _)| cluster).zip(shard.and_then(|shard| shard.cluster));
         let problem = if clusters.is_some_and(|(own, recorded)| own != recorded) {
@@ -323,11 +326,13 @@ impl<S: StateMachine, R: Runtime> Supervisor<S, R> {
                 self.directory.display()
             ))
         } else {
-            status.problems.first().map(ToString::to_string)
+            // A replica gets no entries while it receives the state.
+            let is_expected = |problem: &&Problem| {
+                is_target && matches!(problem, Problem::Stalled { stall: Stall::NoEntries, .. })
+            };
+            status.problems.iter().find(|problem| !is_expected(problem)).map(ToString::to_string)
         };
 
-        let moving = shard.and_then(|shard| shard.moving.as_ref());
-        let is_target = moving.is_some_and(|moving| moving.to == self.machine.layout.address);
         let condition = ReplicaCondition {
             is_leader: status.is_leader,
             can_serve: members.can_serve(),

@@ -176,13 +176,18 @@ pub(crate) struct NodeArgs {
     #[arg(long, default_value = DEFAULT_ENDPOINT, value_parser = host_port, value_name = "HOST:PORT")]
     pub(crate) listen: String,
     /// Address at which the other nodes reach this one.
-    #[arg(long, default_value = "127.0.0.1:7511", value_parser = peer_address, value_name = "HOST:PORT")]
+    #[arg(long, default_value = NodeArgs::DEFAULT_PEER_ADDRESS)]
+    #[arg(value_parser = peer_address, value_name = "HOST:PORT")]
     pub(crate) peer_address: String,
     /// Address at which clients reach the node, if it is not --listen: in a container, or behind a router.
     #[arg(long, value_parser = host_port, value_name = "HOST:PORT")]
     pub(crate) advertise: Option<String>,
     #[command(flatten)]
     pub(crate) security: Security,
+}
+
+impl NodeArgs {
+    pub(crate) const DEFAULT_PEER_ADDRESS: &str = "127.0.0.1:7511";
 }
 
 /// Format of the log.

@@ -116,12 +116,16 @@ pub(super) fn restore(
     NodeArgs { data, peer_address, .. }: &NodeArgs,
     progress: ProgressBar,
 ) -> Result<(), BoxError> {
+    // A machine cannot change its address, so a restore with the lock server's default would be in vain.
+    if peer_address == NodeArgs::DEFAULT_PEER_ADDRESS {
+        return Err(format!("name the machine in --peer-address, which must not be {peer_address}").into());
+    }
     offline::restore(path, first, blocks, peer_address, data)?;
     drop(progress);
 
     let steps = format!(
-        "All shards are in {}. Start the machine {peer_address} with that directory; --peer-address sets \
-         another address. The address must be in the list of machines that the program has, or the listed \
+        "All shards are in {}. Start the machine {peer_address} with that directory. Its address \
+         must be in the list of machines that the program has, or the listed \
          machines bootstrap empty shards. Once it is ready, start the other listed machines with empty \
          directories, and when those are ready, the rest. The shards spread by themselves.",
         data.display()
