@@ -50,6 +50,10 @@ pub mod locks {}
 pub mod state_on_disk {}
 
 #[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
+#[doc = include_str!("../guide/guides/shards.md")]
+pub mod shards {}
+
+#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/tls.md")]
 pub mod tls {}
 
