@@ -11,7 +11,7 @@ const MAX_MACHINES: u32 = 15;
 const SHARDS_PER_MACHINE: u32 = 2;
 /// The processor time of a write in a shard, relative to one cluster, because batches are smaller. Measured
 /// under heavy load: see `docs/library/guides/shards.md`.
-const OVERHEAD: f64 = 1.4;
+const OVERHEAD: f64 = 2.3;
 
 #[derive(Debug, Serialize)]
 pub(super) struct Sharding {
