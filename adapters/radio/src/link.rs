@@ -333,7 +333,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         if let Some(rank) = header.to.rank(self.config.id)
             && sender == Sender::Peer
         {
-            self.channel.on_shared_message(now, rank);
+            self.channel.on_shared_message(now, rank, header.to.slots());
         }
         Some(message)
     }

@@ -298,6 +298,20 @@ fn replies_to_a_shared_frame_have_slots_of_their_own() {
 }
 
 #[test]
+fn sender_leaves_time_for_the_answer_of_a_single_member() {
+    let next_frame_after = |kind| {
+        let mut one = link(1, 1);
+        assert!(enqueue_at(&mut one, 0, 2, kind, b"first"));
+        let (_, sent_at) = transmit_all(&mut one, 127);
+        assert!(enqueue_at(&mut one, sent_at, 3, kind, b"second"));
+        one.deadline().expect("a message waits")
+    };
+
+    let pause = next_frame_after(MessageKind::Peer).since(next_frame_after(MessageKind::Reply));
+    assert!(pause > Phy::IEEE_802_15_4.airtime(heartbeat_reply().len()), "{pause:?}");
+}
+
+#[test]
 fn queued_message_expires() {
     let mut one = TestLink::new(config_with(|config| config.lifetime_micros = 1_000_000), 1).expect("sound");
     assert!(enqueue_at(&mut one, 0, 2, MessageKind::Request, b"old"));

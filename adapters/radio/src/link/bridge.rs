@@ -97,7 +97,7 @@ impl Bridge {
     pub fn sent(&mut self, now: Instant) {
         self.attempts_left = 0;
         // The airtime is not charged here, because the gateway keeps the duty cycle.
-        self.channel.on_sent(now.as_micros(), 0, 0);
+        self.channel.on_sent(now.as_micros(), 0, 0, false);
     }
 
     /// Reports that the channel was busy, or that the radio failed.

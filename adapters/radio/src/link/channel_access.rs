@@ -22,7 +22,7 @@ pub(crate) struct ChannelAccess {
     deferrals: u8,
     /// The earliest time of the next frame.
     next_attempt: u64,
-    /// The end of the last frame of this node, and of the slots for its replies.
+    /// The end of the reply slots after the last frame that this node has sent, or has a slot for.
     reserved_until: u64,
     /// The last time at which a reply can still use the slot of this node.
     own_slot_until: u64,
@@ -64,7 +64,7 @@ impl ChannelAccess {
             return;
         }
 
-        let after_backoff = self.after_backoff(self.end_of_replies(now, 0));
+        let after_backoff = self.after_backoff(self.end_of_replies(now, 0).max(self.reserved_until));
         // Rule radio.channel.random: A node waits for a random time before it sends, so that two nodes rarely
         // collide.
         self.next_attempt = self.next_attempt.max(after_backoff);
@@ -76,13 +76,17 @@ impl ChannelAccess {
         self.next_attempt = self.reserved_until.max(now);
     }
 
-    /// Schedules this node's reply slot after a message for several nodes. `rank` of those nodes reply before
-    /// this node.
-    pub fn on_shared_message(&mut self, now: u64, rank: u32) {
+    /// Schedules this node's reply slot after a message for several nodes. `rank` of its `replies` come
+    /// before that of this node.
+    pub fn on_shared_message(&mut self, now: u64, rank: u32, replies: u32) {
         // Rule radio.channel.slots: Each receiver of a frame replies in a slot of its own. The first slot
         // stays empty, which gives the receivers time to write to flash.
         self.next_attempt = after(now, self.reply_micros.saturating_mul(rank + 1));
         self.own_slot_until = after(self.next_attempt, self.reply_micros / 4);
+
+        // The channel is clear between two slots, but a frame that begins there collides with the next reply.
+        // Rule radio.channel.turns: A member does not send in the reply slots of other members.
+        self.reserved_until = self.end_of_replies(now, replies);
     }
 
     /// Defers sending until the replies to an overheard frame have ended. `replies` is the number of nodes
@@ -128,15 +132,17 @@ impl ChannelAccess {
     }
 
     /// Charges a sent frame to the duty cycle, and schedules the next frame. The sent frame ends at the time
-    /// `end`, and `replies` nodes have a reply slot after it.
-    pub fn on_sent(&mut self, end: u64, airtime: u32, replies: u32) {
+    /// `end`, and `replies` nodes have a reply slot after it. The fragments of a reply share its slot.
+    pub fn on_sent(&mut self, end: u64, airtime: u32, replies: u32, has_more_fragments: bool) {
         self.budget.spend(end, airtime);
         self.exponent = self.min_exponent;
         self.deferrals = 0;
 
         // Rule radio.channel.gap: The next frame waits for the end of this one, and for its replies.
-        self.reserved_until = self.end_of_replies(end, replies);
-        self.next_attempt = self.after_backoff(self.reserved_until);
+        let clear_at = self.end_of_replies(end, replies);
+        self.reserved_until = self.reserved_until.max(clear_at);
+        self.next_attempt =
+            self.after_backoff(if has_more_fragments { clear_at } else { self.reserved_until });
     }
 
     /// Backs off exponentially, because another node is sending or the radio has failed.
@@ -249,7 +255,7 @@ mod tests {
                 now = (now + u64::from(pause) * 1_000).max(access.next_attempt());
                 let airtime = rng.below(5_000) as u32 + 1;
                 if access.may_send(now, 5_000) {
-                    access.on_sent(now + u64::from(airtime), airtime, 0);
+                    access.on_sent(now + u64::from(airtime), airtime, 0, false);
                     sent.push((now, u64::from(airtime)));
                 }
             }
@@ -273,7 +279,7 @@ mod tests {
         while access.next_attempt() < 3_600_000_000 {
             let now = access.next_attempt();
             if access.may_send(now, 1_000_000) {
-                access.on_sent(now + 1_000_000, 1_000_000, 0);
+                access.on_sent(now + 1_000_000, 1_000_000, 0, false);
                 airtime += 1_000_000;
             }
         }
@@ -286,7 +292,7 @@ mod tests {
         let mut now = 0;
         let mut airtime = 0;
         while access.may_send(now, 10_000) {
-            access.on_sent(now + 10_000, 10_000, 0);
+            access.on_sent(now + 10_000, 10_000, 0, false);
             airtime += 10_000;
             now = access.next_attempt();
         }
@@ -313,7 +319,7 @@ mod tests {
         }
         assert!(longest > slot * 64, "{longest}");
 
-        access.on_sent(500, 500, 0);
+        access.on_sent(500, 500, 0, false);
         assert!((1_500..1_500 + slot * 8).contains(&access.next_attempt()));
     }
 
@@ -323,6 +329,22 @@ mod tests {
         access.on_overheard(0, 6, false);
         access.on_queued(0);
         assert!(access.next_attempt() > 7 * u64::from(access.reply_micros));
+    }
+
+    #[test]
+    fn member_sends_only_its_reply_until_the_last_slot_has_ended() {
+        let mut access = channel(DutyCycle::UNLIMITED);
+        let slot = u64::from(access.reply_micros);
+        access.on_shared_message(0, 0, 6);
+        access.on_queued(0);
+        assert_eq!(access.next_attempt(), slot);
+
+        let has_more_fragments = true;
+        access.on_sent(slot + 500, 500, 0, has_more_fragments);
+        assert!(access.next_attempt() < 7 * slot);
+
+        access.on_sent(2 * slot, 500, 0, !has_more_fragments);
+        assert!(access.next_attempt() > 7 * slot);
     }
 
     #[test]

@@ -54,7 +54,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         let Link { config, channel, queue, counters, fragment_progress, overtaking_replies, .. } = self.link;
         let airtime = config.phy.airtime_micros(self.frame.len());
         let end = now.as_micros().max(after(self.started_at, airtime));
-        channel.on_sent(end, airtime, self.message.to.slots());
+        channel.on_sent(end, airtime, expected_replies(&self.message), self.message.is_started);
 
         increment(&mut counters.frames_sent);
         counters.bytes_sent += self.frame.len() as u64;
@@ -220,4 +220,16 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         frame.put(payload)?;
         frame::append_checksum(frame)
     }
+}
+
+/// The number of replies for which the sender leaves the channel free after a frame of `message`.
+fn expected_replies(message: &QueuedMessage) -> u32 {
+    let is_answered = match message.kind {
+        MessageKind::Peer | MessageKind::Heartbeat | MessageKind::Beacon | MessageKind::Contact => {
+            !message.is_started
+        }
+        MessageKind::Claim | MessageKind::Request | MessageKind::Reply => false,
+    };
+    // Rule radio.channel.answer: A member leaves time for the answer of a single receiver too.
+    message.to.slots().max(is_answered.into())
 }
