@@ -44,6 +44,8 @@ struct DiskState {
     failing_opens: Range<usize>,
     /// Maximum total size of all files.
     capacity: Option<u64>,
+    /// An operation, and the free bytes that another program leaves at that point.
+    squeeze: Option<(usize, u64)>,
     /// The largest number of bytes of a file that waited for a sync.
     max_unsynced_bytes: usize,
     now: Duration,
@@ -127,6 +129,11 @@ impl MemoryDisk {
 
     pub fn set_capacity(&self, capacity: Option<u64>) {
         self.lock().capacity = capacity;
+    }
+
+    /// Lowers the capacity at the operation with this number, so that `free_bytes` are left.
+    pub fn squeeze_at(&self, operation: usize, free_bytes: u64) {
+        self.lock().squeeze = Some((operation, free_bytes));
     }
 
     pub fn set_time(&self, now: Duration) {
@@ -271,6 +278,12 @@ impl DiskState {
     /// Counts an operation, and fails if the injected fault applies to it.
     fn count_operation(&mut self) -> io::Result<()> {
         self.operations += 1;
+        if let Some((operation, free_bytes)) = self.squeeze
+            && operation == self.operations
+        {
+            self.capacity = Some(self.used_bytes() + free_bytes);
+        }
+
         match self.injected_fault {
             Some(fault) if self.operations > fault.after_operation => {
                 if fault.once {

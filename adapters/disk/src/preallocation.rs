@@ -545,13 +545,14 @@ impl Preallocation {
     }
 
     /// Creates the file `name` and durably fills it with `bytes` zeros, in chunks. Fails early if the log is
-    /// closing.
+    /// closing, or if other files take the space.
     fn write_zeros(&self, name: &str, bytes: u64) -> io::Result<()> {
         // Checks the free space first. Writing a file that does not fit would fill the disk, and other writes
         // would fail until the file is deleted.
-        if self.directory.free_bytes()? < bytes {
+        let Some(surplus_bytes) = self.directory.free_bytes()?.checked_sub(bytes) else {
             return Err(io::ErrorKind::StorageFull.into());
-        }
+        };
+        let margin_bytes = bytes.min(surplus_bytes / 2);
 
         drop(self.directory.create(name)?);
         // Reopens the file for direct writes. The zeros are never read, so caching them would only cost time
@@ -564,6 +565,12 @@ impl Preallocation {
             if self.lock().is_closing {
                 return Err(io::Error::other("the log is closing"));
             }
+            // The log can wait for space, but a state on the same disk stops its node.
+            // Rule disk.zeros.yield: Preallocation ends early if the disk fills up meanwhile.
+            if offset > 0 && self.directory.free_bytes()? < bytes - offset + margin_bytes {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+
             let chunk = &zeros[..SYNC_INTERVAL_BYTES.min(bytes - offset) as usize];
             if (chunk.len() as u64).is_multiple_of(SECTOR_BYTES) {
                 file.write_durably(chunk, offset)?;

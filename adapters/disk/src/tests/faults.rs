@@ -114,6 +114,29 @@ fn full_disk_rejects_a_record_without_data_loss() {
 }
 
 #[test]
+fn preallocation_leaves_the_last_space_to_other_files() {
+    const MIB: u64 = 1 << 20;
+    let options = Options { first_segment_bytes: 8 * MIB, segment_bytes: 8 * MIB, ..SMALL_OPTIONS };
+
+    // The rest of the segment does not fit, or just fits.
+    for free_bytes in [4 * MIB, 8 * MIB] {
+        let disk = MemoryDisk::new();
+        let (mut log, _) = disk.open_log(IDENTITY, options).unwrap();
+        let written_before = disk.written_bytes();
+
+        // Records wait in memory, so the next operations are those of the preallocation.
+        let squeezed_at = disk.operations() + 3;
+        disk.squeeze_at(squeezed_at, free_bytes);
+        while disk.operations() < squeezed_at {
+            log.append(0, &[1; LONG]).unwrap();
+        }
+
+        assert!(disk.written_bytes() - written_before <= 2 * MIB);
+        log.sync().unwrap();
+    }
+}
+
+#[test]
 fn checkpoint_succeeds_on_a_full_disk_and_frees_space() {
     let disk = MemoryDisk::new();
     let (mut log, _) = open(&disk).unwrap();
