@@ -146,6 +146,8 @@ class Scenario:
             until("a large write is acknowledged", lambda: self.program.write_next(node, "x" * 500_000))
             if is_long():
                 break
+        # The node would give up an unfinished segment, and then have so much space that it keeps its log.
+        until("the next segment is preallocated", lambda: not any(node.data.glob("*zeros-*")))
         oldest = segments()[0]
         with contextlib.ExitStack() as ballast:
             fill = lambda: ballast.enter_context(node.disk.filled(free_bytes=MIN_LOG_BYTES * 5 // 4))
