@@ -43,6 +43,8 @@ pub(super) struct Shrinking {
     idle_delay: Duration,
     /// The log has shrunk since `active_at`.
     has_shrunk: bool,
+    /// The log has ended its long segment, and needs checkpoints to delete it. It asks only once.
+    are_checkpoints_due: bool,
     /// The largest size of the state since this module last asked for snapshots. `u64::MAX` if it is unknown.
     peak_state_bytes: u64,
 }
@@ -55,6 +57,7 @@ impl Shrinking {
             active_at: now,
             idle_delay: MIN_IDLE_DELAY,
             has_shrunk: false,
+            are_checkpoints_due: false,
             peak_state_bytes: u64::MAX,
         }
     }
@@ -112,6 +115,7 @@ impl<S: Service> RawNode<S> {
             return;
         }
 
+        self.checkpoint_if_due();
         self.compact_if_worthwhile(space, 0);
         self.outputs.service.on_light_load(self.now, space);
 
@@ -126,6 +130,11 @@ impl<S: Service> RawNode<S> {
 
     /// Provides what the storage needs in order to shrink.
     pub(super) fn on_shrink_step(&mut self, step: ShrinkStep) {
+        // Checkpoints that a node cannot write now follow in a later period.
+        if step == ShrinkStep::Checkpoints {
+            self.shrinking.are_checkpoints_due = true;
+        }
+
         let Some(space) = self.disk else { return };
         if !self.may_shrink() {
             return;
@@ -134,10 +143,15 @@ impl<S: Service> RawNode<S> {
         match step {
             ShrinkStep::Nothing => {}
             ShrinkStep::Snapshots { freed_bytes } => self.compact_if_worthwhile(&space, freed_bytes),
-            ShrinkStep::Checkpoints => {
-                self.shrinking.has_shrunk = true;
-                self.machine.checkpoint(self.now);
-            }
+            ShrinkStep::Checkpoints => self.checkpoint_if_due(),
+        }
+    }
+
+    fn checkpoint_if_due(&mut self) {
+        if self.shrinking.are_checkpoints_due {
+            self.shrinking.are_checkpoints_due = false;
+            self.shrinking.has_shrunk = true;
+            self.machine.checkpoint(self.now);
         }
     }
 
