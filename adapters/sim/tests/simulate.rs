@@ -299,7 +299,7 @@ fn endless_outputs_and_steps_are_reported() {
     let report = |mistake| panic_of(move || Simulation::new(0, 3, no_faults()).check(|_| proposers(mistake)));
     assert!(report(Mistake::PollsForEver).contains("a bounded number of outputs"));
     for mistake in [Mistake::StaysDue, Mistake::Echoes] {
-        assert!(report(mistake).contains("a run ends within the limit of steps"));
+        assert!(report(mistake).contains("the run has exceeded its limit of steps"));
     }
 }
 

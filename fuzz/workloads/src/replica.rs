@@ -48,7 +48,8 @@ pub(super) const NOT_OF_REPLICAS: &[Fault] = {
 /// Even seeds keep the state in memory, and odd ones on disk. One seed in eight has an operator, who may
 /// replace the whole cluster.
 pub(super) fn run(simulation: Simulation) -> Outcome {
-    if simulation.seed() % 8 == 6 {
+    // The operator's scenarios cut no power after their writes, so they would not expose a lying disk.
+    if simulation.seed() % 8 == 6 && !simulation.faults().disk.loses_synced_writes {
         succession::run(simulation)
     } else if simulation.seed().is_multiple_of(2) {
         check::<Digest>()

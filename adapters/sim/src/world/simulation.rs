@@ -167,6 +167,12 @@ impl Simulation {
         self.nodes
     }
 
+    /// The faults of the run.
+    #[must_use]
+    pub const fn faults(&self) -> &Faults {
+        &self.faults
+    }
+
     /// The source of its decisions, for settings that the seed or the fuzzer should choose.
     pub const fn rng(&mut self) -> &mut SimRng {
         &mut self.rng
