@@ -3,6 +3,7 @@
 
 mod connections;
 mod files;
+mod shards;
 
 use crate::tape::Tape;
 use quorate::{EntryMeta, Event, State, Timestamp};
@@ -30,10 +31,18 @@ enum Source {
     Backup,
     Identity,
     RedbSnapshot,
+    ShardsBackup,
 }
 
-const SOURCES: [Source; 6] =
-    [Source::Client, Source::Peer, Source::Fleet, Source::Backup, Source::Identity, Source::RedbSnapshot];
+const SOURCES: [Source; 7] = [
+    Source::Client,
+    Source::Peer,
+    Source::Fleet,
+    Source::Backup,
+    Source::Identity,
+    Source::RedbSnapshot,
+    Source::ShardsBackup,
+];
 
 struct Run<N> {
     nodes: Nodes<N>,
@@ -41,14 +50,16 @@ struct Run<N> {
     input: Vec<u8>,
 }
 
-/// The first byte selects the [`Source`], and the others select the changes.
+/// The first byte selects the origin of the altered bytes, and the others select the changes.
 pub fn run(bytes: &[u8]) {
     let mut tape = Tape::new(bytes);
     let source = tape.choose(&SOURCES);
-    let outcome = if source == Source::Fleet {
-        nodes::run(Run::<Fleet<Simulated>>::new(source, tape.rest()))
-    } else {
-        nodes::run(Run::<SumNode>::new(source, tape.rest()))
+    let outcome = match source {
+        Source::Fleet => nodes::run(Run::<Fleet<Simulated>>::new(source, tape.rest())),
+        Source::ShardsBackup => nodes::run(Run::<shards::AssignmentNode>::new(source, tape.rest())),
+        Source::Client | Source::Peer | Source::Backup | Source::Identity | Source::RedbSnapshot => {
+            nodes::run(Run::<SumNode>::new(source, tape.rest()))
+        }
     };
     assert_eq!(outcome.violation, None, "{source:?}");
 }
@@ -132,7 +143,7 @@ impl Program for Run<SumNode> {
                 let reply = self.node(0).expect("it runs").command(1).await;
                 ensure(reply.is_ok(), "the node serves", || format!("{reply:?}"))
             }
-            Source::Peer | Source::Fleet => self.use_client().await,
+            Source::Peer => self.use_client().await,
             Source::Backup => {
                 self.use_client().await?;
                 files::restore_backup(self, tape).await;
@@ -151,6 +162,7 @@ impl Program for Run<SumNode> {
                 files::restore_redb(&self.host(0).directory.join("redb"), tape);
                 Ok(())
             }
+            Source::Fleet | Source::ShardsBackup => unreachable!("these run other nodes"),
         }
     }
 }

@@ -33,9 +33,7 @@ pub async fn restore_backup(run: &Rc<Run<SumNode>>, mut tape: Tape<'_>) {
     let path = run.backup_file(0);
     run.node(0).expect("it runs").backup(&path, None).await.expect(WORKS);
 
-    // The header, the head and the body. An empty block follows each of the last two.
-    let mut reader = open_blocks(File::open(&path).expect(WORKS), None).expect("a valid backup");
-    let mut blocks = [(); 5].map(|()| reader.next_block().expect("a valid backup"));
+    let mut blocks = read_backup(&path);
     if tape.flag() {
         add_to_journal(&mut blocks[3], tape.length_prefixed_bytes());
     }
@@ -44,16 +42,27 @@ pub async fn restore_backup(run: &Rc<Run<SumNode>>, mut tape: Tape<'_>) {
         alter(&mut tape, &mut blocks[block]);
     }
 
-    let mut writer = BackupWriter::new(Vec::new(), None).expect("a vector is never full");
-    for block in blocks {
-        writer.write_block(&block).expect("a vector is never full");
-    }
-    fs::write(&path, writer.finish().expect("a vector is never full")).expect(WORKS);
+    fs::write(&path, encode_backup(&blocks)).expect(WORKS);
 
     run.wipe(0);
     let origin = Origin::Backup(path);
     let _ =
         run.start_with(0, async { run.bootstrap_from(0, run.builder(0).alone(), &origin)?.start().await });
+}
+
+/// The header, the head and the body of a small backup. An empty block follows each of the last two.
+pub fn read_backup(path: &Path) -> [Vec<u8>; 5] {
+    let mut reader = open_blocks(File::open(path).expect(WORKS), None).expect("a valid backup");
+    [(); 5].map(|()| reader.next_block().expect("a valid backup"))
+}
+
+/// A file with these blocks, and a valid checksum.
+pub fn encode_backup(blocks: &[Vec<u8>]) -> Vec<u8> {
+    let mut writer = BackupWriter::new(Vec::new(), None).expect("a vector is never full");
+    for block in blocks {
+        writer.write_block(block).expect("a vector is never full");
+    }
+    writer.finish().expect("a vector is never full")
 }
 
 fn add_to_journal(body: &mut Vec<u8>, record: &[u8]) {
