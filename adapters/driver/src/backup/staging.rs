@@ -22,7 +22,7 @@ pub fn all_or_nothing<T, E: From<io::Error>>(
     write: impl FnOnce(&Path) -> Result<T, E>,
 ) -> Result<T, E> {
     let has_existed = directory.exists();
-    let _lock = DirectoryLock::new(directory).map_err(io::Error::other)?;
+    let lock = DirectoryLock::new(directory).map_err(io::Error::other)?;
     check_not_interrupted(directory)?;
     if quorate_disk::owner(directory).map_err(io::Error::other)?.is_some() {
         return Err(
@@ -44,6 +44,8 @@ pub fn all_or_nothing<T, E: From<io::Error>>(
     // Rule recover.failure: A recovery that fails leaves no file behind.
     if result.is_err() {
         fs::remove_file(directory.join(DirectoryLock::FILE))?;
+        // On Windows, a deleted file may stay in its directory until it is closed.
+        drop(lock);
         if !has_existed {
             fs::remove_dir(directory)?;
         }
