@@ -41,6 +41,7 @@
 //! ```
 
 mod compaction;
+mod file;
 mod key;
 mod row;
 mod store;
@@ -67,6 +68,7 @@ use serde::{Deserialize, Serialize};
 use super::short_name;
 use super::{DamagedState, Error, Refusal, ReplicaHandle, StateError, StateMachine, StateWriter};
 use compaction::Compaction;
+use file::DatabaseFile;
 use row::{Row, TRAILER_BYTES};
 use store::{Batch, Committed, Guard, ROWS, Source, Store, failed};
 
@@ -214,7 +216,12 @@ impl<T: RedbState> Redb<T> {
 
         let guard = Guard::default();
         guard.run(|| {
-            let database = Database::builder().set_cache_size(T::CACHE_BYTES).open(&file).map_err(failed)?;
+            // An empty file becomes a database without tables, which counts as damage below.
+            let backend = DatabaseFile::open(&file)?;
+            let database = Database::builder()
+                .set_cache_size(T::CACHE_BYTES)
+                .create_with_backend(backend)
+                .map_err(failed)?;
             Ok(Self {
                 open: None,
                 committed: Some(read_rows(&database)?),

@@ -442,3 +442,14 @@ fn flipped_bit_in_a_page_gives_no_wrong_row() -> Result<()> {
     assert!(noticed > 50, "{noticed}");
     Ok(())
 }
+
+#[test]
+fn emptied_file_is_damage_at_each_start() {
+    let directory = tempfile::tempdir().unwrap();
+    File::create(directory.path().join(FILE)).unwrap();
+
+    for _ in 0..2 {
+        let error = Redb::<Plain>::open(directory.path()).unwrap_err();
+        assert!(error.is::<DamagedState>(), "{error}");
+    }
+}
