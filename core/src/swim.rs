@@ -81,7 +81,7 @@ pub struct Swim<S: Space, const MEMBERS: usize> {
     has_forgotten: bool,
     /// Forgotten members that may be behind a partition, the latest first.
     spare_contacts: heapless::Vec<NodeId, { absent::MAX_SPARE_CONTACTS }>,
-    /// The sender of the last disputed claim, and the member that the sender believes to be alive.
+    /// The sender of the last disputed claim, and the member that the sender believes to be running.
     dispute: Option<(NodeId, NodeId)>,
     verifications_left: u8,
     probe: ActiveProbe,
@@ -90,7 +90,6 @@ pub struct Swim<S: Space, const MEMBERS: usize> {
     gossip_at: Instant,
     /// Lifeguard's local health multiplier, minus 1. It rises when this node seems to be slow or cut off.
     health_score: u8,
-    has_left: bool,
     outbox: S::Requests<(NodeId, MessageKind)>,
     /// The claims in the last message. `last_message` is that message's number.
     updates: S::RequestSlots<Update>,
@@ -161,7 +160,6 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             round: 0,
             gossip_at: now,
             health_score: 0,
-            has_left: false,
             outbox: S::Requests::default(),
             updates: S::RequestSlots::default(),
             last_message: 0,
@@ -298,7 +296,6 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             return;
         }
 
-        // A claim is disputed if it calls a member alive that this node considers dead or may have forgotten.
         // This node verifies one disputed claim per message with a ping. The claim is chosen at random, so
         // that stale claims cannot keep a true claim from being verified.
         let mut disputed = None;
@@ -383,6 +380,10 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         }
         if update.status == Status::Suspect {
             member.accuse(update.accuser.unwrap_or(from));
+        }
+        // Rule swim.leave: A departure is remembered, for the members that its gossip misses.
+        if update.is_departure() {
+            member.has_left = true;
         }
 
         // Move the member to the end, to keep the dead in the order of their deaths.
@@ -485,7 +486,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             if let Some(member) = self.members.get(position)
                 && self.suspicion_deadline(member, running).is_some_and(|deadline| deadline <= time)
             {
-                let death = Update { status: Status::Dead, ..member.to_update() };
+                let death = Update { status: Status::Dead, accuser: None, ..member.to_update() };
                 self.on_update(self.config.id, &death);
             }
         }
@@ -572,7 +573,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
     ///
     /// 1. this member;
     /// 2. the recipient, if it has to refute a claim;
-    /// 3. a dead member that the recipient believes to be alive;
+    /// 3. a dead member that the recipient believes to be running;
     /// 4. the latest changes;
     /// 5. the running members that were reported longest ago.
     fn select_updates(&mut self, to: NodeId) {
@@ -601,12 +602,9 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
 
             let mut update = member.to_update();
             // Rule swim.dispute: An old death is passed on only as a suspicion, since the recipient may still
-            // be in contact with that member.
-            if member.is_long_dead() && member.id != to {
+            // be in contact with that member. That is impossible if the member has left.
+            if member.is_long_dead() && !member.has_left && member.id != to {
                 update.status = Status::Suspect;
-            }
-            if self.has_left && member.id == own_id {
-                update.status = Status::Dead;
             }
 
             // Rule swim.message: A message does not exceed its limit.
@@ -633,7 +631,7 @@ impl<S: Space, const MEMBERS: usize> Machine for Swim<S, MEMBERS> {
     type Event<'a> = Event;
 
     fn request(&mut self, _: Instant, Leave: Leave) -> Result<(), Infallible> {
-        self.has_left = true;
+        self.own_mut().has_left = true;
         self.send_to_some(MessageKind::Gossip, self.config.id);
         Ok(())
     }
@@ -641,7 +639,7 @@ impl<S: Space, const MEMBERS: usize> Machine for Swim<S, MEMBERS> {
     fn handle(&mut self, now: Instant, input: Input<Message<'_>>) {
         self.advance(now);
         match input {
-            Input::Message { .. } | Input::Wake if self.has_left => {}
+            Input::Message { .. } | Input::Wake if self.own().has_left => {}
             Input::Message { from, .. } if from == self.config.id => self.counters.invalid_messages += 1,
             Input::Message { from, message } => self.on_message(from, &message),
             Input::Saved(receipt) => _ = self.ledger.accept(receipt),
@@ -676,7 +674,7 @@ impl<S: Space, const MEMBERS: usize> Machine for Swim<S, MEMBERS> {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        if self.has_left || !self.ledger.is_durable(self.ledger.epoch()) {
+        if self.own().has_left || !self.ledger.is_durable(self.ledger.epoch()) {
             return None;
         }
 

@@ -45,15 +45,19 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
     }
 
     /// Returns true if the claim says that a member is alive, although this node considers it dead or may
-    /// have forgotten it. A claim about an unknown member is disputed only if the table has space for that
-    /// member.
+    /// have forgotten it, or if it only suspects a member that has left. A claim about an unknown member is
+    /// disputed only if the table has space for that member.
     pub(super) fn is_disputed(&self, update: &Update) -> bool {
-        let has_space = || self.members.len() < MEMBERS || self.dead().next().is_some();
-        update.status == Status::Alive
-            && self.member(update.member).map_or_else(has_space, |member| !member.is_running())
+        match (update.status, self.member(update.member)) {
+            (Status::Alive, Some(member)) => !member.is_running(),
+            (Status::Alive, None) => self.members.len() < MEMBERS || self.dead().next().is_some(),
+            // Rule swim.leave.suspect: A member that suspects one that has left is told of the departure.
+            (Status::Suspect, Some(member)) => member.has_left,
+            (Status::Suspect, None) | (Status::Dead, _) => false,
+        }
     }
 
-    /// Pings `member` to check the claim of `claimant` that the member is alive. Only `MAX_VERIFICATIONS`
+    /// Pings `member` to check the claim of `claimant` that the member is running. Only `MAX_VERIFICATIONS`
     /// such pings are sent in each probe interval.
     pub(super) fn verify(&mut self, claimant: NodeId, member: NodeId) {
         self.dispute = Some((claimant, member));

@@ -35,6 +35,8 @@ pub struct Member {
     pub status: Status,
     /// Members whose own probe of this member has failed. Empty unless the member is suspected.
     pub(super) accusers: heapless::Vec<NodeId, { Self::MAX_ACCUSERS }>,
+    /// True if the member has announced its own death. Unlike the result of a timeout, this is certain.
+    pub(super) has_left: bool,
     pub(super) changed_at: Instant,
     /// Number of messages that have reported the last change.
     pub(super) transmissions: u8,
@@ -56,6 +58,7 @@ impl Member {
             incarnation,
             status: Status::Alive,
             accusers: heapless::Vec::new(),
+            has_left: false,
             changed_at: now,
             transmissions: 0,
             last_message: 0,
@@ -96,6 +99,7 @@ impl Member {
 
         self.incarnation = incarnation;
         self.status = status;
+        self.has_left = false;
         self.changed_at = now;
         self.transmissions = 0;
         self.accusers.clear();
@@ -115,8 +119,13 @@ impl Member {
 
     /// The claim about this member in the next message. Consecutive messages name the accusers in turn.
     pub(super) fn to_update(&self) -> Update {
+        let (member, incarnation) = (self.id, self.incarnation);
+        if self.has_left {
+            return Update { member, incarnation, status: Status::Dead, accuser: Some(member) };
+        }
+
         let position = usize::from(self.transmissions).checked_rem(self.accusers.len());
         let accuser = position.and_then(|position| self.accusers.get(position)).copied();
-        Update { member: self.id, incarnation: self.incarnation, status: self.status, accuser }
+        Update { member, incarnation, status: self.status, accuser }
     }
 }

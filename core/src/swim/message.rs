@@ -67,7 +67,7 @@ pub struct Update {
     pub incarnation: Incarnation,
     /// The status of the member in that incarnation.
     pub status: Status,
-    /// A member whose own probe of a suspected member failed.
+    /// For a suspect, a member whose own probe of it failed. A member that has left is its own accuser.
     pub accuser: Option<NodeId>,
 }
 
@@ -77,6 +77,11 @@ impl Update {
 
     pub(super) const fn rank(&self) -> (Incarnation, Status) {
         (self.incarnation, self.status)
+    }
+
+    /// Returns true if the member has announced its own death.
+    pub(super) fn is_departure(&self) -> bool {
+        self.status == Status::Dead && self.accuser == Some(self.member)
     }
 
     /// Length of the encoding. A number takes one byte for each seven bits.

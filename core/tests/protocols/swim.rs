@@ -8,7 +8,7 @@ use crate::driver::{Driver, Envelope, node};
 use fleet::Fleet;
 use quorate::codec::Malformed;
 use quorate::space::{Fixed, Heap};
-use quorate::swim::{Config, Event, Incarnation, Message, MessageKind, Probe, Status, Swim, Update};
+use quorate::swim::{Config, Event, Incarnation, Leave, Message, MessageKind, Probe, Status, Swim, Update};
 use quorate::{
     Batch, ClusterId, DurableMachine, Input, Instant, Machine, NodeId, Output, RestoreError, StoredState,
 };
@@ -109,6 +109,44 @@ fn member_is_alive_after_a_restart() {
     let last = take_events(&mut fleet).into_iter().rfind(|event| event.member == node(3)).expect("an event");
     let incarnation = Incarnation { starts: 2, refutations: 0 };
     assert_eq!(last, Event { member: node(3), incarnation, status: Status::Alive });
+}
+
+/// A fleet that member 3 has left. The gossip has ended without reaching member 1.
+fn fleet_with_a_missed_departure() -> Fleet<Inline, 16> {
+    let mut fleet = complete_fleet(8);
+    fleet.lose(|sent| sent.to == 1);
+    let now = fleet.now;
+    let Ok(()) = fleet.node_mut(3).request(now, Leave);
+    fleet.drain(3);
+    fleet.advance(Duration::from_millis(900));
+    fleet.crash(3);
+    fleet.heal();
+
+    assert_eq!(status(fleet.node(1), 3), Some(Status::Alive));
+    fleet
+}
+
+#[test]
+fn member_that_has_missed_a_departure_waits_for_no_suspicion() {
+    for belief in [claim(3, 1, 0, Status::Alive), suspicion(3, 1)] {
+        let mut fleet = fleet_with_a_missed_departure();
+        let now = fleet.now;
+        tell(fleet.node_mut(1), now, 2, MessageKind::Gossip, &[belief]);
+
+        // A suspicion lasts for at least four seconds.
+        fleet.advance(seconds(3));
+        assert_eq!(fleet.opinions(3), [Some(Status::Dead); 7], "{belief:?}");
+    }
+}
+
+#[test]
+fn member_that_has_left_can_return() {
+    let mut fleet = fleet_with_a_missed_departure();
+    fleet.restart(3);
+    fleet.advance(seconds(30));
+
+    assert!(fleet.is_complete());
+    assert_eq!(fleet.node(3).incarnation(), Incarnation { starts: 2, refutations: 0 });
 }
 
 #[test]
