@@ -510,6 +510,11 @@ impl Timers {
 impl<N: Drivable, I: Io> Drop for Driver<N, I> {
     fn drop(&mut self) {
         self.node.stop(StopReason::Killed);
+
+        // The order in which a map drops its values depends on the version of Rust. Peers and callers notice
+        // these drops, so a simulation repeats only if their order is fixed.
+        std::mem::take(&mut self.sockets).into_values().for_each(drop);
+        std::mem::take(&mut self.timers.by_deadline).into_values().for_each(drop);
     }
 }
 

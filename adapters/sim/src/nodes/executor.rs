@@ -67,7 +67,9 @@ impl Executor {
         let (aborted, others): (BTreeMap<_, _>, _) =
             self.tasks.take().into_iter().partition(|(_, task)| is_owner(task.owner));
         self.tasks.replace(others);
-        drop(aborted);
+
+        // The order in which a map drops its values depends on the version of Rust.
+        aborted.into_values().for_each(drop);
     }
 
     /// Takes the next task that is woken, and advances the time as far as that needs.
