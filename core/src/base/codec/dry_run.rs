@@ -15,8 +15,8 @@ use serde::de::{Deserialize, DeserializeSeed, Deserializer, MapAccess, SeqAccess
 
 /// The crates whose collections accept any number of any items.
 const PLAIN_CRATES: [&str; 7] = ["serde", "serde_core", "hashbrown", "indexmap", "im", "imbl", "rpds"];
-/// The types that only wrap the value that they decode.
-const POINTERS: [&str; 2] = ["alloc::boxed::Box", "alloc::sync::Arc"];
+/// The types of `alloc` that only wrap the value that they decode. Their modules depend on the compiler.
+const POINTERS: [&str; 2] = ["Box", "Arc"];
 
 type Input<'de> = postcard::Deserializer<'de, postcard::de_flavors::Slice<'de>>;
 
@@ -44,7 +44,7 @@ impl<'i, 'de> DryRun<'i, 'de> {
         let visitor = type_name::<V>();
         let origin = visitor.trim_start_matches('<').split(':').next().unwrap_or_default();
         let is_derived = || visitor.contains("::de::Deserialize") && visitor.contains("::__Visitor");
-        let pointee = POINTERS.iter().find_map(|pointer| parameter_of(pointer, self.wanted));
+        let pointee = pointee_of(self.wanted);
 
         // Rule encoding.dry.converted: A value that is converted to another type is decoded whole.
         let is_unconverted = type_name::<V::Value>() == pointee.unwrap_or(self.wanted);
@@ -59,9 +59,11 @@ impl<'i, 'de> DryRun<'i, 'de> {
     }
 }
 
-/// Returns `T` if `name` is `generic<T>`.
-fn parameter_of(generic: &str, name: &'static str) -> Option<&'static str> {
-    name.strip_prefix(generic)?.strip_prefix('<')?.strip_suffix('>')
+/// Returns `T` if `name` is that of one of the [`POINTERS`] to `T`.
+fn pointee_of(name: &str) -> Option<&str> {
+    let (path, parameter) = name.strip_prefix("alloc::")?.strip_suffix('>')?.split_once('<')?;
+    let (_, pointer) = path.rsplit_once("::")?;
+    POINTERS.contains(&pointer).then_some(parameter)
 }
 
 /// Methods for values that are always decoded whole.
@@ -205,6 +207,14 @@ mod tests {
     fn plain_collections_stay_empty() {
         assert!(is_decodable::<Shop>(&SHOP));
         assert_eq!(decode(&mut Input::from_bytes(&SHOP), PhantomData), Ok(Shop::default()));
+    }
+
+    #[test]
+    fn pointer_is_known_in_any_module_of_alloc() {
+        assert_eq!(pointee_of("alloc::sync::Arc<shop::Stock<u8>>"), Some("shop::Stock<u8>"));
+        assert_eq!(pointee_of("alloc::rcs::arc::Arc<u8>"), Some("u8"));
+        assert_eq!(pointee_of("alloc::vec::Vec<alloc::boxed::Box<u8>>"), None);
+        assert_eq!(pointee_of("shop::checked::Arc<u8>"), None);
     }
 
     #[test]
