@@ -426,6 +426,27 @@ mod tests {
     }
 
     #[test]
+    fn frame_of_an_earlier_boot_is_dropped_despite_its_higher_counter() {
+        let mut admission = Admission::default();
+        admission.lineage.begin(1);
+        admission.lineage.confirm([]);
+        let mut peer = Lineage::<1>::default();
+        peer.begin(2);
+        peer.confirm([]);
+
+        let own_claim = admission.lineage.claim(PEER, None);
+        _ = peer.on_claim(NodeId::new(1), &own_claim);
+        let claim = peer.claim(NodeId::new(1), Some(&own_claim));
+        let answer = Greeting { claim, ..greeting(&mut admission) };
+        assert!(admission.on_greeting(&header(2, 5), &answer).is_ok());
+        admission.is_unsaved = false;
+
+        let frame = |boot, counter| FrameHeader { kind: MessageKind::Peer, ..header(boot, counter) };
+        assert_eq!(admission.on_frame(&frame(1, 900)), Err(DropReason::StaleIncarnation));
+        assert_eq!(admission.on_frame(&frame(2, 6)), Ok(Sender::Peer));
+    }
+
+    #[test]
     fn claim_that_was_held_back_is_dropped_after_a_later_frame() {
         let mut admission = Admission::default();
         let first = greeting(&mut admission);

@@ -78,6 +78,22 @@ async fn append(node: &ReplicaHandle<List>, count: u32) {
 }
 
 #[test]
+fn command_times_out_while_the_last_write_of_a_damaged_node_hangs() {
+    let (mut nodes, [_, follower, _]) = Nodes::start();
+    nodes.set_cut(1, true);
+    let mut command = pin!(follower.command(7));
+    assert_eq!(command.as_mut().now_or_never(), None);
+    nodes.run_for(TIMEOUT / 20);
+
+    nodes.hung_log = Some(1);
+    nodes.control(1, Control::Report(Fact::Damage));
+    nodes.run_for(TIMEOUT * 3 / 2);
+
+    let error = command.now_or_never().expect("it has ended").expect_err("the node is cut off");
+    assert!(error.may_have_taken_effect(), "{error}");
+}
+
+#[test]
 fn entries_wait_in_the_log_while_the_backlog_is_full() {
     let (mut nodes, [leader, follower, _]) = Nodes::start();
     let before = nodes.progress(1).delivered;

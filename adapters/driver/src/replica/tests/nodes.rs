@@ -41,6 +41,8 @@ pub(super) struct Nodes {
     pub(super) job_times: [Duration; 3],
     /// The time that each node takes to encode or hash its state, on any thread.
     pub(super) walk_times: [Duration; 3],
+    /// The node whose writes to the log never end.
+    pub(super) hung_log: Option<usize>,
 }
 
 struct Host {
@@ -64,6 +66,7 @@ impl Nodes {
             now: Instant::default(),
             job_times: Default::default(),
             walk_times: Default::default(),
+            hung_log: None,
         };
         nodes.run_for(2 * TIMEOUT);
         for at in 1..3 {
@@ -178,6 +181,7 @@ impl Nodes {
             Action::Run(Queue::Application, job) if !self.job_times[at].is_zero() => {
                 self.hosts[at].job = Some((job, self.now));
             }
+            Action::Run(Queue::Log, _) if self.hung_log == Some(at) => {}
             Action::Run(_, job) => {
                 WALK.set(None);
                 let done = job.run();

@@ -106,7 +106,10 @@ fn log_delivers_more_entries_during_a_long_pause() {
     let paused = begin_snapshots(&mut nodes, &handles[0]);
     let other = (paused + 1) % 3;
 
-    nodes.complete(append(&handles[other], 4 * BACKLOG_ENTRIES as u32));
+    // Concurrent commands would share one entry.
+    for _ in 0..4 * BACKLOG_ENTRIES {
+        nodes.complete(append(&handles[other], 1));
+    }
     nodes.run_for(TIMEOUT / 4);
     assert_eq!(nodes.progress(paused).delivered, nodes.progress(other).delivered);
 }

@@ -173,7 +173,8 @@ impl Succession {
         self.await_members().await?;
 
         for node in self.all().map(|at| self.running(at)) {
-            fails(node.command_with_key("poison", Command::Panic).await, "skipped", "a retry is refused")?;
+            let retry = node.command_with_key("poison", Command::Panic).await;
+            fails(retry, "an operator has skipped", "a retry is refused")?;
             let state = node.read(move |counter| (counter.count, counter.ticks.contains(&position))).await;
             let is_right = state == Ok((acknowledged + 2, true));
             ensure(is_right, "a recovery skips nothing but its command", || {
