@@ -56,7 +56,7 @@ pub struct Builder<N: NodeKind> {
 pub trait NodeKind: Sized + Send + 'static {
     /// The runtime on which the node runs.
     type Runtime: Runtime;
-    #[doc(hidden)]
+    /// The settings that only this type of node has. The methods of its [`Builder`] set them.
     type Settings: Send;
 
     #[doc(hidden)]
