@@ -1,7 +1,7 @@
 //! A replicated lock service on three nodes without an allocator, with lost frames and crashing nodes.
 //!
 //! The machines, their storage and the frames between them have a fixed size. The same program runs on an
-//! emulated chip and must give the same digests (`adapters/boards/sizes`).
+//! emulated chip and must give the same digests (`adapters/radio/templates/sizes`).
 //!
 //! ```text
 //! cargo run -p quorate --example no_alloc

@@ -1,6 +1,7 @@
 //! Drivers, models and applications that the tests, benchmarks and fuzz targets of several packages share.
 //!
-//! Without features, this crate needs no allocator: `adapters/boards/sizes` runs [`world`] on a chip.
+//! Without features, this crate needs no allocator: `adapters/radio/templates/sizes` runs [`world`] on a
+//! chip.
 //!
 //! The other features must not enable `alloc`. The tests of `quorate` and `quorate-radio` use them,
 //! so they would never run without `alloc`, and would not compile with `--cfg quorate_narrow`.

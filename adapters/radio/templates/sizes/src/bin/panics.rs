@@ -1,4 +1,4 @@
-//! The lock service with the locations of all panics, which `adapters/boards/sizes/sizes.py` lists.
+//! The lock service with the locations of all panics, which `adapters/radio/templates/sizes/sizes.py` lists.
 #![no_std]
 #![no_main]
 

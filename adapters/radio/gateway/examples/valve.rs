@@ -1,7 +1,7 @@
 //! Opens a valve of the template `valves`, through a bridge on a serial port. Board 0 closes all valves.
 
 #[expect(dead_code, reason = "a gateway needs only the state")]
-#[path = "../../boards/nrf52840/src/valves.rs"]
+#[path = "../../templates/nrf52840/src/valves.rs"]
 mod valves;
 
 use quorate_gateway::{Config, Gateway, Port};

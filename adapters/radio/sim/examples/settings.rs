@@ -7,7 +7,7 @@
 //! cargo run -p quorate-radio-sim --example settings
 //! ```
 
-#[path = "../../boards/nrf52840/src/bin/settings/firmware.rs"]
+#[path = "../../templates/nrf52840/src/bin/settings/firmware.rs"]
 mod firmware;
 
 use embassy_sync::{blocking_mutex::raw::NoopRawMutex, signal::Signal};

@@ -4,7 +4,7 @@
 //! cargo run --release -p quorate-radio-sim --example valves -- 2000
 //! ```
 
-#[path = "../../boards/nrf52840/src/valves.rs"]
+#[path = "../../templates/nrf52840/src/valves.rs"]
 mod valves;
 
 use embassy_futures::select::{Either3, select3};

@@ -36,9 +36,9 @@ pub use watchdog::SimulatedWatchdog;
 pub use world::World;
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/boards/guides/simulated-boards.md")]
+#[doc = include_str!("../../../../docs/boards/guides/simulated-boards.md")]
 struct Guide;
 
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/boards/guides/outputs.md")]
+#[doc = include_str!("../../../../docs/boards/guides/outputs.md")]
 struct OutputsGuide;
