@@ -18,8 +18,6 @@ from claims import until
 HOST = "127.0.0.1"
 # Time limit for anything a claim waits for; generous, since the machine may be busy.
 TIMEOUT = 60
-# More than the default, so that the claims cover transactions and sessions over several groups.
-GROUPS = 4
 # A port looks free until its node starts, and while that is down.
 TAKEN_PORTS = set()
 
@@ -38,9 +36,9 @@ def free_ports(count):
     raise RuntimeError("no ports are free")
 
 
-def led_by(view, group):
-    """The leader of a group in the output of `quorate status`."""
-    return next((one["leader"] for one in view["groups"] if one["group"] == group), None)
+def led_by(view):
+    """The leader in the output of `quorate status`."""
+    return view["groups"][0]["leader"] if view["groups"] else None
 
 
 class Node:
@@ -87,7 +85,7 @@ class Node:
 class Cluster:
     """The nodes of a cluster. Their processes end with the `with` block."""
 
-    def __init__(self, binary, directory, size=3, options=(), groups=GROUPS):
+    def __init__(self, binary, directory, size=3, options=()):
         directory.mkdir(exist_ok=True)
         ports = free_ports(2 * size)
         self.binary, self.peer_ports, self.commands = binary, ports[size:], []
@@ -95,7 +93,7 @@ class Cluster:
         self.nodes = [Node(at, binary, cluster, port, directory) for at, port in enumerate(ports[:size], 1)]
         for node, peer_port in zip(self.nodes, self.peer_ports):
             node.peer_port = peer_port
-            node.command += ["--groups", str(groups), *options]
+            node.command += options
 
     def __enter__(self):
         for node in self.nodes:
@@ -140,28 +138,20 @@ class Cluster:
         shown = self.status(node, "-o", "json")
         return json.loads(shown.stdout) if shown.stdout else None
 
-    def transactions(self):
-        """The output of `quorate transactions` with the first node."""
-        command = [self.binary, "transactions", "--connect", f"{HOST}:{self.nodes[0].port}", "-o", "json"]
-        shown = subprocess.run(
-            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=TIMEOUT
-        )
-        return json.loads(shown.stdout) if shown.stdout else None
-
-    def leader(self, group=0):
-        """The leader of a group, once all running nodes agree on it."""
+    def leader(self):
+        """The leader, once all running nodes agree on it."""
 
         def look():
             running = [node for node in self.nodes if node.runs()]
             views = [self.view(node) for node in running]
-            leaders = {view and led_by(view, group) for view in views}
+            leaders = {view and led_by(view) for view in views}
             reached = all(
                 view and sum(one["reachable"] for one in view["nodes"]) == len(running) for view in views
             )
             led = [node for node in running if leaders == {node.number}]
             return led[0] if reached and led else None
 
-        return until(f"all nodes agree on a leader of group {group}", look, TIMEOUT)
+        return until("all nodes agree on a leader", look, TIMEOUT)
 
     def others(self, node):
         return [other for other in self.nodes if other is not node]

@@ -1,13 +1,12 @@
-"""Example: a bank whose accounts are spread over the groups of a quorate cluster.
+"""Example: a bank whose accounts are keys of a quorate cluster.
 
     pip install redis
-    quorate dev --groups 4 --data bank-data
+    quorate dev
     python3 adapters/server/examples/bank.py 127.0.0.1:7411,127.0.0.1:7412,127.0.0.1:7413
 
 A transfer watches two accounts and moves money from one to the other if the balance allows it. It is one
-transaction, which takes effect in both groups or in neither. So the sum over all accounts never changes and
-no account is overdrawn, also if nodes fail. Audits read all accounts with one MGET. Exits with 1 if an audit
-finds another sum or an overdrawn account, or if the cluster has only one group.
+transaction, so the sum over all accounts never changes and no account is overdrawn, also if nodes fail.
+Audits read all accounts with one MGET. Exits with 1 if an audit finds another sum or an overdrawn account.
 """
 
 import argparse
@@ -56,7 +55,6 @@ class Bank:
     """The accounts, and counts of transfers, audits and retries."""
 
     def __init__(self, addresses, accounts):
-        # Without a {tag}, they are spread over all groups.
         self.addresses, self.accounts = addresses, [f"bank:account:{number}" for number in range(accounts)]
         self.lock, self.wrong = threading.Lock(), []
         self.counts = {"transfers": 0, "conflicts": 0, "poor": 0, "again": 0, "audits": 0}
@@ -133,10 +131,6 @@ def main():
     parser.add_argument("--seconds", type=float, default=10)
     arguments = parser.parse_args()
     bank = Bank(arguments.nodes.split(","), arguments.accounts)
-    groups = bank.try_until(Client(bank.addresses), lambda node: node.info()["groups"], 30)
-    if groups == 1:
-        return "no transfer would cross groups: start the cluster with `quorate dev --groups 4 --data DIR`"
-
     bank.open()
     until = time.monotonic() + arguments.seconds
     acts = [bank.transfer] * arguments.clients + [bank.audit] * arguments.auditors

@@ -5,7 +5,7 @@ import time
 
 
 from basics.bad_input import bad_input
-from basics.commands import channels, groups, protocols, sentinel, status, transactions
+from basics.commands import channels, many_keys, protocols, sentinel, status, transactions
 from basics.crashes import bank, kill_all, kill_the_leader, restart, without_a_quorum
 from basics.locks import expiry, lock_command, locks, scripts, table, tokens
 from claims import equal, until
@@ -33,7 +33,7 @@ def everything(claims, cluster, only_locks):
         return
     expiry(claims, one, two)
     transactions(claims, one, two)
-    groups(claims, one, two)
+    many_keys(claims, one, two)
     table(claims, one, two)
     lock_command(claims, cluster)
     protocols(claims, cluster.nodes[0])

@@ -1,13 +1,11 @@
 """Transactions, channels and the status of a healthy cluster."""
 
-import time
-
-from redis.exceptions import ResponseError, WatchError
+from redis.exceptions import WatchError
 from redis.sentinel import Sentinel
 
 from basics.locks import LONG
-from claims import equal, eventually, refused, until
-from cluster import GROUPS, HOST, TIMEOUT, led_by
+from claims import equal, eventually, refused
+from cluster import HOST, TIMEOUT, led_by
 
 # Digest of node-redlock's script that acquires several locks.
 CREATE_ALL = "96da70f7716f27d278a5218544df37fd8b0a5e4c"
@@ -35,23 +33,20 @@ def transactions(claims, one, two):
             equal(pipe.incr("pair:a").execute(), [101])
 
 
-def groups(claims, one, two):
-    """Requests for keys of several groups."""
+def many_keys(claims, one, two):
     keys = [f"spread:{number}" for number in range(40)]
-    with claims.claim(
-        "MSET writes keys of all groups at once, MGET reads them, and DEL and EXISTS count them"
-    ):
+    with claims.claim("MSET writes many keys at once, MGET reads them, and DEL and EXISTS count them"):
         assert one.mset({key: number for number, key in enumerate(keys)})
         equal(two.mget(keys), [b"%d" % number for number in range(40)])
         equal([two.exists(*keys), one.delete(*keys[:30]), two.exists(*keys)], [40, 30, 10])
-    with claims.claim("MULTI and EXEC over all groups take effect together and answer in order"):
+    with claims.claim("MULTI and EXEC on many keys take effect together and answer in order"):
         with one.pipeline(transaction=True) as pipe:
             for key in keys:
                 pipe.incrby(key, 7)
             replies = pipe.mget(keys).execute()
         equal(replies[:-1], [7] * 30 + [7 + number for number in range(30, 40)])
         equal(replies[-1], [b"%d" % reply for reply in replies[:-1]])
-    with claims.claim("EXEC over all groups does nothing when a watched key of one of them was changed"):
+    with claims.claim("EXEC on many keys does nothing when one watched key was changed"):
         for changed in keys[:8]:
             with one.pipeline() as pipe:
                 pipe.watch(*keys)
@@ -61,27 +56,18 @@ def groups(claims, one, two):
                     pipe.delete(key)
                 refused(WatchError, pipe.execute)
         equal(two.exists(*keys), 40)
-    with claims.claim(
-        "keys with the same {tag} are in one group: a script may take several of them inside MULTI"
-    ):
+    with claims.claim("a script takes several locks inside MULTI"):
         with one.pipeline(transaction=True) as pipe:
-            pipe.evalsha(CREATE_ALL, 2, "{tag}a", "{tag}b", "mine", 1000 * LONG)
+            pipe.evalsha(CREATE_ALL, 2, "lock:a", "lock:b", "mine", 1000 * LONG)
             equal(pipe.set("elsewhere", 1).execute(), [2, True])
-    with claims.claim(
-        "a script takes locks of all groups or none, and inside MULTI is refused with what to do"
-    ):
+    with claims.claim("a script takes all of its locks or none"):
         equal(two.evalsha(CREATE_ALL, 40, *(f"lock:{key}" for key in keys), "mine", 60_000), 40)
         equal(one.evalsha(CREATE_ALL, 3, "lock:free", "lock:free:2", "lock:spread:7", "mine", 60_000), 0)
         equal(one.exists("lock:free", "lock:free:2"), 0)
-        with one.pipeline(transaction=True) as pipe:
-            pipe.evalsha(CREATE_ALL, 40, *keys, "mine", 60_000)
-            reason = refused(ResponseError, pipe.execute)
-        assert "run it by itself" in reason, reason
-    with claims.claim("DBSIZE and INFO count the keys of all groups"):
+    with claims.claim("DBSIZE counts the keys that another node has written"):
         before = one.dbsize()
         one.mset({f"counted:{number}": 1 for number in range(20)})
         equal(two.dbsize(), before + 20)
-        equal(one.info()["groups"], GROUPS)
 
 
 def protocols(claims, node):
@@ -116,16 +102,7 @@ def sentinel(claims, nodes):
 
 
 def status(claims, cluster):
-    with claims.claim(
-        "each group is led by its preferred node, so that leaders are spread over all nodes"
-    ) as note:
-        start = time.monotonic()
-        led = lambda: [cluster.leader(group).number for group in range(GROUPS)]
-        until("they are", lambda: led() == [1 + group % 3 for group in range(GROUPS)], TIMEOUT)
-        note(f"after {time.monotonic() - start:.2f} s")
-    with claims.claim(
-        "quorate status -o json lists the leader of each group, and role and progress of each node"
-    ):
+    with claims.claim("quorate status -o json lists the leader, and role and progress of each node"):
 
         def shows():
             leader = cluster.leader()
@@ -148,17 +125,14 @@ def status(claims, cluster):
                         "version",
                     ],
                 )
-                equal([group["group"] for group in view["groups"]], list(range(GROUPS)))
-                equal(led_by(view, 0), leader.number)
+                equal(led_by(view), leader.number)
                 equal([node["id"] for node in view["nodes"]], [1, 2, 3])
                 for node, shown in zip(cluster.nodes, view["nodes"]):
                     equal(sorted(shown), ["address", "data_lost", "disk", "groups", "id", "reachable"])
                     equal((shown["address"], shown["reachable"]), (f"{HOST}:{node.port}", True))
-                    equal([group["group"] for group in shown["groups"]], list(range(GROUPS)))
                     for group in shown["groups"]:
                         equal(sorted(group), ["applied", "commit", "group", "leader", "role", "term"])
-                        led = led_by(view, group["group"])
-                        equal(group["role"], "leader" if node.number == led else "follower")
+                        equal(group["role"], "leader" if node is leader else "follower")
                         assert all(isinstance(group[name], int) for name in ("term", "commit", "applied")), (
                             group
                         )
@@ -171,7 +145,7 @@ def status(claims, cluster):
 
         def shows():
             lines[:] = cluster.status(cluster.nodes[0]).stdout.splitlines()
-            equal(len(lines), 1 + 3 * GROUPS)
+            equal(len(lines), 1 + len(cluster.nodes))
 
         eventually("it does", shows, TIMEOUT)
         equal(lines[0].split(), ["group", "node", "role", "term", "leader", "commit", "applied", "address"])

@@ -16,11 +16,11 @@ from redis.cluster import ClusterNode, RedisCluster
 
 from basics.locks import LONG, acquire, fence, open_session
 from claims import equal, eventually, refused, until
-from cluster import GROUPS, HOST, TIMEOUT
+from cluster import HOST, TIMEOUT, led_by
 
 # Maximum time without writes after the leader is killed; generous, since the machine may be busy.
 OUTAGE_SECONDS = 20
-# More than a group keeps in its log (64 MiB), so that a node needs a snapshot.
+# More than a node keeps in its log (64 MiB), so that a node needs a snapshot.
 OUTRUN_WRITES, OUTRUN_BYTES = 5_000, 16_000
 
 # Duration of the bank's transfers.
@@ -29,25 +29,23 @@ BANK = pathlib.Path(__file__).parents[2] / "examples" / "bank.py"
 
 
 def bank(claims, cluster):
-    """Transfers between accounts in different groups, while leaders die."""
+    """Transfers between accounts, while leaders die."""
     nodes = ",".join(f"{HOST}:{node.port}" for node in cluster.nodes)
     command = [sys.executable, str(BANK), nodes, "--seconds", str(BANK_SECONDS)]
     process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True)
     cluster.commands.append(process)
     equal(process.stdout.readline(), "open\n")
     end, killed = time.monotonic() + BANK_SECONDS - 4, []
-    with claims.claim("leaders of groups are killed while money is transferred, one after the other") as note:
+    with claims.claim("leaders are killed while money is transferred, one after the other") as note:
         while time.monotonic() < end:
             time.sleep(random.uniform(0.2, 1))
-            group = random.randrange(GROUPS)
-            leader = cluster.leader(group)
+            leader = cluster.leader()
             time.sleep(random.uniform(0, 0.3))
             leader.send(signal.SIGKILL)
             leader.ended()
-            killed.append(f"{leader.number} of group {group}")
+            killed.append(str(leader.number))
             time.sleep(random.uniform(0.5, 2))
             leader.start()
-            # Other nodes recover its unfinished transactions within seconds.
             time.sleep(random.uniform(1, 3))
         assert len(killed) > 1, killed
         note(f"killed {len(killed)} times: {', '.join(killed)}")
@@ -57,15 +55,6 @@ def bank(claims, cluster):
         equal(process.returncode, 0)
         transfers, audits = (int(re.search(rf"(\d+) {what}", said)[1]) for what in ("transfers", "audits"))
         assert transfers > 20 and audits > 5, said
-    with claims.claim("all transactions are decided: none is in doubt on any node") as note:
-        start = time.monotonic()
-        cluster.leader()
-        until(
-            "nothing is in doubt",
-            lambda: cluster.transactions() == {"transactions": [], "unreachable": []},
-            TIMEOUT,
-        )
-        note(f"after {time.monotonic() - start:.2f} s")
 
 
 def first_written_after(writers, moment):
@@ -123,14 +112,14 @@ def kill_the_leader(claims, cluster, writers):
         equal(one.execute_command("LOCK.RELEASE", ann, "line", first), 1)
         waiter.join(TIMEOUT)
         assert line and line[0] > first, line
-    with claims.claim("quorate status shows the killed node as unreachable, and new leaders"):
+    with claims.claim("quorate status shows the killed node as unreachable, and a new leader"):
 
         def shows():
             view = cluster.view(cluster.others(leader)[0])
             assert view, "it shows nothing"
             shown = next(node for node in view["nodes"] if node["id"] == leader.number)
             equal((shown["reachable"], shown["groups"]), (False, []))
-            assert all(group["leader"] not in (None, leader.number) for group in view["groups"]), view
+            assert led_by(view) not in (None, leader.number), view
 
         eventually("it does", shows, TIMEOUT)
     with claims.claim(
@@ -148,11 +137,11 @@ def kill_the_leader(claims, cluster, writers):
 
 
 def outrun(client):
-    """Writes more than a group keeps in its log."""
+    """Writes more than a node keeps in its log."""
     for first in range(0, OUTRUN_WRITES, 100):
         with client.pipeline(transaction=False) as pipe:
             for number in range(first, first + 100):
-                pipe.set(f"outrun:{{one group}}:{number % 500}", str(number).rjust(OUTRUN_BYTES))
+                pipe.set(f"outrun:{number % 500}", str(number).rjust(OUTRUN_BYTES))
             pipe.execute()
 
 
@@ -167,16 +156,16 @@ def restart(claims, cluster, node):
         def caught_up():
             view = cluster.view(other)
             by_number = view and {shown["id"]: shown for shown in view["nodes"]}
-            if not view or any(group["leader"] is None for group in view["groups"]):
+            if not view or led_by(view) is None:
                 return False
             shown = by_number[node.number]["groups"]
-            return len(shown) == GROUPS and all(group["applied"] >= aim[group["group"]] for group in shown)
+            return shown and shown[0]["applied"] >= aim
 
         groups = [group for shown in cluster.view(other)["nodes"] for group in shown["groups"]]
-        aim = [max(group["commit"] for group in groups if group["group"] == at) for at in range(GROUPS)]
+        aim = max(group["commit"] for group in groups)
         until("it has applied what was committed", caught_up, TIMEOUT)
         assert list(node.data.glob("*.snapshot")), "it has no snapshot"
-        note(f"{sum(aim)} entries, {time.monotonic() - start:.2f} s after its start")
+        note(f"{aim} entries, {time.monotonic() - start:.2f} s after its start")
     with claims.claim("the restarted node serves clients"):
         with node.client() as client:
             assert client.set("back", "yes") and client.get("back") == b"yes"
@@ -216,7 +205,7 @@ def kill_all(claims, cluster, writers):
     start = time.monotonic()
     for node in cluster.nodes:
         node.start()
-    with claims.claim("three nodes that were killed at once restart and elect leaders") as note:
+    with claims.claim("three nodes that were killed at once restart and elect a leader") as note:
         cluster.leader()
         note(f"after {time.monotonic() - start:.2f} s")
     with claims.claim("a lock that was held before is still held, with the same token"):
@@ -271,13 +260,6 @@ def without_a_quorum(claims, cluster):
         note(", ".join(f"{name} {seconds:.1f} s" for name, seconds in took.items()))
     for node in others:
         node.start()
-    with claims.claim(
-        "with a quorum again, all transactions are decided, and took effect entirely or not at all"
-    ):
+    with claims.claim("with a quorum again, each transaction has taken effect entirely or not at all"):
         cluster.leader()
-        until(
-            "nothing is in doubt",
-            lambda: cluster.transactions() == {"transactions": [], "unreachable": []},
-            TIMEOUT,
-        )
         assert len(set(others[0].client().mget(keys[1:]))) == 1

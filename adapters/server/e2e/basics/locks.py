@@ -121,7 +121,7 @@ def scripts(claims, one, two):
     with claim("the scripts of this redis-py need not be loaded"):
         for body in (Lock.LUA_RELEASE_SCRIPT, Lock.LUA_EXTEND_SCRIPT, Lock.LUA_REACQUIRE_SCRIPT):
             equal(two.evalsha(one.register_script(body).sha, 1, "scripted", "mine", 1, "0"), 0)
-    with claim("scripts of 16 clients count together, on keys of two groups"):
+    with claim("scripts of 16 clients count together, on two keys"):
         count = one.register_script(COUNT)
 
         def hit(client):

@@ -7,16 +7,16 @@ import redis
 
 
 from claims import equal, until
-from cluster import GROUPS, HOST, TIMEOUT, Cluster, Writer, free_ports
+from cluster import HOST, TIMEOUT, Cluster, Writer, free_ports
 from operation.healing import empty
 from operation.members import REMOVED, REPLACED_SECONDS, join, latest_id, listed, run, votes
 
-# Time in which groups become quiescent, without a node that is down.
+# Time without requests.
 IDLE_SECONDS = 2
 
 
 def reads(node):
-    """Whether all groups answer at a node."""
+    """Whether a node answers a read."""
     try:
         return node.client(retries=0).dbsize() >= 0
     except redis.exceptions.RedisError:
@@ -100,8 +100,8 @@ def addresses(claims, binary, directory):
                     lambda port=port: listed(cluster, two)[1]["address"] == f"{HOST}:{port}",
                     TIMEOUT,
                 )
-            until("all groups have a leader", lambda: cluster.status(two).returncode == 0, TIMEOUT)
-        with claim("a spare that starts again finds the leaders of idle groups"):
+            until("there is a leader", lambda: cluster.status(two).returncode == 0, TIMEOUT)
+        with claim("a spare that starts again finds the leader of an idle cluster"):
             for _ in range(2):
                 time.sleep(IDLE_SECONDS)
                 spare.start()
@@ -118,7 +118,7 @@ def addresses(claims, binary, directory):
             moved.command = [binary, "serve", "--data", str(moved.data), "--peer-address", address]
             moved.start()
             until("it serves its clients", lambda: reads(moved), TIMEOUT)
-        with claim("a node that moves finds a new leader of all groups, which joined while it was down"):
+        with claim("a node that moves finds a new leader, which joined while it was down"):
             one, two, _ = cluster.nodes
             until(
                 "the others know its address",
@@ -132,9 +132,7 @@ def addresses(claims, binary, directory):
             until("it votes", lambda: votes(cluster, moved, new.number), REPLACED_SECONDS)
             equal(one.ended(), REMOVED)
             transfer = ["members", "transfer", str(new.number), "--connect", f"{HOST}:{new.port}"]
-            until(
-                "it leads", lambda: f"leads {GROUPS} of {GROUPS}" in run(cluster, *transfer).stdout, TIMEOUT
-            )
+            until("it leads", lambda: run(cluster, *transfer).returncode == 0, TIMEOUT)
             writer = Writer(new)
             writer.start()
             # The other peer cannot write its file of identity meanwhile.

@@ -11,7 +11,7 @@ import redis
 
 
 from claims import equal, until
-from cluster import GROUPS, HOST, TIMEOUT, Cluster, Writer, free_ports
+from cluster import HOST, TIMEOUT, Cluster, Writer, free_ports
 from operation.members import REPLACED_SECONDS, join, latest_id, pings, run, token, votes
 from operation.recover import LONG, transfers
 
@@ -77,7 +77,7 @@ def backup(claims, binary, directory):
 
         with claim("quorate backup inspect shows what a backup contains"):
             shown = json.loads(run(cluster, "backup", "inspect", str(plain), "-o", "json").stdout)
-            equal((len(shown["groups"]), shown["nodes"]), (GROUPS, [1, 2, 3]))
+            equal((len(shown["groups"]), shown["nodes"]), (1, [1, 2, 3]))
             assert sum(group["keys"] for group in shown["groups"]) >= len(before)
             assert "last entry" in run(cluster, "backup", "inspect", str(encrypted), "--key", str(key)).stdout
         with claim("a truncated or altered backup is refused, and so is a wrong key"):
@@ -103,10 +103,7 @@ def backup(claims, binary, directory):
             equal([key for key, value in before if client.get(key) != str(value).encode()], [])
             assert int(client.get("counter")) >= counted
             note(f"{len(before)} writes")
-        with claim("a transaction over several groups is in a backup completely or not at all"):
-            decided = {"transactions": [], "unreachable": []}
-            cluster.nodes = [one]
-            until("nothing is in doubt", lambda: cluster.transactions() == decided, TIMEOUT)
+        with claim("a transaction is in a backup completely or not at all"):
             equal(len(set(client.mget(SPREAD))), 1)
         with claim("locks are still held, and fencing tokens are greater than all earlier ones") as note:
             assert not client.set("held", "other", nx=True) and 0 < client.pttl("held") <= LONG

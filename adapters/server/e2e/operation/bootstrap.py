@@ -5,7 +5,7 @@ import signal
 
 
 from claims import equal, until
-from cluster import GROUPS, HOST, TIMEOUT, Cluster
+from cluster import HOST, TIMEOUT, Cluster
 from operation.members import REPLACED_SECONDS, join, latest_id, listed, run, votes
 
 
@@ -45,7 +45,7 @@ def bootstrap(claims, binary, directory):
     cluster = Cluster(binary, directory / "one", 1)
     (one,) = cluster.nodes
     addresses = ["--listen", f"{HOST}:{one.port}", "--peer-address", f"{HOST}:{one.peer_port}"]
-    equal(run(cluster, "init", "--groups", str(GROUPS), "--data", str(one.data), *addresses).returncode, 0)
+    equal(run(cluster, "init", "--data", str(one.data), *addresses).returncode, 0)
     with cluster:
         cluster.leader()
         grow(cluster, directory, (2, 3))

@@ -16,14 +16,14 @@ import time
 import redis
 
 from claims import equal, eventually, until
-from cluster import GROUPS, HOST, TIMEOUT
+from cluster import HOST, TIMEOUT
 
 ROWS, COLUMNS = 32, 80
-# Time in which groups become quiescent.
+# Time without requests.
 IDLE_SECONDS = 3
 NODES = 3
 # A row of the table: group, node, role, term, leader, commit, applied, address.
-ROW = re.compile(r" +(\d+) +(\d+)  ([a-z-]+) +(\d+) +(\d+|-) +(\d+) +(\d+)  ([\d.:]+)$")
+ROW = re.compile(r" +0 +(\d+)  ([a-z-]+) +(\d+) +(\d+|-) +(\d+) +(\d+)  ([\d.:]+)$")
 CONTROL = re.compile(r"\x1b\[([\d;?]*)([A-Za-z])|(.)", re.DOTALL)
 # The beginning of a control sequence, at the end of what was read.
 INCOMPLETE = re.compile(r"(\x1b(\[[\d;?]*)?)?\Z")
@@ -111,20 +111,18 @@ class Dev:
         return "\n".join(self.screen.frame)
 
     def table(self):
-        """Role, term and leader of each node in each group."""
+        """Role, term and leader of each node."""
         rows = [found.groups() for line in self.screen.frame if (found := ROW.match(line))]
-        return {
-            (int(group), int(node)): (role, int(term), leader) for group, node, role, term, leader, *_ in rows
-        }
+        return {int(node): (role, int(term), leader) for node, role, term, leader, *_ in rows}
 
     def roles(self):
         return {role for role, *_ in self.table().values()}
 
     def led(self):
-        """The table, once it is complete and each group has a leader; `None` before."""
+        """The table, once it is complete and has a leader; `None` before."""
         table = self.table()
-        leaders = [group for (group, _), (role, *_) in table.items() if role == "leader"]
-        return table if len(table) == GROUPS * NODES and sorted(leaders) == list(range(GROUPS)) else None
+        roles = [role for role, *_ in table.values()]
+        return table if len(table) == NODES and roles.count("leader") == 1 else None
 
 
 def free_port():
@@ -153,12 +151,12 @@ def slot_owners(port, node):
 
 def dev(claims, binary, directory):
     port, data = free_port(), directory / "dev"
-    arguments = [binary, "dev", "--groups", str(GROUPS), "--port", str(port), "--data", str(data)]
+    arguments = [binary, "dev", "--port", str(port), "--data", str(data)]
     with Dev(arguments) as cluster:
         with claims.claim(
             "quorate dev shows a table that fits 80 columns, and explains its columns and keys"
         ):
-            until("each group has a leader", cluster.led, TIMEOUT)
+            until("there is a leader", cluster.led, TIMEOUT)
             text = cluster.text()
             for line in ("term     number of the election", "Keys: 1-3 kill or restart that node, q stops"):
                 assert line in text, text
@@ -175,22 +173,22 @@ def dev(claims, binary, directory):
                 f"lock job: ann, token {tokens[1]},",
             ):
                 until(line, lambda: line in cluster.text(), TIMEOUT)
-        before = until("each group has a leader", cluster.led, TIMEOUT)
-        killed = next(node for (group, node), (role, *_) in before.items() if (group, role) == (0, "leader"))
+        before = until("there is a leader", cluster.led, TIMEOUT)
+        killed = next(node for node, (role, *_) in before.items() if role == "leader")
         others = [node for node in range(1, NODES + 1) if node != killed]
         with claims.claim(
-            "a key kills a node: its port closes, the others elect leaders and serve clients"
+            "a key kills a node: its port closes, the others elect a leader and serve clients"
         ) as note:
             start = time.monotonic()
             cluster.press(str(killed))
 
             def elected():
                 table = cluster.led()
-                return table and all(table[group, killed][0] == "killed" for group in range(GROUPS)) and table
+                return table and table[killed][0] == "killed" and table
 
-            after = until("the others lead all groups", elected, TIMEOUT)
-            note(f"new leaders after {time.monotonic() - start:.2f} s")
-            assert max(after[0, other][1] for other in others) > before[0, killed][1], "the term did not rise"
+            after = until("another node leads", elected, TIMEOUT)
+            note(f"a new leader after {time.monotonic() - start:.2f} s")
+            assert max(after[other][1] for other in others) > before[killed][1], "the term did not rise"
             until("its port is closed", lambda: refuses(port + killed - 1), TIMEOUT)
             for other in others:
                 eventually(
@@ -211,22 +209,20 @@ def dev(claims, binary, directory):
             until("its port is open", lambda: not refuses(port + killed - 1), TIMEOUT)
             equal(client(port + killed - 1).get("dev"), b"written")
             until("the node runs", lambda: cluster.led() and "killed" not in cluster.roles(), TIMEOUT)
-        with claims.claim("after two nodes are killed, the last one leads no group, although all were idle"):
+        with claims.claim("after two nodes are killed, the last one does not lead, although all were idle"):
             time.sleep(IDLE_SECONDS)
             for other in others:
                 cluster.press(str(other))
-            until(
-                "no group has a leader", lambda: cluster.roles() & {"killed", "leader"} == {"killed"}, TIMEOUT
-            )
+            until("there is no leader", lambda: cluster.roles() & {"killed", "leader"} == {"killed"}, TIMEOUT)
             until("they run again", lambda: restart_killed(cluster), TIMEOUT)
-            until("each group has a leader", cluster.led, TIMEOUT)
+            until("there is a leader", cluster.led, TIMEOUT)
         ends(claims, cluster, "q", lambda: cluster.press("q"))
     for name, stop in (
         ("Ctrl-C", lambda cluster: cluster.press("\x03")),
         ("SIGTERM", lambda cluster: cluster.process.send_signal(signal.SIGTERM)),
     ):
         with Dev(arguments) as cluster:
-            until("each group has a leader", cluster.led, TIMEOUT)
+            until("there is a leader", cluster.led, TIMEOUT)
             ends(claims, cluster, name, lambda: stop(cluster))
 
 
@@ -235,7 +231,7 @@ def restart_killed(cluster):
 
     A key has no effect while its node still stops.
     """
-    killed = {node for (_, node), (role, *_) in cluster.table().items() if role == "killed"}
+    killed = {node for node, (role, *_) in cluster.table().items() if role == "killed"}
     for node in killed:
         cluster.press(str(node))
     time.sleep(1)

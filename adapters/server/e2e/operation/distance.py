@@ -9,7 +9,7 @@ import time
 
 
 from claims import equal, until
-from cluster import HOST, TIMEOUT, Cluster, Writer, free_ports
+from cluster import HOST, TIMEOUT, Cluster, Writer, free_ports, led_by
 
 # Round trip and duration of a sync, in seconds.
 CONDITIONS = [(0.001, 0), (0.3, 0), (0.8, 0), (0, 0.35)]
@@ -58,23 +58,22 @@ class Network:
             self.loop.call_later(self.delay, target.close)
 
 
-def leaders(node):
-    """The leader and the term of each group, as a node sees them."""
+def leadership(node):
+    """The leader and the term, as a node sees them."""
     reply = node.client().execute_command("QUORATE.STATUS")
     fields = lambda pairs: pairs if isinstance(pairs, dict) else dict(zip(pairs[::2], pairs[1::2]))
-    return [(group[b"leader"], group[b"term"]) for group in map(fields, fields(reply)[b"groups"])]
+    status = fields(fields(reply)[b"groups"][0])
+    return status[b"leader"], status[b"term"]
 
 
 def wait_until_steady(cluster):
-    """Waits until the leaders are spread over all nodes, and all nodes agree on them."""
-
-    def is_spread():
-        views = [cluster.view(node) for node in cluster.nodes]
-        return all(view and [group["leader"] for group in view["groups"]] == [1, 2, 3, 1] for view in views)
-
-    until("each node leads its groups", is_spread, 3 * TIMEOUT)
-    is_known = lambda node: [leader for leader, _ in leaders(node)] == [1, 2, 3, 1]
-    until("each node has heard all leaders", lambda: all(map(is_known, cluster.nodes)), TIMEOUT)
+    """Waits until all nodes follow the preferred leader, and returns that node."""
+    first = cluster.nodes[0]
+    is_shown = lambda view: view and led_by(view) == first.number
+    until("the first node leads", lambda: all(map(is_shown, map(cluster.view, cluster.nodes))), 3 * TIMEOUT)
+    is_known = lambda node: leadership(node)[0] == first.number
+    until("each node has heard the leader", lambda: all(map(is_known, cluster.nodes)), TIMEOUT)
+    return first
 
 
 def slow_environment(directory, sync):
@@ -109,23 +108,21 @@ def distance(claims, binary, directory):
             for writer in writers:
                 writer.start()
             with claims.claim(f"with {name}, there is no election without a fault") as note:
-                before = leaders(cluster.nodes[0])
+                before = leadership(cluster.nodes[0])
                 time.sleep(STEADY_SECONDS)
-                equal(leaders(cluster.nodes[0]), before)
+                equal(leadership(cluster.nodes[0]), before)
                 assert all(writer.acknowledged for writer in writers)
                 note(f"{sum(len(writer.acknowledged) for writer in writers)} writes in {STEADY_SECONDS} s")
             with claims.claim(
                 f"with {name}, a killed leader is replaced within ten of them and a second"
             ) as note:
                 took = []
-                for killed in cluster.nodes[:KILLS]:
-                    wait_until_steady(cluster)
+                for _ in range(KILLS):
+                    killed = wait_until_steady(cluster)
                     killed.send(signal.SIGKILL)
                     start, others = time.monotonic(), cluster.others(killed)
-                    leads = lambda node: [leader == node.number for leader, _ in leaders(node)]
-                    until(
-                        "the others lead all groups", lambda: all(map(any, zip(*map(leads, others)))), TIMEOUT
-                    )
+                    leads = lambda node: leadership(node)[0] == node.number
+                    until("another node leads", lambda: any(map(leads, others)), TIMEOUT)
                     took.append(time.monotonic() - start)
                     killed.ended()
                     killed.start()

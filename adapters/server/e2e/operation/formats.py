@@ -122,10 +122,7 @@ def fill(node, part):
     client.zadd(f"{part}:sorted", {"a": 1.5, "b": -1})
     client.xadd(f"{part}:stream", {"field": "value"}, id="1-2")
     client.rpush(f"{part}:moving", "element")
-    # Some of these are in the same group.
-    lists = [f"{part}:moving", *(f"{part}:moved:{at}" for at in range(8))]
-    for source, target in zip(lists, lists[1:]):
-        client.lmove(source, target)
+    client.lmove(f"{part}:moving", f"{part}:moved")
     client.restore(f"{part}:copy", 0, client.dump(f"{part}:hash"), replace=True)
     client.publish("news", part)
     client.acl_setuser(part, enabled=True, passwords=["+secret"], keys=[f"{part}:*"], categories=["+@read"])
@@ -150,7 +147,7 @@ def fill(node, part):
         ["SMEMBERS", f"{part}:set"],
         ["ZRANGE", f"{part}:sorted", 0, -1, "WITHSCORES"],
         ["XRANGE", f"{part}:stream", "-", "+"],
-        ["LRANGE", f"{part}:moved:7", 0, -1],
+        ["LRANGE", f"{part}:moved", 0, -1],
         ["SAGA.GET", f"{part}-saga"],
         ["LOCK.OPEN", number * 10, LEASE],
         ["LOCK.ACQUIRE", holder, f"{part}-lock", 0],
@@ -171,7 +168,7 @@ def freeze(binary, name, directory):
     port, peer_port = free_ports(2)
     first = Node(1, binary, "", port, directory)
     addresses = ["--listen", f"{HOST}:{port}", "--peer-address", f"{HOST}:{peer_port}"]
-    subprocess.run([binary, "init", "--groups", "2", "--data", str(first.data), *addresses], check=True)
+    subprocess.run([binary, "init", "--data", str(first.data), *addresses], check=True)
     first.command = [binary, "serve", "--data", str(first.data)]
 
     def copy(node, file):

@@ -6,7 +6,7 @@ import time
 
 
 from claims import despite_stalls, equal, until
-from cluster import TIMEOUT, Cluster, Writer, free_ports
+from cluster import TIMEOUT, Cluster, Writer, free_ports, led_by
 from operation.members import REPLACED_SECONDS, join, latest_id, listed, token, votes
 
 # Maximum time without acknowledged writes when a node hands over its leaderships.
@@ -34,19 +34,14 @@ def empty(cluster, node, other):
     start = time.monotonic()
     node.start()
     until("it has a new ID", lambda: latest_id(node) > previous, REPLACED_SECONDS)
-    until("it votes in all groups", lambda: votes(cluster, other, latest_id(node)), REPLACED_SECONDS)
+    until("it votes", lambda: votes(cluster, other, latest_id(node)), REPLACED_SECONDS)
     return time.monotonic() - start
 
 
 def is_whole(cluster):
-    """Whether all nodes run, and have a leader for all groups."""
+    """Whether all nodes run, and have a leader."""
     views = [cluster.view(node) for node in cluster.nodes]
-    return all(
-        view
-        and all(node["reachable"] for node in view["nodes"])
-        and all(group["leader"] for group in view["groups"])
-        for view in views
-    )
+    return all(view and all(node["reachable"] for node in view["nodes"]) and led_by(view) for view in views)
 
 
 def damage_log(data):
@@ -99,9 +94,7 @@ def healing(claims, binary, directory):
                 start = time.monotonic()
                 three.start()
                 until("it has a new ID", lambda: latest_id(three) > previous, REPLACED_SECONDS)
-                until(
-                    "it votes in all groups", lambda: votes(cluster, one, latest_id(three)), REPLACED_SECONDS
-                )
+                until("it votes", lambda: votes(cluster, one, latest_id(three)), REPLACED_SECONDS)
                 took.append(time.monotonic() - start)
                 assert damage is delete_log or (three.data / f"node-{previous}").is_dir()
             note(f"{len(took)} kinds of damage, after {max(took):.1f} s at most")

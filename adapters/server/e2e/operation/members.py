@@ -10,15 +10,15 @@ import redis
 
 
 from claims import equal, until
-from cluster import HOST, TIMEOUT, Cluster, Writer, free_ports
+from cluster import HOST, TIMEOUT, Cluster, Writer, free_ports, led_by
 
 # Exit status of a node that was removed.
 REMOVED = 5
-# Maximum time until a new machine votes in all groups.
+# Maximum time until a new machine votes.
 REPLACED_SECONDS = 60
-# Three nodes report each election of four groups, whose leaders change at most twice: a node that stops does
-# not take over.
-MAX_ELECTIONS = 24
+# Three nodes report each election, and the leader changes at most twice: a node that stops does not take
+# over.
+MAX_ELECTIONS = 6
 
 
 def run(cluster, *arguments):
@@ -35,7 +35,7 @@ def listed(cluster, node):
 
 
 def votes(cluster, node, number):
-    """Whether a node votes in all groups, and no removed node is left in any."""
+    """Whether a node votes, and no removed node is left."""
     nodes = listed(cluster, node)
     left = [entry for entry in nodes.values() if entry["state"].startswith("leaving")]
     return number in nodes and nodes[number]["state"] == "member" and not left
@@ -132,17 +132,15 @@ def members(claims, binary, directory):
             after = token(one)
             assert after > before, (before, after)
             note(f"{len(written)} writes; fencing tokens went from {before} to {after}")
-        with claim(
-            "a preferred node leads all groups, an avoided one none, and a learner serves without a vote"
-        ):
+        with claim("a preferred node leads, an avoided one does not, and a learner serves without a vote"):
             change = lambda *arguments: equal(
                 run(cluster, "members", *arguments, "--connect", f"{HOST}:{one.port}").returncode, 0
             )
-            leaders = lambda: {group["leader"] for group in cluster.view(one)["groups"]}
+            leader = lambda: led_by(cluster.view(one))
             change("leadership", str(two.number), "preferred")
-            until("it leads all groups", lambda: leaders() == {two.number}, TIMEOUT)
+            until("it leads", lambda: leader() == two.number, TIMEOUT)
             change("leadership", str(two.number), "avoided")
-            until("the others lead", lambda: leaders() == {one.number, three.number}, TIMEOUT)
+            until("another node leads", lambda: leader() in (one.number, three.number), TIMEOUT)
             change("demote", str(three.number))
             equal(listed(cluster, one)[three.number]["voter_in"], 0)
             assert three.client().set("learner", "writes")
@@ -156,7 +154,7 @@ def members(claims, binary, directory):
                 refused = run(cluster, *arguments)
                 assert refused.returncode == 1 and reason in refused.stderr, refused.stderr
         with claim(
-            "nodes that stop together do not return their leaderships to each other until the time is up"
+            "nodes that stop together do not return the leadership to each other until the time is up"
         ) as note:
             nodes = [node for node in cluster.nodes if node.runs()]
             before = elections(nodes)

@@ -101,7 +101,7 @@ def page(claims, binary, directory):
             two.send(signal.SIGKILL)
             two.ended()
             text = shown(one)
-            assert "No majority in group 0, 1, 2, 3" in text and "explain Q101" in text, text
+            assert "No majority in group 0" in text and "explain Q101" in text, text
 
 
 def monitoring(claims, binary, directory):
@@ -172,7 +172,7 @@ def monitoring(claims, binary, directory):
             assert values["quorate_peer_silent_seconds"] > 0
         with claim("the log has elections, and the loss of the majority with its code"):
             elected = [line for line in logged(one) if line["message"] == "elected a leader"]
-            assert {line["group"] for line in elected} == {"g0", "g1", "g2", "g3"}, elected
+            assert elected, logged(one)
             until(
                 "the loss is logged", lambda: any(line.get("code") == "Q101" for line in logged(one)), TIMEOUT
             )

@@ -18,7 +18,7 @@ LONG = 600_000
 
 
 def transfers(node, stopping):
-    """Transactions over several groups, until their cluster is gone."""
+    """Transactions on many keys, until their cluster is gone."""
     keys = [f"spread:{number}" for number in range(20)]
     with contextlib.suppress(redis.exceptions.RedisError):
         for number in range(10**9):
@@ -63,8 +63,8 @@ def recover(claims, binary, directory):
             shutil.rmtree(node.data)
         stopping.set()
 
-        with claim("quorate status reports groups without a leader, and exits with status 3"):
-            verdict = "no leader in group 0, 1, 2, 3: 1 of 3 nodes answer."
+        with claim("quorate status reports that there is no leader, and exits with status 3"):
+            verdict = "no leader in group 0: 1 of 3 nodes answer."
             until("it reports all", lambda: verdict in cluster.status(left).stdout, TIMEOUT)
             equal(cluster.status(left).returncode, 3)
 
@@ -77,7 +77,7 @@ def recover(claims, binary, directory):
         left.ended()
         with claim("without --accept-data-loss, recover shows how far the data go and changes nothing"):
             shown = run(cluster, *command)
-            equal(len(re.findall(r"^ +\d+ +\d+ +\d+$", shown.stdout, re.M)), 4)
+            equal(len(re.findall(r"^ +\d+ +\d+ +\d+$", shown.stdout, re.M)), 1)
             assert shown.returncode == 1 and "--accept-data-loss" in shown.stderr, shown
             assert not new.exists()
         port, peer_port = free_ports(2)
@@ -111,11 +111,8 @@ def recover(claims, binary, directory):
             after = token(first)
             assert after > before + 2**40, (before, after)
             note(f"from {before} to {after}")
-        with claim("transactions that were in doubt are decided"):
-            cluster.nodes = [first]
-            decided = {"transactions": [], "unreachable": []}
-            until("nothing is in doubt", lambda: cluster.transactions() == decided, TIMEOUT)
-            client.mset({f"spread:{number}": "new" for number in range(20)})
+        with claim("a transaction is recovered completely or not at all"):
+            equal(len(set(client.mget(f"spread:{number}" for number in range(20)))), 1)
         with claim("new nodes join the new cluster"):
             # At the addresses of the lost ones, where the last old node looks for its peers.
             third = type(left)(0, binary, "", free_ports(1)[0], directory)

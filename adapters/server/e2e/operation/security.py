@@ -94,7 +94,7 @@ def everything(claims, cluster):
             shown = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT)
             equal((shown.returncode, shown.stderr), (0, ""))
 
-        eventually("all groups have leaders", is_healthy, TIMEOUT)
+        eventually("there is a leader", is_healthy, TIMEOUT)
     with claims.claim("a client without TLS gets no reply"):
         try:
             with cluster.nodes[0].client(retries=0, socket_timeout=5) as client:

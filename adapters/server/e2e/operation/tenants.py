@@ -2,7 +2,7 @@
 
 Needs a release build and an idle machine.
 
-`ATTACKS=scans,pings` selects attacks, and `ATTACK_GROUPS=4` sets the number of groups.
+`ATTACKS=scans,pings` selects attacks.
 """
 
 import contextlib
@@ -253,7 +253,7 @@ def withstand(cluster, preparation, kinds):
 
 def tenants(claims, binary, directory):
     for name in os.environ.get("ATTACKS", ",".join(ATTACKS)).split(","):
-        cluster = Cluster(binary, directory / name, groups=int(os.environ.get("ATTACK_GROUPS", 1)))
+        cluster = Cluster(binary, directory / name)
         with cluster, claims.claim(f"a tenant is served beside hostile {name}") as note:
             note(withstand(cluster, *ATTACKS[name]()))
         shutil.rmtree(directory / name)

@@ -70,7 +70,7 @@ class Store:
 
 
 class Server(Store):
-    """Each write sets two keys, often of different groups, and takes the fencing token of a lock."""
+    """Each write sets two keys, and takes the fencing token of a lock."""
 
     stories = ["join", "restore", "recover", "compact"]
 
@@ -78,7 +78,7 @@ class Server(Store):
         founders = self.scenario.founders
         if node in founders:
             cluster = ",".join(f"{founder.number}={founder.address}" for founder in founders)
-            return self.quorate("serve", node, "--id", node.number, "--cluster", cluster, "--groups", 2)
+            return self.quorate("serve", node, "--id", node.number, "--cluster", cluster)
         contacts = ["--join", ",".join(founder.client_address for founder in founders)] if founders else []
         return self.quorate("serve", node, "--peer-address", node.address, *contacts)
 

@@ -53,7 +53,7 @@ class Job:
         return None if None in records else [json.loads(record) for record in records if record]
 
     def _key(self, part: int) -> str:
-        # The braces put all records into one group, which reads them at one moment.
+        # The braces put all records into one slot, so that a client in cluster mode reads them at once.
         return f"{{{self.name}}}:{part}"
 
     def _records(self) -> list[bytes | str | None]:
