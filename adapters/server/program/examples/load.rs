@@ -1,12 +1,11 @@
 //! Load generator: each client sends its next request as soon as it has the reply to the last one.
 //!
-//! `cargo run --release -p quorate-server --example load -- set|exec|mget CLIENTS SECONDS GROUPS
-//! HOST:PORT,... [KEYS]`
+//! `cargo run --release -p quorate-server --example load -- set|exec|mget CLIENTS SECONDS HOST:PORT,...
+//! [KEYS]`
 //!
-//! `set` writes one value of 256 bytes, `exec` two such values in different groups in one transaction, `mget`
-//! reads two. Each client has its own keys; with KEYS, all clients choose from that number of keys.
+//! `set` writes one value of 256 bytes, `exec` two such values in one transaction, `mget` reads two. Each
+//! client has its own keys; with KEYS, all clients choose from that number of keys.
 
-use quorate_frontend::Placement;
 use std::error::Error;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -28,8 +27,8 @@ enum Workload {
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     let arguments: Vec<_> = std::env::args().skip(1).collect();
-    let [what, clients, seconds, groups, addresses, shared @ ..] = &arguments[..] else {
-        return Err("set|exec|mget CLIENTS SECONDS GROUPS HOST:PORT,... [KEYS]".into());
+    let [what, clients, seconds, addresses, shared @ ..] = &arguments[..] else {
+        return Err("set|exec|mget CLIENTS SECONDS HOST:PORT,... [KEYS]".into());
     };
     let what = match what.as_str() {
         "set" => Workload::Set,
@@ -38,7 +37,6 @@ async fn main() -> Result<(), BoxError> {
         _ => return Err("set, exec or mget".into()),
     };
     let (clients, seconds): (u64, u64) = (clients.parse()?, seconds.parse()?);
-    let placement = Placement::new(groups.parse()?);
     let shared = shared.first().map(|keys| keys.parse::<u64>()).transpose()?;
     let (measure_from, until) =
         (Instant::now() + WARM_UP, Instant::now() + WARM_UP + Duration::from_secs(seconds));
@@ -46,13 +44,8 @@ async fn main() -> Result<(), BoxError> {
     let mut running = JoinSet::new();
     for number in 0..clients {
         let address = addresses[number as usize % addresses.len()].clone();
-        let placement = placement.clone();
-        let keys = KeyGenerator {
-            placement,
-            shared,
-            client: number,
-            random_state: number.wrapping_mul(0x9e37_79b9) + 1,
-        };
+        let keys =
+            KeyGenerator { shared, client: number, random_state: number.wrapping_mul(0x9e37_79b9) + 1 };
         running.spawn(client(what, address, keys, measure_from, until));
     }
     let (mut latencies, mut retries) = (Vec::new(), 0);
@@ -143,23 +136,15 @@ fn command(parts: &[&str]) -> String {
 
 /// The keys of a client.
 struct KeyGenerator {
-    placement: Placement,
     shared: Option<u64>,
     client: u64,
     random_state: u64,
 }
 
 impl KeyGenerator {
-    /// Two keys, in different groups if there are several.
     fn pair(&mut self) -> (String, String) {
-        let one = self.next_key();
-        loop {
-            let other = self.next_key();
-            let apart = self.placement.group(one.as_bytes()) != self.placement.group(other.as_bytes());
-            if apart || self.placement.count() == 1 {
-                return (one, other);
-            }
-        }
+        let first = self.next_key();
+        (first, self.next_key())
     }
 
     fn next_key(&mut self) -> String {

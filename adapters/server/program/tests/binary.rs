@@ -194,11 +194,9 @@ fn idle_clients_leave_files_for_snapshots() {
     let (peers, clients): (Vec<_>, Vec<_>) = (0..3).map(|_| (free_address(), free_address())).unzip();
     let cluster = format!("1={},2={},3={}", peers[0], peers[1], peers[2]);
     let directories = [0, 1, 2].map(|node| data.path().join(node.to_string()));
-    // With 8 groups, each has the smallest log window, so that a snapshot comes soon.
     let start = |node: usize| {
         let id = (node + 1).to_string();
-        let mut arguments = serve(&id, &cluster, &clients[node], &directories[node]);
-        arguments.extend(["--groups", "8"]);
+        let arguments = serve(&id, &cluster, &clients[node], &directories[node]);
         Process::started(start_limited(FILES, &arguments))
     };
     let mut nodes: Vec<_> = (0..3).map(start).collect();
@@ -291,22 +289,6 @@ fn wait_for_member(address: &str, id: u64) {
 }
 
 #[test]
-fn nodes_with_other_group_counts_reject_each_other() {
-    let data = TempDir::new().expect("a directory");
-    let (peers, clients): (Vec<_>, Vec<_>) = (0..3).map(|_| (free_address(), free_address())).unzip();
-    let cluster = format!("1={},2={},3={}", peers[0], peers[1], peers[2]);
-    let directories = ["one", "two"].map(|name| data.path().join(name));
-    let mut other = serve("2", &cluster, &clients[1], &directories[1]);
-    other.extend(["--groups", "5"]);
-    let (mut one, _two) =
-        (Process::start(&serve("1", &cluster, &clients[0], &directories[0])), Process::start(&other));
-    let mut said = BufReader::new(one.0.stderr.take().expect("piped")).lines();
-    let refused = said.find(|line| line.as_ref().is_ok_and(|line| line.contains("another number of groups")));
-    let refused = refused.expect("it was refused").expect("text");
-    assert!(refused.contains("start all with the same"), "{refused}");
-}
-
-#[test]
 fn files_of_another_program_are_kept() {
     let [peer, listen] = [(); 2].map(|()| free_address());
     for name in ["identity.json", "node.json"] {
@@ -332,7 +314,7 @@ fn commands_work_if_no_node_answers_at_its_advertised_address() {
     arguments.extend(["--advertise", &advertised]);
     let _node = Process::start(&arguments);
     wait_for_status(&listen, 1);
-    for command in ["status", "transactions", "members", "upgrade"] {
+    for command in ["status", "members", "upgrade"] {
         let output = run(&[command, "--connect", &listen]);
         assert!(output.status.success(), "{output:?}");
     }
@@ -420,11 +402,11 @@ fn interrupted_backup_leaves_no_file() {
 }
 
 #[test]
-fn heuristic_decision_has_its_own_timeout_and_reports_failure() {
+fn change_has_its_own_timeout_and_reports_failure() {
     for (answer, code, says) in [
-        (":2\r\n", 0, "n1.17: commit\n"),
-        (":0\r\n", 4, "n1.17 is not in doubt"),
-        ("-CLUSTERDOWN so it is\r\n", 1, "CLUSTERDOWN so it is; see `quorate transactions`"),
+        (":2\r\n", 0, "job: taken from its holders\n"),
+        (":0\r\n", 4, "no session holds the lock job"),
+        ("-CLUSTERDOWN so it is\r\n", 1, "CLUSTERDOWN so it is"),
     ] {
         let node = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = node.local_addr().expect("an address").to_string();
@@ -437,10 +419,10 @@ fn heuristic_decision_has_its_own_timeout_and_reports_failure() {
             std::thread::sleep(Duration::from_secs(3));
             client.write_all(answer.as_bytes()).expect("it listens");
         });
-        let force = run(&["transactions", "force", "n1.17", "commit", "--connect", &address]);
+        let change = run(&["locks", "break", "job", "--connect", &address]);
         node.join().expect("it answers");
-        let said = String::from_utf8([force.stdout, force.stderr].concat()).expect("text");
-        assert_eq!(force.status.code(), Some(code), "{said}");
+        let said = String::from_utf8([change.stdout, change.stderr].concat()).expect("text");
+        assert_eq!(change.status.code(), Some(code), "{said}");
         assert!(said.contains(says), "{said}");
     }
 }
@@ -459,14 +441,8 @@ fn dev_cluster_reports_status_and_stops_on_sigterm() {
     assert!(group["term"].is_u64() && group["commit"].is_u64() && group["applied"].is_u64(), "{status}");
     let table = String::from_utf8(run(&["status", "--connect", &address]).stdout).expect("text");
     assert!(table.starts_with("group node  role          term"), "{table}");
-    let nothing = run(&["transactions", "--connect", &address, "-o", "json"]);
-    assert!(nothing.status.success(), "{nothing:?}");
-    let nothing = String::from_utf8(nothing.stdout).expect("text");
-    assert_eq!(nothing, "{\"transactions\":[],\"unreachable\":[]}\n");
-    let force = run(&["transactions", "force", "n1.17", "abort", "--connect", &address]);
-    let said = String::from_utf8(force.stderr).expect("text");
-    assert_eq!(force.status.code(), Some(4), "{said}");
-    assert!(said.contains("takes effect in part") && said.contains("n1.17 is not in doubt"), "{said}");
+    let said = run_failing(&["transactions", "--connect", &address]);
+    assert!(said.contains("this is a lock server"), "{said}");
 
     let directory = Path::new(data).join("node-1");
     let (peer, client) = (self::free_address(), self::free_address());
@@ -475,19 +451,10 @@ fn dev_cluster_reports_status_and_stops_on_sigterm() {
     let taken = run_failing(&["dev", "--nodes", "1", "--port", port, "--data", data]);
     assert!(taken.contains(&format!("cannot listen on {address}")), "{taken}");
     assert!(dev.terminate(), "exit status after SIGTERM");
-    let other = run_failing(&["dev", "--nodes", "1", "--port", port, "--data", data, "--groups", "7"]);
-    assert!(other.contains("start with --nodes 1 --groups 1"), "{other}");
     let more = run_failing(&["dev", "--nodes", "2", "--port", port, "--data", data]);
-    assert!(more.contains("start with --nodes 1 --groups 1"), "{more}");
+    assert!(more.contains("start with --nodes 1,"), "{more}");
     let foreign = run_failing(&serve("2", &format!("2={peer}"), &client, &directory));
     assert!(foreign.contains("belongs to node 1; start with --id 1"), "{foreign}");
-    let regrouped = run_failing(
-        &[&serve("1", &format!("1={peer}"), &client, &directory)[..], &["--groups", "7"]].concat(),
-    );
-    assert!(
-        regrouped.contains("cluster with 1 group but --groups is 7; the number cannot change"),
-        "{regrouped}"
-    );
 }
 
 #[test]
@@ -535,7 +502,6 @@ fn unsafe_or_invalid_arguments_are_refused() {
             "cannot reach this one at 127.0.0.1:7511; add --peer-address",
         ),
         (vec!["dev", "--nodes", "0"], "invalid value '0'"),
-        (vec!["dev", "--groups", "0"], "invalid value '0'"),
         (vec!["transactions", "force", "17", "abort"], "'17' is not of the form n1.17"),
         (vec!["transactions", "--connect", &loopback], "no node answers; start it, or name another one"),
     ] {

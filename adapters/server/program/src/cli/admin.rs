@@ -6,7 +6,7 @@ mod redis;
 
 pub(crate) use redis::lock_request;
 
-use crate::cli::client::{Client, Protocol, REQUEST_TIMEOUT, with_timeout};
+use crate::cli::client::{Client, Protocol, with_timeout};
 use crate::cli::endpoint::Endpoint;
 use bytes::Bytes;
 use quorate_driver::admin::{Answer, ClusterReport, MemberReport, NodeMembership, Request};
@@ -126,15 +126,6 @@ impl Admin {
             Answer::Done => Ok(None),
             _ => Err(UNEXPECTED.into()),
         }
-    }
-
-    /// Sends a command that only the lock server has, and that needs no majority.
-    pub(crate) async fn redis(
-        &mut self,
-        command: &str,
-    ) -> Result<redis_protocol::resp2::types::OwnedFrame, String> {
-        let reply = with_timeout(REQUEST_TIMEOUT, self.client.checked_request(&[command])).await;
-        reply.map_err(|error| self.explain(&error, false))
     }
 
     fn explain(&self, error: &io::Error, is_change: bool) -> String {

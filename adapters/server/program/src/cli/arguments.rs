@@ -27,13 +27,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-/// Default of `--groups`.
-pub(crate) const DEFAULT_GROUPS: u64 = 1;
-
 /// A replicated lock service that speaks the Redis protocol.
 ///
-/// These commands also operate any service on the library: status, members, locks, transactions, upgrade,
-/// backup, restore, recover, inspect, certificates and explain.
+/// These commands also operate any service on the library: status, members, locks, upgrade, backup,
+/// restore, recover, inspect, certificates and explain.
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, max_term_width = 80)]
 pub(crate) struct Arguments {
@@ -107,16 +104,15 @@ pub(crate) enum Command {
     Certificates(CertificatesArgs),
     /// Check a configuration file for `quorate serve`.
     Config(ConfigArgs),
-    /// Show the nodes and groups of a cluster.
+    /// Show the nodes of a cluster, and its leader.
     ///
-    /// Each group holds a part of the keys and locks and has a leader of its own. `term` is the number of the
-    /// group's last election, `commit` the last log entry that a majority has stored, `applied` the last one
-    /// that the node has executed. For `Shards` of the library, this shows the shards of each machine, and
-    /// the moves.
+    /// `term` is the number of the last election, `commit` the last log entry that a majority has stored,
+    /// `applied` the last one that the node has executed. For `Shards` of the library, this shows the shards
+    /// of each machine, and the moves.
     ///
-    /// Exit status: 0 if each group accepts writes; 3 if a group has no leader or cannot commit, or if disks
-    /// are too full; 1 if no member answers, or if the nodes have met another cluster or a diverged copy of
-    /// their own. For shards: 3 if a shard has no leader that can commit, 1 if the machine does not answer.
+    /// Exit status: 0 if the cluster accepts writes; 3 if it has no leader or cannot commit, or if disks are
+    /// too full; 1 if no member answers, or if the nodes have met another cluster or a diverged copy of their
+    /// own. For shards: 3 if a shard has no leader that can commit, 1 if the machine does not answer.
     Status(StatusWatchArgs),
     /// List the members of a cluster, or change them.
     ///
@@ -145,8 +141,7 @@ pub(crate) enum Command {
     /// Copy all data of a running cluster to a file.
     ///
     /// The backup has every write that was acknowledged before the command began. Transactions are in it
-    /// completely or not at all. In the lock server, for a moment one node leads all groups. Shards are
-    /// copied one after the other, from their own ports.
+    /// completely or not at all. Shards are copied one after the other, from their own ports.
     Backup(BackupArgs),
     /// Start a new cluster from a backup.
     ///
@@ -189,9 +184,8 @@ pub(crate) enum Command {
     Upgrade(Contact),
     /// List in-doubt transactions, or force-resolve one.
     ///
-    /// A transaction over several groups is in doubt between its prepare and its decision, usually for
-    /// milliseconds. It stays in doubt while one of its groups has no majority. For `Transactions` of the
-    /// library, this lists the transactions that wait for an operator or exceed their timeout.
+    /// For `Transactions` of the library. Lists the transactions that wait for an operator or exceed their
+    /// timeout.
     ///
     /// Exit status: 0 if no transaction is in doubt, or the named one was resolved; 3 if there are some; 4 if
     /// the named one is not in doubt; 2 if the command line is wrong; 1 for any other failure.
@@ -228,7 +222,7 @@ pub(crate) struct MetricsArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArgs {
-    /// Data directories of the surviving nodes. For each group, the directory with the latest log is used.
+    /// Data directories of the surviving nodes. The directory with the latest log is used.
     #[arg(long, required = true, value_name = "DIR,...", value_delimiter = ',')]
     pub(crate) from: Vec<PathBuf>,
     /// New data directory, for the first node of the new cluster.
@@ -317,8 +311,7 @@ pub(crate) enum MembersCommand {
     },
     /// Set the preference for a node as leader.
     ///
-    /// The groups are spread over the running voters with the highest preference. So an avoided node leads
-    /// only if no other node can.
+    /// A running voter with the highest preference leads. So an avoided node leads only if no other node can.
     Leadership {
         /// ID of the node.
         #[arg(value_parser = id, value_name = "N")]
@@ -329,10 +322,10 @@ pub(crate) enum MembersCommand {
         #[command(flatten)]
         contact: Contact,
     },
-    /// Make a node the leader of all groups.
+    /// Make a node the leader.
     ///
-    /// After some seconds, the groups return to their preferred leaders, which are spread over the nodes. A
-    /// node that stops hands over its groups by itself.
+    /// After some seconds, the leadership returns to the preferred leader. A leader that stops transfers its
+    /// leadership by itself.
     Transfer {
         /// ID of the node.
         #[arg(value_parser = id, value_name = "N")]
@@ -355,11 +348,8 @@ pub(crate) struct TransactionsArgs {
 pub(crate) enum TransactionsCommand {
     /// Force-resolve an in-doubt transaction.
     ///
-    /// Commits or aborts the transaction in each group where it is in doubt, without asking its commit group.
-    /// If that group decided otherwise, the transaction takes effect in part, and this cannot be repaired.
-    /// Use this command only if the commit group is lost for good.
-    ///
-    /// For `Transactions` of the library, look at the databases first: commit if any of them has committed.
+    /// Look at the databases first: commit if any of them has committed. Otherwise the transaction takes
+    /// effect in part.
     Force {
         /// Transaction ID as listed, such as n1.17.
         #[arg(value_parser = transaction, value_name = "TRANSACTION")]

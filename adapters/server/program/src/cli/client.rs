@@ -220,12 +220,6 @@ pub(crate) fn items(frame: &OwnedFrame) -> Option<&[OwnedFrame]> {
     }
 }
 
-/// Value of `name` in an array of name-value pairs.
-pub(crate) fn field<'f>(frame: &'f OwnedFrame, name: &str) -> Option<&'f OwnedFrame> {
-    let (pairs, _) = items(frame)?.as_chunks::<2>();
-    pairs.iter().find(|[field, _]| text(field).as_deref() == Some(name)).map(|[_, value]| value)
-}
-
 /// Fails with [`ErrorKind::TimedOut`] after `limit`.
 pub(crate) async fn with_timeout<T>(limit: Duration, future: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::time::timeout(limit, future).await.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()))

@@ -18,8 +18,8 @@ const NOT_MET: u8 = 3;
 
 const NOT_MODELLED: &str = "
 Not modelled: bursts, slow phases of disks, snapshots, elections (no writes for
-up to a second), transactions over several groups (2.3 times a write), and the
-size of the data. Test with your load before you rely on this.";
+up to a second), and the size of the data. Test with your load before you rely
+on this.";
 const NOT_MODELLED_OF_SHARDS: &str = "
 Not modelled: hot keys, bursts, snapshots, elections and moves. The default
 times are those of the lock server: measure --write-time with your own state.";

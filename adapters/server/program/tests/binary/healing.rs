@@ -75,7 +75,7 @@ fn node_without_data_finds_its_peers_if_they_advertise_addresses_for_others() {
     assert!(request(&clients[2], "QUORATE.STATUS", 15).ends_with("id\r\n:4\r"), "it has kept its ID");
 }
 
-/// Writes to the group of the key `k` until its replicas have been compared.
+/// Writes the key `k` until the replicas have been compared.
 fn write_for_an_interval(address: &str) {
     const CLIENTS: u64 = 40;
     let writes = INTERVAL / CLIENTS + 2;
@@ -185,7 +185,7 @@ fn only_node_of_a_cluster_recovers_what_precedes_damage() {
     let data = TempDir::new().expect("a directory");
     let [old, new] = ["old", "new"].map(|name| data.path().join(name).display().to_string());
     let (peer, client) = (free_address(), free_address());
-    let init = ["init", "--listen", &client, "--peer-address", &peer, "--groups", "1", "--data", &old];
+    let init = ["init", "--listen", &client, "--peer-address", &peer, "--data", &old];
     assert!(run(&init).status.success());
     let mut node = Process::start(&["serve", "--data", &old]);
     for number in 10..60 {

@@ -5,7 +5,6 @@ use crate::cli::client::Client;
 use crate::cli::endpoint::Endpoint;
 use quorate::NodeId;
 use quorate::cluster::{Operation, Role};
-use quorate::xa::Decision;
 use quorate_driver::admin::{Answer, HeldLock, LockRequest, NOT_SHARDED, Request, leadership_name};
 use quorate_server_client::Participant;
 use redis_protocol::resp2::types::OwnedFrame;
@@ -30,14 +29,12 @@ pub(super) async fn call(client: &mut Client, endpoint: &Endpoint, request: &Req
         Request::Change(Operation::Upgrade(_)) | Request::FinishUpgrade => ("QUORATE.UPGRADE", vec![]),
         Request::Transfer(node) => ("QUORATE.TRANSFER", vec![id(node)]),
         Request::BreakLock(name) => ("LOCK.BREAK", vec![name.clone()]),
-        Request::Resolve(tx, Decision::Commit) => ("QUORATE.FORCE", vec![tx.to_string(), "commit".into()]),
-        Request::Resolve(tx, Decision::Abort) => ("QUORATE.FORCE", vec![tx.to_string(), "abort".into()]),
         Request::Backup | Request::NextBlock => ("QUORATE.BACKUP", vec![]),
         Request::Locks(prefix) => return list_locks(endpoint, prefix).await.map(Answer::Locks),
         Request::Shards => return Ok(Answer::Done),
         Request::Drain(_) => return Err(Error::other(NOT_SHARDED)),
-        Request::Transactions | Request::ResolveHere(..) => {
-            return Err(Error::other("a node of the lock server has no database of its own; omit --here"));
+        Request::Transactions | Request::Resolve(..) | Request::ResolveHere(..) => {
+            return Err(Error::other("this is a lock server, whose transactions are never in doubt"));
         }
     };
 

@@ -72,7 +72,7 @@ pub(crate) struct InspectArgs {
     /// Data directory of a node that does not run.
     #[arg(value_name = "DIR")]
     pub(crate) directory: PathBuf,
-    /// Number of log entries to list for each group.
+    /// Number of log entries to list.
     #[arg(long, default_value_t = 10, value_name = "N")]
     pub(crate) entries: u64,
     /// List the entries from this one on [default: the last ones].

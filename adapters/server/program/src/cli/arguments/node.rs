@@ -1,6 +1,6 @@
 //! Arguments of the commands that prepare and run nodes.
 
-use super::{ClusterMembers, DEFAULT_GROUPS, host_port, id, peer_address, plan};
+use super::{ClusterMembers, host_port, id, peer_address, plan};
 use crate::cli::endpoint::DEFAULT_ENDPOINT;
 use crate::cli::security::Security;
 use clap::{Args, Subcommand, ValueEnum};
@@ -30,10 +30,6 @@ pub(crate) struct DevArgs {
     /// Number of nodes.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub(crate) nodes: u16,
-    /// Number of groups that share the keys and locks. Cannot be changed later.
-    #[arg(long, default_value_t = DEFAULT_GROUPS)]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=quorate_frontend::GROUPS))]
-    pub(crate) groups: u64,
     /// Data directory of the cluster.
     #[arg(long, default_value = "quorate-data", value_name = "DIR")]
     pub(crate) data: PathBuf,
@@ -108,16 +104,11 @@ pub(crate) struct ServeArgs {
     pub(crate) election_timeout: Option<Duration>,
     /// Size of the log that a leader retains on disk for a node that is catching up from a snapshot.
     ///
-    /// A node that falls further behind gets another snapshot. Each group gets an equal share. The log can
-    /// take a quarter more than this, plus up to 4 KiB for each sync. It takes less if the disk is almost
-    /// full.
+    /// A node that falls further behind gets another snapshot. The log can take a quarter more than this,
+    /// plus up to 4 KiB for each sync. It takes less if the disk is almost full.
     #[arg(long, default_value_t = quorate_frontend::LOG_BYTES >> 20)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..1 << 30), value_name = "MIB")]
     pub(crate) log_on_disk: u64,
-    /// Number of groups that share the keys and locks. The same on all nodes; cannot be changed later
-    /// [default: 1].
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=quorate_frontend::GROUPS))]
-    pub(crate) groups: Option<u64>,
     /// Allow addresses other than loopback without certificates and a password. Anyone who can connect has
     /// full access. The setting is stored until a start with --insecure=false.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
@@ -136,10 +127,6 @@ pub(crate) struct ServeArgs {
 pub(crate) struct InitArgs {
     #[command(flatten)]
     pub(crate) node: NodeArgs,
-    /// Number of groups that share the keys and locks. Cannot be changed later.
-    #[arg(long, default_value_t = DEFAULT_GROUPS)]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=quorate_frontend::GROUPS))]
-    pub(crate) groups: u64,
 }
 
 #[derive(Debug, Args)]

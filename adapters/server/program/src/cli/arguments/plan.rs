@@ -37,10 +37,10 @@ pub(crate) struct PlanArgs {
     /// Measure the sync time of the disk with this directory.
     #[arg(long, value_name = "DIR", conflicts_with = "sync_time")]
     pub(crate) measure: Option<PathBuf>,
-    /// CPU time of a write on the node that serves it and leads its group.
+    /// CPU time of a write on a leader that serves it.
     #[arg(long, default_value = "65us", value_parser = core_time, value_name = "DURATION")]
     pub(crate) write_time: Duration,
-    /// CPU time of a read on the node that serves it and leads its group.
+    /// CPU time of a read on a leader that serves it.
     #[arg(long, default_value = "35us", value_parser = core_time, value_name = "DURATION")]
     pub(crate) read_time: Duration,
     /// Rates that your cluster reached with different numbers of clients, at least six: a CSV file, or a

@@ -113,7 +113,7 @@ mod tests {
             ("'listen=a' = 'b'", ":1: unknown option `listen=a`; `quorate serve --help` lists all options"),
             ("help = true", ":1: unknown option `help`; `quorate serve --help` lists all options"),
             ("id = 0", ":1: invalid value '0' for `id`: '0' is not a node ID; IDs are integers from 1"),
-            ("groups = 1000", ":1: invalid value '1000' for `groups`: 1000 is not in 1..=64"),
+            ("log-on-disk = 0", ":1: invalid value '0' for `log-on-disk`: 0 is not in 1..1073741824"),
             ("insecure = 'maybe'", ":1: invalid value 'maybe' for `insecure`"),
             ("[listen]\nport = 1", ":1: the value must be a text, a number, true or false, or a list"),
             ("cluster = '1=a:1'\njoin = 'b:1'", "cannot be used with"),

@@ -76,7 +76,6 @@ struct Cluster {
 /// Settings that all nodes share.
 struct Settings {
     data: PathBuf,
-    groups: u64,
     max_connections: usize,
     peer_addresses: BTreeMap<NodeId, SocketAddr>,
     client_addresses: BTreeMap<NodeId, SocketAddr>,
@@ -89,18 +88,17 @@ impl Settings {
         self.data.join(format!("node-{}", id.get()))
     }
 
-    /// Bootstraps a cluster if the directories are empty. Otherwise checks that they match the nodes and
-    /// groups.
+    /// Bootstraps a cluster if the directories are empty. Otherwise checks that they match the nodes.
     fn prepare_directories(&self) -> Result<(), BoxError> {
         let nodes: BTreeMap<_, _> =
             self.peer_addresses.iter().map(|(id, address)| (*id, address.to_string())).collect();
         let stored =
             nodes.keys().map(|id| stored_identity(&self.directory(*id))).collect::<Result<Vec<_>, _>>()?;
 
-        let Some(Identity { founders, groups, .. }) = stored.iter().flatten().next() else {
+        let Some(Identity { founders, .. }) = stored.iter().flatten().next() else {
             let cluster = new_cluster_id();
             for &id in nodes.keys() {
-                let identity = Identity::first(cluster, id, &nodes, self.groups, quorate_kv::VERSION);
+                let identity = Identity::first(cluster, id, &nodes, 1, quorate_kv::VERSION);
                 create_node(&self.directory(id), identity)?;
             }
             return Ok(());
@@ -108,10 +106,9 @@ impl Settings {
 
         let data = self.data.display();
         let count = founders.len();
-        if count != nodes.len() || *groups != self.groups {
+        if count != nodes.len() {
             return Err(format!(
-                "{data} belongs to another cluster; start with --nodes {count} --groups {groups}, or choose \
-                 another --data"
+                "{data} belongs to another cluster; start with --nodes {count}, or choose another --data"
             )
             .into());
         }
@@ -194,12 +191,12 @@ enum Event {
 impl Cluster {
     /// Binds the ports of all nodes, prepares their data directories, and starts the nodes.
     async fn start(arguments: &DevArgs) -> Result<Self, BoxError> {
-        let DevArgs { nodes: count, groups, data, port } = arguments;
+        let DevArgs { nodes: count, data, port } = arguments;
         let local_nodes = usize::from(*count);
         let cluster_size = local_nodes;
         let serves_http = true;
         let max_connections =
-            open_files::connections(MAX_CONNECTIONS, local_nodes, cluster_size, *groups, serves_http)?;
+            open_files::connections(MAX_CONNECTIONS, local_nodes, cluster_size, serves_http)?;
 
         let mut peer_addresses = BTreeMap::new();
         let mut client_addresses = BTreeMap::new();
@@ -217,7 +214,6 @@ impl Cluster {
 
         let settings = Arc::new(Settings {
             data: data.clone(),
-            groups: *groups,
             max_connections,
             peer_addresses,
             client_addresses,
@@ -449,7 +445,7 @@ async fn start_node(
     id: NodeId,
     listeners: Listeners,
 ) -> Result<NodeState, BoxError> {
-    let Settings { groups, max_connections, peer_addresses, .. } = &*settings;
+    let Settings { max_connections, peer_addresses, .. } = &*settings;
     let directory = settings.directory(id);
     // Reading a long log would block the other nodes of this process.
     let disk = tokio::task::spawn_blocking(move || open_disk(&directory)).await??;
@@ -457,8 +453,7 @@ async fn start_node(
     let Listeners { peers: listener, clients: socket } = listeners;
     // The peer ports change at each start of `quorate dev`, so the stored addresses are useless.
     let seeds = peer_addresses.values().map(SocketAddr::to_string).collect();
-    let mut cluster =
-        Config { seeds, groups: *groups, ..Config::new(listener.local_addr()?.to_string(), Start::Wait) };
+    let mut cluster = Config { seeds, ..Config::new(listener.local_addr()?.to_string(), Start::Wait) };
     cluster.node.client_address = socket.local_addr()?.to_string();
     let replica = Arc::new(Replica::start(ReplicaConfig::new(cluster, listener, disk)).await?);
 

@@ -11,12 +11,13 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 const OTHERS: u64 = 32;
 
 /// Maximum number of files that a node opens besides client connections.
-fn reserved(nodes: usize, groups: u64, serves_http: bool) -> u64 {
+fn reserved(nodes: usize, serves_http: bool) -> u64 {
     let http = if serves_http { quorate_driver::http::MAX_HTTP_CONNECTIONS } else { 0 };
     // Two connections from each peer and two to it, and incoming connections during their handshake.
     let peers = 4 * nodes.saturating_sub(1) + Limits::default().handshakes;
-    // A group may write one snapshot and receive another at the same time.
-    OTHERS + 2 * groups + (peers + http) as u64
+    // A node may write one snapshot and receive another at the same time.
+    let snapshots = 2;
+    OTHERS + (snapshots + peers + http) as u64
 }
 
 /// Raises the soft limit of open files to the hard one. Returns the resulting limit.
@@ -40,11 +41,10 @@ pub(crate) fn connections(
     wanted: usize,
     local_nodes: usize,
     cluster_size: usize,
-    groups: u64,
     serves_http: bool,
 ) -> Result<usize, String> {
     let limit = raise_limit();
-    let connections = share(limit, wanted, local_nodes, reserved(cluster_size, groups, serves_http))?;
+    let connections = share(limit, wanted, local_nodes, reserved(cluster_size, serves_http))?;
     if connections < wanted {
         tracing::warn!(
             code = "Q501",

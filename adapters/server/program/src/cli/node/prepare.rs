@@ -16,12 +16,12 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 /// Prepares the first node of a new cluster.
-pub(crate) fn init(InitArgs { node, groups }: &InitArgs) -> Result<(), BoxError> {
+pub(crate) fn init(InitArgs { node }: &InitArgs) -> Result<(), BoxError> {
     check_unused(&node.data)?;
 
     let id = NodeId::new(1);
     let nodes = [(id, node.peer_address.clone())].into();
-    create_node(&node.data, Identity::first(new_cluster_id(), id, &nodes, *groups, quorate_kv::VERSION))?;
+    create_node(&node.data, Identity::first(new_cluster_id(), id, &nodes, 1, quorate_kv::VERSION))?;
     NodeSettings::prepared(node).store(&node.data)?;
 
     println!("node 1 is prepared; start it with:\nquorate serve --data {}", node.data.display());

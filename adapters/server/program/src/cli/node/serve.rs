@@ -1,6 +1,6 @@
 //! `quorate serve`: runs one node.
 
-use crate::cli::arguments::{DEFAULT_GROUPS, ServeArgs};
+use crate::cli::arguments::ServeArgs;
 use crate::cli::error::BoxError;
 use crate::cli::node::open_files;
 use crate::cli::node::prepare::{Lookup, check_no_foreign_file, look_up, stored_identity};
@@ -95,13 +95,11 @@ impl Process {
     async fn new(arguments: ServeArgs) -> Result<Self, BoxError> {
         check_no_foreign_file(&arguments.data)?;
         let settings = NodeSettings::of(&arguments)?;
-        let identity = stored_identity(&arguments.data)?;
-        if let Some(identity) = &identity {
-            check_identity(&arguments, identity)?;
+        if let Some(identity) = stored_identity(&arguments.data)? {
+            check_identity(&arguments, &identity)?;
         }
 
         let NodeSettings { security, insecure, .. } = &settings;
-        let groups = identity.map(|identity| identity.groups).or(arguments.groups).unwrap_or(DEFAULT_GROUPS);
         let has_password = security.password()?.is_some();
         let refusal = if *insecure { None } else { security::refusal(security.tls.as_deref(), has_password) };
 
@@ -118,7 +116,6 @@ impl Process {
                 arguments.connections,
                 local_nodes,
                 MAX_MEMBERS,
-                groups,
                 settings.http.is_some(),
             )?,
             tls: security.tls.as_deref().map(Tls::open).transpose()?,
@@ -174,7 +171,7 @@ impl Process {
     /// Builds the cluster configuration of the node: its addresses, and whether it bootstraps a cluster,
     /// joins a cluster or waits while it has no data.
     async fn cluster_config(&self) -> Result<Config, BoxError> {
-        let ServeArgs { id, cluster, data, groups, .. } = &self.arguments;
+        let ServeArgs { id, cluster, data, .. } = &self.arguments;
         let settings = &self.settings;
 
         let mut config = Config::new(&settings.peer_address, Start::Wait);
@@ -186,9 +183,6 @@ impl Process {
         config.lookups = settings.join.iter().flat_map(|join| join.contacts.clone()).collect();
 
         let identity = stored_identity(data)?;
-        config.groups =
-            identity.as_ref().map(|identity| identity.groups).or(*groups).unwrap_or(DEFAULT_GROUPS);
-
         if let (Some(id), Some(cluster)) = (id, cluster) {
             config.start = Start::Listed { id: *id, nodes: cluster.0.clone() };
             if cluster.0.len() < 3 && identity.is_none() {
@@ -214,7 +208,6 @@ impl Process {
         let cluster = match look_up(join, &self.settings).await? {
             Lookup::Found(found) => {
                 config.seeds = found.peers;
-                config.groups = found.groups.clamp(1, quorate_frontend::GROUPS);
                 Some(found.cluster)
             }
             // The node starts although no contact has answered. If the cluster already knows the node's
@@ -284,9 +277,7 @@ impl Process {
         }
         let announce = async {
             if let Ok(id) = frontend.joined().await {
-                let groups = frontend.placement().count();
-                let plural = if groups == 1 { "" } else { "s" };
-                println!("quorate: node {} ready, listening on {listen} ({groups} group{plural})", id.get());
+                println!("quorate: node {} ready, listening on {listen}", id.get());
             }
         };
 
@@ -320,7 +311,6 @@ const fn role(join: &JoinSettings) -> Role {
 /// Refuses arguments that were meant for another directory.
 fn check_identity(arguments: &ServeArgs, identity: &Identity) -> Result<(), String> {
     let data = arguments.data.display();
-    let stored_groups = identity.groups;
 
     // `--id` is checked only for a node that bootstrapped the cluster. A node that has lost its data and
     // rejoined has a different ID than at its first start.
@@ -330,15 +320,7 @@ fn check_identity(arguments: &ServeArgs, identity: &Identity) -> Result<(), Stri
             identity.id.get()
         ));
     }
-
-    match arguments.groups {
-        Some(groups) if groups != stored_groups && arguments.cluster.is_some() => Err(format!(
-            "data directory belongs to a cluster with {stored_groups} group{} but --groups is {groups}; \
-             the number cannot change: start with --groups {stored_groups} or choose another --data",
-            if stored_groups == 1 { "" } else { "s" }
-        )),
-        Some(_) | None => Ok(()),
-    }
+    Ok(())
 }
 
 /// Completes if no member has answered a joining node within [`LOOK_UP_PAUSE`]. Otherwise never completes.

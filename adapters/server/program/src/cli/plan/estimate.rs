@@ -63,8 +63,8 @@ pub(super) struct Scaling {
 }
 
 impl Estimate {
-    /// Estimates the hardware for a load. Assumes that one node serves all clients and leads all groups,
-    /// which can happen after failures.
+    /// Estimates the hardware for a load. Assumes that the leader serves all clients, which can happen after
+    /// failures.
     pub(super) fn new(load: &PlanArgs, sync_time: Duration) -> Self {
         let PlanArgs { rate, writes, .. } = *load;
         let [target, network, sync, write_time, read_time] =
