@@ -30,7 +30,7 @@ impl Runtime for Smol {
         let listener = launch.listener.take().map(Async::new).transpose()?;
         let io =
             SmolIo { listener, timer: Timer::never(), workers: Workers::default(), limits: launch.limits };
-        let mut driver = Box::new(launch.driver(io));
+        let mut driver = Box::new(launch.event_loop(io));
         smol::spawn(poll_fn(move |context| driver.poll(context))).detach();
         Ok(())
     }

@@ -24,9 +24,9 @@ use quorate::xa::Decision;
 use quorate::{NodeId, TxId, codec};
 use serde::{Deserialize, Serialize};
 
+use crate::error::Error;
 use crate::network::clients::{MAX_RESPONSE_BYTES, append_message, read_frames};
 use crate::shards::ShardsStatus;
-use crate::start::error::Error;
 
 /// The first bytes from an operator. They are also a harmless Redis command, so the reply shows whether the
 /// port is that of a replica or of the lock server.

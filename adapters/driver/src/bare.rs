@@ -16,8 +16,8 @@ use futures_util::FutureExt;
 use quorate::cluster::{self, Cluster, Config, Configure, Reason, Refusal, Request, Settings, Ticket};
 use quorate::{ClusterId, Instant, Machine, NodeId};
 
-use crate::driver::handle::reply;
-use crate::driver::{Builder, Handle, Node, Runtime};
+use crate::event_loop::handle::reply;
+use crate::event_loop::{Builder, Handle, Node, Runtime};
 use crate::limits::Limits;
 use crate::monitoring::Metrics;
 use crate::node::{Driven, Event, Reply, Service, Setup, StopReason};

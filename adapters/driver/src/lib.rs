@@ -7,7 +7,7 @@
 //!   applying, snapshots, and its own end. It takes bytes, requests, the time and the results of jobs. It
 //!   returns bytes, [`Action`]s and a deadline. Work that blocks is a [`Job`].
 //! - Its [`Service`] answers the callers: [`Bare`] for any machine, or that of a [`replica`].
-//! - A [`Driver`] moves all that between a node and an [`Io`]. [`Handle`]s reach it from other threads.
+//! - An [`EventLoop`] moves all that between a node and an [`Io`]. [`Handle`]s reach it from other threads.
 //! - A [`Runtime`] makes an `Io` and polls the driver. A [`Builder`] starts a [`Node`] on one.
 //! - A [`start::Builder`] starts a replica, or any other typed node.
 //! - The module [`services`] has typed nodes for the other engines, such as registers and counters.
@@ -24,7 +24,8 @@
 pub mod admin;
 pub mod backup;
 mod bare;
-mod driver;
+mod error;
+mod event_loop;
 mod limits;
 mod monitoring;
 mod network;
@@ -39,7 +40,7 @@ pub mod sync;
 pub mod transactions;
 
 pub use bare::{Bare, PendingOutcome, RequestError, RequestResult};
-pub use driver::{Builder, Clock, Drivable, Driver, Handle, Io, Launch, Node, Runtime, Task, system};
+pub use event_loop::{Builder, Clock, Drivable, EventLoop, Handle, Io, Launch, Node, Runtime, Task, system};
 pub use limits::Limits;
 #[cfg(feature = "http")]
 pub use monitoring::http;

@@ -60,8 +60,8 @@ const APPLY_TIME: Duration = Duration::from_millis(2);
 const MAX_APPLIED: usize = 8192;
 
 /// A node without I/O: a machine with its connections, its storage and the [`Service`] for its callers. The
-/// node makes all decisions, and returns them as bytes and actions. A [`Driver`](crate::Driver) carries these
-/// out on a runtime, and the result is a [`Node`](crate::Node).
+/// node makes all decisions, and returns them as bytes and actions. An [`EventLoop`](crate::EventLoop)
+/// carries these out on a runtime, and the result is a [`Node`](crate::Node).
 ///
 /// Pass in all inputs that have arrived, and call [`step`](Self::step). Then write the
 /// [`unsent`](Self::unsent) bytes, carry out the actions of [`poll`](Self::poll), and wait for the next input

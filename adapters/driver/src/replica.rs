@@ -14,73 +14,43 @@
 //! The node is the same code for all applications. Only the handles, and the applier that calls the state,
 //! know the type of that state.
 
-pub(crate) mod admin;
-mod applier;
-mod backlog;
-mod backup;
-mod builder;
-mod call;
-mod client;
-mod comparisons;
-mod connect;
-mod handle;
-mod history;
-mod journal;
-mod json;
-mod launch;
-mod lock_waits;
-mod locks;
+pub(crate) mod api;
+mod apply;
 mod log;
-#[cfg(feature = "prometheus")]
-mod metrics;
-mod node_port;
-pub mod offline;
-#[cfg(feature = "http")]
-mod pages;
 mod parcel;
-mod pauses;
-mod port;
-mod query;
 mod recovery;
 #[cfg(feature = "redb")]
 pub mod redb;
-mod refusal;
 mod remote;
-mod request;
 mod service;
-mod state_directory;
-mod state_type;
-mod status;
 #[cfg(test)]
 mod tests;
-mod updates;
-mod watch;
 
+pub use crate::error::{Error, ErrorKind};
 pub use crate::limits::MAX_COMMAND_BYTES;
-pub use crate::start::error::{Error, ErrorKind};
-pub use builder::{ReplicaBuilder, ReplicaKind};
-pub(crate) use call::encode;
-pub use client::ClientHandle;
-pub use connect::{Client, ClientBuilder};
-pub use handle::ReplicaHandle;
-pub use json::Json;
-pub(crate) use launch::ReplicaSettings;
-pub use launch::{ReplicaLaunch, RunningReplica};
-pub use locks::{LockGuard, Locks};
+pub use api::builder::{ReplicaBuilder, ReplicaKind};
+pub use api::client::ClientHandle;
+pub use api::handle::ReplicaHandle;
+pub use api::json::Json;
+pub(crate) use api::launch::ReplicaSettings;
+pub use api::launch::{ReplicaLaunch, RunningReplica};
+pub use api::locks::{LockGuard, Locks};
+pub use api::query::Query;
+pub use api::status::{Member, Status};
+pub use api::updates::{Change, Updates};
+pub use api::watch::{Watch, Watched};
 pub use log::CommandLog;
-pub use query::Query;
 use quorate_state::internals::{find_cause, short_name};
 #[doc(inline)]
 pub use quorate_state::{
     DamagedState, EncodingCheck, Refusal, SnapshotCost, StateError, StateMachine, StateWriter,
 };
-pub use recovery::CommandRef;
 pub(crate) use recovery::fill_empty_directory;
+pub use recovery::{CommandRef, offline};
 pub use remote::Remote;
+pub(crate) use remote::call::encode;
+pub use remote::connect::{Client, ClientBuilder};
 pub use service::StateService;
-pub use status::{Member, Status};
-pub use updates::{Change, Updates};
-pub use watch::{Watch, Watched};
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -90,10 +60,10 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use crate::driver::{Handle, Runtime};
+use crate::event_loop::{Handle, Runtime};
 use crate::node::StopReason;
 use crate::start::Builder;
-use admin::Extension;
+use api::admin::Extension;
 
 /// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it, on the
 /// runtime `R`. It stores its data, finds or joins its cluster, and heals after the loss of its disk.

@@ -31,9 +31,9 @@ use futures_util::future::BoxFuture;
 use quorate::NodeId;
 
 use crate::bare::{Bare, RequestError};
-use crate::driver::{Handle, Node, Runtime};
+use crate::error::{Error, ErrorKind};
+use crate::event_loop::{Handle, Node, Runtime};
 use crate::node::{Driven, Service, StopReason};
-use crate::replica::{Error, ErrorKind};
 
 /// The node of a service. It runs until the last clone is dropped.
 struct Running<S: Service, R: Runtime> {

@@ -39,8 +39,9 @@ use std::sync::Arc;
 
 use futures_channel::oneshot;
 
+use crate::error::Error;
 use crate::node::StopReason;
-use crate::replica::{Error, ReplicaHandle, StateMachine};
+use crate::replica::{ReplicaHandle, StateMachine};
 use crate::sync::lock;
 use crate::transactions::Spawn;
 use machine::Machine;

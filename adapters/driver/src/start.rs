@@ -5,7 +5,6 @@
 //! call blocks or returns a future.
 
 pub(crate) mod directory;
-pub(crate) mod error;
 mod settings;
 
 use std::fmt;
@@ -15,9 +14,9 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
-use crate::driver::Runtime;
+use crate::error::Error;
+use crate::event_loop::Runtime;
 use crate::storage::Storage;
-use error::Error;
 pub(crate) use settings::{Settings, application_id, check_address, check_reachable};
 
 /// The settings of a node of the type `N`, such as a [`Replica`](crate::replica::Replica). Create the builder

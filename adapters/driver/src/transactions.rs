@@ -30,8 +30,9 @@ use futures_util::future::BoxFuture;
 use quorate::xa::{self, Coordinator, Decision, MAX_BRANCHES, Participant};
 use quorate::{Index, TxId};
 
-use crate::driver::Runtime;
-use crate::replica::{self, Error, Replica, ReplicaKind, ReplicaLaunch, ReplicaSettings, Status};
+use crate::error::Error;
+use crate::event_loop::Runtime;
+use crate::replica::{self, Replica, ReplicaKind, ReplicaLaunch, ReplicaSettings, Status};
 use crate::start::{self, NodeKind};
 use requests::Draft;
 use worker::Worker;

@@ -13,7 +13,7 @@ use mio::{Events, Interest, Token};
 use quorate_driver::replica::{Error, ReplicaLaunch, RunningReplica};
 use quorate_driver::system::{self, Watchdog, WatchedTask, Workers};
 use quorate_driver::transactions::Spawn;
-use quorate_driver::{Clock, Drivable, Driver, Io, Launch, Limits, Runtime, Task};
+use quorate_driver::{Clock, Drivable, EventLoop, Io, Launch, Limits, Runtime, Task};
 
 /// The future that starts a node or a client.
 pub(crate) type Starting<N, E = Error> = Pin<Box<dyn Future<Output = Result<N, E>> + Send>>;
@@ -54,7 +54,7 @@ impl Runtime for Threads {
             in_place: None,
             limits: launch.limits,
         };
-        let driver = Box::new(launch.driver(io));
+        let driver = Box::new(launch.event_loop(io));
         std::thread::Builder::new().name("quorate-node".into()).spawn(move || run(driver, &waker)).map(drop)
     }
 
@@ -74,7 +74,7 @@ impl Spawn for Threads {
 
 /// Polls the driver until the node has stopped. Between two polls, sleeps until a socket is ready, the timer
 /// expires or the waker is called.
-fn run<N: Drivable>(mut driver: Box<Driver<N, MioIo>>, waker: &Waker) {
+fn run<N: Drivable>(mut driver: Box<EventLoop<N, MioIo>>, waker: &Waker) {
     let mut events = Events::with_capacity(1024);
     while driver.poll(&mut Context::from_waker(waker)).is_pending() {
         if let Some(task) = driver.io_mut().in_place.take() {
@@ -100,7 +100,7 @@ fn run<N: Drivable>(mut driver: Box<Driver<N, MioIo>>, waker: &Waker) {
 
 /// Makes the thread of the watchdog the new thread of a node whose job hangs. So the node continues even if
 /// no thread can be started.
-fn take_over<N: Drivable>(mut driver: Box<Driver<N, MioIo>>, waker: &Waker) {
+fn take_over<N: Drivable>(mut driver: Box<EventLoop<N, MioIo>>, waker: &Waker) {
     driver.io_mut().watchdog = Watchdog::default();
     run(driver, waker);
 }

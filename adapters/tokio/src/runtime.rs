@@ -66,7 +66,7 @@ impl Runtime for Tokio {
             in_place: InPlace::new(),
             limits: launch.limits,
         };
-        tokio::spawn(turns::run(Box::new(launch.driver(io))));
+        tokio::spawn(turns::run(Box::new(launch.event_loop(io))));
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use super::clients::{MAX_RESPONSE_BYTES, append_message, read_frames};
 use super::error::ConnectionError;
 use super::{Connection, ConnectionId, Network, Role};
 use crate::admin::{Answer, MAX_REQUEST_BYTES, Request, WELCOME};
-use crate::start::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind};
 
 /// The most operators that a node serves at a time. Clients do not count, so they cannot keep operators out.
 const MAX_OPERATORS: usize = 16;

@@ -7,8 +7,8 @@ use quorate::cluster::{Fact, Operation, Reason};
 
 use super::reply::Reply;
 use crate::admin::Answer;
+use crate::error::Error;
 use crate::network::ConnectionId;
-use crate::start::error::Error;
 
 /// Calls a function with the machine, or with `None` while the node has no ID.
 type Inspector<M> = Box<dyn FnOnce(Option<&M>) + Send>;

@@ -7,8 +7,9 @@ use quorate::cluster::Configure;
 use quorate::replicated::{Request, Settings};
 use quorate::{GroupId, Index, NodeId, Replicated, raft, space::Heap};
 
-use super::{Error, ErrorKind, MAX_COMMAND_BYTES, StateMachine};
+use super::{MAX_COMMAND_BYTES, StateMachine};
 use crate::backup::Layout;
+use crate::error::{Error, ErrorKind};
 
 /// Maximum number of members. The log also has capacity for one replacement of each member.
 pub(super) const MAX_MEMBERS: usize = 15;

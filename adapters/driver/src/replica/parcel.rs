@@ -10,19 +10,20 @@ use quorate::codec;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::call::encode;
-use super::{Error, ErrorKind, StateMachine};
+use super::StateMachine;
+use super::remote::call::encode;
+use crate::error::{Error, ErrorKind};
 
 /// The encoding of a query or a reply.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Parcel {
+pub(crate) struct Parcel {
     pub(super) label: Label,
     pub(super) bytes: Bytes,
 }
 
 /// The release that has encoded a value, and the fingerprint of the value.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(super) struct Label {
+pub(crate) struct Label {
     /// The [`VERSION`](StateMachine::VERSION) of the writer.
     pub(super) release: u8,
     pub(super) fingerprint: u64,

@@ -4,6 +4,8 @@
 //! command, and all other nodes of the new cluster copy the result. So no replica has the command, even in
 //! part.
 
+pub(super) mod backup;
+pub mod offline;
 pub(super) mod plan;
 
 use std::borrow::Borrow;
@@ -19,11 +21,12 @@ use quorate::replicated::{DetachedState, Replayed, WallClock};
 use quorate::{EntryMeta, GroupId, Index, SnapshotId, WallTime};
 use serde::{Deserialize, Serialize};
 
+use super::apply::state_directory::OpenState;
 use super::log::{self, CommandLog, Detached};
-use super::state_directory::OpenState;
-use super::{Error, ReplicaKind, ReplicaSettings, StateError, StateMachine};
+use super::{ReplicaKind, ReplicaSettings, StateError, StateMachine};
 use crate::backup::{Body, FirstNode, Survivor, Survivors, all_or_nothing, check_not_interrupted, files_in};
-use crate::driver::Runtime;
+use crate::error::Error;
+use crate::event_loop::Runtime;
 use crate::node::reason::panic_message;
 use crate::start::directory::{check_directory, claim_directory, state_directory};
 use crate::start::{Builder, Settings};
@@ -325,7 +328,7 @@ pub(super) fn check_version(version: u8, release: u8) -> Result<(), String> {
 }
 
 /// The state of any application during a recovery. A program compiles only this part for its own type.
-pub(super) trait RecoveredState {
+pub(crate) trait RecoveredState {
     /// The last position that the state has applied, and its version.
     fn progress(&self) -> (Index, u8);
 

@@ -66,7 +66,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::short_name;
-use super::{DamagedState, Error, Refusal, ReplicaHandle, StateError, StateMachine, StateWriter};
+use super::{DamagedState, Refusal, ReplicaHandle, StateError, StateMachine, StateWriter};
+use crate::error::Error;
 use compaction::Compaction;
 use file::DatabaseFile;
 use row::{Row, TRAILER_BYTES};

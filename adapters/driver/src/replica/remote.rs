@@ -1,6 +1,9 @@
 //! A client outside the cluster, as one value without I/O. Its [`Session`] chooses nodes and repeats
 //! requests. This file adds the connection and the encoding.
 
+pub(super) mod call;
+pub(super) mod connect;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
@@ -11,15 +14,16 @@ use quorate::client::{self, Cause, CommandName, Failure, Input, Kind, Session};
 use quorate::{ClusterId, Index, Instant, WallTime, codec};
 use tracing::debug;
 
-use super::call::{Answer, Call, Response};
+use super::MAX_COMMAND_BYTES;
 use super::parcel::Parcel;
-use super::{Error, ErrorKind, MAX_COMMAND_BYTES};
-use crate::driver::Drivable;
+use crate::error::{Error, ErrorKind};
+use crate::event_loop::Drivable;
 use crate::network::clients::NodeConnection;
 use crate::network::error::ConnectionError;
 use crate::network::{ConnectionId, Security};
 use crate::node::{Action, Queue, Reply, StopReason, Work};
 use crate::sync::Monitor;
+use call::{Answer, Call, Response};
 
 /// The time between two checks for callers that have left.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
@@ -27,7 +31,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// kept.
 const MAX_ADDRESSES: usize = 16;
 
-/// What a [`Driver`](crate::Driver) runs for a client.
+/// What an [`EventLoop`](crate::EventLoop) runs for a client.
 pub struct Remote {
     session: Session<Call, Answer, Error>,
     /// The cluster that serves the session. Lock guards watch it to notice a restore.

@@ -11,8 +11,12 @@ mod admission;
 mod calls;
 mod checks;
 mod clients;
+mod comparisons;
 mod health;
+mod history;
+mod lock_waits;
 mod repair;
+pub(super) mod request;
 mod snapshots;
 mod state_size;
 mod turns;
@@ -29,17 +33,13 @@ use quorate::replicated;
 use quorate::{ClusterId, EntryMeta, Index, Instant, Machine, NodeId, Timestamp, WallTime};
 use tracing::warn;
 
-use super::applier::{Done, Job, Outcome, Purpose, Task, downcast};
-use super::backlog::Backlog;
-use super::comparisons::Comparisons;
-use super::history::History;
-use super::lock_waits::LockWaits;
+use super::api::query::Handler;
+use super::api::updates::Publisher;
+use super::apply::applier::{Done, Job, Outcome, Purpose, Task, downcast};
+use super::apply::backlog::Backlog;
+use super::apply::state_type::StateType;
 use super::log::{CommandLog, committed_position};
-use super::query::Handler;
-use super::request::Request;
-use super::state_type::StateType;
-use super::updates::Publisher;
-use super::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind};
 use crate::limits::Limits;
 use crate::network::{ClientConnections, ConnectionId};
 use crate::node::{Conditions, Event, Order, Service, StopReason};
@@ -50,9 +50,13 @@ pub(super) use admission::MAX_WAITERS;
 use calls::ReplyBudget;
 use checks::Checks;
 use clients::Clients;
+use comparisons::Comparisons;
 use health::Health;
 pub(super) use health::Report;
+use history::History;
+use lock_waits::LockWaits;
 use repair::Difference;
+use request::Request;
 use snapshots::Snapshots;
 use state_size::StateSize;
 pub(super) use turns::Turn;
@@ -106,7 +110,7 @@ pub(super) struct Config {
 
 /// What clients outside the cluster may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ClientAccess {
+pub(crate) enum ClientAccess {
     None,
     ReadOnly,
     Full,

@@ -16,7 +16,8 @@ use quorate::codec::{self, BufferFull, Sink};
 use quorate::groups::Stall;
 use quorate::{EntryMeta, Frozen, State};
 
-use super::{ErrorKind, ReplicaHandle, SnapshotCost};
+use super::{ReplicaHandle, SnapshotCost};
+use crate::error::ErrorKind;
 use crate::node::Control;
 use nodes::{BACKLOG_ENTRIES, Nodes, SNAPSHOT_ENTRIES, TIMEOUT};
 

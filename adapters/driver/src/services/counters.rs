@@ -13,9 +13,9 @@ use quorate::{ClusterConfig, NodeId};
 use super::launch::{MAX_REQUESTS, launch};
 use super::{Builder, Port, Running, refused};
 use crate::bare::Bare;
-use crate::driver::Runtime;
+use crate::error::{Error, ErrorKind};
+use crate::event_loop::Runtime;
 use crate::node::Service;
-use crate::replica::{Error, ErrorKind};
 use crate::start::NodeKind;
 
 const EXCHANGE_INTERVAL: Duration = Duration::from_millis(100);

@@ -14,9 +14,9 @@ use quorate::{ClusterId, Instant, Machine as _, NodeId};
 
 use super::launch::{MAX_NODES, launch};
 use super::{Builder, Running};
-use crate::driver::Runtime;
+use crate::error::{Error, ErrorKind};
+use crate::event_loop::Runtime;
 use crate::node::{Conditions, Event, Service, StopReason};
-use crate::replica::{Error, ErrorKind};
 use crate::start::{NodeKind, application_id};
 use crate::sync::{Monitor, lock};
 

@@ -8,11 +8,11 @@ use quorate::cluster::{self, address_id};
 use quorate::{ClusterId, DurableMachine, HostedMachine, Membership, NodeId};
 
 use super::{Port, Running};
-use crate::driver::{self, Runtime};
+use crate::error::Error;
+use crate::event_loop::{self, Runtime};
 use crate::limits::Limits;
 use crate::monitoring::Metrics;
 use crate::node::{Service, Setup, StartError};
-use crate::replica::Error;
 use crate::start::directory::claim_directory;
 use crate::start::{Settings, application_id, check_address, check_reachable};
 use crate::storage::{DiskStorage, Storage};
@@ -46,7 +46,7 @@ pub(super) async fn launch<S: Service, R: Runtime>(
 
     let timeout = settings.timeout;
     let service = make_service(Arc::clone(&setup.metrics));
-    let mut builder = driver::Builder::<S, R>::with_service(setup, service);
+    let mut builder = event_loop::Builder::<S, R>::with_service(setup, service);
     builder.listen = Some(settings.take_listen());
 
     let open_files = move || {

@@ -15,10 +15,10 @@ use quorate::{ClusterConfig, Instant, Machine as _};
 
 use super::launch::{MAX_NODES, launch};
 use super::{Builder, Port, Running, refused, still_locked};
-use crate::driver::Runtime;
-use crate::driver::handle::reply;
+use crate::error::{Error, ErrorKind};
+use crate::event_loop::Runtime;
+use crate::event_loop::handle::reply;
 use crate::node::{Event, Reply, Service, StopReason};
-use crate::replica::{Error, ErrorKind};
 use crate::start::NodeKind;
 
 const MAX_WAITERS: usize = 4096;

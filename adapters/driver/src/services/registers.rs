@@ -19,8 +19,8 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::launch::{MAX_NODES, MAX_REQUESTS, launch};
 use super::{Builder, Port, Running, refused, still_locked};
 use crate::bare::Bare;
-use crate::driver::Runtime;
-use crate::replica::Error;
+use crate::error::Error;
+use crate::event_loop::Runtime;
 use crate::start::NodeKind;
 use crate::sync::Monitor;
 

@@ -19,10 +19,10 @@ use quorate::{Application, Timestamp, codec, space::Heap};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::refused;
-use crate::driver::Runtime;
+use crate::error::{Error, ErrorKind};
+use crate::event_loop::Runtime;
 use crate::replica::{
-    Error, ErrorKind, Replica, ReplicaHandle, ReplicaKind, ReplicaLaunch, ReplicaSettings, StateService,
-    unless_shut_down,
+    Replica, ReplicaHandle, ReplicaKind, ReplicaLaunch, ReplicaSettings, StateService, unless_shut_down,
 };
 use crate::start::{Builder, NodeKind};
 
@@ -324,7 +324,7 @@ impl<R> fmt::Debug for Sagas<R> {
     }
 }
 
-type NodeHandle = crate::driver::Handle<StateService>;
+type NodeHandle = crate::event_loop::Handle<StateService>;
 
 #[derive(Clone)]
 struct Worker {

@@ -12,8 +12,8 @@ use quorate::shards::{Assignment, Command};
 
 use super::machine::Machine;
 use crate::admin::{Answer, Request};
-use crate::replica::admin::Extension;
-use crate::replica::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind};
+use crate::replica::api::admin::Extension;
 
 /// The time for which a call waits until the shards have followed the assignment.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(30);

@@ -15,8 +15,9 @@ use quorate::shards::Assignment;
 
 use super::layout::assignment_name;
 use super::router::{Router, Routes};
-use crate::driver::Runtime;
-use crate::replica::{Client, ClientBuilder, Error, ErrorKind, StateMachine};
+use crate::error::{Error, ErrorKind};
+use crate::event_loop::Runtime;
+use crate::replica::{Client, ClientBuilder, StateMachine};
 use crate::start::Start;
 
 /// A client of the [`Shards`](super::Shards) of a state `S`, on the runtime `R`. It has all methods of a

@@ -15,8 +15,9 @@ use tracing::{debug, info};
 use super::layout::Stored;
 use super::machine::{Machine, View};
 use super::router::{Router, Routes};
-use crate::driver::Runtime;
-use crate::replica::{Error, ErrorKind, Query, StateError, StateMachine};
+use crate::error::{Error, ErrorKind};
+use crate::event_loop::Runtime;
+use crate::replica::{Query, StateError, StateMachine};
 use crate::sync::lock;
 
 pub(super) struct Controller<S: StateMachine, R> {

@@ -12,9 +12,10 @@ use quorate::{ClusterId, NodeId};
 use super::builder::ShardsSettings;
 use super::client::ClientOptions;
 use super::layout::{Layout, Stored, assignment_name, replica_address, shard_name};
-use crate::driver::Runtime;
+use crate::error::Error;
+use crate::event_loop::Runtime;
 use crate::limits::Limits;
-use crate::replica::{Error, Replica, ReplicaBuilder, StateMachine};
+use crate::replica::{Replica, ReplicaBuilder, StateMachine};
 use crate::start::Settings;
 use crate::storage::read_identity;
 

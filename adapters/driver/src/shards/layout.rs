@@ -15,7 +15,7 @@ use quorate::ClusterId;
 use quorate::shards::Assignment;
 use serde::{Deserialize, Serialize};
 
-use crate::replica::Error;
+use crate::error::Error;
 
 /// The prefix of the application's name in the cluster of the assignment.
 pub(super) const ENGINE: &str = "Shards";

@@ -11,8 +11,9 @@ use quorate::cluster::DiskState;
 use quorate::shards::{Assignment, Command, Condition, ReplicaCondition};
 
 use super::layout::Layout;
-use crate::driver::Handle;
-use crate::replica::{Error, ErrorKind, ReplicaHandle, StateService};
+use crate::error::{Error, ErrorKind};
+use crate::event_loop::Handle;
+use crate::replica::{ReplicaHandle, StateService};
 use crate::sync::{Monitor, lock};
 
 /// The time between two rounds of the controller or of a supervisor.

@@ -10,8 +10,9 @@ use quorate::shards::{Assignment, MAX_SHARDS};
 
 use super::layout::{ENGINE, Layout, replica_address, shard_name};
 use crate::backup::{BlockReader, explain};
+use crate::error::Error;
+use crate::replica::fill_empty_directory;
 use crate::replica::offline::{self, BackupHeader};
-use crate::replica::{Error, fill_empty_directory};
 
 /// The name of the application, if this is the first header of a backup of all shards.
 #[must_use]

@@ -12,8 +12,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::layout::{replica_address, shard_name};
-use crate::driver::Runtime;
-use crate::replica::{Client, ClientBuilder, ClientHandle, Error, Query, StateMachine};
+use crate::error::Error;
+use crate::event_loop::Runtime;
+use crate::replica::{Client, ClientBuilder, ClientHandle, Query, StateMachine};
 
 /// The requests to the shards of a state `S`. They are the same on a [machine](super::Shards) and on a
 /// [client](super::ShardsClient).

@@ -17,9 +17,10 @@ use tracing::{debug, error, info};
 use super::factory::{Entrance, Factory};
 use super::layout;
 use super::machine::{Finding, Machine, View, rounded, spare_bytes};
-use crate::driver::Runtime;
+use crate::error::Error;
+use crate::event_loop::Runtime;
 use crate::node::StopReason;
-use crate::replica::{Error, Replica, ReplicaHandle, StateMachine};
+use crate::replica::{Replica, ReplicaHandle, StateMachine};
 use crate::start::NodeKind;
 use crate::sync::lock;
 

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use quorate::{ClusterId, NodeId};
 
-use super::Error;
 use crate::backup::check_not_interrupted;
+use crate::error::Error;
 use crate::storage::{IDENTITY_FILE, read_identity};
 
 /// The file that names the application.

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use quorate::{Position, SnapshotId};
 
-use super::Error;
-use crate::driver::system::Listen;
+use crate::error::Error;
+use crate::event_loop::system::Listen;
 #[cfg(feature = "tls")]
 use crate::network::tls::{Purpose, Tls};
 use crate::storage::Storage;

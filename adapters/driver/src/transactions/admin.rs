@@ -10,8 +10,8 @@ use quorate::xa::{Decision, Status};
 
 use super::worker::Worker;
 use crate::admin::{Answer, PendingTransaction, Request};
-use crate::replica::Error;
-use crate::replica::admin::{Extension, millis};
+use crate::error::Error;
+use crate::replica::api::admin::{Extension, millis};
 
 /// The most transactions in one answer.
 const MAX_LISTED: usize = 1000;

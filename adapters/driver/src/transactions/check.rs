@@ -6,7 +6,7 @@ use quorate::{NodeId, TxId};
 
 use super::resource::failure_of;
 use super::{Resource, ResourceError};
-use crate::driver::random_seed;
+use crate::event_loop::random_seed;
 
 /// Checks a [`Resource`] in a test, on a database that nothing else uses. The check commits each of the two
 /// `writes` twice.

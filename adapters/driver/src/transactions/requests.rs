@@ -13,8 +13,8 @@ use serde::de::DeserializeOwned;
 use tracing::warn;
 
 use super::worker::{Permits, TICK, Worker};
+use crate::error::{Error, ErrorKind};
 use crate::node::StopReason;
-use crate::replica::{Error, ErrorKind};
 
 /// How long `transact` waits for the resources to apply a transaction that has committed.
 const APPLY_TIME: Duration = Duration::from_secs(1);

@@ -31,7 +31,7 @@ type Waiter = Box<dyn FnMut(&Coordinator) -> bool + Send>;
 #[derive(Debug)]
 pub(super) struct Worker {
     pub(super) handle: ReplicaHandle<Coordinator>,
-    pub(super) node: crate::driver::Handle<StateService>,
+    pub(super) node: crate::event_loop::Handle<StateService>,
     pub(super) timeout: Duration,
     pub(super) participant: Monitor<Participant>,
     pub(super) permits: Monitor<Permits>,
@@ -54,7 +54,7 @@ pub(super) struct Permits {
 impl Worker {
     pub(super) fn new(
         handle: ReplicaHandle<Coordinator>,
-        node: crate::driver::Handle<StateService>,
+        node: crate::event_loop::Handle<StateService>,
         participant: Participant,
         limit: u32,
         timeout: Duration,

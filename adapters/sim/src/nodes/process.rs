@@ -2,7 +2,7 @@
 
 use super::host::{Crash, Process, StateFiles};
 use super::network::Listener;
-use super::runtime::{self, AnyDriver, SimulatedIo};
+use super::runtime::{self, AnyEventLoop, SimulatedIo};
 use super::{Disk, HostPath, Program, Setup, Site};
 use crate::base::directory::Scratch;
 use crate::world::clock::SkewedClock;
@@ -201,7 +201,7 @@ fn restart<P: Program>(program: &Rc<P>, at: usize) {
 /// Gives a driver its turns.
 struct Runner {
     at: usize,
-    driver: Box<dyn AnyDriver>,
+    driver: Box<dyn AnyEventLoop>,
     /// The next reading of its clock, if that was made before a pause.
     late_reading: Arc<Mutex<Option<u64>>>,
     /// The earliest time of the next turn, and the one for which the task is woken.

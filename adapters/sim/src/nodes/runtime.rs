@@ -9,7 +9,7 @@ use quorate_disk::memory::out_of_descriptors;
 use quorate_driver::replica::{Error, ReplicaLaunch, RunningReplica};
 use quorate_driver::start;
 use quorate_driver::transactions::Spawn;
-use quorate_driver::{Clock, Drivable, Driver, Io, Launch, Runtime, Task};
+use quorate_driver::{Clock, Drivable, EventLoop, Io, Launch, Runtime, Task};
 use std::cell::{Cell, RefCell};
 use std::fmt::Debug;
 use std::future::poll_fn;
@@ -24,18 +24,18 @@ use std::time::Duration;
 pub enum Simulated {}
 
 /// The driver of any node or client. The types of some nodes are private to their services.
-pub(crate) trait AnyDriver: Debug {
+pub(crate) trait AnyEventLoop: Debug {
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<()>;
 }
 
-impl<N: Drivable> AnyDriver for Driver<N, SimulatedIo> {
+impl<N: Drivable> AnyEventLoop for EventLoop<N, SimulatedIo> {
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         Self::poll(self, context)
     }
 }
 
 /// A node or a client that waits for its sockets and its timer.
-pub(crate) type Launched = Box<dyn FnOnce(SimulatedIo) -> Box<dyn AnyDriver>>;
+pub(crate) type Launched = Box<dyn FnOnce(SimulatedIo) -> Box<dyn AnyEventLoop>>;
 
 /// What a node gets while it starts, and what it leaves.
 struct Start {
@@ -99,7 +99,7 @@ impl Runtime for Simulated {
     }
 
     fn spawn<N: Drivable>(launch: Launch<N>) -> io::Result<()> {
-        let launched: Launched = Box::new(|io| Box::new(launch.driver(io)));
+        let launched: Launched = Box::new(|io| Box::new(launch.event_loop(io)));
         let port = PORT.take();
         let site = current_site();
 

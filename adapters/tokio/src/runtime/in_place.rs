@@ -10,7 +10,7 @@ use quorate_driver::system::{Watchdog, WatchedTask};
 use quorate_driver::{Drivable, Task};
 use tokio::runtime::Handle;
 
-use super::turns::{self, TokioDriver};
+use super::turns::{self, TokioEventLoop};
 
 /// The number of [permits](Permit) of all nodes in this process. The same command may hang on each of them.
 static PERMITS: AtomicUsize = AtomicUsize::new(0);
@@ -60,7 +60,7 @@ impl Job {
     /// The last caller that the node has answered waits in the worker's LIFO slot, from which no other worker
     /// can steal. A job in the node's old task would block that caller. The new task takes over the slot, so
     /// it runs next on this thread, and the caller moves to a queue that other workers see.
-    pub(super) fn spawn<N: Drivable>(self, driver: TokioDriver<N>) {
+    pub(super) fn spawn<N: Drivable>(self, driver: TokioEventLoop<N>) {
         let Self { task, permit } = self;
         let runtime = Handle::current();
         let resume = move |driver| drop(runtime.spawn(turns::run(driver)));

@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use quorate_driver::{Drivable, Driver, Io};
+use quorate_driver::{Drivable, EventLoop, Io};
 use tokio::task::{JoinSet, coop, yield_now};
 use tokio::time::Instant;
 
@@ -14,10 +14,10 @@ use super::TokioIo;
 /// node's threads are busy. A sync on a busy disk takes seconds.
 const MAX_HOLD: Duration = Duration::from_secs(5);
 
-pub(super) type TokioDriver<N> = Box<Driver<N, TokioIo>>;
+pub(super) type TokioEventLoop<N> = Box<EventLoop<N, TokioIo>>;
 
 /// Polls the driver until the node has stopped, or until it moves to another task for a job.
-pub(super) async fn run<N: Drivable>(mut driver: TokioDriver<N>) {
+pub(super) async fn run<N: Drivable>(mut driver: TokioEventLoop<N>) {
     let mut clock_holder = None;
 
     let next_job = poll_fn(|context| {

@@ -23,7 +23,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{CommandRef, Recovery};
 use crate::backup::{Survivor, Survivors, all_or_nothing, files_in, move_files, remove};
-use crate::replica::{CommandLog, Error, ReplicaSettings, StateError};
+use crate::error::Error;
+use crate::replica::{CommandLog, ReplicaSettings, StateError};
 use crate::start::Settings;
 use crate::start::directory::state_directory;
 
@@ -42,7 +43,7 @@ struct Plan {
 }
 
 /// Writes a plan into the data directory of the new node.
-pub(in crate::replica) fn write(
+pub(crate) fn write(
     directory: &Path,
     survivors: &Survivors<CommandLog>,
     skipped: &[CommandRef],
@@ -61,7 +62,7 @@ pub(in crate::replica) fn write(
 }
 
 /// Fails if the directory has a plan.
-pub(in crate::replica) fn check_absent(directory: &Path) -> Result<(), Error> {
+pub(crate) fn check_absent(directory: &Path) -> Result<(), Error> {
     if !directory.join(PENDING).exists() {
         return Ok(());
     }
@@ -72,11 +73,7 @@ pub(in crate::replica) fn check_absent(directory: &Path) -> Result<(), Error> {
 }
 
 /// Carries out the plan in the data directory, if there is one.
-pub(in crate::replica) fn carry_out(
-    settings: &Settings,
-    replica: &ReplicaSettings,
-    now: WallTime,
-) -> Result<(), Error> {
+pub(crate) fn carry_out(settings: &Settings, replica: &ReplicaSettings, now: WallTime) -> Result<(), Error> {
     let directory = &settings.directory;
     let pending = directory.join(PENDING);
     if !pending.exists() {

@@ -15,7 +15,8 @@ use super::Result;
 use super::key::{Key, write_terminated};
 use super::row::Row;
 use super::store::{Bounds, Store};
-use crate::replica::{Error, ErrorKind, Refusal};
+use crate::error::{Error, ErrorKind};
+use crate::replica::Refusal;
 
 /// Maximum size of a row: the name of its table, its key, and the encoding of its value.
 pub const MAX_ROW_BYTES: usize = 16 << 20;

@@ -4,7 +4,8 @@ use std::ops::{Bound, RangeBounds};
 use tempfile::TempDir;
 
 use super::*;
-use crate::replica::{ErrorKind, Json};
+use crate::error::ErrorKind;
+use crate::replica::Json;
 
 const NUMBERS: Table<u8, u32> = Table::new("n");
 const BLOBS: Table<u32, String> = Table::new("blobs");
@@ -285,7 +286,8 @@ fn row_that_cannot_be_stored_is_a_refusal() -> Result<()> {
     let (mut state, _directory) = open();
     let mut assert_refuses = |kind, text: &str, change: &dyn Fn(&Transaction) -> Result<()>| {
         let error = write(&mut state, change).expect_err(text);
-        let error = crate::replica::refusal::error_of(error.downcast_ref::<Refusal>().expect("a refusal"));
+        let error =
+            crate::replica::apply::refusal::error_of(error.downcast_ref::<Refusal>().expect("a refusal"));
         assert!(error.kind() == kind && error.to_string().contains(text), "{error:?}");
     };
     let document = serde_json::json!({ "size": 3 });

@@ -17,12 +17,12 @@ use quorate::{Index, Instant, Machine};
 
 use super::turns::has_difference;
 use super::{Difference, PERIODS_PER_TIMEOUT, StateService};
+use crate::error::{Error, ErrorKind};
 use crate::replica::log::CommandLog;
-use crate::replica::request::{Request, Waiter};
-use crate::replica::{Error, ErrorKind};
+use crate::replica::service::request::{Request, Waiter};
 
 /// The most callers that wait at a node. Further ones are refused.
-pub(in crate::replica) const MAX_WAITERS: usize = 1 << 16;
+pub(crate) const MAX_WAITERS: usize = 1 << 16;
 /// The most bytes of queued commands.
 const MAX_QUEUED_BYTES: usize = 256 << 20;
 

@@ -13,14 +13,15 @@ use quorate::{Index, Instant};
 
 use super::StateService;
 use super::clients::Tracker;
+use crate::error::{Error, ErrorKind};
 use crate::node::Reply;
 use crate::node::reply::map;
-use crate::replica::applier::{Reader, Seen, Value, downcast};
-use crate::replica::call::{Answer, Call, check_key};
-use crate::replica::lock_waits::LockWait;
+use crate::replica::MAX_COMMAND_BYTES;
+use crate::replica::apply::applier::{Reader, Seen, Value, downcast};
 use crate::replica::parcel::Parcel;
-use crate::replica::request::{Executed, Request, Waiter};
-use crate::replica::{Error, ErrorKind, MAX_COMMAND_BYTES};
+use crate::replica::remote::call::{Answer, Call, check_key};
+use crate::replica::service::lock_waits::LockWait;
+use crate::replica::service::request::{Executed, Request, Waiter};
 
 /// The limit of a [`ReplyBudget`]: the bytes of replies that one job may produce.
 const MAX_REPLY_BYTES: usize = 32 << 20;

@@ -9,9 +9,10 @@ use quorate::{FrozenDigest, Index, Instant};
 use tracing::warn;
 
 use super::StateService;
+use crate::error::Error;
 use crate::node::Order;
-use crate::replica::applier::{Hashing, Job};
-use crate::replica::{EncodingCheck, Error, SnapshotCost};
+use crate::replica::apply::applier::{Hashing, Job};
+use crate::replica::{EncodingCheck, SnapshotCost};
 
 /// One check runs at a time, and the latest one of each kind waits.
 #[derive(Default)]

@@ -15,11 +15,11 @@ use quorate::codec::{self, Malformed};
 
 use super::health::BUSY;
 use super::{ClientAccess, Phase, StateService};
+use crate::error::{Error, ErrorKind};
 use crate::network::{ClientConnections, ConnectionId};
 use crate::node::{Caller, Reply, StopReason};
-use crate::replica::call::{Answer, Call, Response};
 use crate::replica::parcel::Parcel;
-use crate::replica::{Error, ErrorKind};
+use crate::replica::remote::call::{Answer, Call, Response};
 use crate::sync::lock;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);

@@ -9,10 +9,11 @@ use quorate::{GroupId, Index, Instant, Machine};
 use tracing::{info, warn};
 
 use super::{PERIODS_PER_TIMEOUT, Phase, StateService};
+use crate::error::{Error, ErrorKind};
 use crate::node::{Conditions, StopReason};
-use crate::replica::pauses::Pauses;
-use crate::replica::updates::Publisher;
-use crate::replica::{CommandLog, Error, ErrorKind, Status};
+use crate::replica::api::updates::Publisher;
+use crate::replica::apply::pauses::Pauses;
+use crate::replica::{CommandLog, Status};
 use crate::sync::lock;
 
 /// The time between two checks of the application and of the callers' deadlines. The cluster wakes an idle
@@ -64,13 +65,13 @@ struct Overflow {
 
 /// The status and the health of the node, as its handles show them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(in crate::replica) struct Report {
-    pub(in crate::replica) status: Status,
-    pub(in crate::replica) can_serve: bool,
+pub(crate) struct Report {
+    pub(crate) status: Status,
+    pub(crate) can_serve: bool,
     /// What is wrong with this node or its cluster, if anything is known.
-    pub(in crate::replica) problem: Option<String>,
+    pub(crate) problem: Option<String>,
     /// What is wrong with the state itself. The node may serve nevertheless.
-    pub(in crate::replica) defect: Option<Error>,
+    pub(crate) defect: Option<Error>,
     connection_errors: Vec<(String, String)>,
 }
 
@@ -145,7 +146,7 @@ impl Health {
 
 impl Report {
     /// The error for a request that has timed out, with its likely causes.
-    pub(in crate::replica) fn unavailable(&self, after: Duration) -> Error {
+    pub(crate) fn unavailable(&self, after: Duration) -> Error {
         let problem =
             self.problem.as_deref().unwrap_or("no majority of the voters has answered: check that they run");
         let connections: String =

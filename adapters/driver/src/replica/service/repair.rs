@@ -6,8 +6,9 @@ use quorate::Index;
 use quorate::cluster::{Cluster, Problem};
 
 use super::{END_OF_TIME, StateService};
-use crate::replica::applier::Task;
-use crate::replica::{CommandLog, Error, ErrorKind};
+use crate::error::{Error, ErrorKind};
+use crate::replica::CommandLog;
+use crate::replica::apply::applier::Task;
 use crate::storage::StoredBody;
 
 /// The reason why this node does not trust its state.

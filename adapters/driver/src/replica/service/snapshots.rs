@@ -13,9 +13,10 @@ use quorate::cluster::{Cluster, DiskState, NodeStatus, Role, Status};
 use quorate::{GroupId, Index, Instant, Position, Snapshot};
 
 use super::{StateService, Turn};
+use crate::error::Error;
 use crate::node::{Order, Reply, StopReason};
-use crate::replica::applier::{Backup, Frozen, Purpose, Task};
-use crate::replica::{CommandLog, Error};
+use crate::replica::CommandLog;
+use crate::replica::apply::applier::{Backup, Frozen, Purpose, Task};
 use crate::storage::{Body, StoredBody};
 
 /// The longest time for which a snapshot waits for its confirmation, apart from the time for hashing. It

@@ -24,8 +24,9 @@ use quorate::{Index, Instant, Machine, NodeId};
 use super::StateService;
 use super::admission::propose;
 use super::snapshots::{BackupReply, lacks_majority, needs_space, voters};
-use crate::replica::applier::{Purpose, Task};
-use crate::replica::{CommandLog, Error, SnapshotCost};
+use crate::error::Error;
+use crate::replica::apply::applier::{Purpose, Task};
+use crate::replica::{CommandLog, SnapshotCost};
 
 /// The time for which a request keeps the place of its node.
 const LEASE: Duration = Duration::from_secs(3);
@@ -42,13 +43,13 @@ const MAX_WANTED: usize = 8;
 const BEGUN: u64 = 0;
 
 /// The permission to make a costly copy. The turn ends when this value is dropped.
-pub(in crate::replica) struct Turn {
-    pub(in crate::replica) cost: SnapshotCost,
+pub(crate) struct Turn {
+    pub(crate) cost: SnapshotCost,
     _presence: Arc<()>,
 }
 
 impl Turn {
-    pub(in crate::replica) fn end_after<T>(self, work: impl FnOnce() -> T) -> T {
+    pub(crate) fn end_after<T>(self, work: impl FnOnce() -> T) -> T {
         work()
     }
 }

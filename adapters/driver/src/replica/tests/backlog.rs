@@ -8,14 +8,15 @@ use quorate::client::feed::{Accepted, Entry};
 use quorate::{EntryMeta, Index, Instant, Timestamp};
 
 use super::{List, POISON, TIMEOUT};
-use crate::driver::handle::reply;
+use crate::error::Error;
+use crate::event_loop::handle::reply;
 use crate::node::Work;
 use crate::node::reply::map;
-use crate::replica::applier::{Done, Reader, Task, downcast};
-use crate::replica::backlog::Backlog;
-use crate::replica::request::{Executed, Waiter};
-use crate::replica::state_type::StateType;
-use crate::replica::{DamagedState, Error, StateError, StateMachine, StateWriter, encode};
+use crate::replica::apply::applier::{Done, Reader, Task, downcast};
+use crate::replica::apply::backlog::Backlog;
+use crate::replica::apply::state_type::StateType;
+use crate::replica::service::request::{Executed, Waiter};
+use crate::replica::{DamagedState, StateError, StateMachine, StateWriter, encode};
 
 const NOW: Instant = Instant::from_micros(0);
 

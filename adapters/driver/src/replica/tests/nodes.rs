@@ -11,17 +11,17 @@ use quorate::cluster::{Config, Settings, Start};
 use quorate::{Instant, NodeId, WallTime};
 
 use super::{List, WALK, Walk};
-use crate::driver::Clock;
-use crate::driver::handle::Shared;
+use crate::event_loop::Clock;
+use crate::event_loop::handle::Shared;
 use crate::limits::Limits;
 use crate::network::ConnectionId;
 use crate::node::{Action, Control, Done, Job, Queue, RawNode, Setup, Work};
-use crate::replica::client::Access;
-use crate::replica::node_port::{self, NodePort};
-use crate::replica::port::Port;
-use crate::replica::request::Request;
-use crate::replica::state_type::StateType;
-use crate::replica::updates::{Progress, Published, Publisher};
+use crate::replica::api::client::Access;
+use crate::replica::api::node_port::{self, NodePort};
+use crate::replica::api::port::Port;
+use crate::replica::api::updates::{Progress, Published, Publisher};
+use crate::replica::apply::state_type::StateType;
+use crate::replica::service::request::Request;
 use crate::replica::{ClientHandle, ReplicaHandle, StateService, log, service};
 use crate::storage::{MemoryDisk, Storage};
 use crate::sync::lock;
@@ -235,7 +235,8 @@ impl Host {
             #[cfg(feature = "tls")]
             tls: None,
         };
-        let port = Arc::new(NodePort { node: crate::driver::Handle(Arc::clone(&tasks)), published, shared });
+        let port =
+            Arc::new(NodePort { node: crate::event_loop::Handle(Arc::clone(&tasks)), published, shared });
         let client =
             ClientHandle::new(Access::new(Port::Node(Arc::clone(&port)), tasks, TIMEOUT, 1, at as u64));
         Self { node, handle: ReplicaHandle { port, client }, job: None, walks: Vec::new() }

@@ -14,9 +14,9 @@ use quorate::paxos::lock::{Grant, Holder, Lock, LockChange, Observer};
 use quorate::{Instant, Rng};
 
 use super::{Edit, Port, RegisterValue, Registers, Service};
-use crate::driver::Runtime;
-use crate::driver::handle::Tasks;
-use crate::replica::Error;
+use crate::error::Error;
+use crate::event_loop::Runtime;
+use crate::event_loop::handle::Tasks;
 use crate::services::refused;
 use crate::sync::Monitor;
 

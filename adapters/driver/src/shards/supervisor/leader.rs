@@ -4,8 +4,9 @@ use quorate::Index;
 use quorate::cluster::{self, Leadership, NodeState, NodeStatus, Operation, Role};
 use quorate::shards::{Command, Member, Observation, Shard, Stage};
 
-use crate::driver::Handle;
-use crate::replica::{Error, StateService};
+use crate::error::Error;
+use crate::event_loop::Handle;
+use crate::replica::StateService;
 use crate::shards::layout::machine_address;
 use crate::shards::machine::Machine;
 

@@ -1,0 +1,283 @@
+//! Starts a node on a runtime.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::net::TcpListener;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use futures_channel::mpsc::UnboundedSender;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use quorate::cluster::{Members, Settings};
+use quorate::{HostedMachine, Machine, Membership, NodeId};
+
+use super::clock::random_seed;
+use super::handle::Shared;
+use super::system::{self, Listen};
+use super::{Clock, Drivable, EventLoop, Handle, Io};
+use crate::error::Error;
+use crate::limits::Limits;
+use crate::network::Security;
+use crate::network::operators::{OperatorSession, Operators};
+use crate::node::{Control, RawNode, Service, Setup, StartError, StopReason};
+use crate::replica::{ReplicaLaunch, RunningReplica};
+use crate::start::Start;
+use crate::storage::{DiskStorage, Storage, StorageError};
+
+/// A way to run nodes, such as tokio or plain threads. `examples/smol.rs` adds one.
+pub trait Runtime: Sized + 'static {
+    /// A clock that begins at zero.
+    fn clock() -> Clock;
+
+    /// A random number for each start of a node, and for each new cluster.
+    #[must_use]
+    fn seed() -> u64 {
+        random_seed()
+    }
+
+    /// Binds an address, and may block. Returns the listener, or `None` if this runtime does not use the
+    /// sockets of the operating system.
+    ///
+    /// # Errors
+    /// The operating system cannot bind the address.
+    fn bind(address: &str) -> std::io::Result<Option<TcpListener>> {
+        system::bind(address).map(Some)
+    }
+
+    /// Calls a function that blocks, on a thread where it delays no other task.
+    fn unblock<T: Send + 'static>(
+        call: impl FnOnce() -> T + Send + 'static,
+    ) -> impl Future<Output = T> + Send;
+
+    /// Runs the driver of a node or a client until it ends.
+    ///
+    /// # Errors
+    /// The system cannot provide a thread or a file descriptor for the driver.
+    fn spawn<N: Drivable>(launch: Launch<N>) -> std::io::Result<()>;
+
+    /// Runs a long job in the background, such as writing a backup. The default starts a thread called
+    /// `name`.
+    ///
+    /// # Errors
+    /// The system cannot start a thread.
+    fn spawn_thread(name: &str, job: Box<dyn FnOnce() + Send>) -> std::io::Result<()> {
+        std::thread::Builder::new().name(name.into()).spawn(job).map(drop)
+    }
+
+    /// Starts the node of a replica. Implement it as `launch.run::<Self>()`.
+    ///
+    /// This method has no default, to save compile time: `launch.run` instantiates the generic code of the
+    /// whole node. A default method would be compiled in each program that starts a replica. An
+    /// implementation is compiled only once, in the crate of the runtime.
+    fn launch_replica(launch: ReplicaLaunch) -> BoxFuture<'static, Result<RunningReplica, Error>>;
+}
+
+/// A restored node, or a client, that has no driver yet.
+pub struct Launch<N: Drivable> {
+    /// The listener for peers, in non-blocking mode. `None` if the node receives no messages.
+    pub listener: Option<TcpListener>,
+    /// To be passed to [`system::connect`] and [`system::set_options`].
+    pub limits: Limits,
+    pub(crate) node: Box<N>,
+    pub(crate) shared: Arc<Shared<N>>,
+}
+
+impl<N: Drivable> Launch<N> {
+    /// The driver, to be polled until it ends.
+    pub fn event_loop<I: Io>(self, io: I) -> EventLoop<N, I> {
+        EventLoop::new(*self.node, self.shared, io)
+    }
+}
+
+impl<N: Drivable> fmt::Debug for Launch<N> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Launch({:?})", self.node)
+    }
+}
+
+/// The settings of a [`Node`]. End with [`start`](Self::start) or [`start_in`](Self::start_in).
+#[must_use = "a builder does nothing until it is started"]
+pub struct Builder<S: Service, R> {
+    pub(crate) setup: Setup<S::Machine>,
+    pub(crate) service: S,
+    pub(crate) listen: Option<Listen>,
+    /// Receives the connections of operators, if the node serves them.
+    pub(crate) operators: Option<UnboundedSender<OperatorSession>>,
+    runtime: PhantomData<fn() -> R>,
+}
+
+impl<S: Service, R: Runtime> Builder<S, R> {
+    /// Configures a node with a service of your own.
+    pub fn with_service(setup: Setup<S::Machine>, service: S) -> Self {
+        let Settings { members, .. } = &setup.settings;
+        let listen = match members {
+            Members::Fixed { .. } => None,
+            Members::Managed(config) => Some(Listen::Address(config.node.address.clone())),
+        };
+        Self { setup, service, listen, operators: None, runtime: PhantomData }
+    }
+
+    /// Adds the addresses of the nodes, as `host:port`. A managed cluster assigns IDs itself, so it ignores
+    /// the IDs given here. With [`Membership::Open`], the list needs only the nodes to contact first. An
+    /// entry with this node's own ID sets the address that the node advertises. With open membership, that
+    /// address defaults to the address of the listener.
+    pub fn peers(mut self, addresses: impl IntoIterator<Item = (NodeId, String)>) -> Self {
+        match &mut self.setup.settings.members {
+            Members::Fixed { peers, .. } => peers.extend(addresses),
+            Members::Managed(config) => {
+                config.seeds.extend(addresses.into_iter().map(|(_, address)| address))
+            }
+        }
+        self
+    }
+
+    /// Sets the function that maps a request to the first version of the application that supports the
+    /// request. The node refuses a request until the cluster [uses that
+    /// version](quorate::cluster::Operation::Upgrade).
+    pub fn version_of(mut self, version_of: fn(&<S::Machine as Machine>::Request) -> u8) -> Self {
+        self.setup.settings.version_of = version_of;
+        self
+    }
+
+    /// Sets the address on which the node listens for its peers, as `host:port`. By default, a managed node
+    /// listens on the address in its `Config`, and a node with fixed members receives no messages.
+    pub fn listen(self, address: impl Into<String>) -> Self {
+        Self { listen: Some(Listen::Address(address.into())), ..self }
+    }
+
+    /// Listens for the peers on a bound socket, for example one on a free port.
+    pub fn listener(self, listener: TcpListener) -> Self {
+        Self { listen: Some(Listen::Socket(listener)), ..self }
+    }
+
+    /// Encrypts and authenticates the connections to and from peers. **Without this, anyone who can connect
+    /// can take part.**
+    pub fn security(mut self, security: Arc<dyn Security>) -> Self {
+        self.setup.security = Some(security);
+        self
+    }
+
+    /// Replaces the default limits.
+    pub const fn limits(mut self, limits: Limits) -> Self {
+        self.setup.limits = limits;
+        self
+    }
+
+    /// Restores the node from a storage, and runs it. Fails if the node cannot listen on its address, or
+    /// cannot be restored.
+    pub fn start(self, storage: impl Storage) -> R::Output
+    where
+        R: Start<Node<S, R>, StartError>,
+    {
+        R::start(Box::pin(self.launch(|| Ok(Box::new(storage)))))
+    }
+
+    /// Like [`start`](Self::start), but stores the data in `directory`, which is created if it does not
+    /// exist. Also fails if the directory is in use, or belongs to another node.
+    pub fn start_in(self, directory: impl Into<PathBuf>, options: quorate_disk::Options) -> R::Output
+    where
+        R: Start<Node<S, R>, StartError>,
+    {
+        let directory = directory.into();
+        let members = self.setup.settings.members.clone();
+
+        R::start(Box::pin(self.launch(move || {
+            Ok(Box::new(match members {
+                Members::Fixed { cluster, id, .. } => DiskStorage::open(&directory, cluster, id, options)?,
+                Members::Managed(_) => DiskStorage::open_managed(&directory, options)?,
+            }))
+        })))
+    }
+
+    /// Binds the listener, opens the storage and restores the node, all on a thread that may block. Then
+    /// spawns the driver of the node.
+    pub(crate) async fn launch(
+        self,
+        open: impl FnOnce() -> Result<Box<dyn Storage>, StorageError> + Send + 'static,
+    ) -> Result<Node<S, R>, StartError> {
+        let Self { mut setup, service, listen, operators, .. } = self;
+        let clock = R::clock();
+
+        let restore = move || {
+            // A runtime without real sockets has no listener, so the requested address stands in for it.
+            let requested = if let Some(Listen::Address(text)) = &listen { text.parse().ok() } else { None };
+            let listener = listen.map(Listen::open::<R>).transpose()?.flatten();
+            let limits = setup.limits;
+            let address = listener.as_ref().and_then(|listener| listener.local_addr().ok());
+
+            // With open membership, the node advertises the address of its listener, unless the settings name
+            // an address. Peers cannot dial an unspecified address such as `0.0.0.0`.
+            if let (Membership::Open, Members::Fixed { id, peers, .. }) =
+                (S::Machine::MEMBERSHIP, &mut setup.settings.members)
+                && let Some(address) = address.filter(|address| !address.ip().is_unspecified())
+            {
+                peers.entry(*id).or_insert_with(|| address.to_string());
+            }
+
+            let mut storage = open().map_err(StartError::Storage)?;
+            let contents = storage.load().map_err(StartError::Storage)?;
+            let mut node =
+                Box::new(RawNode::new(setup, service, (storage, contents), R::seed(), clock.now())?);
+            if let Some(sessions) = operators {
+                let is_loopback =
+                    address.or(requested).is_some_and(|bound| bound.ip().to_canonical().is_loopback());
+                node.serve_operators(Operators::new(sessions, is_loopback));
+            }
+
+            let shared = Shared::new(node.view(), &limits, clock, Arc::clone(node.metrics()), address);
+            Ok(Launch { listener, limits, node, shared })
+        };
+
+        // Without the box, Rust 1.91 cannot prove that the future is `Send`.
+        let restored = R::unblock(|| catch_unwind(AssertUnwindSafe(restore))).boxed().await;
+        let launch = restored.unwrap_or(Err(StartError::RestorePanicked))?;
+
+        let running = Node(Handle(Arc::clone(&launch.shared)), PhantomData);
+        R::spawn(launch).map(|()| running).map_err(StartError::Thread)
+    }
+}
+
+/// One running member of a cluster, with its storage and its connections. Dropping it stops the node as a
+/// crash would.
+#[must_use = "dropping a node stops it as a crash would"]
+pub struct Node<S: Service, R: Runtime>(Handle<S>, PhantomData<fn() -> R>);
+
+impl<S: Service, R: Runtime> Node<S, R> {
+    /// The handle of the node, which can be cloned.
+    pub const fn handle(&self) -> &Handle<S> {
+        &self.0
+    }
+
+    /// [Shuts the node down](Handle::shutdown).
+    pub fn shutdown(self) -> BoxFuture<'static, StopReason> {
+        Box::pin(async move { self.0.shutdown().await })
+    }
+
+    /// Stops the node as a crash would, and waits until its storage is closed. Records are lost if their sync
+    /// has not begun.
+    pub fn kill(self) -> BoxFuture<'static, StopReason> {
+        let handle = self.0.clone();
+        drop(self);
+        Box::pin(async move { handle.stopped().await })
+    }
+}
+
+impl<S: Service, R: Runtime> Drop for Node<S, R> {
+    fn drop(&mut self) {
+        self.0.control(Control::Kill);
+    }
+}
+
+impl<S: Service, R: Runtime> fmt::Debug for Node<S, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Node({})", self.0.id())
+    }
+}
+
+impl<S: Service, R> fmt::Debug for Builder<S, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Builder({:?})", self.setup)
+    }
+}

@@ -1,0 +1,19 @@
+//! The interface of a replica: the builder and the handles for programs, and the ports for operators.
+
+pub(crate) mod admin;
+pub(super) mod builder;
+pub(super) mod client;
+pub(super) mod handle;
+pub(super) mod json;
+pub(super) mod launch;
+pub(super) mod locks;
+#[cfg(feature = "prometheus")]
+mod metrics;
+pub(super) mod node_port;
+#[cfg(feature = "http")]
+mod pages;
+pub(super) mod port;
+pub(super) mod query;
+pub(super) mod status;
+pub(super) mod updates;
+pub(super) mod watch;

@@ -1,0 +1,236 @@
+//! Carries out the requests of [operators](crate::admin), with the same calls that the handles use.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_channel::mpsc::UnboundedReceiver;
+use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
+use quorate::client::feed::{LockName, MAX_NAME_BYTES, owner_of};
+use quorate::cluster::Operation;
+use quorate::lock_service::{LockOptions, SessionId};
+use quorate::{NodeId, Timestamp};
+use tracing::subscriber::NoSubscriber;
+
+use super::node_port::NodePort;
+use crate::admin::{
+    Answer, ClusterReport, HeldLock, LockRequest, MAX_LISTED_LOCKS, NOT_SHARDED, NodeMembership, Request,
+};
+use crate::error::{Error, ErrorKind};
+use crate::network::operators::OperatorSession;
+use crate::node::Control;
+use crate::replica::CommandLog;
+use crate::replica::recovery::backup::BackupStream;
+use crate::replica::service::request;
+
+/// What a service on a replica, such as `Transactions`, adds for its operators. The defaults add nothing.
+pub(crate) trait Extension: Send + Sync + 'static {
+    /// Carries out a request in place of the replica, or returns `None`.
+    fn serve(self: Arc<Self>, _request: &Request) -> Option<BoxFuture<'static, Result<Answer, Error>>> {
+        None
+    }
+
+    /// Replaces the checks of `/readyz`, for a service that works without the majority of its replica.
+    #[cfg(feature = "http")]
+    fn readiness(&self) -> Option<Vec<crate::http::Check>> {
+        None
+    }
+
+    /// Adds values to the status page.
+    #[cfg(feature = "http")]
+    fn extend_page(&self, _page: &mut serde_json::Value) {}
+
+    /// Writes the metrics that the replica lacks.
+    #[cfg(feature = "http")]
+    fn encode_metrics(
+        &self,
+        _encoder: &mut prometheus_client::encoding::DescriptorEncoder<'_>,
+    ) -> std::fmt::Result {
+        Ok(())
+    }
+}
+
+impl Extension for () {}
+
+/// The connection of one operator.
+struct Session {
+    operator: OperatorSession,
+    port: Arc<NodePort>,
+    extension: Arc<dyn Extension>,
+    backup: Option<BackupStream>,
+}
+
+/// Serves operators on the task of the node, until the node stops.
+pub(super) fn serve(
+    port: &Arc<NodePort>,
+    extension: Arc<dyn Extension>,
+    operators: UnboundedReceiver<OperatorSession>,
+) {
+    let session_port = Arc::clone(port);
+    // The network limits the number of operators.
+    let sessions = operators.for_each_concurrent(None, move |operator| {
+        let port = Arc::clone(&session_port);
+        Session { operator, port, extension: Arc::clone(&extension), backup: None }.run()
+    });
+    port.node.tasks().spawn(Box::pin(sessions));
+}
+
+impl Session {
+    async fn run(mut self) {
+        while let Some((user, request)) = self.operator.requests.next().await {
+            // The request is logged first, because it may stop this node.
+            self.audit(&user, &request, "requested");
+            let answer = self.answer(&request).await;
+            match &answer {
+                Ok(Answer::Found(false)) => self.audit(&user, &request, "not found"),
+                Err(error) => self.audit(&user, &request, &format!("failed: {error}")),
+                Ok(_) => {}
+            }
+            self.port.node.control(Control::AnswerOperator(self.operator.connection, Box::new(answer)));
+        }
+    }
+
+    async fn answer(&mut self, request: &Request) -> Result<Answer, Error> {
+        if let Some(answer) = Arc::clone(&self.extension).serve(request) {
+            return answer.await;
+        }
+
+        let port = &*self.port;
+        match request {
+            Request::Status => status(port).await.map(Answer::Status),
+            Request::Members => members(port).await.map(Answer::Members),
+            Request::Change(Operation::Upgrade(_)) | Request::FinishUpgrade => {
+                port.finish_upgrade().await.map(|()| Answer::Done)
+            }
+            Request::Change(operation) => port.operate(*operation).await.map(|()| Answer::Done),
+            Request::Transfer(to) => Ok(transfer(port, *to)),
+            Request::Locks(prefix) => locks(port, prefix.clone()).await.map(Answer::Locks),
+            Request::BreakLock(name) => break_lock(port, name).await.map(Answer::Found),
+            Request::Transactions => Ok(Answer::Transactions(Vec::new())),
+            Request::Resolve(..) | Request::ResolveHere(..) => Ok(Answer::Found(false)),
+            Request::Shards => Ok(Answer::Done),
+            Request::Drain(_) => Err(Error::new(ErrorKind::Refused, NOT_SHARDED)),
+            Request::Backup => {
+                // An unfinished backup would keep the turn for which the new one waits.
+                self.backup = None;
+                self.backup = Some(BackupStream::start(port).await?);
+                self.next_block().await
+            }
+            Request::NextBlock => self.next_block().await,
+        }
+    }
+
+    async fn next_block(&mut self) -> Result<Answer, Error> {
+        let no_backup = || Error::new(ErrorKind::Refused, "no backup is in progress: start one");
+        let backup = self.backup.take().ok_or_else(no_backup)?;
+        let Some((block, rest)) = backup.next_block().await? else { return Ok(Answer::Done) };
+
+        self.backup = Some(rest);
+        Ok(Answer::Block(block))
+    }
+
+    /// Logs who has asked for a change.
+    fn audit(&self, claimed_user: &str, request: &Request, outcome: &str) {
+        if !request.is_audited() {
+            return;
+        }
+
+        let OperatorSession { verified_name, address, .. } = &self.operator;
+        let user = verified_name.clone().unwrap_or_else(|| format!("{claimed_user:.64} (unverified)"));
+        tracing::info!(target: "audit", user, %address, "{request}: {outcome}");
+
+        // A change must leave a trace even in a program that has no logger. A simulated node has no socket.
+        let has_no_logger = tracing::dispatcher::get_default(|logger| logger.is::<NoSubscriber>());
+        if has_no_logger && self.port.node.address().is_some() {
+            let _ =
+                writeln!(io::stderr(), "quorate audit: user={user:?} address={address} {request}: {outcome}");
+        }
+    }
+}
+
+async fn status(port: &NodePort) -> Result<ClusterReport, Error> {
+    let node = &port.node;
+    let report = ClusterReport::collect(node.now(), |fact, pause| async move {
+        node.report(fact);
+        node.tasks().sleep(pause).await;
+        node.status()
+    });
+    let mut report = report.await.map_err(|reason| Error::new(ErrorKind::Unavailable, reason))?;
+
+    // A replica has one port for peers, clients and operators.
+    for member in &mut report.members {
+        member.address = Some(member.peer_address.clone());
+    }
+    Ok(report)
+}
+
+async fn members(port: &NodePort) -> Result<Vec<NodeMembership>, Error> {
+    let applied = port.node.inspect(|log| log.applied_members().to_vec()).await.unwrap_or_default();
+    let members = NodeMembership::list(&port.node.status(), &[applied]);
+    let mut members = members.map_err(|reason| Error::new(ErrorKind::Unavailable, reason))?;
+
+    for member in &mut members {
+        member.address = Some(member.peer_address.clone());
+    }
+    Ok(members)
+}
+
+fn transfer(port: &NodePort, to: NodeId) -> Answer {
+    port.node.transfer_leaderships(to);
+    Answer::Done
+}
+
+async fn locks(port: &NodePort, prefix: String) -> Result<Vec<HeldLock>, Error> {
+    // Rule operator.locks.current: The list has each lock that was granted before the request.
+    port.catch_up().await?;
+    Ok(port.node.inspect(move |log| held_locks(log, &prefix)).await?)
+}
+
+/// The first held locks whose names begin with `prefix`.
+pub(super) fn held_locks(log: &CommandLog, prefix: &str) -> Vec<HeldLock> {
+    let table = log.application().locks();
+    let request = |session: SessionId, token, since: Timestamp, options: Option<&LockOptions>| {
+        let max_holders = options.map_or(1, |options| options.max_holders.get());
+        let process = table.client(session).map(|holder| format!("process {:08x}", owner_of(holder)));
+        LockRequest {
+            session: Some(session.get()),
+            token,
+            limit: (max_holders < u32::MAX).then_some(max_holders.into()),
+            value: process.unwrap_or_default(),
+            age_ms: Some(millis(log.time().since(since))),
+        }
+    };
+
+    let lock = |name: &LockName| {
+        let holders = table.holders(name).iter().map(|holder| {
+            request(holder.session, Some(holder.token.get()), holder.since, holder.options.as_deref())
+        });
+        let waiters = table.waiters(name).iter();
+        let waiters =
+            waiters.map(|waiter| request(waiter.session, None, waiter.since, waiter.options.as_deref()));
+        HeldLock {
+            name: String::from_utf8_lossy(name).into_owned(),
+            holder_count: holders.len() as u64,
+            holders: holders.collect(),
+            waiter_count: waiters.len() as u64,
+            waiters: waiters.collect(),
+        }
+    };
+    let names = table.names(prefix.as_bytes()).take_while(|name| name.starts_with(prefix.as_bytes()));
+    names.take(MAX_LISTED_LOCKS).map(lock).collect()
+}
+
+async fn break_lock(port: &NodePort, name: &str) -> Result<bool, Error> {
+    let Some(name) = LockName::new(name) else {
+        return Err(Error::new(
+            ErrorKind::Refused,
+            format!("the name of a lock has at most {MAX_NAME_BYTES} bytes"),
+        ));
+    };
+    port.ask(|reply| request::Request::BreakLock(Box::new(name), reply)).await
+}
+
+pub(crate) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

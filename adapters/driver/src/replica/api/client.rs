@@ -1,0 +1,239 @@
+//! The requests that work alike on a node and from outside its cluster.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use quorate::client::feed::{Encoded, owner_of};
+use quorate::client::{CommandId, CommandName, MAX_KEY_BYTES};
+use quorate::{Index, Rng};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::port::Port;
+use super::query;
+use crate::error::{Error, ErrorKind};
+use crate::event_loop::handle::Tasks;
+use crate::replica::apply::applier::downcast;
+use crate::replica::log::encode_command;
+use crate::replica::parcel::Parcel;
+use crate::replica::remote::call::{Answer, Call, check_key};
+use crate::replica::service::request::Request;
+use crate::replica::{LockGuard, Query, StateMachine};
+use crate::sync::Monitor;
+
+/// The time before a singleton or a watch asks again after a failure.
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// The requests of a [`Client`](crate::replica::Client). A [`ReplicaHandle`](crate::replica::ReplicaHandle)
+/// offers the same requests, and sends them to its local node. The requests work on any runtime. Clones share
+/// a connection.
+///
+/// A future may be dropped at any time. Its answer is then lost, and a command may still take effect. A new
+/// call starts from the beginning, so keep the future outside of a `select!` loop.
+pub struct ClientHandle<S> {
+    pub(crate) access: Arc<Access>,
+    state: PhantomData<fn() -> S>,
+}
+
+/// The connection to the cluster and the settings, which handles, lock guards and watches share.
+pub(crate) struct Access {
+    pub(crate) port: Port,
+    pub(crate) tasks: Arc<dyn Tasks>,
+    pub(crate) timeout: Duration,
+    /// The [`VERSION`](StateMachine::VERSION) of this program.
+    pub(crate) release: u8,
+    /// The number of a lock holder has `owner` as its upper half, and the next value of `next_holder` as its
+    /// lower half. Both start at random.
+    owner: u32,
+    next_holder: AtomicU32,
+    /// The number of dropped guards whose locks are being released.
+    pub(crate) releases: Monitor<usize>,
+}
+
+impl<S: StateMachine> ClientHandle<S> {
+    pub(crate) const fn new(access: Arc<Access>) -> Self {
+        Self { access, state: PhantomData }
+    }
+
+    /// Executes a command on all nodes, exactly once, and returns its reply. The command is durable on a
+    /// majority by then. A client repeats it on other nodes until the timeout.
+    ///
+    /// On a replica, the first command of a new [version](quorate::State::version_of) finishes the upgrade of
+    /// the cluster.
+    ///
+    /// # Errors
+    /// No majority has answered in time, the cluster does not use the version of the command, or this node
+    /// has stopped. Or the command has more than [`MAX_COMMAND_BYTES`](crate::replica::MAX_COMMAND_BYTES), or
+    /// [cannot be decoded again](quorate::codec::round_trip). Or the application has
+    /// [refused](crate::replica::Refusal) it. Or it took effect, and its reply [cannot be
+    /// encoded](ErrorKind::Encoding) for a client.
+    pub async fn command(&self, command: S::Command) -> Result<S::Reply, Error> {
+        Ok(self.execute(encode_command::<S>(&command)?).await?.0)
+    }
+
+    /// As [`command`](Self::command), and also returns its [index](quorate::EntryMeta::index).
+    ///
+    /// # Errors
+    /// As [`command`](Self::command).
+    pub async fn command_with_index(&self, command: S::Command) -> Result<(S::Reply, Index), Error> {
+        self.execute(encode_command::<S>(&command)?).await
+    }
+
+    /// As [`command`](Self::command), with an idempotency key of up to 128 bytes. A further command with this
+    /// key, from any client or node, has no effect and returns the first reply. So it is safe to repeat after
+    /// any error or restart. The cluster remembers the last 65,536 keys, and 32 MiB of replies.
+    ///
+    /// # Errors
+    /// As [`command`](Self::command), or the key was used for a command with another encoding.
+    pub async fn command_with_key(
+        &self,
+        key: impl Into<String>,
+        command: S::Command,
+    ) -> Result<S::Reply, Error> {
+        let key = key.into();
+        check_key(&key, MAX_KEY_BYTES)?;
+        // `since` is only a placeholder here, because it matters only when a command is retransmitted. A node
+        // submits the command once, and the session of a remote client replaces this ID.
+        let id = CommandId { since: Index::new(u64::MAX), name: CommandName::Key(key) };
+        let command = Encoded { id: Some(Box::new(id)), ..encode_command::<S>(&command)? };
+        let (reply, _) = self.execute(command).await?;
+
+        // A repeated command gets its reply from the journal, and so fails if the reply cannot be encoded.
+        // For consistency, the first call on a local node checks the encoding too.
+        if let Port::Node(_) = self.access.port {
+            Parcel::of_reply::<S>(&reply)?;
+        }
+        Ok(reply)
+    }
+
+    /// As [`command`](Self::command), but the command is refused unless the guard still holds its lock at the
+    /// command's position in the log. A holder that was paused until its lease expired therefore changes
+    /// nothing.
+    ///
+    /// # Errors
+    /// As [`command`](Self::command), or [`ErrorKind::LockLost`].
+    pub async fn command_under(&self, guard: &LockGuard, command: S::Command) -> Result<S::Reply, Error> {
+        let fence = Some(Box::new(guard.fence.clone()));
+        Ok(self.execute(Encoded { fence, ..encode_command::<S>(&command)? }).await?.0)
+    }
+
+    /// Runs a query after all commands that any node has answered before. This is linearizable.
+    ///
+    /// # Errors
+    /// No majority has answered in time, or the query has failed. For a client also: the nodes do not
+    /// [serve](crate::replica::ReplicaBuilder::serve_query) the query, it has more than 1 MiB, or its reply
+    /// more than 8 MiB.
+    pub async fn query<Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned>(
+        &self,
+        query: Q,
+    ) -> Result<Q::Reply, Error> {
+        Ok(self.query_with_index(query).await?.0)
+    }
+
+    /// As [`query`](Self::query), and also returns the index of the last entry that the query has seen.
+    ///
+    /// # Errors
+    /// As [`query`](Self::query).
+    pub async fn query_with_index<
+        Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned,
+    >(
+        &self,
+        query: Q,
+    ) -> Result<(Q::Reply, Index), Error> {
+        match &self.access.port {
+            Port::Node(node) => {
+                node.read(Request::Read, |seen| Ok((query::run::<S, Q>(query, &seen)?, seen.index))).await?
+            }
+            Port::Remote(remote) => {
+                let call = Call::Query(Q::name().into(), Parcel::pack::<S, _>("the query", &query)?);
+                let (index, reply) = value_of(remote.call(call).await?)?;
+                Ok((reply.unpack::<S, _>("the reply to the query")?, index))
+            }
+        }
+    }
+
+    /// The index of an entry that includes all commands that any node has answered before.
+    ///
+    /// # Errors
+    /// No majority has answered in time.
+    pub async fn index(&self) -> Result<Index, Error> {
+        self.access.port.index().await
+    }
+
+    /// Sends an encoded command to the local node or over the network. Returns the reply, and the index of
+    /// the command's entry.
+    async fn execute(&self, command: Encoded) -> Result<(S::Reply, Index), Error> {
+        match &self.access.port {
+            Port::Node(node) => {
+                let (reply, index) = node.command(command).await?;
+                Ok((downcast(reply), index))
+            }
+            Port::Remote(remote) => {
+                let answer = remote.call(Call::Command(command)).await?;
+                let (index, reply) = value_of(answer).map_err(Error::after_effect)?;
+                Ok((reply.unpack_reply::<S>()?, index))
+            }
+        }
+    }
+}
+
+impl Access {
+    pub(crate) fn new(
+        port: Port,
+        tasks: Arc<dyn Tasks>,
+        timeout: Duration,
+        release: u8,
+        seed: u64,
+    ) -> Arc<Self> {
+        let random = Rng::new(seed).next();
+        Arc::new(Self {
+            port,
+            tasks,
+            timeout,
+            release,
+            owner: owner_of(random),
+            next_holder: AtomicU32::new(random as u32),
+            releases: Monitor::default(),
+        })
+    }
+
+    /// A number that no other lock holder has.
+    pub(crate) fn new_holder(&self) -> u64 {
+        let serial = self.next_holder.fetch_add(1, Ordering::Relaxed);
+        u64::from(self.owner) << 32 | u64::from(serial)
+    }
+
+    /// Waits until the locks of all dropped guards are released. A lock whose release fails expires with its
+    /// lease.
+    pub(crate) async fn finish_releases(&self) {
+        let finished = self.releases.until(|count| (*count == 0).then_some(()));
+        self.tasks.until(self.tasks.now().after(self.timeout), finished).await;
+    }
+}
+
+fn value_of(answer: Answer) -> Result<(Index, Parcel), Error> {
+    let Answer::Value(index, parcel) = answer else { return Err(unexpected_answer()) };
+    Ok((index, parcel))
+}
+
+pub(crate) fn unexpected_answer() -> Error {
+    Error::new(
+        ErrorKind::Outdated,
+        "the answer does not fit the request: run the same release on clients and nodes",
+    )
+}
+
+impl<S> Clone for ClientHandle<S> {
+    fn clone(&self) -> Self {
+        Self { access: Arc::clone(&self.access), state: PhantomData }
+    }
+}
+
+impl<S> fmt::Debug for ClientHandle<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ClientHandle")
+    }
+}

@@ -1,0 +1,298 @@
+//! Requests to a replica.
+
+use std::fmt;
+use std::ops::Deref;
+use std::sync::{Arc, Mutex};
+
+use quorate::cluster::{Leadership, NodeState, Operation, Role};
+use quorate::{Index, NodeId};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::node_port::NodePort;
+use crate::error::{Error, ErrorKind};
+use crate::replica::apply::applier::Seen;
+use crate::replica::parcel::Parcel;
+use crate::replica::service::request::Request;
+use crate::replica::{Change, ClientHandle, MAX_COMMAND_BYTES, StateMachine, Status, Updates};
+use crate::sync::lock;
+
+/// The requests to one node of a replicated state. They work on any node, and on any runtime. Clones refer to
+/// the same node. The handle also has all requests of a [client](ClientHandle):
+/// [`command`](ClientHandle::command), queries, locks and watches.
+///
+/// A request waits up to the [timeout](crate::replica::ReplicaBuilder::timeout) for a leader and for
+/// capacity. A request that times out in this wait has had no effect. A request is answered within about
+/// twice the timeout, even if the application hangs. The future of a request may be dropped at any time. The
+/// answer is then lost, a command or a change of members may still take effect, and a new call starts from
+/// the beginning.
+pub struct ReplicaHandle<S: StateMachine> {
+    pub(crate) port: Arc<NodePort>,
+    pub(crate) client: ClientHandle<S>,
+}
+
+impl<S: StateMachine> ReplicaHandle<S> {
+    /// Calls a function with the state, after all commands that any node has answered before. This is
+    /// linearizable.
+    ///
+    /// Commands wait for the function. With a state in memory it may run on a thread of the async runtime,
+    /// so it cannot call `block_on` or the like.
+    ///
+    /// # Errors
+    /// No majority has answered in time, this node has stopped, or the function has panicked.
+    pub async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&S) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        self.port.read(Request::Read, |seen| read(seen.state())).await
+    }
+
+    /// As [`read`](Self::read), and also returns the index of the last entry that the function has seen.
+    ///
+    /// # Errors
+    /// As [`read`](Self::read).
+    pub async fn read_with_index<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&S) -> T + Send + 'static,
+    ) -> Result<(T, Index), Error> {
+        self.port.read(Request::Read, |seen| (read(seen.state()), seen.index)).await
+    }
+
+    /// Calls a function with the state once this node has applied the entry `index`, without asking any other
+    /// node. Callers that pass the index of their last command or read get read-your-writes and monotonic
+    /// reads, on any node.
+    ///
+    /// # Errors
+    /// This node has not reached the index in time or has stopped, or the function has panicked.
+    pub async fn read_at_least<T: Send + 'static>(
+        &self,
+        index: Index,
+        read: impl FnOnce(&S) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let read = move |seen: Seen<'_>| {
+            // Rule replica.read.index: A node may have lost its state since it has reached the index.
+            let has_index = seen.index >= index;
+            has_index.then(|| read(seen.state()))
+        };
+        let applied = &self.port.published.applied;
+        // `None` means that the node has stopped. The wait then ends, and the read fails.
+        let is_reached = |applied: &Option<Index>| applied.is_none_or(|applied| applied >= index);
+        let wait_and_read = async {
+            applied.until(|applied| is_reached(applied).then_some(())).await;
+            self.port.read(Request::LocalRead, read).await?.ok_or_else(|| self.port.unavailable())
+        };
+
+        // If the index is reached already, the node's own timeout covers the read. That saves a timer.
+        if applied.read(is_reached) {
+            wait_and_read.await
+        } else {
+            self.port.within_timeout(wait_and_read).await
+        }
+    }
+
+    /// As [`read`](Self::read), without asking any other node. The state may lack any number of commands.
+    /// After a restart, it may even lack commands that an earlier read has seen.
+    ///
+    /// # Errors
+    /// This node has no ID yet or has stopped, or the function has panicked.
+    pub async fn read_stale<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&S) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        self.port.read(Request::LocalRead, |seen| read(seen.state())).await
+    }
+
+    /// Calls a function with the state of this node now and after further entries, until it returns a value.
+    /// The function does not run after every entry, so it may miss a short-lived state. Dropping the future
+    /// drops the function.
+    ///
+    /// # Errors
+    /// This node has stopped, or the function has panicked.
+    pub async fn wait_for<T: Send + 'static>(
+        &self,
+        check: impl FnMut(&S) -> Option<T> + Send + 'static,
+    ) -> Result<T, Error> {
+        let check = Arc::new(Mutex::new(check));
+        let applied = &self.port.published.applied;
+
+        // Bounded by the life of the node.
+        loop {
+            let seen = applied.read(|applied| *applied);
+            // The queued read has only a weak reference, so that dropping this future drops the function.
+            let check = Arc::downgrade(&check);
+            match self.read_stale(move |state| check.upgrade().and_then(|check| lock(&check)(state))).await {
+                Ok(Some(value)) => return Ok(value),
+                // Rule replica.wait.missed: The check runs again if any entry was applied since before the
+                // last check.
+                Ok(None) => {
+                    applied.until(|latest| (*latest != seen || latest.is_none()).then_some(())).await;
+                }
+                Err(error) if error.kind() == ErrorKind::Unavailable => self.port.pause().await,
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// The commands that this node applies from now on, in their order.
+    #[must_use]
+    pub fn changes(&self) -> Updates<Change<S::Command, S::Reply>> {
+        self.port.published.changes::<S>()
+    }
+
+    /// The members and their leader, as this node sees them.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        self.port.report(|report| report.status.clone())
+    }
+
+    /// The status now, and after each change. A slow receiver gets the latest one.
+    #[must_use]
+    pub fn statuses(&self) -> Updates<Status> {
+        Arc::clone(&self.port.published).statuses()
+    }
+
+    /// Waits without a limit until this node has joined, has caught up, and reaches a majority. Meanwhile
+    /// [`status`](Self::status) and the log say what it waits for.
+    ///
+    /// # Errors
+    /// The node has stopped.
+    pub async fn ready(&self) -> Result<(), Error> {
+        let is_active = |status: &Status| {
+            let this_member = status.members.iter().find(|member| Some(member.id) == status.id);
+            this_member.is_some_and(|member| member.state == NodeState::Active)
+        };
+
+        // Bounded by the life of the node. A node that runs on an old copy of its data may first look active,
+        // and then have to join under a new ID.
+        loop {
+            // Until a restarted node serves, its status may show the members from before the restart.
+            self.port.until_serving().await?;
+            self.port.status_where(is_active).await?;
+            match self.read(|_| ()).await {
+                Err(_) if self.port.node.stop_reason().is_none() => self.port.pause().await,
+                result => return result,
+            }
+        }
+    }
+
+    /// Checks that this node can serve, and that it needs no attention of a person. For a readiness probe.
+    /// The problems of other nodes do not count: [`status`](Self::status) has them.
+    ///
+    /// # Errors
+    /// The node has a problem, such as a full disk. Or it has not caught up and served a read in time.
+    pub async fn health(&self) -> Result<(), Error> {
+        self.port.health().await
+    }
+
+    /// Activates the [version](quorate::State::VERSION) of this release, and returns when this node has run
+    /// its [migrations](quorate::State::migrate). From then on, no earlier release starts. The call is safe
+    /// to repeat. With [`max_version`](crate::replica::ReplicaBuilder::max_version), it activates at most
+    /// that version. The call first waits for 3 s, so that this node notices a member that is down.
+    ///
+    /// # Errors
+    /// Some member, maybe this one, is down or runs an earlier release, or no majority has answered in time.
+    pub async fn finish_upgrade(&self) -> Result<(), Error> {
+        self.port.finish_upgrade().await
+    }
+
+    /// Removes the member at an address, whether or not it runs. Returns when a majority has stored the
+    /// removal. The member then leaves, and stops.
+    ///
+    /// # Errors
+    /// The address belongs to no member or to the last voter, or no majority has answered in time.
+    pub async fn remove(&self, address: &str) -> Result<(), Error> {
+        self.port.operate(Operation::Remove(self.member_at(address).await?)).await
+    }
+
+    /// Gives the member at an address a vote, or takes it away.
+    ///
+    /// # Errors
+    /// As [`remove`](Self::remove).
+    pub async fn set_role(&self, address: &str, role: Role) -> Result<(), Error> {
+        self.port.operate(Operation::SetRole(self.member_at(address).await?, role)).await
+    }
+
+    /// Sets how strongly the member at an address is preferred as leader.
+    ///
+    /// # Errors
+    /// The address belongs to no member, or no majority has answered in time.
+    pub async fn set_leadership(&self, address: &str, leadership: Leadership) -> Result<(), Error> {
+        self.port.operate(Operation::SetLeadership(self.member_at(address).await?, leadership)).await
+    }
+
+    /// Sends a value to all clients of this node within 250 ms, and to each client that connects later. The
+    /// value replaces the previous one, and is not replicated or stored. It needs no majority, so it can tell
+    /// clients where to go while this cluster is unavailable.
+    /// [`Client::announcement`](crate::replica::Client::announcement) receives it.
+    ///
+    /// # Errors
+    /// The value cannot be encoded, or has more than 1 MiB.
+    pub fn announce<T: Serialize + DeserializeOwned>(&self, value: &T) -> Result<(), Error> {
+        let parcel = Parcel::pack::<S, T>("the announcement", value)?;
+        if parcel.bytes.len() > MAX_COMMAND_BYTES {
+            return Err(Error::new(ErrorKind::Refused, "the announcement has more than 1 MiB: shorten it"));
+        }
+
+        *lock(&self.port.published.new_announcement) = Some(parcel);
+        Ok(())
+    }
+
+    /// Waits until the node has stopped and has closed its state. Returns why.
+    pub async fn closed(&self) -> Error {
+        self.port.node.stopped().await.into()
+    }
+
+    pub(crate) async fn shutdown(&self) -> Result<(), Error> {
+        self.client.access.finish_releases().await;
+        let reason = self.port.node.shutdown().await;
+
+        // The program may start another node with the same port.
+        #[cfg(feature = "http")]
+        drop(self.port.shared.http_port.lock().await);
+        crate::replica::unless_shut_down(reason)
+    }
+
+    /// Sets a problem of the service on this replica, which `/readyz` and `quorate status` show.
+    pub(crate) fn set_service_problem(&self, problem: Option<String>) {
+        *lock(&self.port.published.service_problem) = problem;
+    }
+
+    /// The error for a wait that has timed out, or has ended with the node.
+    pub(crate) fn unavailable(&self) -> Error {
+        self.port.unavailable()
+    }
+
+    /// The ID of the member at an address. If several members have that address, returns the latest, because
+    /// the others are leaving.
+    async fn member_at(&self, address: &str) -> Result<NodeId, Error> {
+        let Status { members, .. } =
+            self.port.within_timeout(self.port.status_where(|status| !status.members.is_empty())).await?;
+        members.iter().rfind(|member| member.address == address).map(|member| member.id).ok_or_else(|| {
+            let addresses: Vec<_> = members.iter().map(|member| &*member.address).collect();
+            Error::new(
+                ErrorKind::Refused,
+                format!("no member has the address {address}; there are {}", addresses.join(", ")),
+            )
+        })
+    }
+}
+
+impl<S: StateMachine> Clone for ReplicaHandle<S> {
+    fn clone(&self) -> Self {
+        Self { port: Arc::clone(&self.port), client: self.client.clone() }
+    }
+}
+
+impl<S: StateMachine> Deref for ReplicaHandle<S> {
+    type Target = ClientHandle<S>;
+
+    fn deref(&self) -> &ClientHandle<S> {
+        &self.client
+    }
+}
+
+impl<S: StateMachine> fmt::Debug for ReplicaHandle<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ReplicaHandle").field(&self.status().id).finish()
+    }
+}

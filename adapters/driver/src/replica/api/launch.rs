@@ -1,0 +1,376 @@
+//! Starts the node of a replica. No code in this file knows the type of the state.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_channel::mpsc::{self, UnboundedReceiver};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use quorate::cluster::{self, Config, Identity, IdentityFile, Role, Start};
+use quorate::{ClusterId, NodeId};
+
+use super::admin::{self, Extension};
+use super::client::Access;
+use super::node_port::{NodePort, Shared};
+use super::port::Port;
+use super::query::Handler;
+use super::updates::{Published, Publisher};
+use crate::error::Error;
+use crate::event_loop::{self, Runtime};
+use crate::limits::Limits;
+use crate::network::operators::OperatorSession;
+#[cfg(feature = "tls")]
+use crate::network::tls::Purpose;
+use crate::node::{Setup, StartError};
+use crate::replica::apply::state_type::StateType;
+use crate::replica::log::{self, CommandLog, MAX_MEMBERS};
+use crate::replica::recovery::{self, CopyState, plan};
+use crate::replica::service::{self, ClientAccess, MAX_WAITERS};
+use crate::replica::{ReplicaKind, StateMachine, StateService};
+use crate::start::directory::claim_directory;
+use crate::start::{Settings, application_id, check_address, check_reachable};
+use crate::storage::{DiskStorage, Storage, StorageError};
+
+/// The settings that a replica has besides those of all nodes. [`Builder`](crate::start::Builder) describes
+/// them.
+pub struct ReplicaSettings {
+    pub(crate) state_type: StateType,
+    pub(crate) copy_state: CopyState,
+    /// Two listed nodes suffice to bootstrap a cluster.
+    pub(crate) allows_pair: bool,
+    pub(crate) role: Role,
+    pub(crate) version: u8,
+    pub(crate) rejoins: bool,
+    pub(crate) is_alone: bool,
+    /// The only cluster that the node joins if it is empty.
+    pub(crate) joins: Option<ClusterId>,
+    pub(crate) clients: ClientAccess,
+    pub(crate) queries: BTreeMap<&'static str, Handler>,
+    pub(crate) election_timeout: Duration,
+    pub(crate) lease_drift_percent: Option<u8>,
+    pub(crate) snapshot_entries: Option<usize>,
+    pub(crate) log_bytes: u64,
+    pub(crate) limits: Limits,
+    #[cfg(feature = "http")]
+    pub(crate) http: Option<String>,
+}
+
+/// All settings of a replica, for [`Runtime::launch_replica`].
+pub struct ReplicaLaunch {
+    settings: Settings,
+    replica: ReplicaSettings,
+}
+
+/// The node of a replica that has started. Dropping it stops the node as a crash would.
+pub struct RunningReplica {
+    pub(crate) port: Arc<NodePort>,
+    pub(crate) access: Arc<Access>,
+    /// `None` once the operators are served.
+    operators: Option<UnboundedReceiver<OperatorSession>>,
+    #[cfg(feature = "http")]
+    http: Option<std::net::TcpListener>,
+    /// The [`Node`](event_loop::Node), without the type of its runtime.
+    _node: Box<dyn Send + Sync>,
+}
+
+/// A node whose settings, certificates and directory have been checked.
+struct Prepared {
+    launch: ReplicaLaunch,
+    setup: Setup<CommandLog>,
+    service: StateService,
+    published: Arc<Published>,
+    shared: Shared,
+    #[cfg(feature = "http")]
+    http: Option<std::net::TcpListener>,
+}
+
+impl ReplicaSettings {
+    pub(crate) fn of<N: ReplicaKind>() -> Self {
+        Self {
+            state_type: StateType::of::<N::State>(),
+            copy_state: recovery::copy_state::<N>,
+            allows_pair: false,
+            role: Role::Voter,
+            version: N::State::VERSION,
+            rejoins: false,
+            is_alone: false,
+            joins: None,
+            clients: ClientAccess::None,
+            queries: BTreeMap::new(),
+            election_timeout: Duration::from_millis(300),
+            lease_drift_percent: None,
+            snapshot_entries: None,
+            log_bytes: log::DISK_LOG_BYTES,
+            #[cfg(feature = "http")]
+            http: None,
+            limits: Limits {
+                queued_requests: MAX_WAITERS,
+                max_backoff: Duration::from_secs(1),
+                ..Limits::default()
+            },
+        }
+    }
+
+    /// Makes the node the only member of a new cluster.
+    pub(crate) fn init<R: Runtime>(&self, settings: &mut Settings) -> Result<(), Error> {
+        self.check_start::<R>(settings)?;
+        claim_directory(&settings.directory, &settings.application())?;
+        plan::check_absent(&settings.directory)?;
+
+        let identity = self.first_identity(settings, R::seed());
+        match &mut settings.storage {
+            Some(storage) => storage.init(identity)?,
+            None => open_disk(settings)?.init(identity)?,
+        }
+        Ok(())
+    }
+
+    /// Checks the settings, the certificates and the port before a cluster is bootstrapped. Bootstrapping
+    /// fills the directory, so a second attempt with corrected settings would be refused.
+    pub(crate) fn check_start<R: Runtime>(&self, settings: &Settings) -> Result<(), Error> {
+        self.check(settings)?;
+        #[cfg(feature = "tls")]
+        settings.open_tls(Purpose::NodeWithClients)?;
+        if settings.listener.is_some() {
+            return Ok(());
+        }
+
+        let address = settings.listen_address();
+        match R::bind(address) {
+            Err(source) if source.kind() == ErrorKind::AddrInUse => {
+                Err(StartError::Listen { address: address.into(), source }.into())
+            }
+            // Other errors are ignored, because the directory may be prepared for another host, with other
+            // addresses.
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Checks that commands can be decoded, and that the addresses are valid and consistent.
+    fn check(&self, settings: &Settings) -> Result<(), Error> {
+        (self.state_type.check_command_type)().map_err(|invalid| Error::encoding("a command", invalid))?;
+        for address in settings.nodes.iter().chain([&settings.address]) {
+            check_address(address)?;
+        }
+
+        // The list is sorted, so equal addresses are adjacent.
+        if let Some([twice, _]) = settings.nodes.windows(2).find(|pair| pair[0] == pair[1]) {
+            return Err(Error::setup(format!(
+                "`cluster` lists {twice} twice: give each node its own address"
+            )));
+        }
+        if !self.is_alone {
+            return check_reachable(&settings.address);
+        }
+        if !settings.nodes.is_empty() {
+            return Err(Error::setup("a node cannot be `alone` and have a `cluster`: remove one of the two"));
+        }
+        Ok(())
+    }
+
+    /// The identity of node 1 as the only member of a new cluster with one group. `seed` becomes the cluster
+    /// ID.
+    fn first_identity(&self, settings: &Settings, seed: u64) -> Identity {
+        let id = NodeId::new(1);
+        Identity::first(ClusterId::new(seed), id, &[(id, settings.address.clone())].into(), 1, self.version)
+    }
+}
+
+impl ReplicaLaunch {
+    pub(crate) const fn new(settings: Settings, replica: ReplicaSettings) -> Self {
+        Self { settings, replica }
+    }
+
+    /// Starts the node on a runtime. The crate that calls this with a concrete runtime compiles the node.
+    pub fn run<R: Runtime>(self) -> BoxFuture<'static, Result<RunningReplica, Error>> {
+        async {
+            let prepared = R::unblock(|| self.prepare::<R>()).boxed().await?;
+            let Prepared { mut launch, setup, service, published, shared, .. } = prepared;
+            let release = launch.replica.state_type.release;
+
+            let (sessions, operators) = mpsc::unbounded();
+            let mut builder = event_loop::Builder::<_, R>::with_service(setup, service);
+            builder.listen = Some(launch.settings.take_listen());
+            builder.operators = Some(sessions);
+            let node = builder.launch(move || launch.open_storage(R::seed)).await?;
+
+            let timeout = shared.timeout;
+            let tasks = Arc::clone(&node.handle().0);
+            let port = Arc::new(NodePort { node: node.handle().clone(), published, shared });
+            let access = Access::new(Port::Node(Arc::clone(&port)), tasks, timeout, release, R::seed());
+            Ok(RunningReplica {
+                port,
+                access,
+                operators: Some(operators),
+                #[cfg(feature = "http")]
+                http: prepared.http,
+                _node: Box::new(node),
+            })
+        }
+        .boxed()
+    }
+
+    /// Does the blocking part of the start: checks the settings, loads the certificates, claims the
+    /// directory, completes a pending recovery, and builds the service.
+    fn prepare<R: Runtime>(mut self) -> Result<Prepared, Error> {
+        self.replica.check(&self.settings)?;
+        #[cfg(feature = "tls")]
+        let tls = self.settings.open_tls(Purpose::NodeWithClients)?;
+        let application = self.settings.application();
+        claim_directory(&self.settings.directory, &application)?;
+        #[cfg(feature = "http")]
+        let http = self.replica.http.as_deref().map(super::pages::bind::<R>).transpose()?.flatten();
+        plan::carry_out(&self.settings, &self.replica, R::clock().wall_time())?;
+
+        let timeout = self.settings.timeout;
+        let limits = self.replica.limits;
+        let mut setup = Setup::new(self.cluster_settings());
+        setup.limits = Limits { shutdown_timeout: timeout.max(limits.shutdown_timeout), ..limits };
+        setup.application = application_id(&application);
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &tls {
+            setup.security = Some(Arc::clone(tls) as _);
+        }
+
+        let published = Arc::new(Published::new());
+        let config = service::Config {
+            state_type: self.replica.state_type,
+            directory: self.settings.directory.clone(),
+            timeout,
+            clients: self.replica.clients,
+            client_bytes: limits.client_bytes,
+            queries: std::mem::take(&mut self.replica.queries),
+        };
+        let service = StateService::new(config, &limits, Publisher(Arc::clone(&published)));
+
+        let shared = Shared {
+            name: application,
+            timeout,
+            version: self.replica.version,
+            spawn_thread: R::spawn_thread,
+            #[cfg(feature = "http")]
+            http_port: Arc::default(),
+            #[cfg(feature = "tls")]
+            tls,
+        };
+        Ok(Prepared {
+            launch: self,
+            setup,
+            service,
+            published,
+            shared,
+            #[cfg(feature = "http")]
+            http,
+        })
+    }
+
+    fn cluster_settings(&self) -> cluster::Settings<CommandLog> {
+        let replica = &self.replica;
+        let mut machine = log::settings(replica.election_timeout, replica.state_type.is_durable);
+        log::set_window(&mut machine, replica.limits.window_bytes);
+        machine.snapshot_entries = replica.snapshot_entries.unwrap_or(machine.snapshot_entries);
+        machine.raft.trailing_entries = u32::try_from(machine.snapshot_entries / 4).unwrap_or(u32::MAX);
+        machine.raft.lease_drift_percent = replica.lease_drift_percent;
+        // The limit is at least 1. With a limit of 0, the node could not read a log that is already on its
+        // disk.
+        machine.log_bytes = replica.log_bytes.max(1);
+        machine.request_timeout = self.settings.timeout;
+
+        cluster::Settings {
+            version_of: log::version_of,
+            ..cluster::Settings::managed(self.membership(), machine)
+        }
+    }
+
+    /// Decides how the node enters its cluster. A node whose address is in the list of nodes bootstraps or
+    /// grows their cluster, and its ID as a founder is its position in the list. An unlisted node joins the
+    /// listed ones, and so does a node that knows its cluster ID. Without a list, the node waits.
+    fn membership(&self) -> Config {
+        let Self { settings: Settings { address, nodes, .. }, replica } = self;
+        let listed = (1..).map(NodeId::new).zip(nodes.iter().cloned());
+        let own_id = listed.clone().find(|(_, listed_address)| listed_address == address).map(|(id, _)| id);
+        let start = match (replica.joins, own_id) {
+            (None, Some(id)) => Start::Listed { id, nodes: listed.collect() },
+            (None, None) if nodes.is_empty() => Start::Wait,
+            (cluster, _) => Start::Join { cluster, role: replica.role, replaces: None },
+        };
+
+        let mut config = Config::new(address, start);
+        config.seeds = nodes.iter().filter(|other| *other != address).cloned().collect();
+        config.node.version = replica.version;
+        config.election_timeout = replica.election_timeout;
+        config.listed_role = replica.role;
+        config.rejoins = replica.rejoins;
+        config.allows_pair = replica.allows_pair;
+        config.max_members = if replica.is_alone { 1 } else { MAX_MEMBERS };
+        config
+    }
+
+    /// Opens the log. An empty node that is `alone` bootstraps its cluster here, with an ID from `seed`.
+    fn open_storage(self, seed: fn() -> u64) -> Result<Box<dyn Storage>, StorageError> {
+        let Self { mut settings, replica } = self;
+        let mut storage = match settings.storage.take() {
+            Some(storage) => storage,
+            None => Box::new(open_disk(&settings)?),
+        };
+        let knows_others = settings.nodes.iter().any(|other| *other != settings.address);
+        if knows_others {
+            return Ok(storage);
+        }
+
+        let contents = storage.load()?;
+        let is_member = matches!(contents.identity, Some(IdentityFile::Member(_)));
+        if is_member || contents.damage.is_some() || !contents.records.is_empty() {
+            return Ok(storage);
+        }
+
+        if !replica.is_alone {
+            let directory = settings.directory.display();
+            return Err(StorageError::new(format!(
+                "{directory} is empty, and this node knows no other: list them in `cluster`, or call `alone` \
+                 or `init`"
+            )));
+        }
+        storage.init(replica.first_identity(&settings, seed()))?;
+        Ok(storage)
+    }
+}
+
+impl RunningReplica {
+    /// Starts to serve the command line, and the HTTP port if there is one.
+    pub(crate) fn serve_operators(&mut self, extension: Arc<dyn Extension>) -> Result<(), Error> {
+        #[cfg(feature = "http")]
+        if let Some(listener) = self.http.take() {
+            super::pages::serve(&self.port, Arc::clone(&extension), listener)?;
+        }
+        if let Some(operators) = self.operators.take() {
+            admin::serve(&self.port, extension, operators);
+        }
+        Ok(())
+    }
+}
+
+fn open_disk(settings: &Settings) -> Result<DiskStorage, StorageError> {
+    DiskStorage::open_managed(&settings.directory, log::disk_options())
+}
+
+impl fmt::Debug for ReplicaSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReplicaSettings").finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for ReplicaLaunch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ReplicaLaunch({})", self.settings.address)
+    }
+}
+
+impl fmt::Debug for RunningReplica {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "RunningReplica({})", self.port.node.id())
+    }
+}

@@ -1,0 +1,234 @@
+//! Passes the requests of a handle to the node in the same process.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{Either, select};
+use quorate::client::feed::Encoded;
+use quorate::cluster::Operation;
+
+use super::updates::{Latest, Published};
+use crate::error::{Error, ErrorKind};
+use crate::event_loop::handle::reply;
+use crate::node::{Reply, StopReason};
+use crate::replica::Status;
+use crate::replica::apply::applier::{Reader, Seen, Value, downcast};
+use crate::replica::service::request::{Executed, Request};
+use crate::replica::service::{Report, StateService};
+
+/// The longest time before a request is repeated.
+const MAX_PAUSE: Duration = Duration::from_millis(100);
+/// Within this time, a node notices that a member has stopped, or has started with another release.
+const UPGRADE_DELAY: Duration = Duration::from_secs(3);
+
+type ThreadJob = Box<dyn FnOnce() + Send>;
+
+pub(crate) struct NodePort {
+    pub(crate) node: crate::event_loop::Handle<StateService>,
+    pub(crate) published: Arc<Published>,
+    pub(crate) shared: Shared,
+}
+
+/// The settings that the handles of a replica need.
+pub(crate) struct Shared {
+    pub(crate) name: String,
+    pub(crate) timeout: Duration,
+    /// The latest version that this node runs.
+    pub(crate) version: u8,
+    pub(crate) spawn_thread: fn(&str, ThreadJob) -> std::io::Result<()>,
+    /// Locked while the HTTP port is open.
+    #[cfg(feature = "http")]
+    pub(crate) http_port: Arc<futures_util::lock::Mutex<()>>,
+    #[cfg(feature = "tls")]
+    #[cfg_attr(not(feature = "prometheus"), expect(dead_code, reason = "the metrics show the expiry"))]
+    pub(crate) tls: Option<Arc<crate::network::tls::Tls>>,
+}
+
+/// Makes the request for a read.
+pub(crate) type ReadRequest = fn(Reader, Reply<Result<Value, Error>>) -> Request;
+
+impl NodePort {
+    /// Sends a request to the node, and waits for its result.
+    pub(crate) async fn ask<T: Send + 'static>(
+        &self,
+        make_request: impl FnOnce(Reply<Result<T, Error>>) -> Request,
+    ) -> Result<T, Error> {
+        let (reply, result) = reply();
+        let request = make_request(reply);
+        let is_write = request.is_write();
+        if !self.send(request) {
+            return Err(if self.node.0.inbox.is_closed() {
+                self.stopped().await
+            } else {
+                Error::overloaded()
+            });
+        }
+
+        // The node has dropped the request without an answer. A write may still have taken effect.
+        result.await.unwrap_or_else(|_| {
+            let error = Error::from(self.node.stop_reason().unwrap_or(StopReason::NotMember));
+            Err(if is_write { error.in_doubt() } else { error })
+        })
+    }
+
+    /// Returns false if the inbox of the node is full or closed.
+    fn send(&self, request: Request) -> bool {
+        self.node.0.inbox.try_request(request).is_ok()
+    }
+
+    /// Calls a function with the state. `request` selects the kind of read: linearizable or local.
+    pub(crate) async fn read<T: Send + 'static>(
+        &self,
+        request: ReadRequest,
+        read: impl FnOnce(Seen<'_>) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        self.run_reader(request, Reader::new(read)).await.map(downcast)
+    }
+
+    /// Waits until this node has applied all commands that any node has answered before.
+    pub(crate) async fn catch_up(&self) -> Result<(), Error> {
+        self.read(Request::Read, |_| ()).await
+    }
+
+    async fn run_reader(&self, request: ReadRequest, reader: Reader) -> Result<Value, Error> {
+        self.ask(|reply| request(reader, reply)).await
+    }
+
+    /// Sends a command. If the command needs a version that is not active yet, the upgrade to that version is
+    /// finished first.
+    pub(crate) async fn command(&self, command: Encoded) -> Result<Executed, Error> {
+        if command.version <= 1 {
+            return self.ask(|reply| Request::Command(command, reply)).await;
+        }
+        // The future of an upgrade is large and rarely needed. Boxing it keeps the future of an ordinary
+        // command small.
+        Box::pin(self.command_with_upgrade(command)).await
+    }
+
+    /// Sends a command that needs a version above 1. If the cluster refuses the command as outdated,
+    /// activates that version, and sends the command again.
+    async fn command_with_upgrade(&self, command: Encoded) -> Result<Executed, Error> {
+        let version = command.version;
+        let deadline = self.node.now().after(self.shared.timeout.saturating_mul(2));
+        match self.ask(|reply| Request::Command(command.clone(), reply)).await {
+            Err(error) if error.kind() == ErrorKind::Outdated => {}
+            result => return result,
+        }
+        // The command has had no effect so far. Its error is therefore not marked as in doubt, even if the
+        // outcome of the upgrade is unknown.
+        let refused =
+            |error: Error| Error::new(error.kind(), format!("the command needs version {version}: {error}"));
+        let upgrade = async {
+            self.operate(Operation::Upgrade(version)).await?;
+            self.status_where(|status| status.version >= version).await
+        };
+        let tasks = self.node.tasks();
+        tasks.until(deadline, upgrade).await.unwrap_or_else(|| Err(self.unavailable())).map_err(refused)?;
+        let result = tasks.until(deadline, self.ask(|reply| Request::Command(command, reply))).await;
+        result.unwrap_or_else(|| Err(self.unavailable().in_doubt()))
+    }
+
+    /// See `ReplicaHandle::health`.
+    pub(crate) async fn health(&self) -> Result<(), Error> {
+        if let Some(defect) = self.report(|report| report.defect.clone()) {
+            return Err(defect);
+        }
+
+        let problem = self.published.latest.until(|latest| latest.report.problem.clone());
+        let read = async {
+            self.within_timeout(self.until_serving()).await?;
+            self.catch_up().await
+        };
+        // A reported problem fails the check at once. If the node has stopped, the read's error gives the
+        // reason.
+        match select(pin!(problem), pin!(read)).await {
+            Either::Left((problem, _)) if self.node.stop_reason().is_none() => {
+                Err(Error::new(ErrorKind::Unavailable, problem))
+            }
+            Either::Left((_, read)) => read.await,
+            Either::Right((read, _)) => read,
+        }
+    }
+
+    /// See `ReplicaHandle::finish_upgrade`.
+    pub(crate) async fn finish_upgrade(&self) -> Result<(), Error> {
+        let version = self.shared.version;
+        let status = self.report(|report| report.status.clone());
+        if status.version >= version && status.members.iter().any(|member| member.version > version) {
+            return Err(Error::new(
+                ErrorKind::Outdated,
+                "other members run a later release: upgrade this node first",
+            ));
+        } else if status.version < version {
+            // Rule replica.upgrade.delay: A member that was down when the call began prevents the upgrade.
+            self.node.tasks().sleep(UPGRADE_DELAY).await;
+            self.operate(Operation::Upgrade(version)).await?;
+        }
+        let migrated = async {
+            while self.read(Request::Read, |seen| seen.journal.version()).await? < version {
+                self.pause().await;
+            }
+            Ok(())
+        };
+        self.within_timeout(migrated).await.map_err(Error::in_doubt)
+    }
+
+    pub(crate) async fn stopped(&self) -> Error {
+        self.node.stopped().await.into()
+    }
+
+    /// Runs an administrative operation. If the operation has failed without effect because the node is
+    /// stopping, returns the reason for the stop.
+    pub(crate) async fn operate(&self, operation: Operation) -> Result<(), Error> {
+        match self.node.operate(operation).await.map_err(Error::from) {
+            Err(error) if self.node.0.inbox.is_closed() && !error.may_have_taken_effect() => {
+                Err(self.stopped().await)
+            }
+            result => result,
+        }
+    }
+
+    /// Waits for a status that satisfies `is_awaited`. Fails if the node stops first.
+    pub(crate) async fn status_where(&self, is_awaited: impl Fn(&Status) -> bool) -> Result<Status, Error> {
+        let mut statuses = Arc::clone(&self.published).statuses();
+        while let Some(status) = statuses.next().await {
+            if is_awaited(&status) {
+                return Ok(status);
+            }
+        }
+        Err(self.stopped().await)
+    }
+
+    /// Waits until the node can serve, or has stopped.
+    pub(crate) async fn until_serving(&self) -> Result<(), Error> {
+        let readiness = |latest: &mut Latest| {
+            let is_settled = latest.has_ended || latest.report.can_serve;
+            is_settled.then_some(!latest.has_ended)
+        };
+        if self.published.latest.until(readiness).await { Ok(()) } else { Err(self.stopped().await) }
+    }
+
+    pub(crate) fn report<T>(&self, read: impl FnOnce(&Report) -> T) -> T {
+        self.published.latest.read(|latest| read(&latest.report))
+    }
+
+    pub(crate) async fn within_timeout<T>(
+        &self,
+        future: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let limit = self.node.now().after(self.shared.timeout);
+        self.node.tasks().until(limit, future).await.unwrap_or_else(|| Err(self.unavailable()))
+    }
+
+    /// The error for a wait that has timed out, or has ended with the node.
+    pub(crate) fn unavailable(&self) -> Error {
+        let timed_out = || self.report(|report| report.unavailable(self.shared.timeout));
+        self.node.stop_reason().map_or_else(timed_out, Error::from)
+    }
+
+    /// Waits before a request is repeated.
+    pub(crate) async fn pause(&self) {
+        self.node.tasks().sleep((self.shared.timeout / 50).min(MAX_PAUSE)).await;
+    }
+}

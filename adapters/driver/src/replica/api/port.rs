@@ -1,0 +1,112 @@
+//! Routes the requests of a handle to its cluster: through the local node, or over the network.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use quorate::client::feed::LockCall;
+use quorate::{ClusterId, Index};
+
+use super::client::unexpected_answer;
+use super::node_port::NodePort;
+use crate::error::{Error, ErrorKind};
+use crate::event_loop::Input;
+use crate::event_loop::handle::{Shared, reply};
+use crate::replica::remote::call::{Answer, Call};
+use crate::replica::remote::{Remote, RemoteControl, RemoteRequest};
+use crate::replica::service::request::Request;
+use crate::sync::Monitor;
+
+/// Sends the requests of handles, guards and watches.
+pub(crate) enum Port {
+    /// To the node in this process. Replies and queries need no encoding.
+    Node(Arc<NodePort>),
+    /// Over the connection of a client.
+    Remote(RemotePort),
+}
+
+/// Sends requests to the driver of a remote client. Dropping the port stops the client.
+pub(crate) struct RemotePort {
+    pub(crate) driver: Arc<Shared<Remote>>,
+    /// The cluster that serves the client.
+    pub(crate) cluster: Arc<Monitor<Option<ClusterId>>>,
+}
+
+impl Port {
+    pub(crate) async fn lock(&self, call: Box<LockCall>) -> Result<Answer, Error> {
+        match self {
+            Self::Node(node) => node.ask(|reply| Request::Lock(call, reply)).await,
+            Self::Remote(remote) => remote.call(Call::Lock(call)).await,
+        }
+    }
+
+    /// Waits up to `timeout` for events under a key, after an entry.
+    pub(crate) async fn events(&self, key: String, after: Index, timeout: Duration) -> Result<Answer, Error> {
+        match self {
+            Self::Node(node) => node.ask(|reply| Request::Watch { key, after, timeout, reply }).await,
+            Self::Remote(remote) => remote.call(Call::Events { key, after, timeout }).await,
+        }
+    }
+
+    pub(crate) async fn index(&self) -> Result<Index, Error> {
+        match self {
+            Self::Node(node) => node.read(Request::Read, |seen| seen.index).await,
+            Self::Remote(remote) => match remote.call(Call::Index).await? {
+                Answer::Index(index) => Ok(index),
+                Answer::Value(..) | Answer::Lock(..) | Answer::Events { .. } | Answer::Announcement(_) => {
+                    Err(unexpected_answer())
+                }
+            },
+        }
+    }
+
+    /// Waits until a remote client is served by another cluster than `cluster`, as after a restore. Never
+    /// returns on a node.
+    pub(crate) async fn replaced(&self, cluster: ClusterId) {
+        match self {
+            Self::Node(_) => std::future::pending().await,
+            Self::Remote(remote) => {
+                remote.cluster.until(|current| (*current != Some(cluster)).then_some(())).await
+            }
+        }
+    }
+
+    /// Waits until no request can succeed any more, and returns the reason.
+    pub(crate) async fn closed(&self) -> Error {
+        match self {
+            Self::Node(node) => node.stopped().await,
+            Self::Remote(_) => Error::client_stopped(),
+        }
+    }
+
+    /// The error for a wait that has timed out.
+    pub(crate) fn unavailable(&self) -> Error {
+        match self {
+            Self::Node(node) => node.unavailable(),
+            Self::Remote(_) => {
+                Error::new(ErrorKind::Unavailable, "timed out: check that a majority of the nodes runs")
+            }
+        }
+    }
+}
+
+impl RemotePort {
+    /// Sends a call, and waits for its answer.
+    pub(crate) async fn call(&self, call: Call) -> Result<Answer, Error> {
+        let inbox = &self.driver.inbox;
+        let (reply, result) = reply();
+
+        // The wait for space is rare. Its future is boxed, so that it does not enlarge that of each command.
+        let sent = inbox.try_request(RemoteRequest(call, reply));
+        if let Err(waiting) = sent.map_err(|request| inbox.request(request).boxed()) {
+            waiting.await.map_err(|_| Error::client_stopped())?;
+        }
+        result.await.unwrap_or_else(|_| Err(Error::client_stopped().in_doubt()))
+    }
+}
+
+impl Drop for RemotePort {
+    fn drop(&mut self) {
+        drop(self.driver.inbox.send(Input::Control(RemoteControl::Stop)));
+    }
+}

@@ -1,0 +1,155 @@
+//! Follows the events of an application, from an index on.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::future::poll_fn;
+use std::marker::PhantomData;
+use std::sync::{Arc, Mutex};
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use quorate::{Event, Index};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::client::{Access, RETRY_DELAY, unexpected_answer};
+use crate::error::{Error, ErrorKind};
+use crate::replica::ClientHandle;
+use crate::replica::parcel::Label;
+use crate::replica::remote::call::Answer;
+use crate::sync::lock;
+
+/// The [events](quorate::Event) under a key, with values of the type `T`, in the order of the log. A watch
+/// neither misses nor repeats an event, even when its client moves to another node. A watch that is not
+/// polled has at most one request waiting at its node.
+pub struct Watch<T> {
+    access: Arc<Access>,
+    key: String,
+    /// The next request asks for the events after this entry. Earlier events were returned already, or wait
+    /// in `received`.
+    after: Index,
+    received: VecDeque<(Index, Event)>,
+    /// The release of the node that has encoded the events in `received`.
+    release: u8,
+    /// The request for further events. The mutex only makes the watch `Sync`.
+    request: Option<Mutex<BoxFuture<'static, Result<Answer, Error>>>>,
+    value: PhantomData<fn() -> T>,
+}
+
+/// An event that a [`Watch`] has received.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Watched<T> {
+    /// The entry that has caused the event. One entry may cause several events.
+    pub index: Index,
+    /// The full key of the event.
+    pub key: String,
+    /// The value that the application has emitted, decoded as a `T`.
+    pub value: T,
+}
+
+impl<S> ClientHandle<S> {
+    /// Follows the events of all entries after `after`. A `key` that is empty or ends with a slash covers all
+    /// keys that begin with it. Pass the index that your last read or command has returned, or the result of
+    /// [`index`](Self::index). A watch from an index that the node has not reached waits for it.
+    pub fn watch<T: Serialize + DeserializeOwned>(&self, key: impl Into<String>, after: Index) -> Watch<T> {
+        Watch {
+            access: Arc::clone(&self.access),
+            key: key.into(),
+            after,
+            received: VecDeque::new(),
+            release: self.access.release,
+            request: None,
+            value: PhantomData,
+        }
+    }
+}
+
+impl<T: Serialize + DeserializeOwned> Watch<T> {
+    /// Waits for the next event. The future may be dropped at any time, as in a `select!` loop: no event is
+    /// lost, and the next call continues with the same request.
+    ///
+    /// # Errors
+    /// - [`ErrorKind::Unavailable`]: no node has served the watch for a timeout. Call again to keep waiting.
+    /// - [`ErrorKind::TooOld`]: the next events are not known any more, or the cluster was restored. A node
+    ///   has the last 16 MiB of those since it has opened or restored its state.
+    /// - [`ErrorKind::Encoding`]: the value could not be encoded, or is no `T`, as when another release has
+    ///   changed its type. The next call continues after that event.
+    /// - Any other error ends all requests, as when the node has stopped or this client is outdated.
+    pub async fn next(&mut self) -> Result<Watched<T>, Error> {
+        // Bounded by the life of the node or the client.
+        loop {
+            if let Some((index, event)) = self.received.pop_front() {
+                return self.decode(index, &event);
+            }
+            self.receive().await?;
+        }
+    }
+
+    /// Waits for the next batch of events, and buffers it in `received`.
+    async fn receive(&mut self) -> Result<(), Error> {
+        // Rule replica.watch.dropped: A request outlives the future that has made it.
+        let request = self.request.get_or_insert_with(|| {
+            Mutex::new(Arc::clone(&self.access).events(self.key.clone(), self.after).boxed())
+        });
+        let answer = poll_fn(|context| lock(request).poll_unpin(context)).await;
+        self.request = None;
+
+        let Answer::Events { release, through, events } = answer? else { return Err(unexpected_answer()) };
+        self.release = release;
+        self.after = through;
+        self.received = events.into();
+        Ok(())
+    }
+
+    /// Decodes the value of an event. A value from another release is accepted only if its fingerprint
+    /// matches.
+    fn decode(&self, index: Index, event: &Event) -> Result<Watched<T>, Error> {
+        let label = Label { release: self.release, fingerprint: event.fingerprint() };
+        let release = self.access.release;
+        let role = || format!("the event {:?} of entry {}", event.key(), index.get());
+
+        match event.value() {
+            Ok(value) if label.matches(release, &value) => {
+                Ok(Watched { index, key: event.key().into(), value })
+            }
+            Err(cause) if label.release == release => {
+                Err(Error::new(ErrorKind::Encoding, format!("{} cannot be read: {cause}", role())))
+            }
+            Ok(_) | Err(_) => Err(Error::new(ErrorKind::Encoding, label.mismatch::<T>(release, &role()))),
+        }
+    }
+
+    /// The last entry whose events were all returned. A new watch after it misses nothing.
+    #[must_use]
+    pub fn index(&self) -> Index {
+        self.received.front().map_or(self.after, |(next, _)| Index::new(next.get().saturating_sub(1)))
+    }
+}
+
+impl Access {
+    /// Asks for the events under `key` after the entry `after`. While the cluster is unavailable, retries
+    /// until the timeout.
+    async fn events(self: Arc<Self>, key: String, after: Index) -> Result<Answer, Error> {
+        let deadline = self.tasks.now().after(self.timeout);
+
+        loop {
+            let error = match self.port.events(key.clone(), after, self.timeout / 2).await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => error,
+            };
+            if error.kind() == ErrorKind::Restored {
+                return Err(Error::new(ErrorKind::TooOld, error));
+            }
+            if error.kind() != ErrorKind::Unavailable || self.tasks.now() >= deadline {
+                return Err(error);
+            }
+            self.tasks.sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+impl<T> fmt::Debug for Watch<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Watch({:?} after {})", self.key, self.after)
+    }
+}

@@ -1,0 +1,9 @@
+//! Applies committed commands to the state of the application, in jobs that may run beside the node.
+
+pub(super) mod applier;
+pub(super) mod backlog;
+mod journal;
+pub(super) mod pauses;
+pub(super) mod refusal;
+pub(super) mod state_directory;
+pub(super) mod state_type;

@@ -1,0 +1,721 @@
+//! The jobs of the application. A job owns the state while it runs.
+//!
+//! The node sees only the trait [`Applier`]. The type of the state stays behind it, in [`StateApplier`].
+
+use std::any::Any;
+use std::collections::VecDeque;
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use quorate::client::feed::{Comparison, Entry, Step};
+use quorate::cluster::Digest;
+use quorate::{EntryMeta, Event, FrozenDigest, GroupId, Index, Position, Timestamp, WallTime, codec};
+use tracing::info;
+
+use super::journal::Journal;
+use super::pauses::PauseSignal;
+use super::state_directory::{OpenState, set_aside_others};
+use crate::error::{Error, ErrorKind};
+use crate::node::reason::panic_message;
+use crate::node::{Reply, Work};
+use crate::replica::api::updates::AnyChange;
+use crate::replica::service::Turn;
+use crate::replica::{
+    Change, DamagedState, EncodingCheck, SnapshotCost, StateError, StateMachine, find_cause,
+};
+use crate::storage::{Body, StorageError, StoredBody};
+
+/// The largest normal gap between the indexes of two applied entries. Small gaps occur because the log does
+/// not deliver every entry to the application. A larger gap means that the cluster was bootstrapped from old
+/// data.
+const MAX_SKIPPED: u64 = 1 << 16;
+
+/// The result of a read or the reply to a command, with its type erased. The caller downcasts the value.
+pub(crate) type Value = Box<dyn Any + Send>;
+
+pub(crate) fn downcast<T: 'static>(value: Value) -> T {
+    *value.downcast().expect("a caller gets the result of its own request")
+}
+
+/// A function that reads the state.
+pub(crate) struct Reader {
+    call: Box<dyn FnOnce(Seen<'_>) -> Value + Send>,
+    /// The function runs the query of a remote client. If the job hangs after the query has begun, the node
+    /// tells the client that the query is slow.
+    pub(crate) is_tracked: bool,
+}
+
+impl Reader {
+    pub(crate) fn new<T: Send + 'static>(read: impl FnOnce(Seen<'_>) -> T + Send + 'static) -> Self {
+        Self { call: Box::new(|seen| Box::new(read(seen))), is_tracked: false }
+    }
+
+    /// Runs the read, and turns a panic into an error for the caller. The state is intact after such a panic,
+    /// because a read changes nothing.
+    fn call(self, seen: Seen<'_>) -> Result<Value, Error> {
+        catch_unwind(AssertUnwindSafe(|| (self.call)(seen))).map_err(|panic| {
+            Error::new(ErrorKind::Refused, format!("the read panicked: {}", panic_message(&*panic)))
+        })
+    }
+}
+
+/// The view that a read gets: the state, its journal, and the position in the log.
+pub(crate) struct Seen<'s> {
+    pub(crate) state: &'s dyn Any,
+    pub(crate) journal: &'s Journal,
+    /// The last entry that was applied to the state.
+    pub(crate) index: Index,
+    /// An estimate of the time of the cluster.
+    pub(crate) time: Timestamp,
+}
+
+impl<'s> Seen<'s> {
+    pub(crate) fn state<S: 'static>(&self) -> &'s S {
+        self.state.downcast_ref().expect("a handle has the type of its state")
+    }
+}
+
+/// One or more calls of the application.
+pub struct Job {
+    pub(crate) applier: Box<dyn Applier>,
+    pub(crate) task: Task,
+    pub(crate) is_short: bool,
+    pub(crate) signals: Arc<Signals>,
+}
+
+/// What a running job and its node tell each other.
+#[derive(Default)]
+pub(crate) struct Signals {
+    /// Set when the rest of the work is not needed any more.
+    pub(crate) is_cancelled: AtomicBool,
+    pub(crate) pause: PauseSignal,
+}
+
+pub(crate) enum Task {
+    /// Closes the open state. If a directory is given, then opens the state in that directory.
+    Open(Option<PathBuf>),
+    /// Loads the body of a snapshot, unless the entry with this index is applied already.
+    Restore(Index, StoredBody),
+    /// Loads the body of a leader's snapshot, because this node's state differs from the state of a majority.
+    Repair(Index, StoredBody),
+    /// Makes the state durable, and copies it as [`OpenState::body`] does. A costly copy needs a turn.
+    Copy { needs_state: bool, purpose: Purpose, turn: Option<Turn> },
+    /// Copies a costly state for the check of its encoding.
+    CopyForCheck(Turn),
+    /// Lets the state release unused space, and measures it.
+    Shrink,
+    /// Applies entries. If `reads` is present, even empty, the job then commits the state and runs the reads.
+    Apply { entries: Vec<Entry>, reads: Option<Vec<Reader>>, time: Timestamp },
+}
+
+/// What a copy of the state is for.
+pub(crate) enum Purpose {
+    Snapshot,
+    Backup(Backup),
+}
+
+/// A backup that waits for the copy of the state.
+pub(crate) struct Backup {
+    pub(crate) last: Position,
+    pub(crate) head: Vec<u8>,
+    pub(crate) reply: Reply<Result<Frozen, Error>>,
+}
+
+/// The contents of a backup: the head and the body of a snapshot that ends with the entry `last`.
+pub(crate) struct Frozen {
+    pub(crate) last: Position,
+    pub(crate) head: Vec<u8>,
+    pub(crate) body: Body,
+}
+
+impl Backup {
+    pub(crate) fn finish(self, body: io::Result<Body>) {
+        let Self { last, head, reply } = self;
+        reply.answer(match body {
+            Ok(body) => Ok(Frozen { last, head, body }),
+            Err(error) => Err(Error::setup(format!("the state cannot be copied, because {error}"))),
+        });
+    }
+}
+
+/// The result of a [`Job`].
+pub struct Done {
+    pub(crate) applier: Box<dyn Applier>,
+    pub(crate) effects: Effects,
+    /// The error ends the sentence "node stopped because".
+    pub(crate) outcome: Result<Outcome, String>,
+}
+
+/// The effects of the entries that a job has applied. They are valid even if the job has failed later.
+#[derive(Default)]
+pub(crate) struct Effects {
+    /// The number of commands that were applied. The applier buffers the commands and their replies.
+    pub(crate) commands: usize,
+    pub(crate) last_command: Index,
+    pub(crate) events: Vec<(Index, Event)>,
+    pub(crate) digests: Vec<Digest>,
+    /// Set if the job was to compare the state, and not only the replies.
+    pub(crate) hashing: Option<Hashing>,
+    /// The check of the state's encoding, which another thread has to run.
+    pub(crate) encoding_check: Option<EncodingCheck>,
+    /// The events up to this entry are unknown, because the state was opened or restored.
+    pub(crate) gap: Option<Index>,
+    /// Set if the job could not use the state, because the state is damaged.
+    pub(crate) damage: Option<DamagedState>,
+}
+
+/// What a comparison has done with the state.
+pub(crate) enum Hashing {
+    /// The job has hashed the state after this log entry.
+    Done(Index, SnapshotCost),
+    /// The digest lacks the hash of the state, which another thread has to compute.
+    Frozen(Digest, FrozenDigest),
+    /// The node has skipped a long pause, so that it could serve while its peers paused.
+    Spared,
+}
+
+pub(crate) enum Outcome {
+    Unchanged,
+    /// The state was replaced, so the receivers of changes have missed commands.
+    Replaced,
+    /// A [`Task::Repair`] has replaced the state.
+    Repaired,
+    /// The state lacks entries that the log has dropped, and the snapshot has no state.
+    Lost,
+    /// The snapshot cannot be read.
+    Unreadable(StorageError),
+    /// The process has no file descriptors at the moment.
+    Postponed(Task),
+    Copied(Purpose, io::Result<Body>),
+    /// The state was not copied, because that is costly.
+    NeedsTurn(Purpose, SnapshotCost),
+    /// The size of the state after a [`Task::Shrink`], if it is known.
+    Shrunk(Option<u64>),
+    /// The results of the reads.
+    Read(Vec<Result<Value, Error>>),
+}
+
+impl Work for Job {
+    type Done = Done;
+
+    fn run(self) -> Done {
+        let Self { mut applier, task, signals, .. } = self;
+        let mut effects = Effects::default();
+        let outcome = applier.run_job(task, &mut effects, &signals);
+        Done { applier, effects, outcome }
+    }
+
+    fn is_short(&self) -> bool {
+        self.is_short
+    }
+}
+
+/// The state of any application, as its node uses it.
+pub(crate) trait Applier: Send {
+    /// Carries out a task, which may block. After an error or a panic, the state is closed.
+    fn run_job(&mut self, task: Task, effects: &mut Effects, signals: &Signals) -> Result<Outcome, String>;
+
+    /// The last entry that was applied to the state.
+    fn applied(&self) -> Index;
+
+    fn is_committed(&self) -> bool;
+
+    /// The time at which the state has work to do, as of the last job.
+    fn deadline(&self) -> Option<Timestamp>;
+
+    /// The time of day at which the state has work to do, as of the last job.
+    fn wall_deadline(&self) -> Option<WallTime>;
+
+    /// Returns an error if the state is damaged, or reveals a [bug of the
+    /// application](OpenState::application_bug).
+    fn defect(&self) -> Option<Error>;
+
+    /// Copies the commands of the last job that the state has not refused.
+    fn changes(&self) -> Vec<AnyChange>;
+
+    /// Returns the reply to the command at `index`, if the last job has applied that command. Discards the
+    /// buffered commands up to `index`.
+    fn take_reply(&mut self, index: Index) -> Option<Result<Value, Error>>;
+
+    fn forget_commands(&mut self);
+}
+
+/// The `Applier` for the application `S`. It owns the open state, and the results of the last job.
+pub(crate) struct StateApplier<S: StateMachine> {
+    /// The directory of the state, while the node has an ID.
+    directory: Option<PathBuf>,
+    /// `None` while the state is closed, damaged or lost.
+    open: Option<OpenState<S>>,
+    /// The damage for which the state was closed. Cleared when a state is opened or restored.
+    damage: Option<DamagedState>,
+    /// This applier has opened a state before, possibly under another node ID.
+    has_opened: bool,
+    /// The entry that is being applied, for the message after a panic.
+    applying: Option<Applying>,
+    /// A hash of all replies since the last comparison, if this node has computed all of them.
+    replies_hash: Option<u64>,
+    deadline: Option<Timestamp>,
+    wall_deadline: Option<WallTime>,
+    /// The commands of the last job with their replies, in their concrete types. A reply is boxed only if a
+    /// caller on this node waits for it.
+    commands: VecDeque<Applied<S>>,
+}
+
+#[derive(Clone, Copy)]
+struct Applying {
+    index: Index,
+    runs_migration: bool,
+}
+
+struct Applied<S: StateMachine> {
+    entry: EntryMeta,
+    command: S::Command,
+    command_bytes: usize,
+    /// An error if the state has refused the command.
+    reply: Result<S::Reply, Error>,
+}
+
+impl<S: StateMachine> Applier for StateApplier<S> {
+    fn run_job(&mut self, task: Task, effects: &mut Effects, signals: &Signals) -> Result<Outcome, String> {
+        let run = || {
+            let outcome = self.run(task, effects, signals);
+            self.deadline = self.open.as_ref().and_then(OpenState::deadline);
+            self.wall_deadline = self.open.as_ref().and_then(OpenState::wall_deadline);
+            outcome.map_err(|error| self.explain(&error))
+        };
+        let outcome = catch_unwind(AssertUnwindSafe(run));
+        let outcome = outcome.unwrap_or_else(|panic| Err(explain_panic(&*panic, self.applying)));
+
+        if outcome.is_err() {
+            // Rule replica.failed.closed: A state that has failed is not committed or called again.
+            let _ = catch_unwind(AssertUnwindSafe(|| self.open = None));
+        }
+        outcome
+    }
+
+    fn applied(&self) -> Index {
+        self.open.as_ref().map(|open| open.applied).unwrap_or_default()
+    }
+
+    fn is_committed(&self) -> bool {
+        self.open.as_ref().is_none_or(OpenState::is_committed)
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        self.deadline
+    }
+
+    fn wall_deadline(&self) -> Option<WallTime> {
+        self.wall_deadline
+    }
+
+    fn defect(&self) -> Option<Error> {
+        match &self.open {
+            Some(open) => open.application_bug(),
+            None => self.damage.is_some().then(|| self.no_state_error()),
+        }
+    }
+
+    fn changes(&self) -> Vec<AnyChange> {
+        let mut changes = Vec::new();
+        for Applied { entry, command, command_bytes, reply } in &self.commands {
+            let Ok(reply) = reply else { continue };
+            let size_bytes = command_bytes + codec::encoded_bytes(reply);
+            let change = Change::Applied { entry: *entry, command: command.clone(), reply: reply.clone() };
+            changes.push(AnyChange::Applied { change: Arc::new(change), size_bytes });
+        }
+        changes
+    }
+
+    fn take_reply(&mut self, index: Index) -> Option<Result<Value, Error>> {
+        while self.commands.front()?.entry.index < index {
+            self.commands.pop_front();
+        }
+
+        // Rule replica.reply.own: A caller gets the reply to its own command, or none.
+        let is_own = self.commands.front()?.entry.index == index;
+        if !is_own {
+            return None;
+        }
+        let reply = self.commands.pop_front()?.reply;
+        Some(reply.map(|reply| Box::new(reply) as Value))
+    }
+
+    fn forget_commands(&mut self) {
+        self.commands.clear();
+    }
+}
+
+impl<S: StateMachine> StateApplier<S> {
+    pub(crate) const fn new() -> Self {
+        Self {
+            directory: None,
+            open: None,
+            damage: None,
+            has_opened: false,
+            applying: None,
+            replies_hash: None,
+            deadline: None,
+            wall_deadline: None,
+            commands: VecDeque::new(),
+        }
+    }
+
+    /// Carries out one task. A task that opens or restores the state is postponed if the process is out of
+    /// file descriptors.
+    fn run(&mut self, task: Task, effects: &mut Effects, signals: &Signals) -> Result<Outcome, StateError> {
+        let is_cancelled = &|| signals.is_cancelled.load(Ordering::Relaxed);
+        self.close_if_damaged();
+
+        let load_result = match task {
+            Task::Open(ref directory) => self.open(directory.clone()),
+            Task::Restore(last, _) if self.open.as_ref().is_some_and(|open| last <= open.applied) => {
+                return Ok(Outcome::Unchanged);
+            }
+            Task::Restore(_, ref body) => self.restore(body, Outcome::Replaced, is_cancelled),
+            Task::Repair(_, ref body) => self.restore(body, Outcome::Repaired, is_cancelled),
+            Task::CopyForCheck(turn) => {
+                signals.pause.begin();
+                signals.pause.expect(turn.cost);
+                if let Some(check) = self.open.as_ref().and_then(OpenState::encoding_check) {
+                    effects.encoding_check = Some(Box::new(move || turn.end_after(check)));
+                }
+                return Ok(Outcome::Unchanged);
+            }
+            Task::Copy { needs_state, purpose, turn } => {
+                signals.pause.begin();
+                if let Some(turn) = &turn {
+                    signals.pause.expect(turn.cost);
+                } else if needs_state && let Some(open) = &self.open {
+                    let cost = open.snapshot_cost();
+                    // Rule replica.turn.needed: A node makes a costly copy only in its turn.
+                    if cost != SnapshotCost::Low {
+                        return Ok(Outcome::NeedsTurn(purpose, cost));
+                    }
+                }
+
+                let copied = self.copy(needs_state, turn);
+                let body = self
+                    .unless_damaged(copied)?
+                    .unwrap_or_else(|| Err(io::Error::other(self.no_state_error())));
+                effects.damage.clone_from(&self.damage);
+                return Ok(Outcome::Copied(purpose, body));
+            }
+            Task::Shrink => {
+                signals.pause.begin();
+                let state_bytes = self.shrink()?;
+                effects.damage.clone_from(&self.damage);
+                return Ok(Outcome::Shrunk(state_bytes));
+            }
+            Task::Apply { entries, reads, time } => {
+                for entry in entries {
+                    if is_cancelled() {
+                        return Ok(Outcome::Unchanged);
+                    }
+                    self.apply_unless_damaged(&entry, effects, &signals.pause)?;
+                }
+                let outcome = reads.map_or(Ok(Outcome::Unchanged), |reads| self.read(reads, time));
+                effects.damage.clone_from(&self.damage);
+                return outcome;
+            }
+        };
+
+        // Only tasks that open or restore the state get here. Such a state has no record of earlier events.
+        effects.gap = Some(self.applied());
+        match load_result {
+            Err(error) if lacks_descriptors(&error) => Ok(Outcome::Postponed(task)),
+            result => result,
+        }
+    }
+
+    /// Commits and closes the current state. Then opens the state in `directory`, if a directory is given.
+    fn open(&mut self, directory: Option<PathBuf>) -> Result<Outcome, StateError> {
+        self.commit()?;
+        self.open = None;
+        self.damage = None;
+        self.directory = directory;
+
+        // Without a directory, the state is only closed. The node may be stopping, so receivers of changes
+        // get no `Skipped` yet.
+        let Some(directory) = &self.directory else { return Ok(Outcome::Unchanged) };
+        if S::IS_DURABLE {
+            set_aside_others(directory)?;
+        }
+
+        // Damage is only noted here, and a later job reports it. The next task may restore this node's own
+        // snapshot, which replaces the damaged state.
+        let opened = OpenState::open(directory);
+        self.open = self.unless_damaged(opened)?;
+        // The hash is comparable only if it covers all replies, so it starts here only for an empty state.
+        self.replies_hash = (self.applied() == Index::default()).then_some(0);
+
+        let outcome = if self.has_opened { Outcome::Replaced } else { Outcome::Unchanged };
+        self.has_opened = true;
+        Ok(outcome)
+    }
+
+    /// Replaces the state by the one in the `body` of a snapshot. Returns the outcome `success` if that has
+    /// worked.
+    fn restore(
+        &mut self,
+        body: &StoredBody,
+        success: Outcome,
+        is_cancelled: &dyn Fn() -> bool,
+    ) -> Result<Outcome, StateError> {
+        let Some(directory) = &self.directory else { return Ok(Outcome::Unchanged) };
+        self.open = None;
+        self.replies_hash = None;
+
+        info!("restoring the state from a snapshot: this node counts as far behind until that has ended");
+        match body.read(is_cancelled, |body| OpenState::restore(directory, body)) {
+            Ok(restored) => self.open = restored?,
+            Err(_) if is_cancelled() => return Ok(Outcome::Unchanged),
+            Err(error) => return Ok(Outcome::Unreadable(error)),
+        }
+
+        // Rule replica.state.lost: A state that lacks entries which the log has dropped is not used.
+        let Some(open) = &self.open else { return Ok(Outcome::Lost) };
+        info!(index = open.applied.get(), "restored the state from a snapshot");
+        self.damage = None;
+        Ok(success)
+    }
+
+    /// Makes the state durable, and copies it. The inner error fails only the copy. The outer error is a
+    /// failure of the state.
+    fn copy(&mut self, needs_state: bool, turn: Option<Turn>) -> Result<io::Result<Body>, StateError> {
+        let Some(open) = &mut self.open else { return Ok(Err(io::Error::other(self.no_state_error()))) };
+        open.commit()?;
+
+        // Rule replica.snapshot.sync: The state is durable before a snapshot replaces its log.
+        match open.sync() {
+            Err(error) if lacks_descriptors(&error) => return Ok(Err(io::Error::other(error))),
+            synced => synced?,
+        }
+
+        match open.body(needs_state) {
+            Err(error) if find_cause::<DamagedState>(&*error).is_some() => Err(error),
+            Err(error) => Ok(Err(io::Error::other(error))),
+            Ok(body) => Ok(Ok(match turn {
+                Some(turn) => Box::new(move |to| turn.end_after(|| body(to))),
+                None => body,
+            })),
+        }
+    }
+
+    /// Lets the open state release unused space. Returns its size, if that is known.
+    fn shrink(&mut self) -> Result<Option<u64>, StateError> {
+        let (Some(open), Some(directory)) = (&mut self.open, &self.directory) else { return Ok(None) };
+        match open.shrink(directory) {
+            Err(error) if lacks_descriptors(&error) => Ok(None),
+            shrunk => Ok(self.unless_damaged(shrunk)?.flatten()),
+        }
+    }
+
+    /// Applies one entry to the open state, and records its replies, its events and its digests. Does nothing
+    /// if no state is open.
+    fn apply(&mut self, entry: &Entry, effects: &mut Effects, pause: &PauseSignal) -> Result<(), StateError> {
+        let Some(open) = &self.open else { return Ok(()) };
+        let index = entry.meta.index;
+        let is_new = index > open.applied;
+        // A cluster that is restored from a backup continues at a much higher index. The events of the
+        // skipped indexes are unknown, so a watch from an earlier index has to fail.
+        if index.get().saturating_sub(open.applied.get()) > MAX_SKIPPED {
+            effects.gap = Some(Index::new(index.get() - 1));
+            effects.events.clear();
+        }
+
+        for step in entry.steps() {
+            self.apply_step(step, effects)?;
+        }
+
+        if is_new && let Some(comparison) = entry.comparison {
+            self.compare(entry.log_index, comparison, effects, pause)?;
+        }
+        self.applying = None;
+        Ok(())
+    }
+
+    fn apply_step(&mut self, step: Step<'_>, effects: &mut Effects) -> Result<(), StateError> {
+        let Some(open) = &mut self.open else { return Ok(()) };
+        let index = step.meta.index;
+
+        self.applying = Some(Applying { index, runs_migration: step.previous_version < step.meta.version });
+        if let Some((command, reply)) = open.apply(step)? {
+            // The hash leaves out the text of a refusal. That text may differ between builds, for example if
+            // it names a type.
+            let accepted = reply.as_ref().ok();
+            self.replies_hash = self.replies_hash.map(|hash| codec::digest(&(hash, accepted)));
+
+            let command_bytes = step.command.map_or(0, |command| command.bytes.len());
+            self.commands.push_back(Applied { entry: step.meta, command, command_bytes, reply });
+            effects.commands += 1;
+            effects.last_command = index;
+        }
+        effects.events.extend(open.take_events().into_iter().map(|event| (index, event)));
+        Ok(())
+    }
+
+    /// Computes the digests that the replicas compare after the log entry `index`. The service passes
+    /// [`Comparison::Sparing`] on only if it names this node.
+    fn compare(
+        &mut self,
+        index: Index,
+        comparison: Comparison,
+        effects: &mut Effects,
+        pause: &PauseSignal,
+    ) -> Result<(), StateError> {
+        let Some(open) = &mut self.open else { return Ok(()) };
+        // Releases may encode equal values differently, so only digests of the same scheme are compared.
+        let scheme = S::VERSION;
+        let replies = self.replies_hash.replace(0);
+        let mut digest = Digest { group: GroupId::default(), index, scheme, state: None, replies };
+        if comparison == Comparison::Replies {
+            effects.digests.push(digest);
+            return Ok(());
+        }
+
+        open.commit()?;
+        pause.begin();
+        if let Some(hash) = open.freeze_digest() {
+            effects.hashing = Some(Hashing::Frozen(digest, hash));
+            return Ok(());
+        }
+
+        let cost = open.snapshot_cost();
+        // Rule replica.compare.spared: One node serves while the others pause for a comparison.
+        if cost == SnapshotCost::LongPause && matches!(comparison, Comparison::Sparing(_)) {
+            effects.hashing = Some(Hashing::Spared);
+        } else {
+            pause.expect(cost);
+            let hash = open.digest()?;
+            let was_work = hash.is_some() || cost != SnapshotCost::Low;
+            effects.hashing = was_work.then_some(Hashing::Done(index, cost));
+            // The states of an application without a digest count as equal.
+            digest.state = Some(hash.unwrap_or_default());
+        }
+        effects.digests.push(digest);
+
+        // Rule replica.state.encoding: A state that cannot be stored is reported before its first snapshot.
+        if cost == SnapshotCost::Low {
+            effects.encoding_check = open.encoding_check();
+        }
+        Ok(())
+    }
+
+    /// Commits the state, runs the reads, and returns their results in order.
+    fn read(&mut self, reads: Vec<Reader>, time: Timestamp) -> Result<Outcome, StateError> {
+        self.commit()?;
+        let view = || self.open.as_ref()?.read_view(time);
+        let run = |read: Reader| read.call(view().ok_or_else(|| self.no_state_error())?);
+        let mut values = Vec::from_iter(reads.into_iter().map(run));
+
+        self.close_if_damaged();
+        // Rule replica.damage.read: If a read has found damage, all reads of the job fail, even if the
+        // application has ignored the error.
+        if self.damage.is_some() {
+            values.fill_with(|| Err(self.no_state_error()));
+        }
+        Ok(Outcome::Read(values))
+    }
+
+    /// Commits the open state, if there is one. Damage closes the state, and is not returned as an error.
+    fn commit(&mut self) -> Result<(), StateError> {
+        let committed = self.open.as_mut().map_or(Ok(()), |open| open.commit().map(drop));
+        self.unless_damaged(committed).map(drop)
+    }
+
+    /// Applies an entry. If the state turns out to be damaged, closes the state instead of failing the node.
+    fn apply_unless_damaged(
+        &mut self,
+        entry: &Entry,
+        effects: &mut Effects,
+        pause: &PauseSignal,
+    ) -> Result<(), StateError> {
+        let panic = match catch_unwind(AssertUnwindSafe(|| self.apply(entry, effects, pause))) {
+            Ok(applied) => return self.unless_damaged(applied).map(drop),
+            Err(panic) => panic,
+        };
+
+        // Damage can cause the panic: a database may panic when its transaction is dropped, and an
+        // application may unwrap the error. So the panic is passed on only if the state reports no damage.
+        self.close_if_damaged();
+        if self.damage.is_none() {
+            resume_unwind(panic);
+        }
+        Ok(())
+    }
+
+    /// Returns the value or the error of `result`. If the error reports a damaged state, closes the state and
+    /// returns `None` instead.
+    fn unless_damaged<T>(&mut self, result: Result<T, StateError>) -> Result<Option<T>, StateError> {
+        let error = match result {
+            Ok(value) => return Ok(Some(value)),
+            Err(error) => error,
+        };
+        // Rule replica.damage.continues: A node with a damaged state keeps its log, and still votes.
+        let damage = find_cause::<DamagedState>(&*error).cloned();
+        self.close_damaged(damage.ok_or(error)?);
+        Ok(None)
+    }
+
+    fn close_if_damaged(&mut self) {
+        if let Some(damage) = self.open.as_ref().and_then(OpenState::damage) {
+            self.close_damaged(damage);
+        }
+    }
+
+    /// Closes a damaged state. Its files stay until a copy replaces them.
+    fn close_damaged(&mut self, damage: DamagedState) {
+        self.damage = Some(damage);
+        self.applying = None;
+        // A database may panic when it closes a damaged file.
+        let open = self.open.take();
+        let _ = catch_unwind(AssertUnwindSafe(|| drop(open)));
+    }
+
+    /// The text of an error that stops the node. For a full disk, this adds the directory and a remedy, which
+    /// the application's own message may lack.
+    fn explain(&self, error: &StateError) -> String {
+        let text = error.to_string();
+        let kind = find_cause::<io::Error>(&**error).map(io::Error::kind);
+        match (&self.directory, kind) {
+            (Some(directory), Some(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)) => {
+                format!("{text}; free space on the disk of {}, and restart the node", directory.display())
+            }
+            (_, _) => text,
+        }
+    }
+
+    /// The error for a request that arrives while no state is open.
+    fn no_state_error(&self) -> Error {
+        match &self.damage {
+            Some(damage) => Error::new(ErrorKind::Unavailable, damage),
+            None => Error::new(ErrorKind::Unavailable, "this node has no state yet: wait until it is ready"),
+        }
+    }
+}
+
+/// The message with which the node stops after a panic of the application. It names the entry that was being
+/// applied, if any.
+fn explain_panic(panic: &(dyn Any + Send), applying: Option<Applying>) -> String {
+    let place = match applying {
+        Some(Applying { index, runs_migration: true }) => {
+            format!(" in entry {}, which runs a migration", index.get())
+        }
+        Some(Applying { index, runs_migration: false }) => format!(" in entry {}", index.get()),
+        None => String::new(),
+    };
+    let advice = applying.map_or_else(String::new, |Applying { index, .. }| {
+        format!("; `quorate inspect DIR --command {}` shows the command, and how to skip it", index.get())
+    });
+    format!("its application panicked{place}: {}; correct it, and restart{advice}", panic_message(panic))
+}
+
+/// Returns true if the error, or any of its sources, says that the process is out of file descriptors.
+fn lacks_descriptors(error: &StateError) -> bool {
+    std::iter::successors(Some(&**error as &dyn std::error::Error), |error| error.source())
+        .any(|cause| cause.downcast_ref().is_some_and(quorate_disk::is_out_of_descriptors))
+}

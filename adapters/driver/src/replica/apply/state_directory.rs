@@ -1,0 +1,425 @@
+//! The state of an application in its directory, with the index up to which it is applied.
+
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quorate::client::feed::{Accepted, Step};
+use quorate::codec::decode_exact;
+use quorate::{EntryMeta, Event, FrozenDigest, Index, Timestamp, WallTime};
+use quorate_disk::sync_directory;
+use tracing::info;
+
+use super::applier::Seen;
+use super::journal::{Journal, Record};
+use crate::error::{Error, ErrorKind};
+use crate::replica::parcel::Parcel;
+use crate::replica::{DamagedState, EncodingCheck, Refusal, SnapshotCost, StateError, StateMachine};
+use crate::start::directory::{JOURNAL_FILE, PREVIOUS_STATE, is_state};
+use crate::storage::Body;
+
+/// The single byte that forms the body of a snapshot without a state. Any other body has the version of the
+/// state, the applied index, the length of the journal, the journal, and the state.
+const NO_STATE: u8 = 0;
+
+/// The delay before a refused tick is retried.
+const TICK_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// A command with its reply, or with the error for its refusal.
+type Applied<S> = (<S as StateMachine>::Command, Result<<S as StateMachine>::Reply, Error>);
+
+/// Renames any state directory beside `current` to `state-previous`, and deletes an older `state-previous`.
+/// Such a directory belongs to a former identity of the node.
+pub(crate) fn set_aside_others(current: &Path) -> io::Result<()> {
+    let Some(data_directory) = current.parent() else { return Ok(()) };
+    let previous = data_directory.join(PREVIOUS_STATE);
+    for entry in fs::read_dir(data_directory)?.collect::<io::Result<Vec<_>>>()? {
+        let (name, path) = (entry.file_name(), entry.path());
+        let is_former_state = name.to_str().is_some_and(is_state) && path.is_dir() && path != current;
+        if is_former_state {
+            if previous.exists() {
+                fs::remove_dir_all(&previous)?;
+            }
+            fs::rename(path, &previous)?;
+        }
+    }
+    Ok(())
+}
+
+pub(crate) struct OpenState<S> {
+    /// Readers see the state through [`commit`](Self::commit) only.
+    state: S,
+    pub(crate) applied: Index,
+    committed: Index,
+    pub(crate) journal: Journal,
+    /// The events that were taken from the state, and that no refusal can undo any more.
+    events: Vec<Event>,
+    /// The time of the last tick and its error, if the state has refused it.
+    refused_tick: Option<(Timestamp, Error)>,
+}
+
+impl<S: StateMachine> OpenState<S> {
+    const fn new(state: S, applied: Index, committed: Index, journal: Journal) -> Self {
+        Self { state, applied, committed, journal, events: Vec::new(), refused_tick: None }
+    }
+
+    /// Opens the state in `directory`. For a state on disk, also loads the journal, and starts with an empty
+    /// directory after an interrupted restore.
+    pub(crate) fn open(directory: &Path) -> Result<Self, StateError> {
+        // Rule replica.restore.partial: A state that was restored in part is never opened.
+        if S::IS_DURABLE && (incomplete_marker(directory).exists() || !directory.exists()) {
+            clear(directory)?;
+            mark_complete(directory)?;
+        }
+
+        let context = format!(
+            "its state cannot be opened (if {} is damaged, delete it, and the other nodes send a new copy)",
+            directory.display()
+        );
+        let state = S::open(directory).map_err(Failure::of(context))?;
+        let applied = state.applied();
+
+        let journal_path = directory.with_file_name(JOURNAL_FILE);
+        let mut journal = Journal::default();
+        if S::IS_DURABLE {
+            // An empty state ignores the journal, which an earlier state may have left.
+            if applied > Index::default() && journal_path.exists() {
+                journal = Journal::read(File::open(&journal_path)?, applied)?;
+            }
+            journal.store(&journal_path)?;
+        }
+        Ok(Self::new(state, applied, applied, journal))
+    }
+
+    /// Replaces the contents of the directory by the state in the body of a snapshot. Returns `None`, and
+    /// changes nothing, if the body has no state.
+    pub(crate) fn restore(directory: &Path, mut body: impl Read) -> Result<Option<Self>, StateError> {
+        let mut version = [0];
+        body.read_exact(&mut version)?;
+        let [version] = version;
+        if version == NO_STATE {
+            return Ok(None);
+        }
+        if version > S::VERSION {
+            return Err(format!("a snapshot has version {version} of the state: upgrade this node").into());
+        }
+        if S::IS_DURABLE {
+            clear(directory)?;
+        }
+
+        let mut numbers = [[0; 8]; 2];
+        body.read_exact(numbers.as_flattened_mut())?;
+        let [applied, journal_bytes] = numbers.map(u64::from_le_bytes);
+        let applied = Index::new(applied);
+        let mut journal = Journal::read((&mut body).take(journal_bytes), applied)?;
+
+        let state = S::restore(directory, version, &mut body);
+        let state = state.map_err(Failure::of("its state cannot be restored from a snapshot"))?;
+        // The application may not have read all bytes, and the digest is checked only with the last ones.
+        io::copy(&mut body, &mut io::sink())?;
+        if S::IS_DURABLE {
+            journal.store(&directory.with_file_name(JOURNAL_FILE))?;
+        }
+
+        let mut restored = Self::new(state, applied, Index::default(), journal);
+        restored.sync()?;
+        if S::IS_DURABLE {
+            mark_complete(directory)?;
+        }
+        Ok(Some(restored))
+    }
+
+    /// Applies one step of an entry. Returns its command with the reply, or `None` if the step has no command
+    /// or was applied before.
+    pub(crate) fn apply(&mut self, step: Step<'_>) -> Result<Option<Applied<S>>, StateError> {
+        let Step { meta, previous_version, command, forgotten } = step;
+        let index = meta.index.get();
+        let version = meta.version;
+        if version > S::VERSION {
+            return Err(format!("entry {index} has version {version} of the application: upgrade it").into());
+        }
+
+        if version > self.journal.version() {
+            // The version is durable in the journal before the state is migrated.
+            self.journal.add(Record::Version(meta.index, version));
+            self.journal.sync()?;
+        }
+
+        // Rule replica.apply.once: After a restart, entries that are applied already are skipped.
+        if meta.index <= self.applied {
+            return Ok(None);
+        }
+
+        let undecodable =
+            |_| format!("entry {index} has a command that this release cannot decode: upgrade it");
+        let keeps_reply = command.is_some_and(|command| command.keeps_reply);
+        let decode = |command: &Accepted| decode_exact(&command.bytes).map_err(undecodable);
+        let command = command.map(decode).transpose()?;
+
+        // Rule replica.migrate: The entry that raises the version runs each migration up to it.
+        for version in (previous_version..version).map(|before| before + 1) {
+            const ADVICE: &str = "if other nodes have passed it, empty the directory of this one";
+            let failed = Failure::of(format!("its migration to version {version} has failed ({ADVICE})"));
+            self.state.migrate(EntryMeta { version, ..meta }).map_err(failed)?;
+            info!(version, index, "migrated the state");
+        }
+
+        self.tick(meta)?;
+        let reply = match &command {
+            Some(command) => Some(self.call(meta, |state| state.apply(meta, command))?),
+            None => None,
+        };
+
+        for forgotten_index in forgotten {
+            self.journal.add(Record::Forgotten(*forgotten_index));
+        }
+        if keeps_reply && let Some(reply) = &reply {
+            // Rule replica.refusal.kept: A repeated command gets the error of the first one.
+            let reply = reply.as_ref().map_err(Error::clone).and_then(Parcel::of_reply::<S>);
+            self.journal.add(Record::Reply(meta.index, reply));
+        }
+        self.applied = meta.index;
+        Ok(command.zip(reply))
+    }
+
+    /// Applies a step as if the state had refused its command, without showing the command to the state.
+    pub(crate) fn skip(&mut self, step: Step<'_>) -> Result<(), StateError> {
+        // Rule recover.skip.time: The time and the version of a skipped command still apply.
+        self.apply(Step { command: None, ..step })?;
+
+        // Rule recover.skip.retry: The retry of a skipped command is refused.
+        if step.command.is_some_and(|command| command.keeps_reply) {
+            let refusal = Error::new(ErrorKind::Refused, "an operator has skipped the command in a recovery");
+            self.journal.add(Record::Reply(step.meta.index, Err(refusal)));
+        }
+        Ok(())
+    }
+
+    fn tick(&mut self, entry: EntryMeta) -> Result<(), StateError> {
+        let refusal = self.call(entry, |state| state.tick(entry))?.err();
+        self.refused_tick = refusal.map(|error| (entry.time, error));
+        Ok(())
+    }
+
+    /// Makes a call that the state may refuse. The inner error is a refusal, which is the same on all
+    /// replicas. The outer error is a failure of this node.
+    fn call<T>(
+        &mut self,
+        entry: EntryMeta,
+        call: impl FnOnce(&mut S) -> Result<T, StateError>,
+    ) -> Result<Result<T, Error>, StateError> {
+        // Rule replica.refusal.earlier: A refusal keeps the events that came before its call.
+        self.events.append(&mut self.state.take_events());
+        let error = match call(&mut self.state) {
+            Ok(value) => return Ok(Ok(value)),
+            Err(error) => error,
+        };
+
+        // Rule replica.refusal: A refusal fails one call, and stops no node.
+        let refusal = Refusal::find(&*error).map(super::refusal::error_of);
+        let Some(refusal) = refusal else {
+            return Err(Failure::of(format!("entry {} cannot be applied", entry.index.get()))(error));
+        };
+
+        // Rule replica.refusal.events: A refused call has no events.
+        drop(self.state.take_events());
+        Ok(Err(refusal))
+    }
+
+    /// Commits all applied entries, and returns the state. Before the commit, a read may miss those entries,
+    /// like a read outside the open write transaction of a database.
+    pub(crate) fn commit(&mut self) -> Result<&S, StateError> {
+        // Rule replica.read.committed: A read sees the state only after all applied entries are committed.
+        if self.committed < self.applied {
+            // Rule replica.journal.commit: The replies of an entry are stored before a restart can skip it.
+            self.journal.flush().map_err(|error| format!("its replies cannot be stored: {error}"))?;
+            self.state.commit(self.applied).map_err(Failure::of("its state cannot be stored"))?;
+            self.committed = self.applied;
+        }
+        Ok(&self.state)
+    }
+
+    pub(crate) fn digest(&mut self) -> Result<Option<u64>, StateError> {
+        let version = self.journal.version();
+        self.commit()?.digest(version).map_err(Failure::of("its state cannot be compared"))
+    }
+
+    /// Changes a state in memory outside of the log, before it becomes the first state of a new cluster.
+    pub(crate) fn amend(&mut self, change: impl FnOnce(&mut S)) {
+        change(&mut self.state);
+    }
+
+    pub(crate) fn take_events(&mut self) -> Vec<Event> {
+        self.events.append(&mut self.state.take_events());
+        std::mem::take(&mut self.events)
+    }
+
+    pub(crate) fn snapshot_cost(&self) -> SnapshotCost {
+        self.state.snapshot_cost(self.journal.version())
+    }
+
+    pub(crate) fn freeze_digest(&self) -> Option<FrozenDigest> {
+        self.state.freeze_digest(self.journal.version())
+    }
+
+    pub(crate) fn encoding_check(&self) -> Option<EncodingCheck> {
+        self.state.encoding_check(self.journal.version())
+    }
+
+    /// Returns an application bug that no request would report: `tick` was refused.
+    pub(crate) fn application_bug(&self) -> Option<Error> {
+        let tick_error = |(_, error): &(Timestamp, Error)| {
+            let message = format!("timers do not run, because the application refuses its `tick`: {error}");
+            Error::new(ErrorKind::Refused, message)
+        };
+        self.refused_tick.as_ref().map(tick_error)
+    }
+
+    pub(crate) fn read_view(&self, time: Timestamp) -> Option<Seen<'_>> {
+        let is_readable = self.is_committed() && self.damage().is_none();
+        is_readable.then_some(Seen { state: &self.state, journal: &self.journal, index: self.applied, time })
+    }
+
+    pub(crate) fn damage(&self) -> Option<DamagedState> {
+        self.state.damage()
+    }
+
+    pub(crate) fn is_committed(&self) -> bool {
+        self.committed >= self.applied
+    }
+
+    pub(crate) fn deadline(&self) -> Option<Timestamp> {
+        // After a refused tick, the deadline is postponed to the time of the retry. The state's own deadline
+        // stays in the past, and would make the leader fill the log with ticks.
+        let retry_at = self.refused_tick.as_ref().map(|(at, _)| at.after(TICK_RETRY_DELAY));
+        self.state.deadline().max(retry_at)
+    }
+
+    pub(crate) fn wall_deadline(&self) -> Option<WallTime> {
+        self.state.wall_deadline()
+    }
+
+    /// Lets the state in `directory` release unused space. Returns its size, if that is known.
+    pub(crate) fn shrink(&mut self, directory: &Path) -> Result<Option<u64>, StateError> {
+        self.commit()?;
+        self.state.shrink().map_err(Failure::of("its state cannot release unused space"))?;
+
+        let estimate = self.state.size_bytes(self.journal.version());
+        if estimate.is_none() && S::IS_DURABLE {
+            return Ok(directory_bytes(directory).ok());
+        }
+        Ok(estimate)
+    }
+
+    pub(crate) fn sync(&mut self) -> Result<(), StateError> {
+        self.commit()?;
+        self.journal.sync()?;
+        self.state.sync().map_err(Failure::of("its state cannot be synced"))
+    }
+
+    /// The body of a snapshot. It contains the committed state if `needs_state` is true, and only
+    /// [`NO_STATE`] otherwise.
+    pub(crate) fn body(&mut self, needs_state: bool) -> Result<Body, StateError> {
+        if !needs_state {
+            return Ok(Box::new(|to| to.write_all(&[NO_STATE])));
+        }
+
+        // After a restart or a wait for its turn, the state may include entries beyond the head of the
+        // snapshot. The body carries the applied index, so that the receiver does not apply them again.
+        let applied = self.applied.get();
+        let version = self.journal.version();
+        let encode_journal = self.journal.freeze();
+        let write_state = self.state.snapshot(version)?;
+        Ok(Box::new(move |to| {
+            let journal = encode_journal();
+            to.write_all(&[version])?;
+            to.write_all([applied, journal.len() as u64].map(u64::to_le_bytes).as_flattened())?;
+            to.write_all(&journal)?;
+            write_state(to).map_err(io::Error::other)
+        }))
+    }
+}
+
+/// An error of the application, with a text that names the operation that has failed.
+#[derive(Debug)]
+struct Failure(String, StateError);
+
+impl Failure {
+    fn of(what: impl Into<String>) -> impl FnOnce(StateError) -> StateError {
+        move |cause| Box::new(Self(what.into(), cause))
+    }
+}
+
+impl std::fmt::Display for Failure {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}: {}", self.0, self.1)
+    }
+}
+
+impl std::error::Error for Failure {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(&*self.1)
+    }
+}
+
+/// The size of all files below a directory. Links are not followed.
+fn directory_bytes(directory: &Path) -> io::Result<u64> {
+    let mut bytes = 0;
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let metadata = entry.metadata()?;
+        bytes += if metadata.is_dir() { directory_bytes(&entry.path())? } else { metadata.len() };
+    }
+    Ok(bytes)
+}
+
+/// A file that exists while the directory is not complete.
+fn incomplete_marker(directory: &Path) -> PathBuf {
+    directory.with_extension("incomplete")
+}
+
+/// Empties or creates the directory, and marks it as incomplete.
+fn clear(directory: &Path) -> io::Result<()> {
+    File::create(incomplete_marker(directory))?;
+    sync_parent(directory)?;
+    if directory.exists() {
+        fs::remove_dir_all(directory)?;
+    }
+    fs::create_dir(directory)?;
+    sync_parent(directory)
+}
+
+fn mark_complete(directory: &Path) -> io::Result<()> {
+    sync_directory(directory)?;
+    fs::remove_file(incomplete_marker(directory))?;
+    sync_parent(directory)
+}
+
+fn sync_parent(directory: &Path) -> io::Result<()> {
+    directory.parent().map_or(Ok(()), sync_directory)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replica::Locks;
+
+    #[test]
+    fn reply_is_in_the_file_once_its_entry_is_committed() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let file = directory.path().join(JOURNAL_FILE);
+        let index = Index::new(1);
+        let mut open = OpenState::<Locks>::open(directory.path()).expect("it is empty");
+        // As for a state on disk.
+        open.journal.store(&file).expect("there is space");
+
+        let meta = EntryMeta::new(index, Timestamp::default());
+        let command = Accepted { bytes: bytes::Bytes::new(), keeps_reply: true };
+        let step = Step { meta, previous_version: 1, command: Some(&command), forgotten: &[] };
+        open.apply(step).expect("it is valid");
+        open.commit().expect("there is space");
+        let stored = Journal::read(File::open(file).expect("it exists"), index).expect("it is whole");
+        assert!(stored.reply(index).is_some());
+    }
+}

@@ -1,0 +1,197 @@
+//! Works on the directories and backups of replicas without the type of their state. The command line
+//! `quorate` is built on these functions.
+
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use quorate::State;
+use quorate::client::feed::{Delivery, Operation, TurnRequest};
+use quorate::lock_service::lease_holder::Action;
+
+use super::backup;
+pub use super::backup::BackupHeader;
+use super::plan;
+use crate::backup::{
+    BlockReader, Inspection, LoggedCommand, Selection, Survivors, check_not_interrupted, explain, wall_clock,
+    write_state,
+};
+use crate::error::Error;
+use crate::replica::apply::state_directory::OpenState;
+use crate::replica::{CommandLog, CommandRef, StateError, StateMachine, log};
+use crate::start::directory;
+
+/// The services that have fixed members, and no log of commands.
+const LOGLESS_SERVICES: [&str; 5] = ["Fleet: ", "Mutex: ", "Quota: ", "Registers: ", "SharedCounter: "];
+
+/// The name of the application whose replica has this directory. `None` for any other directory, such as one
+/// of the lock server.
+///
+/// # Errors
+/// The directory cannot be read, belongs to a service without a log, or has a recovery that has not run.
+pub fn application_of(directory: &Path) -> Result<Option<String>, Error> {
+    if !directory.is_dir() {
+        return Err(Error::setup(format!("there is no directory {}: check the path", directory.display())));
+    }
+    check_not_interrupted(directory).map_err(Error::setup)?;
+    plan::check_absent(directory)?;
+
+    match directory::read_application(directory)? {
+        Some(name) if LOGLESS_SERVICES.iter().any(|prefix| name.starts_with(prefix)) => {
+            Err(Error::setup(format!("{} belongs to '{name}', which has no Raft log", directory.display())))
+        }
+        None if directory::was_claimed(directory) => Err(Error::setup(format!(
+            "{} has lost its file `application`: write the name of the application into it",
+            directory.display()
+        ))),
+        name => Ok(name),
+    }
+}
+
+/// Describes the directory of a replica that has stopped. Changes nothing.
+///
+/// # Errors
+/// The directory is in use, or has no log.
+pub fn inspect(directory: &Path, selection: Selection) -> Result<Inspection, Error> {
+    Ok(Inspection::read(directory, &log::LAYOUT, selection, describe, commands_of)?)
+}
+
+fn describe(operation: &Operation) -> String {
+    let quoted = |name: &[u8]| format!("{:?}", String::from_utf8_lossy(name));
+    match operation {
+        Operation::Commands(batch) => format!("batch of {}", batch.count()),
+        Operation::Lock(call) => {
+            let verb = match call.action {
+                Action::Open(..) => "open a session for",
+                Action::Acquire(_) => "acquire",
+                Action::Renew(_) => "renew",
+                Action::Close(_) => "release",
+            };
+            format!("{verb} the lock {}", quoted(&call.name))
+        }
+        Operation::BreakLock(name) => format!("break the lock {}", quoted(name)),
+        Operation::Compare { .. } => "compare the replicas".into(),
+        Operation::Turn(TurnRequest::Leave(node)) => format!("node {} ends its snapshot", node.get()),
+        Operation::Turn(TurnRequest::Enter(node) | TurnRequest::Renew(node, _)) => {
+            format!("node {} queues for a snapshot", node.get())
+        }
+    }
+}
+
+/// The commands of an entry that take effect. Duplicates and fenced commands have no position.
+fn commands_of(delivery: Delivery) -> Vec<LoggedCommand> {
+    let Delivery::Entry(entry) = delivery else { return Vec::new() };
+    let commands = entry.steps().filter_map(|step| {
+        let name = CommandRef::of(&step)?.to_string();
+        Some(LoggedCommand { position: step.meta.index, name, bytes: step.command?.bytes.to_vec() })
+    });
+    commands.collect()
+}
+
+/// Reads the directories of nodes that have stopped, and locks them until the result is dropped.
+///
+/// # Errors
+/// A directory is in use, has no intact log, or belongs to another application or cluster.
+pub fn read_survivors(application: &str, directories: &[PathBuf]) -> Result<Survivors<CommandLog>, Error> {
+    super::read_survivors(application, directories).map_err(Error::setup)
+}
+
+/// Prepares an empty `directory` so that the next start of the application there
+/// [recovers](crate::start::Builder::recover_without) from copies of the survivors.
+///
+/// # Errors
+/// The log lacks a command that is to be skipped, or the directory is not empty or cannot be written. Nothing
+/// is left behind.
+pub fn plan_recovery(
+    application: &str,
+    mut survivors: Survivors<CommandLog>,
+    skipped: &[CommandRef],
+    directory: &Path,
+) -> Result<(), Error> {
+    plan::check_absent(directory)?;
+
+    // This is the recovery without its state, so the program meets no error that could be reported now.
+    for (log, survivor, _) in survivors.groups.values_mut() {
+        super::replay_log(survivor, log, skipped, &mut |_| Ok(())).map_err(Error::setup)?;
+    }
+
+    super::fill_empty_directory(directory, application, |target| plan::write(target, &survivors, skipped))
+}
+
+/// Writes the only node of a new cluster into an empty `directory`. `blocks` are those after the header of
+/// `file`.
+///
+/// # Errors
+/// The backup is damaged, the clock is behind it, or the directory is not empty or cannot be written. Nothing
+/// is left behind.
+pub fn restore(
+    file: &Path,
+    header: &BackupHeader,
+    mut blocks: BlockReader<impl Read>,
+    address: &str,
+    directory: &Path,
+) -> Result<(), Error> {
+    super::fill_empty_directory(directory, &header.application, |directory| {
+        restore_part(file, header, &mut blocks, address, directory)?;
+        Ok(blocks.finish().map_err(|error| explain(file, &error))?)
+    })
+}
+
+/// As [`restore`], for one of several backups in a file. Call it within
+/// [`all_or_nothing`](crate::backup::all_or_nothing).
+///
+/// # Errors
+/// As [`restore`], but files may be left behind.
+pub fn restore_part(
+    file: &Path,
+    header: &BackupHeader,
+    blocks: &mut BlockReader<impl Read>,
+    address: &str,
+    directory: &Path,
+) -> Result<(), StateError> {
+    directory::claim_directory(directory, &header.application)?;
+
+    let now = wall_clock(std::time::Duration::ZERO).now;
+    // The program checks the version when it starts.
+    let target = backup::Target { address, directory, now, release: u8::MAX };
+    backup::restore(header, blocks, &target, &|error| explain(file, &error))
+}
+
+/// Reads the blocks after the header of a backup, and lets `edit` change their state, which may have up to
+/// 64 MiB. Returns the blocks of the changed backup.
+///
+/// # Errors
+/// The backup is truncated or damaged, or has another state.
+pub fn edit_backup<S: State + StateMachine>(
+    blocks: &mut BlockReader<impl Read>,
+    edit: impl FnOnce(&mut S),
+) -> io::Result<BlockReader<io::Cursor<Vec<u8>>>> {
+    let mut head = Vec::new();
+    let mut body = Vec::new();
+    blocks.copy_state(backup::MAX_HEAD_BYTES, &mut head)?;
+    blocks.copy_state(backup::MAX_HEAD_BYTES, &mut body)?;
+
+    // A state in memory needs no directory.
+    let state = OpenState::<S>::restore(Path::new(""), &body[..]).map_err(io::Error::other)?;
+    let mut state = state.ok_or_else(|| io::Error::other("it has no state"))?;
+    state.amend(edit);
+
+    let mut edited = Vec::new();
+    let mut append = |block: &[u8]| {
+        edited.extend((block.len() as u32).to_le_bytes());
+        edited.extend(block);
+        Ok(())
+    };
+    write_state(&mut append, |to| to.write_all(&head))?;
+    write_state(&mut append, state.body(true).map_err(io::Error::other)?)?;
+    Ok(BlockReader::new(io::Cursor::new(edited)))
+}
+
+/// Reads the blocks after the header of a backup, but not the [end of the file](BlockReader::finish). Returns
+/// the size of the state in bytes.
+///
+/// # Errors
+/// The backup is truncated or damaged.
+pub fn check_backup(header: &BackupHeader, blocks: &mut BlockReader<impl Read>) -> io::Result<u64> {
+    backup::read_head(header, blocks)?;
+    blocks.copy_state(u64::MAX, &mut io::sink())
+}

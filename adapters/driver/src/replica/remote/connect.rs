@@ -1,0 +1,230 @@
+//! Starts a client on a runtime.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::ops::Deref;
+#[cfg(feature = "tls")]
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate::client::MAX_REQUESTS;
+use quorate::{ClusterId, Index, Rng};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{Remote, RemoteControl};
+use crate::error::Error;
+use crate::event_loop::handle::{Shared, Tasks};
+use crate::event_loop::{Input, Launch, Runtime};
+use crate::limits::Limits;
+#[cfg(feature = "tls")]
+use crate::network::tls::{Purpose, Tls};
+use crate::node::{StartError, View};
+use crate::replica::api::client::Access;
+use crate::replica::api::port::{Port, RemotePort};
+use crate::replica::parcel::Parcel;
+use crate::replica::{ClientHandle, StateMachine};
+use crate::start::{Start, application_id, check_address};
+use crate::sync::Monitor;
+
+/// A client of the cluster that replicates `S`, on the runtime `R`. It is no member and stores nothing. It
+/// finds the members, and moves to another one when its node fails.
+///
+/// A client has all methods of a [`ClientHandle`]. Each request is repeated on other nodes until the
+/// [timeout](ClientBuilder::timeout), and a command still takes effect only once. Clones share one
+/// connection, which ends with the last clone, guard and watch.
+///
+/// A client binds itself to the first cluster that serves it, and never uses an unrelated cluster. If that
+/// cluster is restored or recovered, the client follows it, and reports
+/// [`Restored`](crate::error::ErrorKind::Restored) once.
+pub struct Client<S: StateMachine, R> {
+    handle: ClientHandle<S>,
+    driver: Arc<Shared<Remote>>,
+    announcement: Arc<Monitor<Option<Parcel>>>,
+    runtime: PhantomData<fn() -> R>,
+}
+
+/// The settings of a client. Create the builder with [`Client::of`], then call [`connect`](Self::connect).
+#[must_use = "a builder does nothing until it connects"]
+pub struct ClientBuilder<S, R> {
+    nodes: Vec<String>,
+    name: String,
+    timeout: Duration,
+    is_lazy: bool,
+    #[cfg(feature = "tls")]
+    certificates: Option<PathBuf>,
+    types: PhantomData<fn() -> (S, R)>,
+}
+
+impl<S: StateMachine, R: Runtime> Client<S, R> {
+    /// Configures a client of the cluster that has any of these nodes, as `host:port`. They have to
+    /// [serve clients](crate::replica::ReplicaBuilder::serve_clients). End with
+    /// [`connect`](ClientBuilder::connect).
+    pub fn of(nodes: impl IntoIterator<Item = impl Into<String>>) -> ClientBuilder<S, R> {
+        ClientBuilder {
+            nodes: nodes.into_iter().map(Into::into).collect(),
+            name: S::default_name(),
+            timeout: Duration::from_secs(30),
+            is_lazy: false,
+            #[cfg(feature = "tls")]
+            certificates: None,
+            types: PhantomData,
+        }
+    }
+
+    /// Replaces the nodes that the client began with, for a cluster whose members may all change while the
+    /// client is away. Requests, locks and watches continue. A client that no node has served yet tries the
+    /// nodes in this order, and uses only `cluster` and its successors. `committed` is any index that
+    /// `cluster` has committed, which tells its successors from its predecessors.
+    pub fn redirect(
+        &self,
+        cluster: ClusterId,
+        committed: Index,
+        nodes: impl IntoIterator<Item = impl Into<String>>,
+    ) {
+        let nodes = nodes.into_iter().map(Into::into).collect();
+        // This fails only if the client has stopped with its runtime.
+        drop(self.driver.inbox.send(Input::Control(RemoteControl::Redirect(cluster, committed, nodes))));
+    }
+
+    /// Waits for the next [announcement](crate::replica::ReplicaHandle::announce), or returns the latest one
+    /// that no call has returned. Each new connection brings the value of its node, which may be older than
+    /// the last.
+    ///
+    /// # Errors
+    /// The value is no `T`.
+    pub async fn announcement<T: Serialize + DeserializeOwned>(&self) -> Result<T, Error> {
+        self.announcement.until(Option::take).await.unpack::<S, T>("the announcement")
+    }
+
+    /// Waits up to the timeout until the locks of all dropped guards are released. A lock that is not
+    /// released before the program ends stays held until its lease expires.
+    pub async fn finish_releases(&self) {
+        self.handle.access.finish_releases().await;
+    }
+
+    pub(crate) fn tasks(&self) -> &dyn Tasks {
+        &*self.driver
+    }
+}
+
+impl<S: StateMachine, R: Runtime> ClientBuilder<S, R> {
+    /// Encrypts the connection, with the files that [`issue_client`](crate::tls::Authority::issue_client) has
+    /// made. Renewed certificates are used without a restart.
+    #[cfg(feature = "tls")]
+    pub fn tls(mut self, directory: impl Into<PathBuf>) -> Self {
+        self.certificates = Some(directory.into());
+        self
+    }
+
+    /// The [name](crate::replica::ReplicaBuilder::name) of the application, if the nodes set one.
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.name = name.into();
+        self
+    }
+
+    /// The time for which a request is repeated. A command is in doubt only if the cluster is out of reach
+    /// for that long. The default is 30 s.
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Lets [`connect`](Self::connect) return before a node serves the client. Such a client may begin
+    /// without nodes, and get them from [`redirect`](Client::redirect).
+    pub const fn lazy(mut self) -> Self {
+        self.is_lazy = true;
+        self
+    }
+
+    /// Starts the client, and waits until a node serves it. On tokio this returns a future, and on threads it
+    /// blocks. Dropping the future stops the client.
+    ///
+    /// # Errors
+    /// No node has served the client within the timeout, all nodes refuse the client, or a certificate or an
+    /// address is not valid.
+    pub fn connect(self) -> R::Output
+    where
+        R: Start<Client<S, R>>,
+    {
+        R::start(Box::pin(self.launch()))
+    }
+
+    /// Spawns the driver of the client, and waits until a node has answered a first request.
+    pub(crate) async fn launch(self) -> Result<Client<S, R>, Error> {
+        let clock = R::clock();
+        let mut seeds = Rng::new(R::seed());
+        let now = clock.now();
+        let seed = seeds.next();
+        let timeout = self.timeout;
+        let is_lazy = self.is_lazy;
+        let remote = Box::new(R::unblock(move || self.prepare(now, seed)).await?);
+
+        let limits = Limits { queued_requests: MAX_REQUESTS, ..Limits::default() };
+        let shared = Shared::new(View::default(), &limits, clock, Arc::default(), None);
+        let port =
+            Port::Remote(RemotePort { driver: Arc::clone(&shared), cluster: Arc::clone(&remote.cluster) });
+        let access = Access::new(port, Arc::clone(&shared) as _, timeout, S::VERSION, seeds.next());
+        let client = Client {
+            handle: ClientHandle::new(access),
+            driver: Arc::clone(&shared),
+            announcement: Arc::clone(&remote.announcement),
+            runtime: PhantomData,
+        };
+        R::spawn(Launch { listener: None, limits, node: remote, shared }).map_err(StartError::Thread)?;
+
+        if !is_lazy {
+            client.index().await?;
+        }
+        Ok(client)
+    }
+
+    /// Checks the addresses, loads the certificates, and creates the client's state. It may block on files.
+    fn prepare(self, now: quorate::Instant, seed: u64) -> Result<Remote, Error> {
+        for address in &self.nodes {
+            check_address(address)?;
+        }
+        if self.nodes.is_empty() && !self.is_lazy {
+            return Err(Error::setup("a client needs the address of at least one node"));
+        }
+
+        let remote = Remote::new(now, seed, S::VERSION, self.nodes, application_id(&self.name), self.timeout);
+        #[cfg(feature = "tls")]
+        if let Some(directory) = &self.certificates {
+            return Ok(remote.with_security(Tls::open_for(directory, Purpose::Client).map_err(Error::setup)?));
+        }
+        Ok(remote)
+    }
+}
+
+impl<S: StateMachine, R: Runtime> Deref for Client<S, R> {
+    type Target = ClientHandle<S>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.handle
+    }
+}
+
+impl<S: StateMachine, R: Runtime> Clone for Client<S, R> {
+    fn clone(&self) -> Self {
+        Self {
+            handle: self.handle.clone(),
+            driver: Arc::clone(&self.driver),
+            announcement: Arc::clone(&self.announcement),
+            runtime: PhantomData,
+        }
+    }
+}
+
+impl<S: StateMachine, R: Runtime> fmt::Debug for Client<S, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Client({})", S::default_name())
+    }
+}
+
+impl<S, R> fmt::Debug for ClientBuilder<S, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ClientBuilder({} at {:?})", self.name, self.nodes)
+    }
+}

@@ -1,0 +1,118 @@
+//! The requests to the service of a replica.
+
+use std::time::Duration;
+
+use quorate::client::feed::{Encoded, LockCall, LockName, Operation};
+use quorate::{ClusterId, Index, Instant};
+
+use crate::error::Error;
+use crate::node::Reply;
+use crate::replica::apply::applier::{Frozen, Reader, Value};
+use crate::replica::remote::call::Answer;
+
+/// The reply of the application to a command, and the index of the command's entry.
+pub(crate) type Executed = (Value, Index);
+
+/// A request to a replica, with the caller that waits for its result. The handles of the node make requests
+/// directly. The node makes one from each [`Call`](crate::replica::remote::call::Call) of a client.
+#[allow(private_interfaces, reason = "the trait `Service` names this type, but no other crate uses it")]
+pub enum Request {
+    /// Appends a command to the log.
+    Command(Encoded, Reply<Result<Executed, Error>>),
+    /// Appends a call for the lock table to the log.
+    Lock(Box<LockCall>, Reply<Result<Answer, Error>>),
+    /// Takes a lock from its holders. The result tells whether it was held.
+    BreakLock(Box<LockName>, Reply<Result<bool, Error>>),
+    /// Reads the state after all commands that any node has answered.
+    Read(Reader, Reply<Result<Value, Error>>),
+    /// Reads the state as this node has it.
+    LocalRead(Reader, Reply<Result<Value, Error>>),
+    /// Waits up to `timeout` for events under a key, after an entry.
+    Watch { key: String, after: Index, timeout: Duration, reply: Reply<Result<Answer, Error>> },
+    /// Copies the state for a backup.
+    Freeze(Reply<Result<Frozen, Error>>),
+}
+
+/// A caller, with the time at which its request has arrived.
+pub(crate) struct Waiter<T> {
+    pub(crate) arrived_at: Instant,
+    pub(crate) reply: Reply<Result<T, Error>>,
+}
+
+impl Request {
+    /// Returns true if the request may change the state or the lock table.
+    pub(crate) const fn is_write(&self) -> bool {
+        matches!(self, Self::Command(..) | Self::Lock(..) | Self::BreakLock(..))
+    }
+
+    pub(crate) const fn command(&self) -> Option<&Encoded> {
+        if let Self::Command(command, _) = self { Some(command) } else { None }
+    }
+
+    /// The entry for the log, if the request is for the lock table.
+    pub(crate) fn lock_operation(&self) -> Option<Operation> {
+        match self {
+            Self::Lock(call, _) => Some(Operation::Lock(call.clone())),
+            Self::BreakLock(name, _) => Some(Operation::BreakLock(name.clone())),
+            Self::Command(..)
+            | Self::Read(..)
+            | Self::LocalRead(..)
+            | Self::Watch { .. }
+            | Self::Freeze(_) => None,
+        }
+    }
+
+    /// Returns false once the caller has left.
+    pub(crate) fn is_wanted(&self) -> bool {
+        match self {
+            Self::Command(_, reply) => reply.is_waiting(),
+            Self::Lock(_, reply) | Self::Watch { reply, .. } => reply.is_waiting(),
+            Self::Read(_, reply) | Self::LocalRead(_, reply) => reply.is_waiting(),
+            Self::BreakLock(_, reply) => reply.is_waiting(),
+            Self::Freeze(reply) => reply.is_waiting(),
+        }
+    }
+
+    /// The size of a command. Other requests are small, and count as zero.
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.command().map_or(0, |command| command.bytes.len())
+    }
+
+    /// The cluster that has granted the lock on which the request relies.
+    pub(crate) fn granting_cluster(&self) -> Option<ClusterId> {
+        match self {
+            Self::Command(command, _) => command.fence.as_ref().map(|fence| fence.cluster),
+            Self::Lock(call, _) => call.granting_cluster(),
+            Self::BreakLock(..)
+            | Self::Read(..)
+            | Self::LocalRead(..)
+            | Self::Watch { .. }
+            | Self::Freeze(_) => None,
+        }
+    }
+
+    pub(crate) fn fail(self, error: Error) {
+        match self {
+            Self::Command(_, reply) => reply.answer(Err(error)),
+            Self::Lock(_, reply) | Self::Watch { reply, .. } => reply.answer(Err(error)),
+            Self::Read(_, reply) | Self::LocalRead(_, reply) => reply.answer(Err(error)),
+            Self::BreakLock(_, reply) => reply.answer(Err(error)),
+            Self::Freeze(reply) => reply.answer(Err(error)),
+        };
+    }
+}
+
+impl<T> Waiter<T> {
+    pub(crate) fn fail(self, error: Error) {
+        self.reply.answer(Err(error));
+    }
+
+    /// Fails the caller if it has arrived at `cutoff` or earlier. Returns the caller if it still waits.
+    pub(crate) fn unless_late(self, cutoff: Instant, error: impl FnOnce() -> Error) -> Option<Self> {
+        if self.arrived_at <= cutoff {
+            self.fail(error());
+            return None;
+        }
+        self.reply.is_waiting().then_some(self)
+    }
+}
