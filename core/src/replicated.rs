@@ -343,6 +343,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.has_successor()
     }
 
+    /// Starts to transfer leadership to `to`, and returns whether it did: see [`Raft::transfer_leadership`].
+    pub fn transfer_leadership(&mut self, now: Instant, to: NodeId) -> bool {
+        self.advance_clock(now);
+        self.raft.transfer_leadership(now, to)
+    }
+
     /// Returns true if this node is transferring its leadership: see [`Raft::is_transferring`].
     pub fn is_transferring(&self) -> bool {
         self.raft.is_transferring()

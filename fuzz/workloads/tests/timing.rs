@@ -1,16 +1,13 @@
-//! Raft with its default settings on long and narrow links and on slow disks, with one group and with many.
+//! Raft with its default settings on long and narrow links and on slow disks.
 
 #[path = "timing/stalls.rs"]
 mod stalls;
 
 use quorate::codec::{self, BufferFull, ByteCounter, Malformed, Sink};
-use quorate::lock_manager::Mode;
-use quorate::multi_raft::GroupMachine as _;
-use quorate::raft::{Config, Role, Stall, Status};
+use quorate::raft::{Config, Role, Stall};
 use quorate::space::Heap;
-use quorate::transaction::{self, TransactionManager, Transactional};
 use quorate::{
-    Application, DurableMachine, EntryMeta, GroupId, NodeId, Replicated, Timestamp, TxId, replicated,
+    Application, DurableMachine, EntryMeta, HostedMachine, NodeId, Replicated, Timestamp, replicated,
 };
 use quorate_sim::{
     At, Check, DiskFaults, Faults, MicrosRange, NetworkFaults, Script, Workload, WorkloadContext,
@@ -18,21 +15,18 @@ use quorate_sim::{
 use std::time::Duration;
 
 const NODES: [NodeId; 3] = [NodeId::new(1), NodeId::new(2), NodeId::new(3)];
-const GROUPS: u64 = 3;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Round trips and syncs, in milliseconds.
 const CONDITIONS: [(u64, u64); 4] = [(1, 1), (300, 1), (800, 1), (1, 350)];
 
 type Space = Heap<5, 256>;
-type OneGroup = Replicated<Values, Space>;
-type ManyGroups = TransactionManager<Values, Space>;
+type Node = Replicated<Values, Space>;
 
-/// Keeps the last value that is not empty, and locks nothing.
+/// Keeps the last value that is not empty.
 #[derive(Debug, Default)]
 struct Values {
     last: String,
-    prepared: Vec<TxId>,
 }
 
 impl Application for Values {
@@ -49,82 +43,11 @@ impl Application for Values {
     }
     fn query(&self, _: Timestamp, (): &()) {}
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        codec::encode(&(&self.last, &self.prepared), sink)
+        codec::encode(&self.last, sink)
     }
     fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
-        (self.last, self.prepared) = codec::decode_exact(bytes)?;
+        self.last = codec::decode_exact(bytes)?;
         Ok(())
-    }
-}
-
-impl Transactional for Values {
-    type WriteSet = ();
-    type PreparedResult = ();
-    type AbortReason = ();
-
-    fn keys((): &(), _: &mut dyn FnMut(&[u8], Mode)) {}
-    fn is_read_only((): &()) -> bool {
-        false
-    }
-    fn command_keys(_: &String, _: &mut dyn FnMut(&[u8], Mode)) {}
-    fn query_keys((): &(), _: &mut dyn FnMut(&[u8], Mode)) {}
-    fn prepare(&mut self, _: EntryMeta, tx: TxId, (): &()) -> Result<(), ()> {
-        self.prepared.push(tx);
-        Ok(())
-    }
-    fn apply_decision(&mut self, _: EntryMeta, tx: TxId, (): &(), _: bool) {
-        self.prepared.retain(|prepared| *prepared != tx);
-    }
-    fn prepared_count(&self) -> usize {
-        self.prepared.len()
-    }
-    fn is_prepared(&self, tx: TxId, (): &()) -> bool {
-        self.prepared.contains(&tx)
-    }
-}
-
-/// What the tests need of both machines.
-trait TimedMachine: quorate::HostedMachine + 'static {
-    fn settings(group: replicated::Settings<Space>) -> Self::Settings;
-    fn groups(&self) -> Vec<(Status, Duration)>;
-    fn stall(&self) -> Option<Stall>;
-    fn write(group: u64, value: String) -> Self::Request;
-    fn is_success(outcome: &Self::Outcome) -> bool;
-}
-
-impl TimedMachine for OneGroup {
-    fn settings(group: replicated::Settings<Space>) -> Self::Settings {
-        group
-    }
-    fn groups(&self) -> Vec<(Status, Duration)> {
-        vec![(self.status(), self.election_timeout())]
-    }
-    fn stall(&self) -> Option<Stall> {
-        self.stall()
-    }
-    fn write(_: u64, value: String) -> Self::Request {
-        replicated::Request::Command(value)
-    }
-    fn is_success(outcome: &Self::Outcome) -> bool {
-        matches!(outcome, replicated::Outcome::Applied { .. })
-    }
-}
-
-impl TimedMachine for ManyGroups {
-    fn settings(group: replicated::Settings<Space>) -> Self::Settings {
-        transaction::spread_leaders(GROUPS, &NODES, &group)
-    }
-    fn groups(&self) -> Vec<(Status, Duration)> {
-        self.groups().iter().map(|(_, group)| (group.status(), group.election_timeout())).collect()
-    }
-    fn stall(&self) -> Option<Stall> {
-        self.groups().get(GroupId::new(0))?.stall()
-    }
-    fn write(group: u64, command: String) -> Self::Request {
-        transaction::Request::Command { group: GroupId::new(group % GROUPS), command }
-    }
-    fn is_success(outcome: &Self::Outcome) -> bool {
-        matches!(outcome, transaction::Outcome::Applied { .. } | transaction::Outcome::Committed { .. })
     }
 }
 
@@ -136,32 +59,32 @@ struct Observer {
     leaderless_steps: u64,
 }
 
-impl<M: TimedMachine> Workload<M> for Observer {
-    fn settings(&self, node: NodeId, nodes: &[NodeId]) -> M::Settings {
+impl Workload<Node> for Observer {
+    fn settings(&self, node: NodeId, nodes: &[NodeId]) -> replicated::Settings<Space> {
         let raft = Config { append_bytes: 1 << 20, inflight_bytes: 4 << 20, ..Config::new(node, nodes) };
-        M::settings(replicated::Settings::with_raft(raft))
+        replicated::Settings::with_raft(raft)
     }
 
-    fn on_sent(&mut self, _: At, _: NodeId, message: &M::Message<'_>) -> Check {
+    fn on_sent(&mut self, _: At, _: NodeId, message: &replicated::Message<'_, String>) -> Check {
         let mut size = ByteCounter::default();
-        M::encode_message(message, &mut size).expect("a counter is never full");
+        Node::encode_message(message, &mut size).expect("a counter is never full");
         self.sent_bytes += size.0;
         Ok(())
     }
 
-    fn on_event(&mut self, _: At, event: M::Event<'_>, _: &mut WorkloadContext<M>) -> Check {
-        self.succeeded += u64::from(M::outcome(event).is_ok_and(|(_, outcome)| M::is_success(&outcome)));
+    fn on_event(&mut self, _: At, event: replicated::Event<Values>, _: &mut WorkloadContext<Node>) -> Check {
+        let is_applied = matches!(Node::outcome(event), Ok((_, replicated::Outcome::Applied { .. })));
+        self.succeeded += u64::from(is_applied);
         Ok(())
     }
 
-    fn after_step(&mut self, _: At, machine: &M) -> Check {
-        self.leaderless_steps +=
-            u64::from(machine.groups().iter().any(|(status, _)| status.leader.is_none()));
+    fn after_step(&mut self, _: At, machine: &Node) -> Check {
+        self.leaderless_steps += u64::from(machine.status().leader.is_none());
         Ok(())
     }
 }
 
-type Cluster<M> = Script<M, Observer>;
+type Cluster = Script<Node, Observer>;
 
 /// Latencies and syncs vary by a tenth.
 fn faults((round_trip_millis, sync_millis): (u64, u64)) -> Faults {
@@ -181,68 +104,67 @@ fn narrow_link(round_trip_millis: u64) -> Faults {
     faults
 }
 
-/// A cluster whose groups have found their leaders, the preferred ones if they have any.
-fn start<M: TimedMachine>(seed: u64, faults: Faults) -> Cluster<M> {
+/// A cluster that has had a leader for a while.
+fn start(seed: u64, faults: Faults) -> Cluster {
     start_with(seed, faults, &NODES)
 }
 
-fn start_with<M: TimedMachine>(seed: u64, faults: Faults, nodes: &[NodeId]) -> Cluster<M> {
+fn start_with(seed: u64, faults: Faults, nodes: &[NodeId]) -> Cluster {
     let mut cluster = Script::with(seed, nodes.len(), faults, Observer::default());
-    cluster.run_until(30 * SECOND, |cluster| has_leaders(cluster, nodes));
+    cluster.run_until(30 * SECOND, |cluster| has_leader(cluster, nodes));
     cluster.run_for(15 * SECOND);
     cluster
 }
 
-/// Returns true if each group has its leader among these nodes.
-fn has_leaders<M: TimedMachine>(cluster: &Cluster<M>, nodes: &[NodeId]) -> bool {
-    let groups: Vec<_> = nodes.iter().map(|&node| cluster.machine(node).groups()).collect();
-    (0..groups[0].len()).all(|group| groups.iter().any(|node| node[group].0.role == Role::Leader))
+fn has_leader(cluster: &Cluster, nodes: &[NodeId]) -> bool {
+    nodes.iter().any(|&node| cluster.machine(node).status().role == Role::Leader)
 }
 
-/// The leader of the first group, and its followers.
-fn roles<M: TimedMachine>(cluster: &Cluster<M>) -> (NodeId, [NodeId; 2]) {
-    let leader = cluster.machine(NODES[0]).groups()[0].0.leader.expect("there is a leader");
+fn write(value: String) -> replicated::Request<Values> {
+    replicated::Request::Command(value)
+}
+
+/// The leader and its followers.
+fn roles(cluster: &Cluster) -> (NodeId, [NodeId; 2]) {
+    let leader = cluster.machine(NODES[0]).status().leader.expect("there is a leader");
     (leader, [0, 1].map(|step| NODES[(leader.get() as usize + step) % NODES.len()]))
 }
 
-/// Writes ten small values a second, to these nodes and all groups in turn. Returns their number.
-fn load<M: TimedMachine>(cluster: &mut Cluster<M>, nodes: &[NodeId], seconds: u64) -> u64 {
+/// Writes ten small values a second, to these nodes in turn. Returns their number.
+fn load(cluster: &mut Cluster, nodes: &[NodeId], seconds: u64) -> u64 {
     for number in 0..10 * seconds {
-        cluster.request(nodes[number as usize % nodes.len()], 0, M::write(number / 3, "small".into()));
+        cluster.request(nodes[number as usize % nodes.len()], 0, write("small".into()));
         cluster.run_for(SECOND / 10);
     }
     10 * seconds
 }
 
-/// Runs `action`, during which each node has to know its leaders at all times.
-fn without_election<M: TimedMachine>(
-    cluster: &mut Cluster<M>,
-    case: &str,
-    action: impl FnOnce(&mut Cluster<M>),
-) {
+/// Runs `action`, during which each node has to know its leader at all times.
+fn without_election(cluster: &mut Cluster, case: &str, action: impl FnOnce(&mut Cluster)) {
     let before = cluster.workload().leaderless_steps;
     action(cluster);
     assert_eq!(cluster.workload().leaderless_steps, before, "{case}: a node has started an election");
 }
 
-/// The time from the crash of the first group's leader until all groups have one again.
-fn fail_over<M: TimedMachine>(cluster: &mut Cluster<M>) -> Duration {
+/// The time from the crash of the leader until there is another one.
+fn fail_over(cluster: &mut Cluster) -> Duration {
     let ((leader, followers), crashed_at) = (roles(cluster), cluster.now());
     cluster.crash(leader);
-    cluster.run_until(60 * SECOND, |cluster| has_leaders(cluster, &followers));
+    cluster.run_until(60 * SECOND, |cluster| has_leader(cluster, &followers));
     cluster.now().since(crashed_at)
 }
 
-fn term<M: TimedMachine>(cluster: &Cluster<M>, node: NodeId) -> u64 {
-    cluster.machine(node).groups()[0].0.term.get()
+fn term(cluster: &Cluster, node: NodeId) -> u64 {
+    cluster.machine(node).status().term.get()
 }
 
-fn assert_leaders_stay<M: TimedMachine>() {
+#[test]
+fn no_election_starts_without_a_fault() {
     for (condition, seed) in
         CONDITIONS.into_iter().flat_map(|condition| (0..3).map(move |seed| (condition, seed)))
     {
         let case = format!("{condition:?}, seed {seed}");
-        without_election(&mut start::<M>(seed, faults(condition)), &case, |cluster| {
+        without_election(&mut start(seed, faults(condition)), &case, |cluster| {
             let mut written = 0;
             for _ in 0..2 {
                 written += load(cluster, &NODES, 4);
@@ -254,15 +176,10 @@ fn assert_leaders_stay<M: TimedMachine>() {
 }
 
 #[test]
-fn no_election_starts_without_a_fault() {
-    assert_leaders_stay::<OneGroup>();
-    assert_leaders_stay::<ManyGroups>();
-}
-
-fn assert_fail_over_is_quick<M: TimedMachine>() {
+fn fail_over_takes_at_most_ten_round_trips_or_syncs() {
     for condition @ (round_trip_millis, sync_millis) in CONDITIONS {
         let measure = |seed| {
-            let mut cluster = start::<M>(seed, faults(condition));
+            let mut cluster = start(seed, faults(condition));
             load(&mut cluster, &NODES, seed % 2 * 3);
             cluster.run_for(Duration::from_millis(seed * 7));
             fail_over(&mut cluster)
@@ -277,45 +194,8 @@ fn assert_fail_over_is_quick<M: TimedMachine>() {
 }
 
 #[test]
-fn one_group_fails_over_within_ten_round_trips_or_syncs() {
-    assert_fail_over_is_quick::<OneGroup>();
-}
-
-#[test]
-#[ignore = "slow: .ci/deep runs it"]
-fn many_groups_fail_over_within_ten_round_trips_or_syncs() {
-    assert_fail_over_is_quick::<ManyGroups>();
-}
-
-#[test]
-fn groups_quiesce_on_slow_networks_and_disks() {
-    for condition in CONDITIONS {
-        let mut cluster = start::<ManyGroups>(0, faults(condition));
-        for _ in 0..20 {
-            cluster.run_for(SECOND / 10);
-            let counts = NODES.map(|node| cluster.machine(node).groups().quiescent_count() as u64);
-            assert_eq!(counts, [GROUPS; 3], "{condition:?}");
-        }
-    }
-}
-
-#[test]
-fn transactions_commit_on_slow_networks_and_disks() {
-    for condition in CONDITIONS {
-        let mut cluster = start::<ManyGroups>(0, faults(condition));
-        for node in NODES {
-            let write_sets = (0..GROUPS).map(|group| (GroupId::new(group), ())).collect();
-            cluster.request(node, 0, transaction::Request::Transact { write_sets });
-            cluster.run_for(10 * SECOND);
-        }
-        let counters = NODES.map(|node| cluster.machine(node).counters());
-        assert_eq!(cluster.workload().succeeded, 3, "{condition:?}: {counters:?}");
-    }
-}
-
-#[test]
 fn restarted_follower_takes_the_round_trip_from_its_leader() {
-    let mut cluster = start::<OneGroup>(0, faults((800, 1)));
+    let mut cluster = start(0, faults((800, 1)));
     let (_, [follower, _]) = roles(&cluster);
     cluster.crash(follower);
     cluster.restart(follower);
@@ -326,9 +206,9 @@ fn restarted_follower_takes_the_round_trip_from_its_leader() {
 
 #[test]
 fn timeouts_shrink_after_a_pause_or_a_stall() {
-    let mut cluster = start::<ManyGroups>(0, faults((1, 1)));
+    let mut cluster = start(0, faults((1, 1)));
     let (leader, [paused, stalled]) = roles(&cluster);
-    cluster.request(leader, 0, ManyGroups::write(0, "first".into()));
+    cluster.request(leader, 0, write("first".into()));
     cluster.hold_syncs(stalled);
     cluster.run_for(SECOND);
     // The replies to these heartbeats come late, and nothing follows them for a while.
@@ -342,22 +222,21 @@ fn timeouts_shrink_after_a_pause_or_a_stall() {
     cluster.release(|_, _, _| true);
     cluster.run_for(5 * SECOND);
     for node in NODES {
-        let timeouts = TimedMachine::groups(cluster.machine(node)).into_iter().map(|(_, timeout)| timeout);
-        assert_eq!(timeouts.max(), Some(Duration::from_millis(300)), "{node}");
+        assert_eq!(cluster.machine(node).election_timeout(), Duration::from_millis(300), "{node}");
     }
 }
 
-fn assert_large_values_are_sent_once<M: TimedMachine>() {
+#[test]
+fn large_values_cross_a_narrow_link_once() {
     const VALUE_BYTES: usize = 500_000;
-    let mut cluster = start::<M>(0, narrow_link(20));
+    let mut cluster = start(0, narrow_link(20));
     let (leader, [follower, _]) = roles(&cluster);
     let before = cluster.workload().sent_bytes;
     without_election(&mut cluster, "large values", |cluster| {
         for node in [leader, follower, follower] {
-            // The notice of this commit waits behind the large value, while its group may become quiescent.
-            cluster.request(node, 0, M::write(1, "small".into()));
+            cluster.request(node, 0, write("small".into()));
             cluster.run_for(Duration::from_millis(15));
-            cluster.request(node, 0, M::write(0, "v".repeat(VALUE_BYTES)));
+            cluster.request(node, 0, write("v".repeat(VALUE_BYTES)));
             cluster.run_for(2 * SECOND);
         }
     });
@@ -367,18 +246,12 @@ fn assert_large_values_are_sent_once<M: TimedMachine>() {
 }
 
 #[test]
-fn large_values_cross_a_narrow_link_once() {
-    assert_large_values_are_sent_once::<OneGroup>();
-    assert_large_values_are_sent_once::<ManyGroups>();
-}
-
-#[test]
 fn lost_value_is_sent_once_more() {
-    let mut cluster = start::<OneGroup>(0, narrow_link(300));
+    let mut cluster = start(0, narrow_link(300));
     let (leader, [follower, _]) = roles(&cluster);
     let before = cluster.workload().sent_bytes;
     cluster.cut(leader, follower);
-    cluster.request(leader, 0, OneGroup::write(0, "v".repeat(500_000)));
+    cluster.request(leader, 0, write("v".repeat(500_000)));
     cluster.run_for(SECOND / 3);
     cluster.heal();
     cluster.run_for(2 * SECOND);
@@ -389,15 +262,15 @@ fn lost_value_is_sent_once_more() {
 #[test]
 fn snapshot_crosses_a_slow_link_once() {
     for condition in [(300, 1), (1, 350)] {
-        let mut cluster = start::<OneGroup>(0, faults(condition));
+        let mut cluster = start(0, faults(condition));
         let (leader, [follower, _]) = roles(&cluster);
         cluster.crash(follower);
-        cluster.request(leader, 0, OneGroup::write(0, "first".into()));
+        cluster.request(leader, 0, write("first".into()));
         cluster.run_for(5 * SECOND);
         // The log is compacted after the large value, since empty commands leave it in place.
-        cluster.request(leader, 0, OneGroup::write(0, "v".repeat(500_000)));
+        cluster.request(leader, 0, write("v".repeat(500_000)));
         for _ in 0..200 {
-            cluster.request(leader, 0, OneGroup::write(0, String::new()));
+            cluster.request(leader, 0, write(String::new()));
             cluster.run_for(SECOND / 20);
         }
         let (before, restarted_at) = (cluster.workload().sent_bytes, cluster.now());
@@ -416,10 +289,10 @@ fn snapshot_crosses_a_slow_link_once() {
 fn leader_waits_for_a_value_that_takes_seconds() {
     let mut faults = narrow_link(20);
     faults.network.bytes_per_second = Some(100_000);
-    let mut cluster = start::<OneGroup>(0, faults);
+    let mut cluster = start(0, faults);
     let (leader, [follower, _]) = roles(&cluster);
     without_election(&mut cluster, "1 Mbit/s", |cluster| {
-        cluster.request(leader, 0, OneGroup::write(0, "v".repeat(800_000)));
+        cluster.request(leader, 0, write("v".repeat(800_000)));
         cluster
             .run_until(15 * SECOND, |cluster| cluster.machine(follower).application().last.len() == 800_000);
     });
@@ -429,17 +302,17 @@ fn leader_waits_for_a_value_that_takes_seconds() {
 fn only_possible_leader_learns_to_wait_for_a_very_narrow_link() {
     let mut faults = narrow_link(20);
     faults.network.bytes_per_second = Some(10_000);
-    let mut cluster = start::<OneGroup>(0, faults);
+    let mut cluster = start(0, faults);
     let (leader, [follower, crashed]) = roles(&cluster);
     cluster.crash(crashed);
-    cluster.request(leader, 0, OneGroup::write(0, "v".repeat(100_000)));
+    cluster.request(leader, 0, write("v".repeat(100_000)));
     cluster.run_until(120 * SECOND, |cluster| cluster.machine(follower).application().last.len() == 100_000);
 }
 
-fn assert_old_samples_do_not_count<M: TimedMachine>(slow_down: impl Fn(&mut Cluster<M>, NodeId, Duration)) {
+fn assert_old_samples_do_not_count(slow_down: impl Fn(&mut Cluster, NodeId, Duration)) {
     for seed in 0..5 {
-        let mut cluster = start::<M>(seed, faults((1, 1)));
-        // The delay grows in steps, so that the leaders stay.
+        let mut cluster = start(seed, faults((1, 1)));
+        // The delay grows in steps, so that the leader stays.
         for millis in [100, 200, 300] {
             NODES.into_iter().for_each(|node| slow_down(&mut cluster, node, Duration::from_millis(millis)));
             load(&mut cluster, &NODES, 2);
@@ -453,34 +326,32 @@ fn assert_old_samples_do_not_count<M: TimedMachine>(slow_down: impl Fn(&mut Clus
 
 #[test]
 fn disks_that_were_slow_long_ago_do_not_delay_a_fail_over() {
-    assert_old_samples_do_not_count::<OneGroup>(|cluster, node, by| cluster.slow_down_syncs(node, 3 * by));
-    assert_old_samples_do_not_count::<ManyGroups>(|cluster, node, by| cluster.slow_down_syncs(node, 3 * by));
+    assert_old_samples_do_not_count(|cluster, node, by| cluster.slow_down_syncs(node, 3 * by));
 }
 
 #[test]
 fn links_that_were_long_do_not_delay_a_fail_over() {
-    assert_old_samples_do_not_count::<OneGroup>(Script::move_away);
-    assert_old_samples_do_not_count::<ManyGroups>(Script::move_away);
+    assert_old_samples_do_not_count(Script::move_away);
 }
 
 #[test]
 fn far_voter_neither_disturbs_nor_delays_a_fail_over() {
     let nodes = [1, 2, 3, 4, 5].map(NodeId::new);
     for seed in 0..5 {
-        let mut cluster = start_with::<OneGroup>(seed, faults((1, 1)), &nodes);
+        let mut cluster = start_with(seed, faults((1, 1)), &nodes);
         let leader = cluster.machine(nodes[0]).status().leader.expect("there is a leader");
         let mut near: Vec<_> = nodes.into_iter().filter(|node| *node != leader).collect();
         cluster.move_away(near.remove(0), SECOND / 2);
         cluster.run_for(3 * SECOND);
         without_election(&mut cluster, "far voter", |cluster| _ = load(cluster, &near, 5));
         cluster.crash(leader);
-        cluster.run_until(SECOND, |cluster| has_leaders(cluster, &near));
+        cluster.run_until(SECOND, |cluster| has_leader(cluster, &near));
     }
 }
 
 /// A cluster whose second follower has a round trip of 800 ms.
-fn with_far_follower<M: TimedMachine>(seed: u64) -> (Cluster<M>, NodeId, [NodeId; 2]) {
-    let mut cluster = start::<M>(seed, faults((1, 1)));
+fn with_far_follower(seed: u64) -> (Cluster, NodeId, [NodeId; 2]) {
+    let mut cluster = start(seed, faults((1, 1)));
     let (leader, followers) = roles(&cluster);
     for millis in [100, 200, 300, 400] {
         cluster.move_away(followers[1], Duration::from_millis(millis));
@@ -493,15 +364,15 @@ fn with_far_follower<M: TimedMachine>(seed: u64) -> (Cluster<M>, NodeId, [NodeId
 #[test]
 fn fail_over_that_needs_the_far_voter_takes_few_round_trips() {
     for seed in 0..10 {
-        let (mut cluster, ..) = with_far_follower::<OneGroup>(seed);
+        let (mut cluster, ..) = with_far_follower(seed);
         let time = fail_over(&mut cluster);
         assert!(time < 7 * Duration::from_millis(800), "seed {seed}: {time:?}");
     }
 }
 
 #[test]
-fn quiescent_leader_continues_with_the_far_voter() {
-    let (mut cluster, leader, [near, _]) = with_far_follower::<ManyGroups>(0);
+fn leader_continues_with_the_far_voter() {
+    let (mut cluster, leader, [near, _]) = with_far_follower(0);
     let before = term(&cluster, leader);
     cluster.crash(near);
     load(&mut cluster, &[leader], 10);
@@ -510,8 +381,8 @@ fn quiescent_leader_continues_with_the_far_voter() {
 
 #[test]
 fn leadership_is_transferred_to_a_far_voter() {
-    let (mut cluster, leader, [_, far]) = with_far_follower::<OneGroup>(0);
-    cluster.request(leader, 0, OneGroup::write(0, "in flight".into()));
+    let (mut cluster, leader, [_, far]) = with_far_follower(0);
+    cluster.request(leader, 0, write("in flight".into()));
     cluster.act(|_, context| context.call(leader, move |node, now| _ = node.transfer_leadership(now, far)));
-    cluster.run_until(3 * SECOND, |cluster| has_leaders(cluster, &[far]));
+    cluster.run_until(3 * SECOND, |cluster| has_leader(cluster, &[far]));
 }

@@ -12,7 +12,6 @@ use crate::checks::replicated::{
 };
 use crate::multi_raft::checker::CounterChecker;
 use crate::multi_raft::{CounterApplication, CounterCommand};
-use quorate::multi_raft::GroupMachine as _;
 use quorate::raft::{
     ChangeRefusal, CommitPropagation, Config, Member, MemberRole, MembershipChange, Role, WantedMember,
     WantedRole,

@@ -2,53 +2,34 @@
 
 use super::*;
 
-fn assert_slow_leader_hands_over<M: TimedMachine>(slow_down: impl Fn(&mut Cluster<M>, NodeId)) {
-    let mut cluster = start::<M>(0, faults((1, 1)));
+fn assert_slow_leader_hands_over(slow_down: impl Fn(&mut Cluster, NodeId)) {
+    let mut cluster = start(0, faults((1, 1)));
     let (leader, followers) = roles(&cluster);
     slow_down(&mut cluster, leader);
     load(&mut cluster, &followers, 4);
-    assert!(has_leaders(&cluster, &followers));
-    // A preferred leader would return after ten seconds.
-    let terms = |cluster: &Cluster<M>| -> Vec<_> {
-        cluster.machine(followers[0]).groups().iter().map(|(status, _)| status.term).collect()
-    };
-    let (terms_before, succeeded_before) = (terms(&cluster), cluster.workload().succeeded);
+    assert!(has_leader(&cluster, &followers));
+    let (term_before, succeeded_before) = (term(&cluster, followers[0]), cluster.workload().succeeded);
     let written = load(&mut cluster, &followers, 25);
-    assert_eq!((terms(&cluster), cluster.workload().succeeded - succeeded_before), (terms_before, written));
+    assert_eq!(
+        (term(&cluster, followers[0]), cluster.workload().succeeded - succeeded_before),
+        (term_before, written)
+    );
 }
 
 #[test]
 fn leader_whose_disk_hangs_hands_over() {
-    assert_slow_leader_hands_over::<OneGroup>(Script::hold_syncs);
-    assert_slow_leader_hands_over::<ManyGroups>(Script::hold_syncs);
+    assert_slow_leader_hands_over(Script::hold_syncs);
 }
 
 #[test]
 fn leader_whose_disk_crawls_hands_over() {
-    assert_slow_leader_hands_over::<OneGroup>(|cluster, node| cluster.slow_down_syncs(node, SECOND / 2));
-    assert_slow_leader_hands_over::<ManyGroups>(|cluster, node| cluster.slow_down_syncs(node, SECOND / 2));
-}
-
-#[test]
-fn preferred_leader_returns_when_its_disk_has_recovered() {
-    let mut cluster = start::<ManyGroups>(0, faults((1, 1)));
-    let (leader, followers) = roles(&cluster);
-    cluster.slow_down_syncs(leader, SECOND / 2);
-    load(&mut cluster, &followers, 4);
-    cluster.run_for(3 * SECOND);
-    assert!(has_leaders(&cluster, &followers));
-    cluster.slow_down_syncs(leader, Duration::ZERO);
-    cluster.run_until(25 * SECOND, |cluster| roles_agree_on(cluster, leader));
-}
-
-fn roles_agree_on(cluster: &Cluster<ManyGroups>, leader: NodeId) -> bool {
-    NODES.iter().all(|&node| TimedMachine::groups(cluster.machine(node))[0].0.leader == Some(leader))
+    assert_slow_leader_hands_over(|cluster, node| cluster.slow_down_syncs(node, SECOND / 2));
 }
 
 #[test]
 fn nobody_hands_over_if_all_disks_are_slow() {
     for sync in [3 * SECOND, 12 * SECOND] {
-        let mut cluster = start::<OneGroup>(0, faults((1, 1)));
+        let mut cluster = start(0, faults((1, 1)));
         without_election(&mut cluster, "slow disks", |cluster| {
             NODES.into_iter().for_each(|node| cluster.slow_down_syncs(node, sync));
             load(cluster, &NODES, 30);
@@ -57,21 +38,21 @@ fn nobody_hands_over_if_all_disks_are_slow() {
 }
 
 /// Only urgent messages of this node arrive.
-fn block_entries<M: TimedMachine>(cluster: &mut Cluster<M>, node: NodeId) {
-    cluster.hold(move |from, _, message| from == node && !M::is_urgent(message));
+fn block_entries(cluster: &mut Cluster, node: NodeId) {
+    cluster.hold(move |from, _, message| from == node && !Node::is_urgent(message));
 }
 
-fn assert_blocked_leader_is_replaced_once<M: TimedMachine>() {
+#[test]
+fn leader_whose_entries_are_lost_is_replaced_once() {
     for seed in 0..8 {
-        let mut cluster = start::<M>(seed, faults((1, 1)));
+        let mut cluster = start(seed, faults((1, 1)));
         let (leader, followers) = roles(&cluster);
         let before = term(&cluster, leader);
         block_entries(&mut cluster, leader);
-        cluster.request(leader, 0, M::write(0, "lost".into()));
+        cluster.request(leader, 0, write("lost".into()));
         cluster.run_until(3 * SECOND, |cluster| cluster.machine(leader).stall() == Some(Stall::NoQuorum));
-        cluster.run_until(2 * SECOND, |cluster| has_leaders(cluster, &followers));
+        cluster.run_until(2 * SECOND, |cluster| has_leader(cluster, &followers));
         cluster.run_for(SECOND);
-        // A preferred leader would return after ten seconds.
         let succeeded = cluster.workload().succeeded;
         let written = load(&mut cluster, &followers, 15);
         assert_eq!(cluster.workload().succeeded - succeeded, written, "seed {seed}");
@@ -81,29 +62,18 @@ fn assert_blocked_leader_is_replaced_once<M: TimedMachine>() {
 }
 
 #[test]
-fn leader_whose_entries_are_lost_is_replaced_once() {
-    assert_blocked_leader_is_replaced_once::<OneGroup>();
-    assert_blocked_leader_is_replaced_once::<ManyGroups>();
-}
-
-fn assert_idle_leader_notices_its_disk<M: TimedMachine>() {
-    let mut cluster = start::<M>(0, faults((1, 1)));
+fn idle_leader_that_misses_a_voter_notices_its_hanging_disk() {
+    let mut cluster = start(0, faults((1, 1)));
     let (leader, followers @ [unheard, _]) = roles(&cluster);
     cluster.hold_syncs(leader);
     cluster.cut(leader, unheard);
     cluster.cut(unheard, leader);
-    cluster.run_until(2 * SECOND, |cluster| has_leaders(cluster, &followers));
-}
-
-#[test]
-fn idle_leader_that_misses_a_voter_notices_its_hanging_disk() {
-    assert_idle_leader_notices_its_disk::<OneGroup>();
-    assert_idle_leader_notices_its_disk::<ManyGroups>();
+    cluster.run_until(2 * SECOND, |cluster| has_leader(cluster, &followers));
 }
 
 #[test]
 fn idle_leader_stays_if_the_other_disks_are_as_slow() {
-    let mut cluster = start::<OneGroup>(0, faults((1, 1)));
+    let mut cluster = start(0, faults((1, 1)));
     let (leader, [follower, crashed]) = roles(&cluster);
     cluster.crash(crashed);
     [leader, follower].into_iter().for_each(|node| cluster.slow_down_syncs(node, 2 * SECOND));
@@ -112,7 +82,7 @@ fn idle_leader_stays_if_the_other_disks_are_as_slow() {
 
 #[test]
 fn stall_names_the_disk_or_the_missing_leader() {
-    let mut cluster = start::<OneGroup>(0, faults((1, 1)));
+    let mut cluster = start(0, faults((1, 1)));
     let (leader, [hung, isolated]) = roles(&cluster);
     cluster.hold_syncs(hung);
     load(&mut cluster, &[leader], 3);
@@ -126,9 +96,9 @@ fn stall_names_the_disk_or_the_missing_leader() {
 
 #[test]
 fn follower_that_gets_only_heartbeats_reports_a_stall() {
-    let mut cluster = start::<OneGroup>(0, faults((1, 1)));
+    let mut cluster = start(0, faults((1, 1)));
     let (leader, [starved, other]) = roles(&cluster);
-    cluster.hold(move |_, to, message| to == starved && !OneGroup::is_urgent(message));
+    cluster.hold(move |_, to, message| to == starved && !Node::is_urgent(message));
     load(&mut cluster, &[leader], 3);
     assert_eq!(
         [leader, starved, other].map(|node| cluster.machine(node).stall()),

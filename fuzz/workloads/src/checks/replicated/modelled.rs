@@ -5,7 +5,6 @@ use super::{
     random_settings, repeat_timer, start_timers,
 };
 use crate::checks::raft::Observation;
-use quorate::multi_raft::GroupMachine as _;
 use quorate::raft::{Config, Record};
 use quorate::replicated::{Event, Message, Outcome, Request, Settings, StampedOperation, Ticket};
 use quorate::space::Heap;
