@@ -1,5 +1,5 @@
-//! Counts the syncs, the writes to sockets and the wake-ups of three nodes with many groups. The nodes are
-//! stepped by hand, so the counts repeat exactly.
+//! Counts the syncs, the writes to sockets and the wake-ups of three nodes. The nodes are stepped by hand,
+//! so the counts repeat exactly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -9,10 +9,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::cluster::{self, Cluster};
-use quorate::multi_raft::{MultiRaft, Request, Settings};
 use quorate::replicated::{self, Outcome};
 use quorate::space::Heap;
-use quorate::{GroupId, HostedMachine, Instant, Machine, NodeId, Replicated, WallTime};
+use quorate::{HostedMachine, Instant, Machine, NodeId, Replicated, WallTime};
 use quorate_driver::{
     Action, ConnectionId, Control, Event, MemoryDisk, Metrics, RawNode, Service, Setup, StopReason, Storage,
     Work,
@@ -21,28 +20,28 @@ use quorate_driver::{
 use super::counter::{Command, Counter};
 use super::{CLUSTER, ONE, THREE, TWO};
 
-type Store = MultiRaft<Replicated<Counter, Heap<3, 64, 256>>>;
+type Store = Replicated<Counter, Heap<3, 256, 256>>;
 /// One end of a connection: the position of its node, and its ID there.
 type End = (usize, ConnectionId);
 
 const IDS: [NodeId; 3] = [ONE, TWO, THREE];
-const GROUPS: u64 = 32;
+const CONCURRENT_REQUESTS: u64 = 32;
 
 #[test]
-fn writes_to_many_groups_share_syncs_sends_and_wake_ups() {
-    for groups in [1, GROUPS] {
-        let costs = Nodes::start().request(groups, || replicated::Request::Command(Command::AddOne));
-        assert_eq!(costs, Costs { syncs: 3, sends: 4, connections: 2, wake_ups: 4 }, "{groups} groups");
+fn concurrent_writes_share_syncs_sends_and_wake_ups() {
+    for count in [1, CONCURRENT_REQUESTS] {
+        let costs = Nodes::start().request(count, || replicated::Request::Command(Command::AddOne));
+        assert_eq!(costs, Costs { syncs: 3, sends: 4, connections: 2, wake_ups: 4 }, "{count} requests");
     }
 }
 
 #[test]
-fn reads_of_many_groups_share_one_exchange_with_one_follower() {
-    for groups in [1, GROUPS] {
+fn concurrent_reads_share_one_exchange_with_one_follower() {
+    for count in [1, CONCURRENT_REQUESTS] {
         let mut nodes = Nodes::start();
-        let [first, second] = [(); 2].map(|()| nodes.request(groups, || replicated::Request::Query(())));
-        assert_eq!(first, Costs { syncs: 0, sends: 4, connections: 2, wake_ups: 4 }, "{groups} groups");
-        assert_eq!(second, Costs { syncs: 0, sends: 2, connections: 1, wake_ups: 3 }, "{groups} groups");
+        let [first, second] = [(); 2].map(|()| nodes.request(count, || replicated::Request::Query(())));
+        assert_eq!(first, Costs { syncs: 0, sends: 4, connections: 2, wake_ups: 4 }, "{count} requests");
+        assert_eq!(second, Costs { syncs: 0, sends: 2, connections: 1, wake_ups: 3 }, "{count} requests");
     }
 }
 
@@ -65,7 +64,7 @@ struct Nodes {
 }
 
 impl Nodes {
-    /// Returns once node one leads all groups, and has a session in each.
+    /// Returns once node one leads and has a session.
     fn start() -> Self {
         let metrics = Arc::default();
         let nodes = IDS.map(|id| new_node(id, &metrics));
@@ -76,19 +75,19 @@ impl Nodes {
             node.control(Control::Transfer(ONE));
         }
         nodes.run_for_seconds(1);
-        nodes.request(GROUPS, || replicated::Request::Command(Command::AddOne));
+        nodes.request(CONCURRENT_REQUESTS, || replicated::Request::Command(Command::AddOne));
         nodes
     }
 
-    /// Makes node one complete a request in each of the first `groups`, while no time passes.
-    fn request(&mut self, groups: u64, request: fn() -> replicated::Request<Counter>) -> Costs {
+    /// Makes node one complete `count` concurrent requests, while no time passes.
+    fn request(&mut self, count: u64, request: fn() -> replicated::Request<Counter>) -> Costs {
         let outcomes = self.metrics.outcomes.read();
-        for group in (0..groups).map(GroupId::new) {
-            self.nodes[0].request(Request { group, request: request() });
+        for _ in 0..count {
+            self.nodes[0].request(request());
         }
 
         let costs = self.settle([0].into());
-        assert_eq!(self.metrics.outcomes.read() - outcomes, groups);
+        assert_eq!(self.metrics.outcomes.read() - outcomes, count);
         costs
     }
 
@@ -155,8 +154,7 @@ impl Nodes {
 
 fn new_node(id: NodeId, metrics: &Arc<Metrics>) -> RawNode<Requests> {
     let peers = IDS.map(|peer| (peer, SocketAddr::from(([10, 0, 0, 1], peer.get() as u16)).to_string()));
-    let groups = (0..GROUPS).map(|group| (GroupId::new(group), replicated::Settings::new(id, &IDS)));
-    let settings = cluster::Settings::fixed(CLUSTER, id, peers.into(), Settings::new(groups));
+    let settings = cluster::Settings::fixed(CLUSTER, id, peers.into(), replicated::Settings::new(id, &IDS));
     let setup = Setup { metrics: Arc::clone(metrics), ..Setup::new(settings) };
 
     let mut storage = MemoryDisk::default().open();
@@ -166,7 +164,7 @@ fn new_node(id: NodeId, metrics: &Arc<Metrics>) -> RawNode<Requests> {
         .expect("it is new")
 }
 
-/// Passes requests to the groups, and counts those that succeed.
+/// Passes requests to the machine, and counts those that succeed.
 struct Requests(Arc<Metrics>);
 
 impl Service for Requests {
@@ -175,7 +173,7 @@ impl Service for Requests {
     type Job = Infallible;
 
     fn on_request(&mut self, now: Instant, request: Self::Request, machine: &mut Cluster<Store>) {
-        machine.request(now, cluster::Request::Machine(request)).expect("the group has capacity");
+        machine.request(now, cluster::Request::Machine(request)).expect("the machine has capacity");
     }
 
     fn on_event(&mut self, event: Event<'_, Store>) {

@@ -6,9 +6,9 @@
 
 mod adder;
 mod cluster;
+mod compaction;
 mod costs;
 mod counter;
-mod groups;
 mod handshake;
 mod interop;
 mod lost_data;
