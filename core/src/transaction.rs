@@ -17,7 +17,6 @@
 //!
 //! The node that accepts the request is the *coordinator*. One of the groups is the *commit group*. The
 //! transaction commits when that group applies [`Command::PrepareAndDecide`] successfully.
-//! `docs/protocols/reference/transactions.md` explains each step, and what happens after failures.
 //!
 //! ```text
 //! coordinator

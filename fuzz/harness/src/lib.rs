@@ -40,7 +40,6 @@ pub mod resp;
 pub mod script;
 pub mod spaces;
 mod tape;
-pub mod transactions;
 pub mod two_phase;
 
 pub use tape::Tape;
@@ -102,7 +101,6 @@ const TARGETS: &[Target] = &[
     #[cfg(feature = "server")]
     Target::Function("script", script::run),
     Target::Function("spaces", spaces::run),
-    Target::Function("transactions", transactions::run),
     Target::Function("two_phase", two_phase::run),
     #[cfg(feature = "server")]
     Target::World(quorate_server_sim::SERVER),

@@ -4,12 +4,8 @@ use crate::frame::{LockNode, PlainRaft};
 use crate::harness::{FuzzMachine, RaftDriver};
 use crate::peer::{CHUNK_BYTES, put_raft};
 use crate::tape::Tape;
-use crate::transactions::node::BankNode;
-use quorate::space::Heap;
 use quorate::{GroupId, Index, Rng};
 use std::collections::BTreeSet;
-
-type GroupsNode = BankNode<Heap<3, 16, CHUNK_BYTES>>;
 
 /// The decoder says which tags exist, so this fails for a new message until the peers send it.
 fn assert_each_tag_is_sent<M: FuzzMachine>() {
@@ -29,7 +25,6 @@ fn assert_each_tag_is_sent<M: FuzzMachine>() {
 fn peers_send_each_kind_of_message() {
     assert_each_tag_is_sent::<PlainRaft>();
     assert_each_tag_is_sent::<LockNode>();
-    assert_each_tag_is_sent::<GroupsNode>();
 }
 
 fn assert_snapshot_is_installed<M: FuzzMachine>() {
@@ -51,5 +46,4 @@ fn assert_snapshot_is_installed<M: FuzzMachine>() {
 fn chunks_of_a_peer_complete_a_snapshot() {
     assert_snapshot_is_installed::<PlainRaft>();
     assert_snapshot_is_installed::<LockNode>();
-    assert_snapshot_is_installed::<GroupsNode>();
 }

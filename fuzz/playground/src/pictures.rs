@@ -9,8 +9,8 @@ use quorate::placement::Ring;
 use quorate::space::Fixed;
 use quorate::{DurableMachine, NodeId};
 use quorate_sim::internals::Recorder;
-use quorate_sim::{Leases, Script, Workload};
-use quorate_workloads::{cluster, counters, multi_raft, swim, transaction};
+use quorate_sim::{Script, Workload};
+use quorate_workloads::{cluster, counters, swim};
 use std::time::Duration;
 
 const NODES: &[&str] = &["n1", "n2", "n3"];
@@ -33,8 +33,6 @@ pub fn pictures() -> Vec<(&'static str, String)> {
         ("mutex", two_requests()),
         ("cluster", healing()),
         ("counters", counting()),
-        ("groups", groups()),
-        ("transactions", transfer()),
         ("membership", silence()),
         ("map-reduce", attempts()),
         ("placement", moving_keys()),
@@ -224,39 +222,6 @@ fn counting() -> Drawing {
     drawing.panel(run.events(), &[], "n1 and n3 each count once, and ask nobody.");
     NODES.iter().for_each(|node| until(&mut run, node, "2 counted"));
     drawing.panel(run.events(), &["Changes"], "The nodes exchange their changes, in any order.");
-    drawing
-}
-
-fn groups() -> Drawing {
-    let mut drawing =
-        Drawing::new("Each group elects its own leader", NODES).worded(|label| label.replace("of ", "of\n"));
-    let mut run = settled::<multi_raft::Machine, _>(multi_raft::BurstClients::new(1, Leases::default()), 2);
-    drawing.panel(run.events(), &[], "Each node has a replica of the groups g0 to g3.");
-    run.crash(NodeId::new(3));
-    run.act(Workload::on_clients_start);
-    run.run_for(Duration::from_secs(3));
-    drawing.panel(run.events(), &[], "n3 crashes. The other nodes lead its groups.");
-    drawing
-}
-
-fn transfer() -> Drawing {
-    let mut drawing = Drawing::new("A transaction between Raft groups", NODES)
-        .worded(|label| label.replace("; ", "\n").replace("Leader of", "leads"));
-    let mut run = settled::<transaction::Machine, _>(transaction::Clients::new(2), 3);
-    let now = run.now();
-    run.act(|workload, context| _ = workload.on_timer(now, 0, context));
-    ["n2", "n3"].into_iter().for_each(|node| until(&mut run, node, "in doubt"));
-    drawing.panel(
-        run.events(),
-        &["Prepare"],
-        "n1 coordinates. The groups g1 and g2 each replicate their vote, and keep their locks.",
-    );
-    NODES.iter().rev().for_each(|node| until(&mut run, node, "Leader"));
-    drawing.panel(
-        run.events(),
-        &["ApplyDecision"],
-        "The decision is an entry in the log of one group. Then the other groups apply it.",
-    );
     drawing
 }
 

@@ -4,7 +4,6 @@ pub mod cluster;
 pub mod counters;
 pub mod election;
 pub mod lock_service;
-pub mod multi_raft;
 pub mod mutex;
 pub mod paxos;
 pub mod raft;
@@ -14,7 +13,6 @@ pub mod shards;
 pub mod stores;
 pub mod swim;
 pub mod three_phase;
-pub mod transaction;
 pub mod two_phase;
 pub mod views;
 
@@ -58,29 +56,14 @@ pub const MACHINES: &[SimulatedMachine] = &[
         run.workload(lock_service::Clients::new)
     })
     .prepared(Simulation::with_slowness),
-    SimulatedMachine::new("sessions", "Lock sessions that span groups", |run| {
-        run.workload(lock_service::sessions::Clients::new)
-    }),
     SimulatedMachine::new("saga", "Sagas: customers, workers and services", |run| {
         run.workload(saga::Clients::new)
     }),
-    SimulatedMachine::new("bank", "Transactions between Raft groups", |run| {
-        run.workload(transaction::Clients::new)
-    }),
-    SimulatedMachine::new("groups", "Many Raft groups on each node", |run| {
-        let leases = run.leases();
-        run.workload(|seed| multi_raft::BurstClients::new(seed, leases))
-    })
-    .prepared(|run| run.with_slowness().with_leases()),
-    SimulatedMachine::new("cluster", "A cluster of one group, whose operator is a fault", |run| {
+    SimulatedMachine::new("cluster", "A cluster whose operator is a fault", |run| {
         run.workload(cluster::Site::<cluster::OneGroup>::new)
     })
     .prepared(Simulation::for_operator)
     .explored(cluster::search),
-    SimulatedMachine::new("cluster-groups", "The same with several groups", |run| {
-        run.workload(cluster::Site::<cluster::ManyGroups>::new)
-    })
-    .prepared(Simulation::for_operator),
     #[cfg(not(target_family = "wasm"))]
     SimulatedMachine::new("replica", "Whole nodes, with a state in memory or on disk", replica::run)
         .prepared(Simulation::for_replicas)

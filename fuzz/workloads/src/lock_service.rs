@@ -1,7 +1,5 @@
 //! Simulation of the lock service: clients with sessions, and the guarantees that they have.
 
-pub mod sessions;
-
 mod checks;
 mod client;
 mod comparison;

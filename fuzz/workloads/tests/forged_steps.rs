@@ -52,16 +52,6 @@ fn early_step_of_a_lease_is_refused_there() {
 }
 
 #[test]
-fn count_that_shows_late_is_a_step() {
-    assert_passes_corner("bank", Corner::CountBeforeNewTerm, [268]);
-}
-
-#[test]
-fn count_that_shows_in_part_is_a_step() {
-    assert_passes_corner("bank", Corner::CountShownInPart, [946]);
-}
-
-#[test]
 fn entry_that_is_written_after_a_later_term_is_a_step() {
     assert_passes_corner("saga", Corner::EntryAfterLaterTerm, [3859]);
 }

@@ -6,15 +6,11 @@ use quorate::cluster::{self, Cluster, Start};
 use quorate::codec::decode;
 use quorate::paxos::{Change, MultiPaxos, Registers, register};
 use quorate::space::Heap;
-use quorate::{
-    ClusterConfig, DurableMachine, GroupId, NodeId, TxId, election, multi_raft, mutex, replicated, swim,
-    three_phase,
-};
-use quorate_workloads::cluster::{Link, ManyGroups};
+use quorate::{ClusterConfig, DurableMachine, NodeId, TxId, election, mutex, replicated, swim, three_phase};
+use quorate_workloads::cluster::{Link, OneGroup};
 use quorate_workloads::{self as workloads, counters};
 use std::time::Duration;
 
-const GROUPS: [GroupId; 2] = [GroupId::new(0), GroupId::new(1)];
 const TIMEOUT: Duration = Duration::from_millis(300);
 
 pub type Register = Registers<Increment, Heap<3, 16, 1, 4>, 2>;
@@ -35,23 +31,19 @@ fn address(id: NodeId) -> &'static str {
     ["a:1", "b:1", "c:1"][id.get() as usize - 1]
 }
 
-impl Protocol for Cluster<ManyGroups> {
+impl Protocol for Cluster<OneGroup> {
     fn settings(id: NodeId) -> Self::Settings {
         let nodes = NODES.map(|id| (id, address(id).to_owned())).into();
-        let group = replicated::Settings { snapshot_entries: 4, ..replicated::Settings::new(id, &NODES) };
-        let config =
-            cluster::Config { groups: 2, ..cluster::Config::new(address(id), Start::Listed { id, nodes }) };
-        cluster::Settings::managed(config, multi_raft::Settings::new(GROUPS.map(|id| (id, group.clone()))))
+        let machine = replicated::Settings { snapshot_entries: 4, ..replicated::Settings::new(id, &NODES) };
+        let config = cluster::Config::new(address(id), Start::Listed { id, nodes });
+        cluster::Settings::managed(config, machine)
     }
 
     fn generate_request(tape: &mut Tape<'_>) -> Self::Request {
         match tape.below(4) {
             0 => decode(&mut tape.bytes(3)).map_or(cluster::Request::HandOver, cluster::Request::Operation),
             1 => cluster::Request::Transfer(tape.choose(&NODES)),
-            _ => cluster::Request::Machine(multi_raft::Request {
-                group: tape.choose(&GROUPS),
-                request: replicated::Request::Command((1, Link::default())),
-            }),
+            _ => cluster::Request::Machine(replicated::Request::Command((1, Link::default()))),
         }
     }
 

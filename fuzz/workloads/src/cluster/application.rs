@@ -3,7 +3,6 @@
 use crate::views;
 use quorate::cluster::Configure;
 use quorate::codec::{self, BufferFull, Malformed, Sink};
-use quorate::multi_raft::{self, MultiRaft};
 use quorate::space::Heap;
 use quorate::{
     Application, EntryMeta, GroupId, HostedMachine, Index, NodeId, Replicated, Rng, Space, Timestamp,
@@ -17,8 +16,6 @@ use std::collections::VecDeque;
 pub type Group<S> = Replicated<Chain, S, 16, 8>;
 /// A machine with one group.
 pub type OneGroup = Group<Heap<20, 64, 64>>;
-/// A machine with several groups.
-pub type ManyGroups = MultiRaft<OneGroup>;
 pub(super) type GroupEvent = replicated::Event<Chain>;
 type GroupRequest = replicated::Request<Chain>;
 
@@ -77,7 +74,7 @@ impl Application for Chain {
     }
 }
 
-/// The differences between a [`Group`] and [`ManyGroups`].
+/// A machine inside the cluster.
 pub trait Shape: HostedMachine<Settings: Configure> + 'static {
     /// The capacities of each group.
     type Space: Space;
@@ -122,38 +119,6 @@ impl<S: Space> Shape for Group<S> {
     fn view(&self) -> NodeView {
         let Chain { last, .. } = self.application();
         views::raft(&self.status()).field("commands", &last.count)
-    }
-}
-
-impl Shape for ManyGroups {
-    type Space = <OneGroup as Shape>::Space;
-
-    fn draw(rng: &mut SimRng) -> (u64, Self::Settings) {
-        let count = 2 + rng.below(2);
-        let groups = (0..count).map(GroupId::new);
-        let mut settings =
-            multi_raft::Settings::new(groups.clone().map(|group| (group, OneGroup::draw(rng).1)));
-        if rng.below(2) == 0 {
-            // The cluster spreads these over its voters.
-            settings.preferred_leaders = groups.map(|group| (group, NodeId::new(1))).collect();
-        }
-        (count, settings)
-    }
-
-    fn to_group(group: GroupId, request: GroupRequest) -> Self::Request {
-        multi_raft::Request { group, request }
-    }
-
-    fn split(event: Self::Event<'_>) -> (GroupId, GroupEvent) {
-        (event.group, event.inner)
-    }
-
-    fn replicas(&self) -> impl Iterator<Item = &OneGroup> {
-        self.iter().map(|(_, replica)| replica)
-    }
-
-    fn view(&self) -> NodeView {
-        views::groups(self.iter().map(|(group, replica)| (group, replica.status())))
     }
 }
 

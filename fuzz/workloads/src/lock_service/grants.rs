@@ -1,35 +1,12 @@
-//! Checks tokens, owners and wait queues in all replies and in the states of all replicas.
+//! Checks tokens, owners and wait queues in all replies.
 
 use quorate::Index;
-use quorate::lock_service::{Holder, LockOptions, SessionId, Token, Value};
+use quorate::lock_service::{SessionId, Token};
 use quorate_sim::{Check, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A session that holds a lock in the state of a replica.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Held {
-    pub(crate) session: SessionId,
-    token: Token,
-    max_holders: u32,
-    value: Option<Value>,
-}
-
-impl Held {
-    /// All holders of a lock.
-    pub(crate) fn all(holders: &[Holder<64, Box<LockOptions>>]) -> Vec<Self> {
-        let held = |Holder { session, token, options, .. }: &Holder<64, Box<LockOptions>>| Self {
-            session: *session,
-            token: *token,
-            max_holders: options.as_ref().map_or(1, |options| options.max_holders.get()),
-            value: options.as_ref().and_then(|options| options.value.clone()),
-        };
-        holders.iter().map(held).collect()
-    }
-}
-
-/// Maximum number of waits per lock, and of states, that the checker keeps.
+/// Maximum number of waits per lock that the checker keeps.
 const MAX_WAITS: usize = 64;
-const MAX_STATES: usize = 1_000;
 
 /// History of one lock.
 #[derive(Debug, Default)]
@@ -47,13 +24,11 @@ struct LockHistory {
 #[derive(Debug, Default)]
 pub(crate) struct GrantChecker {
     locks: Vec<LockHistory>,
-    /// Holders of all locks after each log entry, as reported by the first replica that applied it.
-    states: BTreeMap<Index, Vec<Vec<Held>>>,
 }
 
 impl GrantChecker {
     pub(crate) fn of(locks: usize) -> Self {
-        Self { locks: (0..locks).map(|_| LockHistory::default()).collect(), states: BTreeMap::new() }
+        Self { locks: (0..locks).map(|_| LockHistory::default()).collect() }
     }
 
     /// A session was granted a lock.
@@ -101,38 +76,6 @@ impl GrantChecker {
         }
         passes
     }
-
-    /// A replica applied the entries up to `applied`. Its holders must equal those of other replicas at this
-    /// index, and tolerate each other. Grants after an entry have greater tokens than its index.
-    pub(crate) fn on_state(&mut self, applied: Index, state: Vec<Vec<Held>>) -> Check {
-        if let Some(known) = self.states.get(&applied) {
-            return ensure(*known == state, "replicas with the same applied entries are equal", || {
-                format!("after {applied}: {state:?} and {known:?}")
-            });
-        }
-        let tolerates = |lock: &Vec<Held>| lock.iter().all(|held| lock.len() <= held.max_holders as usize);
-        ensure(state.iter().all(tolerates), "the holders of a lock tolerate each other", || {
-            format!("{state:?}")
-        })?;
-        let before = self.states.range(..applied).next_back().map(|(at, before)| (*at, before, &state));
-        let after = self.states.range(applied..).next().map(|(_, after)| (applied, &state, after));
-        for (entry, earlier, later) in [before, after].into_iter().flatten() {
-            let rise = earlier.iter().zip(later).all(|(earlier, later)| follows(entry, earlier, later));
-            ensure(rise, "the tokens of a lock only increase", || format!("{earlier:?}, then {later:?}"))?;
-        }
-        self.states.insert(applied, state);
-        if self.states.len() > MAX_STATES {
-            self.states.pop_first();
-        }
-        Ok(())
-    }
-}
-
-/// Holders after `entry` have the tokens that they had then, or greater ones.
-fn follows(entry: Index, earlier: &[Held], later: &[Held]) -> bool {
-    later
-        .iter()
-        .all(|held| held.token.get() > entry.get() || earlier.iter().any(|before| before.token == held.token))
 }
 
 impl LockHistory {
@@ -162,28 +105,11 @@ mod tests {
     }
 
     #[test]
-    fn reused_or_falling_token_is_detected() {
+    fn reused_token_is_detected() {
         let mut grants = GrantChecker::of(1);
         let [ann, bob] = [1, 2].map(SessionId::new);
         assert_eq!(grants.on_granted(0, ann, Token::new(3), true), Ok(()));
         assert!(grants.on_granted(0, bob, Token::new(3), false).is_err());
-        let held =
-            |token| vec![vec![Held { session: ann, token: Token::new(token), max_holders: 1, value: None }]];
-        assert_eq!(grants.on_state(Index::new(9), held(8)), Ok(()));
-        assert!(grants.on_state(Index::new(10), held(7)).is_err());
-        assert!(grants.on_state(Index::new(9), held(7)).is_err());
-    }
-
-    #[test]
-    fn reader_beside_a_writer_is_detected() {
-        let held = |token, max_holders| Held {
-            session: SessionId::new(token),
-            token: Token::new(token),
-            max_holders,
-            value: None,
-        };
-        assert_eq!(GrantChecker::of(1).on_state(Index::new(9), vec![vec![held(7, 2), held(8, 9)]]), Ok(()));
-        assert!(GrantChecker::of(1).on_state(Index::new(9), vec![vec![held(7, 1), held(8, 9)]]).is_err());
     }
 
     #[test]

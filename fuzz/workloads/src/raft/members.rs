@@ -5,13 +5,17 @@
 //! committed, asks deposed leaders, and tries to use IDs again. The cluster has more nodes over time than a
 //! machine has places for peers.
 
+mod checker;
+mod counter;
+
+pub use counter::{CounterApplication, CounterCommand};
+
 use super::explored::{explored_config, is_obsolete};
 use crate::checks::raft::{Configuration, History, Observation};
 use crate::checks::replicated::{
     Base, Checked, Group, Liveness, ReplicatedClients, random_settings, repeat_timer,
 };
-use crate::multi_raft::checker::CounterChecker;
-use crate::multi_raft::{CounterApplication, CounterCommand};
+use checker::CounterChecker;
 use quorate::raft::{
     ChangeRefusal, CommitPropagation, Config, Member, MemberRole, MembershipChange, Role, WantedMember,
     WantedRole,
