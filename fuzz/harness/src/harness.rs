@@ -9,29 +9,23 @@ use quorate::raft::{self, Config, Role, Status};
 use quorate::replicated::{self, Settings, StampedOperation};
 use quorate::space::List;
 use quorate::{
-    Command, DurableMachine, GroupId, NodeId, Raft, Replicated, RestoreError, Snapshot, SnapshotRequest,
-    Space,
+    Command, DurableMachine, NodeId, Raft, Replicated, RestoreError, Snapshot, SnapshotRequest, Space,
 };
 use serde::Serialize;
 use std::collections::BTreeSet;
 
 /// A machine that is built on Raft.
 pub trait FuzzMachine: DurableMachine {
-    /// Number of Raft groups in the machine.
-    const GROUPS: u64 = 1;
     /// The first byte of each Raft record.
     const RECORD_VERSION: u8 = codec::VERSION;
 
     fn settings() -> Self::Settings;
-    fn status(&self) -> Status {
-        self.status_of(GroupId::default())
-    }
-    fn status_of(&self, group: GroupId) -> Status;
-    /// The contents of a snapshot that a group can load.
-    fn state_of(&self, group: GroupId) -> Vec<u8>;
+    fn status(&self) -> Status;
+    /// The contents of a snapshot that the machine can load.
+    fn state(&self) -> Vec<u8>;
     fn generate_request(tape: &mut Tape<'_>) -> Self::Request;
     /// Writes the prefix of a Raft message.
-    fn put_envelope(group: GroupId, out: &mut Vec<u8>);
+    fn put_envelope(out: &mut Vec<u8>);
     /// Writes a message that a peer could send.
     fn put_peer_message(&self, tape: &mut Tape<'_>, out: &mut Vec<u8>);
     /// Writes the command of a log entry.
@@ -41,10 +35,6 @@ pub trait FuzzMachine: DurableMachine {
     /// The request to compact the log, if the machine does not write snapshots by itself.
     fn compaction(&self) -> Option<Self::Request> {
         None
-    }
-    /// Returns true if an event completes a request.
-    fn ends_request(_event: &Self::Event<'_>) -> bool {
-        false
     }
     /// Panics if an invariant is violated.
     fn assert_invariants(&self);
@@ -71,11 +61,11 @@ impl<S: Space> FuzzMachine for Raft<Bytes, S, Bytes> {
         config()
     }
 
-    fn status_of(&self, _: GroupId) -> Status {
+    fn status(&self) -> Status {
         Raft::status(self)
     }
 
-    fn state_of(&self, _: GroupId) -> Vec<u8> {
+    fn state(&self) -> Vec<u8> {
         let snapshot = (quorate::codec::VERSION, self.members(), Bytes::from_items(0..90));
         quorate_support::disk::encoded(|sink| encode(&snapshot, sink))
     }
@@ -87,10 +77,10 @@ impl<S: Space> FuzzMachine for Raft<Bytes, S, Bytes> {
         }
     }
 
-    fn put_envelope(_: GroupId, _: &mut Vec<u8>) {}
+    fn put_envelope(_: &mut Vec<u8>) {}
 
     fn put_peer_message(&self, tape: &mut Tape<'_>, out: &mut Vec<u8>) {
-        peer::put_raft(self, GroupId::default(), tape, out);
+        peer::put_raft(self, tape, out);
     }
 
     fn put_command(tape: &mut Tape<'_>, out: &mut Vec<u8>) {
@@ -128,11 +118,11 @@ impl<A: FuzzApplication, S: Space, const SESSIONS: usize, const REPLIES: usize> 
         Settings::with_raft(config())
     }
 
-    fn status_of(&self, _: GroupId) -> Status {
+    fn status(&self) -> Status {
         Self::status(self)
     }
 
-    fn state_of(&self, _: GroupId) -> Vec<u8> {
+    fn state(&self) -> Vec<u8> {
         encoded(|sink| self.snapshot().write(sink))
     }
 
@@ -140,13 +130,13 @@ impl<A: FuzzApplication, S: Space, const SESSIONS: usize, const REPLIES: usize> 
         generate::request(tape)
     }
 
-    fn put_envelope(_: GroupId, out: &mut Vec<u8>) {
+    fn put_envelope(out: &mut Vec<u8>) {
         out.push(0);
     }
 
     fn put_peer_message(&self, tape: &mut Tape<'_>, out: &mut Vec<u8>) {
         if tape.byte() >= 32 {
-            return peer::put_raft(self, GroupId::default(), tape, out);
+            return peer::put_raft(self, tape, out);
         }
         peer::put_forwarding::<A>(tape, &self.status(), out);
     }
@@ -164,8 +154,6 @@ pub type RaftDriver<M> = Driver<M, RaftPeers>;
 
 #[derive(Default)]
 pub struct RaftPeers {
-    /// Number of accepted requests since the last start that are not complete.
-    pub open_requests: usize,
     /// A joining node knows no members yet, so any of these may get an answer.
     senders: BTreeSet<NodeId>,
 }
@@ -177,13 +165,12 @@ impl<M: FuzzMachine> Environment<M> for RaftPeers {
 
     fn step(driver: &mut RaftDriver<M>, what: u8, tape: &mut Tape<'_>) -> Result<(), RestoreError> {
         let round = u64::from(what >> 5);
-        let group = GroupId::new(round % M::GROUPS);
         match what % 16 {
-            1 if what & 16 == 0 => driver.win_election(group),
+            1 if what & 16 == 0 => driver.win_election(),
             1 => {
                 // A follower with all entries, which has acknowledged a heartbeat.
-                let status = driver.machine.status_of(group);
-                driver.deliver_raft(2 + round % 2, group, &(3_u8, status.term, status.last, 1 + round));
+                let status = driver.machine.status();
+                driver.deliver_raft(2 + round % 2, &(3_u8, status.term, status.last, 1 + round));
             }
             2..=8 => {
                 let (from, mut bytes) = (2 + tape.below(2) as u64, Vec::new());
@@ -193,8 +180,7 @@ impl<M: FuzzMachine> Environment<M> for RaftPeers {
             9 => driver.expire(),
             10 => driver.wait(tape.byte()),
             11 | 12 => {
-                let ticket = driver.machine.request(driver.now, M::generate_request(tape));
-                driver.environment.open_requests += usize::from(ticket.is_ok());
+                let _ = driver.machine.request(driver.now, M::generate_request(tape));
             }
             13 => driver.sync(),
             14 => {
@@ -212,10 +198,6 @@ impl<M: FuzzMachine> Environment<M> for RaftPeers {
         Ok(())
     }
 
-    fn on_start(&mut self, _: usize) {
-        self.open_requests = 0;
-    }
-
     fn on_delivered(&mut self, from: NodeId, _: &M::Message<'_>) {
         self.senders.insert(from);
     }
@@ -227,7 +209,6 @@ impl<M: FuzzMachine> Environment<M> for RaftPeers {
 
     fn on_event(&mut self, event: &M::Event<'_>, transcript: &mut Vec<u8>) {
         M::put_event(event, transcript);
-        self.open_requests -= usize::from(M::ends_request(event));
     }
 
     fn on_snapshot_request(request: SnapshotRequest) {
@@ -243,13 +224,13 @@ impl<M: FuzzMachine> Environment<M> for RaftPeers {
 
 impl<M: FuzzMachine> RaftDriver<M> {
     /// Waits for the election timeout, and grants the node the vote of a peer.
-    fn win_election(&mut self, group: GroupId) {
+    fn win_election(&mut self) {
         for _ in 0..4 {
-            let Status { role, term, .. } = self.machine.status_of(group);
+            let Status { role, term, .. } = self.machine.status();
             match role {
                 Role::Follower => self.expire(),
-                Role::PreCandidate => self.deliver_raft(2, group, &(1_u8, term.next(), true, true)),
-                Role::Candidate => self.deliver_raft(2, group, &(1_u8, term, true, false)),
+                Role::PreCandidate => self.deliver_raft(2, &(1_u8, term.next(), true, true)),
+                Role::Candidate => self.deliver_raft(2, &(1_u8, term, true, false)),
                 Role::Leader => return,
             }
             self.poll();
@@ -259,9 +240,9 @@ impl<M: FuzzMachine> RaftDriver<M> {
     }
 
     /// Passes a Raft message to the machine.
-    fn deliver_raft(&mut self, from: u64, group: GroupId, message: &impl Serialize) {
+    fn deliver_raft(&mut self, from: u64, message: &impl Serialize) {
         let mut bytes = Vec::new();
-        M::put_envelope(group, &mut bytes);
+        M::put_envelope(&mut bytes);
         encode(message, &mut bytes).expect("a vector is never full");
         self.deliver(from, &bytes);
     }

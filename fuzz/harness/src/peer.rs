@@ -5,7 +5,7 @@ use crate::harness::FuzzMachine;
 use crate::tape::Tape;
 use quorate::codec::encode;
 use quorate::raft::Status;
-use quorate::{GroupId, Index, Position, SnapshotId, Term};
+use quorate::{Index, Position, SnapshotId, Term};
 
 /// The tags of Raft's messages, as in `docs/internals/reference/wire-format.md`. Those with entries and
 /// chunks are more frequent.
@@ -64,10 +64,10 @@ pub fn put_entries<M: FuzzMachine>(tape: &mut Tape<'_>, status: &Status, out: &m
     }
 }
 
-/// Writes a Raft message of any kind for a group of a machine.
-pub fn put_raft<M: FuzzMachine>(machine: &M, group: GroupId, tape: &mut Tape<'_>, out: &mut Vec<u8>) {
-    let (tag, status) = (tape.choose(&TAGS), &machine.status_of(group));
-    M::put_envelope(group, out);
+/// Writes a Raft message of any kind for a machine.
+pub fn put_raft<M: FuzzMachine>(machine: &M, tape: &mut Tape<'_>, out: &mut Vec<u8>) {
+    let (tag, status) = (tape.choose(&TAGS), &machine.status());
+    M::put_envelope(out);
     encode(&(tag, term(tape, status)), out).expect("a vector is never full");
     let done = match tag {
         0 => encode(&(position(tape, status), tape.choose(&[0, 1, 2, 1_u8])), out),
@@ -77,13 +77,13 @@ pub fn put_raft<M: FuzzMachine>(machine: &M, group: GroupId, tape: &mut Tape<'_>
         4 => encode(&(index(tape, status), position(tape, status), round(tape)), out),
         5 => Ok(()),
         6 => {
-            let state = machine.state_of(group);
+            let state = machine.state();
             let (round, (id, offset)) = (round(tape), snapshot(tape, status, &state));
             let valid = state.get(offset as usize..).and_then(|rest| rest.chunks(CHUNK_BYTES).next());
             let chunk = valid.filter(|_| tape.byte() < 224).unwrap_or_else(|| tape.length_prefixed_bytes());
             encode(&(round, id, offset, chunk), out)
         }
-        7 => encode(&(round(tape), snapshot(tape, status, &machine.state_of(group))), out),
+        7 => encode(&(round(tape), snapshot(tape, status, &machine.state())), out),
         8 => encode(&tape.number_near(&[1, 2]), out),
         9 => encode(&(tape.number_near(&[1, 2]), index(tape, status)), out),
         10 => encode(&index(tape, status), out),

@@ -4,7 +4,7 @@ use crate::frame::{LockNode, PlainRaft};
 use crate::harness::{FuzzMachine, RaftDriver};
 use crate::peer::{CHUNK_BYTES, put_raft};
 use crate::tape::Tape;
-use quorate::{GroupId, Index, Rng};
+use quorate::{Index, Rng};
 use std::collections::BTreeSet;
 
 /// The decoder says which tags exist, so this fails for a new message until the peers send it.
@@ -28,12 +28,12 @@ fn peers_send_each_kind_of_message() {
 }
 
 fn assert_snapshot_is_installed<M: FuzzMachine>() {
-    let (mut driver, group) = (RaftDriver::<M>::new(), GroupId::default());
+    let mut driver = RaftDriver::<M>::new();
     let (install_snapshot, term_1, next_index) = (10, 24, 3);
-    for chunk in 0..driver.machine.state_of(group).len().div_ceil(CHUNK_BYTES) {
+    for chunk in 0..driver.machine.state().len().div_ceil(CHUNK_BYTES) {
         let input = [install_snapshot, term_1, 0, term_1, next_index, 0, 8 * chunk as u8];
         let mut bytes = Vec::new();
-        put_raft(&driver.machine, group, &mut Tape::new(&input), &mut bytes);
+        put_raft(&driver.machine, &mut Tape::new(&input), &mut bytes);
         driver.deliver(2, &bytes);
         driver.poll();
         driver.sync();

@@ -3,7 +3,7 @@
 use crate::harness::{Bytes, FuzzMachine, RaftDriver};
 use crate::tape::Tape;
 use quorate::space::{Fixed, Heap, List, Window};
-use quorate::{GroupId, Raft, Replicated, Space, lock_service};
+use quorate::{Raft, Replicated, Space, lock_service};
 use std::collections::VecDeque;
 use std::fmt::Debug;
 
@@ -30,7 +30,7 @@ fn compare_machines<A: FuzzMachine, B: FuzzMachine>(tape: Tape<'_>) {
     let (mut inline, mut allocated) = (RaftDriver::<A>::new(), RaftDriver::<B>::new());
 
     let mut prefix = Vec::new();
-    A::put_envelope(GroupId::default(), &mut prefix);
+    A::put_envelope(&mut prefix);
     prefix.push(REQUEST_SNAPSHOT_TAG);
     inline.dropped_prefix = Some(prefix.clone());
     allocated.dropped_prefix = Some(prefix);

@@ -1,4 +1,4 @@
-//! The invariants of Raft, checked on the messages and records of one group.
+//! The invariants of Raft, checked on the messages and records of a cluster.
 
 mod catch_ups;
 mod commits;
@@ -8,7 +8,6 @@ mod replayed_log;
 mod steps;
 mod timing;
 
-pub(crate) use catch_ups::QuiescenceTimeouts;
 pub(crate) use configuration::Configuration;
 pub use history::History;
 pub(crate) use timing::{Observation, TimingChecker};

@@ -1,7 +1,6 @@
 //! Helpers for the workloads of replicated applications.
 
 mod base;
-mod groups;
 mod modelled;
 mod reference;
 mod sessions;
@@ -9,7 +8,6 @@ mod time;
 
 pub use base::Checked;
 pub(crate) use base::{Base, Liveness, ReplicatedClients, repeat_timer, start_timers};
-pub(crate) use groups::Group;
 pub(crate) use modelled::{ModelledClients, Node, NodeSpace, Replicas};
 pub(crate) use reference::{Model, Reference, agree};
 pub(crate) use time::{Stamp, fastest_micros};

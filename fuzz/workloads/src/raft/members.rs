@@ -12,17 +12,15 @@ pub use counter::{CounterApplication, CounterCommand};
 
 use super::explored::{explored_config, is_obsolete};
 use crate::checks::raft::{Configuration, History, Observation};
-use crate::checks::replicated::{
-    Base, Checked, Group, Liveness, ReplicatedClients, random_settings, repeat_timer,
-};
+use crate::checks::replicated::{Base, Checked, Liveness, ReplicatedClients, random_settings, repeat_timer};
 use checker::CounterChecker;
 use quorate::raft::{
     ChangeRefusal, CommitPropagation, Config, Member, MemberRole, MembershipChange, Role, WantedMember,
     WantedRole,
 };
-use quorate::replicated::{Event, Message, Outcome, Reason, Request, Settings, Ticket};
+use quorate::replicated::{Event, Message, Outcome, Reason, Request, Settings};
 use quorate::space::Heap;
-use quorate::{GroupId, Instant, NodeId, Replicated, Rng};
+use quorate::{Instant, NodeId, Replicated, Rng};
 use quorate_sim::explore::{ExploredWorkload, RequestKind};
 use quorate_sim::{At, Check, Leases, NodeView, SimRng, SubmitResult, WorkloadContext, ensure};
 use std::collections::BTreeMap;
@@ -86,7 +84,7 @@ quorate_sim::paths! {
 /// Clients that count, and an operator who changes the members at random.
 #[derive(Clone, Debug)]
 pub struct Operators {
-    base: Base<Ticket>,
+    base: Base,
     leases: Leases,
     is_explored: bool,
     /// A search uses pre-vote and check-quorum.
@@ -107,7 +105,7 @@ impl Operators {
     #[must_use]
     pub fn new(seed: u64, leases: Leases) -> Checked<Self> {
         Checked(Self {
-            base: Base::new(seed, 1, Path::NAMES),
+            base: Base::new(seed, Path::NAMES),
             leases,
             is_explored: false,
             has_pre_vote: false,
@@ -210,11 +208,11 @@ impl Operators {
 }
 
 impl ReplicatedClients<Machine> for Operators {
-    fn base(&self) -> &Base<Ticket> {
+    fn base(&self) -> &Base {
         &self.base
     }
 
-    fn base_mut(&mut self) -> &mut Base<Ticket> {
+    fn base_mut(&mut self) -> &mut Base {
         &mut self.base
     }
 
@@ -239,7 +237,7 @@ impl ReplicatedClients<Machine> for Operators {
 
     fn on_start(&mut self, nodes: &[NodeId]) {
         self.first_voters = self.choose_first_voters(nodes).to_vec();
-        self.base.groups[0].history = History::of(nodes).with_first_voters(&self.first_voters);
+        self.base.history = History::of(nodes).with_first_voters(&self.first_voters);
     }
 
     fn on_clients_start(&mut self, context: &mut Context) {
@@ -248,7 +246,7 @@ impl ReplicatedClients<Machine> for Operators {
         let configs: Vec<_> =
             self.base.nodes.iter().map(|&node| self.settings(node, &self.base.nodes).raft).collect();
         // A request may time out before the next one of its session can be applied.
-        self.base.groups[0].timing.start(&configs, &self.first_voters, Duration::from_secs(2));
+        self.base.timing.start(&configs, &self.first_voters, Duration::from_secs(2));
     }
 
     fn on_timer(&mut self, now: Instant, timer: u64, context: &mut Context) -> Check {
@@ -268,7 +266,7 @@ impl ReplicatedClients<Machine> for Operators {
         let rests = now.since(Instant::default()) > Duration::from_secs(8) && context.rng.below(50) == 0;
         let next =
             Duration::from_micros(1 + context.rng.below(if rests { 20_000_000 } else { longest_micros }));
-        self.base.groups[0].timing.on_transfer_requested(now);
+        self.base.timing.on_transfer_requested(now);
         context.set_timer(next, MEMBERS_TIMER);
         self.operate(context);
         Ok(())
@@ -296,7 +294,7 @@ impl ReplicatedClients<Machine> for Operators {
         let id = self.base.on_ended(at, ticket)?;
         match (self.changes.remove(&id), outcome) {
             (None, Outcome::Applied { reply: total, .. } | Outcome::Queried(total)) => {
-                self.counter.on_reply(GroupId::default(), id, total)?;
+                self.counter.on_reply(id, total)?;
             }
             (None, _) => self.counter.on_lost(id),
             (Some(change), Outcome::MembersChanged) => self.hit(match change {
@@ -311,14 +309,15 @@ impl ReplicatedClients<Machine> for Operators {
     }
 
     fn after_step(&mut self, at: At, machine: &Machine) -> Check {
-        let (status, Group { history, timing, .. }) = (machine.status(), &mut self.base.groups[0]);
-        history.catch_ups.after_step(at, machine, None)?;
+        let status = machine.status();
+        let Base { history, timing, nodes, .. } = &mut self.base;
+        history.catch_ups.after_step(at, machine)?;
         history.check_members(at, &status, machine.members(), machine.outdated_followers().next())?;
         if status.role == Role::Leader && history.leader() == Some(at.node) {
             let members = Configuration::of_members(machine.members());
             let is_stable =
                 !members.is_joint() && members == Configuration::of_members(&machine.applied_members());
-            let voters = self.base.nodes.iter().copied().filter(|node| members.has_voter(*node));
+            let voters = nodes.iter().copied().filter(|node| members.has_voter(*node));
             if is_stable {
                 timing.on_voters(at.now, status.term, voters.collect());
             } else if members.is_joint() {
@@ -348,7 +347,7 @@ impl ReplicatedClients<Machine> for Operators {
 
     fn check_liveness(&mut self, _: Instant, machines: &[(NodeId, &Machine)], _: &mut Context) -> Liveness {
         let ids: Vec<_> = machines.iter().map(|(id, _)| *id).collect();
-        if !self.base.groups[0].history.can_elect(&ids) {
+        if !self.base.history.can_elect(&ids) {
             return Ok(None);
         }
         let leaders: Vec<_> =
@@ -377,7 +376,7 @@ impl ReplicatedClients<Machine> for Operators {
     }
 
     fn view(&self, node: NodeId, machine: &Machine) -> NodeView {
-        self.base.groups[0]
+        self.base
             .history
             .view(node, &machine.status())
             .field(
@@ -392,7 +391,7 @@ impl ReplicatedClients<Machine> for Operators {
 impl Hash for Operators {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         let pending = self.base.tags.iter().map(|(ticket, tag)| (ticket, self.changes.get(tag).ok_or(tag)));
-        (&self.base.groups[0].history, &self.counter, Vec::from_iter(pending)).hash(hasher);
+        (&self.base.history, &self.counter, Vec::from_iter(pending)).hash(hasher);
     }
 }
 

@@ -4,7 +4,7 @@
 use crate::checks::replicated::{Base, Checked, Liveness, ReplicatedClients, random_elections, start_timers};
 use quorate::fixed_space;
 use quorate::raft::{Config, Role};
-use quorate::replicated::{Call, CallStatus, Message, Settings, Ticket};
+use quorate::replicated::{Call, CallStatus, Message, Settings};
 use quorate::space::Compact;
 use quorate::{EntryMeta, Index, Instant, NodeId, Replicated, Rng, State};
 use quorate_sim::{At, Check, NodeView, WorkloadContext, ensure};
@@ -71,7 +71,7 @@ struct Client {
 /// Clients that repeat their calls or give them up, and an attacker who repeats any earlier one.
 #[derive(Clone, Debug)]
 pub struct Clients {
-    base: Base<Ticket>,
+    base: Base,
     clients: [Client; CLIENTS],
     recorded: Vec<Call>,
     is_exhausted: bool,
@@ -83,7 +83,7 @@ impl Clients {
     pub fn new(seed: u64) -> Checked<Self> {
         let call = |client| Call { client: client as u64, number: 1, since: Index::default() };
         Checked(Self {
-            base: Base::new(seed, 1, Path::NAMES),
+            base: Base::new(seed, Path::NAMES),
             clients: std::array::from_fn(|client| Client { call: call(client), asks: None, is_done: false }),
             recorded: Vec::new(),
             is_exhausted: false,
@@ -121,11 +121,11 @@ impl Clients {
 }
 
 impl ReplicatedClients<Machine> for Clients {
-    fn base(&self) -> &Base<Ticket> {
+    fn base(&self) -> &Base {
         &self.base
     }
 
-    fn base_mut(&mut self) -> &mut Base<Ticket> {
+    fn base_mut(&mut self) -> &mut Base {
         &mut self.base
     }
 
@@ -148,7 +148,7 @@ impl ReplicatedClients<Machine> for Clients {
         }
         let pause = Duration::from_millis(1 + rng.below(80 << (self.base.seed % 4)));
         let any = rng.choose(&self.base.nodes);
-        let node = self.base.groups[0].history.leader().filter(|_| rng.below(8) > 0).unwrap_or(any);
+        let node = self.base.history.leader().filter(|_| rng.below(8) > 0).unwrap_or(any);
         client.call.number += u64::from(!self.base.is_healed && rng.below(8) == 0);
         client.asks = Some(node);
         self.recorded.push(client.call);
@@ -207,6 +207,6 @@ impl ReplicatedClients<Machine> for Clients {
     }
 
     fn view(&self, node: NodeId, machine: &Machine) -> NodeView {
-        self.base.groups[0].history.view(node, &machine.status()).parts("state", machine.application())
+        self.base.history.view(node, &machine.status()).parts("state", machine.application())
     }
 }

@@ -25,7 +25,6 @@ pub(crate) struct Observation {
     pub(crate) timeout: Duration,
     pub(crate) stall: Option<Stall>,
     pub(crate) is_transferring: bool,
-    pub(crate) is_quiescent: bool,
     /// On a leader: a sum that changes with each progress of a follower, and the longest round trip.
     pub(crate) followers: (u64, Duration),
 }
@@ -39,7 +38,6 @@ impl Observation {
             timeout: machine.election_timeout(),
             stall: machine.stall(),
             is_transferring: machine.is_transferring(),
-            is_quiescent: false,
             followers: Self::of_followers(machine.followers()),
         }
     }
@@ -108,8 +106,6 @@ pub(crate) struct TimingChecker {
     voters_term: Term,
     /// All nodes use pre-vote and check-quorum. Otherwise a faulty node may disturb the others.
     is_guarded: bool,
-    /// The time in which a quiescent follower misses the node of its leader, if the group can quiesce.
-    liveness_timeout: Option<Duration>,
     /// The last time at which a leader was asked to transfer its leadership.
     transfer_requested_at: Instant,
     health: Health,
@@ -134,11 +130,6 @@ impl TimingChecker {
         let mut availability = Availability::new(pause + OVERDUE * shortest);
         availability.on_health(&self.health);
         self.availability = self.is_guarded.then_some(availability);
-    }
-
-    /// The checks for a group that quiesces.
-    pub(crate) fn quiescing(liveness_timeout: Duration) -> Self {
-        Self { liveness_timeout: Some(liveness_timeout), ..Self::default() }
     }
 
     /// The leader of a term has these voters, and no change is pending.
@@ -199,8 +190,7 @@ impl TimingChecker {
             let node = &self.nodes[index];
             let is_settled = at.now.since(node.steady_since) >= STABLE;
             if status.leader == Some(at.node) && status.id != at.node && is_stable && is_settled {
-                let silence = self.liveness_timeout.unwrap_or_default() + self.round_trip();
-                let wait = silence + 2 * self.longest_stable_timeout(node) + SLACK;
+                let wait = self.round_trip() + 2 * self.longest_stable_timeout(node) + SLACK;
                 self.nodes[index].notices_by = Some(at.now.after(wait));
             }
         }
@@ -276,13 +266,11 @@ impl TimingChecker {
             node.has_synced(at.now) && at.now.since(node.synced_since) >= SLACK + self.round_trip();
         let (round_trip, sync) = (self.health.round_trip.min, self.health.sync.min * u64::from(has_synced));
         let least = Duration::from_micros((3 * round_trip + 2 * sync) * 99 / 100).min(node.longest);
-        // A group that quiesces measures only while it is awake.
-        let most = self.liveness_timeout.map_or(self.longest_stable_timeout(node), |_| node.longest);
+        let most = self.longest_stable_timeout(node);
         // A link that releases its frames delivers them faster than any other.
         let are_all_stable =
             || self.health.connected_since(&self.voters).is_some_and(|since| since.after(STABLE) <= at.now);
         let is_right = (seen.timeout <= most && (seen.timeout >= least || !are_all_stable()))
-            || seen.is_quiescent
             || at.now.since(node.steady_since) < SETTLED + 2 * self.round_trip()
             || !self.is_stable(at.now, &[at.node, leader], STABLE);
         ensure(is_right, "the election timeout follows the majority", || {
@@ -313,16 +301,13 @@ impl TimingChecker {
             });
         }
         let leads = self.leads(leader, seen.status.term);
-        // A follower that misses the message by which its leader quiesces wakes it with a pre-vote.
-        let is_needless =
-            is_stable && leads && self.voters.contains(&at.node) && self.liveness_timeout.is_none();
+        let is_needless = is_stable && leads && self.voters.contains(&at.node);
         ensure(!is_needless, "a follower keeps a healthy leader", || format!("{} leaves {leader}", at.node))
     }
 
     /// A leader with a healthy disk hands over only on request.
     fn check_transfer(&self, at: At) -> Check {
-        let is_requested =
-            at.now.since(self.transfer_requested_at) < STABLE || self.liveness_timeout.is_some();
+        let is_requested = at.now.since(self.transfer_requested_at) < STABLE;
         ensure(
             is_requested || !self.is_stable(at.now, &[at.node], STABLE),
             "a healthy leader does not hand over",
@@ -467,7 +452,7 @@ mod tests {
             last: applied,
         };
         let followers = (0, Duration::ZERO);
-        Observation { status, timeout, stall: None, is_transferring: false, is_quiescent: false, followers }
+        Observation { status, timeout, stall: None, is_transferring: false, followers }
     }
 
     fn violation(checker: &mut TimingChecker, millis: u64, seen: Observation) -> Option<&'static str> {

@@ -1,12 +1,12 @@
 //! Clients of one group whose states and outcomes are compared with a model of the application.
 
 use super::{
-    Base, Group, Liveness, Model, Reference, ReplicatedClients, random_elections, random_limits,
-    random_settings, repeat_timer, start_timers,
+    Base, Liveness, Model, Reference, ReplicatedClients, random_elections, random_limits, random_settings,
+    repeat_timer, start_timers,
 };
 use crate::checks::raft::Observation;
 use quorate::raft::{Config, Record};
-use quorate::replicated::{Event, Message, Outcome, Request, Settings, StampedOperation, Ticket};
+use quorate::replicated::{Event, Message, Outcome, Request, Settings, StampedOperation};
 use quorate::space::Heap;
 use quorate::{Application, Instant, NodeId, Replicated, Rng};
 use quorate_sim::{At, Check, NodeView, SubmitResult, WorkloadContext};
@@ -94,13 +94,13 @@ pub(crate) trait ModelledClients<const REPLIES: usize> {
 /// The nodes, as the checks and the clients know them.
 #[derive(Debug)]
 pub(crate) struct Replicas<A: Application, M, const REPLIES: usize> {
-    pub(crate) base: Base<Ticket>,
+    pub(crate) base: Base,
     pub(crate) reference: Reference<A, M, 10, REPLIES>,
 }
 
 impl<A: Comparable, M: Model<A>, const REPLIES: usize> Replicas<A, M, REPLIES> {
     pub(crate) fn new(seed: u64, model: M, paths: &'static [&'static str]) -> Self {
-        Self { base: Base::new(seed, 1, paths), reference: Reference::new(model) }
+        Self { base: Base::new(seed, paths), reference: Reference::new(model) }
     }
 
     /// Transfers the leadership to a random node, more often than a lease lasts, until the faults stop.
@@ -109,8 +109,8 @@ impl<A: Comparable, M: Model<A>, const REPLIES: usize> Replicas<A, M, REPLIES> {
             return;
         }
         let (to, pause_micros) = (context.rng.choose(&self.base.healthy), context.rng.below(1_500_000));
-        if let Some(leader) = self.base.groups[0].history.leader() {
-            self.base.groups[0].timing.on_transfer_requested(now);
+        if let Some(leader) = self.base.history.leader() {
+            self.base.timing.on_transfer_requested(now);
             context.call(leader, move |machine, now| _ = machine.transfer_leadership(now, to));
         }
         context.set_timer(Duration::from_micros(pause_micros), TRANSFER_TIMER);
@@ -131,11 +131,11 @@ where
 {
     const LIVENESS_TIMEOUT: Duration = <C as ModelledClients<REPLIES>>::LIVENESS_TIMEOUT;
 
-    fn base(&self) -> &Base<Ticket> {
+    fn base(&self) -> &Base {
         &self.replicas().base
     }
 
-    fn base_mut(&mut self) -> &mut Base<Ticket> {
+    fn base_mut(&mut self) -> &mut Base {
         &mut self.replicas_mut().base
     }
 
@@ -157,7 +157,7 @@ where
         }
         let nodes = self.base().nodes.clone();
         let configs: Vec<_> = nodes.iter().map(|&node| self.settings(node, &nodes).raft).collect();
-        self.base_mut().groups[0].timing.start(&configs, &nodes, C::LONGEST_PAUSE);
+        self.base_mut().timing.start(&configs, &nodes, C::LONGEST_PAUSE);
     }
 
     fn on_timer(&mut self, now: Instant, timer: u64, context: &mut Context<A, REPLIES>) -> Check {
@@ -212,7 +212,7 @@ where
 
     fn after_step(&mut self, at: At, machine: &Node<A, REPLIES>) -> Check {
         let Replicas { base, reference } = self.replicas_mut();
-        let Group { history, timing, .. } = &mut base.groups[0];
+        let Base { history, timing, .. } = base;
         timing.on_writes(at.now, machine.applied().get());
         timing.after_step(at, Observation::of(machine))?;
         reference.after_step(at, machine, history)
@@ -236,7 +236,7 @@ where
     }
 
     fn view(&self, node: NodeId, machine: &Node<A, REPLIES>) -> NodeView {
-        self.base().groups[0].history.view(node, &machine.status()).parts("state", machine.application())
+        self.base().history.view(node, &machine.status()).parts("state", machine.application())
     }
 
     fn actors(&self) -> Vec<(String, String)> {

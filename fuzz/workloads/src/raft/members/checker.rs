@@ -2,15 +2,14 @@
 //! that another client received before the request. For a counter that only grows, these two conditions are
 //! enough.
 
-use quorate::GroupId;
 use quorate_sim::{Check, ensure};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The requests to one counter, and their replies.
 #[derive(Clone, Debug, Default, Hash)]
-pub(crate) struct CounterChecker {
+pub(super) struct CounterChecker {
     /// The number of requested increments.
-    pub(crate) additions: u64,
+    additions: u64,
     /// The replies to increments. No two are equal.
     replied: BTreeSet<u64>,
     /// The highest reply.
@@ -20,39 +19,34 @@ pub(crate) struct CounterChecker {
 }
 
 impl CounterChecker {
-    pub(crate) fn on_request(&mut self, id: u64, adds: bool) {
+    pub(super) fn on_request(&mut self, id: u64, adds: bool) {
         self.additions += u64::from(adds);
         self.pending.insert(id, (adds, self.highest_reported));
     }
 
     /// The request gets no reply.
-    pub(crate) fn on_lost(&mut self, id: u64) {
+    pub(super) fn on_lost(&mut self, id: u64) {
         self.pending.remove(&id);
     }
 
-    /// The increment is known to have no effect.
-    pub(crate) fn on_refused(&mut self, id: u64) {
-        self.additions -= u64::from(self.pending.remove(&id).is_some());
-    }
-
     /// A client receives a total.
-    pub(crate) fn on_reply(&mut self, group: GroupId, id: u64, total: u64) -> Check {
+    pub(super) fn on_reply(&mut self, id: u64, total: u64) -> Check {
         let Some((adds, known)) = self.pending.remove(&id) else { return Ok(()) };
         ensure(total <= self.additions, "an increment needs a request", || {
-            format!("{group} is at {total} after {} requests for an increment", self.additions)
+            format!("the counter is at {total} after {} requests for an increment", self.additions)
         })?;
         ensure(total >= known + u64::from(adds), "a reply is not older than an earlier one", || {
-            format!("{group} replies {total} to #{id}, after an earlier reply of {known}")
+            format!("the counter replies {total} to #{id}, after an earlier reply of {known}")
         })?;
         ensure(!adds || self.replied.insert(total), "an increment counts once", || {
-            format!("{group} replies {total} to two increments")
+            format!("the counter replies {total} to two increments")
         })?;
         self.highest_reported = self.highest_reported.max(total);
         Ok(())
     }
 
     /// The lowest correct value of the counter.
-    pub(crate) fn min_total(&self) -> u64 {
+    pub(super) fn min_total(&self) -> u64 {
         self.highest_reported.max(self.replied.len() as u64)
     }
 }
