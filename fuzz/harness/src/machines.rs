@@ -25,7 +25,7 @@ const MAX_MESSAGES: usize = 32;
 pub fn run(bytes: &[u8]) {
     let mut tape = Tape::new(bytes);
     let _ = match tape.below(10) {
-        0 => run_nodes::<Cluster<cluster::OneGroup>>(tape),
+        0 => run_nodes::<Cluster<cluster::ReplicatedChain>>(tape),
         1 => run_nodes::<protocols::Register>(tape),
         2 => run_nodes::<protocols::PaxosLog>(tape),
         3 => run_nodes::<swim::Machine>(tape),

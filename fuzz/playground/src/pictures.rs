@@ -200,7 +200,7 @@ fn two_requests() -> Drawing {
 fn healing() -> Drawing {
     let mut drawing = Drawing::new("A node without its data gets a new ID", NODES)
         .worded(|label| format!("{}\n{}", first_word(label), label.split_once(", ").unwrap_or_default().1));
-    let mut run = settled::<Cluster<cluster::OneGroup>, _>(cluster::Site::scripted(), 2);
+    let mut run = settled::<Cluster<cluster::ReplicatedChain>, _>(cluster::Site::scripted(), 2);
     drawing.panel(run.events(), &[], "Each member has an ID.");
     run.ask(NodeId::new(3), "empty-its-disk");
     until(&mut run, "n3", "empty");

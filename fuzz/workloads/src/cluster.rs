@@ -24,7 +24,7 @@ mod service;
 mod workload;
 
 pub(crate) use application::vary_snapshots;
-pub use application::{Chain, Group, Link, OneGroup, Shape};
+pub use application::{Chain, Link, ReplicatedChain};
 pub use path::Path;
 pub use search::search;
 pub use workload::Site;

@@ -60,7 +60,7 @@ pub const MACHINES: &[SimulatedMachine] = &[
         run.workload(saga::Clients::new)
     }),
     SimulatedMachine::new("cluster", "A cluster whose operator is a fault", |run| {
-        run.workload(cluster::Site::<cluster::OneGroup>::new)
+        run.workload(cluster::Site::new)
     })
     .prepared(Simulation::for_operator)
     .explored(cluster::search),

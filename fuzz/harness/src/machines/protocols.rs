@@ -7,7 +7,7 @@ use quorate::codec::decode;
 use quorate::paxos::{Change, MultiPaxos, Registers, register};
 use quorate::space::Heap;
 use quorate::{ClusterConfig, DurableMachine, NodeId, TxId, election, mutex, replicated, swim, three_phase};
-use quorate_workloads::cluster::{Link, OneGroup};
+use quorate_workloads::cluster::{Link, ReplicatedChain};
 use quorate_workloads::{self as workloads, counters};
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ fn address(id: NodeId) -> &'static str {
     ["a:1", "b:1", "c:1"][id.get() as usize - 1]
 }
 
-impl Protocol for Cluster<OneGroup> {
+impl Protocol for Cluster<ReplicatedChain> {
     fn settings(id: NodeId) -> Self::Settings {
         let nodes = NODES.map(|id| (id, address(id).to_owned())).into();
         let machine = replicated::Settings { snapshot_entries: 4, ..replicated::Settings::new(id, &NODES) };

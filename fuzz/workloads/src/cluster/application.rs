@@ -1,23 +1,18 @@
-//! The machine inside the cluster: one group or several, each with a chain of hashes.
+//! The machine inside the cluster: a replicated chain of hashes.
 
 use crate::views;
-use quorate::cluster::Configure;
+use quorate::cluster::Cluster;
 use quorate::codec::{self, BufferFull, Malformed, Sink};
 use quorate::space::Heap;
-use quorate::{
-    Application, EntryMeta, GroupId, HostedMachine, Index, NodeId, Replicated, Rng, Space, Timestamp,
-    replicated,
-};
+use quorate::{Application, EntryMeta, Index, NodeId, Replicated, Rng, Space, Timestamp, replicated};
 use quorate_sim::{NodeView, SimRng};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
-/// A group with these capacities.
-pub type Group<S> = Replicated<Chain, S, 16, 8>;
-/// A machine with one group.
-pub type OneGroup = Group<Heap<20, 64, 64>>;
-pub(super) type GroupEvent = replicated::Event<Chain>;
-type GroupRequest = replicated::Request<Chain>;
+/// The machine of each node.
+pub type ReplicatedChain = Replicated<Chain, ChainSpace, 16, 8>;
+pub(super) type ChainSpace = Heap<20, 64, 64>;
+pub(super) type Node = Cluster<ReplicatedChain>;
 
 /// The state after a command.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,52 +69,15 @@ impl Application for Chain {
     }
 }
 
-/// A machine inside the cluster.
-pub trait Shape: HostedMachine<Settings: Configure> + 'static {
-    /// The capacities of each group.
-    type Space: Space;
-
-    /// Draws the number of groups, and settings that the cluster adapts to each node.
-    fn draw(rng: &mut SimRng) -> (u64, Self::Settings);
-
-    /// A request to a group.
-    fn to_group(group: GroupId, request: GroupRequest) -> Self::Request;
-
-    /// The group of an event, and the event of that group.
-    fn split(event: Self::Event<'_>) -> (GroupId, GroupEvent);
-
-    /// The replicas of all groups.
-    fn replicas(&self) -> impl Iterator<Item = &Group<Self::Space>>;
-
-    /// What a report shows of it.
-    fn view(&self) -> NodeView;
+/// Draws settings, which the cluster adapts to each node.
+pub(super) fn draw_settings(rng: &mut SimRng) -> replicated::Settings<ChainSpace> {
+    let settings = replicated::Settings::new(NodeId::new(1), &[NodeId::new(1)]);
+    let settings = replicated::Settings { snapshot_entries: rng.choose(&[8, 32]), ..settings };
+    vary_snapshots(settings, &mut Rng::new(rng.below(u64::MAX)))
 }
 
-impl<S: Space> Shape for Group<S> {
-    type Space = S;
-
-    fn draw(rng: &mut SimRng) -> (u64, Self::Settings) {
-        let settings = replicated::Settings::new(NodeId::new(1), &[NodeId::new(1)]);
-        let settings = replicated::Settings { snapshot_entries: rng.choose(&[8, 32]), ..settings };
-        (1, vary_snapshots(settings, &mut Rng::new(rng.below(u64::MAX))))
-    }
-
-    fn to_group(_: GroupId, request: GroupRequest) -> Self::Request {
-        request
-    }
-
-    fn split(event: Self::Event<'_>) -> (GroupId, GroupEvent) {
-        (GroupId::default(), event)
-    }
-
-    fn replicas(&self) -> impl Iterator<Item = &Self> {
-        std::iter::once(self)
-    }
-
-    fn view(&self) -> NodeView {
-        let Chain { last, .. } = self.application();
-        views::raft(&self.status()).field("commands", &last.count)
-    }
+pub(super) fn view(replica: &ReplicatedChain) -> NodeView {
+    views::raft(&replica.status()).field("commands", &replica.application().last.count)
 }
 
 /// Some runs keep entries before their snapshots, and some write a snapshot for followers only when one needs

@@ -1,6 +1,5 @@
 //! Checks what a node reports of itself, and acts on it as its driver would.
 
-use super::application::Shape;
 use super::host::{Heard, Host, RESTART_STEPS};
 use super::operator::LATEST_VERSION;
 use super::past::OTHER_CLUSTER;
@@ -13,7 +12,7 @@ use quorate::{ClusterId, NodeId};
 use quorate_sim::{At, Check, Disk, ensure, node_index};
 use std::time::Duration;
 
-impl<M: Shape> Site<M> {
+impl Site {
     pub(super) fn on_status(&mut self, at: At, status: &Status) -> Check {
         let Host { process, directory, .. } = &mut self.hosts[node_index(at.node)];
         for node in &status.nodes {
@@ -89,7 +88,7 @@ impl<M: Shape> Site<M> {
     }
 
     /// Acts like a driver, and checks that the node has a reason to stop.
-    pub(super) fn on_stopped(&mut self, at: At, stop: Stop, context: &mut Context<M>) -> Check {
+    pub(super) fn on_stopped(&mut self, at: At, stop: Stop, context: &mut Context) -> Check {
         context.restart(at.node, Duration::from_millis(1));
         let has_visitors = self.hosts.iter().any(|host| host.directory.is_foreign) || !self.lists.is_empty();
         let host = &mut self.hosts[node_index(at.node)];
@@ -140,7 +139,7 @@ impl<M: Shape> Site<M> {
     }
 
     /// Checks that a node may give up its directory, and get this file.
-    pub(super) fn on_restart(&mut self, at: At, file: IdentityFile, context: &mut Context<M>) -> Check {
+    pub(super) fn on_restart(&mut self, at: At, file: IdentityFile, context: &mut Context) -> Check {
         let is_copy = |host: &Host| host.own_config.is_some() && host.directory.cluster() == self.cluster;
         if self.hosts[node_index(at.node)].directory.is_foreign && self.hosts.iter().any(is_copy) {
             // Its ID may be from the other copies.
@@ -196,7 +195,7 @@ impl<M: Shape> Site<M> {
         }
     }
 
-    fn on_id_given(&mut self, at: At, identity: &Identity, context: &mut Context<M>) -> Check {
+    fn on_id_given(&mut self, at: At, identity: &Identity, context: &mut Context) -> Check {
         // A new node cannot tell a copy from an original that it has never met.
         self.dismiss_visitors(context);
         if self.cluster.is_none() && self.healed_at.is_none() {

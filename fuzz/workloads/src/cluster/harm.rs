@@ -1,7 +1,7 @@
 //! Checks that a healthy member keeps its data, its vote and its place, unless the operator has asked
 //! otherwise.
 
-use super::application::Shape;
+use super::application::ReplicatedChain;
 use super::host::Host;
 use super::workload::Site;
 use quorate::cluster::{Command, NodeState, Proposal, Removal, Role, Status};
@@ -17,7 +17,7 @@ pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// A status may be this much later than the look at the peers that it shows.
 const STATUS_DELAY: Duration = Duration::from_millis(600);
 
-/// What the operator has asked for, and what the tables and the groups have shown so far.
+/// What the operator has asked for, and what the tables and the replicas have shown so far.
 #[derive(Debug, Default)]
 pub(super) struct Roster {
     /// IDs that the operator wants removed, and those that it wants without a vote.
@@ -30,16 +30,16 @@ pub(super) struct Roster {
     /// The IDs that each one was to replace.
     replaces: BTreeMap<NodeId, BTreeSet<NodeId>>,
     pub(super) removed: BTreeMap<NodeId, Removal>,
-    /// Voters that a table has shown as gone from all groups, or has forgotten.
+    /// Voters that a table has shown as gone from both groups, or has forgotten.
     gone: BTreeSet<NodeId>,
     /// IDs that a table has shown without their data.
     joining: BTreeSet<NodeId>,
-    /// IDs whose replicas have each been a member of its group.
+    /// IDs whose replica has listed them as a member.
     ready: BTreeSet<NodeId>,
     /// The latest entry at each index of the table's log.
     entries: BTreeMap<Index, (Term, Vec<Threat>)>,
-    /// The latest members that a replica has applied, for each group.
-    pub(super) groups: BTreeMap<usize, (Index, Vec<Member>)>,
+    /// The latest members that a replica has applied.
+    pub(super) members: (Index, Vec<Member>),
 }
 
 /// A proposal that would remove a member, and what speaks against that when the leader appends it.
@@ -54,7 +54,7 @@ pub(super) fn votes(member: &&Member) -> bool {
     member.role.is_member() && member.role != MemberRole::Learner
 }
 
-impl<M: Shape> Site<M> {
+impl Site {
     /// Follows the table's group by a message that a host sends.
     pub(super) fn on_table_message(&mut self, at: At, message: &Message<'_, StampedOperation<Proposal>>) {
         match message {
@@ -171,7 +171,7 @@ impl<M: Shape> Site<M> {
             self.ensure_within_limit(
                 !is_new || self.roster.ready.contains(&row.id),
                 "a node gets its role only with all data",
-                || format!("{} has not loaded all groups", row.id),
+                || format!("{} has not loaded the state", row.id),
             )?;
             let roster = &mut self.roster;
             roster.joining.extend(row.joining.map(|_| row.id));
@@ -202,41 +202,35 @@ impl<M: Shape> Site<M> {
         Ok(())
     }
 
-    /// Notes a node that has the data of all groups.
-    pub(super) fn note_readiness(&mut self, id: NodeId, machine: &M) {
-        let is_member = |members: &[Member]| members.iter().any(|it| it.id == id && it.role.is_member());
-        self.roster
-            .ready
-            .extend(machine.replicas().all(|replica| is_member(replica.members())).then_some(id));
+    /// Notes a node that has the application's data.
+    pub(super) fn note_readiness(&mut self, id: NodeId, replica: &ReplicatedChain) {
+        let is_member = replica.members().iter().any(|it| it.id == id && it.role.is_member());
+        self.roster.ready.extend(is_member.then_some(id));
     }
 
-    /// Checks the members of the replicas on a host.
-    pub(super) fn check_groups(&mut self, at: At, machine: &M) -> Check {
-        for (group, replica) in machine.replicas().enumerate() {
-            let Roster { voters, demoted, removed, gone, groups, .. } = &mut self.roster;
-            let (applied, members) = groups.entry(group).or_default();
-            if replica.applied() > *applied {
-                (*applied, *members) = (replica.applied(), replica.applied_members().to_vec());
-            }
-            let is_wrong = |member: &&Member| match member.role {
-                MemberRole::Incoming => !voters.contains(&member.id),
-                MemberRole::Outgoing => !removed.contains_key(&member.id),
-                MemberRole::Demoting => !demoted.contains(&member.id),
-                _ => false,
-            };
-            let wrong = replica.members().iter().find(is_wrong);
-            let needed = members.iter().filter(votes).find(|member| gone.contains(&member.id)).copied();
-            self.ensure_within_limit(
-                wrong.is_none(),
-                "a vote is given and taken only as the table says",
-                || format!("host {} has {wrong:?} in group {group}", at.node),
-            )?;
-            self.ensure_within_limit(
-                needed.is_none(),
-                "a node is cut off only after it has left all groups",
-                || format!("group {group} has {needed:?}"),
-            )?;
+    /// Checks the members of the replica on a host.
+    pub(super) fn check_members(&mut self, at: At, replica: &ReplicatedChain) -> Check {
+        let Roster { voters, demoted, removed, gone, members: (applied, members), .. } = &mut self.roster;
+        if replica.applied() > *applied {
+            (*applied, *members) = (replica.applied(), replica.applied_members().to_vec());
         }
-        Ok(())
+        let is_wrong = |member: &&Member| match member.role {
+            MemberRole::Incoming => !voters.contains(&member.id),
+            MemberRole::Outgoing => !removed.contains_key(&member.id),
+            MemberRole::Demoting => !demoted.contains(&member.id),
+            _ => false,
+        };
+        let wrong = replica.members().iter().find(is_wrong);
+        let needed = members.iter().filter(votes).find(|member| gone.contains(&member.id)).copied();
+        self.ensure_within_limit(
+            wrong.is_none(),
+            "a vote is given and taken only as the table says",
+            || format!("host {} has {wrong:?}", at.node),
+        )?;
+        self.ensure_within_limit(
+            needed.is_none(),
+            "a node is cut off only after it has lost its vote",
+            || format!("the members include {needed:?}"),
+        )
     }
 }

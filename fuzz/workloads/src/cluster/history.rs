@@ -1,6 +1,6 @@
-//! Checks that each group has one history of commands, and that its clients see that one.
+//! Checks that the cluster has one history of commands, and that its clients see that one.
 
-use super::application::{GroupEvent, Link, Shape};
+use super::application::{Chain, Link};
 use super::host::Skew;
 use super::scenario::Scenario;
 use super::workload::{Context, Site};
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 /// Replicas compare their states after every so many commands.
 const DIGEST_INTERVAL: u64 = 4;
 
-/// The history of a group.
+/// The history of the commands.
 #[derive(Debug, Default)]
 pub(super) struct History {
     /// The commands that any replica has applied, each with the link after it, by their count.
@@ -23,9 +23,9 @@ pub(super) struct History {
     pub(super) acknowledged: Link,
 }
 
-impl<M: Shape> Site<M> {
+impl Site {
     /// No two wrong hashes are equal, so a majority that agrees is right.
-    fn report_digest(&mut self, node: NodeId, group: GroupId, link: Link, context: &mut Context<M>) {
+    fn report_digest(&mut self, node: NodeId, link: Link, context: &mut Context) {
         let miscomputes = std::mem::take(&mut self.host(node).process.miscomputes);
         let skew = if let Scenario::WrongStates(_, skews) = &self.scenario {
             skews.get(&node).copied()
@@ -37,30 +37,26 @@ impl<M: Shape> Site<M> {
         let mut hash = |is_wrong| Some(if is_wrong { context.rng.next_u64() } else { link.hash });
         let state = hash(matches!(skew, Some(Skew::State | Skew::Both)));
         let replies = hash(matches!(skew, Some(Skew::Replies | Skew::Both)));
-        let digest = Digest { group, index: link.index, scheme: 0, state, replies };
+        let digest = Digest { group: GroupId::default(), index: link.index, scheme: 0, state, replies };
         context.submit(node, 0, Request::Fact(Fact::Digest(digest)));
     }
 
-    pub(super) fn on_group_event(
+    pub(super) fn on_machine_event(
         &mut self,
         at: At,
-        group: GroupId,
-        event: GroupEvent,
-        context: &mut Context<M>,
+        event: replicated::Event<Chain>,
+        context: &mut Context,
     ) -> Check {
-        let history = &mut self.chains[group.get() as usize];
+        let history = &mut self.history;
         match event {
             replicated::Event::Notification((number, link)) => {
                 let (first_number, first) = *history.links.entry(link.count).or_insert((number, link));
                 let count = *history.counts.entry(number).or_insert(link.count);
                 if link.count.is_multiple_of(DIGEST_INTERVAL) {
-                    self.report_digest(at.node, group, link, context);
+                    self.report_digest(at.node, link, context);
                 }
                 let detail = || {
-                    format!(
-                        "host {} has {link:?} in {group} after command {number}, another one had {first:?}",
-                        at.node
-                    )
+                    format!("host {} has {link:?} after command {number}, another one had {first:?}", at.node)
                 };
                 self.ensure_within_limit(
                     (first_number, first.index) == (number, link.index),
@@ -82,7 +78,7 @@ impl<M: Shape> Site<M> {
                 self.ensure_within_limit(
                     is_applied && link.count >= seen.count,
                     "reads are linearizable",
-                    || format!("host {} reads {link:?} in {group}, after {seen:?}", at.node),
+                    || format!("host {} reads {link:?}, after {seen:?}", at.node),
                 )
             }
             replicated::Event::RequestCompleted {
@@ -92,12 +88,14 @@ impl<M: Shape> Site<M> {
                 if link.count > history.acknowledged.count {
                     history.acknowledged = link;
                 }
-                self.host(at.node).served.insert(group);
-                self.services.get_mut(group.get() as usize).into_iter().for_each(|it| it.on_write(at.now));
+                self.host(at.node).has_served = true;
+                if let Some(service) = &mut self.service {
+                    service.on_write(at.now);
+                }
                 self.ensure_within_limit(
                     link.count > seen.count && link.index > seen.index,
                     "replies are linearizable, and their tokens rise",
-                    || format!("host {} acknowledges {link:?} in {group}, after {seen:?}", at.node),
+                    || format!("host {} acknowledges {link:?}, after {seen:?}", at.node),
                 )
             }
             _ => Ok(()),

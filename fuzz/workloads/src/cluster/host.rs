@@ -30,8 +30,8 @@ pub(super) struct Directory {
     pub(super) is_given_up: bool,
     /// It belongs to another cluster, or is a copy that runs apart from the history of this one.
     pub(super) is_foreign: bool,
-    /// The last entry and the members at the end of the log of each group, durable or not.
-    pub(super) logs: BTreeMap<usize, (Index, Vec<Member>)>,
+    /// The last entry and the members at the end of the log, durable or not.
+    pub(super) log: (Index, Vec<Member>),
 }
 
 impl Directory {
@@ -89,9 +89,9 @@ pub(super) struct Process {
     pub(super) is_member: bool,
     /// It has followed a leader of the table.
     pub(super) has_had_leader: bool,
-    /// The time since which its first group has had no leader.
+    /// The time since which it has known no leader.
     pub(super) leaderless_since: Option<Instant>,
-    /// The commit index of that group; the same with the term while it is behind its leader, and since when.
+    /// Its commit index; the same with the term while it is behind its leader, and since when.
     pub(super) commit: Index,
     pub(super) lag: Option<((Term, Index), Instant)>,
     pub(super) is_incarnation_durable: bool,
@@ -159,8 +159,8 @@ pub(super) struct Host {
     pub(super) backup: Option<(Directory, Disk)>,
     /// The real directory, while its volume is not mounted.
     pub(super) unmounted: Option<(Directory, Disk)>,
-    /// The groups that have answered a command of this host since the faults ended.
-    pub(super) served: BTreeSet<quorate::GroupId>,
+    /// The cluster has answered a command of this host since the faults ended.
+    pub(super) has_served: bool,
 }
 
 impl Host {
@@ -190,7 +190,7 @@ impl Host {
             mishap: None,
             backup: None,
             unmounted: None,
-            served: BTreeSet::new(),
+            has_served: false,
         }
     }
 

@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 /// A cautious count of the voters. It holds for each group, and for each configuration that may still come.
 #[derive(Debug, Default)]
 pub(super) struct Limit {
-    /// IDs that have had a vote in all groups.
+    /// IDs that have had a vote in both groups.
     voters: BTreeSet<NodeId>,
     /// IDs that may lose their vote.
     leaving: BTreeSet<NodeId>,
     /// IDs whose data are gone.
     lost: BTreeSet<NodeId>,
-    /// IDs that have left all groups.
+    /// IDs that have left both groups.
     removed: BTreeSet<NodeId>,
     pub(super) is_exceeded: bool,
     /// An old copy was put back that some peers cannot notice.
@@ -31,9 +31,8 @@ impl Limit {
     pub(super) fn on_status(&mut self, status: &Status) {
         for node in &status.nodes {
             let id = node.row.id;
-            let is_settled = node.settled_groups as u64 == status.groups;
             match node.state {
-                NodeState::Active if node.row.role == Role::Voter && is_settled => _ = self.voters.insert(id),
+                NodeState::Active if node.row.role == Role::Voter => _ = self.voters.insert(id),
                 NodeState::Active | NodeState::Joining => {}
                 NodeState::Leaving => _ = self.leaving.insert(id),
                 NodeState::Removed => _ = self.removed.insert(id),
@@ -70,7 +69,7 @@ impl Limit {
         self.removed.contains(&id)
     }
 
-    /// Returns true if no other voter is sure to have a vote in all groups.
+    /// Returns true if no other voter is sure to have a vote in both groups.
     pub(super) fn may_be_only_voter(&self, id: NodeId) -> bool {
         self.voters
             .iter()

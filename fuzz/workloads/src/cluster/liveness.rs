@@ -1,24 +1,24 @@
 //! The end of a run: each change of the members is complete, and each host has its role and serves commands.
 
-use super::application::Shape;
+use super::application::Node;
 use super::host::Host;
 use super::path::Path;
 use super::workload::{Context, Site};
-use quorate::cluster::{Cluster, NodeState, Operation, Problem, Request, Role, Start, Status};
+use quorate::NodeId;
+use quorate::cluster::{NodeState, Operation, Problem, Request, Role, Start, Status};
 use quorate::raft::MemberRole;
-use quorate::{GroupId, NodeId};
 use quorate_sim::{node_id, node_index};
 use std::time::Duration;
 
 /// The time after which a problem ends a run that is beyond the limit.
 const REPORT_AFTER: Duration = Duration::from_secs(8);
 
-impl<M: Shape> Site<M> {
+impl Site {
     /// What the cluster has not achieved, `waited` after the end of the faults.
-    pub(super) fn missing(&mut self, waited: Duration, machines: &[(NodeId, &Cluster<M>)]) -> Option<String> {
+    pub(super) fn missing(&mut self, waited: Duration, machines: &[(NodeId, &Node)]) -> Option<String> {
         let missing = if self.is_fixed { self.unserved() } else { self.unsettled(machines) }?;
         let is_reported = machines.iter().any(|(_, machine)| !machine.status().problems.is_empty());
-        // An old copy that nobody notices can undo a removal. Its group then waits for a node that is gone.
+        // An old copy that nobody notices can undo a removal. The cluster then waits for a node that is gone.
         let addresses = self.addresses();
         let mut rows = machines.iter().flat_map(|(_, machine)| &machine.status().nodes);
         let awaits_removed = self.limit.has_unnoticed_copy
@@ -33,26 +33,25 @@ impl<M: Shape> Site<M> {
             let rows = status.nodes.iter().filter(|node| node.state != NodeState::Removed);
             let rows: Vec<_> =
                 rows.map(|node| (node.row.id.get(), &node.row.node.address, node.state)).collect();
-            let replicas = machine.machine().into_iter().flat_map(M::replicas);
-            let replicas: Vec<_> = replicas.map(|replica| (replica.status(), replica.members())).collect();
+            let replica = machine.machine().map(|replica| (replica.status(), replica.members()));
             let (address, Status { member, admitted, problems, .. }) =
                 (&self.hosts[node_index(*node)].config.node.address, status);
             format!(
                 "\n    host {node} at {address}: {member:?} admits {admitted:?}, {problems:?}, \
-                 {rows:?}, {replicas:?}"
+                 {rows:?}, {replica:?}"
             )
         });
         Some(format!("{missing}, with {:?}{}", self.limit, states.collect::<String>()))
     }
 
-    /// With fixed members, each host serves all groups or has stopped after a loss.
+    /// With fixed members, each host serves or has stopped after a loss.
     fn unserved(&self) -> Option<String> {
-        let is_waiting = |host: &Host| host.should_run() && host.served.len() < self.chains.len();
+        let is_waiting = |host: &Host| host.should_run() && !host.has_served;
         let index = self.hosts.iter().position(is_waiting)?;
-        Some(format!("host {} does not serve all groups", node_id(index)))
+        Some(format!("host {} does not serve", node_id(index)))
     }
 
-    fn unsettled(&self, machines: &[(NodeId, &Cluster<M>)]) -> Option<String> {
+    fn unsettled(&self, machines: &[(NodeId, &Node)]) -> Option<String> {
         let mut members = Vec::new();
         for (index, host) in self.hosts.iter().enumerate().filter(|(_, host)| host.is_in_use) {
             let node = node_id(index);
@@ -78,23 +77,17 @@ impl<M: Shape> Site<M> {
                 return Some(format!("host {node} is a {role:?} instead of a {:?}", host.role));
             }
             let role = if role == Role::Voter { MemberRole::Voter } else { MemberRole::Learner };
-            let mut replicas = machine.machine().into_iter().flat_map(M::replicas);
-            if !replicas
-                .all(|replica| replica.members().iter().any(|member| (member.id, member.role) == (*id, role)))
-            {
-                return Some(format!("host {node} is not a {role:?} in all groups"));
+            if !machine.machine().is_none_or(|replica| {
+                replica.members().iter().any(|member| (member.id, member.role) == (*id, role))
+            }) {
+                return Some(format!("host {node} is not a {role:?}"));
             }
             let voters = rows.iter().filter(|node| node.row.role == Role::Voter);
             let best = voters.clone().map(|node| node.row.leadership).max();
             let is_wanted = |leader| {
                 voters.clone().any(|node| Some(node.row.id) == leader && Some(node.row.leadership) == best)
             };
-            if !machine
-                .machine()
-                .into_iter()
-                .flat_map(M::replicas)
-                .all(|replica| is_wanted(replica.status().leader))
-            {
+            if !machine.machine().is_none_or(|replica| is_wanted(replica.status().leader)) {
                 return Some(format!("host {node} does not follow a leader that is wanted most"));
             }
             if !status.problems.is_empty() {
@@ -103,22 +96,22 @@ impl<M: Shape> Site<M> {
             if !host.process.operations.is_empty() {
                 return Some(format!("host {node} has not completed an operation"));
             }
-            if host.served.len() < self.chains.len() || status.version > host.config.node.version {
-                return Some(format!("host {node} does not serve all groups"));
+            if !host.has_served || status.version > host.config.node.version {
+                return Some(format!("host {node} does not serve"));
             }
         }
         None
     }
 
     /// Restarts a node in quarantine, and causes the comparisons that end the other differences.
-    fn end_differences(&mut self, node: NodeId, status: &Status, is_copying: bool, context: &mut Context<M>) {
+    fn end_differences(&mut self, node: NodeId, status: &Status, is_copying: bool, context: &mut Context) {
         for problem in &status.problems {
             match *problem {
                 Problem::Quarantined { .. } => context.restart(node, Duration::ZERO),
                 // Further commands could overtake each snapshot transfer, if the log is tiny.
                 Problem::Differs { .. } if is_copying => {}
-                Problem::Differs { group, .. } | Problem::Disputed { group, .. } => {
-                    self.submit_command(node, group, context);
+                Problem::Differs { .. } | Problem::Disputed { .. } => {
+                    self.submit_command(node, context);
                 }
                 _ => {}
             }
@@ -137,8 +130,8 @@ impl<M: Shape> Site<M> {
     }
 
     /// Does what only an operator can do: tells an empty host at a new address to join, and removes the
-    /// members at addresses that no host has any more. Also sends a command through each host to each group.
-    pub(super) fn tidy(&mut self, machines: &[(NodeId, &Cluster<M>)], context: &mut Context<M>) {
+    /// members at addresses that no host has any more. Also sends a command through each host.
+    pub(super) fn tidy(&mut self, machines: &[(NodeId, &Node)], context: &mut Context) {
         self.attend(context);
         let mut problems = machines.iter().flat_map(|(_, machine)| &machine.status().problems);
         let is_copying = problems.any(|problem| matches!(problem, Problem::Outvoted { .. }));
@@ -198,9 +191,8 @@ impl<M: Shape> Site<M> {
                     context.submit(node, 0, Request::Operation(Operation::Remove(row.id)));
                 }
             }
-            let group = GroupId::new(context.rng.below(self.chains.len() as u64));
-            if !self.host(node).served.contains(&group) {
-                self.submit_command(node, group, context);
+            if !self.host(node).has_served {
+                self.submit_command(node, context);
             }
         }
     }

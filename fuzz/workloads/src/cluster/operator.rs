@@ -1,6 +1,5 @@
 //! What the operator does to hosts and asks of the cluster, by mistake or on purpose.
 
-use super::application::Shape;
 use super::host::{Directory, Host};
 use super::path::Path;
 use super::workload::{Context, Site};
@@ -99,8 +98,8 @@ impl Act {
 /// The latest version of the application. Clusters may bootstrap with the one before.
 pub(super) const LATEST_VERSION: u8 = 2;
 
-impl<M: Shape> Site<M> {
-    pub(super) fn act(&mut self, now: Instant, context: &mut Context<M>) {
+impl Site {
+    pub(super) fn act(&mut self, now: Instant, context: &mut Context) {
         if self.cluster.is_some() {
             self.settle_on_one_list(context);
         }
@@ -183,13 +182,13 @@ impl<M: Shape> Site<M> {
         (0..self.hosts.len()).filter(|index| self.hosts[*index].is_in_use).map(node_id).collect()
     }
 
-    pub(super) fn any_host(&self, context: &mut Context<M>) -> NodeId {
+    pub(super) fn any_host(&self, context: &mut Context) -> NodeId {
         let used = self.used_hosts();
         if used.is_empty() { node_id(0) } else { context.rng.choose(&used) }
     }
 
     /// A change of the table that concerns a host.
-    fn operation(&mut self, act: Act, node: NodeId, context: &mut Context<M>) -> Option<Operation> {
+    fn operation(&mut self, act: Act, node: NodeId, context: &mut Context) -> Option<Operation> {
         let id = self.host(node).directory.id()?;
         if act == Act::SetLeadership {
             let leadership =
@@ -227,7 +226,7 @@ impl<M: Shape> Site<M> {
     }
 
     /// Lets an unused host join.
-    pub(super) fn grow(&mut self, role: Role, replaced: Option<NodeId>, context: &mut Context<M>) {
+    pub(super) fn grow(&mut self, role: Role, replaced: Option<NodeId>, context: &mut Context) {
         let Some(index) = self.hosts.iter().position(Host::is_free) else { return };
         let replaces = replaced.and_then(|node| self.dismiss(node));
         self.has_spares |= role == Role::Spare;
@@ -240,7 +239,7 @@ impl<M: Shape> Site<M> {
     }
 
     /// Gives a host a new address. Its former one may pass to another cluster, or to a host that joins later.
-    fn relocate(&mut self, node: NodeId, down: Duration, context: &mut Context<M>) {
+    fn relocate(&mut self, node: NodeId, down: Duration, context: &mut Context) {
         let former = self.host(node).config.node.address.clone();
         self.move_to(node, format!("{former}+{}", self.submitted), down, context);
         self.hit(Path::Moved);
@@ -257,7 +256,7 @@ impl<M: Shape> Site<M> {
         }
     }
 
-    fn swap_addresses(&mut self, nodes: [NodeId; 2], down: Duration, context: &mut Context<M>) {
+    fn swap_addresses(&mut self, nodes: [NodeId; 2], down: Duration, context: &mut Context) {
         if nodes[0] != nodes[1] && nodes.iter().all(|node| self.host(*node).directory.record.is_some()) {
             let [first, second] = nodes.map(|node| self.host(node).config.node.address.clone());
             // In a pair, the only stored contact of each node becomes its own address.
@@ -272,7 +271,7 @@ impl<M: Shape> Site<M> {
         }
     }
 
-    fn move_to(&mut self, node: NodeId, address: String, down: Duration, context: &mut Context<M>) {
+    fn move_to(&mut self, node: NodeId, address: String, down: Duration, context: &mut Context) {
         // A node finds the others by its stored contacts, unless these have moved too.
         let seeds = self.hosts.iter().any(|host| host.has_moved).then(|| self.addresses());
         let host = self.host(node);
@@ -302,7 +301,7 @@ impl<M: Shape> Site<M> {
     }
 
     /// Restarts a host that is in both lists with one of them.
-    fn relist(&mut self, node: NodeId, context: &mut Context<M>) {
+    fn relist(&mut self, node: NodeId, context: &mut Context) {
         if node != node_id(0) && self.lists.first().is_some_and(|list| list.contains_key(&node)) {
             let nodes = self.lists[context.rng.below(2) as usize].clone();
             self.host(node).config.start = Start::Listed { id: node, nodes };
@@ -311,7 +310,7 @@ impl<M: Shape> Site<M> {
     }
 
     /// Gives all hosts the list of the attempt that has got furthest, and switches off the one that it lacks.
-    pub(super) fn settle_on_one_list(&mut self, context: &mut Context<M>) {
+    pub(super) fn settle_on_one_list(&mut self, context: &mut Context) {
         let progress = |list: &BTreeMap<NodeId, String>| {
             let first = self.hosts.iter().find(|host| host.config.node.address == list[&node_id(0)]);
             let cluster = first.and_then(|host| host.directory.cluster());
@@ -333,7 +332,7 @@ impl<M: Shape> Site<M> {
     }
 
     /// Interferes in the moment in which a first voter gets its ID.
-    pub(super) fn disturb_bootstrap(&mut self, context: &mut Context<M>) {
+    pub(super) fn disturb_bootstrap(&mut self, context: &mut Context) {
         for node in self.used_hosts() {
             match context.rng.below(8) {
                 0..=2 if !self.lists.is_empty() => self.relist(node, context),
@@ -352,7 +351,7 @@ impl<M: Shape> Site<M> {
     }
 
     /// Reports each disk that is full, or has been until now, as a driver does.
-    pub(super) fn measure_disks(&mut self, now: Instant, context: &mut Context<M>) {
+    pub(super) fn measure_disks(&mut self, now: Instant, context: &mut Context) {
         for (index, host) in self.hosts.iter_mut().enumerate().filter(|(_, host)| host.full_until.is_some()) {
             let has_rejected_write = host.full_until.take_if(|until| *until <= now).is_none();
             let free_bytes = if has_rejected_write { 0 } else { u64::MAX };
@@ -362,7 +361,7 @@ impl<M: Shape> Site<M> {
     }
 
     /// Follows the advice of each rejection.
-    pub(super) fn attend(&mut self, context: &mut Context<M>) {
+    pub(super) fn attend(&mut self, context: &mut Context) {
         for node in (0..self.hosts.len()).map(node_id) {
             let host = self.host(node);
             host.is_name_stale &= host.is_duplicate;

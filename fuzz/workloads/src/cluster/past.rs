@@ -1,6 +1,6 @@
 //! Directories with a past: those of an old cluster, and copies that have run elsewhere.
 
-use super::application::Shape;
+use super::application::{Node, ReplicatedChain};
 use super::host::{Directory, Host};
 use super::operator::Mishap;
 use super::path::Path;
@@ -29,7 +29,7 @@ pub(super) fn removed_ids() -> impl Iterator<Item = NodeId> {
 }
 
 /// Gives the directory of a first voter a full table with high IDs, and `starts` incarnations.
-pub(super) fn age<M: Shape>(settings: &Settings<M>, starts: u64, disk: &mut Disk) {
+pub(super) fn age(settings: &Settings<ReplicatedChain>, starts: u64, disk: &mut Disk) {
     let Some(IdentityFile::Member(identity)) = &settings.identity else { return };
     let former = removed_ids().map(|id| Founder { id, address: format!("former{}", id.get()), nonce: None });
     let mut founders: Vec<_> = identity.founders.iter().cloned().chain(former).collect();
@@ -55,8 +55,8 @@ pub(super) fn age<M: Shape>(settings: &Settings<M>, starts: u64, disk: &mut Disk
     let entries: Vec<_> =
         [LogOperation::OpenSession { client_id: 1 }].into_iter().chain(operations).map(entry).collect();
     let (after, entries) = (Index::default(), Batch::from_slice(&entries));
-    disk.add_record::<Cluster<M>>(&Record::Table(raft::Record::HardState { term, vote: None }));
-    disk.add_record::<Cluster<M>>(&Record::Table(raft::Record::Append { after, commit: after, entries }));
+    disk.add_record::<Node>(&Record::Table(raft::Record::HardState { term, vote: None }));
+    disk.add_record::<Node>(&Record::Table(raft::Record::Append { after, commit: after, entries }));
 
     let nothing = StoredState { records: std::iter::empty(), snapshots: &[] };
     let mut node =
@@ -67,7 +67,7 @@ pub(super) fn age<M: Shape>(settings: &Settings<M>, starts: u64, disk: &mut Disk
         {
             let mut record = (*record).clone();
             (0..starts).for_each(|start| record.lineage.begin(start as u32));
-            return disk.add_record::<Cluster<M>>(&Record::Node(&record));
+            return disk.add_record::<Node>(&Record::Node(&record));
         }
     }
 }
@@ -89,9 +89,9 @@ impl Drill {
     }
 }
 
-impl<M: Shape> Site<M> {
+impl Site {
     /// Copies the directories of all hosts at one moment, if these are the members.
-    pub(super) fn begin_drill(&mut self, context: &mut Context<M>) {
+    pub(super) fn begin_drill(&mut self, context: &mut Context) {
         let used = self.used_hosts();
         let is_member = |node: &NodeId| {
             let host = &self.hosts[node_index(*node)];
@@ -137,7 +137,8 @@ impl<M: Shape> Site<M> {
             others.all(|other| one.lineage.remembered(other.identity.id) == Some(other.lineage.incarnation()))
         });
         let copies = originals.into_iter().zip(&world.workload().hosts).zip((0..).map(node_id));
-        let foreign = |host: &Host| Directory { is_foreign: true, logs: [].into(), ..host.directory.clone() };
+        let foreign =
+            |host: &Host| Directory { is_foreign: true, log: Default::default(), ..host.directory.clone() };
         have_met.then(|| copies.map(|((node, host), it)| (node, foreign(host), world.disk(it))).collect())
     }
 
@@ -150,7 +151,7 @@ impl<M: Shape> Site<M> {
     }
 
     /// Starts the copies of the drill beside their originals, or puts one in the place of its original.
-    pub(super) fn bring_back_copies(&mut self, node: NodeId, context: &mut Context<M>) {
+    pub(super) fn bring_back_copies(&mut self, node: NodeId, context: &mut Context) {
         if self.drill.is_in_place || context.rng.below(2) == 0 {
             self.host(node).mishap = Some(Mishap::DrilledCopy);
             return context.restart(node, Duration::ZERO);
@@ -179,7 +180,7 @@ impl<M: Shape> Site<M> {
     }
 
     /// Starts a copy of a directory beside its original, while all nodes hear that one.
-    pub(super) fn start_duplicate(&mut self, node: NodeId, now: Instant, context: &mut Context<M>) {
+    pub(super) fn start_duplicate(&mut self, node: NodeId, now: Instant, context: &mut Context) {
         let (used, original) = (self.used_hosts(), &self.hosts[node_index(node)]);
         let Some((directory, disk)) = original.backup.as_ref().filter(|(copy, _)| copy.record.is_some())
         else {
@@ -206,7 +207,7 @@ impl<M: Shape> Site<M> {
     }
 
     /// Starts another cluster of one node at an address that a member has left.
-    pub(super) fn start_other_cluster(&mut self, address: String, context: &mut Context<M>) {
+    pub(super) fn start_other_cluster(&mut self, address: String, context: &mut Context) {
         if self.hosts.iter().all(|host| host.directory.cluster() != Some(OTHER_CLUSTER)) {
             for host in &mut self.hosts {
                 host.has_been_joiner = !host.process.is_member;
@@ -214,8 +215,7 @@ impl<M: Shape> Site<M> {
         }
 
         let (id, config) = (NodeId::new(1), Config::new(&address, Start::Wait));
-        let identity =
-            Identity::first(OTHER_CLUSTER, id, &[(id, address)].into(), self.chains.len() as u64, 1);
+        let identity = Identity::first(OTHER_CLUSTER, id, &[(id, address)].into(), 1, 1);
         let directory = Directory {
             file: Some(IdentityFile::Member(identity)),
             is_foreign: true,
@@ -240,7 +240,7 @@ impl<M: Shape> Site<M> {
         config: Config,
         directory: Directory,
         disk: Disk,
-        context: &mut Context<M>,
+        context: &mut Context,
     ) -> Option<NodeId> {
         let node = node_id(self.hosts.iter().position(Host::is_free)?);
         let host = self.host(node);
@@ -253,7 +253,7 @@ impl<M: Shape> Site<M> {
 
     /// Switches off the copies before an empty node, whose listed peers are silent, follows one that calls
     /// it.
-    pub(super) fn protect_joiners(&mut self, now: Instant, context: &mut Context<M>) {
+    pub(super) fn protect_joiners(&mut self, now: Instant, context: &mut Context) {
         let is_copy = |host: &Host| host.own_config.is_some() && host.directory.cluster() == self.cluster;
         let has_waited = |host: &Host| {
             let waited = host.process.started_at.map(|at| now.since(at));
@@ -266,7 +266,7 @@ impl<M: Shape> Site<M> {
 
     /// Switches off all visitors, empties the copies that are in the place of an original, and forgets the
     /// drill.
-    pub(super) fn dismiss_visitors(&mut self, context: &mut Context<M>) {
+    pub(super) fn dismiss_visitors(&mut self, context: &mut Context) {
         self.drill = Drill::default();
         for (index, host) in self.hosts.iter_mut().enumerate() {
             if let Some(config) = host.own_config.take() {

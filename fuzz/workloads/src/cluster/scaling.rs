@@ -1,11 +1,11 @@
 //! Hosts that share one list, as the pods of a set do. The list grows, shrinks, and grows again.
 
-use super::application::Shape;
+use super::application::Node;
 use super::operator::LATEST_VERSION;
 use super::path::Path;
 use super::scenario::Scenario;
 use super::workload::{Context, Site};
-use quorate::cluster::{Cluster, NodeState, Operation, Request, Start};
+use quorate::cluster::{NodeState, Operation, Request, Start};
 use quorate::{Instant, NodeId};
 use quorate_sim::{BrokenInvariant, ensure, node_id, node_index};
 use std::collections::BTreeMap;
@@ -35,9 +35,9 @@ enum Stage {
     Regrowing,
 }
 
-impl<M: Shape> Site<M> {
+impl Site {
     /// Starts up to two hosts that have never run, with a list of all hosts. Returns the new hosts.
-    pub(super) fn grow_by_list(&mut self, context: &mut Context<M>) -> Vec<NodeId> {
+    pub(super) fn grow_by_list(&mut self, context: &mut Context) -> Vec<NodeId> {
         let is_new = |node: &NodeId| {
             let host = &self.hosts[node_index(*node)];
             host.is_free() && !host.is_dismissed && !host.has_moved
@@ -56,7 +56,7 @@ impl<M: Shape> Site<M> {
     }
 
     /// Returns false if no host is left to add.
-    pub(super) fn begin_scaling(&mut self, now: Instant, context: &mut Context<M>) -> bool {
+    pub(super) fn begin_scaling(&mut self, now: Instant, context: &mut Context) -> bool {
         let old_pods = self.used_hosts();
         let new_pods = self.grow_by_list(context);
         if new_pods.is_empty() {
@@ -73,8 +73,8 @@ impl<M: Shape> Site<M> {
         &mut self,
         mut scaling: Scaling,
         now: Instant,
-        machines: &[(NodeId, &Cluster<M>)],
-        context: &mut Context<M>,
+        machines: &[(NodeId, &Node)],
+        context: &mut Context,
     ) -> Result<bool, BrokenInvariant> {
         self.restart_rejected(&scaling.new_pods, context);
         if let Stage::Removing(ids) = &scaling.stage {
@@ -103,7 +103,7 @@ impl<M: Shape> Site<M> {
     }
 
     /// Returns `None` after the last stage, or if the limit allows no removal.
-    fn begin_next_stage(&mut self, scaling: &Scaling, context: &mut Context<M>) -> Option<Stage> {
+    fn begin_next_stage(&mut self, scaling: &Scaling, context: &mut Context) -> Option<Stage> {
         let Scaling { stage, old_pods, new_pods, .. } = scaling;
         match stage {
             Stage::Growing => {
@@ -141,7 +141,7 @@ impl<M: Shape> Site<M> {
     }
 
     /// Restarts the pods that have stopped, now and then without their volumes.
-    fn restart_rejected(&mut self, pods: &[NodeId], context: &mut Context<M>) {
+    fn restart_rejected(&mut self, pods: &[NodeId], context: &mut Context) {
         for &pod in pods {
             let rejection = self.host(pod).rejection.take();
             if rejection.is_none() || self.host(pod).is_lost {
@@ -156,7 +156,7 @@ impl<M: Shape> Site<M> {
         }
     }
 
-    fn restart_with_list(&mut self, pods: &[NodeId], listed: &[NodeId], context: &mut Context<M>) {
+    fn restart_with_list(&mut self, pods: &[NodeId], listed: &[NodeId], context: &mut Context) {
         let nodes: BTreeMap<_, _> =
             listed.iter().map(|node| (*node, self.host(*node).config.node.address.clone())).collect();
         for &pod in pods {
@@ -167,8 +167,8 @@ impl<M: Shape> Site<M> {
 }
 
 /// Returns true if each of `hosts` serves, and sees as many active members and no others.
-fn are_only_members<M: Shape>(hosts: &[NodeId], machines: &[(NodeId, &Cluster<M>)]) -> bool {
-    let is_settled = |machine: &Cluster<M>| {
+fn are_only_members(hosts: &[NodeId], machines: &[(NodeId, &Node)]) -> bool {
+    let is_settled = |machine: &Node| {
         let states = machine.status().nodes.iter().map(|node| node.state);
         let states = states.filter(|state| *state != NodeState::Removed);
         machine.status().can_serve() && states.eq(hosts.iter().map(|_| NodeState::Active))

@@ -1,15 +1,13 @@
 //! A last fault for a cluster that has settled. Without other faults, the machine has to react, and not only
 //! to do no harm.
 
-use super::application::Shape;
+use super::application::Node;
 use super::host::{Host, Skew};
 use super::operator::Mishap;
 use super::path::Path;
 use super::scaling::Scaling;
 use super::workload::{Context, Site};
-use quorate::cluster::{
-    Cluster, DiskSpace, Fact, Loss, NodeState, Operation, Problem, Removal, Request, Role, Start,
-};
+use quorate::cluster::{DiskSpace, Fact, Loss, NodeState, Operation, Problem, Removal, Request, Role, Start};
 use quorate::{Instant, NodeId};
 use quorate_sim::{At, BrokenInvariant, ensure, node_index};
 use std::collections::BTreeMap;
@@ -72,14 +70,9 @@ impl Cut {
     }
 }
 
-impl<M: Shape> Site<M> {
+impl Site {
     /// Draws a scenario that suits a settled cluster. Returns false if there is none.
-    pub(super) fn begin_scenario(
-        &mut self,
-        now: Instant,
-        machine: &Cluster<M>,
-        context: &mut Context<M>,
-    ) -> bool {
+    pub(super) fn begin_scenario(&mut self, now: Instant, machine: &Node, context: &mut Context) -> bool {
         let with_role = |role| {
             let rows = machine.status().nodes.iter().map(|node| &node.row);
             let rows = rows.filter(|row| row.role == role && row.removal.is_none());
@@ -176,8 +169,8 @@ impl<M: Shape> Site<M> {
     pub(super) fn continue_scenario(
         &mut self,
         now: Instant,
-        machines: &[(NodeId, &Cluster<M>)],
-        context: &mut Context<M>,
+        machines: &[(NodeId, &Node)],
+        context: &mut Context,
     ) -> Result<Option<String>, BrokenInvariant> {
         let is_over = match self.scenario {
             Scenario::NotBegun | Scenario::Over => true,
@@ -215,7 +208,7 @@ impl<M: Shape> Site<M> {
                 now >= end
             }
             Scenario::WrongStates(node, _) => {
-                self.submit_command(node, Default::default(), context);
+                self.submit_command(node, context);
                 let own = machines.iter().filter(|(other, _)| *other == node);
                 let has_noticed = own.flat_map(|it| &it.1.status().problems).any(Problem::distrusts_state);
                 if has_noticed && context.rng.below(2) == 0 {
@@ -284,13 +277,13 @@ impl<M: Shape> Site<M> {
         self.cut.links = self.used_hosts().into_iter().map(|other| [node, other]).collect();
     }
 
-    pub(super) fn switch_on(&mut self, context: &mut Context<M>) {
+    pub(super) fn switch_on(&mut self, context: &mut Context) {
         for node in self.used_hosts() {
             std::mem::take(&mut self.host(node).is_lost).then(|| context.restart(node, Duration::ZERO));
         }
     }
 
-    pub(super) fn switch_off(&mut self, nodes: &[NodeId], context: &mut Context<M>) {
+    pub(super) fn switch_off(&mut self, nodes: &[NodeId], context: &mut Context) {
         for &node in nodes {
             self.host(node).is_lost = true;
             context.restart(node, Duration::ZERO);
@@ -298,7 +291,7 @@ impl<M: Shape> Site<M> {
     }
 
     /// Restarts a host with an empty directory.
-    pub(super) fn empty(&mut self, node: NodeId, context: &mut Context<M>) {
+    pub(super) fn empty(&mut self, node: NodeId, context: &mut Context) {
         let host = self.host(node);
         (host.next_directory, host.is_lost) = (Some(Default::default()), false);
         context.restart(node, Duration::ZERO);

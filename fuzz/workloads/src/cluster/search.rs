@@ -12,17 +12,15 @@
 //! begins. A [`World`] continues from there: for each combination of directories, it starts all hosts without
 //! further faults, and checks the invariants of the simulator until all vote in one cluster.
 
-use crate::cluster::{OneGroup, Site};
-use quorate::cluster::{
-    Cluster, Config, Event, Identity, IdentityFile, NodeInfo, Settings, Start, Stop, address_id,
-};
+use crate::cluster::Site;
+use crate::cluster::application::Node;
+use quorate::cluster::{Config, Event, Identity, IdentityFile, NodeInfo, Settings, Start, Stop, address_id};
 use quorate::{ClusterId, DurableMachine, Input, Instant, Machine, Output, StoredState, codec, replicated};
 use quorate_sim::explore::{Bounds, Counterexample, RequestKind, SearchReport, hash_of};
 use quorate_sim::internals::{MAX_NODES, Numbered, fingerprint};
 use quorate_sim::{BrokenInvariant, Check, Faults, World, ensure, node_id};
 use std::collections::{HashMap, HashSet};
 
-type Node = Cluster<OneGroup>;
 /// The number of the latest greeting to each host.
 type Greetings = [Option<u32>; MAX_NODES];
 
@@ -213,7 +211,7 @@ impl<'a> Search<'a> {
             return Ok(());
         }
         let nodes = files.into_iter().enumerate().map(|(index, file)| (self.config(index), file)).collect();
-        let site = Site::<OneGroup>::resumed(nodes, &past.lost_files);
+        let site = Site::resumed(nodes, &past.lost_files);
         let outcome = World::new(seed, self.bounds.nodes, Faults::none(), site).run();
         outcome.map(drop).map_err(|violation| BrokenInvariant::new(violation.invariant, violation.detail))
     }

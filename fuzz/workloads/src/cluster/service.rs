@@ -1,16 +1,16 @@
 //! Checks that a healthy majority serves.
 
-use super::application::Shape;
+use super::application::ReplicatedChain;
 use super::harm::votes;
 use super::host::{Host, Process};
 use super::workload::{Context, Site};
 use quorate::cluster::Problem;
 use quorate::raft::{Member, MemberRole};
-use quorate::{GroupId, Instant, NodeId};
+use quorate::{Instant, NodeId};
 use quorate_sim::{At, Availability, Check, ensure, node_index};
 use std::time::Duration;
 
-/// The time between two checks. A group without a write for twice as long gets one through each host.
+/// The time between two checks. A cluster without a write for twice as long gets one through each host.
 pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(300);
 /// The time for which a leader waits for acknowledgements, and that of the handshakes and the probes.
 const ALLOWANCE: Duration = Duration::from_secs(4);
@@ -21,7 +21,7 @@ const LAG_REPORT_TIME: Duration = Duration::from_secs(6);
 /// Stands for a voter that no host has intact.
 const NO_HOST: NodeId = NodeId::new(64);
 
-/// The writes to one group.
+/// The writes to the cluster.
 #[derive(Debug)]
 pub(super) struct Service {
     pub(super) availability: Availability,
@@ -45,43 +45,41 @@ impl Service {
     }
 }
 
-impl<M: Shape> Site<M> {
-    pub(super) fn check_service(&mut self, now: Instant, context: &mut Context<M>) -> Check {
+impl Site {
+    pub(super) fn check_service(&mut self, now: Instant, context: &mut Context) -> Check {
         let used = self.used_hosts();
-        for group in 0..self.services.len() {
-            let mut quorums = self.quorums(group);
-            if self.limit.has_ambiguous_copy {
-                // The accused continue once they all hear the claim.
-                quorums.push(used.clone());
-            }
-            if quorums.len() > 1 {
-                // All these hosts have to be healthy, which the lost voters of a minority never are.
-                let is_minority =
-                    |set: &[NodeId]| 2 * set.iter().filter(|it| **it == NO_HOST).count() < set.len();
-                let sets = quorums.iter_mut().filter(|set| is_minority(set));
-                sets.for_each(|set| set.retain(|host| *host != NO_HOST));
-            }
-            // Those that have heard it may be no majority, and wait for long.
-            let is_accuser_gone =
-                self.limit.has_ambiguous_copy && self.hosts.iter().all(|host| !host.directory.is_foreign);
-            let is_promised =
-                !self.limit.is_exceeded && !is_accuser_gone && (!self.is_fixed || self.have_all_met);
-            let service = &mut self.services[group];
-            if service.quorums != quorums || quorums.is_empty() || !is_promised {
-                service.quorums = quorums;
-                service.availability.on_write(now);
-            }
-            service.availability.check(now, &Vec::from_iter(service.quorums.iter().map(Vec::as_slice)))?;
-            if now.since(service.last_write_at) > 2 * PROBE_INTERVAL && self.cluster.is_some() {
-                used.iter().for_each(|node| self.submit_command(*node, GroupId::new(group as u64), context));
-            }
+        let mut quorums = self.quorums();
+        if self.limit.has_ambiguous_copy {
+            // The accused continue once they all hear the claim.
+            quorums.push(used.clone());
+        }
+        if quorums.len() > 1 {
+            // All these hosts have to be healthy, which the lost voters of a minority never are.
+            let is_minority =
+                |set: &[NodeId]| 2 * set.iter().filter(|it| **it == NO_HOST).count() < set.len();
+            let sets = quorums.iter_mut().filter(|set| is_minority(set));
+            sets.for_each(|set| set.retain(|host| *host != NO_HOST));
+        }
+        // Those that have heard it may be no majority, and wait for long.
+        let is_accuser_gone =
+            self.limit.has_ambiguous_copy && self.hosts.iter().all(|host| !host.directory.is_foreign);
+        let is_promised =
+            !self.limit.is_exceeded && !is_accuser_gone && (!self.is_fixed || self.have_all_met);
+        let Some(service) = &mut self.service else { return Ok(()) };
+        if service.quorums != quorums || quorums.is_empty() || !is_promised {
+            service.quorums = quorums;
+            service.availability.on_write(now);
+        }
+        service.availability.check(now, &Vec::from_iter(service.quorums.iter().map(Vec::as_slice)))?;
+        if now.since(service.last_write_at) > 2 * PROBE_INTERVAL && self.cluster.is_some() {
+            used.iter().for_each(|node| self.submit_command(*node, context));
         }
         Ok(())
     }
 
     /// Checks that a node says so if it has long known no leader, or has long been behind its leader.
-    pub(super) fn check_report(&mut self, at: At, machine: &M, problems: &[Problem]) -> Check {
-        let Some(status) = machine.replicas().next().map(|replica| replica.status()) else { return Ok(()) };
+    pub(super) fn check_report(&mut self, at: At, machine: &ReplicatedChain, problems: &[Problem]) -> Check {
+        let status = machine.status();
         let leader = status.leader.and_then(|id| self.host_of(id)).map(|it| &self.hosts[node_index(it)]);
         let is_behind = leader.is_some_and(|leader| status.commit < leader.process.commit);
         let Process { leaderless_since, commit, lag, .. } = &mut self.hosts[node_index(at.node)].process;
@@ -102,13 +100,14 @@ impl<M: Shape> Site<M> {
         })
     }
 
-    /// The hosts of the committed voters of a group, and of those in any log that goes further.
-    fn quorums(&self, group: usize) -> Vec<Vec<NodeId>> {
-        let Some((applied, committed)) = self.roster.groups.get(&group).filter(|_| self.cluster.is_some())
-        else {
+    /// The hosts of the committed voters, and of those in any log that goes further.
+    fn quorums(&self) -> Vec<Vec<NodeId>> {
+        if self.cluster.is_none() {
             return Vec::new();
-        };
-        let logs = self.hosts.iter().filter_map(|host| host.directory.logs.get(&group));
+        }
+
+        let (applied, committed) = &self.roster.members;
+        let logs = self.hosts.iter().map(|host| &host.directory.log);
         let pending = logs.filter(|(last, _)| last > applied).map(|(_, members)| members);
         let host = |member: &Member| self.host_of(member.id).filter(|host| self.is_located(*host));
         let mut quorums = Vec::new();

@@ -1,6 +1,6 @@
 //! The hosts of a cluster with their drivers, its clients, and the invariants.
 
-use super::application::Shape;
+use super::application::{ChainSpace, Node, ReplicatedChain, draw_settings, view};
 use super::harm::Roster;
 use super::history::History;
 use super::host::{Directory, Host, Process};
@@ -11,10 +11,10 @@ use super::path::Path;
 use super::scenario::{Cut, Scenario};
 use super::service::{PROBE_INTERVAL, Service};
 use quorate::cluster::{
-    Cluster, Config, Configure, DiskSpace, DiskState, Event, Fact, Identity, IdentityFile, Loss, Message,
-    NodeRecord, Problem, Record, Request, Role, Settings, Start, Status, Ticket,
+    Config, Configure, DiskSpace, DiskState, Event, Fact, Identity, IdentityFile, Loss, Message, NodeRecord,
+    Problem, Record, Request, Role, Settings, Start, Status, Ticket,
 };
-use quorate::{ClusterId, GroupId, Index, Instant, Machine, NodeId, raft, replicated};
+use quorate::{ClusterId, Index, Instant, Machine, NodeId, raft, replicated};
 use quorate_sim::{
     At, BrokenInvariant, Check, Coverage, Disk, Health, NodeView, SimRng, SubmitResult, Workload,
     WorkloadContext, ensure, node_id, node_index,
@@ -23,19 +23,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::time::Duration;
 
-pub(super) type Context<M> = WorkloadContext<Cluster<M>>;
+pub(super) type Context = WorkloadContext<Node>;
 
 const CLIENT_TIMER: u64 = 0;
 const OPERATOR_TIMER: u64 = 1;
 const PROBE_TIMER: u64 = 2;
 
 /// Hosts, their operator, and clients.
-pub struct Site<M: Shape> {
+pub struct Site {
     pub(super) rng: SimRng,
-    machine: M::Settings,
+    machine: replicated::Settings<ChainSpace>,
     pub(super) submitted: u64,
     pub(super) hosts: Vec<Host>,
-    pub(super) chains: Vec<History>,
+    pub(super) history: History,
     /// The cluster that has committed an entry.
     pub(super) cluster: Option<ClusterId>,
     pub(super) given_ids: BTreeSet<(ClusterId, NodeId)>,
@@ -47,7 +47,8 @@ pub struct Site<M: Shape> {
     /// The time since which all hosts in use are healthy. A duplicate is cut off when that changes.
     connected_since: Option<Instant>,
     pub(super) roster: Roster,
-    pub(super) services: Vec<Service>,
+    /// `None` if the availability is not checked.
+    pub(super) service: Option<Service>,
     pub(super) drill: Drill,
     pub(super) scenario: Scenario,
     pub(super) cut: Cut,
@@ -74,7 +75,7 @@ pub struct Site<M: Shape> {
     coverage: Coverage,
 }
 
-impl<M: Shape> Site<M> {
+impl Site {
     /// The workload for scripts: all hosts are listed and empty, and the operator does only what is asked.
     #[must_use]
     pub fn scripted() -> Self {
@@ -86,17 +87,15 @@ impl<M: Shape> Site<M> {
     pub(super) fn sibling(&self) -> Self {
         let mut site = Self::new(0);
         site.limit.is_exceeded = true;
-        let chains = self.chains.iter().map(|_| History::default()).collect();
         let (machine, cluster, submitted) = (self.machine.clone(), self.cluster, self.submitted);
-        let (acts, services) = (Vec::new(), Vec::new());
-        Self { machine, cluster, submitted, chains, acts, services, is_fixed: false, ..site }
+        Self { machine, cluster, submitted, acts: Vec::new(), service: None, is_fixed: false, ..site }
     }
 
     /// The workload of a seed.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let mut rng = SimRng::seeded(seed ^ 0xC1_0573);
-        let (groups, machine) = M::draw(&mut rng);
+        let machine = draw_settings(&mut rng);
         let share = rng.choose(&[2, 4, 8]);
         let mut acts: Vec<_> = Act::ALL.into_iter().filter(|_| rng.below(8) < share).collect();
         acts.push(Act::ALL[0]);
@@ -106,7 +105,7 @@ impl<M: Shape> Site<M> {
             machine,
             submitted: 0,
             hosts: Vec::new(),
-            chains: (0..groups).map(|_| History::default()).collect(),
+            history: History::default(),
             cluster: None,
             given_ids: BTreeSet::new(),
             most_members: 0,
@@ -114,7 +113,7 @@ impl<M: Shape> Site<M> {
             health: Health::default(),
             connected_since: None,
             roster: Roster::default(),
-            services: (0..groups).map(|_| Service::new()).collect(),
+            service: Some(Service::new()),
             drill: Drill::default(),
             scenario: Scenario::NotBegun,
             cut: Cut::default(),
@@ -166,10 +165,10 @@ impl<M: Shape> Site<M> {
         &mut self.hosts[node_index(node)]
     }
 
-    pub(super) fn submit_command(&mut self, node: NodeId, group: GroupId, context: &mut Context<M>) {
+    pub(super) fn submit_command(&mut self, node: NodeId, context: &mut Context) {
         self.submitted += 1;
-        let command = (self.submitted, self.chains[group.get() as usize].acknowledged);
-        context.submit(node, 0, Request::Machine(M::to_group(group, replicated::Request::Command(command))));
+        let command = (self.submitted, self.history.acknowledged);
+        context.submit(node, 0, Request::Machine(replicated::Request::Command(command)));
     }
 
     /// Checks a claim that holds only within the limit.
@@ -193,9 +192,9 @@ impl<M: Shape> Site<M> {
     }
 
     /// The settings of a host for its next start.
-    fn settings_of(&self, host: &Host) -> Settings<M> {
+    fn settings_of(&self, host: &Host) -> Settings<ReplicatedChain> {
         if let (true, Start::Listed { id, nodes }) = (self.is_fixed, &host.config.start) {
-            let identity = Identity::first(ClusterId::new(1), *id, nodes, host.config.groups, LATEST_VERSION);
+            let identity = Identity::first(ClusterId::new(1), *id, nodes, 1, LATEST_VERSION);
             return Settings::fixed(identity.cluster, *id, nodes.clone(), self.machine.for_node(&identity));
         }
         Settings {
@@ -206,15 +205,15 @@ impl<M: Shape> Site<M> {
     }
 }
 
-impl<M: Shape> Debug for Site<M> {
+impl Debug for Site {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Site").field("hosts", &self.hosts).field("limit", &self.limit).finish_non_exhaustive()
     }
 }
 
-impl<M: Shape> Workload<Cluster<M>> for Site<M> {
+impl Workload<Node> for Site {
     /// [`prepare_start`](Self::prepare_start) replaces these.
-    fn settings(&self, _: NodeId, _: &[NodeId]) -> Settings<M> {
+    fn settings(&self, _: NodeId, _: &[NodeId]) -> Settings<ReplicatedChain> {
         Settings::managed(Config::new("", Start::Wait), self.machine.clone())
     }
 
@@ -229,8 +228,7 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         let address = |node: NodeId| format!("host{}", node.get());
         let listed: BTreeMap<_, _> = first.iter().map(|node| (*node, address(*node))).collect();
         let is_explicit = !self.is_fixed && (first.len() < 3 || rng.below(3) == 0 && !self.acts.is_empty());
-        let (groups, replace_after) =
-            (self.chains.len() as u64, Duration::from_secs(rng.choose(&[1, 3, 600])));
+        let replace_after = Duration::from_secs(rng.choose(&[1, 3, 600]));
         self.age = (is_explicit && rng.below(3) > 0).then(|| rng.choose(&[3, 250, 1000]));
         let first_id = |node: NodeId| {
             if self.age.is_some() && first.last() == Some(&node) { past::LAST_ID } else { node }
@@ -238,7 +236,7 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         let founders: BTreeMap<_, _> = first.iter().map(|node| (first_id(*node), address(*node))).collect();
         for &id in nodes {
             let start = Start::Listed { id, nodes: listed.clone() };
-            let mut host = Host::new(Config { groups, replace_after, ..Config::new(address(id), start) });
+            let mut host = Host::new(Config { replace_after, ..Config::new(address(id), start) });
             host.config.node.version = LATEST_VERSION - u8::from(id.get() == 1);
             host.config.rejoins = !self.acts.is_empty() && rng.below(4) == 0;
             if self.is_fixed {
@@ -247,7 +245,7 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
             if first.contains(&id) {
                 (host.is_in_use, host.role) = (true, Some(Role::Voter));
                 let identity =
-                    Identity::first(ClusterId::new(1), first_id(id), &founders, groups, LATEST_VERSION - 1);
+                    Identity::first(ClusterId::new(1), first_id(id), &founders, 1, LATEST_VERSION - 1);
                 self.given_ids.insert((identity.cluster, identity.id));
                 host.directory.file = is_explicit.then_some(IdentityFile::Member(identity));
             }
@@ -265,7 +263,7 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         }
     }
 
-    fn on_clients_start(&mut self, context: &mut Context<M>) {
+    fn on_clients_start(&mut self, context: &mut Context) {
         context.set_timer(Duration::ZERO, CLIENT_TIMER);
         context.set_timer(PROBE_INTERVAL, PROBE_TIMER);
         let delay = context.rng.choose(&[20_000, 1_500_000]);
@@ -275,7 +273,7 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         }
     }
 
-    fn on_timer(&mut self, now: Instant, timer: u64, context: &mut Context<M>) -> Check {
+    fn on_timer(&mut self, now: Instant, timer: u64, context: &mut Context) -> Check {
         if timer == PROBE_TIMER {
             context.set_timer(PROBE_INTERVAL, PROBE_TIMER);
             self.protect_joiners(now, context);
@@ -286,12 +284,12 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         }
         let longest_micros = if timer == CLIENT_TIMER {
             self.measure_disks(now, context);
-            let (node, group) = (self.any_host(context), context.rng.below(self.chains.len() as u64));
+            let node = self.any_host(context);
             if context.rng.below(4) == 0 {
-                let read = replicated::Request::Query(self.chains[group as usize].acknowledged);
-                context.submit(node, 0, Request::Machine(M::to_group(GroupId::new(group), read)));
+                let read = replicated::Request::Query(self.history.acknowledged);
+                context.submit(node, 0, Request::Machine(read));
             } else {
-                self.submit_command(node, GroupId::new(group), context);
+                self.submit_command(node, context);
             }
             context.rng.choose(&[20_000, 300_000])
         } else {
@@ -304,7 +302,7 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         Ok(())
     }
 
-    fn prepare_start(&mut self, at: At, settings: &mut Settings<M>, disk: &mut Disk) -> bool {
+    fn prepare_start(&mut self, at: At, settings: &mut Settings<ReplicatedChain>, disk: &mut Disk) -> bool {
         let host = self.host(at.node);
         // The directory of a host that is out of use belongs to a removed node, and is emptied.
         if host.is_free() {
@@ -329,7 +327,7 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         host.should_run()
     }
 
-    fn on_restored(&mut self, at: At, machine: &Cluster<M>) -> Check {
+    fn on_restored(&mut self, at: At, machine: &Node) -> Check {
         let Host { process, directory, has_been_joiner, .. } = self.host(at.node);
         *has_been_joiner |= machine.machine().is_none();
         (process.started_at, process.is_member) = (Some(at.now), machine.machine().is_some());
@@ -340,7 +338,9 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
 
     fn on_health(&mut self, health: &Health) {
         self.health.clone_from(health);
-        self.services.iter_mut().for_each(|service| service.availability.on_health(health));
+        if let Some(service) = &mut self.service {
+            service.availability.on_health(health);
+        }
         let since = health.connected_since(&self.used_hosts());
         if self.healed_at.is_none() && since.is_none_or(|since| Some(since) != self.connected_since) {
             self.hosts.iter_mut().for_each(|host| host.is_name_stale |= host.is_duplicate);
@@ -370,20 +370,14 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         self.hosts[node_index(node)].address_id
     }
 
-    fn on_submitted(
-        &mut self,
-        at: At,
-        _: u64,
-        answer: SubmitResult<Cluster<M>>,
-        _: &mut Context<M>,
-    ) -> Check {
+    fn on_submitted(&mut self, at: At, _: u64, answer: SubmitResult<Node>, _: &mut Context) -> Check {
         if let SubmitResult::Accepted(Ticket::Operation(ticket)) = answer {
             self.host(at.node).process.operations.insert(ticket);
         }
         Ok(())
     }
 
-    fn on_sent(&mut self, at: At, to: NodeId, message: &<Cluster<M> as Machine>::Message<'_>) -> Check {
+    fn on_sent(&mut self, at: At, to: NodeId, message: &<Node as Machine>::Message<'_>) -> Check {
         let host = &self.hosts[node_index(at.node)];
         ensure(
             host.process.is_incarnation_durable || !host.process.is_member,
@@ -406,7 +400,7 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         })
     }
 
-    fn on_record(&mut self, at: At, record: &<Cluster<M> as Machine>::Record<'_>) -> Check {
+    fn on_record(&mut self, at: At, record: &<Node as Machine>::Record<'_>) -> Check {
         match record {
             _ if self.host(at.node).directory.is_foreign => {}
             Record::Table(raft::Record::Append { after, entries, .. }) => {
@@ -441,19 +435,11 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         Ok(())
     }
 
-    fn on_event(
-        &mut self,
-        at: At,
-        event: <Cluster<M> as Machine>::Event<'_>,
-        context: &mut Context<M>,
-    ) -> Check {
+    fn on_event(&mut self, at: At, event: <Node as Machine>::Event<'_>, context: &mut Context) -> Check {
         let is_foreign = self.host(at.node).directory.is_foreign;
         match event {
             Event::Machine(_) | Event::Status(_) | Event::Problem(_) if is_foreign => {}
-            Event::Machine(event) => {
-                let (group, event) = M::split(event);
-                return self.on_group_event(at, group, event, context);
-            }
+            Event::Machine(event) => return self.on_machine_event(at, event, context),
             Event::Stopped(stop) => return self.on_stopped(at, stop, context),
             Event::Dial(addresses) => self.host(at.node).process.dialled = addresses.into_keys().collect(),
             // The file is replaced lazily, and that may fail.
@@ -487,34 +473,32 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         Ok(())
     }
 
-    fn on_crash(&mut self, at: At, _: &mut Context<M>) -> Check {
+    fn on_crash(&mut self, at: At, _: &mut Context) -> Check {
         self.host(at.node).process = Process::default();
         Ok(())
     }
 
-    fn after_step(&mut self, at: At, machine: &Cluster<M>) -> Check {
-        let (Some(groups), Some((cluster, id))) = (machine.machine(), machine.status().member) else {
+    fn after_step(&mut self, at: At, machine: &Node) -> Check {
+        let (Some(replica), Some((cluster, id))) = (machine.machine(), machine.status().member) else {
             return Ok(());
         };
         let directory = &mut self.hosts[node_index(at.node)].directory;
         if directory.is_foreign {
             return Ok(());
         }
-        for (group, replica) in groups.replicas().enumerate() {
-            directory.has_data |= replica.applied() > Index::default();
-            let (last, members) = directory.logs.entry(group).or_default();
-            *last = replica.status().last;
-            replica.members().clone_into(members);
-            let service = self.services.get_mut(group);
-            service
-                .into_iter()
-                .for_each(|it| it.availability.on_election_timeout(replica.election_timeout()));
+        directory.has_data |= replica.applied() > Index::default();
+        let (last, members) = &mut directory.log;
+        *last = replica.status().last;
+        replica.members().clone_into(members);
+        if let Some(service) = &mut self.service {
+            service.availability.on_election_timeout(replica.election_timeout());
         }
-        self.note_readiness(id, groups);
+
+        self.note_readiness(id, replica);
         if machine.deadline().is_some() {
-            self.check_report(at, groups, &machine.status().problems)?;
+            self.check_report(at, replica, &machine.status().problems)?;
         }
-        if groups.replicas().all(|replica| replica.status().commit == Index::default()) {
+        if replica.status().commit == Index::default() {
             return Ok(());
         }
         if self.cluster.is_none() {
@@ -524,28 +508,28 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         ensure(first == cluster, "at most one cluster commits", || {
             format!("host {} commits in {cluster:?}, after {first:?}", at.node)
         })?;
-        self.check_groups(at, groups)
+        self.check_members(at, replica)
     }
 
     fn take_critical_node(&mut self) -> Option<NodeId> {
         self.critical_node.take()
     }
 
-    fn on_heal(&mut self, now: Instant, _: &[NodeId], context: &mut Context<M>) {
+    fn on_heal(&mut self, now: Instant, _: &[NodeId], context: &mut Context) {
         self.healed_at = Some(now);
         self.dismiss_visitors(context);
         self.settle_on_one_list(context);
         for host in &mut self.hosts {
             (host.mishap, host.process.miscomputes) = (None, false);
-            host.served.clear();
+            host.has_served = false;
         }
     }
 
     fn check_liveness(
         &mut self,
         now: Instant,
-        machines: &[(NodeId, &Cluster<M>)],
-        context: &mut Context<M>,
+        machines: &[(NodeId, &Node)],
+        context: &mut Context,
     ) -> Result<Option<String>, BrokenInvariant> {
         if !matches!(self.scenario, Scenario::NotBegun | Scenario::Over) {
             return self.continue_scenario(now, machines, context);
@@ -577,10 +561,10 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         self.coverage.clone()
     }
 
-    fn view(&self, _: NodeId, machine: &Cluster<M>) -> NodeView {
+    fn view(&self, _: NodeId, machine: &Node) -> NodeView {
         let Status { member, nodes, problems, .. } = machine.status();
         let members: Vec<_> = nodes.iter().map(|node| (node.row.id, node.row.role, node.state)).collect();
-        let view = machine.machine().map_or_else(|| NodeView::labelled("empty"), M::view);
+        let view = machine.machine().map_or_else(|| NodeView::labelled("empty"), view);
         let label = member
             .map_or_else(|| view.label().into(), |(_, id)| format!("{}, ID {}", view.label(), id.get()));
         view.with_label(label).field("members", &members).field("problems", problems)
@@ -590,9 +574,9 @@ impl<M: Shape> Workload<Cluster<M>> for Site<M> {
         &["write", "empty-its-disk"]
     }
 
-    fn ask(&mut self, node: NodeId, request: &str, context: &mut Context<M>) {
+    fn ask(&mut self, node: NodeId, request: &str, context: &mut Context) {
         if request == "write" {
-            return self.submit_command(node, GroupId::default(), context);
+            return self.submit_command(node, context);
         }
         self.host(node).mishap = Some(Mishap::Emptied);
         context.restart(node, Duration::from_millis(100));
