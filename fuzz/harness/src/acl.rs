@@ -2,7 +2,6 @@
 //! `ACL LIST` shows make the same user again.
 
 use crate::tape::Tape;
-use quorate::GroupId;
 use quorate_kv::service::{Command, UserRecord};
 use quorate_server_sim::Standalone;
 use std::time::Duration;
@@ -20,7 +19,7 @@ const RULES: &str = "on off nopass resetpass #HASH !HASH reset resetkeys resetch
 /// The first byte selects whether a list is stored before.
 pub fn run(bytes: &[u8]) {
     let mut tape = Tape::new(bytes);
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     if tape.flag() {
         let list = match tape.flag() {
             true => tape.length_prefixed_bytes().to_vec(),
@@ -71,5 +70,5 @@ fn request<'a>(server: &Standalone, parts: impl IntoIterator<Item = &'a str>) ->
 
 /// Writes the list of users as another node could have done.
 fn store_list(server: &Standalone, list: Vec<u8>) {
-    server.submit(GroupId::new(0), Command::SetUsers(UserRecord { revision: 1, list: Some(list.into()) }));
+    server.submit(Command::SetUsers(UserRecord { revision: 1, list: Some(list.into()) }));
 }

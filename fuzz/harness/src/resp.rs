@@ -44,7 +44,7 @@ pub fn run(bytes: &[u8]) {
 /// Serves a client that sends this input and disconnects. Returns the number of replies.
 fn serve_input(input: &[u8], chunk_bytes: usize) -> usize {
     let mut replies = ReplyCounter::default();
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let used = allocation_counter::measure(|| {
         let socket = server.connect();
         for chunk in input.chunks(chunk_bytes) {

@@ -10,7 +10,7 @@ const MOVE: &str =
     "local v = redis.call('getdel', KEYS[1]) if v then redis.call('set', ARGV[1], v) end return v";
 const READ: &str = "return { redis.call('get', KEYS[1]), redis.call('get', KEYS[2]) }";
 
-/// The strings of a round. The first two are in one group.
+/// The strings of a round.
 pub(crate) const KEYS: [char; 4] = ['a', 'b', 'c', 'd'];
 /// Names that clients take as keys and with sessions.
 pub(crate) const LOCKS: [char; 2] = ['x', 'y'];
@@ -53,9 +53,7 @@ pub(crate) enum Operation {
 impl Operation {
     /// Its requests. The reply to the last one counts.
     pub(crate) fn requests(&self, round: usize) -> Vec<Vec<String>> {
-        let key = |name: &char| {
-            if "ab".contains(*name) { format!("{name}{{{round}}}") } else { format!("{name}{round}") }
-        };
+        let key = |name: &char| format!("{name}{round}");
         let keys = |names: &[char], value: &str| {
             names.iter().map(|name| format!(" {}{value}", key(name))).collect::<String>()
         };

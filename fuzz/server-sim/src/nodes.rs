@@ -45,7 +45,6 @@ quorate_sim::paths! {
         Upgraded = "scenario: the cluster was upgraded",
         NewIdInFaults = "a node got a new ID during the faults",
         FrontendForNewId = "a frontend was replaced for a new ID",
-        FrontendForGroups = "a frontend was replaced for the cluster's number of groups",
         Removed = "a removed node stopped",
         Unconfirmed = "a request had no known outcome",
     }
@@ -55,8 +54,6 @@ quorate_sim::paths! {
 #[derive(Debug)]
 struct Server {
     start: Start,
-    /// The number of groups in its settings.
-    groups: u64,
     /// The release with which it starts next.
     release: Release,
     /// The latest ID that its node has shown.
@@ -69,8 +66,6 @@ struct Server {
 struct World {
     nodes: Nodes<Rc<Process>>,
     scenario: Scenario,
-    /// The number of groups of the cluster.
-    groups: u64,
     /// The last host joins during the faults.
     joins_early: bool,
     servers: Vec<RefCell<Server>>,
@@ -82,19 +77,14 @@ struct World {
 /// Runs a cluster among faults, and then a scenario.
 pub(crate) fn run(mut simulation: Simulation, scenario: Scenario) -> Outcome {
     let founders = simulation.nodes().clamp(MIN_FOUNDERS, MAX_FOUNDERS);
-    let groups = simulation.rng().choose(&[1, 2, 2, 3]);
     let wants_early_join = simulation.rng().below(3) == 0;
 
     let id_of = |at: usize| NodeId::new(at as u64 + 1);
     let listed: BTreeMap<_, _> = (0..founders).map(|at| (id_of(at), address_of(at).to_string())).collect();
-    let server =
-        |start, groups| Server { start, groups, release: Release::THIS, id: None, lost_id: None }.into();
-    let mut servers: Vec<RefCell<Server>> = (0..founders)
-        .map(|at| server(Start::Listed { id: id_of(at), nodes: listed.clone() }, groups))
-        .collect();
-    // A node whose contacts have not answered at its start does not know the number of groups.
-    let expected_groups = simulation.rng().choose(&[groups, groups + 1]);
-    servers.push(server(Start::Join { cluster: None, role: Role::Voter, replaces: None }, expected_groups));
+    let server = |start| Server { start, release: Release::THIS, id: None, lost_id: None }.into();
+    let mut servers: Vec<RefCell<Server>> =
+        (0..founders).map(|at| server(Start::Listed { id: id_of(at), nodes: listed.clone() })).collect();
+    servers.push(server(Start::Join { cluster: None, role: Role::Voter, replaces: None }));
 
     let setup = Setup { paths: Path::NAMES, ..Setup::default() };
     let nodes = Nodes::new(simulation.with_nodes(servers.len()), setup);
@@ -102,7 +92,6 @@ pub(crate) fn run(mut simulation: Simulation, scenario: Scenario) -> Outcome {
     nodes::run(World {
         nodes,
         scenario,
-        groups,
         joins_early,
         servers,
         ids: RefCell::default(),
@@ -218,7 +207,6 @@ impl World {
     fn settings(&self, at: usize) -> cluster::Settings<quorate_frontend::Machine> {
         let server = self.server(at);
         let mut config = cluster::Config::new(address_of(at).to_string(), server.start.clone());
-        config.groups = server.groups;
         config.rejoins = true;
         if at == self.joiner() {
             config.seeds = (0..at).map(|founder| address_of(founder).to_string()).collect();

@@ -77,6 +77,7 @@ pub(crate) const SCENARIOS: &[ScenarioKind] = scenarios! {
     locks::names, Any, 10;
     locks::observers, Any, 8;
     locks::race, Any, 10;
+    locks::repeated, Healthy, 15;
     members::change, Alone, 10;
     outages::hanging_disks, Alone, 10;
     outages::minority, Alone, 8;
@@ -85,6 +86,7 @@ pub(crate) const SCENARIOS: &[ScenarioKind] = scenarios! {
     sagas::model, Any, 12;
     sagas::times, Any, 10;
     scripts::limits, Any, 5;
+    scripts::reads, Any, 5;
     scripts::values, Any, 8;
     shares::keys, Any, 8;
     shares::locks, Alone, 4;

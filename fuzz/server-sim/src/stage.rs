@@ -68,7 +68,6 @@ pub(crate) struct ScenarioKind {
 pub(crate) struct Setup {
     /// They take most of the time of the run, so there is only one scenario.
     pub(crate) has_other_clients: bool,
-    pub(crate) groups: u64,
     pub(crate) max_job_micros: u64,
     pub(crate) request_timeout: Duration,
 }
@@ -240,7 +239,7 @@ impl Stage {
     /// Notes whether all nodes follow the same leaders as before.
     fn observe(&mut self, now: u64, servers: &[(NodeId, &Server)]) {
         let shared = &mut *self.shared.borrow_mut();
-        let (mut is_stable, mut commits) = (shared.cut_off.is_none(), vec![0; shared.setup.groups as usize]);
+        let (mut is_stable, mut commits) = (shared.cut_off.is_none(), vec![0; 1]);
         for (_, server) in servers.iter().filter(|(node, _)| shared.nodes.contains(node)) {
             let Some(machine) = server.cluster.machine() else { continue };
             let groups: Vec<_> = machine.groups().iter().map(|(_, group)| group.status()).collect();

@@ -2,9 +2,8 @@
 
 use crate::node::{Bytes, Event, Request, Server, Settings, SocketEvent};
 use quorate::cluster::{self, DiskSpace, Fact};
-
 use quorate::{
-    ClusterId, DurableMachine, GroupId, Input, Instant, Machine, NodeId, Output, Receipt, StoredState,
+    ClusterId, DurableMachine, Input, Instant, Machine, NodeId, Output, Receipt, StoredState, raft,
     transaction,
 };
 use quorate_frontend::{Config, End, Frontend};
@@ -17,7 +16,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-/// Time in which the node has a leader for each group, or has completed a request.
+/// Time in which the node has elected itself, or has completed a request.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A cluster of one node, with a disk that takes no time. Each call returns when the node has nothing more to
@@ -26,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// ```
 /// use quorate_server_sim::Standalone;
 ///
-/// let server = Standalone::new(4);
+/// let server = Standalone::start();
 /// let client = server.connect();
 /// client.send(b"SET lock me NX PX 1000\r\n");
 /// server.advance(std::time::Duration::from_millis(400));
@@ -90,10 +89,10 @@ impl State {
 }
 
 impl Standalone {
-    /// A server with the default settings and this number of groups.
+    /// A server with the default settings.
     #[must_use]
-    pub fn new(groups: u64) -> Self {
-        Self::with_config(Config::new(groups))
+    pub fn start() -> Self {
+        Self::with_config(Config::new(1))
     }
 
     /// A server with other settings.
@@ -200,11 +199,21 @@ impl Standalone {
     }
 
     /// Passes a command to the machine, as another node could.
-    pub fn submit(&self, group: GroupId, command: Command) {
+    pub fn submit(&self, command: Command) {
         let state = &mut *self.0.borrow_mut();
-        let request = cluster::Request::Machine(transaction::Request::Command { group, command });
+        let request =
+            cluster::Request::Machine(transaction::Request::Command { group: Default::default(), command });
         state.server.cluster.request(state.now, request).expect("the machine accepts it");
         state.set_time(state.now);
+    }
+
+    /// The Raft status of the node.
+    ///
+    /// # Panics
+    /// The frontend has ended.
+    #[must_use]
+    pub fn raft_status(&self) -> raft::Status {
+        self.block_on(self.frontend().groups()).expect("the node runs")[0].1
     }
 
     /// Lets the disk hang, or complete its writes.

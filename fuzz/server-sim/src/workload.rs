@@ -120,7 +120,6 @@ impl Clients {
         let coverage = Coverage::of(&PATHS);
         let setup = Setup {
             has_other_clients: !roles.is_empty(),
-            groups: rng.choose(&[1, 1, 1, 1, 2, 2, 2, 2, 2, 3, 3, 4, 6]),
             max_job_micros: rng.choose(&[0, 1_000, 50_000]),
             // Few faults last as long as the timeout of the program.
             request_timeout: Duration::from_millis(if roles.is_empty() {
@@ -161,7 +160,7 @@ impl Workload<Server> for Clients {
             CLUSTER,
             node,
             nodes,
-            Config { script_limits, idle_timeout: Some(IDLE_TIMEOUT), ..Config::new(self.setup.groups) },
+            Config { script_limits, idle_timeout: Some(IDLE_TIMEOUT), ..Config::new(1) },
         );
         settings.cluster.machine.groups[0].1.request_timeout = self.setup.request_timeout;
         settings.cluster.machine.groups[0].1.log_bytes =

@@ -9,7 +9,7 @@ const VALUE_BYTES: usize = 256;
 
 #[test]
 fn requests_take_few_allocations() {
-    let client = Standalone::new(1).connect();
+    let client = Standalone::start().connect();
     client.send(b"LOCK.OPEN 1 60000\r\n");
     let session =
         String::from_utf8(client.receive()).expect("a number").trim_matches([':', '\r', '\n']).to_owned();

@@ -36,10 +36,19 @@ fn first_seeds_violate_nothing() {
 
 #[test]
 fn subscriber_at_a_node_that_lags_gets_no_old_message() {
+    play_on_slow_links("scenario channels::start");
+}
+
+#[test]
+fn script_at_a_node_that_lags_reads_no_old_value() {
+    play_on_slow_links("scenario scripts::reads");
+}
+
+fn play_on_slow_links(scenario: &'static str) {
     let mut faults = Faults::none();
     faults.network.latency.max = 100_000;
     for seed in 0..24 {
-        let outcome = run_scenario("scenario channels::start", Simulation::new(seed, 3, faults.clone()));
+        let outcome = run_scenario(scenario, Simulation::new(seed, 3, faults.clone()));
         assert_eq!(outcome.violation, None);
     }
 }

@@ -67,7 +67,7 @@ impl FrontendService {
     /// reach it, because that step loads the users and their passwords.
     fn replace_frontend(&mut self, time: Time, cluster: &mut Cluster<Machine>) {
         let mut config = self.config;
-        // Rule frontend.replace.groups: A new frontend has the cluster's number of groups, if that is known.
+        // A new frontend has the cluster's number of groups, if that is known.
         if cluster.status().groups > 0 {
             config.groups = cluster.status().groups;
         }

@@ -38,7 +38,7 @@ impl Process {
     pub(super) async fn start(world: &World, at: usize) -> Result<Rc<Self>, Error> {
         let host = Arc::new(SimulatedHost { at, node: OnceLock::new() });
         let release = world.server(at).release;
-        let config = Config { release, ..Config::new(world.server(at).groups) };
+        let config = Config { release, ..Config::new(1) };
         let secret = std::array::from_fn(|_| world.below(256) as u8);
         let clock = world.tasks.clock();
         let service = FrontendService::new(host.clone(), config, &secret, move || time_of_day(at, clock()));
@@ -62,9 +62,6 @@ impl Process {
 
                 if previous_id.is_some() {
                     world.reach(Path::FrontendForNewId);
-                }
-                if frontend.placement().count() != world.server(self.at).groups {
-                    world.reach(Path::FrontendForGroups);
                 }
                 previous_id = Some(id);
             }

@@ -13,7 +13,7 @@ use std::rc::Rc;
 /// What happens to the cluster after the faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scenario {
-    /// A node joins, and expects another number of groups than the cluster has.
+    /// A node joins.
     Join,
     /// A node restarts with an empty disk.
     Wipe,
@@ -21,7 +21,7 @@ pub enum Scenario {
     Damage,
     /// A node joins in the place of a member.
     Replace,
-    /// A node that leads a group shuts down.
+    /// The leader shuts down.
     Shutdown,
     /// The nodes change to a later release, one after the other.
     Upgrade,
@@ -58,7 +58,6 @@ impl World {
     }
 
     async fn join(self: &Rc<Self>) -> Check {
-        self.server(self.joiner()).groups = self.groups + 1;
         self.start(self.joiner())?;
         self.await_health().await
     }
@@ -130,7 +129,7 @@ impl World {
         ensure(reply.matches("-CLUSTERDOWN"), "a node sends its waiting clients away", || reply.to_string())
     }
 
-    /// Returns true if the node of a host leads a group.
+    /// Returns true if the node of a host is the leader.
     async fn leads(&self, at: usize) -> bool {
         let leads = |machine: &Machine| {
             machine.groups().iter().any(|(_, group)| group.status().role == raft::Role::Leader)

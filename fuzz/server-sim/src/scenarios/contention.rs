@@ -99,14 +99,14 @@ pub(super) async fn write_skew(scenario: Scenario) -> Played {
     scenario.ensure(count == 1, "one of two conflicting transactions takes effect", count)
 }
 
-/// Transactions across groups meet a key in the moment in which it expires.
+/// Transactions meet a key in the moment in which it expires.
 pub(super) async fn expiring(scenario: Scenario) -> Played {
     let (client, millis) = (scenario.connect(), 1 + scenario.below(scenario.slack() - 140));
     let (sent_at, mut expected) = (scenario.now(), 101);
     client.call(format!("SET $k 100 PX {millis}"), "OK").await?;
     let lifetime = super::expiry::Lifetime::since(&scenario, sent_at, millis);
     for turn in 1..=4 {
-        // A transaction that fails has locked the key, too.
+        // A transaction that fails leaves the deadline.
         if scenario.one_in(3) {
             client.call("WATCH $w; INCR $w; MULTI; PERSIST $k; EXEC", "OK; #; OK; QUEUED; nil").await?;
         }
@@ -125,15 +125,15 @@ pub(super) async fn expiring(scenario: Scenario) -> Played {
     lifetime.await_end(&scenario, "GET $k", "104", "nil").await
 }
 
-/// The writes of a pipeline keep their order, also if a transaction has locked the key of the first one.
+/// The writes of a pipeline keep their order, also if a transaction writes the key of the first one.
 pub(super) async fn order(scenario: Scenario) -> Played {
     let (writer, rival) = (scenario.connect(), scenario.connect());
     for turn in 1..=3 {
-        let [first, second] = ['a', 'b'].map(|name| format!("${{t}}{name}{turn}"));
+        let [first, second] = ['a', 'b'].map(|name| format!("${name}{turn}"));
         rival.send(format!("MULTI; PERSIST {first}; INCR $c; INCR $d; EXEC"));
         scenario.sleep(scenario.below(scenario.slack() / 24)).await;
         let requests = format!("SETNX {first} 1; SETNX {second} 1; FENCE {first}");
-        // Tokens are positions in the log of the group.
+        // Tokens are log indexes.
         let token = writer.call(requests, "1; 1; #").await?.number();
         writer.call(format!("FENCE {second}"), format!("{token}..{}", i64::MAX)).await?;
         rival.expect("OK; QUEUED; QUEUED; QUEUED; *").await?;

@@ -86,13 +86,13 @@ pub(super) async fn debts(scenario: Scenario) -> Played {
     let evil = scenario.user("$evil", TENANT).await?;
     let (good, members) =
         (scenario.connect_to(evil.node), (0..3_000).map(|member| format!(" {member:0>60}")));
-    evil.call(format!("SADD ${{t}}s{}", String::from_iter(members)), "3000").await?;
-    evil.call("SPOP ${t}s 10001", "-ERR").await?;
+    evil.call(format!("SADD $s{}", String::from_iter(members)), "3000").await?;
+    evil.call("SPOP $s 10001", "-ERR").await?;
     let session = super::expiry::open(&scenario).await?;
-    good.call(format!("LOCK.ACQUIRE {session} ${{t}}v"), "#").await?;
+    good.call(format!("LOCK.ACQUIRE {session} $v"), "#").await?;
     let begun_at = scenario.now();
     for _ in 0..4 {
-        evil.call("MULTI; SMEMBERS ${t}s; SET ${t}v x; EXEC", "OK; QUEUED; QUEUED; -LOCKED").await?;
+        evil.call("MULTI; SMEMBERS $s; SET $v x; EXEC", "OK; QUEUED; QUEUED; -LOCKED").await?;
     }
     scenario.ensure_elapsed(begun_at, 40, scenario.now())
 }

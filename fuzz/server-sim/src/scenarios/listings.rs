@@ -83,20 +83,18 @@ pub(super) async fn databases(scenario: Scenario) -> Played {
         .map(drop)
 }
 
-/// Sagas are listed by name, and those of one group are claimed in their order.
+/// Sagas are listed by name, and claimed in their order.
 pub(super) async fn sagas(scenario: Scenario) -> Played {
     let (client, count) = (scenario.connect(), scenario.choose(&[15, 16, 17, 33]));
-    client
-        .call(each(0..count, "SAGA.START ${t}_ STEP $q P;") + "PING", each(0..count, "OK;") + "PONG")
-        .await?;
+    client.call(each(0..count, "SAGA.START $t_ STEP $q P;") + "PING", each(0..count, "OK;") + "PONG").await?;
     let listed = scenario.retry(scenario.choose(&["SAGA.LIST", "SAGA.LIST running"]), "*").await?;
     let own = listed.items().iter().filter(|row| row.to_string().starts_with("[$"));
     client.check(
         Reply::List('*', own.cloned().collect()),
-        &format!("[{}]", each(0..count, "[${t}_ running 0 nil] ")),
+        &format!("[{}]", each(0..count, "[$t_ running 0 nil] ")),
     )?;
     client
-        .call("SAGA.CLAIM $q W 600000 9000; SAGA.CLAIM $q W 600000 9000", "[${t}000 ...]; [${t}001 ...]")
+        .call("SAGA.CLAIM $q W 600000 9000; SAGA.CLAIM $q W 600000 9000", "[$t000 ...]; [$t001 ...]")
         .await
         .map(drop)
 }
@@ -166,9 +164,9 @@ pub(super) async fn large_values(scenario: Scenario) -> Played {
         }
         _ => {
             let pairs = each(0..60, &format!(" _ {}", &value[..9_000]));
-            client.call(format!("HSET ${{t}}h{pairs}; EXPIRE ${{t}}h 900"), "60; 1").await?;
-            client.call("RENAME ${t}h ${t}i; TTL ${t}i; EXISTS ${t}h", "OK; 800..900; 0").await?;
-            ensure_items(&scenario, &scan(&client, "HSCAN ${t}i _ NOVALUES").await?, &each(0..60, " _"))
+            client.call(format!("HSET $h{pairs}; EXPIRE $h 900"), "60; 1").await?;
+            client.call("RENAME $h $i; TTL $i; EXISTS $h", "OK; 800..900; 0").await?;
+            ensure_items(&scenario, &scan(&client, "HSCAN $i _ NOVALUES").await?, &each(0..60, " _"))
         }
     }
 }

@@ -269,14 +269,14 @@ pub(super) async fn observers(scenario: Scenario) -> Played {
 pub(super) async fn attempts(scenario: Scenario) -> Played {
     let (holder, session) = (open(&scenario).await?, open(&scenario).await?);
     let [client, first, second] = [(); 3].map(|()| scenario.connect());
-    let token = client.call(format!("LOCK.ACQUIRE {holder} ${{t}}b"), "#").await?;
+    let token = client.call(format!("LOCK.ACQUIRE {holder} $b"), "#").await?;
     let (release, acquire) =
-        (format!("LOCK.RELEASE {holder} ${{t}}b {token}"), format!("LOCK.ACQUIRE {session} ${{t}}b"));
+        (format!("LOCK.RELEASE {holder} $b {token}"), format!("LOCK.ACQUIRE {session} $b"));
     // The second request may give up just when the first one looks at the table again, after five seconds.
     let racing = 4_000_u64.saturating_sub(scenario.slack() + scenario.below(scenario.slack() / 4));
     let (kind, short) = (scenario.below(5), scenario.choose(&[0, racing]).max(2 * scenario.slack()));
     first.send(match kind {
-        0 => format!("LOCK.ACQUIREALL {session} 300000 ${{t}}b $a"),
+        0 => format!("LOCK.ACQUIREALL {session} 300000 $b $a"),
         1 => format!("{acquire} {short}"),
         _ => format!("{acquire} DETECT"),
     });
@@ -285,11 +285,11 @@ pub(super) async fn attempts(scenario: Scenario) -> Played {
     match kind {
         // A client that leaves gives back what it has got so far.
         0 => {
-            await_waiters(&scenario, "${t}b", 1, Some(&first)).await?;
+            await_waiters(&scenario, "$b", 1, Some(&first)).await?;
             client.call(format!("LOCK.ACQUIRE {holder} $a 0"), "nil").await?;
             drop(first);
             client.call(format!("LOCK.ACQUIRE {holder} $a"), "#").await?;
-            await_waiters(&scenario, "${t}b", 0, None).await
+            await_waiters(&scenario, "$b", 0, None).await
         }
         // The request with more time keeps waiting.
         1 | 2 => {
@@ -307,12 +307,36 @@ pub(super) async fn attempts(scenario: Scenario) -> Played {
             second.expect(first.expect_within(0, "#").await?.to_string()).await.map(drop)
         }
         _ => {
-            await_waiters(&scenario, "${t}b", 1, Some(&first)).await?;
-            let requests = format!("LOCK.ACQUIRE {session} ${{t}}a; LOCK.ACQUIRE {holder} ${{t}}a DETECT");
+            await_waiters(&scenario, "$b", 1, Some(&first)).await?;
+            let requests = format!("LOCK.ACQUIRE {session} $a; LOCK.ACQUIRE {holder} $a DETECT");
             let cycle = client.call(requests, "#; -DEADLOCK").await?.to_string();
             scenario.ensure(cycle.contains(&session.to_string()), "a deadlock names its sessions", cycle)
         }
     }
+}
+
+/// A client repeats its request for several locks at another node, and then closes the first connection. The
+/// cleanup of the first attempt releases no lock whose token the client has.
+pub(super) async fn repeated(scenario: Scenario) -> Played {
+    let holder = open(&scenario).await?;
+    let session = open(&scenario).await?;
+    let [client, first, second] = [(); 3].map(|()| scenario.connect());
+    let token = client.call(format!("LOCK.ACQUIRE {holder} $b"), "#").await?;
+
+    let acquire_all = format!("LOCK.ACQUIREALL {session} 300000 $a $b $c");
+    first.send(&acquire_all);
+    await_waiters(&scenario, "$b", 1, Some(&first)).await?;
+    second.send(&acquire_all);
+    client.send(format!("LOCK.RELEASE {holder} $b {token}"));
+    scenario.sleep(scenario.below(scenario.slack() / 4)).await;
+    drop(first);
+
+    let tokens = second.expect_within(12 * scenario.slack(), "[# # #]").await?;
+    scenario.sleep(scenario.slack()).await;
+    for (name, token) in ["$a", "$b", "$c"].into_iter().zip(tokens.items()) {
+        second.call(format!("LOCK.RELEASE {session} {name} {token}"), "1").await?;
+    }
+    Ok(())
 }
 
 /// A name is never a key and the lock of a session, and its tokens rise across both.
@@ -375,11 +399,11 @@ pub(super) async fn race(scenario: Scenario) -> Played {
         .map(drop)
 }
 
-/// Any node finds the locks of a session in all groups.
+/// Any node finds a session, and releases all its locks.
 pub(super) async fn many(scenario: Scenario) -> Played {
     let (client, opening) = (scenario.connect(), format!("LOCK.OPEN {}", scenario.unique()));
     let session = client.call(format!("{opening} 600000"), "#").await?;
-    let names: String = (0..3 * scenario.groups()).map(|number| format!(" $l{number}")).collect();
+    let names: String = (0..3 + scenario.below(7)).map(|number| format!(" $l{number}")).collect();
     client.send(format!("LOCK.ACQUIREALL {session} 0{names}"));
     client.expect_within(12 * scenario.slack(), "[# ...]").await?;
     scenario

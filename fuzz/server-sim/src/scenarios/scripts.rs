@@ -104,3 +104,13 @@ pub(super) async fn limits(scenario: Scenario) -> Played {
         XREAD STREAMS $a $b 0";
     client.call(invalid.replace("SESSION", &session), ["-"; 14].join(";")).await.map(drop)
 }
+
+/// A script that only reads sees each acknowledged write, even at a node that lags.
+pub(super) async fn reads(scenario: Scenario) -> Played {
+    for turn in 1..=6 {
+        let [writer, reader] = [(); 2].map(|()| scenario.connect());
+        writer.call("INCR $n", turn.to_string()).await?;
+        reader.call("EVAL \"return tonumber(redis.call('get', KEYS[1]))\" 1 $n", turn.to_string()).await?;
+    }
+    Ok(())
+}

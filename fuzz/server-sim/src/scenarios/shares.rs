@@ -3,7 +3,7 @@
 use crate::stage::{Client, Played, Reply, Scenario};
 use std::collections::BTreeMap;
 
-/// The shares in a group. All names have one hash tag.
+/// The shares of a tenant.
 const LOCKS: usize = 1024;
 const STEPS: u64 = 4096;
 
@@ -47,7 +47,7 @@ async fn ensure_listed(
 }
 
 fn name(number: u64) -> String {
-    format!("${{t}}{number:04}")
+    format!("$t{number:04}")
 }
 
 /// Sagas are started, repeated, aborted and deleted, sometimes at the edge of the share.
@@ -73,7 +73,7 @@ pub(super) async fn sagas(scenario: Scenario) -> Played {
         ensure_usage(&scenario, &admin, "saga-steps", sagas.values().sum()).await?;
     }
     ensure_listed(&scenario, &admin, "SAGA.LIST", &sagas).await?;
-    scenario.user("$v", "~$* +@all -@admin").await?.call(start("${t}other", 16), "OK").await.map(drop)
+    scenario.user("$v", "~$* +@all -@admin").await?.call(start("$tother", 16), "OK").await.map(drop)
 }
 
 /// Locks are acquired, repeated and released, sometimes at the edge of the share. They stay billed during
@@ -86,8 +86,6 @@ pub(super) async fn locks(scenario: Scenario) -> Played {
         .await?;
     let acquire = |lock: &str| format!("LOCK.ACQUIRE {session} {lock} 0 DELAY 3600000");
     let mut locks = BTreeMap::from([(name(8), tenant.call(acquire(&name(8)), "#").await?.number())]);
-    // A session from another group has a lock there.
-    let registrations = usage(&admin, "sessions").await? - 1;
     if scenario.one_in(6) {
         let clients = [(); 60].map(|()| scenario.connect_to(tenant.node));
         for round in 0..17 {
@@ -113,15 +111,15 @@ pub(super) async fn locks(scenario: Scenario) -> Played {
             None if locks.len() == LOCKS => _ = tenant.call(acquire(&lock), "-OOM").await?,
             None => _ = locks.insert(lock.clone(), tenant.call(acquire(&lock), "#").await?.number()),
         }
-        ensure_usage(&scenario, &admin, "locks", locks.len() as u64 + registrations).await?;
+        ensure_usage(&scenario, &admin, "locks", locks.len() as u64).await?;
     }
-    ensure_listed(&scenario, &admin, "LOCK.LIST ${t}", &locks).await?;
+    ensure_listed(&scenario, &admin, "LOCK.LIST $t", &locks).await?;
     // The first one ends the session, so the second one is in its delay.
     for (lock, _) in [locks.pop_first(), locks.pop_first()].into_iter().flatten() {
         admin.call(format!("LOCK.BREAK {lock}; LOCK.LIST {lock}"), "1; []").await?;
     }
     tenant.call(format!("LOCK.RENEW {session}"), "-NOSESSION").await?;
-    ensure_usage(&scenario, &admin, "locks", locks.len() as u64 + registrations).await
+    ensure_usage(&scenario, &admin, "locks", locks.len() as u64).await
 }
 
 /// A key is billed to the last user who has made it larger, in whatever way.
@@ -143,8 +141,6 @@ pub(super) async fn keys(scenario: Scenario) -> Played {
         }
         let kept = keys.get(&key).filter(|(_, before)| length <= *before).map(|(is_billed, _)| *is_billed);
         keys.insert(key, (kept.unwrap_or(is_tenant), length));
-        // These wait until each group has applied the decision.
-        admin.call("GET $0; GET $1; GET $2", "*; *; *").await?;
         let billed =
             keys.values().filter(|(is_billed, _)| *is_billed).map(|(_, length)| empty_bytes + length);
         ensure_usage(&scenario, &admin, "key-bytes", billed.sum()).await?;
@@ -152,7 +148,7 @@ pub(super) async fn keys(scenario: Scenario) -> Played {
     Ok(())
 }
 
-/// A session is listed once while it lasts, and not for longer, in however many groups it has locks.
+/// A session is listed once while it lasts, and not for longer.
 pub(super) async fn sessions(scenario: Scenario) -> Played {
     let (admin, tenant) = (scenario.connect(), scenario.user("$u", "~$* +@all -@admin").await?);
     let ttl = 6 * scenario.slack();

@@ -109,8 +109,7 @@ pub(super) async fn race(scenario: Scenario) -> Played {
         Ok(())
     };
     let (waiters, ()) = try_join(waiters, producer).await?;
-    // A move that loses a race between groups reserves its key for half a second.
-    let time = (count - 1) * (scenario.slack() / 2 + if queue == Queue::Moves { 1_000 } else { 0 }) + 50;
+    let time = (count - 1) * (scenario.slack() / 2) + 50;
     let time = time + if queue == Queue::Saga { 0 } else { 1_000 };
     let taken = waiters.iter().map(|waiter| waiter.expect_within(time, queue.pattern("1..4")));
     let taken = try_join_all(taken).await?;

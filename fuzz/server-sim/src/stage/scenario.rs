@@ -24,7 +24,7 @@ pub(crate) struct Scenario {
 pub(super) struct Own {
     name: &'static str,
     number: u64,
-    /// Stands for `$` at the start of a name. With a hash tag, all names are in one group.
+    /// Stands for `$` at the start of a name.
     pub(super) prefix: String,
     begun_at: u64,
     rng: RefCell<SimRng>,
@@ -36,8 +36,7 @@ pub(super) struct Own {
 
 impl Scenario {
     pub(super) fn new(shared: Rc<RefCell<Shared>>, name: &'static str, number: u64, mut rng: SimRng) -> Self {
-        let tag = format!("s{number}.{}", rng.below(100));
-        let prefix = if rng.below(3) == 0 { format!("{{{tag}}}:") } else { format!("{tag}:") };
+        let prefix = format!("s{number}.{}:", rng.below(100));
         let (begun_at, (count, wakes_at, log)) = (shared.borrow().now, Default::default());
         let own = Own { name, number, prefix, begun_at, rng: rng.into(), count, wakes_at, log };
         Self { shared, own: own.into() }
@@ -73,10 +72,6 @@ impl Scenario {
     /// No further client connects to this node, and it may stop.
     pub(crate) fn dismiss(&self, node: NodeId) {
         self.shared.borrow_mut().nodes.retain(|other| *other != node);
-    }
-
-    pub(crate) fn groups(&self) -> u64 {
-        self.shared.borrow().setup.groups
     }
 
     pub(crate) fn now(&self) -> u64 {

@@ -5,7 +5,7 @@ use quorate_server_sim::Standalone;
 
 #[test]
 fn subscriptions_match_redis() {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     let (mut subscriber, mut publisher) = (TestClient::connect(&server), TestClient::connect(&server));
     subscriber.assert_replies(&[("SUBSCRIBE a b", "[\"subscribe\" \"a\" 1]")]);
     assert_eq!(subscriber.next_reply(), "[\"subscribe\" \"b\" 2]");
@@ -44,7 +44,7 @@ fn subscriptions_match_redis() {
 
 #[test]
 fn subscriber_in_resp3_gets_replies_between_its_messages() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let mut client = TestClient::connect(&server);
     client.send_bytes(b"HELLO 3\r\nSUBSCRIBE a\r\nPUBLISH a one\r\nECHO x\r\nUNSUBSCRIBE a\r\nQUIT\r\n");
     let received = String::from_utf8(client.read_to_end()).expect("text");
@@ -56,7 +56,7 @@ fn subscriber_in_resp3_gets_replies_between_its_messages() {
 
 #[test]
 fn subscriber_that_does_not_read_is_disconnected() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let (mut subscriber, mut publisher) = (TestClient::connect(&server), TestClient::connect(&server));
     subscriber.assert_replies(&[("SUBSCRIBE a", "[\"subscribe\" \"a\" 1]")]);
     subscriber.socket.set_paused(true);
@@ -71,7 +71,7 @@ fn subscriber_that_does_not_read_is_disconnected() {
 
 #[test]
 fn names_and_patterns_are_compared_only_if_they_are_short() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let mut client = TestClient::connect(&server);
     let [name, pattern] = [1025, 257].map(|length| "x".repeat(length));
     let longer_than = |length| format!("ERR the name is longer than {length} bytes");
@@ -83,7 +83,7 @@ fn names_and_patterns_are_compared_only_if_they_are_short() {
 
 #[test]
 fn patterns_of_a_node_have_a_size_limit() {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     let (mut first, mut second) = (TestClient::connect(&server), TestClient::connect(&server));
     let pattern = |index: usize| format!("{index:255}*").replace(' ', "a");
     for index in 0..64 {

@@ -6,8 +6,8 @@ use quorate_frontend::Config;
 use quorate_server_sim::Standalone;
 
 /// A client that holds a lock and a step, with its session, the token of the lock, and that of the step.
-fn begin(cluster: u64, groups: u64) -> (TestClient, [String; 3]) {
-    let server = Standalone::of_cluster(ClusterId::new(cluster), Config::new(groups));
+fn begin(cluster: u64) -> (TestClient, [String; 3]) {
+    let server = Standalone::of_cluster(ClusterId::new(cluster), Config::new(1));
     let mut client = TestClient::connect(&server);
     let session = client.request("LOCK.OPEN 1 60000");
     let token = client.request(&format!("LOCK.ACQUIRE {session} job 0"));
@@ -19,8 +19,8 @@ fn begin(cluster: u64, groups: u64) -> (TestClient, [String; 3]) {
 
 #[test]
 fn clusters_with_the_same_commands_refuse_each_others_numbers() {
-    for (groups, ids) in [(1, [u64::MAX, 1 << 44]), (4, [1 << 44, 2 << 44])] {
-        let [(mut ours, [session, token, claim]), (mut theirs, _)] = ids.map(|id| begin(id, groups));
+    for ids in [[u64::MAX, 1 << 44], [1 << 44, 2 << 44]] {
+        let [(mut ours, [session, token, claim]), (mut theirs, _)] = ids.map(begin);
         assert!(session.parse::<u64>().is_ok_and(|number| number < 1 << 53), "{session}");
         assert!(ours.request("LOCK.LIST").contains(&session));
         for request in [
@@ -45,7 +45,7 @@ fn clusters_with_the_same_commands_refuse_each_others_numbers() {
 
 #[test]
 fn node_does_not_name_itself_while_its_disk_hangs() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let [mut client, mut writer] = [(); 2].map(|()| TestClient::connect(&server));
     let master = "SENTINEL GET-MASTER-ADDR-BY-NAME mymaster";
     let serving = [("ROLE", r#"["master" 0 []]"#), (master, r#"["localhost" "6379"]"#)];

@@ -5,7 +5,7 @@ use quorate_server_sim::Standalone;
 
 #[test]
 fn collections_work_in_transactions_and_scripts() {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     let mut client = TestClient::connect(&server);
     client.assert_replies(&[
         ("MULTI", "OK"),
@@ -35,7 +35,7 @@ fn collections_work_in_transactions_and_scripts() {
 
 #[test]
 fn scores_sets_and_maps_have_their_types_in_resp3() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let mut client = TestClient::connect(&server);
     client.send_bytes(
         b"HELLO 3\r\nZADD z 1.5 a\r\nZSCORE z a\r\nZRANGE z 0 -1 WITHSCORES\r\nZPOPMIN z\r\nSADD s a\r\n\
@@ -53,7 +53,7 @@ fn scores_sets_and_maps_have_their_types_in_resp3() {
 
 #[test]
 fn waiting_clients_get_elements_in_order_or_time_out() {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     let mut pushing = TestClient::connect(&server);
     let mut waiting = Vec::new();
     for number in 0..3 {
@@ -78,7 +78,7 @@ fn waiting_clients_get_elements_in_order_or_time_out() {
 
 #[test]
 fn client_keeps_its_place_while_others_get_elements() {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     let mut pushing = TestClient::connect(&server);
     let mut waiting = Vec::new();
     for command in ["BLPOP l 60", "BRPOP other l 60", "BLMOVE l done LEFT LEFT 60", "BLPOP l l 60"] {
@@ -99,7 +99,7 @@ fn client_keeps_its_place_while_others_get_elements() {
 /// Both wait for the same key, which becomes a list.
 #[test]
 fn element_is_not_announced_to_who_waits_for_another_type() {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     let mut clients = Vec::new();
     for request in ["BZPOPMIN k 0", "BLPOP k 0"] {
         let mut client = TestClient::connect(&server);
@@ -114,7 +114,7 @@ fn element_is_not_announced_to_who_waits_for_another_type() {
 
 #[test]
 fn scan_goes_through_a_collection_that_no_reply_could_hold() {
-    let (mut client, value) = (TestClient::connect(&Standalone::new(1)), "v".repeat(10_000));
+    let (mut client, value) = (TestClient::connect(&Standalone::start()), "v".repeat(10_000));
     (0..1_000).for_each(|field| client.assert_replies(&[(&format!("HSET h {field} {value}"), "1")]));
     let (mut cursor, mut fields) = ("0".to_owned(), 0);
     for _ in 0..1_000 {

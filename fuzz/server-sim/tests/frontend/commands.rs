@@ -6,7 +6,7 @@ use quorate_server_sim::Standalone;
 use std::time::Duration;
 
 pub(crate) fn start() -> (Standalone, TestClient) {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     let client = TestClient::connect(&server);
     (server, client)
 }
@@ -332,14 +332,14 @@ fn status_members_and_info_describe_the_cluster() {
             )
         })
         .collect();
-    assert_eq!(groups.len(), 4);
+    assert_eq!(groups.len(), 1);
     let status = format!(
         "[\"id\" 1 \"cluster\" \"0000000000000007\" \"groups\" [{}] \"problems\" []]",
         groups.join(" ")
     );
     assert_eq!(shown, status);
     let info = client.request("INFO");
-    assert!(info.contains("groups:4\\r\\ngroups_led:4") && info.contains("db0:keys=1"), "{info}");
+    assert!(info.contains("groups:1\\r\\ngroups_led:1") && info.contains("db0:keys=1"), "{info}");
 }
 
 #[test]

@@ -9,7 +9,7 @@ const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
 fn pipelined_requests_are_answered_in_order() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let mut client = TestClient::connect(&server);
     for number in 0..1000 {
         client.send_words(&format!("SET k {number}"));
@@ -23,7 +23,7 @@ fn pipelined_requests_are_answered_in_order() {
 
 #[test]
 fn malformed_request_gets_error_and_closes_connection() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let large = format!("*2\r\n$4\r\nECHO\r\n${}\r\n", 2 * 1024 * 1024);
     for (bytes, error) in [
         ("POST / HTTP/1.1\r\n", "ERR Protocol error: this is not a web server"),
@@ -43,7 +43,7 @@ fn malformed_request_gets_error_and_closes_connection() {
 
 #[test]
 fn incomplete_request_has_no_effect() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let mut half = TestClient::connect(&server);
     half.send_bytes(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1\r\n");
     drop(half);
@@ -66,14 +66,14 @@ fn end_of(socket: &Socket) -> Option<(End, u64)> {
 }
 
 fn server_with_password() -> Standalone {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     server.block_on(server.frontend().set_password("secret")).expect("its job runs");
     server
 }
 
 #[test]
 fn client_has_to_finish_a_request_but_may_be_idle() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     assert_eq!(end_of(&send(&server, b"*1\r\n$4\r\nPI")), Some((End::TimedOut, 30)));
     assert_eq!(end_of(&server.connect()), None);
     let limited = Standalone::with_config(Config { idle_timeout: Some(60 * SECOND), ..Config::new(1) });
@@ -82,13 +82,13 @@ fn client_has_to_finish_a_request_but_may_be_idle() {
 
 #[test]
 fn client_has_to_keep_reading_a_backup() {
-    assert_eq!(end_of(&send(&Standalone::new(1), b"QUORATE.BACKUP\r\n")), Some((End::TimedOut, 60)));
+    assert_eq!(end_of(&send(&Standalone::start(), b"QUORATE.BACKUP\r\n")), Some((End::TimedOut, 60)));
 }
 
 #[test]
 fn client_that_fills_its_buffer_while_it_waits_is_disconnected() {
     let requests = [b"BLPOP l 0\r\n".to_vec(), b"PING\r\n".repeat(10_000)].concat();
-    assert_eq!(end_of(&send(&Standalone::new(1), &requests)), Some((End::TimedOut, 30)));
+    assert_eq!(end_of(&send(&Standalone::start(), &requests)), Some((End::TimedOut, 30)));
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn client_can_log_in_again_after_a_reset() {
 
 #[test]
 fn unfinished_large_requests_are_limited_for_all_clients_together() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let start = [b"*2\r\n$4\r\nECHO\r\n$500000\r\n".to_vec(), vec![b'x'; 100_000]].concat();
     let clients: Vec<_> = (0..70).map(|_| send(&server, &start)).collect();
     server.advance(10 * SECOND);
@@ -135,7 +135,7 @@ fn unfinished_large_requests_are_limited_for_all_clients_together() {
 #[test]
 fn client_that_does_not_read_costs_bounded_memory_and_time() {
     for request in ["GET k\r\n", "LRANGE l 0 -1\r\n"] {
-        let server = Standalone::new(1);
+        let server = Standalone::start();
         let (mut other, slow, value) =
             (TestClient::connect(&server), server.connect(), "x".repeat(128 * 1024));
         other.assert_replies(&[
@@ -156,7 +156,7 @@ fn client_that_does_not_read_costs_bounded_memory_and_time() {
 
 /// A server with a list of 500 kB, and clients that send these requests and do not read.
 fn clients_that_do_not_read(count: usize, requests: &str) -> (Standalone, Vec<Socket>) {
-    let (server, element) = (Standalone::new(1), "x".repeat(500_000));
+    let (server, element) = (Standalone::start(), "x".repeat(500_000));
     let mut writer = TestClient::connect(&server);
     writer.send_parts(&["RPUSH", "l", &element]);
     assert_eq!(writer.next_reply(), "1");
@@ -189,7 +189,7 @@ fn replies_that_wait_are_limited_for_all_clients_together() {
 
 #[test]
 fn renewal_passes_a_flood_of_writes() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let mut holder = TestClient::connect(&server);
     let session = holder.request("LOCK.OPEN 1 10000");
     server.set_disk_hangs(true);
@@ -203,7 +203,7 @@ fn renewal_passes_a_flood_of_writes() {
 
 #[test]
 fn shutdown_delivers_pending_replies() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let [mut writing, mut waiting] = [(); 2].map(|()| TestClient::connect(&server));
     waiting.send_words("BLPOP l 0");
     server.set_disk_hangs(true);
@@ -217,7 +217,7 @@ fn shutdown_delivers_pending_replies() {
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn requests_queue_for_admission_instead_of_failing() {
-    let server = Standalone::new(2);
+    let server = Standalone::start();
     let large = "v".repeat(quorate_kv::keyspace::limits::VALUE_BYTES);
     // More requests than a node allows in flight, and more bytes.
     for (count, pipeline, value) in [(1_000, 5, "v"), (48, 1, &large)] {

@@ -18,7 +18,7 @@ fn parse_token(reply: &str) -> u64 {
 
 #[test]
 fn invalid_lock_requests_get_precise_errors() {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     let (mut client, session) = open_session(&server, 7, 3_600_000);
     let long = "x".repeat(65);
     let largest = i64::MAX;
@@ -51,7 +51,7 @@ fn invalid_lock_requests_get_precise_errors() {
 
 #[test]
 fn expired_and_unknown_sessions_get_nosession() {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     let reply =
         "NOSESSION session expired or does not exist; its locks are released; open a new one with LOCK.OPEN";
     let (mut client, session) = open_session(&server, 7, 1_000);
@@ -66,7 +66,7 @@ fn expired_and_unknown_sessions_get_nosession() {
 
 #[test]
 fn retried_acquire_returns_the_same_token() {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     let (mut ann, session) = open_session(&server, 7, 3_600_000);
     let (mut bob, other) = open_session(&server, 8, 3_600_000);
     ann.assert_replies(&[("LOCK.OPEN 7 3600000", &session)]);
@@ -86,7 +86,7 @@ fn retried_acquire_returns_the_same_token() {
 
 #[test]
 fn disconnected_waiter_leaves_the_wait_queue() {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     let (mut ann, holder) = open_session(&server, 1, 3_600_000);
     let (mut bob, first) = open_session(&server, 2, 3_600_000);
     let (mut eve, second) = open_session(&server, 3, 3_600_000);
@@ -101,7 +101,7 @@ fn disconnected_waiter_leaves_the_wait_queue() {
 
 #[test]
 fn pipelined_requests_wait_behind_a_blocked_acquire() {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     let (mut ann, holder) = open_session(&server, 1, 3_600_000);
     let (mut bob, session) = open_session(&server, 2, 3_600_000);
     let granted = ann.request(&format!("LOCK.ACQUIRE {holder} x"));
@@ -115,7 +115,7 @@ fn pipelined_requests_wait_behind_a_blocked_acquire() {
 
 #[test]
 fn name_that_a_session_holds_cannot_be_taken_as_a_key() {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     let (mut ann, session) = open_session(&server, 1, 60_000);
     let token = ann.request(&format!("LOCK.ACQUIRE {session} backup"));
     let mut bob = TestClient::connect(&server);
@@ -132,7 +132,7 @@ fn name_that_a_session_holds_cannot_be_taken_as_a_key() {
 
 #[test]
 fn session_waits_for_a_name_that_is_held_as_a_key() {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     let ((mut ann, session), start) = (open_session(&server, 1, 60_000), server.now());
     ann.assert_replies(&[("SET backup bob NX PX 1000", "OK")]);
     let before = parse_token(&ann.request("FENCE backup bob"));
@@ -162,27 +162,25 @@ const CREATIONS: [&[&str]; 12] = [
 
 #[test]
 fn name_is_never_a_key_and_the_lock_of_a_session() {
-    for groups in [1, 4] {
-        let server = Standalone::new(groups);
-        let (mut ann, session) = open_session(&server, 1, 60_000);
-        let (mut bob, acquire) = (TestClient::connect(&server), format!("LOCK.ACQUIRE {session} backup 0"));
-        for requests in CREATIONS {
-            bob.pipeline(&["DEL backup list other", "RPUSH list bob"]);
-            let token = parse_token(&ann.request(&acquire));
-            let replies = bob.pipeline(requests);
-            assert!(replies[requests.len() - 1].starts_with("LOCKED"), "{requests:?}: {replies:?}");
-            bob.assert_replies(&[("EXISTS backup other", "0"), ("LLEN list", "1")]);
+    let server = Standalone::start();
+    let (mut ann, session) = open_session(&server, 1, 60_000);
+    let (mut bob, acquire) = (TestClient::connect(&server), format!("LOCK.ACQUIRE {session} backup 0"));
+    for requests in CREATIONS {
+        bob.pipeline(&["DEL backup list other", "RPUSH list bob"]);
+        let token = parse_token(&ann.request(&acquire));
+        let replies = bob.pipeline(requests);
+        assert!(replies[requests.len() - 1].starts_with("LOCKED"), "{requests:?}: {replies:?}");
+        bob.assert_replies(&[("EXISTS backup other", "0"), ("LLEN list", "1")]);
 
-            ann.assert_replies(&[(&format!("LOCK.RELEASE {session} backup {token}"), "1")]);
-            bob.pipeline(requests);
-            assert_eq!(ann.request(&acquire), "nil", "{requests:?}");
-        }
+        ann.assert_replies(&[(&format!("LOCK.RELEASE {session} backup {token}"), "1")]);
+        bob.pipeline(requests);
+        assert_eq!(ann.request(&acquire), "nil", "{requests:?}");
     }
 }
 
 #[test]
 fn lock_does_not_keep_the_server_from_its_own_keys() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let (mut ann, session) = open_session(&server, 1, 60_000);
     let acquire = format!("LOCK.ACQUIRE {session} quorate:db1:k 0");
     let token = parse_token(&ann.request(&acquire));
@@ -191,10 +189,10 @@ fn lock_does_not_keep_the_server_from_its_own_keys() {
 
 #[test]
 fn acquire_behind_waiters_reaches_the_log_with_the_next_release() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let [(mut holder, session), mut waiters @ ..] =
         [1, 2, 3, 4].map(|number| open_session(&server, number, 60_000));
-    let last_entry = || server.block_on(server.frontend().groups()).expect("it runs")[0].1.last.get();
+    let last_entry = || server.raft_status().last.get();
     let token = holder.request(&format!("LOCK.ACQUIRE {session} job"));
     let before = last_entry();
     for (waiter, session) in &mut waiters {

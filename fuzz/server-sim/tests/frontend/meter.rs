@@ -21,7 +21,7 @@ fn time_of(client: &mut TestClient, requests: &[&str]) -> Duration {
 
 #[test]
 fn tenant_gets_a_sixth_of_the_thread_and_others_do_not_wait() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let (mut ann, mut bob) = (tenant(&server, "ann"), tenant(&server, "bob"));
     // Each takes 2.2 ms, so 50 take 660 ms of a sixth, less the burst and the last one.
     let delete = format!("DEL{}", " k".repeat(1_000));
@@ -33,13 +33,13 @@ fn tenant_gets_a_sixth_of_the_thread_and_others_do_not_wait() {
 
 #[test]
 fn request_of_many_steps_pauses_between_them() {
-    let mut ann = tenant(&Standalone::new(1), "ann");
+    let mut ann = tenant(&Standalone::start(), "ann");
     assert!(time_of(&mut ann, &[&format!("WATCH{}", " k".repeat(4_000))]) > Duration::ZERO);
 }
 
 #[test]
 fn connections_of_a_tenant_take_turns() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let (mut busy, mut quiet) = (tenant(&server, "ann"), tenant(&server, "ann"));
     let started = server.now();
     busy.send_bytes(("PING\r\n".repeat(20_000) + "QUIT\r\n").as_bytes());
@@ -51,7 +51,7 @@ fn connections_of_a_tenant_take_turns() {
 
 #[test]
 fn long_script_delays_only_the_scripts_of_its_tenant() {
-    let mut ann = tenant(&Standalone::new(1), "ann");
+    let mut ann = tenant(&Standalone::start(), "ann");
     assert!(ann.request("EVAL repeat(type)(1)until(false) 0").starts_with("ERR script ran"));
     assert_eq!(time_of(&mut ann, &["SET k v"]), Duration::ZERO);
     assert!(time_of(&mut ann, &["EVAL return(1) 0"]) > Duration::from_millis(300));
@@ -59,7 +59,7 @@ fn long_script_delays_only_the_scripts_of_its_tenant() {
 
 #[test]
 fn flood_of_strangers_does_not_delay_a_login() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     tenant(&server, "ann");
     assert_eq!(TestClient::connect(&server).request("ACL SETUSER default off"), "OK");
     let mut strangers = [(); 20].map(|()| TestClient::connect(&server));
@@ -70,7 +70,7 @@ fn flood_of_strangers_does_not_delay_a_login() {
 
 #[test]
 fn subscriptions_and_unread_messages_of_a_tenant_have_limits() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let (mut anns, mut bob) = ([(); 64].map(|()| tenant(&server, "ann")), tenant(&server, "bob"));
     let subscribe = (0..128).fold("SUBSCRIBE".to_owned(), |all, name| format!("{all} {name}"));
     for client in anns.iter_mut().chain([&mut bob]) {
@@ -86,7 +86,7 @@ fn subscriptions_and_unread_messages_of_a_tenant_have_limits() {
 
 #[test]
 fn tenant_in_debt_holds_no_permits_that_others_need() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let (mut anns, mut bob) = ([(); 3].map(|()| tenant(&server, "ann")), tenant(&server, "bob"));
     // Two of these queue behind a slow request. Each needs all permits for releases, and leaves a debt.
     let delete = format!("DEL{}", format!(" {}", "k".repeat(990)).repeat(1_000));
@@ -104,7 +104,7 @@ fn tenant_in_debt_holds_no_permits_that_others_need() {
 
 #[test]
 fn limiter_of_a_tenant_drops_a_long_window() {
-    let mut ann = tenant(&Standalone::new(1), "ann");
+    let mut ann = tenant(&Standalone::start(), "ann");
     for start in [0, 3_000, 6_000] {
         ann.request(&(start..start + 3_000).fold("ZADD w".to_owned(), |all, at| all + &format!(" 1 {at}")));
     }

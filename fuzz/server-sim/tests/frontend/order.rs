@@ -1,28 +1,22 @@
 //! The order of a pipeline, and requests whose outcome is unknown. The simulator has these under faults.
 
-use crate::support::{TestClient, name_in_each_group};
+use crate::support::TestClient;
 use quorate_server_sim::Standalone;
 
-/// The entries in all logs, whether or not they are durable.
+/// The entries in the log, whether or not they are durable.
 fn entries(server: &Standalone) -> u64 {
-    let groups = server.block_on(server.frontend().groups()).expect("it runs");
-    groups.iter().map(|(_, status)| status.last.get()).sum()
+    server.raft_status().last.get()
 }
 
 #[test]
-fn only_writes_of_one_group_are_in_flight_together() {
-    let ([a, b, ..], server) = (name_in_each_group("k"), Standalone::new(4));
+fn only_consecutive_writes_are_in_flight_together() {
+    let server = Standalone::start();
     let mut client = TestClient::connect(&server);
-    client.request(&format!("MSET {a} 0 {b} 0"));
-    for (next, in_flight) in [
-        (format!("INCR {a}"), 4),
-        (format!("INCR {b}"), 2),
-        (format!("GET {a}"), 2),
-        (format!("DEL {a} {b}"), 2),
-    ] {
+    client.request("MSET a 0 b 0");
+    for (next, in_flight) in [("INCR a", 4), ("INCR b", 4), ("GET a", 2), ("DEL a b", 4), ("APPEND a 1", 2)] {
         server.set_disk_hangs(true);
         let before = entries(&server);
-        client.send_bytes(format!("INCR {a}\r\nINCR {a}\r\n{next}\r\nINCR {a}\r\n").as_bytes());
+        client.send_bytes(format!("INCR a\r\nINCR a\r\n{next}\r\nINCR a\r\n").as_bytes());
         assert!(client.is_waiting());
         assert_eq!(entries(&server) - before, in_flight, "{next}");
         server.set_disk_hangs(false);
@@ -32,7 +26,7 @@ fn only_writes_of_one_group_are_in_flight_together() {
 
 #[test]
 fn pipeline_has_one_write_in_flight_that_searches_a_collection() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     for search in ["LINSERT l BEFORE b c\r\n", "LREM l 0 b\r\n", "MULTI\r\nLPOS l b\r\nEXEC\r\n"] {
         let mut client = TestClient::connect(&server);
         client.request("RPUSH l a");
@@ -47,7 +41,7 @@ fn pipeline_has_one_write_in_flight_that_searches_a_collection() {
 
 #[test]
 fn few_commands_whose_replies_may_be_large_are_in_flight() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let mut clients: Vec<_> = (0..50).map(|_| TestClient::connect(&server)).collect();
     clients[0].request("RPUSH l a");
     server.set_disk_hangs(true);
@@ -62,7 +56,7 @@ fn few_commands_whose_replies_may_be_large_are_in_flight() {
 
 #[test]
 fn each_request_wakes_the_node_unless_its_batch_waits() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let mut client = TestClient::connect(&server);
     client.request("SET a 0");
     server.set_disk_hangs(true);
@@ -81,7 +75,7 @@ fn each_request_wakes_the_node_unless_its_batch_waits() {
 
 #[test]
 fn reads_keep_their_order_if_their_batch_ends_early() {
-    let (mut client, large) = (TestClient::connect(&Standalone::new(1)), "x".repeat(400_000));
+    let (mut client, large) = (TestClient::connect(&Standalone::start()), "x".repeat(400_000));
     client.send_parts(&["RPUSH", "l", &large, &large, "a", "b"]);
     assert_eq!(client.next_reply(), "4");
     let requests = ["LPOS l a", "LPOS l b", "LINDEX l 0", "LLEN l", "LPOS l c", "RPOP l", "LPOS l b", "PING"];
@@ -92,52 +86,16 @@ fn reads_keep_their_order_if_their_batch_ends_early() {
 
 #[test]
 fn no_request_starts_while_an_earlier_one_may_still_take_effect() {
-    let ([a, b, ..], server) = (name_in_each_group("k"), Standalone::new(4));
+    let server = Standalone::start();
     let mut client = TestClient::connect(&server);
-    client.assert_replies(&[(&format!("SET {a} 0"), "OK")]);
+    client.assert_replies(&[("SET a 0", "OK")]);
     server.set_disk_hangs(true);
-    assert!(client.request(&format!("INCR {a}")).starts_with("CLUSTERDOWN"));
-    let replies = client.pipeline(&[format!("INCR {b}").as_str(), "PING", &format!("GET {a}")]);
+    assert!(client.request("INCR a").starts_with("CLUSTERDOWN"));
+    let replies = client.pipeline(&["INCR b", "PING", "GET a"]);
     assert!(
         replies[0].starts_with("CLUSTERDOWN") && replies[1] == "PONG" && replies[2] == replies[0],
         "{replies:?}"
     );
     server.set_disk_hangs(false);
-    client.assert_replies(&[(&format!("MGET {a} {b}"), "[\"1\" nil]")]);
-}
-
-#[test]
-fn only_transactions_in_doubt_are_listed_and_forced() {
-    TestClient::connect(&Standalone::new(4)).assert_replies(&[
-        ("QUORATE.TRANSACTIONS", "[]"),
-        ("QUORATE.FORCE n2.16 abort", "0"),
-        ("QUORATE.FORCE n2.17 maybe", "ERR outcome must be 'commit' or 'abort'"),
-        ("QUORATE.FORCE 17 abort", "ERR '17' is not a transaction ID such as n1.17"),
-    ]);
-}
-
-/// Completes only the writes that the reply to a request needs, and lets the disk hang from then on.
-fn request_then_hang(server: &Standalone, client: &mut TestClient, line: &str) -> String {
-    server.set_disk_hangs(true);
-    client.send_words(line);
-    let has_reply = (0..10).any(|_| {
-        // This completes the pending writes, and not those that they cause.
-        server.set_disk_hangs(true);
-        !client.is_waiting()
-    });
-    assert!(has_reply, "{line}");
-    client.next_reply()
-}
-
-#[test]
-fn script_that_only_reads_sees_a_transaction_that_has_ended() {
-    let ([a, b, ..], server) = (name_in_each_group("k"), Standalone::new(4));
-    let (mut writer, mut reader) = (TestClient::connect(&server), TestClient::connect(&server));
-    writer.assert_replies(&[(&format!("SET {a} old"), "OK"), (&format!("SET {b} old"), "OK")]);
-    // The reply leaves before all groups have applied the decision.
-    assert_eq!(request_then_hang(&server, &mut writer, &format!("MSET {a} new {b} new")), "OK");
-    let script = "return {redis.call('GET', KEYS[1]), redis.call('GET', KEYS[2])}";
-    reader.send_parts(&["EVAL", script, "2", &a, &b]);
-    server.set_disk_hangs(false);
-    assert_eq!(reader.next_reply(), "[\"new\" \"new\"]");
+    client.assert_replies(&[("MGET a b", "[\"1\" nil]")]);
 }

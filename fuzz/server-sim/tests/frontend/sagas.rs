@@ -5,7 +5,7 @@ use quorate_server_sim::Standalone;
 use std::time::Duration;
 
 fn start() -> (Standalone, TestClient) {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     let client = TestClient::connect(&server);
     (server, client)
 }

@@ -4,7 +4,7 @@ use crate::support::TestClient;
 use quorate_server_sim::Standalone;
 
 fn start() -> (Standalone, TestClient) {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     let client = TestClient::connect(&server);
     (server, client)
 }
@@ -94,7 +94,7 @@ fn commands_in_scripts_see_earlier_ones_and_commit_together() {
              'none', KEYS[2])",
             "[\"x\" nil \"y\"]",
         ),
-        // Keys that are not in KEYS, in other groups.
+        // Keys that are not in KEYS.
         (
             "for i = 1, 500 do redis.call('SET', 'other' .. i, i) end return redis.call('GET', 'other500')",
             "\"500\"",

@@ -1,4 +1,4 @@
-//! Tests of shared locks, values, lists and observers, in several groups.
+//! Tests of shared locks, values, lists and observers.
 
 use crate::support::TestClient;
 use quorate_server_sim::Standalone;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// A server, and the sessions of three clients.
 fn start() -> (Standalone, [(TestClient, String); 3]) {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     server.advance(Duration::from_secs(1));
     let mut clients = Vec::new();
     for number in 1..=3 {
@@ -50,7 +50,7 @@ fn readers_share_a_lock_and_the_list_shows_who_waits() {
 }
 
 #[test]
-fn list_is_sorted_over_all_groups() {
+fn list_is_sorted_by_name() {
     let (_server, [(mut ann, session), ..]) = start();
     let names: Vec<_> = (10..40).map(|number| format!("job{number}")).collect();
     for name in names.iter().rev() {

@@ -1,12 +1,12 @@
 //! The shares of tenants in the replicated tables, and the commands of administrators for them.
 
-use crate::support::{TestClient, name_in_each_group};
+use crate::support::TestClient;
 use quorate_server_sim::Standalone;
 use std::time::Duration;
 
 /// A server with an administrator, and the tenants `ann` and `bob`.
-fn serve(groups: u64) -> (Standalone, [TestClient; 3]) {
-    let server = Standalone::new(groups);
+fn serve() -> (Standalone, [TestClient; 3]) {
+    let server = Standalone::start();
     let mut admin = TestClient::connect(&server);
     let [ann, bob] = ["ann", "bob"].map(|name| {
         assert_eq!(admin.request(&format!("ACL SETUSER {name} on nopass ~* +@all -@admin")), "OK");
@@ -32,7 +32,7 @@ fn assert_refused(client: &mut TestClient, request: &str, limit: &str) {
 
 #[test]
 fn delayed_locks_of_a_deleted_tenant_are_listed_and_broken() {
-    let (server, [mut admin, mut ann, mut bob]) = serve(1);
+    let (server, [mut admin, mut ann, mut bob]) = serve();
     let session = ann.request("LOCK.OPEN 1 60000");
     let acquire = |lock: u32| format!("LOCK.ACQUIRE {session} a{lock:04} 0 DELAY 3600000");
     let tokens: Vec<_> = (0..1024).map(|lock| ann.request(&acquire(lock))).collect();
@@ -45,7 +45,7 @@ fn delayed_locks_of_a_deleted_tenant_are_listed_and_broken() {
     for (list, count) in
         [("LOCK.LIST", 1000), ("LOCK.LIST AFTER a0999", 24), ("LOCK.LIST a00 AFTER a0089", 10)]
     {
-        assert_eq!(admin.request(list).matches("\"a").count(), count, "{list}");
+        assert_eq!(admin.request(list).matches("\"a").count(), count, "list");
     }
     let session = bob.request("LOCK.OPEN 1 60000");
     assert!(bob.request("LOCK.BREAK a0007").starts_with("NOPERM"));
@@ -58,13 +58,13 @@ fn delayed_locks_of_a_deleted_tenant_are_listed_and_broken() {
 }
 
 #[test]
-fn sessions_of_all_groups_are_listed_once_in_pages() {
-    let (_server, [mut admin, mut ann, _]) = serve(4);
+fn sessions_are_listed_once_in_pages() {
+    let (_server, [mut admin, mut ann, _]) = serve();
     let open = |client| ann.request(&format!("LOCK.OPEN {client} 600000")).parse().expect("a session");
     let mut sessions: Vec<u64> = (0..1001).map(open).collect();
     sessions.sort_unstable();
-    ann.request(&format!("LOCK.ACQUIREALL {} 0 {}", sessions[1000], name_in_each_group("a").join(" ")));
-    assert_eq!(["sessions", "locks"].map(|table| usage(&mut admin, "ann", table)), [1004, 7]);
+    ann.request(&format!("LOCK.ACQUIREALL {} 0 a b c d", sessions[1000]));
+    assert_eq!(["sessions", "locks"].map(|table| usage(&mut admin, "ann", table)), [1001, 4]);
     assert_eq!(admin.request("LOCK.SESSIONS").matches("\"ann\" 600000").count(), 1000);
     let rest = format!("LOCK.SESSIONS AFTER {}", sessions[999]);
     assert!(admin.request(&rest).starts_with(&format!("[[{} \"ann\"", sessions[1000])));
@@ -74,7 +74,7 @@ fn sessions_of_all_groups_are_listed_once_in_pages() {
 
 #[test]
 fn share_of_sagas_follows_promotion_and_demotion() {
-    let (server, [mut admin, mut ann, mut bob]) = serve(1);
+    let (server, [mut admin, mut ann, mut bob]) = serve();
     let start = |saga: u32| format!("SAGA.START s{saga:03} KEEP 0{}", " STEP queue work".repeat(16));
     (0..256).chain([0]).for_each(|saga| assert_eq!(ann.request(&start(saga)), "OK"));
     assert_refused(&mut ann, &start(256), "4096");
@@ -93,7 +93,7 @@ fn share_of_sagas_follows_promotion_and_demotion() {
 
 #[test]
 fn only_tenants_have_shorter_times() {
-    let (_server, [mut admin, mut ann, _]) = serve(1);
+    let (_server, [mut admin, mut ann, _]) = serve();
     for (request, max) in [
         ("LOCK.OPEN 1", 3_600_000),
         ("LOCK.ACQUIRE 1 a 0 DELAY", 3_600_000),
@@ -114,40 +114,32 @@ fn only_tenants_have_shorter_times() {
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn each_way_to_write_obeys_the_limits_on_keys() {
-    let (_server, [mut admin, mut ann, mut bob]) = serve(4);
-    let ([full, other, ..], value) = (name_in_each_group("k"), "v".repeat(500_000));
-    let (list, near) = (format!("{{{full}}}list"), format!("{{{full}}}near"));
+    let (_server, [mut admin, mut ann, mut bob]) = serve();
+    let value = "v".repeat(500_000);
     let push = |key: &str| format!("RPUSH {key} {value}");
     let assert_cannot_grow = |ann: &mut TestClient, key: &str, limit| {
         for request in [
             push(key),
-            format!("LMOVE {near} {key} LEFT LEFT"),
-            format!("LMOVE {other} {key} LEFT LEFT"),
-            format!("BLMOVE {other} {key} LEFT LEFT 1"),
+            format!("LMOVE other {key} LEFT LEFT"),
+            format!("BLMOVE other {key} LEFT LEFT 1"),
             format!("EVAL redis.call('RPUSH',KEYS[1],ARGV[1]) 1 {key} {value}"),
         ] {
             assert_refused(ann, &request, limit);
         }
-        for source in [&near, &other] {
-            ann.assert_replies(&[
-                ("MULTI", "OK"),
-                (&format!("DEL {source}"), "QUEUED"),
-                (&push(key), "QUEUED"),
-            ]);
-            assert_refused(ann, "EXEC", limit);
-        }
+        ann.assert_replies(&[("MULTI", "OK"), ("DEL other", "QUEUED"), (&push(key), "QUEUED")]);
+        assert_refused(ann, "EXEC", limit);
     };
-    bob.assert_replies(&[(&push(&near), "1"), (&push(&other), "1")]);
-    (1..=16).for_each(|length| assert_eq!(ann.request(&push(&list)), length.to_string()));
-    assert_cannot_grow(&mut ann, &list, "8388608");
-    let stored = (0..300).take_while(|key| ann.request(&format!("SET {{{full}}}{key} {value}")) == "OK");
+    bob.assert_replies(&[(&push("other"), "1")]);
+    (1..=16).for_each(|length| assert_eq!(ann.request(&push("list")), length.to_string()));
+    assert_cannot_grow(&mut ann, "list", "8388608");
+    let stored = (0..300).take_while(|key| ann.request(&format!("SET key{key} {value}")) == "OK");
     assert_eq!(stored.count(), 252);
-    assert_cannot_grow(&mut ann, &full, "134217728");
-    assert_refused(&mut ann, &format!("RENAME {other} {full}"), "134217728");
-    ann.assert_replies(&[(&format!("RENAME {{{full}}}0 {full}"), "OK"), (&format!("SET {full} v"), "OK")]);
+    assert_cannot_grow(&mut ann, "full", "134217728");
+    assert_refused(&mut ann, "RENAME other full", "134217728");
+    ann.assert_replies(&[("RENAME key0 full", "OK"), ("SET full v", "OK")]);
 
     let mut bytes = || ["ann", "bob"].map(|user| usage(&mut admin, user, "key-bytes"));
     let [producer, consumer] = bytes();
-    bob.request(&format!("LPOP {list}"));
+    bob.request("LPOP list");
     assert_eq!(bytes(), [producer - 500_004, consumer]);
 }

@@ -5,7 +5,7 @@ use quorate_server_sim::Standalone;
 
 #[test]
 fn each_entry_goes_to_all_readers() {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     let [mut adding, mut waiting @ ..] = [(); 3].map(|()| TestClient::connect(&server));
     adding.assert_replies(&[("XADD jobs 1-0 task old", "\"1-0\"")]);
     waiting.iter_mut().for_each(|client| client.send_words("XREAD BLOCK 0 STREAMS jobs $"));
@@ -19,7 +19,7 @@ fn each_entry_goes_to_all_readers() {
 
 #[test]
 fn streams_are_read_in_transactions_and_scripts() {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     let mut client = TestClient::connect(&server);
     client.assert_replies(&[("SELECT 3", "OK"), ("XADD s 1-0 f v", "\"1-0\"")]);
     let entries = "[[\"s\" [[\"1-0\" [\"f\" \"v\"]]]]]";
@@ -31,7 +31,7 @@ fn streams_are_read_in_transactions_and_scripts() {
 
 #[test]
 fn option_of_xadd_may_follow_the_limit() {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     let mut client = TestClient::connect(&server);
     client.assert_replies(&[
         ("XADD s MAXLEN 1 NOMKSTREAM 1-0 f v", "nil"),

@@ -1,18 +1,8 @@
 //! A client that returns replies as text.
 
-use quorate_frontend::Placement;
 use quorate_server_sim::{Socket, Standalone};
 use redis_protocol::resp2::decode::decode;
 use redis_protocol::resp2::types::OwnedFrame;
-
-/// Names with this prefix, one in each of four groups.
-pub(crate) fn name_in_each_group(prefix: &str) -> [String; 4] {
-    let placement = Placement::new(4);
-    [0, 1, 2, 3].map(|group| {
-        let mut names = (0..).map(|number| format!("{prefix}{number}"));
-        names.find(|name| placement.group(name.as_bytes()).get() == group).expect("there are enough names")
-    })
-}
 
 pub(crate) struct TestClient {
     pub(crate) socket: Socket,

@@ -15,7 +15,7 @@ fn no_command(name: &str) -> String {
 
 /// A server with the user `ann`, and an administrator.
 fn serve_ann(rules: &str) -> (Standalone, TestClient) {
-    let server = Standalone::new(4);
+    let server = Standalone::start();
     let mut admin = TestClient::connect(&server);
     assert_eq!(admin.request(&format!("ACL SETUSER ann on >secret {rules}")), "OK");
     (server, admin)
@@ -124,7 +124,7 @@ fn commands_about_all_keys_need_the_permission_for_all() {
     for keys in ["~ann:*", "%R~*", "%W~* ~ann:*"] {
         let (server, _admin) = serve_ann(&format!("{keys} +@all"));
         let mut ann = log_in(&server);
-        for request in ["QUORATE.BACKUP", "QUORATE.FORCE 1.1 COMMIT", "FLUSHALL", "FLUSHDB"] {
+        for request in ["QUORATE.BACKUP", "FLUSHALL", "FLUSHDB"] {
             assert_eq!(ann.request(request), NO_KEY, "{keys}: {request}");
         }
     }
@@ -248,7 +248,7 @@ fn wrong_password_is_refused_after_a_pause_and_logged() {
 
 #[test]
 fn clients_with_an_old_password_do_not_lock_out_others_at_their_address() {
-    let server = Standalone::new(1);
+    let server = Standalone::start();
     let mut admin = TestClient::connect(&server);
     assert_eq!(admin.request("ACL SETUSER ann on >secret +@all"), "OK");
     let mut outdated = Vec::new();

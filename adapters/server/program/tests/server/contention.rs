@@ -21,7 +21,6 @@ async fn message_reaches_subscribers_at_all_nodes_if_its_transaction_takes_effec
     let (_, served) = &nodes[0];
     let (mut publisher, mut other) = (TestClient::connect(served).await, TestClient::connect(served).await);
     publisher.assert_replies(&[("PUBLISH a 1", "1")]).await;
-    // Over several groups.
     let script = "redis.call('MSET', 'k', 1, 'l', 1, 'm', 1, 'n', 1) return redis.call('PUBLISH', 'a', '2')";
     publisher.send_parts(&["EVAL", script, "0"]).await;
     assert_eq!(publisher.next_reply().await, "1");
@@ -41,8 +40,6 @@ async fn message_reaches_subscribers_at_all_nodes_if_its_transaction_takes_effec
         for _ in 0..3 {
             received.push(subscriber.next_reply().await);
         }
-        // The messages of different groups have no order.
-        received.sort();
         assert_eq!(received, ["1", "2", "3"].map(|payload| format!("[\"message\" \"a\" \"{payload}\"]")));
     }
 }
@@ -98,24 +95,21 @@ async fn elements_move_while_others_push_without_pause() {
     let _turn = FULL_LOAD.lock().await;
     let data = data_directory();
     let nodes = cluster(3, &data).await;
-    let group = |key: &str| nodes[0].0.frontend().placement().group(key.as_bytes());
-    let distant = (0..).map(|number| format!("done:{number}")).find(|key| group(key) != group("{jobs}"));
-    for (from, to) in [("{jobs}:1", "{jobs}:done"), ("{jobs}:2", &distant.expect("there are four groups"))] {
-        let mut producers = tokio::task::JoinSet::new();
-        for (_, server) in &nodes {
-            producers.spawn(push_for_ever(TestClient::connect(server).await, from.to_owned()));
-        }
-        let mut client = TestClient::connect(&nodes[0].1).await;
-        let started = Instant::now();
-        for _ in 0..MOVES {
-            client.send_words(&format!("BLMOVE {from} {to} LEFT LEFT 10")).await;
-            let reply = client.next_reply().await;
-            assert!(reply.starts_with('"'), "{reply}");
-        }
-        let elapsed = started.elapsed();
-        client.assert_replies(&[(&format!("LLEN {to}"), &MOVES.to_string())]).await;
-        assert!(elapsed < MOVES * TIME_FOR_ONE, "{MOVES} elements moved to {to} in {elapsed:?}");
+    let [from, to] = ["jobs", "done"];
+    let mut producers = tokio::task::JoinSet::new();
+    for (_, server) in &nodes {
+        producers.spawn(push_for_ever(TestClient::connect(server).await, from.to_owned()));
     }
+    let mut client = TestClient::connect(&nodes[0].1).await;
+    let started = Instant::now();
+    for _ in 0..MOVES {
+        client.send_words(&format!("BLMOVE {from} {to} LEFT LEFT 10")).await;
+        let reply = client.next_reply().await;
+        assert!(reply.starts_with('"'), "{reply}");
+    }
+    let elapsed = started.elapsed();
+    client.assert_replies(&[(&format!("LLEN {to}"), &MOVES.to_string())]).await;
+    assert!(elapsed < MOVES * TIME_FOR_ONE, "{MOVES} elements moved to {to} in {elapsed:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -60,7 +60,7 @@ async fn acquire_returns_nil_after_its_timeout() {
     ann.assert_replies(&[(&format!("LOCK.RELEASE {session} x {granted}"), "0")]).await;
 }
 
-async fn wait_for_leader(nodes: &[(Arc<Replica>, TestServer)]) -> usize {
+pub(crate) async fn wait_for_leader(nodes: &[(Arc<Replica>, TestServer)]) -> usize {
     for at in (0..nodes.len()).cycle().take(60_000) {
         if nodes[at].0.frontend().groups().await.is_ok_and(|groups| groups[0].1.role == Role::Leader) {
             return at;
@@ -141,7 +141,7 @@ async fn claim(client: &mut TestClient, request: &str) -> (String, String, Strin
 }
 
 #[tokio::test]
-async fn claims_find_the_steps_of_all_groups() {
+async fn claims_find_the_steps_of_all_sagas() {
     let data = data_directory();
     let nodes = cluster(3, &data).await;
     let mut one = TestClient::connect(&nodes[0].1).await;

@@ -2,7 +2,6 @@
 //! queues.
 
 use crate::support::{TestClient, TestServer, cluster, data_directory};
-use quorate_frontend::Placement;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::task::JoinSet;
@@ -10,14 +9,9 @@ use tokio::task::JoinSet;
 /// Repetitions in a test, so that a wrong order is likely to show.
 const ROUNDS: u64 = 40;
 
-/// A name with this prefix in each group.
+/// Four names with this prefix.
 fn names(prefix: &str) -> Vec<String> {
-    let placement = Placement::new(4);
-    let name = |group| {
-        let mut names = (0..1000).map(|number| format!("{prefix}{number}"));
-        names.find(|name| placement.group(name.as_bytes()) == group).expect("there are enough names")
-    };
-    placement.groups().map(name).collect()
+    (0..4).map(|number| format!("{prefix}{number}")).collect()
 }
 
 /// The numbers in some replies. Null counts as 0.
@@ -90,7 +84,7 @@ async fn read_does_not_overtake_one_that_waits_for_a_locked_key() {
 }
 
 #[tokio::test]
-async fn other_nodes_see_writes_to_several_groups_in_order() {
+async fn other_nodes_see_writes_to_several_keys_in_order() {
     let data = data_directory();
     let (nodes, mut others) = (cluster(3, &data).await, Bystanders::default());
     let keys = names("k");

@@ -1,11 +1,10 @@
 //! Tests of servers on replicated nodes, with files and sockets.
 
+use crate::locks::wait_for_leader;
 use crate::support::{TestClient, cluster, data_directory};
 use std::time::{Duration, Instant};
 
-/// Time without requests after which all groups are quiescent.
-const IDLE_TIME: Duration = Duration::from_secs(1);
-/// Time in which each node gets the groups that it should lead.
+/// Time in which a node notices that it has no majority.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
@@ -35,7 +34,7 @@ async fn acknowledged_writes_survive_their_node() {
         client.assert_replies(&[("MGET a b c", "[\"mine\" \"mine\" \"mine\"]")]).await;
         client.assert_replies(&[("SET a other NX", "nil")]).await;
     }
-    // The other two are a majority, whether this node led groups or not.
+    // The other two are a majority, whether this node led or not.
     let (stopped, _served) = nodes.remove(0);
     stopped.shutdown().await;
     let unavailable = clients.remove(0).request("SET a v").await;
@@ -75,22 +74,16 @@ async fn commands_on_all_keys_see_acknowledged_transactions() {
 async fn status_shows_no_leader_without_a_majority() {
     let data = data_directory();
     let mut nodes = cluster(3, &data).await;
+    let leader = wait_for_leader(&nodes).await;
+    nodes.swap(leader, 2);
     let mut client = TestClient::connect(&nodes[2].1).await;
-    // The first leaders of the groups may be other nodes.
-    let start = Instant::now();
-    while !client.request("QUORATE.STATUS").await.contains("\"role\" \"leader\"") {
-        assert!(start.elapsed() < LEADER_TIMEOUT, "this node leads no group");
-        tokio::time::sleep(IDLE_TIME / 10).await;
-    }
-    // Idle groups become quiescent. Their leaders then notice failures by unanswered heartbeats.
-    tokio::time::sleep(IDLE_TIME).await;
     for (replica, _served) in nodes.drain(..2) {
         replica.shutdown().await;
     }
     let start = Instant::now();
     while client.request("QUORATE.STATUS").await.contains("\"role\" \"leader\"") {
-        assert!(start.elapsed() < LEADER_TIMEOUT, "it still leads a group");
-        tokio::time::sleep(IDLE_TIME / 10).await;
+        assert!(start.elapsed() < LEADER_TIMEOUT, "it still leads");
+        tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
@@ -100,7 +93,6 @@ async fn every_node_returns_the_token_of_a_grant_to_its_holder_alone() {
     let nodes = cluster(3, &data).await;
     for (_, served) in &nodes {
         let mut client = TestClient::connect(served).await;
-        // Keys of several groups with different leaders.
         for key in ["a", "b", "c", "d", "e", "f"] {
             if client.request(&format!("SET {key} mine NX PX 60000")).await == "nil" {
                 client.assert_replies(&[(&format!("GET {key}"), "\"mine\"")]).await;

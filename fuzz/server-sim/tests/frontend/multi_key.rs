@@ -1,32 +1,23 @@
-//! Tests of requests and lock sessions that span groups.
+//! Tests of requests for several keys, and of sessions with several locks.
 
-use crate::support::{TestClient, name_in_each_group};
-use quorate::Application;
-use quorate::GroupId;
-use quorate::lock_service::{Name, Query, QueryReply};
-use quorate_frontend::Placement;
-use quorate_kv::service::{Command, LockCommand};
+use crate::support::TestClient;
 use quorate_server_sim::Standalone;
 use std::time::Duration;
 
-const GROUPS: u64 = 4;
+fn four_names(prefix: &str) -> [String; 4] {
+    [0, 1, 2, 3].map(|number| format!("{prefix}{number}"))
+}
 
-fn start_server_with_four_groups() -> (Standalone, TestClient) {
-    let server = Standalone::new(GROUPS);
+fn start() -> (Standalone, TestClient) {
+    let server = Standalone::start();
     let client = TestClient::connect(&server);
     (server, client)
 }
 
-/// Last applied index of each group.
-fn log_ends(server: &Standalone) -> Vec<u64> {
-    let groups = server.block_on(server.frontend().groups()).expect("it runs");
-    groups.iter().map(|(_, status)| status.last.get()).collect()
-}
-
 #[test]
-fn multi_key_commands_span_groups() {
-    let (_server, mut client) = start_server_with_four_groups();
-    let keys = name_in_each_group("k");
+fn commands_accept_repeated_and_absent_keys() {
+    let (_server, mut client) = start();
+    let keys = four_names("k");
     for (key, value) in keys.iter().zip(1..) {
         client.assert_replies(&[(&format!("SET {key} {value}"), "OK")]);
     }
@@ -42,9 +33,9 @@ fn multi_key_commands_span_groups() {
 }
 
 #[test]
-fn multi_group_transaction_returns_tokens_of_held_locks() {
-    let (_server, mut client) = start_server_with_four_groups();
-    let (keys, mut expected) = (name_in_each_group("k"), Vec::new());
+fn transaction_returns_tokens_of_held_locks() {
+    let (_server, mut client) = start();
+    let (keys, mut expected) = (four_names("k"), Vec::new());
     for key in &keys {
         client.assert_replies(&[(&format!("SET {key} mine NX"), "OK")]);
         expected.extend([client.request(&format!("FENCE {key} mine")), "nil".to_owned()]);
@@ -60,9 +51,9 @@ fn multi_group_transaction_returns_tokens_of_held_locks() {
 }
 
 #[test]
-fn multi_group_exec_is_atomic_and_replies_in_order() {
-    let (_server, mut client) = start_server_with_four_groups();
-    let keys = name_in_each_group("k");
+fn exec_is_atomic_and_replies_in_order() {
+    let (_server, mut client) = start();
+    let keys = four_names("k");
     let [a, b, c, d] = &keys;
     client.assert_replies(&[("MULTI", "OK")]);
     for step in [
@@ -85,10 +76,10 @@ fn multi_group_exec_is_atomic_and_replies_in_order() {
 }
 
 #[test]
-fn changed_watch_in_any_group_aborts_the_transaction() {
-    let (server, mut client) = start_server_with_four_groups();
+fn change_of_any_watched_key_aborts_the_transaction() {
+    let (server, mut client) = start();
     let mut other = TestClient::connect(&server);
-    let keys = name_in_each_group("k");
+    let keys = four_names("k");
     let [a, b, c, _] = &keys;
     let (watch, set_a, set_b) = (format!("WATCH {a} {c}"), format!("SET {a} 1"), format!("SET {b} 1"));
     let transaction = [(watch.as_str(), "OK"), ("MULTI", "OK"), (&set_a, "QUEUED"), (&set_b, "QUEUED")];
@@ -103,9 +94,9 @@ fn changed_watch_in_any_group_aborts_the_transaction() {
 }
 
 #[test]
-fn multi_group_lock_script_is_all_or_nothing() {
-    let (_server, mut client) = start_server_with_four_groups();
-    let keys = name_in_each_group("lock");
+fn lock_script_is_all_or_nothing() {
+    let (_server, mut client) = start();
+    let keys = four_names("lock");
     let (create, extend, release) = (
         "EVALSHA 96da70f7716f27d278a5218544df37fd8b0a5e4c",
         "EVALSHA aed6f382e410db8ba7926d4e5e9aab410bf2a78a",
@@ -128,44 +119,18 @@ fn multi_group_lock_script_is_all_or_nothing() {
 }
 
 #[test]
-fn script_spanning_groups_is_refused_inside_multi() {
-    let (_server, mut client) = start_server_with_four_groups();
-    let keys = name_in_each_group("lock");
+fn lock_scripts_run_inside_multi() {
+    let (_server, mut client) = start();
+    let keys = four_names("lock");
     let create = "EVALSHA 96da70f7716f27d278a5218544df37fd8b0a5e4c";
-    let aborted = "EXECABORT Transaction discarded because of previous errors.";
     client.assert_replies(&[
         ("MULTI", "OK"),
-        (
-            &format!("{create} 2 {} {} mine 100000", keys[0], keys[1]),
-            "ERR keys of this script are in several groups, which is not supported inside MULTI: \
-             run it by itself, or give its keys the same {tag}",
-        ),
-        ("EXEC", aborted),
-        // Each script has keys of one group, so the transaction may contain both.
-        ("MULTI", "OK"),
+        (&format!("{create} 2 {} {} mine 100000", keys[2], keys[3]), "QUEUED"),
         (&format!("{create} 1 {} mine 100000", keys[0]), "QUEUED"),
         (&format!("{create} 1 {} mine 100000", keys[1]), "QUEUED"),
         (&format!("{create} 1 {} other 100000", keys[1]), "QUEUED"),
-        ("EXEC", "[1 1 0]"),
+        ("EXEC", "[2 1 1 0]"),
     ]);
-}
-
-#[test]
-fn single_group_requests_touch_no_other_group() {
-    let (server, mut client) = start_server_with_four_groups();
-    let before = log_ends(&server);
-    let group = Placement::new(GROUPS).group(b"{one}");
-    client.assert_replies(&[
-        ("SET {one}a 1", "OK"),
-        ("MGET {one}a {one}b", "[\"1\" nil]"),
-        ("WATCH {one}b", "OK"),
-        ("MULTI", "OK"),
-        ("INCR {one}a", "QUEUED"),
-        ("EXEC", "[2]"),
-    ]);
-    for ((was, is), number) in before.iter().zip(log_ends(&server)).zip(0..) {
-        assert_eq!(*was != is, GroupId::new(number) == group, "group {number}: {was} and {is}");
-    }
 }
 
 /// Connects and opens a session with this TTL.
@@ -176,12 +141,12 @@ fn open_session(server: &Standalone, number: u64, millis: u64) -> (TestClient, S
 }
 
 #[test]
-fn session_holds_locks_in_all_groups_and_expires_as_a_whole() {
-    let server = Standalone::new(GROUPS);
+fn session_holds_all_its_locks_until_it_expires() {
+    let server = Standalone::start();
     let (mut ann, session) = open_session(&server, 7, 10_000);
     let (mut bob, other) = open_session(&server, 8, 1_000_000);
     let mut tokens = Vec::new();
-    for name in name_in_each_group("x") {
+    for name in four_names("x") {
         let token = ann.request(&format!("LOCK.ACQUIRE {session} {name} 0"));
         assert!(token.parse::<u64>().is_ok(), "{token}");
         bob.assert_replies(&[(&format!("LOCK.ACQUIRE {session} {name} 0"), &token)]);
@@ -212,10 +177,10 @@ fn session_holds_locks_in_all_groups_and_expires_as_a_whole() {
 }
 
 #[test]
-fn reopened_session_gets_the_new_ttl_in_all_groups() {
-    let (server, _) = start_server_with_four_groups();
+fn reopened_session_gets_the_new_ttl() {
+    let (server, _) = start();
     let (mut ann, session) = open_session(&server, 7, 1_000);
-    for name in name_in_each_group("x") {
+    for name in four_names("x") {
         ann.request(&format!("LOCK.ACQUIRE {session} {name} 0"));
     }
     ann.assert_replies(&[("LOCK.OPEN 7 60000", &session)]);
@@ -226,22 +191,22 @@ fn reopened_session_gets_the_new_ttl_in_all_groups() {
     let another = ann.request("LOCK.OPEN 7 1000");
     assert_ne!(another, session);
     let (mut bob, other) = open_session(&server, 8, 1_000);
-    for name in name_in_each_group("x") {
+    for name in four_names("x") {
         let token = bob.request(&format!("LOCK.ACQUIRE {other} {name} 0"));
         assert!(token.parse::<u64>().is_ok(), "{token}");
     }
 }
 
 #[test]
-fn closed_session_releases_locks_in_all_groups() {
-    let server = Standalone::new(GROUPS);
+fn closed_session_releases_all_its_locks() {
+    let server = Standalone::start();
     let (mut ann, session) = open_session(&server, 7, 1_000_000);
     let (mut bob, other) = open_session(&server, 8, 1_000_000);
-    for name in name_in_each_group("x") {
+    for name in four_names("x") {
         ann.request(&format!("LOCK.ACQUIRE {session} {name} 0"));
     }
     bob.assert_replies(&[(&format!("LOCK.CLOSE {session}"), "OK"), (&format!("LOCK.CLOSE {session}"), "OK")]);
-    for name in name_in_each_group("x") {
+    for name in four_names("x") {
         let token = bob.request(&format!("LOCK.ACQUIRE {other} {name} 0"));
         assert!(token.parse::<u64>().is_ok(), "{token}");
         let reply = ann.request(&format!("LOCK.ACQUIRE {session} {name} 0"));
@@ -250,47 +215,17 @@ fn closed_session_releases_locks_in_all_groups() {
 }
 
 #[test]
-fn session_expired_in_one_group_expires_everywhere() {
-    for ended in 0..GROUPS {
-        let server = Standalone::new(GROUPS);
-        let (mut ann, session) = open_session(&server, 7, 1_000_000);
-        let (mut bob, other) = open_session(&server, 8, 3_000_000);
-        for name in name_in_each_group("x") {
-            ann.request(&format!("LOCK.ACQUIRE {session} {name} 0"));
-        }
-        // Ends the subsession, as if it had not been renewed.
-        let (group, name) = (GroupId::new(ended), &name_in_each_group("x")[ended as usize]);
-        let query = Query::Owner { name: Name::new(name).expect("short enough") };
-        let owner = server.block_on(server.frontend().inspect(move |machine| {
-            let group = machine.groups().get(group)?;
-            let QueryReply::Owner(owner) =
-                group.application().application().locks.query(group.time(), &query)
-            else {
-                return None;
-            };
-            owner.map(|owner| owner.session)
-        }));
-        server.submit(
-            group,
-            Command::Lock(
-                LockCommand::Close { session: owner.expect("it runs").expect("it is held") },
-                quorate_kv::Account::ADMIN,
-            ),
-        );
-        let reply = ann.request(&format!("LOCK.RENEW {session}"));
-        assert!(reply.starts_with("NOSESSION"), "{reply}");
-        server.advance(Duration::from_secs(1_000));
-        for name in name_in_each_group("x") {
-            let token = bob.request(&format!("LOCK.ACQUIRE {other} {name} 0"));
-            assert!(token.parse::<u64>().is_ok(), "{token}");
-        }
-    }
-}
+fn late_copy_of_a_request_for_several_locks_releases_none() {
+    let server = Standalone::start();
+    let (mut ann, session) = open_session(&server, 7, 60_000);
+    let (mut bob, other) = open_session(&server, 8, 60_000);
+    let acquire_all = format!("LOCK.ACQUIREALL {session} 0 a b");
+    let tokens = ann.request(&acquire_all);
+    let (_, token) = tokens.trim_end_matches(']').split_once(' ').expect("two tokens");
 
-#[test]
-fn reserved_lock_names_are_refused() {
-    let (server, _) = start_server_with_four_groups();
-    let (mut ann, session) = open_session(&server, 7, 10_000);
-    ann.send_parts(&["LOCK.ACQUIRE", &session, "\0quorate:branch:x"]);
-    assert_eq!(ann.next_reply(), "ERR lock names that begin with \\0quorate:branch: are reserved");
+    ann.assert_replies(&[(&format!("LOCK.RELEASE {session} b {token}"), "1")]);
+    assert_ne!(bob.request(&format!("LOCK.ACQUIRE {other} b 0")), "nil");
+
+    ann.assert_replies(&[(&acquire_all, "nil")]);
+    bob.assert_replies(&[(&format!("LOCK.ACQUIRE {other} a 0"), "nil")]);
 }
