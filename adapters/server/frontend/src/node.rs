@@ -27,7 +27,6 @@ pub use host::{Backup, FrozenGroup, Host, Job, RequestKind, Worker};
 pub(crate) use meter::Meter;
 pub(crate) use placement::group_index;
 pub use placement::{GROUPS, Placement};
-pub(crate) use requests::TransactionOutcome;
 pub(crate) use reservations::Attempts;
 pub(crate) use tenant::{SHARES, Tenant};
 pub(crate) use unavailable::DISKS_FULL;

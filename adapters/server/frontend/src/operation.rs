@@ -4,6 +4,5 @@ pub(crate) mod backup;
 pub(crate) mod blocking;
 pub(crate) mod keyspace;
 pub(crate) mod lock;
-pub(crate) mod moves;
 pub(crate) mod saga;
 pub(crate) mod scan;

@@ -18,9 +18,7 @@ pub use limits::ScriptLimits;
 
 use crate::command::QueuedReply;
 use crate::command::script::ScriptCall;
-use quorate::transaction::Transactional;
-use quorate_kv::keyspace::{Blob, WriteSet};
-use quorate_kv::service::Service;
+use quorate_kv::keyspace::{Blob, Transaction};
 use std::collections::BTreeSet;
 
 /// What a job runs as one transaction.
@@ -31,7 +29,7 @@ pub(crate) enum ScriptTransaction {
     /// The requests of a `MULTI` transaction, some of which are scripts.
     Multi {
         /// The watched keys, and the operations of all requests that are not scripts.
-        write_set: WriteSet,
+        transaction: Transaction,
         /// A reply for each request.
         replies: Vec<QueuedReply>,
     },
@@ -44,7 +42,7 @@ impl ScriptTransaction {
             |call: &ScriptCall| -> Vec<_> { call.keys.iter().map(|name| call.database.key(name)).collect() };
         match self {
             Self::Script(call) => script_keys(call),
-            Self::Multi { write_set, replies } => {
+            Self::Multi { transaction, replies } => {
                 let scripts = replies.iter().filter_map(|reply| match reply {
                     QueuedReply::Script(call) => Some(script_keys(call)),
                     QueuedReply::Fixed(_)
@@ -55,8 +53,8 @@ impl ScriptTransaction {
                 });
 
                 let mut keys: BTreeSet<_> = scripts.flatten().collect();
-                <Service>::keys(write_set, &mut |key, _| {
-                    keys.insert(key.into());
+                transaction.keys(&mut |key, _| {
+                    keys.insert(key.clone());
                 });
                 keys.into_iter().collect()
             }

@@ -245,7 +245,13 @@ impl<const BYTES: u64> Keyspace<BYTES> {
                 Reply::Operation(reply)
             }
             Command::Transaction(transaction) => {
-                self.apply_transaction(now, transaction, account, limit_bytes, is_held)
+                self.apply_transaction(now, transaction, OnFailure::Continue, account, limit_bytes, is_held)
+            }
+            Command::Optimistic(transaction) => {
+                let reply =
+                    self.apply_transaction(now, transaction, OnFailure::Abort, account, limit_bytes, is_held);
+                self.notify_optimistic(transaction, &reply);
+                reply
             }
         };
 
@@ -280,11 +286,12 @@ impl<const BYTES: u64> Keyspace<BYTES> {
     }
 
     /// Executes a transaction in a write buffer, and then applies the buffered writes. Changes nothing if a
-    /// watched key has changed, or if a write exceeds a limit.
+    /// watched key has changed, or if an operation [aborts](abort_reply) the transaction.
     fn apply_transaction(
         &mut self,
         now: EntryMeta,
         transaction: &Transaction,
+        on_failure: OnFailure,
         account: Account,
         limit_bytes: u64,
         is_held: IsHeld<'_>,
@@ -295,13 +302,12 @@ impl<const BYTES: u64> Keyspace<BYTES> {
 
         let mut buffer = WriteBuffer::of(&self.store);
         let mut executor = Executor { store: &mut buffer, limit_bytes, is_held };
-        let replies = executor.execute_all(now, &transaction.operations, ReplyLimit::ExceptRemoved, account);
+        let replies = executor.execute_all(now, &transaction.operations, on_failure, account);
 
         let mut results = transaction.operations.iter().zip(&replies);
-        let refusal = results.find_map(|(operation, reply)| exceeded_limit(operation, reply));
-        // Rule keyspace.whole: A transaction changes nothing if one of its writes exceeds a limit.
-        if let Some(error) = refusal {
-            return Reply::Operation(OperationReply::Error(error));
+        if let Some(reply) = results.find_map(|(operation, reply)| abort_reply(operation, reply, on_failure))
+        {
+            return reply;
         }
 
         match self.bill(buffer, account) {
@@ -326,6 +332,21 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         let modified = |key: &Blob| self.store.get(key).map(|item| item.modified);
         let changed = transaction.watched.iter().filter(move |(key, revision)| modified(key) != *revision);
         changed.map(|(key, _)| key)
+    }
+
+    /// Reports the result of an optimistic transaction, so that all nodes give its retry priority over other
+    /// writes. A script on a busy key would starve otherwise.
+    fn notify_optimistic(&mut self, transaction: &Transaction, reply: &Reply) {
+        let notification = match reply {
+            Reply::Conflict => Notification::Conflicted(self.changed_keys(transaction).cloned().collect()),
+            Reply::Transaction(_) => {
+                let mut keys = Vec::new();
+                transaction.keys(&mut |key, _| keys.push(key.clone()));
+                Notification::Committed(keys)
+            }
+            Reply::Operation(_) => return,
+        };
+        self.notifications.push_back(notification);
     }
 
     /// Emits the notifications of a transaction that has taken effect.
@@ -369,13 +390,13 @@ impl<const BYTES: u64> Keyspace<BYTES> {
     }
 }
 
-/// The replies of a transaction that count towards [`REPLY_BYTES`].
+/// The effect of a failed operation or condition on its transaction.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum ReplyLimit {
-    /// Every reply counts towards the limit. Used for a transaction that aborts if a reply is too large.
-    All,
-    /// A reply that contains removed values, such as the reply to a pop, does not count towards the limit.
-    ExceptRemoved,
+enum OnFailure {
+    /// The other operations take effect, as in the `MULTI` of Redis.
+    Continue,
+    /// No operation takes effect.
+    Abort,
 }
 
 impl<I: StoreView> Executor<'_, I> {
@@ -384,7 +405,7 @@ impl<I: StoreView> Executor<'_, I> {
         &mut self,
         now: EntryMeta,
         operations: &[Operation],
-        reply_limit: ReplyLimit,
+        on_failure: OnFailure,
         account: Account,
     ) -> Vec<OperationReply> {
         let max_bytes = if account.is_tenant() { limits::TENANT_COLLECTION_BYTES } else { SEARCHED_BYTES };
@@ -423,7 +444,7 @@ impl<I: StoreView> Executor<'_, I> {
             // The reply is the only copy of a removed value. If an error replaced that reply while the write
             // took effect, the value would be lost.
             // Rule keyspace.reply: A write that takes effect returns the values that it has removed.
-            let is_exempt = reply_limit == ReplyLimit::ExceptRemoved
+            let is_exempt = on_failure == OnFailure::Continue
                 && matches!(operation, Operation::Write(write) if returns_removed(write, &reply));
             if is_exempt {
                 // The removed values take memory until the transaction ends.
@@ -471,6 +492,23 @@ fn searched_bytes(store: &impl StoreView, query: &Query) -> usize {
     store.get(key).map_or(0, |item| collection::searched_bytes(*command, arguments, &item.value))
 }
 
+/// Returns the reply to the whole transaction, if the `reply` to one of its operations aborts it.
+fn abort_reply(operation: &Operation, reply: &OperationReply, on_failure: OnFailure) -> Option<Reply> {
+    // Rule keyspace.whole: A transaction changes nothing if one of its writes exceeds a limit.
+    if let Some(error) = exceeded_limit(operation, reply) {
+        return Some(Reply::Operation(OperationReply::Error(error)));
+    }
+    if on_failure == OnFailure::Continue {
+        return None;
+    }
+
+    match (operation, reply) {
+        (_, OperationReply::Error(_)) => Some(Reply::Operation(reply.clone())),
+        (Operation::Write(write), _) if !is_condition_met(write, reply) => Some(Reply::Conflict),
+        (Operation::Write(_) | Operation::Query(_), _) => None,
+    }
+}
+
 /// Returns the error in `reply` if the operation is a write that exceeded a limit, or that would create a key
 /// whose name a session has locked. Such an error fails the whole transaction, because the client could not
 /// foresee it. Other errors, such as a wrong type, fail only their operation.
@@ -491,6 +529,7 @@ const fn exceeded_limit(operation: &Operation, reply: &OperationReply) -> Option
 fn returns_removed(write: &WriteOperation, reply: &OperationReply) -> bool {
     match write {
         WriteOperation::Set { return_previous, .. } => *return_previous && is_condition_met(write, reply),
+        WriteOperation::Move(_) => true,
         WriteOperation::Collection { command, .. } => matches!(
             command,
             CollectionCommand::List(ListCommand::PopFront | ListCommand::PopBack)

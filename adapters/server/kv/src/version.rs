@@ -18,7 +18,9 @@ impl Command {
         match self {
             Self::Keyspace(command, _) | Self::Pipelined(_, command, _) => match command {
                 keyspace::Command::Write(write) => write_version(write),
-                keyspace::Command::Transaction(transaction) => transaction.version(),
+                keyspace::Command::Transaction(transaction) | keyspace::Command::Optimistic(transaction) => {
+                    transaction.version()
+                }
             },
             Self::Lock(command, _) => lock_version(command),
             Self::Saga(..)

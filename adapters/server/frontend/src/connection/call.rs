@@ -3,12 +3,11 @@
 use crate::command::lock::{LockQuery, LockSet};
 use crate::command::saga::SagaRequest;
 use crate::command::{AnswerFormat, Awaited, Login, NodeCommand, ReplyFormat, Scan, refusal_error};
-use crate::node::Placement;
 use crate::node::pubsub::Start;
 use crate::resp::Value;
 use crate::script::ScriptTransaction;
 use quorate::GroupId;
-use quorate_kv::keyspace::{Blob, Command, ListMove, Query, ReplyMerge, Split, WriteSet};
+use quorate_kv::keyspace::{Blob, Command, Query};
 use quorate_kv::service::{LockCommand, SagaCommand};
 use std::time::Duration;
 
@@ -21,10 +20,6 @@ pub(crate) enum Call {
     Command(GroupId, Command, ReplyFormat),
     /// A query for one group.
     Query(GroupId, Query, AnswerFormat),
-    /// A command or query for several groups.
-    Transaction(SplitCommand),
-    /// The move of an element between lists.
-    Move(ListMove),
     /// A script, or a transaction with scripts, for the interpreter.
     Script(ScriptTransaction),
     /// A command that goes through all keys.
@@ -72,16 +67,30 @@ pub(crate) struct Hello {
 }
 
 impl Call {
+    /// The call for a command, or its refusal if the command exceeds a limit.
+    pub(super) fn command(command: Command, format: ReplyFormat) -> Self {
+        match command.check_limits() {
+            Ok(()) => Self::Command(GroupId::default(), command, format),
+            Err(refused) => Self::Reply(refusal_error(refused)),
+        }
+    }
+
+    /// The call for a query, or its refusal if the query exceeds a limit.
+    pub(super) fn query(query: Query, format: AnswerFormat) -> Self {
+        match query.check_limits() {
+            Ok(()) => Self::Query(GroupId::default(), query, format),
+            Err(refused) => Self::Reply(refusal_error(refused)),
+        }
+    }
+
     /// Returns true if the call can make a keyspace or a saga table larger.
     pub(crate) fn adds_data(&self) -> bool {
         match self {
             Self::Command(_, command, _) => command.adds_data(),
-            Self::Transaction(split) => split.parts.iter().any(|(_, part)| part.transaction.adds_data()),
             Self::StartSaga(..) => true,
             Self::Reply(_)
             | Self::Query(..)
-            // Moves and scripts check the space on the disks themselves.
-            | Self::Move(_)
+            // Scripts check the space on the disks themselves.
             | Self::Script(_)
             | Self::Scan(_)
             | Self::Renew(_)
@@ -90,44 +99,6 @@ impl Call {
             | Self::Subscribe(..)
             | Self::Push(_)
             | Self::Close(_) => false,
-        }
-    }
-}
-
-/// A command or query whose keys are in several groups, with one write set for each group.
-#[derive(Debug)]
-pub(crate) struct SplitCommand {
-    pub(crate) parts: Vec<(GroupId, WriteSet)>,
-    pub(crate) merge: ReplyMerge,
-    pub(crate) format: ReplyFormat,
-}
-
-/// The call for a command: one group, or a transaction over several.
-pub(super) fn route_command(command: Command, format: ReplyFormat, placement: &Placement) -> Call {
-    if let Err(refused) = command.check_limits() {
-        return Call::Reply(refusal_error(refused));
-    }
-
-    if let Some(group) = placement.single_group() {
-        return Call::Command(group, command, format);
-    }
-    match command.split(|key| placement.group(key)) {
-        Ok(Split::SingleGroup(group, command)) => Call::Command(group, command, format),
-        Ok(Split::MultiGroup(parts, merge)) => Call::Transaction(SplitCommand { parts, merge, format }),
-        Err(refused) => Call::Reply(refusal_error(refused)),
-    }
-}
-
-/// The call for a query: one group, or a read-only transaction over several.
-pub(super) fn route_query(query: Query, format: AnswerFormat, placement: &Placement) -> Call {
-    if let Err(refused) = query.check_limits() {
-        return Call::Reply(refusal_error(refused));
-    }
-
-    match query.split(|key| placement.group(key)) {
-        Split::SingleGroup(group, query) => Call::Query(group, query, format),
-        Split::MultiGroup(parts, merge) => {
-            Call::Transaction(SplitCommand { parts, merge, format: ReplyFormat::Single(format) })
         }
     }
 }

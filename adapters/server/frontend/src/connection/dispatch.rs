@@ -1,6 +1,6 @@
 //! Starts the calls of a connection, and handles their results.
 
-use super::call::{BlockingCall, Call, Hello, SplitCommand};
+use super::call::{BlockingCall, Call, Hello};
 use super::output::Origin;
 use super::server::BackupStream;
 use super::{Connection, Next, Server, ordering};
@@ -8,15 +8,14 @@ use crate::acl::User;
 use crate::command::{self, AnswerFormat, ReplyFormat, Row, refusal_error};
 use crate::node::pubsub::Start;
 use crate::node::{DISKS_FULL, Node, RequestKind, Unavailable};
-use crate::operation::{blocking, keyspace, lock, moves, saga, scan};
+use crate::operation::{blocking, lock, saga, scan};
 use crate::resp::{Parts, Protocol, Value};
 use crate::sync::Permit;
 use crate::{acl::Permissions, admin};
 use futures_util::future::{BoxFuture, FutureExt};
 use quorate::lock_service::{Attempt, Grant, Name, SessionId, Wait};
-use quorate::transaction::Transactional;
 use quorate::{GroupId, Index, Instant};
-use quorate_kv::keyspace::{Blob, Command, Keyspace, OperationReply, Query};
+use quorate_kv::keyspace::{Blob, Command, OperationReply, Query};
 use quorate_kv::lock_sessions::with_attempt;
 use quorate_kv::service::LockCommand;
 use std::future::ready;
@@ -120,7 +119,7 @@ impl Connection {
             return;
         }
 
-        self.begin(None, |server| async move { Done::Settled(call, keyspace::settle(&server.node).await) });
+        self.begin(None, |server| async move { Done::Settled(call, server.node.settle().await) });
     }
 
     /// Starts a call. The caller has checked that it may run concurrently with the requests in flight.
@@ -162,14 +161,6 @@ impl Connection {
                 let caller = self.state.caller().cloned();
                 let reply = async move { (lock::execute(&node, caller.as_deref(), renew).await, info) };
                 self.replies.push_back(reply.boxed());
-            }
-            Call::Transaction(SplitCommand { parts, merge, format }) => {
-                self.run(info, None, |server| async move {
-                    format.value(keyspace::transaction(&server.node, parts, merge).await)
-                });
-            }
-            Call::Move(list_move) => {
-                self.run(info, None, |server| async move { moves::execute(&server.node, list_move).await })
             }
             Call::Script(script) => {
                 let caller = self.state.caller().cloned();
@@ -216,7 +207,7 @@ impl Connection {
     ) {
         let pipeline = self.pipeline;
         self.begin(None, |server| async move {
-            server.node.await_reservations(|visit| <Keyspace>::command_keys(&command, visit)).await;
+            server.node.await_reservations(|visit| command.written_keys(visit)).await;
 
             let submission = async {
                 let permit = if is_listing { Some(server.admit_listing(group).boxed().await?) } else { None };
@@ -237,7 +228,7 @@ impl Connection {
         let confirmed = async move {
             // A lagging node may still apply messages that were published before the subscription. Once the
             // node has caught up, the subscription no longer needs to filter messages by timestamp.
-            keyspace::await_decisions(&node).await?;
+            node.catch_up_all().await?;
             start.admit_all();
             Ok::<_, Unavailable>(Value::Array(confirmations))
         };

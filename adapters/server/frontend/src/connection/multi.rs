@@ -3,16 +3,10 @@
 use crate::command::{
     Awaited, NOT_INSIDE_MULTI, NodeCommand, ParsedCommand, QueuedReply, Scan, ScanKind, refusal_error,
 };
-use crate::node::Placement;
 use crate::resp::Value;
 use quorate::Command as _;
 use quorate_kv::keyspace::limits::{COMMAND_BYTES, OPERATIONS};
-use quorate_kv::keyspace::{Command, Operation, OperationError, Transaction, WriteOperation};
-
-/// The error for a recognized script whose keys are in several groups. Its result depends on all its keys, so
-/// the groups cannot execute their parts independently.
-const SCRIPT_SPANS_GROUPS: &str = "ERR keys of this script are in several groups, which is not supported \
-    inside MULTI: run it by itself, or give its keys the same {tag}";
+use quorate_kv::keyspace::{Command, Operation, OperationError, Transaction};
 
 /// Requests since `MULTI`, limited to the size of one command.
 #[derive(Debug, Default)]
@@ -31,8 +25,8 @@ impl QueuedTransaction {
     }
 
     /// Queues a command and returns the reply. If the command is invalid, `EXEC` aborts.
-    pub(super) fn enqueue(&mut self, command: Result<ParsedCommand, Value>, placement: &Placement) -> Value {
-        let queued = command.and_then(|command| self.try_enqueue(command, placement));
+    pub(super) fn enqueue(&mut self, command: Result<ParsedCommand, Value>) -> Value {
+        let queued = command.and_then(|command| self.try_enqueue(command));
         if queued.is_err() || self.has_errors {
             self.abort();
         }
@@ -45,7 +39,7 @@ impl QueuedTransaction {
 
     /// Queues a command's operations and the format of its reply. Fails if the command is not allowed inside
     /// `MULTI`, or if the transaction would exceed a limit.
-    fn try_enqueue(&mut self, command: ParsedCommand, placement: &Placement) -> Result<(), Value> {
+    fn try_enqueue(&mut self, command: ParsedCommand) -> Result<(), Value> {
         let reply = match command {
             ParsedCommand::Connection(_)
             | ParsedCommand::Lock(_)
@@ -59,7 +53,6 @@ impl QueuedTransaction {
                 return Err(refusal_error(OperationError::TooManyOperations));
             }
             ParsedCommand::Write(write, format) => {
-                check_groups(&write, placement)?;
                 self.push(vec![write.into()])?;
                 QueuedReply::Answer(format)
             }
@@ -126,15 +119,4 @@ const fn has_effect(command: &NodeCommand) -> bool {
             command,
             NodeCommand::Kill(_) | NodeCommand::Transfer { .. } | NodeCommand::DecideHeuristically { .. }
         )
-}
-
-/// Rejects a write that depends on keys of several groups, since the groups execute their parts
-/// independently.
-fn check_groups(write: &WriteOperation, placement: &Placement) -> Result<(), Value> {
-    let WriteOperation::CreateAll { keys, .. } = write else {
-        return Ok(());
-    };
-    let mut groups = keys.iter().map(|key| placement.group(key));
-    let first = groups.next();
-    if groups.all(|group| Some(group) == first) { Ok(()) } else { Err(Value::error(SCRIPT_SPANS_GROUPS)) }
 }

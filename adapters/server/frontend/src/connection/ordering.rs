@@ -5,7 +5,7 @@
 //! preserves their order. Different groups have no common order, so a class never spans two groups.
 //!
 //! A request that has timed out may still take effect. So the next request that uses the cluster waits until
-//! the timed-out request is [settled](crate::operation::keyspace::settle), and is refused if settling fails.
+//! the timed-out request is [settled](crate::node::Node::settle), and is refused if settling fails.
 
 use super::call::{BlockingCall, Call};
 use crate::node::RequestKind;
@@ -54,9 +54,7 @@ impl CallClass {
             Call::Renew(_) => Self::Renewals,
             Call::Subscribe(..) => Self::Subscriptions,
             Call::Reply(_) => Self::Reply,
-            Call::Transaction(_)
-            | Call::Move(_)
-            | Call::Script(_)
+            Call::Script(_)
             | Call::Scan(_)
             | Call::Node(_)
             | Call::Blocking(_)
@@ -124,7 +122,7 @@ pub(super) const fn kind(call: &Call) -> RequestKind {
         Call::Command(..) | Call::StartSaga(..) | Call::Renew(_) => RequestKind::Write,
         Call::Blocking(BlockingCall::Lock(command)) if command.acquires().is_none() => RequestKind::Write,
         Call::Query(..) => RequestKind::Read,
-        Call::Transaction(_) | Call::Move(_) | Call::Script(_) | Call::Scan(_) => RequestKind::Transaction,
+        Call::Script(_) | Call::Scan(_) => RequestKind::Transaction,
         Call::Blocking(_) | Call::Subscribe(..) | Call::Push(_) | Call::Close(_) => RequestKind::Wait,
         Call::Reply(_) | Call::Node(_) => RequestKind::Local,
     }
@@ -144,8 +142,6 @@ pub(super) const fn uses_cluster(call: &Call) -> bool {
         | Call::StartSaga(..)
         | Call::Renew(_)
         | Call::Query(..)
-        | Call::Transaction(_)
-        | Call::Move(_)
         | Call::Script(_)
         | Call::Scan(_)
         | Call::Blocking(_) => true,
@@ -160,11 +156,13 @@ fn searches(command: &Command) -> bool {
     };
     match command {
         Command::Write(write) => write_searches(write),
-        Command::Transaction(transaction) => transaction.operations.iter().any(|operation| match operation {
-            Operation::Write(write) => write_searches(write),
-            Operation::Query(Query::Collection { command, arguments, .. }) => command.searches(arguments),
-            Operation::Query(_) => false,
-        }),
+        Command::Transaction(transaction) | Command::Optimistic(transaction) => {
+            transaction.operations.iter().any(|operation| match operation {
+                Operation::Write(write) => write_searches(write),
+                Operation::Query(Query::Collection { command, arguments, .. }) => command.searches(arguments),
+                Operation::Query(_) => false,
+            })
+        }
     }
 }
 
@@ -195,9 +193,7 @@ pub(super) fn lists_elements(call: &Call) -> bool {
         | Call::Subscribe(..)
         | Call::Reply(_)
         // The calls below are never in flight together with other calls, so their weight does not matter.
-        | Call::Transaction(_)
         | Call::Node(_)
-        | Call::Move(_)
         | Call::Script(_)
         | Call::Scan(_)
         | Call::Blocking(_)

@@ -2,7 +2,7 @@
 //! transaction.
 
 use super::Server;
-use super::call::{BlockingCall, Call, Hello, route_command, route_query};
+use super::call::{BlockingCall, Call, Hello};
 use super::multi::QueuedTransaction;
 use crate::acl::{self, Caller, Client, LoginState, ParseInputs, Permissions, Place, User};
 use crate::command::saga::SagaRequest;
@@ -10,12 +10,12 @@ use crate::command::{
     ConnectionCommand, NOT_INSIDE_MULTI, Order, ParsedCommand, QueuedReply, ReplyFormat, Row, refusal_error,
 };
 use crate::node::pubsub::{ChannelKind, Channels, Start, Subscriber};
-use crate::node::{Database, Node, Placement};
+use crate::node::{Database, Node};
 use crate::resp::{Protocol, Request, Value};
 use crate::script::ScriptTransaction;
 use quorate::Index;
 use quorate_kv::keyspace::limits::KEYS;
-use quorate_kv::keyspace::{Blob, Command, Operation, OperationError, Transaction, WriteOperation, WriteSet};
+use quorate_kv::keyspace::{Blob, Command, OperationError, Transaction};
 use quorate_kv::service::LockCommand;
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -189,26 +189,24 @@ impl ConnectionState {
 
     /// Returns the call for a valid command, or queues the command if a transaction is open.
     fn route(&mut self, command: ParsedCommand, node: &Node) -> Call {
-        let placement = &*node.placement;
         match (command, &mut self.transaction) {
             (ParsedCommand::Connection(command), _) => {
                 let call = self.handle_connection_command(command, node);
                 *self.client().subscriptions.lock() = self.subscriber.counts();
                 call
             }
-            (command, Some(transaction)) => Call::Reply(transaction.enqueue(Ok(command), placement)),
-            (ParsedCommand::Query(query, format), None) => route_query(query, format, placement),
+            (command, Some(transaction)) => Call::Reply(transaction.enqueue(Ok(command))),
+            (ParsedCommand::Query(query, format), None) => Call::query(query, format),
             (ParsedCommand::Reply(value), None) => Call::Reply(value),
             (_, None) if self.unmet_preconditions.contains(&Precondition::Multi) => {
                 Call::Reply(Value::error(MULTI_REFUSED))
             }
-            (ParsedCommand::Write(WriteOperation::Move(list_move), _), None) => Call::Move(list_move),
             (ParsedCommand::Write(write, format), None) => {
-                route_command(Command::Write(write), ReplyFormat::Single(format), placement)
+                Call::command(Command::Write(write), ReplyFormat::Single(format))
             }
             (ParsedCommand::Fence(fence), None) => {
                 let transaction = Transaction { watched: Vec::new(), operations: fence.steps().into() };
-                route_command(Command::Transaction(transaction), ReplyFormat::Fence, placement)
+                Call::command(Command::Transaction(transaction), ReplyFormat::Fence)
             }
             (ParsedCommand::Script(call), None) => Call::Script(ScriptTransaction::Script(call)),
             (ParsedCommand::Wait(awaited, timeout), None) => {
@@ -220,7 +218,7 @@ impl ConnectionState {
             (ParsedCommand::LockQuery(query), None) => Call::Blocking(BlockingCall::LockQuery(query)),
             (ParsedCommand::LockSet(set), None) => Call::Blocking(BlockingCall::LockSet(set)),
             (ParsedCommand::Saga(SagaRequest::Start(saga, start)), None) => {
-                Call::StartSaga(placement.group(&saga), start)
+                Call::StartSaga(node.placement.group(&saga), start)
             }
             (ParsedCommand::Saga(request), None) => Call::Blocking(BlockingCall::Saga(request)),
             (ParsedCommand::Node(command), None) => Call::Node(command),
@@ -296,7 +294,6 @@ impl ConnectionState {
     /// that does the remaining work.
     fn handle_connection_command(&mut self, command: ConnectionCommand, node: &Node) -> Call {
         let is_in_transaction = self.is_in_transaction();
-        let placement = &*node.placement;
 
         Call::Reply(match (command, &mut self.transaction) {
             (ConnectionCommand::Multi, Some(_)) => Value::error("ERR MULTI calls can not be nested"),
@@ -305,7 +302,7 @@ impl ConnectionState {
                 self.unmet_preconditions.remove(&Precondition::Multi);
                 Value::OK
             }
-            (ConnectionCommand::Exec, _) if is_in_transaction => return self.exec(placement),
+            (ConnectionCommand::Exec, _) if is_in_transaction => return self.exec(),
             (ConnectionCommand::Exec, _) => Value::error("ERR EXEC without MULTI"),
             (ConnectionCommand::Discard, _) if is_in_transaction => {
                 self.end_transaction();
@@ -322,7 +319,7 @@ impl ConnectionState {
             }
             // `UNWATCH` inside `MULTI` has no effect on its transaction, as in Redis.
             (ConnectionCommand::Unwatch, Some(transaction)) => {
-                transaction.enqueue(Ok(ParsedCommand::Reply(Value::OK)), placement)
+                transaction.enqueue(Ok(ParsedCommand::Reply(Value::OK)))
             }
             (ConnectionCommand::Unwatch, None) => {
                 self.watched.clear();
@@ -351,7 +348,7 @@ impl ConnectionState {
                 | ConnectionCommand::LoadScript(_)
                 | ConnectionCommand::Backup,
                 Some(transaction),
-            ) => transaction.enqueue(Err(Value::error(NOT_INSIDE_MULTI)), placement),
+            ) => transaction.enqueue(Err(Value::error(NOT_INSIDE_MULTI))),
             (ConnectionCommand::Subscribe(kind, names), None) => {
                 let start = Start::at(node.timers.unix());
                 let quota = node.tenant.as_ref().map(|tenant| &tenant.subscribers);
@@ -397,22 +394,17 @@ impl ConnectionState {
     }
 
     /// Ends the open transaction, and returns the call that executes its queued commands.
-    fn exec(&mut self, placement: &Placement) -> Call {
+    fn exec(&mut self) -> Call {
         let Some((QueuedTransaction { steps: operations, replies, .. }, watched)) = self.end_transaction()
         else {
             return Call::Reply(Value::error("EXECABORT Transaction discarded because of previous errors."));
         };
 
-        let is_move = |operation: &Operation| matches!(operation, Operation::Write(WriteOperation::Move(_)));
-        let needs_interpreter =
-            replies.iter().any(QueuedReply::needs_interpreter) || operations.iter().any(is_move);
         let transaction = Transaction { watched, operations };
-        if needs_interpreter {
-            let requires_all = false;
-            let write_set = WriteSet::new(transaction, requires_all);
-            return Call::Script(ScriptTransaction::Multi { write_set, replies });
+        if replies.iter().any(QueuedReply::needs_interpreter) {
+            return Call::Script(ScriptTransaction::Multi { transaction, replies });
         }
-        route_command(Command::Transaction(transaction), ReplyFormat::Transaction(replies), placement)
+        Call::command(Command::Transaction(transaction), ReplyFormat::Transaction(replies))
     }
 
     /// Applies the protocol version and the client name of `HELLO`, and returns its reply.

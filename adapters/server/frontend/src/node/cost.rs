@@ -65,6 +65,10 @@ impl Cost {
                     Command::Keyspace(command, _) | Command::Pipelined(_, command, _) => match command {
                         keyspace::Command::Write(write) => cost.add_write(write),
                         keyspace::Command::Transaction(transaction) => cost.add_transaction(transaction),
+                        keyspace::Command::Optimistic(transaction) => {
+                            cost.is_script = true;
+                            cost.add_transaction(transaction);
+                        }
                     },
                     _ => cost.nanos += TABLE_REQUEST_NANOS,
                 }
@@ -160,7 +164,7 @@ impl Cost {
     fn hides_work(&self, outcome: &Outcome<Service>) -> bool {
         match outcome {
             Outcome::Applied { reply: service::Reply::Keyspace(Reply::Operation(reply)), .. } => {
-                matches!(reply, OperationReply::Error(_))
+                matches!(reply, OperationReply::Error(_)) && !self.is_script
             }
             Outcome::Aborted { .. } => !self.is_script,
             Outcome::Queried(QueryReply::Batch(replies, _)) => replies.len() < self.batch_len,

@@ -115,7 +115,9 @@ pub(super) fn stamp(request: &mut Request<Service>, unix: Duration) {
             ..
         } => match command {
             keyspace::Command::Write(write) => stamp_write(write),
-            keyspace::Command::Transaction(transaction) => stamp_all(transaction),
+            keyspace::Command::Transaction(transaction) | keyspace::Command::Optimistic(transaction) => {
+                stamp_all(transaction)
+            }
         },
         Request::Transact { write_sets } => {
             for (_, part) in write_sets {

@@ -5,13 +5,13 @@
 
 use super::admission::Admitted;
 use super::machine::Machine;
-use super::{Node, Unavailable, pubsub};
+use super::{Node, REQUEST_TIMEOUT, Unavailable, pubsub};
 use futures_channel::oneshot;
 use futures_util::future::{FutureExt, try_join_all};
 use quorate::cluster::{self, Cluster, Fact, Operation, Reason, Rejection};
 use quorate::transaction::{self, Failure, Outcome, Request, Ticket};
 use quorate::{GroupId, Instant, Machine as _, NodeId, Timestamp, TxId, lock_service, saga};
-use quorate_kv::keyspace::{AbortReason, Blob, Command, OperationReply, Query, Reply, Transaction, WriteSet};
+use quorate_kv::keyspace::{Blob, Command, OperationReply, Query, Reply, Transaction};
 use quorate_kv::service::{self, LockTable, Pipeline, SagaCommand, SagaQueryReply, Service};
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, DefaultHasher};
@@ -26,15 +26,6 @@ const SETTLE_INTERVAL: Duration = Duration::from_millis(10);
 /// batch for up to `MAX_COLLECTING`.
 const BUSY_REQUESTS: usize = 8;
 const MAX_COLLECTING: Duration = Duration::from_millis(2);
-
-/// Outcome of a transaction.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum TransactionOutcome {
-    /// All write sets were applied; the results of each, in the order of the write sets.
-    Committed(Vec<Vec<OperationReply>>),
-    /// No write set was applied, for this reason.
-    Aborted(AbortReason),
-}
 
 /// The work that waits for the machine. Its size is bounded: admission control limits the requests, and each
 /// connection has only a few inspections and operations. Dropping an item fails its task with
@@ -180,23 +171,6 @@ impl Node {
         Ok(matches!(outcome, Outcome::Applied { reply: service::Reply::Changed(true), .. }))
     }
 
-    /// Executes a transaction with one write set for each of its groups. The transaction commits in all
-    /// groups or in none, and other requests never see a part of it.
-    pub(crate) async fn transact(
-        &self,
-        mut write_sets: Vec<(GroupId, WriteSet)>,
-    ) -> Result<TransactionOutcome, Unavailable> {
-        for (_, part) in &mut write_sets {
-            part.account = self.account;
-        }
-
-        Ok(match self.submit(Request::Transact { write_sets }).await?.await? {
-            Outcome::Committed { results } => TransactionOutcome::Committed(results),
-            Outcome::Aborted { reason, .. } => TransactionOutcome::Aborted(reason),
-            outcome => unexpected(&outcome),
-        })
-    }
-
     /// Commits or aborts a transaction in one group, without asking its commit group. Returns false if the
     /// transaction is not in doubt in that group.
     pub(crate) async fn decide_heuristically(
@@ -210,8 +184,13 @@ impl Node {
     }
 
     /// Waits until the commands of this node that ended with [`Unavailable::Unconfirmed`] have taken effect,
-    /// or never will. A transaction over several groups may remain in doubt.
+    /// or never will. Fails in the same way after [`REQUEST_TIMEOUT`].
     pub(crate) async fn settle(&self) -> Result<(), Unavailable> {
+        let settled = self.timers.timeout(REQUEST_TIMEOUT, self.await_earlier_commands()).await;
+        settled.unwrap_or(Err(Unavailable::Unconfirmed))
+    }
+
+    async fn await_earlier_commands(&self) -> Result<(), Unavailable> {
         // First wait for the requests that are still in the machine although their clients have stopped
         // waiting.
         let ticket_if_abandoned =

@@ -13,9 +13,9 @@ use super::waits::{Topic, WaitEvent};
 use super::{Node, REQUEST_TIMEOUT, Unavailable, group_index};
 use crate::sync::{Mutex, Permit, Semaphore};
 use quorate::Instant;
-use quorate::lock_manager::Mode;
 use quorate::transaction::Request;
-use quorate_kv::keyspace::{Blob, Query, Transaction, WriteSet};
+use quorate_kv::keyspace::{Blob, Command, Query, Transaction};
+use quorate_kv::service;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::ops::Range;
@@ -72,8 +72,8 @@ impl Node {
     }
 
     /// Waits until the keys that a request writes are no longer reserved, but at most for [`MAX_TIME`].
-    /// `keys` visits the keys of the request, each with its lock mode.
-    pub(crate) async fn await_reservations(&self, keys: impl Fn(&mut dyn FnMut(&[u8], Mode))) {
+    /// `keys` visits those keys.
+    pub(crate) async fn await_reservations<'k>(&self, keys: impl Fn(&mut dyn FnMut(&'k Blob))) {
         let give_up_at = self.timers.after(MAX_TIME);
         // Returns the time at which the last reservation of a written key ends, or `None` if the request need
         // not wait.
@@ -81,10 +81,8 @@ impl Node {
             let reserved = self.reservations.lock();
             let mut end = None;
             if !reserved.is_empty() {
-                keys(&mut |key, mode| {
-                    if mode == Mode::Exclusive
-                        && let Some(period) = reserved.get(key)
-                    {
+                keys(&mut |key| {
+                    if let Some(period) = reserved.get(key) {
                         end = end.max(Some(period.end));
                     }
                 });
@@ -100,7 +98,7 @@ impl Node {
     }
 }
 
-/// The attempts to commit one optimistic change: a script, or a move between lists.
+/// The attempts to commit one script.
 #[derive(Debug)]
 pub(crate) struct Attempts<'n> {
     node: &'n Node,
@@ -116,8 +114,8 @@ impl<'n> Attempts<'n> {
         Self { node, ends_at: node.timers.after(REQUEST_TIMEOUT), conflicted: Vec::new() }
     }
 
-    /// Waits until no other script or move with the same first key is running on this node. The permit
-    /// excludes such changes until it is dropped.
+    /// Waits until no other script with the same first key is running on this node. The permit
+    /// excludes such scripts until it is dropped.
     pub(crate) async fn queue(&self, key: &Blob) -> Result<Permit, Unavailable> {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(key) as usize;
         let group = group_index(self.node.placement.group(key));
@@ -132,7 +130,7 @@ impl<'n> Attempts<'n> {
             self.node
                 .await_reservations(|visit| {
                     for key in keys {
-                        visit(key, Mode::Exclusive);
+                        visit(key);
                     }
                 })
                 .await;
@@ -158,19 +156,16 @@ impl Drop for Attempts<'_> {
     /// disconnected.
     fn drop(&mut self) {
         let node = self.node;
-        let mut by_group = BTreeMap::<_, Vec<_>>::new();
-        for key in self.conflicted.drain(..).filter(|key| node.reservations.lock().contains_key(key)) {
-            by_group.entry(node.placement.group(&key)).or_default().push(key);
+        let is_reserved = |key: &Blob| node.reservations.lock().contains_key(key);
+        let keys: Vec<_> = self.conflicted.drain(..).filter(is_reserved).collect();
+        if keys.is_empty() {
+            return;
         }
 
         // A commit on the keys ends their reservations on all nodes, even if it writes nothing.
-        for (group, keys) in by_group {
-            let transaction =
-                Transaction { watched: Vec::new(), operations: vec![Query::Exists { keys }.into()] };
-            let requires_all = true;
-            node.submit_and_forget(Request::Transact {
-                write_sets: vec![(group, WriteSet::new(transaction, requires_all))],
-            });
-        }
+        let operations = vec![Query::Exists { keys }.into()];
+        let commit = Command::Optimistic(Transaction { watched: Vec::new(), operations });
+        let command = service::Command::Keyspace(commit, node.account);
+        node.submit_and_forget(Request::Command { group: Default::default(), command });
     }
 }

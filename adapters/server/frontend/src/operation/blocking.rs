@@ -1,11 +1,10 @@
 //! Commands that wait for elements of a list or of a sorted set, or for entries of streams.
 
 use super::keyspace::commit;
-use super::moves;
 use crate::command::script::ScriptCall;
-use crate::command::{Awaited, StreamRead, Taking};
+use crate::command::{AnswerFormat, Awaited, ReplyFormat, StreamRead, Taking};
 use crate::node::waits::{RECHECK_INTERVAL, Reader, Topic};
-use crate::node::{Node, Unavailable};
+use crate::node::{DISKS_FULL, Node, Unavailable};
 use crate::resp::Value;
 use futures_util::future::select_all;
 use quorate_kv::keyspace::{
@@ -59,23 +58,18 @@ pub(crate) async fn execute(
             }
         };
 
-        // A conflict means that clients of other nodes took each element first. The next attempt follows at
-        // once.
-        let has_conflict = value == Unavailable::Conflict.into();
-        if !has_conflict && !matches!(value, Value::Null | Value::NullArray) {
+        if !matches!(value, Value::Null | Value::NullArray) {
             return Ok(value);
         }
         if ends_at.is_some_and(|end| end <= node.timers.now()) {
             return Ok(Value::NullArray);
         }
 
-        if !has_conflict {
-            is_taking.store(false, Ordering::Relaxed);
-            let recheck_at = node.timers.after(RECHECK_INTERVAL);
-            let notified = select_all(waits.iter().map(|wait| wait.notified()));
-            node.timers.timeout_at(ends_at.map_or(recheck_at, |end| end.min(recheck_at)), notified).await;
-            has_waited = true;
-        }
+        is_taking.store(false, Ordering::Relaxed);
+        let recheck_at = node.timers.after(RECHECK_INTERVAL);
+        let notified = select_all(waits.iter().map(|wait| wait.notified()));
+        node.timers.timeout_at(ends_at.map_or(recheck_at, |end| end.min(recheck_at)), notified).await;
+        has_waited = true;
     }
 }
 
@@ -115,9 +109,12 @@ async fn take_first(
         }
 
         let pop = match taking {
+            Taking::Move(_) if node.refuses_data() => return Ok(Value::error(DISKS_FULL)),
             Taking::Move(list_move) => {
                 let to = call.database.key(&list_move.to);
-                return Ok(moves::execute(node, ListMove { from: key, to, ..list_move.clone() }).await);
+                let write = WriteOperation::Move(ListMove { from: key, to, ..list_move.clone() });
+                let moved = commit(node, Command::Write(write)).await;
+                return Ok(ReplyFormat::Single(AnswerFormat::Plain).value(moved));
             }
             Taking::Pop(command) => {
                 WriteOperation::Collection { key, command: *command, arguments: Vec::new() }

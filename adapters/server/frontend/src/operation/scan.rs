@@ -1,6 +1,6 @@
 //! Lists and deletes the keys of a database.
 
-use super::keyspace::{await_decisions, commit};
+use super::keyspace::commit;
 use crate::acl::Caller;
 use crate::command::{Scan, ScanKind, refusal_error};
 use crate::glob::{MAX_PATTERN_BYTES, Pattern};
@@ -32,13 +32,6 @@ pub(crate) async fn execute(
 ) -> Value {
     if kind.pattern_len() > MAX_PATTERN_BYTES {
         return Value::error(format!("ERR the pattern is longer than {MAX_PATTERN_BYTES} bytes"));
-    }
-
-    // A new scan first waits for undecided transactions, so that it sees their keys. Later pages of a `SCAN`
-    // need not wait again.
-    let is_continued = matches!(kind, ScanKind::Some { cursor: 1.., .. });
-    if !is_continued && let Err(unavailable) = await_decisions(node).await {
-        return Value::from(unavailable);
     }
 
     let is_visible = |name: &Blob| caller.as_ref().is_some_and(|caller| caller.sees(name));

@@ -5,18 +5,16 @@ use super::read_set::{ReadSet, RunTime};
 use super::{ScriptLimits, ScriptTransaction};
 use crate::acl::Caller;
 use crate::command::procedure::Aborted;
-use crate::command::refusal_error;
 use crate::command::script::ScriptCache;
+use crate::command::{AnswerFormat, refusal_error};
 use crate::node::machine::Machine;
-use crate::node::{Attempts, DISKS_FULL, Node, REQUEST_TIMEOUT, TransactionOutcome, Unavailable, Worker};
-use crate::operation::keyspace::{await_decisions, commit, commit_all, read};
+use crate::node::{Attempts, DISKS_FULL, Node, REQUEST_TIMEOUT, Unavailable, Worker};
+use crate::operation::keyspace::commit;
 use crate::resp::Value;
 use crate::sync::{Permit, Semaphore};
 use futures_util::future::try_join_all;
-use quorate::{Index, Instant};
-use quorate_kv::keyspace::{
-    AbortReason, Blob, Command, Item, KeyspaceCopy, OperationReply, Query, Reply, Transaction,
-};
+use quorate::{GroupId, Index, Instant};
+use quorate_kv::keyspace::{Blob, Command, Item, KeyspaceCopy, OperationReply, Query, Reply, Transaction};
 use quorate_kv::service::is_held;
 use std::sync::Arc;
 
@@ -168,7 +166,7 @@ impl Scripts {
     ) -> Result<Attempt, Aborted> {
         let node = &*self.node;
         if needs.lists_keys {
-            await_decisions(node).await?;
+            node.catch_up_all().await?;
         }
 
         // If the previous attempt was read-only, this attempt reads all its keys atomically. The result then
@@ -201,8 +199,8 @@ impl Scripts {
         drop(permit);
         let value = reply?;
 
-        // A listing of keys could miss a committed transaction, unless the copy was taken after
-        // `await_decisions`. The first attempt that lists keys is therefore repeated.
+        // A listing of keys could miss an acknowledged write, unless this node had caught up before the
+        // copy. The first attempt that lists keys is therefore repeated.
         if lists_keys && !needs.lists_keys {
             needs.lists_keys = true;
             return Ok(Attempt::Stale);
@@ -256,8 +254,8 @@ impl Scripts {
 
 /// Returns true if the script is part of a `MULTI` transaction, and a key of `WATCH` has changed in the copy.
 fn has_changed_watched_key(script: &ScriptTransaction, keys: &ReadSet) -> bool {
-    let ScriptTransaction::Multi { write_set, .. } = script else { return false };
-    write_set.transaction.watched.iter().any(|(key, revision)| keys.transaction.revision(key) != *revision)
+    let ScriptTransaction::Multi { transaction, .. } = script else { return false };
+    transaction.watched.iter().any(|(key, revision)| keys.transaction.revision(key) != *revision)
 }
 
 /// Commits a script's writes, provided that no key that it has read has changed. `value` is the script's
@@ -271,13 +269,11 @@ async fn commit_writes(node: &Node, value: Value, transaction: Transaction) -> R
     let revisions = transaction.watched.clone();
     // Either all writes commit or none, so that `LMOVE` cannot remove an element for which its target has no
     // space.
-    Ok(match commit_all(node, transaction).await? {
-        TransactionOutcome::Committed(_) => Attempt::Committed(value),
-        TransactionOutcome::Aborted(AbortReason::Error(refused)) => Attempt::Ended(refusal_error(refused)),
+    Ok(match node.command(GroupId::default(), Command::Optimistic(transaction)).await? {
+        Reply::Transaction(_) => Attempt::Committed(value),
+        Reply::Operation(refusal) => Attempt::Ended(AnswerFormat::Plain.value(refusal)),
         // This node has now applied the conflicting write, so the next attempt sees it.
-        TransactionOutcome::Aborted(AbortReason::Conflict | AbortReason::ConditionFailed(_)) => {
-            Attempt::Conflict(revisions)
-        }
+        Reply::Conflict => Attempt::Conflict(revisions),
     })
 }
 
@@ -293,7 +289,7 @@ async fn are_still_locked(node: &Node, names: Vec<Blob>) -> Result<bool, Unavail
 async fn read_at_once(node: &Node, keys: &[Blob]) -> Result<Vec<(Blob, Option<Item>)>, Unavailable> {
     let item = |key: &Blob| Query::Item { key: key.clone() };
     let replies = if let [key] = keys {
-        vec![read(node, item(key)).await?]
+        vec![node.query(GroupId::default(), item(key)).await?]
     } else {
         let operations = keys.iter().map(|key| item(key).into()).collect();
         match commit(node, Command::Transaction(Transaction { watched: Vec::new(), operations })).await? {
@@ -317,7 +313,13 @@ async fn are_unchanged(node: &Node, revisions: &Revisions) -> Result<bool, Abort
         // An absent key has no revision, so separate checks could miss that it was created and deleted again.
         // All absent keys are therefore checked in one atomic read. The present keys are checked afterwards:
         // if their revisions are unchanged then, they were also unchanged during that read.
-        match read(node, Query::Exists { keys: absent.into_iter().map(|(key, _)| key).collect() }).await? {
+        match node
+            .query(
+                GroupId::default(),
+                Query::Exists { keys: absent.into_iter().map(|(key, _)| key).collect() },
+            )
+            .await?
+        {
             OperationReply::Integer(0) => {}
             OperationReply::Error(refused) => return Err(Aborted(refusal_error(refused))),
             _ => return Ok(false),

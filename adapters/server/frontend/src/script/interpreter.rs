@@ -115,7 +115,7 @@ pub(super) fn run(
 ) -> Result<Value, Aborted> {
     let (operations, replies) = match program {
         ScriptTransaction::Script(call) => return run_call(worker, environment, call, transaction),
-        ScriptTransaction::Multi { write_set, replies } => (&write_set.transaction.operations, replies),
+        ScriptTransaction::Multi { transaction, replies } => (&transaction.operations, replies),
     };
 
     let mut operations = operations.iter();

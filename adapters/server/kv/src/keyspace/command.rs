@@ -14,6 +14,10 @@ pub enum Command {
     Write(WriteOperation),
     /// Applies all operations in one entry, or none of them.
     Transaction(Transaction),
+    /// Commits an [`OptimisticTransaction`](super::OptimisticTransaction). Its client has already seen each
+    /// operation succeed, so any failed operation aborts all of them, and a failed condition is a
+    /// [`Reply::Conflict`].
+    Optimistic(Transaction),
 }
 
 /// Operations that take effect together, if no watched key has changed.
@@ -209,11 +213,10 @@ pub struct ListMove {
 pub enum Notification {
     /// A message to the subscribers of a channel.
     Published(Message),
-    /// A transaction that [requires all](super::WriteSet) its operations to succeed was aborted, because
-    /// other clients had changed these keys. The client of the transaction retries.
+    /// A [`Command::Optimistic`] was aborted, because other clients had changed these keys. Its client
+    /// retries.
     Conflicted(Vec<Blob>),
-    /// A transaction that requires all its operations to succeed has committed. Contains the keys of the
-    /// transaction.
+    /// A [`Command::Optimistic`] on these keys has committed.
     Committed(Vec<Blob>),
     /// A list, sorted set or stream may have elements for which clients wait.
     ElementsAdded {

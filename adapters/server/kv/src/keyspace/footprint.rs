@@ -9,7 +9,19 @@ impl Command {
     pub(super) fn keys<'c>(&'c self, visit: &mut dyn FnMut(&'c Blob, Mode)) {
         match self {
             Self::Write(write) => write.keys(&mut |key| visit(key, Mode::Exclusive)),
-            Self::Transaction(transaction) => transaction.keys(visit),
+            Self::Transaction(transaction) | Self::Optimistic(transaction) => transaction.keys(visit),
+        }
+    }
+
+    /// Visits the keys that the command may write.
+    pub fn written_keys<'c>(&'c self, visit: &mut dyn FnMut(&'c Blob)) {
+        match self {
+            Self::Write(write) => write.keys(visit),
+            Self::Transaction(transaction) | Self::Optimistic(transaction) => {
+                for write in transaction.writes() {
+                    write.keys(visit);
+                }
+            }
         }
     }
 
@@ -25,7 +37,7 @@ impl Command {
                 write.count_sizes(&mut sizes)?;
                 sizes.check()
             }
-            Self::Transaction(transaction) => transaction.check_limits(),
+            Self::Transaction(transaction) | Self::Optimistic(transaction) => transaction.check_limits(),
         }
     }
 
@@ -35,7 +47,7 @@ impl Command {
     pub fn adds_data(&self) -> bool {
         match self {
             Self::Write(write) => write.adds_data(),
-            Self::Transaction(transaction) => transaction.adds_data(),
+            Self::Transaction(transaction) | Self::Optimistic(transaction) => transaction.adds_data(),
         }
     }
 }
@@ -85,7 +97,7 @@ impl quorate::Command for Command {
                 let _ = write.count_sizes(&mut sizes);
                 sizes.bytes()
             }
-            Self::Transaction(transaction) => transaction.size_bytes(),
+            Self::Transaction(transaction) | Self::Optimistic(transaction) => transaction.size_bytes(),
         }
     }
 }
@@ -262,7 +274,7 @@ impl WriteOperation {
 
 impl Transaction {
     /// Visits the keys with the lock mode that each needs. A watched key needs a shared lock.
-    pub(super) fn keys<'t>(&'t self, visit: &mut dyn FnMut(&'t Blob, Mode)) {
+    pub fn keys<'t>(&'t self, visit: &mut dyn FnMut(&'t Blob, Mode)) {
         for (key, _) in &self.watched {
             visit(key, Mode::Shared);
         }

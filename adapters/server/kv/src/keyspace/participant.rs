@@ -15,8 +15,8 @@ use super::prepared::{PreparedTransaction, WriteIntent};
 use super::store::StoreView;
 use super::write_buffer::{WriteBuffer, Writes};
 use super::{
-    Blob, CollectionCommand, Command, Condition, IsHeld, Keyspace, ListCommand, Notification, Operation,
-    OperationReply, Query, ReplyLimit, Transaction, WriteOperation, exceeded_limit,
+    Blob, CollectionCommand, Command, Condition, IsHeld, Keyspace, ListCommand, Notification, OnFailure,
+    Operation, OperationReply, Query, Transaction, WriteOperation, exceeded_limit,
 };
 use crate::account::Account;
 use alloc::collections::BTreeMap;
@@ -179,7 +179,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         // their commits would push the keyspace beyond its limit.
         // Rule keyspace.reserved.prepare: Two prepared transactions do not reserve the same space.
         let limit_bytes = BYTES - self.prepared.reserved_bytes();
-        let reply_limit = if *requires_all { ReplyLimit::All } else { ReplyLimit::ExceptRemoved };
+        let reply_limit = if *requires_all { OnFailure::Abort } else { OnFailure::Continue };
         let mut buffer = WriteBuffer::of(&self.store);
         let mut executor = Executor { store: &mut buffer, limit_bytes, is_held };
         let replies = executor.execute_all(now, &transaction.operations, reply_limit, *account);

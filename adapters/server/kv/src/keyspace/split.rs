@@ -85,7 +85,9 @@ impl Command {
         // order.
         let publishes = match &self {
             Self::Write(write) => is_message(write),
-            Self::Transaction(transaction) => transaction.writes().any(is_message),
+            Self::Transaction(transaction) | Self::Optimistic(transaction) => {
+                transaction.writes().any(is_message)
+            }
         };
         let default_group = match key_groups(|visit| self.keys(&mut |key, _| visit(key)), &group_of) {
             KeyGroups::None => return Ok(Split::SingleGroup(GroupId::default(), self)),
@@ -97,6 +99,7 @@ impl Command {
 
         let mut splitter = Splitter { group_of, default_group, write_sets: Vec::new() };
         let merge = match self {
+            Self::Optimistic(_) => return Err(OperationError::CrossGroup),
             Self::Write(write) if !is_divisible(&write) => {
                 return Err(OperationError::CrossGroup);
             }

@@ -62,7 +62,28 @@ impl Model {
                 };
                 Reply::Transaction(operations.iter().map(take).collect())
             }
+            Command::Optimistic(transaction) => self.apply_all_or_nothing(now, transaction),
         }
+    }
+
+    fn apply_all_or_nothing(&mut self, now: EntryMeta, transaction: &Transaction) -> Reply {
+        let mut changed = self.clone();
+        let Reply::Transaction(replies) = changed.apply(now, &Command::Transaction(transaction.clone()))
+        else {
+            return Reply::Conflict;
+        };
+
+        for (operation, reply) in transaction.operations.iter().zip(&replies) {
+            if let OperationReply::Error(_) = reply {
+                return Reply::Operation(reply.clone());
+            }
+            if matches!(operation, Operation::Write(write) if !super::is_condition_met(write, reply)) {
+                return Reply::Conflict;
+            }
+        }
+
+        *self = changed;
+        Reply::Transaction(replies)
     }
 
     fn is_collection(&self, key: &Blob) -> bool {

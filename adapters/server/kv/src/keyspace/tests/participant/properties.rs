@@ -41,7 +41,9 @@ impl KeyspaceAndModel {
             TestEvent::Command(command) => {
                 let mut free = match command {
                     Command::Write(_) => true,
-                    Command::Transaction(transaction) => !self.model_is_ahead(transaction),
+                    Command::Transaction(transaction) | Command::Optimistic(transaction) => {
+                        !self.model_is_ahead(transaction)
+                    }
                 };
                 command.keys(&mut |key, mode| free &= !self.is_locked(key, mode));
                 !free || self.keyspace.apply(now, command) == self.model.apply(now, command)
