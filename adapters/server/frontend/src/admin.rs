@@ -12,11 +12,11 @@ use crate::node::machine::Machine;
 use crate::node::waits::{Topic, WaitEvent};
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::try_join_all;
 use quorate::cluster;
 use quorate::raft::{Member, MemberRole, Role, Status};
 use quorate::transaction::InDoubt;
-use quorate::{GroupId, NodeId, TxId};
+use quorate::{GroupId, NodeId};
 use quorate_kv::keyspace::{OperationReply, Query};
 use std::time::Duration;
 
@@ -57,12 +57,6 @@ pub(crate) async fn execute(node: &Node, users: &Users, clients: &ClientList, co
         NodeCommand::Transfer { to } => {
             node.transfer_leaderships(to);
             Value::OK
-        }
-        NodeCommand::Transactions => {
-            node.inspect_or_default(in_doubt).await.map_or_else(Value::from, format_in_doubt)
-        }
-        NodeCommand::DecideHeuristically { tx, commit } => {
-            decide_heuristically(node, tx, commit).await.unwrap_or_else(Value::from)
         }
     }
 }
@@ -149,50 +143,6 @@ fn format_group((id, status): &(GroupId, Status)) -> Value {
 
 fn node_value(node: NodeId) -> Value {
     Value::integer(node.get())
-}
-
-fn format_in_doubt(transactions: Vec<(InDoubt, Duration)>) -> Value {
-    let entry = |(transaction, age): (InDoubt, Duration)| {
-        let state = match transaction.heuristic_commit {
-            None => "prepared",
-            Some(true) => "forced to commit",
-            Some(false) => "forced to abort",
-        };
-        Value::map([
-            ("transaction", Value::text(&transaction.tx.to_string())),
-            ("group", Value::integer(transaction.group.get())),
-            ("timestamp", Value::integer(transaction.timestamp.get())),
-            ("commit-group", Value::integer(transaction.commit_group.get())),
-            ("since-ms", Value::integer(u64::try_from(age.as_millis()).unwrap_or(u64::MAX))),
-            ("state", Value::text(state)),
-        ])
-    };
-    Value::Array(transactions.into_iter().map(entry).collect())
-}
-
-/// Forces a transaction to commit or abort in each group where it is in doubt, according to this node's
-/// state. Returns the number of resolved groups, or an error that names the groups without a quorum.
-async fn decide_heuristically(node: &Node, tx: TxId, commit: bool) -> Result<Value, Unavailable> {
-    let in_doubt = node.inspect_or_default(in_doubt).await?;
-    let prepared = in_doubt.into_iter().map(|(prepared, _)| prepared).filter(|prepared| prepared.tx == tx);
-    let decisions = prepared.map(async |InDoubt { group, .. }| {
-        tracing::info!(%tx, %group, commit, "an operator forces the outcome of an in-doubt transaction");
-        (group, node.decide_heuristically(group, tx, commit).await)
-    });
-
-    let mut resolved = 0;
-    let mut failed = Vec::new();
-    for (group, forced) in join_all(decisions).await {
-        match forced {
-            Ok(true) => resolved += 1,
-            Ok(false) => {}
-            Err(unavailable) => failed.push((group, unavailable)),
-        }
-    }
-
-    let Some((_, unavailable)) = failed.first() else { return Ok(Value::integer(resolved)) };
-    let groups = failed.iter().map(|(group, _)| group.get().to_string()).collect::<Vec<_>>().join(", ");
-    Ok(Value::error(format!("{unavailable} (still in doubt in group {groups}; groups resolved: {resolved})")))
 }
 
 /// Raft status of this node in each group, without contacting other nodes.

@@ -41,7 +41,6 @@ use meter::Stopwatch;
 use pubsub::Channels;
 use quorate::{NodeId, Rng, cluster};
 use quorate_kv::Account;
-use quorate_kv::lock_sessions::SubsessionCache;
 use requests::Requests;
 use reservations::{Reservations, ScriptQueues};
 use ring::hmac;
@@ -79,7 +78,6 @@ pub(crate) struct Shared {
     pub(crate) timers: Timers,
     pub(crate) waits: Waits,
     pub(crate) channels: Arc<Channels>,
-    pub(crate) subsessions: Mutex<SubsessionCache>,
     /// A random number that `INFO` shows. Clients compare it to detect that two addresses lead to the same
     /// node.
     pub(crate) run_id: u64,
@@ -125,7 +123,6 @@ impl Node {
             timers: Timers::new(Arc::clone(&driver).into()),
             waits: Waits::default(),
             channels: Arc::default(),
-            subsessions: Mutex::default(),
             run_id: derive_number(b"run"),
             view: Mutex::default(),
             release,

@@ -17,11 +17,11 @@ fn serve() -> (Standalone, [TestClient; 3]) {
     (server, [admin, ann, bob])
 }
 
-/// The sum in a row of `QUORATE.USAGE`.
+/// The number in a row of `QUORATE.USAGE`.
 fn usage(admin: &mut TestClient, user: &str, table: &str) -> u64 {
     let rows = admin.request("QUORATE.USAGE");
     let row = rows.split_once(&format!("[{user:?} {table:?} "));
-    row.and_then(|(_, numbers)| numbers.split(' ').next()?.parse().ok()).unwrap_or(0)
+    row.and_then(|(_, numbers)| numbers.split(']').next()?.parse().ok()).unwrap_or(0)
 }
 
 #[track_caller]
@@ -41,7 +41,7 @@ fn delayed_locks_of_a_deleted_tenant_are_listed_and_broken() {
     assert_eq!(ann.request(&acquire(7)), tokens[7]);
     admin.request("ACL DELUSER ann");
     server.advance(Duration::from_secs(61));
-    assert_eq!(admin.request("QUORATE.USAGE"), r#"[["deleted user 476364" "locks" 1024 1024]]"#);
+    assert_eq!(admin.request("QUORATE.USAGE"), r#"[["deleted user 476364" "locks" 1024]]"#);
     for (list, count) in
         [("LOCK.LIST", 1000), ("LOCK.LIST AFTER a0999", 24), ("LOCK.LIST a00 AFTER a0089", 10)]
     {

@@ -3,36 +3,30 @@
 use crate::acl::Users;
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
+use quorate::GroupId;
 use quorate::lock_service::{Lease, Name};
 use quorate_kv::keyspace::{self, Blob, Transaction};
-use quorate_kv::lock_sessions::{client_session, is_subsession};
 use quorate_kv::service::{Command, Service};
 use std::collections::BTreeMap;
 
 /// Maximum number of sessions in a reply.
 const MAX_LISTED: usize = 1_000;
 
-/// `QUORATE.USAGE`: one row for each tenant and table. A row has the tenant's total usage, and its largest
-/// usage in one group.
+/// `QUORATE.USAGE`: one row for each tenant and table, with the tenant's usage of that table.
 pub(super) async fn usage(node: &Node, users: &Users) -> Result<Value, Unavailable> {
     node.catch_up_all().await?;
     users.read_applied().await?;
 
-    let mut rows = BTreeMap::<_, (u64, u64)>::new();
-    for group in node.placement.groups() {
-        for (table, usage) in node.inspect_group(group, |service, _| service.usage()).await? {
-            for account in usage.tenants() {
-                let (sum, max) = rows.entry((account, table)).or_default();
-                let used = usage.of(account);
-                *sum += used;
-                *max = used.max(*max);
-            }
+    let mut rows = BTreeMap::new();
+    for (table, usage) in node.inspect_group(GroupId::default(), |service, _| service.usage()).await? {
+        for account in usage.tenants() {
+            rows.insert((account, table), usage.of(account));
         }
     }
 
     let user_name = users.account_names();
-    let rows = rows.into_iter().map(|((account, table), (sum, max))| {
-        Value::Array(vec![user_name(account), Value::text(table), Value::integer(sum), Value::integer(max)])
+    let rows = rows.into_iter().map(|((account, table), used)| {
+        Value::Array(vec![user_name(account), Value::text(table), Value::integer(used)])
     });
     Ok(Value::Array(rows.collect()))
 }
@@ -43,27 +37,20 @@ pub(super) async fn sessions(node: &Node, users: &Users, after: u64) -> Result<V
     users.read_applied().await?;
 
     let numbering = node.numbering();
-    let group_count = node.placement.count();
-    let mut sessions = BTreeMap::new();
-    for group in node.placement.groups() {
-        let read = move |service: &Service, now| {
-            let listed = service.locks.leases(now).filter_map(|(id, lease)| {
-                let number =
-                    numbering.to_client(client_session((group, group_count), id, lease.client).get());
-                let is_listed = number > after && !is_subsession(lease.client);
-                is_listed.then(|| (number, (service.session_account(id), lease)))
-            });
-            listed.take(MAX_LISTED).collect::<Vec<_>>()
-        };
-        sessions.extend(node.inspect_group(group, read).await?);
-    }
+    let read = move |service: &Service, now| {
+        let listed = service.locks.leases(now).filter_map(|(id, lease)| {
+            let number = numbering.to_client(id.get());
+            (number > after).then(|| (number, service.session_account(id), lease))
+        });
+        listed.take(MAX_LISTED).collect::<Vec<_>>()
+    };
+    let sessions = node.inspect_group(GroupId::default(), read).await?;
 
     let user_name = users.account_names();
-    let rows =
-        sessions.into_iter().take(MAX_LISTED).map(|(number, (account, Lease { ttl, remaining, .. }))| {
-            let [ttl, remaining] = [ttl, remaining].map(|time| Value::integer(time.as_millis() as u64));
-            Value::Array(vec![Value::integer(number), user_name(account), ttl, remaining])
-        });
+    let rows = sessions.into_iter().map(|(number, account, Lease { ttl, remaining, .. })| {
+        let [ttl, remaining] = [ttl, remaining].map(|time| Value::integer(time.as_millis() as u64));
+        Value::Array(vec![Value::integer(number), user_name(account), ttl, remaining])
+    });
     Ok(Value::Array(rows.collect()))
 }
 

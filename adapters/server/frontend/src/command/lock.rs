@@ -6,7 +6,6 @@ use quorate::lock_service::{
     Limit, LockOptions, Name, Reply, Revision, SessionId, Token, Ttl, Value as HolderValue, Wait,
 };
 use quorate_kv::account::{Account, share};
-use quorate_kv::lock_sessions::is_reserved;
 use quorate_kv::service::{LOCKS, LockCommand as Command, SESSIONS, WAITERS};
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -252,7 +251,7 @@ fn limit_error(limit: Limit, account: Account) -> Value {
 /// The error reply when a table is full, or a tenant has used up its share of the table.
 pub(super) fn full_error(entries: &str, capacity: usize, is_share: bool, remedy: &str) -> Value {
     let (limit, scope) = match is_share {
-        true => (share(capacity as u64), " (the share of this user in a group; less if that is nearly full)"),
+        true => (share(capacity as u64), " (the share of this user; less if the table is nearly full)"),
         false => (capacity as u64, ""),
     };
     Value::error(format!(
@@ -266,9 +265,6 @@ fn session(request: &Request<'_>) -> Result<SessionId, Value> {
 }
 
 fn name(request: &Request<'_>, index: usize) -> Result<Name, Value> {
-    if is_reserved(request.part(index)) {
-        return Err(Value::error("ERR lock names that begin with \\0quorate:branch: are reserved"));
-    }
     let too_long = || Value::error(format!("ERR lock name is longer than {} bytes", <Name>::LONGEST));
     Name::new(request.part(index)).ok_or_else(too_long)
 }

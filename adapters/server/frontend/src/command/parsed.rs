@@ -5,7 +5,7 @@ use super::{AnswerFormat, StreamRead, lock, saga};
 use crate::node::Database;
 use crate::node::pubsub::{ChannelKind, ChannelQuery, Channels};
 use crate::resp::Value;
-use quorate::{NodeId, TxId};
+use quorate::NodeId;
 use quorate_kv::keyspace::{
     Blob, CollectionCommand, ListMove, Operation, OperationReply, Query, Remaining, ValueKind, WriteOperation,
 };
@@ -211,17 +211,8 @@ pub(crate) enum NodeCommand {
     Upgrade,
     /// `QUORATE.TRANSFER`.
     Transfer {
-        /// Next leader of the groups that this node leads.
+        /// The next leader, if this node leads.
         to: NodeId,
-    },
-    /// `QUORATE.TRANSACTIONS`.
-    Transactions,
-    /// `QUORATE.FORCE`.
-    DecideHeuristically {
-        /// Transaction to resolve.
-        tx: TxId,
-        /// True to commit, false to abort.
-        commit: bool,
     },
 }
 

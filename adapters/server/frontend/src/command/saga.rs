@@ -26,7 +26,7 @@ const MAX_WAIT: Duration = Duration::from_secs(86_400);
 pub(crate) enum SagaRequest {
     Start(Blob, Box<SagaCommand>),
     Change(Blob, Box<SagaCommand>),
-    /// Claims a step from a queue in any group.
+    /// Claims a step from a queue.
     Claim {
         queue: Blob,
         worker: Blob,
@@ -36,7 +36,7 @@ pub(crate) enum SagaRequest {
     },
     /// Returns a saga and its steps.
     Get(Blob),
-    /// Lists the sagas of all groups, or those with this status, after this name.
+    /// Lists all sagas, or those with this status, after this name.
     List(Option<SagaStatus>, Option<Blob>),
 }
 

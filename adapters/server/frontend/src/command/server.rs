@@ -7,8 +7,8 @@ use super::{
 };
 use crate::node::Database;
 use crate::resp::{Parts, Request, Value};
+use quorate::NodeId;
 use quorate::cluster::{Leadership, Operation, Role};
-use quorate::{NodeId, TxId};
 use quorate_driver::admin::leadership_name;
 use quorate_kv::keyspace::Blob;
 use quorate_kv::keyspace::limits::KEY_BYTES;
@@ -267,26 +267,4 @@ fn node_id(request: &Request<'_>, index: usize) -> Result<NodeId, Value> {
     let id =
         request.integer(index).and_then(|number| u64::try_from(number).ok()).filter(|number| *number > 0);
     id.map(NodeId::new).ok_or_else(|| Value::error("ERR node IDs are integers from 1"))
-}
-
-/// `QUORATE.FORCE transaction commit|abort`
-pub(super) fn decide_heuristically(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    let unknown = || {
-        Value::error(format!(
-            "ERR '{}' is not a transaction ID such as n1.17",
-            escaped_excerpt(request.part(1))
-        ))
-    };
-    let tx = parse_transaction_id(request.part(1)).ok_or_else(unknown)?;
-
-    let commit = request.is(2, "commit");
-    if !commit && !request.is(2, "abort") {
-        return Err(Value::error("ERR outcome must be 'commit' or 'abort'"));
-    }
-    Ok(ParsedCommand::Node(NodeCommand::DecideHeuristically { tx, commit }))
-}
-
-/// Parses a transaction ID such as `n1.17`.
-fn parse_transaction_id(text: &[u8]) -> Option<TxId> {
-    str::from_utf8(text).ok()?.parse().ok()
 }

@@ -16,7 +16,6 @@ use futures_util::future::{BoxFuture, FutureExt};
 use quorate::lock_service::{Attempt, Grant, Name, SessionId, Wait};
 use quorate::{GroupId, Index, Instant};
 use quorate_kv::keyspace::{Blob, Command, OperationReply, Query};
-use quorate_kv::lock_sessions::with_attempt;
 use quorate_kv::service::LockCommand;
 use std::future::ready;
 use std::mem;
@@ -253,7 +252,7 @@ impl Connection {
                     LockCommand::Acquire { wait: Wait::No, .. } => command,
                     // The attempt ID lets an interrupted wait be abandoned. The grant is final: if the lock
                     // is granted while the client disconnects, the session keeps the lock.
-                    command => with_attempt(command, Attempt { id, grant: Grant::Final }),
+                    command => lock::with_attempt(command, Attempt { id, grant: Grant::Final }),
                 };
                 let wait = attempt.is_some().then_some(LongWait { attempt, ..wait });
                 self.run(info, wait, |server| async move {
@@ -435,7 +434,7 @@ impl Connection {
                 // If abandoning fails, the session stays in the wait queue until its request times out or the
                 // session ends.
                 let session = lock::table_session(&server.node, session);
-                let _ = lock::sessions(&server.node).abandon(session, &names, id).await;
+                let _ = lock::abandon(&server.node, session, &names, id).await;
                 Done::Abandoned
             }),
             (None, None) => {}

@@ -114,9 +114,5 @@ impl QueuedTransaction {
 
 /// Returns true if a command changes the cluster or the node.
 const fn has_effect(command: &NodeCommand) -> bool {
-    command.changes_cluster()
-        || matches!(
-            command,
-            NodeCommand::Kill(_) | NodeCommand::Transfer { .. } | NodeCommand::DecideHeuristically { .. }
-        )
+    command.changes_cluster() || matches!(command, NodeCommand::Kill(_) | NodeCommand::Transfer { .. })
 }

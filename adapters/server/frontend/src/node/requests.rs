@@ -10,7 +10,7 @@ use futures_channel::oneshot;
 use futures_util::future::{FutureExt, try_join_all};
 use quorate::cluster::{self, Cluster, Fact, Operation, Reason, Rejection};
 use quorate::transaction::{self, Failure, Outcome, Request, Ticket};
-use quorate::{GroupId, Instant, Machine as _, NodeId, Timestamp, TxId, lock_service, saga};
+use quorate::{GroupId, Instant, Machine as _, NodeId, Timestamp, lock_service, saga};
 use quorate_kv::keyspace::{Blob, Command, OperationReply, Query, Reply, Transaction};
 use quorate_kv::service::{self, LockTable, Pipeline, SagaCommand, SagaQueryReply, Service};
 use std::collections::HashMap;
@@ -169,18 +169,6 @@ impl Node {
     ) -> Result<bool, Unavailable> {
         let outcome = self.submit(Request::Command { group, command }).await?.await?;
         Ok(matches!(outcome, Outcome::Applied { reply: service::Reply::Changed(true), .. }))
-    }
-
-    /// Commits or aborts a transaction in one group, without asking its commit group. Returns false if the
-    /// transaction is not in doubt in that group.
-    pub(crate) async fn decide_heuristically(
-        &self,
-        group: GroupId,
-        tx: TxId,
-        commit: bool,
-    ) -> Result<bool, Unavailable> {
-        let outcome = self.submit(Request::DecideHeuristically { group, tx, commit }).await?.await?;
-        Ok(matches!(outcome, Outcome::HeuristicDecision(Some(_))))
     }
 
     /// Waits until the commands of this node that ended with [`Unavailable::Unconfirmed`] have taken effect,

@@ -1,4 +1,4 @@
-//! Commands of the lock service, whose sessions span groups.
+//! Commands of the lock service.
 
 mod acquire;
 pub(crate) mod queries;
@@ -8,51 +8,18 @@ use crate::acl::Caller;
 use crate::command;
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
-use quorate::GroupId;
-use quorate::lock_service::{Name, Query, QueryReply, Reply, SessionId};
-use quorate_kv::lock_sessions::{LockGroups, LockSessions, SubsessionCache};
+use futures_util::future::try_join_all;
+use quorate::lock_service::{Attempt, LockOptions, Name, Query, QueryReply, Reply, SessionId};
+use quorate::{GroupId, Index};
 use quorate_kv::numbering::{Issuer, Numbering};
 use quorate_kv::service::LockCommand;
 
-/// A view of the lock tables of all groups as one table.
-pub(crate) const fn sessions(node: &Node) -> LockSessions<Tables<'_>> {
-    LockSessions::new(Tables(node))
-}
-
-/// The lock tables that a node reaches.
-#[derive(Debug)]
-pub(crate) struct Tables<'n>(&'n Node);
-
-impl LockGroups for Tables<'_> {
-    type Error = Unavailable;
-
-    fn count(&self) -> u64 {
-        self.0.placement.count()
-    }
-
-    fn group_of(&self, name: &[u8]) -> GroupId {
-        self.0.placement.group(name)
-    }
-
-    async fn command(&self, group: GroupId, command: LockCommand) -> Result<Reply, Unavailable> {
-        acquire::execute(self.0, group, command).await
-    }
-
-    async fn query(&self, group: GroupId, query: Query) -> Result<QueryReply, Unavailable> {
-        self.0.lock_query(group, query).await
-    }
-
-    fn cache<T>(&self, access: impl FnOnce(&mut SubsessionCache) -> T) -> T {
-        access(&mut self.0.subsessions.lock())
-    }
-}
-
-/// Translates a client's session number to the ID in the lock tables.
+/// Translates a client's session number to the ID in the lock table.
 pub(crate) fn table_session(node: &Node, number: SessionId) -> SessionId {
     SessionId::new(node.numbering().to_table(number.get()))
 }
 
-/// Translates a session ID of the lock tables to the number that its client knows.
+/// Translates a session ID of the lock table to the number that its client knows.
 fn client_number(numbering: Numbering, session: SessionId) -> SessionId {
     SessionId::new(numbering.to_client(session.get()))
 }
@@ -76,14 +43,14 @@ async fn check_session(
     session: SessionId,
     effect: Effect<'_>,
 ) -> Result<(), Value> {
-    let (group, index) = sessions(node).opened_at(session);
-    let is_usable = match (node.issuer(group, index).await?, effect) {
+    let opened_at = Index::new(session.get());
+    let is_usable = match (node.issuer(GroupId::default(), opened_at).await?, effect) {
         (Issuer::This, _) => true,
         // `Issuer::Earlier` means that the session was restored from a backup. Its client may still be using
         // the old cluster, so the session can neither be renewed nor acquire further locks here.
         (Issuer::Earlier, Effect::Extends) => false,
         (Issuer::Earlier, Effect::Acquires(name)) => holds(node, session, name).await?,
-        (Issuer::Earlier, Effect::ReleasesOrChanges) => sessions(node).client(session).await?.is_some(),
+        (Issuer::Earlier, Effect::ReleasesOrChanges) => client_of(node, session).await?.is_some(),
         (Issuer::Other, _) => false,
     };
     if !is_usable {
@@ -91,8 +58,7 @@ async fn check_session(
     }
 
     let Some(owner) = caller.and_then(Caller::session_owner) else { return Ok(()) };
-    let belongs_to_caller =
-        sessions(node).client(session).await?.is_some_and(|client| owner.has_marked(client));
+    let belongs_to_caller = client_of(node, session).await?.is_some_and(|client| owner.has_marked(client));
     if belongs_to_caller {
         Ok(())
     } else {
@@ -100,11 +66,18 @@ async fn check_session(
     }
 }
 
+/// The number that the client of a session chose; `None` if the session has ended.
+async fn client_of(node: &Node, session: SessionId) -> Result<Option<u64>, Unavailable> {
+    match node.lock_query(GroupId::default(), Query::Session { session }).await? {
+        QueryReply::Session(lease) => Ok(lease.map(|lease| lease.client)),
+        _ => Ok(None),
+    }
+}
+
 /// Returns true if a session holds the lock `name`, according to a linearizable read.
 async fn holds(node: &Node, session: SessionId, name: &Name) -> Result<bool, Unavailable> {
     let group = node.placement.group(name);
     let name = name.clone();
-    let Some(session) = sessions(node).session_in(group, session).await? else { return Ok(false) };
     node.read_locks(group, move |table, _| {
         table.holders(&name).iter().any(|holder| holder.session == session)
     })
@@ -112,7 +85,7 @@ async fn holds(node: &Node, session: SessionId, name: &Name) -> Result<bool, Una
 }
 
 /// Executes a client's lock command. Checks that the caller may use the session, and translates session
-/// numbers between the client and the lock tables.
+/// numbers between the client and the lock table.
 pub(crate) async fn execute(node: &Node, caller: Option<&Caller>, mut command: LockCommand) -> Value {
     let owner = caller.and_then(Caller::session_owner);
     let session_use = match &mut command {
@@ -138,7 +111,7 @@ pub(crate) async fn execute(node: &Node, caller: Option<&Caller>, mut command: L
         }
     }
 
-    match sessions(node).execute(command.clone()).await {
+    match acquire::execute(node, GroupId::default(), command.clone()).await {
         // The cycle may name locks of other users. It is explained only to a caller with access to all names,
         // for whom `owner` is `None`.
         Ok(Reply::Deadlock) if owner.is_none() => queries::explain_deadlock(node, command).await,
@@ -149,4 +122,39 @@ pub(crate) async fn execute(node: &Node, caller: Option<&Caller>, mut command: L
         Ok(reply) => command::lock::reply_value(&reply, node.account),
         Err(unavailable) => Value::from(unavailable),
     }
+}
+
+/// Tags an acquire command with an attempt, so that [`abandon`] can undo the command. Other commands are
+/// returned unchanged.
+pub(crate) fn with_attempt(command: LockCommand, attempt: Attempt) -> LockCommand {
+    let (mut options, session, name, wait) = match command {
+        LockCommand::Acquire { session, name, wait } => (Box::<LockOptions>::default(), session, name, wait),
+        LockCommand::AcquireWith { options, session, name, wait } => (options, session, name, wait),
+        command => return command,
+    };
+    options.attempt = Some(attempt);
+    LockCommand::AcquireWith { options, session, name, wait }
+}
+
+/// Undoes an attempt to acquire these locks, when the client will not receive their tokens. The call is safe
+/// no matter how late it takes effect.
+pub(crate) async fn abandon(
+    node: &Node,
+    session: SessionId,
+    names: &[Name],
+    attempt: u64,
+) -> Result<(), Unavailable> {
+    let abandon_one = |name: &Name| {
+        let command = LockCommand::Abandon { session, name: name.clone(), attempt };
+        async move {
+            // A log entry cannot release a lock that the same entry has granted. In that case, a second
+            // command releases the lock.
+            match acquire::execute(node, GroupId::default(), command.clone()).await? {
+                Reply::Granted { .. } => acquire::execute(node, GroupId::default(), command).await,
+                reply => Ok(reply),
+            }
+        }
+    };
+    try_join_all(names.iter().map(abandon_one)).await?;
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! Requests about sagas, which can be in any group, and the clients that wait for steps.
+//! Requests about sagas, and the clients that wait for steps.
 
 use crate::acl::Caller;
 use crate::command::lock::wrong_cluster;
@@ -6,9 +6,8 @@ use crate::command::saga::{SagaRequest, reply_value, saga_value, summary_value};
 use crate::node::waits::Topic;
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
-use futures_util::future::{join_all, try_join_all};
 use quorate::lock_service::{Token, Ttl};
-use quorate::saga::{Command, PAGE_LEN, Query, QueryReply, Reply, SagaStatus, SagaSummary, Work};
+use quorate::saga::{Command, PAGE_LEN, Query, QueryReply, Reply, SagaStatus, Work};
 use quorate::{GroupId, Index};
 use quorate_kv::keyspace::Blob;
 use quorate_kv::numbering::Issuer;
@@ -18,8 +17,8 @@ use std::time::Duration;
 
 /// Maximum number of sagas in the reply to `SAGA.LIST`.
 const MAX_LISTED: usize = 1_000;
-/// Time for which a claim waits for each group to report whether it has a step. A slower group is skipped.
-const GROUP_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time for which a claim waits to learn whether a step is ready. A claim may exceed its wait by this time.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval at which a waiting claim looks for a step even without a notification, since notifications can be
 /// lost.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -74,7 +73,7 @@ fn client_reply(node: &Node, mut reply: Reply<Blob>) -> Value {
     reply_value(reply, node.account)
 }
 
-/// Claims a step of any group, and waits for one if there is none.
+/// Claims a step, and waits for one if there is none.
 async fn claim(
     node: &Node,
     queue: &Blob,
@@ -84,39 +83,23 @@ async fn claim(
 ) -> Result<Value, Unavailable> {
     let deadline = node.timers.after(wait);
     let subscription = node.waits.subscribe(Topic::Queue(queue.clone()));
-    let query_readiness = async |group| {
-        let query = node.saga_query(group, Query::Ready { queue: queue.clone() });
-        (group, node.timers.timeout(GROUP_TIMEOUT, query).await.unwrap_or(Err(Unavailable::Unconfirmed)))
-    };
 
     loop {
-        let mut groups: Vec<(GroupId, _)> = join_all(node.placement.groups().map(query_readiness)).await;
-        // Each claim starts at a random group, so that the steps of no group starve.
-        let first = node.random_number() as usize % groups.len();
-        groups.rotate_left(first);
-
-        let mut last_error = None;
-        for (group, has_step) in groups {
-            match has_step {
-                Ok(QueryReply::Ready(true)) => {
-                    let claim = Box::new(Command::Claim {
-                        worker: worker.clone(),
-                        ttl,
-                        work: Work::Queue(queue.clone()),
-                    });
-                    let reply = node.saga_command(group, claim).await?.await?;
-                    if let Reply::Claimed(_) = reply {
-                        return Ok(client_reply(node, reply));
-                    }
-                }
-                Ok(_) => {}
-                Err(error) => last_error = Some(error),
+        // The query keeps the claims of idle workers out of the log.
+        let query = node.saga_query(GroupId::default(), Query::Ready { queue: queue.clone() });
+        let readiness =
+            node.timers.timeout(QUERY_TIMEOUT, query).await.unwrap_or(Err(Unavailable::Unconfirmed));
+        if let Ok(QueryReply::Ready(true)) = readiness {
+            let claim = Command::Claim { worker: worker.clone(), ttl, work: Work::Queue(queue.clone()) };
+            let reply = node.saga_command(GroupId::default(), claim.into()).await?.await?;
+            if let Reply::Claimed(_) = reply {
+                return Ok(client_reply(node, reply));
             }
         }
 
         let now = node.timers.now();
         if now >= deadline {
-            return last_error.map_or(Ok(Value::Null), Err);
+            return readiness.map(|_| Value::Null);
         }
         // Stop waiting if the node has ended, or has no ID.
         node.id()?;
@@ -124,45 +107,25 @@ async fn claim(
     }
 }
 
-/// Lists the first sagas by name, over all groups. Includes only the sagas that the caller may use.
+/// Lists the first sagas by name. Includes only the sagas that the caller may use.
 async fn list(
     node: &Node,
     status: Option<SagaStatus>,
-    after: Option<Blob>,
+    mut after: Option<Blob>,
     caller: Option<Arc<Caller>>,
 ) -> Result<Value, Unavailable> {
-    let pages = node
-        .placement
-        .groups()
-        .map(|group| list_group(node, group, status, after.clone(), caller.as_deref()));
-    let groups = try_join_all(pages).await?;
+    let is_visible = |saga: &Blob| caller.as_ref().is_some_and(|caller| caller.sees(saga));
 
-    let mut sagas: Vec<_> = groups.into_iter().flatten().collect();
-    sagas.sort_by(|left, right| left.saga.cmp(&right.saga));
-    Ok(Value::Array(sagas.into_iter().take(MAX_LISTED).map(summary_value).collect()))
-}
-
-/// Lists the sagas of one group that the caller may see, page by page, until it has at least `MAX_LISTED`.
-async fn list_group(
-    node: &Node,
-    group: GroupId,
-    status: Option<SagaStatus>,
-    mut after: Option<Blob>,
-    caller: Option<&Caller>,
-) -> Result<Vec<SagaSummary<Blob>>, Unavailable> {
     let mut sagas = Vec::new();
-    loop {
-        let QueryReply::Sagas(page) = node.saga_query(group, Query::Sagas { status, after }).await? else {
-            return Ok(sagas);
-        };
-
-        let is_page_full = page.len() == PAGE_LEN;
-        after = if is_page_full { page.last().map(|last| last.saga.clone()) } else { None };
-        sagas.extend(
-            page.into_iter().filter(|summary| caller.is_some_and(|caller| caller.sees(&summary.saga))),
-        );
-        if after.is_none() || sagas.len() >= MAX_LISTED {
-            return Ok(sagas);
+    while let QueryReply::Sagas(page) =
+        node.saga_query(GroupId::default(), Query::Sagas { status, after }).await?
+    {
+        let is_last_page = page.len() < PAGE_LEN;
+        after = page.last().map(|last| last.saga.clone());
+        sagas.extend(page.into_iter().filter(|summary| is_visible(&summary.saga)));
+        if is_last_page || sagas.len() >= MAX_LISTED {
+            break;
         }
     }
+    Ok(Value::Array(sagas.into_iter().take(MAX_LISTED).map(summary_value).collect()))
 }

@@ -19,8 +19,6 @@ const QUERIES: usize = 16;
 /// Minimum number of keys that a query for `SCAN` reads. Reading fewer would make an empty first reply more
 /// likely, which some client libraries mistake for an empty database.
 const MIN_BATCH: u32 = 100;
-/// Number of cursor positions in each group. A cursor is `group * POSITIONS + position`.
-const POSITIONS: u64 = 1 << 32;
 
 /// Executes a command that goes through the keys.
 ///
@@ -106,7 +104,7 @@ async fn all_names(
     }
 }
 
-/// `DBSIZE`: counts the keys of a database by scanning all groups.
+/// `DBSIZE`: counts the keys of a database by scanning the keyspace.
 async fn count(node: &Node, database: Database) -> Result<Value, Unavailable> {
     let mut key_count = 0;
     let mut cursor = 0;
@@ -139,25 +137,18 @@ async fn delete(node: &Node, is_selected: impl Fn(&Blob) -> bool) -> Result<Valu
     }
 }
 
-/// Returns about `count` keys starting at `cursor`, and the next cursor. The groups are scanned in order, and
-/// the next cursor is 0 after the last group.
+/// Returns about `count` keys starting at `cursor`, and the next cursor, which is 0 after the last key.
 async fn next_keys(
     node: &Node,
     cursor: u64,
     count: u32,
     kind: Option<ValueKind>,
 ) -> Result<(Vec<Blob>, u64), Unavailable> {
-    let group = cursor / POSITIONS;
-    let part = (cursor % POSITIONS) as u32;
-    if group >= node.placement.count() {
-        return Ok((Vec::new(), 0));
-    }
+    let Ok(part) = u32::try_from(cursor) else { return Ok((Vec::new(), 0)) };
 
-    match node.query(GroupId::new(group), Query::Scan { part, count, kind }).await? {
-        OperationReply::Keys { keys, next: Some(part) } => Ok((keys, group * POSITIONS + u64::from(part))),
-        OperationReply::Keys { keys, next: None } if group + 1 == node.placement.count() => Ok((keys, 0)),
-        OperationReply::Keys { keys, next: None } => Ok((keys, (group + 1) * POSITIONS)),
-        // The group has refused the query, because the keys at one cursor position do not fit into a reply.
+    match node.query(GroupId::default(), Query::Scan { part, count, kind }).await? {
+        OperationReply::Keys { keys, next } => Ok((keys, next.map_or(0, u64::from))),
+        // The keyspace has refused the query, because the keys at one cursor do not fit into a reply.
         _ => Err(Unavailable::Busy),
     }
 }

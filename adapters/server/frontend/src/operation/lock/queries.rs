@@ -1,16 +1,14 @@
 //! Queries about the sessions that hold locks or wait for them.
 
-use super::{client_number, sessions};
+use super::client_number;
 use crate::acl::Caller;
 use crate::command::lock::{ListedLock, LockQuery, Participant, cycle_error, lock_value, observation_value};
 use crate::node::waits::{RECHECK_INTERVAL, Topic};
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
-use futures_util::future::try_join_all;
 use quorate::lock_service::{Name, Revision, SessionId};
 use quorate::{GroupId, Timestamp};
 use quorate_kv::Account;
-use quorate_kv::lock_sessions::{client_session, is_reserved};
 use quorate_kv::numbering::Numbering;
 use quorate_kv::service::{BilledOptions, LockCommand, LockTable};
 use std::sync::Arc;
@@ -21,31 +19,16 @@ const MAX_LISTED: usize = 1_000;
 /// Maximum number of holders, and of waiters, of each lock in a list.
 const MAX_SESSIONS: usize = 16;
 
-/// A group, with the data needed to translate its session IDs to the numbers that clients know.
-#[derive(Clone, Copy, Debug)]
-struct Group {
-    id: GroupId,
-    count: u64,
-    numbering: Numbering,
-}
-
-impl Group {
-    fn new(node: &Node, id: GroupId) -> Self {
-        Self { id, count: node.placement.count(), numbering: node.numbering() }
-    }
-
-    /// The number by which the client knows a session. `None` if the session has expired.
-    fn client_number(self, table: &LockTable, session: SessionId) -> Option<SessionId> {
-        let cluster_wide_id = client_session((self.id, self.count), session, table.client(session)?);
-        Some(client_number(self.numbering, cluster_wide_id))
-    }
+/// The number by which the client knows a session. `None` if the session has expired.
+fn number_if_open(table: &LockTable, numbering: Numbering, session: SessionId) -> Option<SessionId> {
+    table.client(session).map(|_| client_number(numbering, session))
 }
 
 impl ListedLock {
     /// Reads a lock from a table, with at most `max` of its holders and `max` of its waiters.
-    fn new(table: &LockTable, now: Timestamp, group: Group, name: &Name, max: usize) -> Self {
+    fn new(table: &LockTable, now: Timestamp, numbering: Numbering, name: &Name, max: usize) -> Self {
         let participant = |session, token, since, options: &Option<BilledOptions>| Participant {
-            session: group.client_number(table, session),
+            session: number_if_open(table, numbering, session),
             token,
             options: options.as_deref().cloned().unwrap_or_default(),
             age: (since > Timestamp::default()).then(|| now.since(since)),
@@ -72,37 +55,30 @@ impl ListedLock {
 /// Executes `LOCK.LIST` or `LOCK.OBSERVE`.
 pub(crate) async fn execute(node: &Node, caller: Option<Arc<Caller>>, query: LockQuery) -> Value {
     let executed = match query {
-        LockQuery::List { prefix, after } => list(node, caller, &prefix, after).await,
+        LockQuery::List { prefix, after } => list(node, caller, prefix, after).await,
         LockQuery::Observe { name, seen, wait } => observe(node, &name, seen, wait).await,
     };
     executed.unwrap_or_else(Value::from)
 }
 
-/// Lists the first locks by name, over all groups. Includes only the locks that the caller may use.
+/// Lists the first locks by name. Includes only the locks that the caller may use.
 async fn list(
     node: &Node,
     caller: Option<Arc<Caller>>,
-    prefix: &Name,
+    prefix: Name,
     after: Option<Name>,
 ) -> Result<Value, Unavailable> {
-    let list_group = |id| {
-        let group = Group::new(node, id);
-        let prefix = prefix.clone();
-        let caller = caller.clone();
-        let after = after.clone();
-        node.read_locks(id, move |table, now| {
-            let names = table.names(&prefix).take_while(|name| name.starts_with(&prefix));
-            let names = names.skip_while(|name| Some(*name) <= after.as_ref());
-            let is_visible = |name: &Name| caller.as_ref().is_some_and(|caller| caller.sees(name));
-            let names = names.filter(|name| !is_reserved(name) && is_visible(name)).take(MAX_LISTED);
-            names.map(|name| ListedLock::new(table, now, group, name, MAX_SESSIONS)).collect()
-        })
+    let numbering = node.numbering();
+    let read = move |table: &LockTable, now| {
+        let names = table.names(&prefix).take_while(|name| name.starts_with(&prefix));
+        let names = names.skip_while(|name| Some(*name) <= after.as_ref());
+        let is_visible = |name: &Name| caller.as_ref().is_some_and(|caller| caller.sees(name));
+        let names = names.filter(|name| is_visible(name)).take(MAX_LISTED);
+        names.map(|name| ListedLock::new(table, now, numbering, name, MAX_SESSIONS)).collect()
     };
-    let groups: Vec<Vec<_>> = try_join_all(node.placement.groups().map(list_group)).await?;
 
-    let mut locks: Vec<_> = groups.into_iter().flatten().collect();
-    locks.sort_by(|left, right| left.name.cmp(&right.name));
-    Ok(Value::Array(locks.into_iter().take(MAX_LISTED).map(lock_value).collect()))
+    let locks: Vec<_> = node.read_locks(GroupId::default(), read).await?;
+    Ok(Value::Array(locks.into_iter().map(lock_value).collect()))
 }
 
 /// `LOCK.OBSERVE`: waits until the holders of a lock have changed since the revision `seen`, and returns
@@ -113,7 +89,7 @@ async fn observe(
     seen: Revision,
     wait: Option<Duration>,
 ) -> Result<Value, Unavailable> {
-    let group = Group::new(node, node.placement.group(name));
+    let numbering = node.numbering();
     let deadline = wait.map(|wait| node.timers.after(wait));
     let changes = node.waits.subscribe(Topic::Holders(name.clone()));
 
@@ -121,9 +97,9 @@ async fn observe(
         let observed = name.clone();
         let read = move |table: &LockTable, now| {
             let revision = table.observe(&observed, seen)?;
-            Some((revision, ListedLock::new(table, now, group, &observed, MAX_LISTED)))
+            Some((revision, ListedLock::new(table, now, numbering, &observed, MAX_LISTED)))
         };
-        if let Some((revision, lock)) = node.read_locks(group.id, read).await? {
+        if let Some((revision, lock)) = node.read_locks(GroupId::default(), read).await? {
             return Ok(observation_value(revision, lock));
         }
 
@@ -146,19 +122,13 @@ pub(crate) async fn explain_deadlock(node: &Node, refused: LockCommand) -> Value
         _ => return cycle_error(Vec::new()),
     };
 
-    let group = Group::new(node, node.placement.group(&name));
-    let find_cycle = async {
-        let Some(session) = sessions(node).session_in(group.id, session).await? else {
-            return Ok(Vec::new());
-        };
-        let read = move |table: &LockTable, _| {
-            let waiters = table.cycle(session, &name, &BilledOptions(options, Account::ADMIN));
-            let cycle = waiters.iter().filter_map(|waiter| {
-                Some((group.client_number(table, waiter.session)?, waiter.name.clone()))
-            });
-            cycle.collect()
-        };
-        node.read_locks(group.id, read).await
+    let numbering = node.numbering();
+    let read = move |table: &LockTable, _| {
+        let waiters = table.cycle(session, &name, &BilledOptions(options, Account::ADMIN));
+        let cycle = waiters.iter().filter_map(|waiter| {
+            Some((number_if_open(table, numbering, waiter.session)?, waiter.name.clone()))
+        });
+        cycle.collect()
     };
-    find_cycle.await.map_or_else(Value::from, cycle_error)
+    node.read_locks(GroupId::default(), read).await.map_or_else(Value::from, cycle_error)
 }
