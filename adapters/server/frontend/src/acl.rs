@@ -1,6 +1,6 @@
 //! Users and their permissions, as Redis clients know them from its access control lists.
 //!
-//! The list of users is stored in the first group, so it is the same on all nodes. Each node polls the list:
+//! The list of users is stored in the log, so it is the same on all nodes. Each node polls the list:
 //! a change takes effect within [`FOLLOW_INTERVAL`], also for open connections. Until a majority has
 //! confirmed the list once, a node executes only commands about the connection and the state of the cluster.
 //! Meanwhile it checks logins against the latest list on its own disk.
@@ -30,7 +30,7 @@ use crate::resp::Value;
 use crate::sync::Mutex;
 use access_log::{AccessLog, Refusal};
 use password::Passwords;
-use quorate::{GroupId, transaction};
+use quorate::transaction;
 use quorate_kv::Account;
 use quorate_kv::keyspace::limits::VALUE_BYTES;
 use quorate_kv::service::{Command, UserRecord};
@@ -39,8 +39,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-/// The group that stores the list of users.
-const USERS_GROUP: GroupId = GroupId::new(0);
 /// Maximum number of attempts at a change that conflicts with changes from other nodes.
 const MAX_ATTEMPTS: usize = 10;
 /// Interval at which a node rereads the list of users.
@@ -134,7 +132,7 @@ impl Users {
     /// Adopts the latest list of users that a restored machine contains, even if that list is not committed.
     /// Returns false if the machine has not loaded its snapshot yet.
     pub(crate) fn on_restored(&self, machine: &Machine) -> bool {
-        let Some(group) = machine.groups().get(USERS_GROUP) else { return true };
+        let Some(group) = machine.groups().get(Default::default()) else { return true };
         let unapplied_records = group.unapplied().filter_map(|command| match command {
             transaction::Command::Application(Command::SetUsers(record)) => Some(record),
             _ => None,
@@ -188,7 +186,7 @@ impl Users {
     /// # Errors
     /// No majority answers.
     pub(crate) async fn refresh(&self) -> Result<(), Unavailable> {
-        self.node.catch_up(USERS_GROUP).await?;
+        self.node.catch_up().await?;
         if !self.is_confirmed() {
             // Keys may have expired while the cluster was down, and no client must read them. All requests
             // for keys wait until the list of users is first confirmed, so the expired keys are removed
@@ -211,7 +209,7 @@ impl Users {
     }
 
     async fn applied(&self) -> Result<UserRecord, Unavailable> {
-        self.node.inspect_group(USERS_GROUP, |service, _| service.users.clone()).await
+        self.node.inspect_service(|service, _| service.users.clone()).await
     }
 
     /// Adopts a committed list of users, unless this node has already confirmed the same or a later revision.
@@ -308,7 +306,7 @@ impl Users {
     /// list meanwhile.
     async fn change<T>(&self, change: impl Fn(&mut StoredUsers) -> Result<T, Value>) -> Result<T, Value> {
         for _ in 0..MAX_ATTEMPTS {
-            self.node.catch_up(USERS_GROUP).await?;
+            self.node.catch_up().await?;
             let stored = self.applied().await?;
             let mut users = parse_list(stored.list.as_deref());
             let result = change(&mut users)?;
@@ -321,8 +319,7 @@ impl Users {
             let next =
                 UserRecord { revision: stored.revision.saturating_add(1), list: Some(json.as_str().into()) };
             let is_unchanged = next.list == stored.list;
-            let is_stored =
-                is_unchanged || self.node.administer(USERS_GROUP, Command::SetUsers(next)).await?;
+            let is_stored = is_unchanged || self.node.administer(Command::SetUsers(next)).await?;
             if is_stored {
                 self.refresh().await?;
                 return Ok(result);

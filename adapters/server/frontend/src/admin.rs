@@ -12,12 +12,11 @@ use crate::node::machine::Machine;
 use crate::node::waits::{Topic, WaitEvent};
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
-use futures_util::future::try_join_all;
 use quorate::cluster;
 use quorate::raft::{Member, MemberRole, Role, Status};
 use quorate::transaction::InDoubt;
 use quorate::{GroupId, NodeId};
-use quorate_kv::keyspace::{OperationReply, Query};
+use quorate_kv::keyspace::Stats;
 use std::time::Duration;
 
 /// Redis version in `INFO`, from which clients derive the available commands.
@@ -77,17 +76,7 @@ async fn count_replicas(node: &Node) -> Result<u64, Unavailable> {
 async fn info(node: &Node, clients: &ClientList) -> Result<Value, Unavailable> {
     let groups = status(node).await?;
     // The sizes are read from local state, so that `INFO` works without a quorum.
-    let sizes =
-        try_join_all(node.placement.groups().map(|group| node.query_local(group, Query::Stats))).await?;
-
-    let mut keys = 0;
-    let mut bytes = 0;
-    for size in sizes {
-        if let OperationReply::Stats(stats) = size {
-            keys += stats.keys;
-            bytes += stats.bytes;
-        }
-    }
+    let Stats { keys, bytes } = node.inspect_service(|service, _| service.keyspace.stats()).await?;
     let megabytes = bytes as f64 / f64::from(1 << 20);
 
     let id = groups.first().map_or(0, |(_, status)| status.id.get());

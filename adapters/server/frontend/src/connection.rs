@@ -34,7 +34,6 @@ use ordering::{CallClass, InFlight};
 use output::{LargePermit, Origin, Output, SMALL_BYTES};
 use pace::Pace;
 use quorate::Instant;
-use quorate_kv::service::Pipeline;
 use server::BackupStream;
 use state::ConnectionState;
 use std::fmt;
@@ -100,7 +99,6 @@ pub struct Connection {
     batch: QueryBatch,
     /// The class of the requests in `replies` and `batch`.
     in_flight: InFlight,
-    pipeline: Pipeline,
     /// An earlier request has failed with `CLUSTERDOWN`, and may still take effect.
     has_unknown_outcome: bool,
     /// The error of the last attempt to reach the cluster. Until the client sends more bytes, buffered
@@ -165,7 +163,6 @@ impl Connection {
             replies: FuturesOrdered::new(),
             batch: QueryBatch::default(),
             in_flight: InFlight::default(),
-            pipeline: Pipeline(node.random_number() as u32),
             has_unknown_outcome: false,
             outage: None,
             has_reduced_permissions: false,

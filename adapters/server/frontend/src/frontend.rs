@@ -223,8 +223,8 @@ impl Frontend {
     ///
     /// # Errors
     /// No majority confirmed the read in time.
-    pub async fn confirm_read(&self, group: GroupId) -> Result<(), Unavailable> {
-        self.node().catch_up(group).await
+    pub async fn confirm_read(&self, _: GroupId) -> Result<(), Unavailable> {
+        self.node().catch_up().await
     }
 
     /// Raft status of this node in each group, without contacting other nodes. Empty while the node has no

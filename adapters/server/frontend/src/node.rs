@@ -138,7 +138,7 @@ impl Node {
             tenant: None,
             account: Account::ADMIN,
             admissions: Admissions::new(groups),
-            script_queues: ScriptQueues::new(groups),
+            script_queues: ScriptQueues::new(),
         }
     }
 
@@ -149,7 +149,7 @@ impl Node {
             tenant: Some(Tenant::new(name, &self.timers)),
             account,
             admissions: self.admissions.share(),
-            script_queues: ScriptQueues::new(self.placement.count()),
+            script_queues: ScriptQueues::new(),
         }
     }
 

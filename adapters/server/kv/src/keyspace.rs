@@ -187,6 +187,12 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         replies
     }
 
+    /// The number of keys, and their size.
+    #[must_use]
+    pub fn stats(&self) -> Stats {
+        self.store.stats()
+    }
+
     /// A copy of all keys, in constant time: the copy shares their memory. `now` is the cluster time.
     #[must_use]
     pub fn copy(&self, now: Timestamp) -> KeyspaceCopy {

@@ -29,19 +29,17 @@ pub(super) fn limit_times(mut command: ParsedCommand) -> ParseResult {
                 check("DELAY", delay.duration(), MAX_LEASE)?;
             }
         }
-        ParsedCommand::Saga(SagaRequest::Start(_, saga) | SagaRequest::Change(_, saga)) => {
-            match &mut **saga {
-                Command::Start { timeout, keep, .. } => {
-                    let timeout = *timeout.get_or_insert(MAX_SAGA_TIME);
-                    check("TIMEOUT", timeout, MAX_SAGA_TIME)?;
-                    check("KEEP", *keep, MAX_SAGA_TIME)?;
-                }
-                Command::Claim { ttl, .. } | Command::Renew { ttl, .. } => {
-                    check("a TTL", ttl.duration(), MAX_LEASE)?
-                }
-                Command::Answer { .. } | Command::Abort { .. } => {}
+        ParsedCommand::Saga(SagaRequest::Start(saga) | SagaRequest::Change(saga)) => match &mut **saga {
+            Command::Start { timeout, keep, .. } => {
+                let timeout = *timeout.get_or_insert(MAX_SAGA_TIME);
+                check("TIMEOUT", timeout, MAX_SAGA_TIME)?;
+                check("KEEP", *keep, MAX_SAGA_TIME)?;
             }
-        }
+            Command::Claim { ttl, .. } | Command::Renew { ttl, .. } => {
+                check("a TTL", ttl.duration(), MAX_LEASE)?
+            }
+            Command::Answer { .. } | Command::Abort { .. } => {}
+        },
         _ => {}
     }
     Ok(command)

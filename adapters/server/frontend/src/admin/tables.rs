@@ -3,7 +3,6 @@
 use crate::acl::Users;
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
-use quorate::GroupId;
 use quorate::lock_service::{Lease, Name};
 use quorate_kv::keyspace::{self, Blob, Transaction};
 use quorate_kv::service::{Command, Service};
@@ -14,11 +13,11 @@ const MAX_LISTED: usize = 1_000;
 
 /// `QUORATE.USAGE`: one row for each tenant and table, with the tenant's usage of that table.
 pub(super) async fn usage(node: &Node, users: &Users) -> Result<Value, Unavailable> {
-    node.catch_up_all().await?;
+    node.catch_up().await?;
     users.read_applied().await?;
 
     let mut rows = BTreeMap::new();
-    for (table, usage) in node.inspect_group(GroupId::default(), |service, _| service.usage()).await? {
+    for (table, usage) in node.inspect_service(|service, _| service.usage()).await? {
         for account in usage.tenants() {
             rows.insert((account, table), usage.of(account));
         }
@@ -33,7 +32,7 @@ pub(super) async fn usage(node: &Node, users: &Users) -> Result<Value, Unavailab
 
 /// `LOCK.SESSIONS`: the first sessions whose numbers are greater than `after`.
 pub(super) async fn sessions(node: &Node, users: &Users, after: u64) -> Result<Value, Unavailable> {
-    node.catch_up_all().await?;
+    node.catch_up().await?;
     users.read_applied().await?;
 
     let numbering = node.numbering();
@@ -44,7 +43,7 @@ pub(super) async fn sessions(node: &Node, users: &Users, after: u64) -> Result<V
         });
         listed.take(MAX_LISTED).collect::<Vec<_>>()
     };
-    let sessions = node.inspect_group(GroupId::default(), read).await?;
+    let sessions = node.inspect_service(read).await?;
 
     let user_name = users.account_names();
     let rows = sessions.into_iter().map(|(number, account, Lease { ttl, remaining, .. })| {
@@ -55,16 +54,14 @@ pub(super) async fn sessions(node: &Node, users: &Users, after: u64) -> Result<V
 }
 
 pub(super) async fn break_lock(node: &Node, name: Name) -> Result<Value, Unavailable> {
-    let group = node.placement.group(&name);
-    let was_held = node.administer(group, Command::BreakLock(name)).await?;
+    let was_held = node.administer(Command::BreakLock(name)).await?;
     // The lock table grants the lock to the next waiter only when it applies another log entry. An empty
     // transaction provides that entry.
-    node.command(group, keyspace::Command::Transaction(Transaction::default())).await?;
+    node.command(keyspace::Command::Transaction(Transaction::default())).await?;
     Ok(Value::Integer(was_held.into()))
 }
 
 pub(super) async fn delete_saga(node: &Node, name: Blob) -> Result<Value, Unavailable> {
-    let group = node.placement.group(&name);
-    let was_deleted = node.administer(group, Command::DeleteSaga(name)).await?;
+    let was_deleted = node.administer(Command::DeleteSaga(name)).await?;
     Ok(Value::Integer(was_deleted.into()))
 }

@@ -40,7 +40,7 @@ pub(crate) enum QueuedReply {
 
 impl QueuedReply {
     /// Returns true for a script or a listing of keys. Such a request makes the whole transaction run in the
-    /// interpreter, instead of directly in the groups.
+    /// interpreter, instead of as one command.
     pub(crate) fn needs_interpreter(&self) -> bool {
         matches!(self, Self::Script(_) | Self::Scan(_))
     }

@@ -24,8 +24,8 @@ const MAX_WAIT: Duration = Duration::from_secs(86_400);
 /// A valid request about sagas.
 #[derive(Debug)]
 pub(crate) enum SagaRequest {
-    Start(Blob, Box<SagaCommand>),
-    Change(Blob, Box<SagaCommand>),
+    Start(Box<SagaCommand>),
+    Change(Box<SagaCommand>),
     /// Claims a step from a queue.
     Claim {
         queue: Blob,
@@ -78,8 +78,8 @@ pub(super) fn start(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
         0 => Err(syntax_error()),
         1..=SAGA_LENGTH => {
             let steps = steps.into_iter().collect();
-            let start = Command::Start { saga: saga.clone(), steps, pivot, timeout, keep };
-            Ok(ParsedCommand::Saga(SagaRequest::Start(saga, Box::new(start))))
+            let start = Command::Start { saga, steps, pivot, timeout, keep };
+            Ok(ParsedCommand::Saga(SagaRequest::Start(Box::new(start))))
         }
         _ => Err(Value::error(format!("ERR a saga has at most {SAGA_LENGTH} steps"))),
     }
@@ -241,7 +241,7 @@ const fn status_name(status: SagaStatus) -> &'static str {
 
 fn change(request: &Request<'_>, command: impl FnOnce(Blob) -> SagaCommand) -> ParseResult {
     let saga = name(request, 1, "saga name")?;
-    Ok(ParsedCommand::Saga(SagaRequest::Change(saga.clone(), Box::new(command(saga)))))
+    Ok(ParsedCommand::Saga(SagaRequest::Change(Box::new(command(saga)))))
 }
 
 fn token(request: &Request<'_>) -> Result<Token, Value> {

@@ -6,7 +6,6 @@ use crate::command::{AnswerFormat, Awaited, Login, NodeCommand, ReplyFormat, Sca
 use crate::node::pubsub::Start;
 use crate::resp::Value;
 use crate::script::ScriptTransaction;
-use quorate::GroupId;
 use quorate_kv::keyspace::{Blob, Command, Query};
 use quorate_kv::service::{LockCommand, SagaCommand};
 use std::time::Duration;
@@ -16,17 +15,17 @@ use std::time::Duration;
 pub(crate) enum Call {
     /// A reply that needs no further work.
     Reply(Value),
-    /// A command for one group.
-    Command(GroupId, Command, ReplyFormat),
-    /// A query for one group.
-    Query(GroupId, Query, AnswerFormat),
+    /// A command for keys.
+    Command(Command, ReplyFormat),
+    /// A query for keys.
+    Query(Query, AnswerFormat),
     /// A script, or a transaction with scripts, for the interpreter.
     Script(ScriptTransaction),
     /// A command that goes through all keys.
     Scan(Scan),
     /// The renewal of a lock session.
     Renew(LockCommand),
-    StartSaga(GroupId, Box<SagaCommand>),
+    StartSaga(Box<SagaCommand>),
     Node(NodeCommand),
     /// A call that completes before the next request is handled.
     Blocking(BlockingCall),
@@ -70,7 +69,7 @@ impl Call {
     /// The call for a command, or its refusal if the command exceeds a limit.
     pub(super) fn command(command: Command, format: ReplyFormat) -> Self {
         match command.check_limits() {
-            Ok(()) => Self::Command(GroupId::default(), command, format),
+            Ok(()) => Self::Command(command, format),
             Err(refused) => Self::Reply(refusal_error(refused)),
         }
     }
@@ -78,7 +77,7 @@ impl Call {
     /// The call for a query, or its refusal if the query exceeds a limit.
     pub(super) fn query(query: Query, format: AnswerFormat) -> Self {
         match query.check_limits() {
-            Ok(()) => Self::Query(GroupId::default(), query, format),
+            Ok(()) => Self::Query(query, format),
             Err(refused) => Self::Reply(refusal_error(refused)),
         }
     }
@@ -86,7 +85,7 @@ impl Call {
     /// Returns true if the call can make a keyspace or a saga table larger.
     pub(crate) fn adds_data(&self) -> bool {
         match self {
-            Self::Command(_, command, _) => command.adds_data(),
+            Self::Command( command, _) => command.adds_data(),
             Self::StartSaga(..) => true,
             Self::Reply(_)
             | Self::Query(..)

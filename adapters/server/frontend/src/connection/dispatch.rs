@@ -14,7 +14,7 @@ use crate::sync::Permit;
 use crate::{acl::Permissions, admin};
 use futures_util::future::{BoxFuture, FutureExt};
 use quorate::lock_service::{Attempt, Grant, Name, SessionId, Wait};
-use quorate::{GroupId, Index, Instant};
+use quorate::{Index, Instant};
 use quorate_kv::keyspace::{Blob, Command, OperationReply, Query};
 use quorate_kv::service::LockCommand;
 use std::future::ready;
@@ -36,10 +36,9 @@ pub(super) struct RequestInfo {
 /// The reply to a request in flight.
 pub(super) type PendingReply = BoxFuture<'static, (Value, RequestInfo)>;
 
-/// Consecutive queries of one group, which are sent together.
+/// Consecutive queries, which are sent together.
 #[derive(Debug, Default)]
 pub(super) struct QueryBatch {
-    group: GroupId,
     pub(super) queries: Vec<Query>,
     formats: Vec<(AnswerFormat, RequestInfo)>,
 }
@@ -81,7 +80,7 @@ pub(super) enum Done {
     /// The wait for earlier requests with an unknown outcome has ended. On success, they can no longer take
     /// effect, and the call may start.
     Settled(Box<Call>, Result<(), Unavailable>),
-    /// A command was submitted, which fixes its position in the order of its group.
+    /// A command was submitted, which fixes its position in the log.
     Submitted(PendingReply),
     Replied(Value, RequestInfo),
     /// The result of a batch of queries: the replies to its first queries, and the queries that were not
@@ -128,7 +127,7 @@ impl Connection {
             kind: ordering::kind(&call),
             received_at: self.received_at,
             origin: match &call {
-                Call::Query(_, query, _) if query.shares_values() => Origin::Shared,
+                Call::Query(query, _) if query.shares_values() => Origin::Shared,
                 _ => Origin::Copy,
             },
             subscribes: matches!(call, Call::Subscribe(..)),
@@ -139,19 +138,16 @@ impl Connection {
             call if call.adds_data() && self.server.node.refuses_data() => {
                 self.reply_in_turn(Value::error(DISKS_FULL), info)
             }
-            Call::Command(group, command, format) => {
-                self.start_command(group, command, format, is_listing, info)
-            }
-            Call::StartSaga(group, start) => self.begin(None, |server| async move {
+            Call::Command(command, format) => self.start_command(command, format, is_listing, info),
+            Call::StartSaga(start) => self.begin(None, |server| async move {
                 let account = server.node.account;
-                let submission = server.node.saga_command(group, start).await;
+                let submission = server.node.saga_command(start).await;
                 let format = move |reply: Result<_, Unavailable>| {
                     reply.map_or_else(Value::from, |reply| command::saga::reply_value(reply, account))
                 };
                 submitted(submission, format, info)
             }),
-            Call::Query(group, query, format) => {
-                self.batch.group = group;
+            Call::Query(query, format) => {
                 self.batch.queries.push(query);
                 self.batch.formats.push((format, info));
             }
@@ -196,21 +192,13 @@ impl Connection {
     /// Begins the step that submits a command. Once it is submitted, the connection can start further
     /// requests while the reply is pending. `is_listing` is true if the reply can have many elements, which
     /// needs a permit.
-    fn start_command(
-        &mut self,
-        group: GroupId,
-        command: Command,
-        format: ReplyFormat,
-        is_listing: bool,
-        info: RequestInfo,
-    ) {
-        let pipeline = self.pipeline;
+    fn start_command(&mut self, command: Command, format: ReplyFormat, is_listing: bool, info: RequestInfo) {
         self.begin(None, |server| async move {
             server.node.await_reservations(|visit| command.written_keys(visit)).await;
 
             let submission = async {
-                let permit = if is_listing { Some(server.admit_listing(group).boxed().await?) } else { None };
-                let pending = server.node.pipelined_command(group, pipeline, command).await?;
+                let permit = if is_listing { Some(server.admit_listing().boxed().await?) } else { None };
+                let pending = server.node.pipelined_command(command).await?;
                 Ok(pending.map(|reply| {
                     // The permit is held until the reply has arrived.
                     drop(permit);
@@ -227,7 +215,7 @@ impl Connection {
         let confirmed = async move {
             // A lagging node may still apply messages that were published before the subscription. Once the
             // node has caught up, the subscription no longer needs to filter messages by timestamp.
-            node.catch_up_all().await?;
+            node.catch_up().await?;
             start.admit_all();
             Ok::<_, Unavailable>(Value::Array(confirmations))
         };
@@ -316,27 +304,26 @@ impl Connection {
 
     /// Executes the queries that were collected. Returns false if there are none.
     pub(super) fn start_batch(&mut self) -> bool {
-        let group = self.batch.group;
         let queries = mem::take(&mut self.batch.queries);
         let formats = mem::take(&mut self.batch.formats);
         if queries.is_empty() {
             return false;
         }
 
-        self.begin(None, |server| async move {
-            Done::Queried(formats, server.node.query_batch(group, queries).await)
-        });
+        self.begin(
+            None,
+            |server| async move { Done::Queried(formats, server.node.query_batch(queries).await) },
+        );
         true
     }
 
     /// Executes the first query of the batch alone, because its reply is too large for a batch.
     fn start_large_query(&mut self) {
-        let group = self.batch.group;
         let query = self.batch.queries.remove(0);
         let (format, info) = self.batch.formats.remove(0);
 
         self.begin(None, |server| async move {
-            match server.large_query(group, query).await {
+            match server.large_query(query).await {
                 Ok((answer, permit)) => Done::RepliedLarge(format.value(answer), permit, info),
                 Err(unavailable) => Done::Replied(unavailable.into(), info),
             }
@@ -521,7 +508,7 @@ fn submitted<T>(
 async fn revisions(node: &Node, keys: Vec<Blob>) -> Result<Vec<(Blob, Option<Index>)>, Value> {
     let mut revisions = Vec::new();
     for key in keys {
-        match node.query(node.placement.group(&key), Query::Revision { key: key.clone() }).await? {
+        match node.query(Query::Revision { key: key.clone() }).await? {
             OperationReply::Revision(revision) => {
                 revisions.push((key, revision.map(|revision| revision.modified)))
             }

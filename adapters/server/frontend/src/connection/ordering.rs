@@ -2,14 +2,13 @@
 //! were sent.
 //!
 //! A request starts when the earlier ones have completed, unless all belong to one [class](CallClass) that
-//! preserves their order. Different groups have no common order, so a class never spans two groups.
+//! preserves their order.
 //!
 //! A request that has timed out may still take effect. So the next request that uses the cluster waits until
 //! the timed-out request is [settled](crate::node::Node::settle), and is refused if settling fails.
 
 use super::call::{BlockingCall, Call};
 use crate::node::RequestKind;
-use quorate::GroupId;
 use quorate_kv::keyspace::limits::ITEM_BYTES;
 use quorate_kv::keyspace::{Command, Operation, Query, Transaction, WriteOperation};
 
@@ -19,22 +18,22 @@ const IN_FLIGHT: usize = 128;
 /// several MiB.
 const LIST_WEIGHT: usize = 16;
 /// A command that searches a collection counts as this many requests, so a connection never has two such
-/// commands in flight. The group would apply both without serving other clients in between. Queries need no
-/// such limit, because a group executes only as much of a batch as its budget allows.
+/// commands in flight. The node would apply both without serving other clients in between. Queries need no
+/// such limit, because the node executes only as much of a batch as its budget allows.
 const SEARCH_WEIGHT: usize = IN_FLIGHT / 2 + 1;
-/// A query counts as one additional request for each multiple of this many bytes of keys. This ensures that
-/// the keys of a batch fit into one log entry, which is needed if the batch has to lock them.
+/// A query counts as one additional request for each multiple of this many bytes of keys, which bounds the
+/// size of a batch.
 const KEY_BYTES_PER_WEIGHT: usize = 4096;
 
 /// Requests that may be in flight together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CallClass {
-    /// Commands are submitted one after the other, as one [pipeline](quorate_kv::service::Pipeline).
-    Commands(GroupId),
-    /// Starts of sagas are submitted one after the other, and never wait in the group.
-    SagaStarts(GroupId),
+    /// Commands are submitted one after the other, which is their order in the log.
+    Commands,
+    /// Starts of sagas are submitted one after the other.
+    SagaStarts,
     /// Queries are sent as one batch.
-    Queries(GroupId),
+    Queries,
     /// Renewals of lock sessions, which may take effect in any order.
     Renewals,
     /// Subscriptions have already taken effect, in order. Only their confirmations are pending.
@@ -48,9 +47,9 @@ pub(super) enum CallClass {
 impl CallClass {
     pub(super) const fn of(call: &Call) -> Self {
         match call {
-            Call::Command(group, ..) => Self::Commands(*group),
-            Call::StartSaga(group, _) => Self::SagaStarts(*group),
-            Call::Query(group, ..) => Self::Queries(*group),
+            Call::Command(..) => Self::Commands,
+            Call::StartSaga(_) => Self::SagaStarts,
+            Call::Query(..) => Self::Queries,
             Call::Renew(_) => Self::Renewals,
             Call::Subscribe(..) => Self::Subscriptions,
             Call::Reply(_) => Self::Reply,
@@ -77,11 +76,11 @@ impl InFlight {
     /// The class and weight of a single call.
     pub(super) fn of(call: &Call) -> Self {
         let mut key_bytes = 0;
-        if let Call::Query(_, query, _) = call {
+        if let Call::Query(query, _) = call {
             query.keys(&mut |key| key_bytes += key.len() + ITEM_BYTES);
         }
 
-        let weight = if matches!(call, Call::Command(_, command, _) if searches(command)) {
+        let weight = if matches!(call, Call::Command(command, _) if searches(command)) {
             SEARCH_WEIGHT
         } else if lists_elements(call) {
             LIST_WEIGHT
@@ -101,12 +100,12 @@ impl InFlight {
             (Some(CallClass::Alone), _) | (_, Some(CallClass::Alone)) => return None,
             // A known reply must wait for a batch of queries. The batch's replies bypass the queue of pending
             // replies, so the known reply would overtake them.
-            (Some(CallClass::Queries(_)), None) => return None,
+            (Some(CallClass::Queries), None) => return None,
             (class, None) => class,
-            // Requests to different groups have no common order, and neither have a query and a command. If
-            // such requests ran concurrently, the later request could overtake the earlier request.
+            // A query and a command have no common order. If such requests ran concurrently, the later
+            // request could overtake the earlier request.
             //
-            // Rule connection.order: Requests of different classes or groups are not in flight together.
+            // Rule connection.order: Requests of different classes are not in flight together.
             (Some(class), Some(next)) if class != next => return None,
             (_, next) => next,
         };
@@ -179,13 +178,13 @@ pub(super) fn lists_elements(call: &Call) -> bool {
         })
     };
     match call {
-        Call::Query(_, Query::Collection { command, arguments, .. }, _)
-        | Call::Command(_, Command::Write(WriteOperation::Collection { command, arguments, .. }), _) => {
+        Call::Query(Query::Collection { command, arguments, .. }, _)
+        | Call::Command(Command::Write(WriteOperation::Collection { command, arguments, .. }), _) => {
             command.returns_elements(arguments)
         }
         // `DUMP` copies a whole value, which may be large.
-        Call::Query(_, Query::Item { .. }, _) => true,
-        Call::Command(_, Command::Transaction(transaction), _) => any_operation_lists(transaction),
+        Call::Query(Query::Item { .. }, _) => true,
+        Call::Command(Command::Transaction(transaction), _) => any_operation_lists(transaction),
         Call::Command(..)
         | Call::Query(..)
         | Call::Renew(_)

@@ -3,13 +3,12 @@
 use super::output::SMALL_BYTES;
 use crate::acl::{ClientList, SessionOwner, Users};
 use crate::admin::members;
-use crate::node::{Backup, Meter, Node, REQUEST_TIMEOUT, SHARES, Unavailable, group_index};
+use crate::node::{Backup, Meter, Node, REQUEST_TIMEOUT, SHARES, Unavailable};
 use crate::operation::backup::freeze_groups;
 use crate::resp::Value;
 use crate::script::{ScriptLimits, Scripts};
 use crate::sync::{Mutex, Permit, Semaphore};
 use futures_util::stream::{BoxStream, StreamExt};
-use quorate::GroupId;
 use quorate::codec::BufferFull;
 use quorate_kv::keyspace::{OperationReply, Query};
 use std::collections::BTreeMap;
@@ -22,7 +21,7 @@ use std::time::Duration;
 const MAX_LARGE: usize = 64;
 /// Maximum number of queries with large replies in flight. Each takes up to 20 MiB until it is encoded.
 const MAX_LARGE_QUERIES: usize = 8;
-/// Maximum number of commands in flight in a group whose replies can list many elements.
+/// Maximum number of commands in flight whose replies can list many elements.
 const MAX_LISTINGS: usize = 32;
 /// Maximum size of the replies that wait to be encoded.
 const WAITING_BYTES: usize = 256 << 20;
@@ -82,8 +81,7 @@ pub(crate) struct Server {
     pub(super) large_requests: Semaphore,
     pub(super) large_replies: Semaphore,
     large_queries: Semaphore,
-    /// One semaphore for each group, so that a group without a majority does not block the others.
-    listings: Vec<Semaphore>,
+    listings: Semaphore,
     /// A permit for each [`SMALL_BYTES`] of the replies that wait to be encoded.
     pub(super) waiting_replies: Semaphore,
     /// A permit for each [`SMALL_BYTES`] of the pipelines whose clients do not read yet.
@@ -109,7 +107,7 @@ impl Server {
             large_requests: Semaphore::new(MAX_LARGE),
             large_replies: Semaphore::new(MAX_LARGE),
             large_queries: Semaphore::new(MAX_LARGE_QUERIES),
-            listings: node.placement.groups().map(|_| Semaphore::new(MAX_LISTINGS)).collect(),
+            listings: Semaphore::new(MAX_LISTINGS),
             waiting_replies: Semaphore::new(WAITING_BYTES / SMALL_BYTES),
             backlogs: Semaphore::new(BACKLOGS_BYTES / SMALL_BYTES),
             backups: Semaphore::new(1),
@@ -130,7 +128,7 @@ impl Server {
             large_requests: self.large_requests.share(MAX_LARGE / SHARES),
             large_replies: self.large_replies.share(MAX_LARGE / SHARES),
             large_queries: self.large_queries.share(MAX_LARGE_QUERIES / SHARES),
-            listings: self.listings.iter().map(|group| group.share(MAX_LISTINGS / SHARES)).collect(),
+            listings: self.listings.share(MAX_LISTINGS / SHARES),
             waiting_replies: self.waiting_replies.share(WAITING_BYTES / SMALL_BYTES / SHARES),
             backlogs: self.backlogs.share(BACKLOGS_BYTES / SMALL_BYTES / SHARES),
             backups: self.backups.clone(),
@@ -140,20 +138,16 @@ impl Server {
 
     /// Executes a query whose reply is large, once there is capacity for it. Also returns the permit to send
     /// the reply.
-    pub(super) async fn large_query(
-        &self,
-        group: GroupId,
-        query: Query,
-    ) -> Result<(OperationReply, Permit), Unavailable> {
+    pub(super) async fn large_query(&self, query: Query) -> Result<(OperationReply, Permit), Unavailable> {
         let permits = async { (self.large_replies.acquire(1).await, self.large_queries.acquire(1).await) };
         let (reply_permit, _query_permit) =
             self.node.timers.timeout(REQUEST_TIMEOUT, permits).await.ok_or(Unavailable::Busy)?;
-        Ok((self.node.query(group, query).await?, reply_permit))
+        Ok((self.node.query(query).await?, reply_permit))
     }
 
     /// Waits for the permit for a command whose reply can have many elements.
-    pub(super) async fn admit_listing(&self, group: GroupId) -> Result<Permit, Unavailable> {
-        let permit = self.listings[group_index(group)].acquire(1);
+    pub(super) async fn admit_listing(&self) -> Result<Permit, Unavailable> {
+        let permit = self.listings.acquire(1);
         self.node.timers.timeout(REQUEST_TIMEOUT, permit).await.ok_or(Unavailable::Busy)
     }
 

@@ -217,9 +217,7 @@ impl ConnectionState {
             (ParsedCommand::Lock(command), None) => Call::Blocking(BlockingCall::Lock(command)),
             (ParsedCommand::LockQuery(query), None) => Call::Blocking(BlockingCall::LockQuery(query)),
             (ParsedCommand::LockSet(set), None) => Call::Blocking(BlockingCall::LockSet(set)),
-            (ParsedCommand::Saga(SagaRequest::Start(saga, start)), None) => {
-                Call::StartSaga(node.placement.group(&saga), start)
-            }
+            (ParsedCommand::Saga(SagaRequest::Start(start)), None) => Call::StartSaga(start),
             (ParsedCommand::Saga(request), None) => Call::Blocking(BlockingCall::Saga(request)),
             (ParsedCommand::Node(command), None) => Call::Node(command),
         }

@@ -139,7 +139,7 @@ impl Node {
 
     fn on_notification(&self, group: GroupId, notification: Notification) {
         match notification {
-            Notification::Lock(notification) => self.on_lock_notification(group, notification),
+            Notification::Lock(notification) => self.on_lock_notification(notification),
             Notification::SagaDropped(saga, uncompensated) => {
                 tracing::warn!(code = "Q410", ?saga, ?uncompensated, "a saga was removed before its end");
             }
@@ -162,20 +162,20 @@ impl Node {
         }
     }
 
-    fn on_lock_notification(&self, group: GroupId, notification: LockNotification) {
+    fn on_lock_notification(&self, notification: LockNotification) {
         if let LockNotification::Expired { .. } = notification {
             self.view.lock().expired_sessions += 1;
         }
 
         match notification {
             LockNotification::Granted { session, name, token } => {
-                self.waits.notify_all(&Topic::Grant(group, session, Some(name)), WaitEvent::Granted(token));
+                self.waits.notify_all(&Topic::Grant(session, Some(name)), WaitEvent::Granted(token));
             }
             LockNotification::TimedOut { session, name } => {
-                self.waits.notify_all(&Topic::Grant(group, session, Some(name)), WaitEvent::TimedOut);
+                self.waits.notify_all(&Topic::Grant(session, Some(name)), WaitEvent::TimedOut);
             }
             LockNotification::Cancelled { session, name } => {
-                self.waits.notify_all(&Topic::Grant(group, session, Some(name)), WaitEvent::Changed);
+                self.waits.notify_all(&Topic::Grant(session, Some(name)), WaitEvent::Changed);
             }
             LockNotification::Changed { name: Some(name) } => {
                 self.waits.notify_all(&Topic::Holders(name), WaitEvent::Changed);
@@ -184,7 +184,7 @@ impl Node {
                 self.waits.notify_range(Topic::all_holders(), WaitEvent::Changed);
             }
             LockNotification::Expired { session } | LockNotification::Closed { session } => {
-                self.waits.notify_range(Topic::grants_of(group, session), WaitEvent::SessionEnded);
+                self.waits.notify_range(Topic::grants_of(session), WaitEvent::SessionEnded);
             }
         }
     }

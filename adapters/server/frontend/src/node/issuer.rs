@@ -2,7 +2,7 @@
 
 use super::machine::Machine;
 use super::{Node, Unavailable};
-use quorate::{GroupId, Index};
+use quorate::Index;
 use quorate_kv::numbering::{Issuer, Numbering};
 
 /// A log index at most this far beyond the cached last applied index is assumed to come from this cluster.
@@ -16,9 +16,9 @@ impl Node {
     }
 
     /// Determines which cluster issued a session number or claim token, from the log index at which it was
-    /// created. Tries the cached last index first, then the group's applied index, and finally catches up
+    /// created. Tries the cached last index first, then the applied index, and finally catches up
     /// with the leader.
-    pub(crate) async fn issuer(&self, group: GroupId, index: Index) -> Result<Issuer, Unavailable> {
+    pub(crate) async fn issuer(&self, index: Index) -> Result<Issuer, Unavailable> {
         let numbering = self.numbering();
         let cached_last_index = self.view.lock().last_index;
         let lookahead_end = cached_last_index.map(|last| Index::new(last.get().saturating_add(LOOKAHEAD)));
@@ -26,23 +26,23 @@ impl Node {
             return Ok(Issuer::This);
         }
 
-        if numbering.issuer(index, self.applied(group).await?) == Issuer::This {
+        if numbering.issuer(index, self.applied().await?) == Issuer::This {
             return Ok(Issuer::This);
         }
 
         // The index may look foreign only because this node lags behind the leader.
-        self.catch_up(group).await?;
-        Ok(numbering.issuer(index, self.applied(group).await?))
+        self.catch_up().await?;
+        Ok(numbering.issuer(index, self.applied().await?))
     }
 
-    /// Returns the index of the last entry that this node has applied in a group, and updates the cached last
-    /// index.
-    async fn applied(&self, group: GroupId) -> Result<Index, Unavailable> {
-        let applied = move |machine: &Machine| machine.groups().get(group).map(|group| group.applied());
+    /// Returns the index of the last entry that this node has applied, and caches it.
+    async fn applied(&self) -> Result<Index, Unavailable> {
+        let applied =
+            move |machine: &Machine| machine.groups().get(Default::default()).map(|group| group.applied());
         let last = self.inspect(applied).await?.ok_or(Unavailable::Stopped)?;
 
         let mut view = self.view.lock();
-        // Index 0 is not cached. A group that has applied nothing may still load restored data, whose indexes
+        // Index 0 is not cached. A node that has applied nothing may still load restored data, whose indexes
         // start higher.
         view.last_index = view.last_index.max(Some(last).filter(|last| last.get() > 0));
         Ok(last)

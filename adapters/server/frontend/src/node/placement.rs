@@ -50,11 +50,6 @@ impl Placement {
         (0..self.count).map(GroupId::new)
     }
 
-    /// The group, if the cluster has only one.
-    pub(crate) fn single_group(&self) -> Option<GroupId> {
-        (self.count == 1).then(GroupId::default)
-    }
-
     /// Number of groups.
     #[must_use]
     pub const fn count(&self) -> u64 {

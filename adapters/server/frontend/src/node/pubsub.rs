@@ -1,6 +1,6 @@
 //! Pub/sub: the clients that subscribe to channels.
 //!
-//! A message is an entry in the log of the first group. Each node delivers it to its own clients when it
+//! A message is an entry in the log. Each node delivers it to its own clients when it
 //! applies the entry, so clients can publish and subscribe at any node, and all messages have one order. As
 //! in Redis, clients miss the messages that are sent while they are not connected.
 //!

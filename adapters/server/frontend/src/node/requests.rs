@@ -7,12 +7,12 @@ use super::admission::Admitted;
 use super::machine::Machine;
 use super::{Node, REQUEST_TIMEOUT, Unavailable, pubsub};
 use futures_channel::oneshot;
-use futures_util::future::{FutureExt, try_join_all};
+use futures_util::future::FutureExt;
 use quorate::cluster::{self, Cluster, Fact, Operation, Reason, Rejection};
 use quorate::transaction::{self, Failure, Outcome, Request, Ticket};
-use quorate::{GroupId, Instant, Machine as _, NodeId, Timestamp, lock_service, saga};
+use quorate::{Instant, Machine as _, NodeId, Timestamp, lock_service, saga};
 use quorate_kv::keyspace::{Blob, Command, OperationReply, Query, Reply, Transaction};
-use quorate_kv::service::{self, LockTable, Pipeline, SagaCommand, SagaQueryReply, Service};
+use quorate_kv::service::{self, LockTable, SagaCommand, SagaQueryReply, Service};
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::mem;
@@ -124,37 +124,27 @@ impl Node {
     }
 
     /// Executes a command for keys.
-    pub(crate) async fn command(&self, group: GroupId, command: Command) -> Result<Reply, Unavailable> {
-        let command = service::Command::Keyspace(command, self.account);
-        self.submit(Request::Command { group, command }).await?.await.map(keyspace_reply)
+    pub(crate) async fn command(&self, command: Command) -> Result<Reply, Unavailable> {
+        self.pipelined_command(command).await?.await
     }
 
-    /// Submits a command for keys. Commands with the same pipeline and group take effect in the order of
-    /// submission. A command of another pipeline can overtake one whose keys are locked by a transaction.
+    /// Submits a command for keys. Commands take effect in the order of submission.
     pub(crate) async fn pipelined_command(
         &self,
-        group: GroupId,
-        pipeline: Pipeline,
         command: Command,
     ) -> Result<impl Future<Output = Result<Reply, Unavailable>> + use<>, Unavailable> {
-        let command = match self.placement.single_group() {
-            // A single group needs no pipeline: commands can be reordered only while they wait for the locks
-            // of a transaction over several groups.
-            Some(_) => service::Command::Keyspace(command, self.account),
-            None => service::Command::Pipelined(pipeline, command, self.account),
-        };
-        let pending = self.submit(Request::Command { group, command }).await?;
+        let command = service::Command::Keyspace(command, self.account);
+        let pending = self.submit(Request::Command { group: Default::default(), command }).await?;
         Ok(pending.map(|outcome| outcome.map(keyspace_reply)))
     }
 
-    /// Submits a command to the saga table of a group. Such commands take effect in the order of submission.
+    /// Submits a command to the saga table. Commands take effect in the order of submission.
     pub(crate) async fn saga_command(
         &self,
-        group: GroupId,
         command: Box<SagaCommand>,
     ) -> Result<impl Future<Output = Result<saga::Reply<Blob>, Unavailable>> + use<>, Unavailable> {
         let command = service::Command::Saga(command, self.account);
-        let pending = self.submit(Request::Command { group, command }).await?;
+        let pending = self.submit(Request::Command { group: Default::default(), command }).await?;
         Ok(pending.map(|outcome| match outcome? {
             Outcome::Applied { reply: service::Reply::Saga(reply), .. } => Ok(*reply),
             outcome => unexpected(&outcome),
@@ -162,12 +152,8 @@ impl Node {
     }
 
     /// Executes a command of an administrator. Returns whether it took effect.
-    pub(crate) async fn administer(
-        &self,
-        group: GroupId,
-        command: service::Command,
-    ) -> Result<bool, Unavailable> {
-        let outcome = self.submit(Request::Command { group, command }).await?.await?;
+    pub(crate) async fn administer(&self, command: service::Command) -> Result<bool, Unavailable> {
+        let outcome = self.submit(Request::Command { group: Default::default(), command }).await?.await?;
         Ok(matches!(outcome, Outcome::Applied { reply: service::Reply::Changed(true), .. }))
     }
 
@@ -193,19 +179,18 @@ impl Node {
 
         // The commands of this node's session are applied in order, so an empty command works as a barrier.
         // When it completes, all earlier commands have been applied or skipped.
-        let barrier = |group| self.command(group, Command::Transaction(Transaction::default()));
-        try_join_all(self.placement.groups().map(barrier)).await.map(drop)
+        self.command(Command::Transaction(Transaction::default())).await.map(drop)
     }
 
-    async fn ask(&self, group: GroupId, query: service::Query) -> Result<service::QueryReply, Unavailable> {
-        match self.submit(Request::Query { group, query }).await?.await? {
+    async fn ask(&self, query: service::Query) -> Result<service::QueryReply, Unavailable> {
+        match self.submit(Request::Query { group: Default::default(), query }).await?.await? {
             Outcome::Queried(reply) => Ok(reply),
             outcome => unexpected(&outcome),
         }
     }
 
-    pub(crate) async fn query(&self, group: GroupId, query: Query) -> Result<OperationReply, Unavailable> {
-        match self.ask(group, service::Query::Keyspace(query)).await? {
+    pub(crate) async fn query(&self, query: Query) -> Result<OperationReply, Unavailable> {
+        match self.ask(service::Query::Keyspace(query)).await? {
             service::QueryReply::Keyspace(reply) => Ok(reply),
             reply => unexpected(&reply),
         }
@@ -215,10 +200,9 @@ impl Node {
     /// queries.
     pub(crate) async fn query_batch(
         &self,
-        group: GroupId,
         queries: Vec<Query>,
     ) -> Result<(Vec<OperationReply>, Vec<Query>), Unavailable> {
-        match self.ask(group, service::Query::Batch(queries)).await? {
+        match self.ask(service::Query::Batch(queries)).await? {
             service::QueryReply::Batch(replies, rest) => Ok((replies, rest)),
             reply => unexpected(&reply),
         }
@@ -226,65 +210,45 @@ impl Node {
 
     pub(crate) async fn lock_query(
         &self,
-        group: GroupId,
         query: lock_service::Query,
     ) -> Result<lock_service::QueryReply, Unavailable> {
-        match self.ask(group, service::Query::Lock(query)).await? {
+        match self.ask(service::Query::Lock(query)).await? {
             service::QueryReply::Lock(reply) => Ok(*reply),
             reply => unexpected(&reply),
         }
     }
 
-    pub(crate) async fn saga_query(
-        &self,
-        group: GroupId,
-        query: saga::Query<Blob>,
-    ) -> Result<SagaQueryReply, Unavailable> {
-        match self.ask(group, service::Query::Saga(query)).await? {
+    pub(crate) async fn saga_query(&self, query: saga::Query<Blob>) -> Result<SagaQueryReply, Unavailable> {
+        match self.ask(service::Query::Saga(query)).await? {
             service::QueryReply::Saga(reply) => Ok(*reply),
             reply => unexpected(&reply),
         }
     }
 
-    /// Waits until this node has applied all entries of a group that were complete before the call.
-    pub(crate) async fn catch_up(&self, group: GroupId) -> Result<(), Unavailable> {
-        self.query(group, Query::Stats).await.map(drop)
+    /// Waits until this node has applied all entries that were committed before the call.
+    pub(crate) async fn catch_up(&self) -> Result<(), Unavailable> {
+        self.query(Query::Stats).await.map(drop)
     }
 
-    /// Like [`catch_up`](Self::catch_up), for all groups.
-    pub(crate) async fn catch_up_all(&self) -> Result<(), Unavailable> {
-        try_join_all(self.placement.groups().map(|group| self.catch_up(group))).await.map(drop)
-    }
-
-    /// Calls a function with the lock table of a group and an estimate of cluster time. The read is
-    /// linearizable.
+    /// Calls a function with the lock table and an estimate of cluster time. The read is linearizable.
     pub(crate) async fn read_locks<T: Send + 'static>(
         &self,
-        group: GroupId,
         read: impl FnOnce(&LockTable, Timestamp) -> T + Send + 'static,
     ) -> Result<T, Unavailable> {
-        self.catch_up(group).await?;
-        self.inspect_group(group, |service, now| read(&service.locks, now)).await
+        self.catch_up().await?;
+        self.inspect_service(|service, now| read(&service.locks, now)).await
     }
 
-    /// Queries a keyspace as this node has applied it, so the result may be stale.
-    pub(crate) async fn query_local(
+    /// Calls a function with the state that this node has applied, which may be stale, and with cluster time.
+    pub(crate) async fn inspect_service<T: Send + 'static>(
         &self,
-        group: GroupId,
-        query: Query,
-    ) -> Result<OperationReply, Unavailable> {
-        self.inspect_group(group, move |service, now| service.keyspace.query_committed(now, &query)).await
-    }
-
-    /// Calls a function with the applied state of a group on this node, and with the group's time. The state
-    /// may be stale.
-    pub(crate) async fn inspect_group<T: Send + 'static>(
-        &self,
-        group: GroupId,
         read: impl FnOnce(&Service, Timestamp) -> T + Send + 'static,
     ) -> Result<T, Unavailable> {
         let read_group = move |machine: &Machine| {
-            machine.groups().get(group).map(|group| read(group.application().application(), group.time()))
+            machine
+                .groups()
+                .get(Default::default())
+                .map(|group| read(group.application().application(), group.time()))
         };
         self.inspect(read_group).await?.ok_or(Unavailable::Stopped)
     }

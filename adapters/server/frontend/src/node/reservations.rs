@@ -1,7 +1,7 @@
 //! Fairness on busy keys.
 //!
 //! A script reads its keys, and retries if another client changes them before it commits. On a busy key a
-//! script could starve: plain writes need only one attempt, and scripts on the group's leader are faster than
+//! script could starve: plain writes need only one attempt, and scripts on the leader are faster than
 //! those on other nodes.
 //!
 //! A script therefore gets priority after a conflict. Its failed commit is a log entry, so every node learns
@@ -10,7 +10,7 @@
 //! safety.
 
 use super::waits::{Topic, WaitEvent};
-use super::{Node, REQUEST_TIMEOUT, Unavailable, group_index};
+use super::{Node, REQUEST_TIMEOUT, Unavailable};
 use crate::sync::{Mutex, Permit, Semaphore};
 use quorate::Instant;
 use quorate::transaction::Request;
@@ -25,8 +25,7 @@ use std::time::Duration;
 const MAX_TIME: Duration = Duration::from_millis(500);
 /// Maximum number of reserved keys.
 const MAX_RESERVED: usize = 1024;
-/// Number of script queues of each group. Groups share no queue, so a group without a leader does not block
-/// the scripts of other groups.
+/// Number of script queues.
 const QUEUES: usize = 64;
 
 /// The keys that are reserved for scripts of any node.
@@ -38,8 +37,8 @@ pub(super) type Reservations = Mutex<BTreeMap<Blob, Range<Instant>>>;
 pub(super) struct ScriptQueues(Vec<Semaphore>);
 
 impl ScriptQueues {
-    pub(super) fn new(groups: u64) -> Self {
-        Self((0..groups as usize * QUEUES).map(|_| Semaphore::new(1)).collect())
+    pub(super) fn new() -> Self {
+        Self((0..QUEUES).map(|_| Semaphore::new(1)).collect())
     }
 }
 
@@ -118,8 +117,7 @@ impl<'n> Attempts<'n> {
     /// excludes such scripts until it is dropped.
     pub(crate) async fn queue(&self, key: &Blob) -> Result<Permit, Unavailable> {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(key) as usize;
-        let group = group_index(self.node.placement.group(key));
-        let queue = &self.node.script_queues.0[group * QUEUES + hash % QUEUES];
+        let queue = &self.node.script_queues.0[hash % QUEUES];
         self.node.timers.timeout_at(self.ends_at, queue.acquire(1)).await.ok_or(Unavailable::Busy)
     }
 

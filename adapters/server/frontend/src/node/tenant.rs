@@ -6,7 +6,6 @@
 
 use super::admission::Admitted;
 use super::cost::Cost;
-use super::machine::Machine;
 use super::pubsub::Quota;
 use super::{Meter, Node, REQUEST_TIMEOUT, Unavailable};
 use crate::sync::{Permit, Semaphore, Timers};
@@ -120,16 +119,13 @@ impl Node {
 
     /// The size of the largest value among `keys`, in the state that this node has applied.
     async fn largest_bytes(&self, keys: Vec<Blob>) -> Result<usize, Unavailable> {
-        let placement = Arc::clone(&self.placement);
-        let size = move |machine: &Machine, key: Blob| {
-            let group = machine.groups().get(placement.group(&key))?;
-            let keyspace = &group.application().application().keyspace;
-            match keyspace.query_committed(group.time(), &Query::Item { key }) {
-                OperationReply::Item(item) => Some(item?.value.len()),
-                _ => None,
-            }
+        let read = |service: &Service, now| {
+            let size = |key| match service.keyspace.query_committed(now, &Query::Item { key }) {
+                OperationReply::Item(Some(item)) => item.value.len(),
+                _ => 0,
+            };
+            keys.into_iter().map(size).max().unwrap_or(0)
         };
-        self.inspect(move |machine| keys.into_iter().filter_map(|key| size(machine, key)).max().unwrap_or(0))
-            .await
+        self.inspect_service(read).await
     }
 }

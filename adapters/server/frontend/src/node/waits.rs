@@ -7,8 +7,8 @@
 //! cluster.
 
 use crate::sync::Mutex;
+use quorate::Instant;
 use quorate::lock_service::{Name, SessionId, Token};
-use quorate::{GroupId, Instant};
 use quorate_kv::keyspace::Blob;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -36,7 +36,7 @@ pub(crate) enum Topic {
     /// A saga step that becomes ready in a queue.
     Queue(Blob),
     /// The end of a session's wait for a lock. The name is `None` only in the bounds of a range.
-    Grant(GroupId, SessionId, Option<Name>),
+    Grant(SessionId, Option<Name>),
 }
 
 impl Topic {
@@ -47,9 +47,8 @@ impl Topic {
     }
 
     /// The range of the `Grant` topics of one session.
-    pub(super) fn grants_of(group: GroupId, session: SessionId) -> Range<Self> {
-        Self::Grant(group, session, None)
-            ..Self::Grant(group, SessionId::new(session.get().saturating_add(1)), None)
+    pub(super) fn grants_of(session: SessionId) -> Range<Self> {
+        Self::Grant(session, None)..Self::Grant(SessionId::new(session.get().saturating_add(1)), None)
     }
 
     /// Returns true if only one waiting task can consume each new element or step, so that one wake-up
@@ -177,7 +176,7 @@ impl Waits {
     /// The start of the longest current wait for a lock.
     pub(crate) fn oldest_lock_wait(&self) -> Option<Instant> {
         let table = self.0.lock();
-        let waits = table.topics.range(Topic::Grant(GroupId::default(), SessionId::new(0), None)..);
+        let waits = table.topics.range(Topic::Grant(SessionId::new(0), None)..);
         waits.flat_map(|(_, waiters)| waiters.values()).map(|waiter| waiter.lock().since).min()
     }
 }

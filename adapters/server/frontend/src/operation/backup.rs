@@ -40,7 +40,7 @@ pub(crate) async fn freeze_groups(node: &Node) -> Result<Option<Vec<FrozenGroup>
 /// `None` if this node does not lead all groups, or if a term changes during the confirmation.
 async fn confirm_leaderships(node: &Node) -> Result<Option<Vec<Term>>, Unavailable> {
     let Some(before) = node.inspect(led_terms).await? else { return Ok(None) };
-    node.catch_up_all().await?;
+    node.catch_up().await?;
     Ok(node.inspect(led_terms).await?.filter(|after| *after == before))
 }
 

@@ -53,9 +53,7 @@ pub(crate) async fn execute(
         is_taking.store(true, Ordering::Relaxed);
         let value = match &awaited {
             Awaited::Element(taking, call) => take_first(node, taking, call, has_waited).await?,
-            Awaited::Entries(read) => {
-                read.value(node.query(node.placement.group(&read.key), read.query()).await?)
-            }
+            Awaited::Entries(read) => read.value(node.query(read.query()).await?),
         };
 
         if !matches!(value, Value::Null | Value::NullArray) {
@@ -80,9 +78,7 @@ async fn begin_after_last(node: &Node, read: &mut StreamRead) -> Result<(), Unav
         let command = CollectionCommand::Stream(StreamCommand::LastId);
         let last_id_query = Query::Collection { key: key.clone(), command, arguments: Vec::new() };
         // An error for a key that is not a stream is ignored here, because the read that follows reports it.
-        if let OperationReply::Value(Some(last_id)) =
-            node.query(node.placement.group(key), last_id_query).await?
-        {
+        if let OperationReply::Value(Some(last_id)) = node.query(last_id_query).await? {
             *id = last_id;
         }
     }
@@ -102,8 +98,7 @@ async fn take_first(
         // log.
         let key = call.database.key(name);
         let is_absent =
-            node.query(node.placement.group(&key), Query::Exists { keys: vec![key.clone()] }).await?
-                == OperationReply::Integer(0);
+            node.query(Query::Exists { keys: vec![key.clone()] }).await? == OperationReply::Integer(0);
         if is_absent {
             continue;
         }

@@ -1,7 +1,6 @@
 //! Commands for keys.
 
 use crate::node::{Node, Unavailable};
-use quorate::GroupId;
 use quorate_kv::keyspace::{Command, OperationReply, Reply};
 
 /// Executes a command that is within the limits, once no script has reserved its keys.
@@ -11,5 +10,5 @@ pub(crate) async fn commit(node: &Node, command: Command) -> Result<Reply, Unava
     }
 
     node.await_reservations(|visit| command.written_keys(visit)).await;
-    node.command(GroupId::default(), command).await
+    node.command(command).await
 }

@@ -9,8 +9,8 @@ use crate::command;
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
 use futures_util::future::try_join_all;
+use quorate::Index;
 use quorate::lock_service::{Attempt, LockOptions, Name, Query, QueryReply, Reply, SessionId};
-use quorate::{GroupId, Index};
 use quorate_kv::numbering::{Issuer, Numbering};
 use quorate_kv::service::LockCommand;
 
@@ -44,7 +44,7 @@ async fn check_session(
     effect: Effect<'_>,
 ) -> Result<(), Value> {
     let opened_at = Index::new(session.get());
-    let is_usable = match (node.issuer(GroupId::default(), opened_at).await?, effect) {
+    let is_usable = match (node.issuer(opened_at).await?, effect) {
         (Issuer::This, _) => true,
         // `Issuer::Earlier` means that the session was restored from a backup. Its client may still be using
         // the old cluster, so the session can neither be renewed nor acquire further locks here.
@@ -68,7 +68,7 @@ async fn check_session(
 
 /// The number that the client of a session chose; `None` if the session has ended.
 async fn client_of(node: &Node, session: SessionId) -> Result<Option<u64>, Unavailable> {
-    match node.lock_query(GroupId::default(), Query::Session { session }).await? {
+    match node.lock_query(Query::Session { session }).await? {
         QueryReply::Session(lease) => Ok(lease.map(|lease| lease.client)),
         _ => Ok(None),
     }
@@ -76,12 +76,8 @@ async fn client_of(node: &Node, session: SessionId) -> Result<Option<u64>, Unava
 
 /// Returns true if a session holds the lock `name`, according to a linearizable read.
 async fn holds(node: &Node, session: SessionId, name: &Name) -> Result<bool, Unavailable> {
-    let group = node.placement.group(name);
     let name = name.clone();
-    node.read_locks(group, move |table, _| {
-        table.holders(&name).iter().any(|holder| holder.session == session)
-    })
-    .await
+    node.read_locks(move |table, _| table.holders(&name).iter().any(|holder| holder.session == session)).await
 }
 
 /// Executes a client's lock command. Checks that the caller may use the session, and translates session
@@ -111,7 +107,7 @@ pub(crate) async fn execute(node: &Node, caller: Option<&Caller>, mut command: L
         }
     }
 
-    match acquire::execute(node, GroupId::default(), command.clone()).await {
+    match acquire::execute(node, command.clone()).await {
         // The cycle may name locks of other users. It is explained only to a caller with access to all names,
         // for whom `owner` is `None`.
         Ok(Reply::Deadlock) if owner.is_none() => queries::explain_deadlock(node, command).await,
@@ -149,8 +145,8 @@ pub(crate) async fn abandon(
         async move {
             // A log entry cannot release a lock that the same entry has granted. In that case, a second
             // command releases the lock.
-            match acquire::execute(node, GroupId::default(), command.clone()).await? {
-                Reply::Granted { .. } => acquire::execute(node, GroupId::default(), command).await,
+            match acquire::execute(node, command.clone()).await? {
+                Reply::Granted { .. } => acquire::execute(node, command).await,
                 reply => Ok(reply),
             }
         }

@@ -6,9 +6,9 @@ use crate::command::saga::{SagaRequest, reply_value, saga_value, summary_value};
 use crate::node::waits::Topic;
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
+use quorate::Index;
 use quorate::lock_service::{Token, Ttl};
 use quorate::saga::{Command, PAGE_LEN, Query, QueryReply, Reply, SagaStatus, Work};
-use quorate::{GroupId, Index};
 use quorate_kv::keyspace::Blob;
 use quorate_kv::numbering::Issuer;
 use quorate_kv::service::SagaCommand;
@@ -26,17 +26,12 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Executes a request about sagas.
 pub(crate) async fn execute(node: &Node, request: SagaRequest, caller: Option<Arc<Caller>>) -> Value {
     let executed = match request {
-        SagaRequest::Start(saga, command) | SagaRequest::Change(saga, command) => {
-            change(node, node.placement.group(&saga), command).await
-        }
+        SagaRequest::Start(command) | SagaRequest::Change(command) => change(node, command).await,
         SagaRequest::Claim { queue, worker, ttl, wait } => claim(node, &queue, &worker, ttl, wait).await,
-        SagaRequest::Get(saga) => {
-            let group = node.placement.group(&saga);
-            node.saga_query(group, Query::Saga { saga }).await.map(|reply| match reply {
-                QueryReply::Saga(Some((summary, steps))) => saga_value(summary, steps),
-                QueryReply::Saga(None) | QueryReply::Sagas(_) | QueryReply::Ready(_) => Value::Null,
-            })
-        }
+        SagaRequest::Get(saga) => node.saga_query(Query::Saga { saga }).await.map(|reply| match reply {
+            QueryReply::Saga(Some((summary, steps))) => saga_value(summary, steps),
+            QueryReply::Saga(None) | QueryReply::Sagas(_) | QueryReply::Ready(_) => Value::Null,
+        }),
         SagaRequest::List(status, after) => list(node, status, after, caller).await,
     };
     executed.unwrap_or_else(Value::from)
@@ -44,10 +39,10 @@ pub(crate) async fn execute(node: &Node, request: SagaRequest, caller: Option<Ar
 
 /// Executes a saga command. Refuses a claim token that a different cluster has issued, except to answer a
 /// claim that was restored from a backup.
-async fn change(node: &Node, group: GroupId, mut command: Box<SagaCommand>) -> Result<Value, Unavailable> {
+async fn change(node: &Node, mut command: Box<SagaCommand>) -> Result<Value, Unavailable> {
     let issuer = if let Command::Renew { token, .. } | Command::Answer { token, .. } = &mut *command {
         *token = Token::new(node.numbering().to_table(token.get()));
-        node.issuer(group, Index::new(token.get())).await?
+        node.issuer(Index::new(token.get())).await?
     } else {
         Issuer::This
     };
@@ -57,7 +52,7 @@ async fn change(node: &Node, group: GroupId, mut command: Box<SagaCommand>) -> R
     if issuer == Issuer::Other || renews_restored_claim {
         return Ok(wrong_cluster());
     }
-    Ok(match node.saga_command(group, command).await?.await? {
+    Ok(match node.saga_command(command).await?.await? {
         // The token predates the restore and matches no claim here, so its claim may exist only in the old
         // cluster.
         Reply::Stale if issuer == Issuer::Earlier => wrong_cluster(),
@@ -86,12 +81,12 @@ async fn claim(
 
     loop {
         // The query keeps the claims of idle workers out of the log.
-        let query = node.saga_query(GroupId::default(), Query::Ready { queue: queue.clone() });
+        let query = node.saga_query(Query::Ready { queue: queue.clone() });
         let readiness =
             node.timers.timeout(QUERY_TIMEOUT, query).await.unwrap_or(Err(Unavailable::Unconfirmed));
         if let Ok(QueryReply::Ready(true)) = readiness {
             let claim = Command::Claim { worker: worker.clone(), ttl, work: Work::Queue(queue.clone()) };
-            let reply = node.saga_command(GroupId::default(), claim.into()).await?.await?;
+            let reply = node.saga_command(claim.into()).await?.await?;
             if let Reply::Claimed(_) = reply {
                 return Ok(client_reply(node, reply));
             }
@@ -117,9 +112,7 @@ async fn list(
     let is_visible = |saga: &Blob| caller.as_ref().is_some_and(|caller| caller.sees(saga));
 
     let mut sagas = Vec::new();
-    while let QueryReply::Sagas(page) =
-        node.saga_query(GroupId::default(), Query::Sagas { status, after }).await?
-    {
+    while let QueryReply::Sagas(page) = node.saga_query(Query::Sagas { status, after }).await? {
         let is_last_page = page.len() < PAGE_LEN;
         after = page.last().map(|last| last.saga.clone());
         sagas.extend(page.into_iter().filter(|summary| is_visible(&summary.saga)));

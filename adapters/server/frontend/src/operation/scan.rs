@@ -6,7 +6,6 @@ use crate::command::{Scan, ScanKind, refusal_error};
 use crate::glob::{MAX_PATTERN_BYTES, Pattern};
 use crate::node::{Database, Node, Unavailable};
 use crate::resp::Value;
-use quorate::GroupId;
 use quorate_kv::keyspace::limits::REPLY_BYTES;
 use quorate_kv::keyspace::{Blob, Command, OperationReply, Query, Reply, ValueKind, WriteOperation};
 use std::sync::Arc;
@@ -146,7 +145,7 @@ async fn next_keys(
 ) -> Result<(Vec<Blob>, u64), Unavailable> {
     let Ok(part) = u32::try_from(cursor) else { return Ok((Vec::new(), 0)) };
 
-    match node.query(GroupId::default(), Query::Scan { part, count, kind }).await? {
+    match node.query(Query::Scan { part, count, kind }).await? {
         OperationReply::Keys { keys, next } => Ok((keys, next.map_or(0, u64::from))),
         // The keyspace has refused the query, because the keys at one cursor do not fit into a reply.
         _ => Err(Unavailable::Busy),

@@ -6,11 +6,11 @@ use super::{ScriptLimits, ScriptTransaction};
 use crate::acl::Caller;
 use crate::command::procedure::Aborted;
 use crate::command::script::{Code, LuaCall, ScriptCall};
-use crate::node::{Database, Placement, Worker};
+use crate::node::{Database, Worker};
 use crate::resp::Value;
 use quorate::Rng;
-use quorate_kv::keyspace::Blob;
-use std::sync::{Arc, LazyLock};
+use quorate_kv::keyspace::{Blob, KeyspaceCopy};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Runs a script on an empty keyspace, and returns its reply. The script's writes are discarded.
@@ -27,8 +27,6 @@ use std::time::Duration;
 /// ```
 #[must_use]
 pub fn dry_run_script(worker: &mut Worker, body: &[u8], keys: &[&str], limits: ScriptLimits) -> Value {
-    static PLACEMENT: LazyLock<Arc<Placement>> = LazyLock::new(|| Placement::new(1).into());
-
     let code = Code::Lua(LuaCall { body: body.into(), arguments: Vec::new(), is_read_only: false });
     let call = ScriptCall {
         database: Database::default(),
@@ -44,7 +42,7 @@ pub fn dry_run_script(worker: &mut Worker, body: &[u8], keys: &[&str], limits: S
         rng: Rng::new(0).into(),
     };
 
-    let mut keys = ReadSet::new(Vec::new(), Arc::clone(&PLACEMENT));
+    let mut keys = ReadSet::new(KeyspaceCopy::default());
     interpreter::run(worker, &environment, &ScriptTransaction::Script(call), &mut keys)
         .unwrap_or_else(|Aborted(reply)| reply)
 }

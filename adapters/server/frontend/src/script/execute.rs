@@ -7,15 +7,14 @@ use crate::acl::Caller;
 use crate::command::procedure::Aborted;
 use crate::command::script::ScriptCache;
 use crate::command::{AnswerFormat, refusal_error};
-use crate::node::machine::Machine;
 use crate::node::{Attempts, DISKS_FULL, Node, REQUEST_TIMEOUT, Unavailable, Worker};
 use crate::operation::keyspace::commit;
 use crate::resp::Value;
 use crate::sync::{Permit, Semaphore};
 use futures_util::future::try_join_all;
-use quorate::{GroupId, Index, Instant};
-use quorate_kv::keyspace::{Blob, Command, Item, KeyspaceCopy, OperationReply, Query, Reply, Transaction};
-use quorate_kv::service::is_held;
+use quorate::{Index, Instant};
+use quorate_kv::keyspace::{Blob, Command, Item, OperationReply, Query, Reply, Transaction};
+use quorate_kv::service::{Service, is_held};
 use std::sync::Arc;
 
 /// Maximum number of scripts that run at the same time.
@@ -166,7 +165,7 @@ impl Scripts {
     ) -> Result<Attempt, Aborted> {
         let node = &*self.node;
         if needs.lists_keys {
-            node.catch_up_all().await?;
+            node.catch_up().await?;
         }
 
         // If the previous attempt was read-only, this attempt reads all its keys atomically. The result then
@@ -195,7 +194,7 @@ impl Scripts {
         };
         let Run { reply, lists_keys, transaction, permit } =
             node.run_job(run).await.ok_or(Aborted(Value::error(INTERPRETER_FAILED)))?;
-        // The interpreter is released before the commit, which can take long if its group has no quorum.
+        // The interpreter is released before the commit, which can take long without a quorum.
         drop(permit);
         let value = reply?;
 
@@ -217,30 +216,21 @@ impl Scripts {
         Ok(if was_atomic { Attempt::Ended(value) } else { Attempt::Read(value, transaction.watched) })
     }
 
-    /// Copies the keyspaces of this node, and builds a read set that contains `keys`. Items in `latest` take
-    /// precedence over the copies. Also returns the keys whose names are held as locks by lock sessions.
+    /// Copies the keyspace of this node, and builds a read set that contains `keys`. Items in `latest` take
+    /// precedence over the copy. Also returns the keys whose names are held as locks by lock sessions.
     async fn copy(
         &self,
         latest: Vec<(Blob, Option<Item>)>,
         keys: &[Blob],
     ) -> Result<(ReadSet, Vec<Blob>), Aborted> {
-        let mut names: Vec<_> =
-            keys.iter().map(|key| (self.node.placement.group(key), key.clone())).collect();
-        let copy_keyspaces = move |machine: &Machine| {
-            let groups = machine.groups();
-            names.retain(|(group, name)| {
-                groups
-                    .get(*group)
-                    .is_some_and(|group| is_held(&group.application().application().locks, name))
-            });
-            let keyspaces =
-                groups.iter().map(|(_, group)| group.application().application().keyspace.copy(group.time()));
-            (keyspaces.collect(), names.into_iter().map(|(_, name)| name).collect())
+        let mut names = keys.to_vec();
+        let copy_keyspace = move |service: &Service, now| {
+            names.retain(|name| is_held(&service.locks, name));
+            (service.keyspace.copy(now), names)
         };
-        let (keyspaces, locked_names): (Vec<KeyspaceCopy>, Vec<Blob>) =
-            self.node.inspect(copy_keyspaces).await?;
+        let (keyspace, locked_names) = self.node.inspect_service(copy_keyspace).await?;
 
-        let mut read_set = ReadSet::new(keyspaces, Arc::clone(&self.node.placement));
+        let mut read_set = ReadSet::new(keyspace);
         for (key, item) in latest {
             read_set.add(key, item)?;
         }
@@ -269,7 +259,7 @@ async fn commit_writes(node: &Node, value: Value, transaction: Transaction) -> R
     let revisions = transaction.watched.clone();
     // Either all writes commit or none, so that `LMOVE` cannot remove an element for which its target has no
     // space.
-    Ok(match node.command(GroupId::default(), Command::Optimistic(transaction)).await? {
+    Ok(match node.command(Command::Optimistic(transaction)).await? {
         Reply::Transaction(_) => Attempt::Committed(value),
         Reply::Operation(refusal) => Attempt::Ended(AnswerFormat::Plain.value(refusal)),
         // This node has now applied the conflicting write, so the next attempt sees it.
@@ -280,16 +270,17 @@ async fn commit_writes(node: &Node, value: Value, transaction: Transaction) -> R
 /// Returns true if lock sessions still hold locks with all these names, according to a linearizable read. The
 /// script has assumed this when it refused to create keys with those names.
 async fn are_still_locked(node: &Node, names: Vec<Blob>) -> Result<bool, Unavailable> {
-    let check =
-        |name: Blob| node.read_locks(node.placement.group(&name), move |table, _| is_held(table, &name));
-    Ok(!try_join_all(names.into_iter().map(check)).await?.contains(&false))
+    if names.is_empty() {
+        return Ok(true);
+    }
+    node.read_locks(move |table, _| names.iter().all(|name| is_held(table, name))).await
 }
 
 /// Reads the latest state of these keys atomically. Omits the keys whose values do not fit into the reply.
 async fn read_at_once(node: &Node, keys: &[Blob]) -> Result<Vec<(Blob, Option<Item>)>, Unavailable> {
     let item = |key: &Blob| Query::Item { key: key.clone() };
     let replies = if let [key] = keys {
-        vec![node.query(GroupId::default(), item(key)).await?]
+        vec![node.query(item(key)).await?]
     } else {
         let operations = keys.iter().map(|key| item(key).into()).collect();
         match commit(node, Command::Transaction(Transaction { watched: Vec::new(), operations })).await? {
@@ -313,21 +304,14 @@ async fn are_unchanged(node: &Node, revisions: &Revisions) -> Result<bool, Abort
         // An absent key has no revision, so separate checks could miss that it was created and deleted again.
         // All absent keys are therefore checked in one atomic read. The present keys are checked afterwards:
         // if their revisions are unchanged then, they were also unchanged during that read.
-        match node
-            .query(
-                GroupId::default(),
-                Query::Exists { keys: absent.into_iter().map(|(key, _)| key).collect() },
-            )
-            .await?
-        {
+        match node.query(Query::Exists { keys: absent.into_iter().map(|(key, _)| key).collect() }).await? {
             OperationReply::Integer(0) => {}
             OperationReply::Error(refused) => return Err(Aborted(refusal_error(refused))),
             _ => return Ok(false),
         }
     }
 
-    let query =
-        |(key, _): &(Blob, _)| node.query(node.placement.group(key), Query::Revision { key: key.clone() });
+    let query = |(key, _): &(Blob, _)| node.query(Query::Revision { key: key.clone() });
     let latest = try_join_all(present.iter().map(query)).await?;
     Ok(latest.into_iter().zip(&present).all(|(reply, (_, expected))| match reply {
         OperationReply::Revision(Some(revision)) => Some(revision.modified) == *expected,

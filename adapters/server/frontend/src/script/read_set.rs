@@ -2,13 +2,12 @@
 
 use crate::command::procedure::Aborted;
 use crate::command::refusal_error;
-use crate::node::{Database, Placement, Unavailable, group_index};
+use crate::node::{Database, Unavailable};
 use crate::resp::Value;
 use quorate_kv::keyspace::limits::KEYS;
 use quorate_kv::keyspace::{
     Blob, Item, KeyspaceCopy, Operation, OperationError, OperationReply, OptimisticTransaction,
 };
-use std::sync::Arc;
 use std::time::Duration;
 
 /// Maximum total size of the string values that a script reads.
@@ -39,14 +38,12 @@ impl RunTime {
     }
 }
 
-/// An optimistic transaction on copies of the keyspaces, as one node had applied them. If the copies are
-/// stale, that is detected when the transaction ends.
+/// An optimistic transaction on a copy of the keyspace, as one node had applied it. A stale copy is detected
+/// when the transaction ends.
 #[derive(Debug)]
 pub(super) struct ReadSet {
     pub(super) transaction: OptimisticTransaction,
-    /// The copy of each group's keyspace, in the order of the group IDs.
-    keyspaces: Vec<KeyspaceCopy>,
-    placement: Arc<Placement>,
+    keyspace: KeyspaceCopy,
     count: usize,
     bytes: usize,
     /// The patterns for which all matching keys were loaded. The commit does not detect matching keys that
@@ -55,11 +52,10 @@ pub(super) struct ReadSet {
 }
 
 impl ReadSet {
-    pub(super) fn new(keyspaces: Vec<KeyspaceCopy>, placement: Arc<Placement>) -> Self {
+    pub(super) fn new(keyspace: KeyspaceCopy) -> Self {
         Self {
             transaction: OptimisticTransaction::default(),
-            keyspaces,
-            placement,
+            keyspace,
             count: 0,
             bytes: 0,
             patterns: Vec::new(),
@@ -89,11 +85,10 @@ impl ReadSet {
         Ok(())
     }
 
-    /// Adds keys to the read set, with their items from the copied keyspaces.
+    /// Adds keys to the read set, with their items from the copied keyspace.
     pub(super) fn load(&mut self, keys: Vec<Blob>) -> Result<(), Aborted> {
         for key in keys {
-            let keyspace = self.keyspaces.get(group_index(self.placement.group(&key)));
-            let item = keyspace.and_then(|keyspace| keyspace.item(&key));
+            let item = self.keyspace.item(&key);
             self.add(key, item)?;
         }
         Ok(())
@@ -128,7 +123,7 @@ impl ReadSet {
         self.patterns.push((database, pattern.clone()));
 
         let mut keys = Vec::new();
-        for key in self.keyspaces.iter().flat_map(KeyspaceCopy::keys) {
+        for key in self.keyspace.keys() {
             // One key beyond the limit is enough to make `load` fail.
             if keys.len() <= KEYS
                 && let Some(name) = database.name(key)

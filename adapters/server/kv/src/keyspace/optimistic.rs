@@ -15,7 +15,7 @@ use alloc::vec::Vec;
 use quorate::{Command as _, EntryMeta, Index, Timestamp};
 
 /// All keys of a keyspace at one moment.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct KeyspaceCopy {
     pub(super) values: Values,
     pub(super) now: Timestamp,

@@ -3,14 +3,13 @@
 use super::metrics::ClientMetrics;
 use super::observed_node::{NodeCounters, ObservedNode};
 use super::round_trips::RoundTrips;
-use futures_util::future::join_all;
 use prometheus_client::collector::Collector;
 use quorate::NodeId;
 use quorate::cluster::{DiskReport, Problem};
 use quorate_driver::http::{Check, Monitored, READ_TIMEOUT, Traffic, as_seconds};
 use quorate_driver::prometheus::NodeFigures;
 use quorate_driver::{Durations, Handle, Histogram, Service};
-use quorate_frontend::{Frontend, Unavailable, client_addresses, in_doubt};
+use quorate_frontend::{Frontend, Unavailable, client_addresses};
 use quorate_kv::numbering::Numbering;
 use quorate_tokio::tls::Tls;
 use serde::Serialize;
@@ -34,9 +33,6 @@ pub struct Observation {
     problems: Vec<String>,
     /// Number of reported problems in which the data of replicas differ.
     pub(crate) differences: u64,
-    pub(crate) in_doubt: u64,
-    #[serde(serialize_with = "as_seconds")]
-    pub(crate) longest_in_doubt: Duration,
     pub(crate) disk: Option<DiskReport>,
     pub(crate) refuses_data: bool,
     /// Unix time at which the node's certificate expires, in seconds.
@@ -119,11 +115,8 @@ impl<S: Service> Monitored for Monitor<S> {
 impl<S: Service> Monitor<S> {
     /// The groups, and whether a majority confirms a read in each within a second.
     pub(crate) async fn readable_groups(&self) -> Vec<(u64, bool)> {
-        let reads = self.frontend.placement().groups().map(async |group| {
-            let confirmed = timeout(READ_TIMEOUT, self.frontend.confirm_read(group)).await;
-            (group.get(), matches!(confirmed, Ok(Ok(()))))
-        });
-        join_all(reads).await
+        let confirmed = timeout(READ_TIMEOUT, self.frontend.confirm_read(Default::default())).await;
+        vec![(0, matches!(confirmed, Ok(Ok(()))))]
     }
 
     /// The groups and peers of this node and its counters, without contacting other nodes.
@@ -156,7 +149,6 @@ impl<S: Service> Monitor<S> {
         // These reads also measure the round trips to the peers.
         let readable = self.readable_groups().await;
         let mut node = self.observe_node().await?;
-        let in_doubt = self.frontend.inspect(in_doubt).await?;
         let cluster = self.frontend.cluster();
 
         let numbering = cluster.member.map(|(cluster, _)| Numbering::of(cluster)).unwrap_or_default();
@@ -201,8 +193,6 @@ impl<S: Service> Monitor<S> {
                 .collect(),
             problems: cluster.problems.iter().map(ToString::to_string).collect(),
             differences: cluster.problems.iter().filter(differs).count() as u64,
-            in_doubt: in_doubt.len() as u64,
-            longest_in_doubt: in_doubt.iter().map(|(_, age)| *age).max().unwrap_or_default(),
             disk,
             refuses_data: cluster.refuses_data,
             certificate_expires_at,

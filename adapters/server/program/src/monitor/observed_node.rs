@@ -8,7 +8,6 @@ use quorate_driver::http::{MAX_LOCKS, ObservedPeer, ShownLock, as_seconds, obser
 use quorate_driver::{Counters, Durations};
 use quorate_frontend::Machine;
 use quorate_kv::keyspace::{OperationReply, Query, Stats};
-use quorate_kv::lock_sessions::{client_session, is_reserved};
 use serde::Serialize;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -64,7 +63,7 @@ pub fn held_locks(machine: &Machine) -> Vec<ShownLock> {
     let mut locks = Vec::new();
     for (id, group) in machine.groups().iter() {
         let table = &group.application().application().locks;
-        for name in table.names(&[]).filter(|name| !is_reserved(name)) {
+        for name in table.names(&[]) {
             if let Some(holder) = table.holders(name).first() {
                 locks.push((id, group.time(), table, name, holder));
             }
@@ -75,24 +74,21 @@ pub fn held_locks(machine: &Machine) -> Vec<ShownLock> {
     });
 
     let groups = machine.groups().iter().len() as u64;
-    let session_locks =
-        locks.into_iter().take(MAX_LOCKS).map(|(group, now, table, name, holder)| ShownLock {
-            name: String::from_utf8_lossy(name).into_owned(),
-            session: table
-                .client(holder.session)
-                .map(|client| client_session((group, groups), holder.session, client).get()),
-            value: holder
-                .options
-                .iter()
-                .flat_map(|options| &options.value)
-                .map(|value| String::from_utf8_lossy(value))
-                .collect(),
-            token: holder.token.get(),
-            held_for: now.since(holder.since),
-            holders: table.holders(name).len(),
-            waiters: table.waiters(name).len(),
-            key_expires_in: None,
-        });
+    let session_locks = locks.into_iter().take(MAX_LOCKS).map(|(_, now, table, name, holder)| ShownLock {
+        name: String::from_utf8_lossy(name).into_owned(),
+        session: table.client(holder.session).map(|_| holder.session.get()),
+        value: holder
+            .options
+            .iter()
+            .flat_map(|options| &options.value)
+            .map(|value| String::from_utf8_lossy(value))
+            .collect(),
+        token: holder.token.get(),
+        held_for: now.since(holder.since),
+        holders: table.holders(name).len(),
+        waiters: table.waiters(name).len(),
+        key_expires_in: None,
+    });
 
     let keys = machine.groups().iter().flat_map(|(_, group)| {
         let leases = group.application().application().keyspace.leases(MAX_KEYS / groups as usize);
@@ -125,7 +121,7 @@ impl ObservedNode {
                 keys,
                 bytes,
                 lock_sessions: totals.sessions,
-                locks: service.locks.names(&[]).filter(|name| !is_reserved(name)).count() as u64,
+                locks: service.locks.names(&[]).count() as u64,
                 lock_waiters: totals.waiters,
             });
         }

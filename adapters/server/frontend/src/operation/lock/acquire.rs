@@ -9,7 +9,7 @@ use crate::node::{Node, Unavailable};
 use futures_util::FutureExt;
 use quorate::lock_service::{Attempt, LockStatus, Name, Query, QueryReply, Reply, SessionId, Wait};
 use quorate::transaction::{Outcome, Request};
-use quorate::{GroupId, Index, Instant};
+use quorate::{Index, Instant};
 use quorate_kv::service::{self, LockCommand};
 use std::time::Duration;
 
@@ -19,10 +19,10 @@ const REPORT_TIME: Duration = Duration::from_secs(1);
 /// and has no wait queue.
 const KEY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Executes a command of the lock table of a group. For an acquire that may wait, returns [`Reply::Granted`],
+/// Executes a command of the lock table. For an acquire that may wait, returns [`Reply::Granted`],
 /// [`Reply::Held`] if the wait timed out or was cancelled, or the reason for a refusal. If the future is
 /// dropped, the session stays in the wait queue.
-pub(super) async fn execute(node: &Node, group: GroupId, command: LockCommand) -> Result<Reply, Unavailable> {
+pub(super) async fn execute(node: &Node, command: LockCommand) -> Result<Reply, Unavailable> {
     let (session, name, ends_at) = match &command {
         LockCommand::Acquire { session, name, wait }
         | LockCommand::AcquireWith { session, name, wait, .. }
@@ -31,20 +31,16 @@ pub(super) async fn execute(node: &Node, group: GroupId, command: LockCommand) -
             let ends_at = if let Wait::AtMost(time) = wait { Some(node.timers.after(*time)) } else { None };
             (*session, name.clone(), ends_at)
         }
-        _ => return Ok(apply(node, group, command).await?.map_or(Reply::Held, |(reply, _)| reply)),
+        _ => return Ok(apply(node, command).await?.map_or(Reply::Held, |(reply, _)| reply)),
     };
-    Acquire { node, group, session, name, ends_at, command }.run().await
+    Acquire { node, session, name, ends_at, command }.run().await
 }
 
 /// Executes a lock command. Returns the reply of the lock table and the index of the log entry. Returns
 /// `None` if a key with the lock's name blocks the command.
-async fn apply(
-    node: &Node,
-    group: GroupId,
-    command: LockCommand,
-) -> Result<Option<(Reply, Index)>, Unavailable> {
+async fn apply(node: &Node, command: LockCommand) -> Result<Option<(Reply, Index)>, Unavailable> {
     let command = service::Command::Lock(command, node.account);
-    match node.submit(Request::Command { group, command }).await?.await? {
+    match node.submit(Request::Command { group: Default::default(), command }).await?.await? {
         Outcome::Applied { reply: service::Reply::Lock(reply), entry } => Ok(Some((reply, entry.index))),
         _ => Ok(None),
     }
@@ -53,7 +49,6 @@ async fn apply(
 /// An acquire request that may wait for its lock.
 struct Acquire<'n> {
     node: &'n Node,
-    group: GroupId,
     session: SessionId,
     name: Name,
     ends_at: Option<Instant>,
@@ -71,10 +66,9 @@ impl Acquire<'_> {
         // deadline, or after a key with the lock's name has blocked it.
         loop {
             // Subscribe before submitting the command, so that no notification is missed.
-            let events = node
-                .waits
-                .subscribe_at(Topic::Grant(self.group, self.session, Some(self.name.clone())), begun_at);
-            let reply = match apply(node, self.group, self.command.clone()).await? {
+            let events =
+                node.waits.subscribe_at(Topic::Grant(self.session, Some(self.name.clone())), begun_at);
+            let reply = match apply(node, self.command.clone()).await? {
                 Some((Reply::Queued { .. }, requested_at)) => {
                     self.wait_in_queue(&events, requested_at).await?
                 }
@@ -139,7 +133,7 @@ impl Acquire<'_> {
                 {
                     let abandon =
                         LockCommand::Abandon { session: self.session, name: self.name.clone(), attempt };
-                    apply(self.node, self.group, abandon).await?;
+                    apply(self.node, abandon).await?;
                 }
                 return Ok(self.result(requested_at).await?.or(Some(Reply::Held)));
             }
@@ -150,7 +144,7 @@ impl Acquire<'_> {
     /// and `Reply::Held` if the wait has ended without a grant.
     async fn result(&self, requested_at: Index) -> Result<Option<Reply>, Unavailable> {
         let session = self.session;
-        let query = |query| self.node.lock_query(self.group, query);
+        let query = |query| self.node.lock_query(query);
 
         match query(Query::Status { session, name: self.name.clone() }).await? {
             QueryReply::Status(LockStatus::Held(token)) if token.get() > requested_at.get() => {
@@ -186,7 +180,7 @@ impl Acquire<'_> {
 
             let name = self.name.clone();
             if timers.now() >= recheck_at
-                || !self.node.inspect_group(self.group, move |service, _| service.is_key(&name)).await?
+                || !self.node.inspect_service(move |service, _| service.is_key(&name)).await?
             {
                 return Ok(None);
             }

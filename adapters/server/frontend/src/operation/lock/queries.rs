@@ -6,8 +6,8 @@ use crate::command::lock::{ListedLock, LockQuery, Participant, cycle_error, lock
 use crate::node::waits::{RECHECK_INTERVAL, Topic};
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
+use quorate::Timestamp;
 use quorate::lock_service::{Name, Revision, SessionId};
-use quorate::{GroupId, Timestamp};
 use quorate_kv::Account;
 use quorate_kv::numbering::Numbering;
 use quorate_kv::service::{BilledOptions, LockCommand, LockTable};
@@ -77,7 +77,7 @@ async fn list(
         names.map(|name| ListedLock::new(table, now, numbering, name, MAX_SESSIONS)).collect()
     };
 
-    let locks: Vec<_> = node.read_locks(GroupId::default(), read).await?;
+    let locks: Vec<_> = node.read_locks(read).await?;
     Ok(Value::Array(locks.into_iter().map(lock_value).collect()))
 }
 
@@ -99,7 +99,7 @@ async fn observe(
             let revision = table.observe(&observed, seen)?;
             Some((revision, ListedLock::new(table, now, numbering, &observed, MAX_LISTED)))
         };
-        if let Some((revision, lock)) = node.read_locks(GroupId::default(), read).await? {
+        if let Some((revision, lock)) = node.read_locks(read).await? {
             return Ok(observation_value(revision, lock));
         }
 
@@ -130,5 +130,5 @@ pub(crate) async fn explain_deadlock(node: &Node, refused: LockCommand) -> Value
         });
         cycle.collect()
     };
-    node.read_locks(GroupId::default(), read).await.map_or_else(Value::from, cycle_error)
+    node.read_locks(read).await.map_or_else(Value::from, cycle_error)
 }

@@ -6,7 +6,6 @@ use crate::command::lock::{LockSet, reply_value};
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
 use futures_util::future::try_join_all;
-use quorate::GroupId;
 use quorate::lock_service::{Attempt, Grant, Name, Reply, SessionId, Token, Wait};
 use quorate_kv::service::LockCommand;
 use std::collections::BTreeSet;
@@ -48,7 +47,7 @@ async fn acquire_all(
 ) -> Result<Result<Vec<Token>, Reply>, Unavailable> {
     let acquire = |name: &Name, grant, wait| {
         let command = LockCommand::Acquire { session, name: name.clone(), wait };
-        super::acquire::execute(node, GroupId::default(), with_attempt(command, Attempt { id, grant }))
+        super::acquire::execute(node, with_attempt(command, Attempt { id, grant }))
     };
 
     for _ in 0..MAX_ROUNDS {
