@@ -6,9 +6,7 @@ use quorate::{
     ClusterId, DurableMachine, GroupId, Input, Instant, Machine, NodeId, Output, OutputOf, Position,
     RecordKind, Records, RestoreError, Rng, Snapshot, SnapshotResult, StoredState,
 };
-use quorate_frontend::{
-    Connection, End, Frontend, Host, Job, Release, Time, Worker, cluster_settings, group_settings,
-};
+use quorate_frontend::{Connection, End, Frontend, Host, Job, Release, Time, Worker, cluster_settings};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -27,7 +25,6 @@ pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 const READ_BYTES: usize = 16 * 1024;
 
 pub(crate) type Inner = Cluster<quorate_frontend::Machine>;
-type GroupSettings = <quorate_frontend::Machine as DurableMachine>::Settings;
 
 #[derive(Clone)]
 pub(crate) struct Settings {
@@ -47,10 +44,10 @@ impl Settings {
         nodes: &[NodeId],
         frontend: quorate_frontend::Config,
     ) -> Self {
-        let mut config = Config { groups: frontend.groups, ..Config::new(address(id), Start::Wait) };
+        let mut config = Config::new(address(id), Start::Wait);
         config.node.client_address = format!("localhost:{}", 6378 + id.get());
         let addresses = nodes.iter().map(|node| (*node, address(*node))).collect();
-        let identity = Identity::first(cluster, id, &addresses, frontend.groups, quorate_kv::VERSION);
+        let identity = Identity::first(cluster, id, &addresses, 1, quorate_kv::VERSION);
         let cluster = cluster::Settings {
             identity: Some(IdentityFile::Member(identity)),
             ..cluster_settings(config, Release::THIS, quorate_frontend::LOG_BYTES)
@@ -59,16 +56,10 @@ impl Settings {
     }
 }
 
-/// The settings of the groups of a node. A run has few entries, so these logs are short enough for snapshots.
-pub(crate) fn configure_short_logs(example: &GroupSettings, identity: &Identity) -> GroupSettings {
-    let example = &example.groups[0].1;
-    let mut settings = group_settings(identity, example.raft.election_timeout, example.log_bytes);
-    for (_, group) in &mut settings.groups {
-        group.request_timeout = example.request_timeout;
-        group.snapshot_entries = 40;
-        group.raft.trailing_entries = 8;
-    }
-    settings
+/// Makes the log short enough for snapshots, although a run has few entries.
+pub(crate) fn shorten_log(settings: &mut cluster::Settings<quorate_frontend::Machine>) {
+    settings.machine.snapshot_entries = 40;
+    settings.machine.raft.trailing_entries = 8;
 }
 
 /// Moves whenever it is read, so a script has the same time on any machine.
@@ -381,8 +372,8 @@ impl DurableMachine for Server {
         let program = Arc::<Program>::default();
         Self {
             cluster: Inner::unrestored(&settings.cluster, now),
-            // It is replaced before its first use, and the placement of each group takes time.
-            frontend: Frontend::new(program.clone(), quorate_frontend::Config::new(1), &[0; 32]).into(),
+            // It is replaced before its first use.
+            frontend: Frontend::new(program.clone(), quorate_frontend::Config::default(), &[0; 32]).into(),
             peak_buffered_bytes: 0,
             settings: settings.clone(),
             program,

@@ -13,7 +13,7 @@ mod upgrade;
 
 pub use scenarios::Scenario;
 
-use crate::node::configure_short_logs;
+use crate::node::shorten_log;
 use process::Process;
 use quorate::cluster::{self, Fact, NodeState, Rejection, Role, Start};
 use quorate::{ClusterId, NodeId};
@@ -213,8 +213,9 @@ impl World {
         }
 
         let log_bytes = [4 << 10, 64 << 10, 8 << 30][at % 3];
-        let settings = cluster_settings(config, server.release, log_bytes);
-        cluster::Settings { configure: configure_short_logs, ..settings }
+        let mut settings = cluster_settings(config, server.release, log_bytes);
+        shorten_log(&mut settings);
+        settings
     }
 
     /// Fails if a node has a new ID without a reason. The cluster would heal, and so hide the defect.

@@ -114,9 +114,9 @@ pub(crate) struct Stage {
     started: u64,
     /// The phase whose scenarios have begun last.
     phase: Phase,
-    /// The term and the leader of each group, and its commit index, at the last look.
-    leaders: Vec<(u64, Option<NodeId>)>,
-    commits: Vec<u64>,
+    /// The term and its leader, and the highest commit index, at the last look.
+    leadership: (u64, Option<NodeId>),
+    commit: u64,
     /// No other scenario than the one with this name runs.
     only: Option<&'static str>,
     /// The positions of the scenarios that have reached their ends.
@@ -126,8 +126,8 @@ pub(crate) struct Stage {
 impl Stage {
     pub(crate) fn new(kinds: &'static [ScenarioKind], setup: Setup, only: Option<&'static str>) -> Self {
         let shared = Rc::new(RefCell::new(Shared { setup, ..Shared::default() }));
-        let (running, leaders, commits, completed) = Default::default();
-        Self { shared, kinds, running, started: 0, phase: Phase::Any, leaders, commits, only, completed }
+        let (running, leadership, commit, completed) = Default::default();
+        Self { shared, kinds, running, started: 0, phase: Phase::Any, leadership, commit, only, completed }
     }
 
     /// Returns true if a socket or a timer belongs to a scenario.
@@ -239,22 +239,22 @@ impl Stage {
     /// Notes whether all nodes follow the same leaders as before.
     fn observe(&mut self, now: u64, servers: &[(NodeId, &Server)]) {
         let shared = &mut *self.shared.borrow_mut();
-        let (mut is_stable, mut commits) = (shared.cut_off.is_none(), vec![0; 1]);
+        let mut is_stable = shared.cut_off.is_none();
+        let mut commit = 0;
         for (_, server) in servers.iter().filter(|(node, _)| shared.nodes.contains(node)) {
             let Some(machine) = server.cluster.machine() else { continue };
-            let groups: Vec<_> = machine.groups().iter().map(|(_, group)| group.status()).collect();
-            let leaders: Vec<_> = groups.iter().map(|group| (group.term.get(), group.leader)).collect();
-            let is_led = |leader: Option<NodeId>| leader.is_some_and(|leader| shared.nodes.contains(&leader));
-            is_stable &= leaders == self.leaders && leaders.iter().all(|(_, leader)| is_led(*leader));
-            self.leaders = leaders;
+            let status = machine.status();
+            let leadership = (status.term.get(), status.leader);
+            is_stable &= leadership == self.leadership;
+            is_stable &= status.leader.is_some_and(|leader| shared.nodes.contains(&leader));
+            self.leadership = leadership;
             // The nodes have to complete what the faults have left.
             if self.phase == Phase::Any {
-                is_stable &= machine.in_doubt().next().is_none()
-                    && groups.iter().zip(&self.commits).all(|(group, commit)| group.applied.get() >= *commit);
+                is_stable &= status.applied.get() >= self.commit;
             }
-            commits.iter_mut().zip(&groups).for_each(|(all, group)| *all = group.commit.get().max(*all));
+            commit = commit.max(status.commit.get());
         }
-        self.commits = commits;
+        self.commit = commit;
         shared.stable_since = shared.stable_since.filter(|_| is_stable).or(Some(now));
     }
 
@@ -294,6 +294,5 @@ impl Stage {
 /// What can keep a node from counting as healthy.
 fn describe((node, server): &(NodeId, &Server)) -> String {
     let Some(machine) = server.cluster.machine() else { return format!("{node} is no member. ") };
-    let groups = machine.groups().iter().map(|(_, group)| (group.status().leader, group.applied()));
-    format!("{node} has {:?}, and {} in doubt. ", Vec::from_iter(groups), machine.in_doubt().count())
+    format!("{node} follows {:?}, and has applied {}. ", machine.status().leader, machine.applied())
 }

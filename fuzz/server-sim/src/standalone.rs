@@ -4,7 +4,7 @@ use crate::node::{Bytes, Event, Request, Server, Settings, SocketEvent};
 use quorate::cluster::{self, DiskSpace, Fact};
 use quorate::{
     ClusterId, DurableMachine, Input, Instant, Machine, NodeId, Output, Receipt, StoredState, raft,
-    transaction,
+    replicated,
 };
 use quorate_frontend::{Config, End, Frontend};
 use quorate_kv::service::Command;
@@ -92,7 +92,7 @@ impl Standalone {
     /// A server with the default settings.
     #[must_use]
     pub fn start() -> Self {
-        Self::with_config(Config::new(1))
+        Self::with_config(Config::default())
     }
 
     /// A server with other settings.
@@ -122,11 +122,7 @@ impl Standalone {
             hanging: None,
         })));
         node.0.borrow_mut().run();
-        let frontend = node.frontend();
-        frontend
-            .placement()
-            .groups()
-            .for_each(|group| node.block_on(frontend.confirm_read(group)).expect("it elects itself"));
+        node.block_on(node.frontend().confirm_read()).expect("it elects itself");
         node
     }
 
@@ -201,8 +197,7 @@ impl Standalone {
     /// Passes a command to the machine, as another node could.
     pub fn submit(&self, command: Command) {
         let state = &mut *self.0.borrow_mut();
-        let request =
-            cluster::Request::Machine(transaction::Request::Command { group: Default::default(), command });
+        let request = cluster::Request::Machine(replicated::Request::Command(command));
         state.server.cluster.request(state.now, request).expect("the machine accepts it");
         state.set_time(state.now);
     }
@@ -213,7 +208,7 @@ impl Standalone {
     /// The frontend has ended.
     #[must_use]
     pub fn raft_status(&self) -> raft::Status {
-        self.block_on(self.frontend().groups()).expect("the node runs")[0].1
+        self.block_on(self.frontend().raft_status()).ok().flatten().expect("the node runs")
     }
 
     /// Lets the disk hang, or complete its writes.

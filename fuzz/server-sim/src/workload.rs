@@ -9,7 +9,7 @@ mod messages;
 mod replicas;
 
 use crate::history::{self, Entry, Outcome, ROUND_LEN};
-use crate::node::{EPOCH, Event, IDLE_TIMEOUT, Server, Settings, SocketEvent, address, configure_short_logs};
+use crate::node::{EPOCH, Event, IDLE_TIMEOUT, Server, Settings, SocketEvent, address, shorten_log};
 use crate::scenarios::SCENARIOS;
 use crate::stage::{Phase, Setup, Stage};
 use client::{Client, Role};
@@ -160,12 +160,11 @@ impl Workload<Server> for Clients {
             CLUSTER,
             node,
             nodes,
-            Config { script_limits, idle_timeout: Some(IDLE_TIMEOUT), ..Config::new(1) },
+            Config { script_limits, idle_timeout: Some(IDLE_TIMEOUT), ..Config::default() },
         );
-        settings.cluster.machine.groups[0].1.request_timeout = self.setup.request_timeout;
-        settings.cluster.machine.groups[0].1.log_bytes =
-            [4 << 10, 64 << 10, 8 << 30][node.get() as usize % 3];
-        settings.cluster.configure = configure_short_logs;
+        settings.cluster.machine.request_timeout = self.setup.request_timeout;
+        settings.cluster.machine.log_bytes = [4 << 10, 64 << 10, 8 << 30][node.get() as usize % 3];
+        shorten_log(&mut settings.cluster);
         Settings { max_job_micros: self.setup.max_job_micros, ..settings }
     }
 
@@ -293,15 +292,8 @@ impl Workload<Server> for Clients {
     }
 
     fn view(&self, _: NodeId, server: &Server) -> NodeView {
-        let groups = || server.cluster.machine().into_iter().flat_map(|machine| machine.groups().iter());
-        let led = groups()
-            .filter(|(_, group)| group.status().role == raft::Role::Leader)
-            .map(|(id, _)| id.to_string());
-        let label = Some(led.collect::<Vec<_>>().join(", ")).filter(|led| !led.is_empty());
-        let view =
-            NodeView::labelled(label.map_or_else(|| "Follower".to_owned(), |led| format!("Leader of {led}")));
-        groups().fold(view, |view, (id, group)| {
-            view.field(id.to_string(), &format_args!("applied {}", group.applied()))
-        })
+        let Some(machine) = server.cluster.machine() else { return NodeView::labelled("Follower") };
+        let label = if machine.status().role == raft::Role::Leader { "Leader" } else { "Follower" };
+        NodeView::labelled(label).field("applied", &machine.applied())
     }
 }

@@ -30,7 +30,6 @@ use crate::resp::Value;
 use crate::sync::Mutex;
 use access_log::{AccessLog, Refusal};
 use password::Passwords;
-use quorate::transaction;
 use quorate_kv::Account;
 use quorate_kv::keyspace::limits::VALUE_BYTES;
 use quorate_kv::service::{Command, UserRecord};
@@ -132,16 +131,14 @@ impl Users {
     /// Adopts the latest list of users that a restored machine contains, even if that list is not committed.
     /// Returns false if the machine has not loaded its snapshot yet.
     pub(crate) fn on_restored(&self, machine: &Machine) -> bool {
-        let Some(group) = machine.groups().get(Default::default()) else { return true };
-        let unapplied_records = group.unapplied().filter_map(|command| match command {
-            transaction::Command::Application(Command::SetUsers(record)) => Some(record),
+        let unapplied_records = machine.unapplied().filter_map(|command| match command {
+            Command::SetUsers(record) => Some(record),
             _ => None,
         });
         // If two records have the same revision, only the earlier record takes effect. The iterator yields
         // the newest record first, so the earlier record is the last maximum, which `max_by_key` returns.
-        let latest = unapplied_records
-            .chain([&group.application().application().users])
-            .max_by_key(|record| record.revision);
+        let latest =
+            unapplied_records.chain([&machine.application().users]).max_by_key(|record| record.revision);
 
         let mut source = self.source.lock();
         // If a restarted node ignored the list on its disk, it would begin with the default user, who needs
@@ -149,8 +146,8 @@ impl Users {
         //
         // Rule users.restart: A node without a majority requires the passwords that are on its disk.
         source.record = latest.cloned().unwrap_or_default();
-        // A group that has committed entries but has applied none is still waiting for its snapshot.
-        source.is_loading = group.applied().get() == 0 && group.status().commit.get() > 0;
+        // A machine that has committed entries but has applied none is still waiting for its snapshot.
+        source.is_loading = machine.applied().get() == 0 && machine.status().commit.get() > 0;
         self.publish(&source);
         !source.is_loading
     }

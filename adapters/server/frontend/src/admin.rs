@@ -8,16 +8,13 @@ mod tables;
 
 use crate::acl::{ClientList, Users};
 use crate::command::NodeCommand;
-use crate::node::machine::Machine;
 use crate::node::waits::{Topic, WaitEvent};
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
+use quorate::NodeId;
 use quorate::cluster;
-use quorate::raft::{Member, MemberRole, Role, Status};
-use quorate::transaction::InDoubt;
-use quorate::{GroupId, NodeId};
+use quorate::raft::{MemberRole, Status};
 use quorate_kv::keyspace::Stats;
-use std::time::Duration;
 
 /// Redis version in `INFO`, from which clients derive the available commands.
 const REDIS_VERSION: &str = "7.0.0";
@@ -40,7 +37,7 @@ pub(crate) async fn execute(node: &Node, users: &Users, clients: &ClientList, co
         }
         NodeCommand::Info => info(node, clients).await.unwrap_or_else(Value::from),
         NodeCommand::Status => {
-            status(node).await.map_or_else(Value::from, |groups| format_status(&groups, &node.cluster()))
+            status(node).await.map_or_else(Value::from, |log| format_status(log, &node.cluster()))
         }
         NodeCommand::Reports => members::collect_reports(node).await,
         NodeCommand::Cluster(query) => slots::query(node, query).await,
@@ -54,35 +51,29 @@ pub(crate) async fn execute(node: &Node, users: &Users, clients: &ClientList, co
         NodeCommand::Operate(operation) => members::operate(node, operation).await,
         NodeCommand::Upgrade => node.finish_upgrade().await.map_or_else(Value::from, |()| Value::OK),
         NodeCommand::Transfer { to } => {
-            node.transfer_leaderships(to);
+            node.transfer_leadership(to);
             Value::OK
         }
     }
 }
 
 /// The reply to `WAIT`: the number of replicas, besides one master, that are sure to store each acknowledged
-/// write. Such a write is on a majority of its group's voters, so the result is the smallest majority of any
-/// group, minus one.
+/// write. Such a write is on a majority of the voters.
 async fn count_replicas(node: &Node) -> Result<u64, Unavailable> {
-    let count_voters = |members: Vec<Member>| {
-        members.iter().filter(|member| member.role == MemberRole::Voter).count() as u64
-    };
-    let groups = members::applied(node).await?.into_iter();
+    let members = members::applied(node).await?;
+    let voters = members.iter().filter(|member| member.role == MemberRole::Voter).count();
     // A majority of `n` voters is `n / 2 + 1`, which leaves `n / 2` without the master.
-    Ok(groups.map(|(_, members)| count_voters(members) / 2).min().unwrap_or(0))
+    Ok(voters as u64 / 2)
 }
 
 /// The reply to `INFO`, with the fields that Redis clients expect.
 async fn info(node: &Node, clients: &ClientList) -> Result<Value, Unavailable> {
-    let groups = status(node).await?;
     // The sizes are read from local state, so that `INFO` works without a quorum.
     let Stats { keys, bytes } = node.inspect_service(|service, _| service.keyspace.stats()).await?;
     let megabytes = bytes as f64 / f64::from(1 << 20);
 
-    let id = groups.first().map_or(0, |(_, status)| status.id.get());
+    let id = members::own_id(&node.cluster()).get();
     let cluster = members::cluster_name(&node.cluster());
-    let group_count = groups.len();
-    let led_count = groups.iter().filter(|(_, status)| status.role == Role::Leader).count();
     let role = if node.can_serve() { "master" } else { "slave" };
 
     let version = env!("CARGO_PKG_VERSION");
@@ -102,26 +93,24 @@ async fn info(node: &Node, clients: &ClientList) -> Result<Value, Unavailable> {
          # Persistence\r\nloading:0\r\n\r\n\
          # Replication\r\nrole:{role}\r\nconnected_slaves:0\r\n\r\n\
          # Cluster\r\ncluster_enabled:0\r\n\r\n\
-         # Quorate\r\nnode:{id}\r\ncluster:{cluster}\r\n\
-         groups:{group_count}\r\ngroups_led:{led_count}\r\n\r\n\
+         # Quorate\r\nnode:{id}\r\ncluster:{cluster}\r\n\r\n\
          # Keyspace\r\ndb0:keys={keys}\r\n",
     )))
 }
 
 /// The reply to `QUORATE.STATUS`.
-fn format_status(groups: &[(GroupId, Status)], cluster: &cluster::Status) -> Value {
+fn format_status(log: Option<Status>, cluster: &cluster::Status) -> Value {
     let problems = cluster.problems.iter().map(|problem| Value::text(&problem.to_string()));
     Value::map([
         ("id", cluster.member.map_or(Value::Null, |(_, id)| node_value(id))),
         ("cluster", Value::text(&members::cluster_name(cluster))),
-        ("groups", Value::Array(groups.iter().map(format_group).collect())),
+        ("log", log.map_or(Value::Null, format_log)),
         ("problems", Value::Array(problems.collect())),
     ])
 }
 
-fn format_group((id, status): &(GroupId, Status)) -> Value {
+fn format_log(status: Status) -> Value {
     Value::map([
-        ("group", Value::integer(id.get())),
         ("role", Value::text(&status.role.to_string())),
         ("term", Value::integer(status.term.get())),
         ("leader", status.leader.map_or(Value::Null, node_value)),
@@ -134,21 +123,7 @@ fn node_value(node: NodeId) -> Value {
     Value::integer(node.get())
 }
 
-/// Raft status of this node in each group, without contacting other nodes.
-pub(crate) async fn status(node: &Node) -> Result<Vec<(GroupId, Status)>, Unavailable> {
-    node.inspect_or_default(|machine| {
-        machine.groups().iter().map(|(id, group)| (id, group.status())).collect()
-    })
-    .await
-}
-
-/// The transactions that are in doubt on this node: a group has prepared them, and does not know their
-/// outcome. Each comes with the time for which it has been in doubt.
-#[must_use]
-pub fn in_doubt(machine: &Machine) -> Vec<(InDoubt, Duration)> {
-    let age = |prepared: &InDoubt| {
-        let group = machine.groups().get(prepared.group)?;
-        Some(group.time().since(prepared.received_at))
-    };
-    machine.in_doubt().map(|prepared| (prepared, age(&prepared).unwrap_or_default())).collect()
+/// Raft status of this node, without contacting other nodes. `None` while the node has no ID.
+pub(crate) async fn status(node: &Node) -> Result<Option<Status>, Unavailable> {
+    node.inspect_or_default(|machine| Some(machine.status())).await
 }

@@ -5,13 +5,13 @@ use crate::admin::{self, maintenance};
 use crate::connection::{Connection, Server, Servers};
 use crate::node::machine::{Machine, MachineEvent};
 use crate::node::waits::{Topic, WaitEvent};
-use crate::node::{Host, Node, Placement, Release, Unavailable};
+use crate::node::{Host, Node, Release, Unavailable};
 use crate::script::ScriptLimits;
 use crate::sync::{Mutex, Time};
 use futures_util::future::{BoxFuture, FutureExt, join};
 use quorate::cluster::{self, Cluster};
-use quorate::transaction::Ticket;
-use quorate::{GroupId, Instant, NodeId, raft};
+use quorate::replicated::Ticket;
+use quorate::{Instant, NodeId, raft};
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,8 +22,6 @@ use std::time::Duration;
 /// Settings of a [`Frontend`].
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
-    /// Number of groups in the cluster. Until the node has joined, this is the number that it expects.
-    pub groups: u64,
     /// Time after which a silent client is disconnected.
     pub idle_timeout: Option<Duration>,
     /// How long a script may run.
@@ -32,18 +30,16 @@ pub struct Config {
     pub release: Release,
 }
 
-impl Config {
-    /// The defaults of a server.
-    #[must_use]
-    pub const fn new(groups: u64) -> Self {
-        Self { groups, idle_timeout: None, script_limits: ScriptLimits::SERVER, release: Release::THIS }
+impl Default for Config {
+    fn default() -> Self {
+        Self { idle_timeout: None, script_limits: ScriptLimits::SERVER, release: Release::THIS }
     }
 }
 
 /// Statistics of a node since its frontend was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Elections whose winner differs from the previous leader, in all groups.
+    /// Elections whose winner differs from the previous leader.
     pub leader_changes: u64,
     /// Lock sessions that were not renewed in time.
     pub expired_sessions: u64,
@@ -90,13 +86,13 @@ impl Frontend {
     /// numbers are derived from it.
     #[must_use]
     pub fn new(host: Arc<dyn Host>, config: Config, secret: &[u8; 32]) -> Self {
-        let node = Arc::new(Node::new(host, config.groups, secret, config.release));
+        let node = Arc::new(Node::new(host, secret, config.release));
         let server = Server::new(Arc::clone(&node), config.idle_timeout, config.script_limits);
 
         let maintenance_waker = Arc::new(TaskWaker { is_due: AtomicBool::new(true), driver: node.waker() });
         let users = Arc::clone(&server.users);
         let maintenance = async move {
-            join(maintenance::follow_users(&node, &users), maintenance::watch_groups(&node)).await;
+            join(maintenance::follow_users(&node, &users), maintenance::watch_cluster(&node)).await;
         };
 
         Self {
@@ -219,20 +215,19 @@ impl Frontend {
         self.servers.whole.users.set_password(password).await.ok_or(Unavailable::Stopped)
     }
 
-    /// Waits until a majority has confirmed a read of a group.
+    /// Waits until a majority has confirmed a read.
     ///
     /// # Errors
     /// No majority confirmed the read in time.
-    pub async fn confirm_read(&self, _: GroupId) -> Result<(), Unavailable> {
+    pub async fn confirm_read(&self) -> Result<(), Unavailable> {
         self.node().catch_up().await
     }
 
-    /// Raft status of this node in each group, without contacting other nodes. Empty while the node has no
-    /// ID.
+    /// Raft status of this node, without contacting other nodes. `None` while the node has no ID.
     ///
     /// # Errors
     /// The frontend has ended.
-    pub async fn groups(&self) -> Result<Vec<(GroupId, raft::Status)>, Unavailable> {
+    pub async fn raft_status(&self) -> Result<Option<raft::Status>, Unavailable> {
         admin::status(self.node()).await
     }
 
@@ -258,12 +253,6 @@ impl Frontend {
     #[must_use]
     pub fn can_serve(&self) -> bool {
         self.node().can_serve()
-    }
-
-    /// The assignment of keys and locks to groups.
-    #[must_use]
-    pub fn placement(&self) -> &Placement {
-        &self.node().placement
     }
 
     /// Current values for the node's metrics.

@@ -5,15 +5,15 @@
 //! Scripts and password hashes run as [jobs](Job) on the [`Host`]. A [`FrontendService`] runs the frontends
 //! on a node of [`quorate_driver`]. The program `quorate` and the simulator drive the same code.
 //!
-//! Keys and locks are spread over Raft groups ([`Placement`]). A request whose keys are all in one group
-//! becomes one command in that group. A request for several groups becomes a transaction.
+//! Keys, locks and sagas share one replicated log. A write, a `MULTI` transaction or the commit of a script
+//! is one entry of that log, and so is atomic.
 //!
 //! # Limits
 //!
 //! A request has at most 32,768 parts and 2 MiB. A larger one is a protocol error, and the connection is
 //! closed. Limits of keys, values and transactions are in [`quorate_kv::keyspace::limits`]; a request beyond
 //! them gets an error that names the limit. A connection buffers one request and one read, 128 requests in
-//! flight, one reply over 64 KiB, and 8 MiB of messages for a subscriber. Each group has the limits of
+//! flight, one reply over 64 KiB, and 8 MiB of messages for a subscriber. A cluster has the limits of
 //! [`quorate_kv::service`] for sessions, locks, waiters and sagas.
 
 mod acl;
@@ -30,18 +30,14 @@ mod service;
 mod sync;
 
 pub use acl::Certificate;
-pub use admin::in_doubt;
 pub use admin::members::{SeedNodes, addresses as client_addresses};
 pub use command::command_table;
 pub use connection::{Connection, End};
 pub use frontend::{Config, Counters, Frontend};
 pub use node::machine::{
-    Group, GroupState, LOG_BYTES, MAX_MEMBERS, MAX_WINDOW_BYTES, Machine, MachineEvent, cluster_settings,
-    group_settings,
+    DetachedService, LOG_BYTES, MAX_MEMBERS, MAX_WINDOW_BYTES, Machine, MachineEvent, cluster_settings,
 };
-pub use node::{
-    Backup, FrozenGroup, GROUPS, Host, Job, Placement, Release, RequestKind, Unavailable, Worker,
-};
+pub use node::{Backup, FrozenGroup, Host, Job, Release, RequestKind, Unavailable, Worker};
 pub use resp::{Protocol, Value};
 pub use script::{ScriptLimits, dry_run_script};
 pub use service::{FrontendService, Frontends, NodeHandle};

@@ -12,7 +12,6 @@ mod host;
 mod issuer;
 pub(crate) mod machine;
 mod meter;
-mod placement;
 pub(crate) mod pubsub;
 mod requests;
 mod reservations;
@@ -25,8 +24,6 @@ pub(crate) use admission::REQUEST_TIMEOUT;
 pub(crate) use database::Database;
 pub use host::{Backup, FrozenGroup, Host, Job, RequestKind, Worker};
 pub(crate) use meter::Meter;
-pub(crate) use placement::group_index;
-pub use placement::{GROUPS, Placement};
 pub(crate) use reservations::Attempts;
 pub(crate) use tenant::{SHARES, Tenant};
 pub(crate) use unavailable::DISKS_FULL;
@@ -74,7 +71,6 @@ impl Deref for Node {
 /// The part of a node that is the same for all users.
 pub(crate) struct Shared {
     pub(crate) host: Arc<dyn Host>,
-    pub(crate) placement: Arc<Placement>,
     pub(crate) timers: Timers,
     pub(crate) waits: Waits,
     pub(crate) channels: Arc<Channels>,
@@ -109,7 +105,7 @@ impl Wake for Driver {
 }
 
 impl Node {
-    pub(crate) fn new(host: Arc<dyn Host>, groups: u64, secret: &[u8; 32], release: Release) -> Self {
+    pub(crate) fn new(host: Arc<dyn Host>, secret: &[u8; 32], release: Release) -> Self {
         let driver = Arc::new(Driver(Arc::clone(&host)));
         let secret = hmac::Key::new(hmac::HMAC_SHA256, secret);
         // Derives a number from the secret: the last eight bytes of the label's HMAC.
@@ -119,7 +115,6 @@ impl Node {
 
         let shared = Shared {
             host,
-            placement: Arc::new(Placement::new(groups)),
             timers: Timers::new(Arc::clone(&driver).into()),
             waits: Waits::default(),
             channels: Arc::default(),
@@ -137,7 +132,7 @@ impl Node {
             shared: shared.into(),
             tenant: None,
             account: Account::ADMIN,
-            admissions: Admissions::new(groups),
+            admissions: Admissions::new(),
             script_queues: ScriptQueues::new(),
         }
     }
@@ -256,6 +251,6 @@ impl Node {
             }
         }
 
-        Arc::new(Self::new(Arc::new(AtOnce), 1, &[0; 32], Release::THIS))
+        Arc::new(Self::new(Arc::new(AtOnce), &[0; 32], Release::THIS))
     }
 }

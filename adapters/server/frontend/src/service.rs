@@ -4,10 +4,9 @@ use crate::frontend::{Config, Frontend};
 use crate::node::Host;
 use crate::node::machine::Machine;
 use crate::sync::{Mutex, Time};
+use quorate::Instant;
 use quorate::cluster::{self, Cluster, DiskSpace};
-use quorate::{Application, Instant};
 use quorate_driver::{Builder, Conditions, Event, Handle, Limits, Runtime, Service, Setup, StopReason};
-use quorate_kv::keyspace::{OperationReply, Query, Stats};
 use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
@@ -20,10 +19,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 pub type NodeHandle = Handle<FrontendService>;
 
 /// The service of a server's node. It drives the current [`Frontend`], and replaces a frontend that has
-/// ended.
-///
-/// A frontend ends while its node runs in two cases: the node has discarded its data, or the cluster has
-/// another number of groups than the frontend expected.
+/// ended because the node has discarded its data.
 pub struct FrontendService {
     config: Config,
     time_of_day: Box<dyn Fn() -> Duration + Send>,
@@ -66,13 +62,7 @@ impl FrontendService {
     /// Replaces the ended frontend by a new one. The new frontend runs its first step before clients can
     /// reach it, because that step loads the users and their passwords.
     fn replace_frontend(&mut self, time: Time, cluster: &mut Cluster<Machine>) {
-        let mut config = self.config;
-        // A new frontend has the cluster's number of groups, if that is known.
-        if cluster.status().groups > 0 {
-            config.groups = cluster.status().groups;
-        }
-
-        self.frontend = Arc::new(self.frontend.successor(config));
+        self.frontend = Arc::new(self.frontend.successor(self.config));
         self.frontend.before_poll(time, cluster);
         *self.frontends.0.lock() = Arc::clone(&self.frontend);
     }
@@ -118,18 +108,11 @@ impl Service for FrontendService {
         self.frontend.deadline()
     }
 
-    /// Estimates the size of the next snapshots from the keyspaces that this node has applied.
+    /// Estimates the size of the next snapshot from the keyspace that this node has applied.
     fn on_disk_space(&mut self, cluster: &Cluster<Machine>, space: &mut DiskSpace) {
-        let groups = cluster.machine().into_iter().flat_map(|machine| machine.groups().iter());
-        let sizes = Vec::from_iter(groups.map(|(_, group)| {
-            match group.application().application().keyspace.query(group.time(), &Query::Stats) {
-                OperationReply::Stats(Stats { bytes, .. }) => bytes,
-                _ => 0,
-            }
-        }));
-
-        space.state_bytes = sizes.iter().sum();
-        space.largest_state_bytes = sizes.into_iter().max().unwrap_or(0);
+        space.state_bytes =
+            cluster.machine().map_or(0, |machine| machine.application().keyspace.stats().bytes);
+        space.largest_state_bytes = space.state_bytes;
     }
 
     /// Ends the frontend if the node stops for good. If the node only gives up its ID, a cluster event has
@@ -176,12 +159,12 @@ impl Frontends {
         }
     }
 
-    /// Begins a shutdown: transfers the leadership of all groups to other nodes, for six election timeouts at
-    /// most, and then [closes](Frontend::close) the connections. Shut the node down when they have ended.
+    /// Begins a shutdown: transfers the leadership to another node, for six election timeouts at most, and
+    /// then [closes](Frontend::close) the connections. Shut the node down when they have ended.
     pub async fn resign(&self, node: &NodeHandle) {
         // Leadership moves first, so that clients that reconnect to another node do not then have to wait for
         // an election.
-        // Rule frontend.resign: A node hands over its leaderships before it disconnects its clients.
+        // Rule frontend.resign: A node hands over its leadership before it disconnects its clients.
         node.hand_over().await;
         self.current().close();
     }

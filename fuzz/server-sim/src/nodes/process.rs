@@ -38,7 +38,7 @@ impl Process {
     pub(super) async fn start(world: &World, at: usize) -> Result<Rc<Self>, Error> {
         let host = Arc::new(SimulatedHost { at, node: OnceLock::new() });
         let release = world.server(at).release;
-        let config = Config { release, ..Config::new(1) };
+        let config = Config { release, ..Config::default() };
         let secret = std::array::from_fn(|_| world.below(256) as u8);
         let clock = world.tasks.clock();
         let service = FrontendService::new(host.clone(), config, &secret, move || time_of_day(at, clock()));

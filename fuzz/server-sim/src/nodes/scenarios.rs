@@ -131,9 +131,7 @@ impl World {
 
     /// Returns true if the node of a host is the leader.
     async fn leads(&self, at: usize) -> bool {
-        let leads = |machine: &Machine| {
-            machine.groups().iter().any(|(_, group)| group.status().role == raft::Role::Leader)
-        };
+        let leads = |machine: &Machine| machine.status().role == raft::Role::Leader;
         self.process(at).handle().inspect(leads).await.unwrap_or(false)
     }
 }

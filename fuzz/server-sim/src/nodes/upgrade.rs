@@ -3,7 +3,7 @@
 use super::{World, name};
 use quorate::NodeId;
 use quorate::cluster::{NodeStatus, Rejection};
-use quorate::transaction::Request;
+use quorate::replicated::Request;
 use quorate_driver::StartError;
 use quorate_frontend::{Release, Unavailable};
 use quorate_kv::keyspace::{Command, WriteOperation};
@@ -16,12 +16,9 @@ use std::rc::Rc;
 const NEXT: Release = Release {
     version: VERSION + 1,
     version_of: |request| match request {
-        Request::Command {
-            command:
-                service::Command::Keyspace(Command::Write(WriteOperation::Persist { .. }), _)
-                | service::Command::Pipelined(_, Command::Write(WriteOperation::Persist { .. }), _),
-            ..
-        } => VERSION + 1,
+        Request::Command(service::Command::Keyspace(Command::Write(WriteOperation::Persist { .. }), _)) => {
+            VERSION + 1
+        }
         other => (Release::THIS.version_of)(other),
     },
 };

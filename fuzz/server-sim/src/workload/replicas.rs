@@ -2,7 +2,7 @@
 
 use crate::node::Server;
 
-use quorate::{Application, GroupId, Index, NodeId, Timestamp};
+use quorate::{Application, Index, NodeId, Timestamp};
 use quorate_kv::keyspace::{OperationReply, Query};
 use quorate_kv::service::Service;
 use quorate_sim::{Check, ensure};
@@ -14,29 +14,30 @@ const INTERVAL: u64 = 24;
 /// The first snapshot after each such entry, and the last entry at which each replica was compared.
 #[derive(Default)]
 pub(super) struct Replicas {
-    snapshots: BTreeMap<(GroupId, Index), Vec<u8>>,
-    compared: BTreeMap<(NodeId, GroupId), Index>,
+    snapshots: BTreeMap<Index, Vec<u8>>,
+    compared: BTreeMap<NodeId, Index>,
 }
 
 impl Replicas {
     pub(super) fn after_step(&mut self, node: NodeId, server: &Server) -> Check {
-        for (id, group) in server.cluster.machine().into_iter().flat_map(|machine| machine.groups().iter()) {
-            let (index, service) = (group.applied(), group.application().application());
-            if index.get() % INTERVAL != INTERVAL - 1
-                || self.compared.insert((node, id), index) == Some(index)
-            {
-                continue;
-            }
-            let (mut snapshot, place) = (Vec::new(), || format!("{node} in {id} after {index}"));
-            service.write_snapshot(&mut snapshot).expect("a vector is never full");
-            if let Some(first) = self.snapshots.get(&(id, index)) {
-                ensure(*first == snapshot, "replicas agree", place)?;
-            } else {
-                let mut copy = Service::default();
-                let is_whole = copy.load_snapshot(&snapshot).is_ok() && observe(&copy) == observe(service);
-                ensure(is_whole, "a snapshot has the whole state", place)?;
-                self.snapshots.insert((id, index), snapshot);
-            }
+        let Some(machine) = server.cluster.machine() else { return Ok(()) };
+        let index = machine.applied();
+        if index.get() % INTERVAL != INTERVAL - 1 || self.compared.get(&node) == Some(&index) {
+            return Ok(());
+        }
+        self.compared.insert(node, index);
+
+        let service = machine.application();
+        let place = || format!("{node} after {index}");
+        let mut snapshot = Vec::new();
+        service.write_snapshot(&mut snapshot).expect("a vector is never full");
+        if let Some(first) = self.snapshots.get(&index) {
+            ensure(*first == snapshot, "replicas agree", place)?;
+        } else {
+            let mut copy = Service::default();
+            let is_whole = copy.load_snapshot(&snapshot).is_ok() && observe(&copy) == observe(service);
+            ensure(is_whole, "a snapshot has the whole state", place)?;
+            self.snapshots.insert(index, snapshot);
         }
         Ok(())
     }

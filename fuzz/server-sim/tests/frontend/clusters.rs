@@ -7,7 +7,7 @@ use quorate_server_sim::Standalone;
 
 /// A client that holds a lock and a step, with its session, the token of the lock, and that of the step.
 fn begin(cluster: u64) -> (TestClient, [String; 3]) {
-    let server = Standalone::of_cluster(ClusterId::new(cluster), Config::new(1));
+    let server = Standalone::of_cluster(ClusterId::new(cluster), Config::default());
     let mut client = TestClient::connect(&server);
     let session = client.request("LOCK.OPEN 1 60000");
     let token = client.request(&format!("LOCK.ACQUIRE {session} job 0"));

@@ -319,27 +319,12 @@ fn status_members_and_info_describe_the_cluster() {
     client.assert_replies(&[("SET k v", "OK"), ("DBSIZE", "1")]);
     server.advance(Duration::from_secs(1));
     let shown = client.request("QUORATE.STATUS");
-    let groups: Vec<_> = server
-        .block_on(server.frontend().groups())
-        .expect("it runs")
-        .into_iter()
-        .map(|(group, status)| {
-            let applied = status.applied.get();
-            let group = group.get();
-            format!(
-                "[\"group\" {group} \"role\" \"leader\" \"term\" 1 \"leader\" 1 \"commit\" {applied} \
-                 \"applied\" {applied}]"
-            )
-        })
-        .collect();
-    assert_eq!(groups.len(), 1);
-    let status = format!(
-        "[\"id\" 1 \"cluster\" \"0000000000000007\" \"groups\" [{}] \"problems\" []]",
-        groups.join(" ")
-    );
+    let applied = server.raft_status().applied.get();
+    let log = format!(r#"["role" "leader" "term" 1 "leader" 1 "commit" {applied} "applied" {applied}]"#);
+    let status = format!(r#"["id" 1 "cluster" "0000000000000007" "log" {log} "problems" []]"#);
     assert_eq!(shown, status);
     let info = client.request("INFO");
-    assert!(info.contains("groups:1\\r\\ngroups_led:1") && info.contains("db0:keys=1"), "{info}");
+    assert!(info.contains("node:1\\r\\ncluster:0000000000000007") && info.contains("db0:keys=1"), "{info}");
 }
 
 #[test]

@@ -76,7 +76,7 @@ fn client_has_to_finish_a_request_but_may_be_idle() {
     let server = Standalone::start();
     assert_eq!(end_of(&send(&server, b"*1\r\n$4\r\nPI")), Some((End::TimedOut, 30)));
     assert_eq!(end_of(&server.connect()), None);
-    let limited = Standalone::with_config(Config { idle_timeout: Some(60 * SECOND), ..Config::new(1) });
+    let limited = Standalone::with_config(Config { idle_timeout: Some(60 * SECOND), ..Config::default() });
     assert_eq!(end_of(&limited.connect()), Some((End::TimedOut, 60)));
 }
 

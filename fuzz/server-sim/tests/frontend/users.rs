@@ -358,7 +358,7 @@ impl Host for WithoutMachine {
 #[test]
 fn transaction_begins_on_a_node_that_does_not_know_the_users() {
     let (frontend, mut time) =
-        (Frontend::new(Arc::new(WithoutMachine), Config::new(1), &[0; 32]), Time::default());
+        (Frontend::new(Arc::new(WithoutMachine), Config::default(), &[0; 32]), Time::default());
     let (mut connection, mut context) =
         (frontend.connect(time, None, None), Context::from_waker(Waker::noop()));
     assert!(connection.poll(time, &mut context).is_pending());
@@ -374,7 +374,7 @@ fn transaction_begins_on_a_node_that_does_not_know_the_users() {
 #[test]
 fn node_that_does_not_know_the_users_shows_no_clients_or_settings() {
     let (frontend, time) =
-        (Frontend::new(Arc::new(WithoutMachine), Config::new(1), &[0; 32]), Time::default());
+        (Frontend::new(Arc::new(WithoutMachine), Config::default(), &[0; 32]), Time::default());
     for (request, is_served) in
         [("PING", true), ("CLIENT ID", true), ("CLIENT LIST", false), ("CONFIG GET databases", false)]
     {

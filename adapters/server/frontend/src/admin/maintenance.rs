@@ -1,11 +1,10 @@
 //! The background tasks of a node.
 
 use crate::acl::{FOLLOW_INTERVAL, Users};
-use crate::node::machine::Machine;
 use crate::node::{Node, Unavailable};
 use std::time::Duration;
 
-/// Time for which a group may be without a leader before the node logs a warning.
+/// Time for which the cluster may be without a leader before the node logs a warning.
 const ELECTION_TIME: Duration = Duration::from_secs(5);
 
 /// Keeps the list of users up to date, until the node ends.
@@ -17,32 +16,24 @@ pub(crate) async fn follow_users(node: &Node, users: &Users) {
     }
 }
 
-/// Removes overdue keys, and warns of groups that stay without a leader. Runs until the node ends.
-pub(crate) async fn watch_groups(node: &Node) {
-    let mut all_had_leader_at = node.timers.now();
+/// Removes overdue keys, and warns if the cluster stays without a leader. Runs until the node ends.
+pub(crate) async fn watch_cluster(node: &Node) {
+    let mut had_leader_at = node.timers.now();
     let mut has_warned = false;
-    while let Ok(leaderless) = node.inspect_or_default(leaderless_groups).await {
+    while let Ok(is_leaderless) = node.inspect_or_default(|machine| machine.status().leader.is_none()).await {
         let _ = node.expire_overdue().await;
 
-        if leaderless.is_empty() {
-            all_had_leader_at = node.timers.now();
+        if !is_leaderless {
+            had_leader_at = node.timers.now();
             if has_warned {
                 has_warned = false;
-                tracing::info!("all groups have a leader again");
+                tracing::info!("the cluster has a leader again");
             }
-        } else if !has_warned && node.timers.now().since(all_had_leader_at) > ELECTION_TIME {
+        } else if !has_warned && node.timers.now().since(had_leader_at) > ELECTION_TIME {
             has_warned = true;
-            tracing::warn!(
-                code = "Q101", groups = ?leaderless,
-                "no leader: a majority of the voters does not answer"
-            );
+            tracing::warn!(code = "Q101", "no leader: a majority of the voters does not answer");
         }
 
         node.timers.sleep(FOLLOW_INTERVAL).await;
     }
-}
-
-fn leaderless_groups(machine: &Machine) -> Vec<u64> {
-    let leaderless = machine.groups().iter().filter(|(_, group)| group.status().leader.is_none());
-    leaderless.map(|(id, _)| id.get()).collect()
 }

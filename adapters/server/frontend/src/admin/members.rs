@@ -1,11 +1,10 @@
 //! Replies about the nodes of the cluster, from the table that [`quorate::cluster`] keeps.
 
-use crate::node::machine::Group;
 use crate::node::{Node, Unavailable};
 use crate::resp::Value;
 use quorate::cluster::{NodeState, NodeStatus, Operation, Reason, Rejection, Status};
 use quorate::raft::Member;
-use quorate::{ClusterId, GroupId, NodeId};
+use quorate::{ClusterId, NodeId};
 use quorate_driver::admin::{ClusterReport, NodeMembership, client_address, not_member};
 use serde::{Deserialize, Serialize};
 
@@ -14,8 +13,6 @@ use serde::{Deserialize, Serialize};
 pub struct SeedNodes {
     /// ID of the cluster, which the new node expects of its peers.
     pub cluster: ClusterId,
-    /// Number of groups in the cluster.
-    pub groups: u64,
     /// Peer addresses of the members.
     pub peers: Vec<String>,
 }
@@ -57,20 +54,19 @@ pub(crate) fn seed_nodes(status: &Status) -> Value {
         return not_member_error(status);
     }
     let peers = unremoved_nodes(status).map(|node| node.row.node.address.clone()).collect();
-    json(&SeedNodes { cluster, groups: status.groups, peers })
+    json(&SeedNodes { cluster, peers })
 }
 
-/// The members of each group, according to the changes that this node has applied. These changes are
-/// committed, so they survive node failures.
-pub(crate) async fn applied(node: &Node) -> Result<Vec<(GroupId, Vec<Member>)>, Unavailable> {
-    let members = |(id, group): (GroupId, &Group)| (id, group.applied_members().to_vec());
-    node.inspect_or_default(move |machine| machine.groups().iter().map(members).collect()).await
+/// The members, according to the changes that this node has applied. These changes are committed, so they
+/// survive node failures.
+pub(crate) async fn applied(node: &Node) -> Result<Vec<Member>, Unavailable> {
+    node.inspect_or_default(|machine| machine.applied_members().to_vec()).await
 }
 
 /// `QUORATE.NODES`.
 pub(crate) async fn describe(node: &Node) -> Result<Value, Unavailable> {
-    let groups = Vec::from_iter(applied(node).await?.into_iter().map(|(_, members)| members));
-    Ok(NodeMembership::list(&node.cluster(), &groups).map_or_else(cluster_down, |nodes| json(&nodes)))
+    let members = applied(node).await?;
+    Ok(NodeMembership::list(&node.cluster(), &[members]).map_or_else(cluster_down, |nodes| json(&nodes)))
 }
 
 /// `QUORATE.STATUS ALL`.

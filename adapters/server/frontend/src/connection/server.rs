@@ -4,7 +4,7 @@ use super::output::SMALL_BYTES;
 use crate::acl::{ClientList, SessionOwner, Users};
 use crate::admin::members;
 use crate::node::{Backup, Meter, Node, REQUEST_TIMEOUT, SHARES, Unavailable};
-use crate::operation::backup::freeze_groups;
+use crate::operation::backup::freeze;
 use crate::resp::Value;
 use crate::script::{ScriptLimits, Scripts};
 use crate::sync::{Mutex, Permit, Semaphore};
@@ -157,8 +157,7 @@ impl Server {
         &self,
         stream: Option<BackupStream>,
     ) -> Result<(Value, Option<BackupStream>), Value> {
-        let refusal =
-            || Value::error("TRYAGAIN this node does not lead all groups, or is sending another backup");
+        let refusal = || Value::error("TRYAGAIN this node is sending another backup");
         let mut stream = match stream {
             Some(stream) => stream,
             None => self.begin_backup().await?.ok_or_else(refusal)?,
@@ -171,15 +170,13 @@ impl Server {
         }
     }
 
-    /// Copies the state of all groups, and starts to encode it. Returns `None` if another backup is running,
-    /// or if this node does not lead all groups.
+    /// Copies the state, and starts to encode it. Returns `None` if another backup is running.
     async fn begin_backup(&self) -> Result<Option<BackupStream>, Unavailable> {
         let Some(permit) = self.backups.try_acquire(1) else { return Ok(None) };
-        let Some(groups) = freeze_groups(&self.node).await? else { return Ok(None) };
+        let groups = vec![freeze(&self.node).await?];
 
         let cluster = self.node.cluster();
-        let members_by_group = members::applied(&self.node).await?;
-        let member_ids = members_by_group.iter().flat_map(|(_, members)| members).map(|member| member.id);
+        let member_ids = members::applied(&self.node).await?.into_iter().map(|member| member.id);
         let nodes = cluster.nodes.iter().map(|node| node.row.id).chain(member_ids).collect();
 
         let backup = Backup {

@@ -1,13 +1,13 @@
 //! Admission control: limits the requests in flight on a node, and queues the others.
 
-use super::machine::{IN_FLIGHT, MAX_TRANSACTIONS, MIN_WINDOW_BYTES, REQUESTS};
+use super::machine::{IN_FLIGHT, REQUESTS};
 use super::tenant::Unpaid;
-use super::{SHARES, Unavailable, group_index};
+use super::{SHARES, Unavailable};
 use crate::sync::{Permit, Semaphore, Timers};
-use quorate::transaction::{Request, Transactional};
+use quorate::replicated::Request;
 use quorate::{Command as _, Instant, saga};
-use quorate_kv::keyspace::WriteSet;
 use quorate_kv::keyspace::limits::ITEM_BYTES;
+use quorate_kv::keyspace::{self, Transaction};
 use quorate_kv::service::{Command, LockCommand, Service};
 use std::time::Duration;
 
@@ -18,35 +18,24 @@ const SLOW: Duration = Duration::from_secs(1);
 /// Slow requests never reduce a lane to fewer permits than this.
 const MIN_PERMITS: usize = 8;
 
-/// Maximum number of client commands in flight in a group. The limit is chosen so that a request queues in
-/// admission control before the machine would refuse it.
-///
-/// The machine reserves a quarter of `IN_FLIGHT` for the commands of transactions, and refuses client
-/// commands beyond the other three quarters. A further two commands are subtracted for each concurrent
-/// transaction: its current command, and a remaining command of the previous transaction.
-const MAX_COMMANDS: usize = IN_FLIGHT - IN_FLIGHT / 4 - 2 * MAX_TRANSACTIONS;
+/// Maximum number of commands in flight, and of commits of scripts. Together they leave part of the machine's
+/// capacity free, because a command that has timed out stays in the machine without a permit.
+const MAX_COMMANDS: usize = IN_FLIGHT / 8 * 3;
+const MAX_SCRIPTS: usize = MAX_COMMANDS / 2;
 /// The part of [`MAX_COMMANDS`] that is reserved for commands that add no data: see [`has_priority`].
 const MAX_PRIORITY: usize = MAX_COMMANDS / 4;
-/// Maximum number of queries in flight in a group.
+/// Maximum number of queries in flight.
 const MAX_QUERIES: usize = REQUESTS - REQUESTS / 4;
-/// Maximum total size of the client commands in flight in a group; `TRANSACTIONS_BYTES` is the same limit for
-/// the transactions on a node. The two limits add up to three quarters of the smallest log window, which is
-/// what the machine accepts. Large transactions therefore queue before they start. If they all started at
-/// once, none would finish in time.
-const COMMANDS_BYTES: usize = MIN_WINDOW_BYTES as usize / 8 * 3;
-const TRANSACTIONS_BYTES: usize = COMMANDS_BYTES;
+/// Maximum total size of the commands in flight, and separately of the commits of scripts. If many large
+/// requests started at once, none would finish in time.
+const COMMANDS_BYTES: usize = 3 << 20;
 
 /// The admission permits of a node. Each class of requests has a separate pool of permits, called a lane.
 #[derive(Debug)]
 pub(super) struct Admissions {
-    groups: Vec<GroupLanes>,
-    transactions: Lane,
-}
-
-#[derive(Debug)]
-struct GroupLanes {
     commands: Lane,
     priority: Lane,
+    scripts: Lane,
     queries: Lane,
 }
 
@@ -87,26 +76,23 @@ pub(super) struct Admitted {
 }
 
 impl Admissions {
-    pub(super) fn new(groups: u64) -> Self {
-        let lanes = |_| GroupLanes {
+    pub(super) fn new() -> Self {
+        Self {
             commands: Lane::new(MAX_COMMANDS - MAX_PRIORITY, COMMANDS_BYTES / 4 * 3),
             priority: Lane::new(MAX_PRIORITY, COMMANDS_BYTES / 4),
+            scripts: Lane::new(MAX_SCRIPTS, COMMANDS_BYTES),
             queries: Lane::new(MAX_QUERIES, MAX_QUERIES),
-        };
-        Self {
-            groups: (0..groups).map(lanes).collect(),
-            transactions: Lane::new(MAX_TRANSACTIONS, TRANSACTIONS_BYTES),
         }
     }
 
     /// The part of each lane that one tenant may fill.
     pub(super) fn share(&self) -> Self {
-        let share = |lanes: &GroupLanes| GroupLanes {
-            commands: lanes.commands.share(),
-            priority: lanes.priority.share(),
-            queries: lanes.queries.share(),
-        };
-        Self { groups: self.groups.iter().map(share).collect(), transactions: self.transactions.share() }
+        Self {
+            commands: self.commands.share(),
+            priority: self.priority.share(),
+            scripts: self.scripts.share(),
+            queries: self.queries.share(),
+        }
     }
 
     /// Waits for the permits of a request. Fails with [`Unavailable::Busy`] after [`REQUEST_TIMEOUT`].
@@ -137,18 +123,15 @@ impl Admissions {
 
     /// The lane of a request, and its size in bytes.
     fn lane(&self, request: &Request<Service>) -> (&Lane, usize) {
-        match request {
-            Request::Command { group, command } => {
-                let lanes = &self.groups[group_index(*group)];
-                let lane = if has_priority(command) { &lanes.priority } else { &lanes.commands };
-                (lane, command.size_bytes())
+        let Request::Command(command) = request else { return (&self.queries, 0) };
+        let bytes = command.size_bytes();
+
+        match command {
+            Command::Keyspace(keyspace::Command::Optimistic(transaction), _) => {
+                (&self.scripts, bytes + key_overhead_bytes(transaction))
             }
-            Request::Transact { write_sets } => {
-                (&self.transactions, write_sets.iter().map(|(_, part)| weight(part)).sum())
-            }
-            Request::Query { group, .. } | Request::DecideHeuristically { group, .. } => {
-                (&self.groups[group_index(*group)].queries, 0)
-            }
+            command if has_priority(command) => (&self.priority, bytes),
+            _ => (&self.commands, bytes),
         }
     }
 }
@@ -184,12 +167,11 @@ fn has_priority(command: &Command) -> bool {
     }
 }
 
-/// The size of a write set, plus a surcharge for each key. A key costs work when the write set is prepared,
-/// and again when the transaction is decided.
-fn weight(part: &WriteSet) -> usize {
-    let mut weight = part.size_bytes();
-    <Service>::keys(part, &mut |_, _| weight += ITEM_BYTES);
-    weight
+/// A surcharge for the keys of a script. Each key costs a validation or a write, however short it is.
+fn key_overhead_bytes(transaction: &Transaction) -> usize {
+    let mut bytes = 0;
+    transaction.keys(&mut |_, _| bytes += ITEM_BYTES);
+    bytes
 }
 
 #[cfg(test)]
@@ -197,15 +179,11 @@ mod tests {
     use super::*;
     use crate::sync::Time;
     use futures_util::FutureExt;
-    use quorate::GroupId;
-    use quorate_kv::keyspace::{self, WriteOperation};
+    use quorate_kv::keyspace::WriteOperation;
     use std::task::Waker;
 
     fn request(write: WriteOperation) -> Request<Service> {
-        Request::Command {
-            group: GroupId::default(),
-            command: Command::Keyspace(keyspace::Command::Write(write), quorate_kv::Account::ADMIN),
-        }
+        Request::Command(Command::Keyspace(keyspace::Command::Write(write), quorate_kv::Account::ADMIN))
     }
 
     fn add() -> Request<Service> {
@@ -218,7 +196,7 @@ mod tests {
 
     #[test]
     fn flood_of_writes_times_out_and_does_not_block_releases() {
-        let admissions = Admissions::new(1);
+        let admissions = Admissions::new();
         let timers = Timers::new(Waker::noop().clone());
         let add = add();
 
@@ -235,7 +213,7 @@ mod tests {
 
     #[test]
     fn slow_requests_halve_the_permits_and_fast_ones_double_them() {
-        let admissions = Admissions::new(1);
+        let admissions = Admissions::new();
         let timers = Timers::new(Waker::noop().clone());
         let round = |time| {
             let admitted = fill(&admissions, &timers);

@@ -4,7 +4,7 @@
 //! one user.
 
 use quorate::Command as _;
-use quorate::transaction::{Outcome, Request};
+use quorate::replicated::{Outcome, Request};
 use quorate_kv::keyspace::limits::{REPLY_BYTES, TENANT_COLLECTION_BYTES};
 use quorate_kv::keyspace::{
     self, Blob, CollectionCommand, Operation, OperationError, OperationReply, Query, Reply, SetCommand,
@@ -13,10 +13,9 @@ use quorate_kv::keyspace::{
 use quorate_kv::service::{self, Command, QueryReply, Service};
 use std::time::Duration;
 
-/// Nanoseconds for a request about keys, for one about locks or sagas, and for each group of a transaction.
+/// Nanoseconds for a request about keys, and for one about locks or sagas.
 const REQUEST_NANOS: usize = 1_000;
 const TABLE_REQUEST_NANOS: usize = 10_000;
-const PARTICIPANT_NANOS: usize = 10_000;
 /// Nanoseconds for each key that is read, and for each key or argument that is written.
 const READ_NANOS: usize = 300;
 const WRITE_NANOS: usize = 2_000;
@@ -59,10 +58,10 @@ impl Cost {
     pub(super) fn of(request: &Request<Service>) -> Self {
         let mut cost = Self { nanos: REQUEST_NANOS, ..Self::default() };
         match request {
-            Request::Command { command, .. } => {
+            Request::Command(command) => {
                 cost.nanos += command.size_bytes() * LOGGED_BYTE_NANOS;
                 match command {
-                    Command::Keyspace(command, _) | Command::Pipelined(_, command, _) => match command {
+                    Command::Keyspace(command, _) => match command {
                         keyspace::Command::Write(write) => cost.add_write(write),
                         keyspace::Command::Transaction(transaction) => cost.add_transaction(transaction),
                         keyspace::Command::Optimistic(transaction) => {
@@ -73,23 +72,14 @@ impl Cost {
                     _ => cost.nanos += TABLE_REQUEST_NANOS,
                 }
             }
-            Request::Transact { write_sets } => {
-                for (_, part) in write_sets {
-                    cost.nanos += PARTICIPANT_NANOS + part.size_bytes() * LOGGED_BYTE_NANOS;
-                    cost.add_transaction(&part.transaction);
-                    cost.is_script = part.requires_all;
-                }
-                // Each key is locked, prepared and released.
-                cost.nanos += cost.items * 2 * WRITE_NANOS;
-            }
-            Request::Query { query: service::Query::Keyspace(query), .. } => cost.add_query(query),
-            Request::Query { query: service::Query::Batch(queries), .. } => {
+            Request::Query(service::Query::Keyspace(query)) => cost.add_query(query),
+            Request::Query(service::Query::Batch(queries)) => {
                 cost.batch_len = queries.len();
                 for query in queries {
                     cost.add_query(query);
                 }
             }
-            Request::Query { .. } | Request::DecideHeuristically { .. } => cost.nanos += TABLE_REQUEST_NANOS,
+            Request::Query(_) | Request::ChangeMembership(_) => cost.nanos += TABLE_REQUEST_NANOS,
         }
         cost
     }
@@ -141,11 +131,6 @@ impl Cost {
                     count_reply(reply);
                 }
             }
-            Outcome::Committed { results } => {
-                for reply in results.iter().flatten() {
-                    count_reply(reply);
-                }
-            }
             _ => {}
         }
 
@@ -166,7 +151,6 @@ impl Cost {
             Outcome::Applied { reply: service::Reply::Keyspace(Reply::Operation(reply)), .. } => {
                 matches!(reply, OperationReply::Error(_)) && !self.is_script
             }
-            Outcome::Aborted { .. } => !self.is_script,
             Outcome::Queried(QueryReply::Batch(replies, _)) => replies.len() < self.batch_len,
             _ => false,
         }

@@ -6,13 +6,12 @@ use super::{Node, Unavailable};
 use quorate::cluster::{self, Digest, Fact};
 use quorate::lock_service::Notification as LockNotification;
 use quorate::raft::Status;
-use quorate::transaction::{Event, Ticket};
-use quorate::{ClusterId, GroupId, Index, NodeId, replicated};
+use quorate::replicated::{Event, Ticket};
+use quorate::{ClusterId, GroupId, Index, NodeId};
 use quorate_kv::digest::StateDigest;
 use quorate_kv::keyspace;
 use quorate_kv::numbering::Numbering;
 use quorate_kv::service::Notification;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The state of the node and its cluster, according to the events so far.
@@ -20,14 +19,14 @@ use std::sync::Arc;
 pub(crate) struct View {
     pub(crate) status: Arc<cluster::Status>,
     membership: Membership,
-    /// The latest leader of each group.
-    leaders: BTreeMap<GroupId, NodeId>,
+    /// The latest leader.
+    leader: Option<NodeId>,
     pub(crate) leader_changes: u64,
     pub(crate) expired_sessions: u64,
     /// Translates session numbers and tokens between the tables and clients. It is set when this node becomes
     /// a member.
     pub(super) numbering: Numbering,
-    /// Approximately the highest index that any group has applied.
+    /// Approximately the highest index that this node has applied.
     pub(super) last_index: Option<Index>,
 }
 
@@ -59,29 +58,13 @@ impl View {
 impl Node {
     pub(crate) fn on_event(&self, event: MachineEvent) {
         match event {
-            Event::Ended { ticket, outcome } => self.on_outcome(ticket, outcome),
-            Event::Notification { group, notification } => self.on_notification(group, notification),
-            Event::HeuristicMixed { group, tx, is_replayed: true, .. } => {
-                tracing::info!(%tx, %group, "the log has a heuristic mixed outcome from before this start");
-            }
-            Event::HeuristicMixed { group, tx, heuristic_commit, is_replayed: false } => {
-                let (forced, decided) =
-                    if heuristic_commit { ("commit", "abort") } else { ("abort", "commit") };
-                tracing::error!(
-                    code = "Q403", %tx, %group, forced, decided,
-                    "heuristic mixed outcome: a transaction takes effect in part"
-                );
-            }
-            Event::Group(event) => match event.inner {
-                // The entries that a snapshot covers are never applied here, so they produce no
-                // notifications. All waiting tasks therefore have to query the state again.
-                replicated::Event::SnapshotLoaded { .. } => self.waits.notify_everyone(),
-                replicated::Event::Status(status) => self.on_group_status(event.group, status),
-                replicated::Event::RequestCompleted { .. }
-                | replicated::Event::Notification(_)
-                | replicated::Event::SnapshotRefused(_)
-                | replicated::Event::CatchUpAbandoned(_) => {}
-            },
+            Event::RequestCompleted { ticket, outcome } => self.on_outcome(ticket, outcome),
+            Event::Notification(notification) => self.on_notification(notification),
+            // The entries that a snapshot covers are never applied here, so they produce no notifications.
+            // All waiting tasks therefore have to query the state again.
+            Event::SnapshotLoaded { .. } => self.waits.notify_everyone(),
+            Event::Status(status) => self.on_raft_status(status),
+            Event::SnapshotRefused(_) | Event::CatchUpAbandoned(_) => {}
         }
     }
 
@@ -100,12 +83,11 @@ impl Node {
     }
 
     /// Stores a new status of the cluster, and wakes the tasks that wait for it. Ends the frontend if the
-    /// node has lost or changed its ID, or if the cluster has an unexpected number of groups.
+    /// node has lost or changed its ID.
     pub(crate) fn on_status(&self, status: &cluster::Status) {
         let membership = match status.member {
             None => Membership::WithoutId,
-            Some((cluster, id)) if status.groups == self.placement.count() => Membership::Member(cluster, id),
-            Some(_) => Membership::Ended,
+            Some((cluster, id)) => Membership::Member(cluster, id),
         };
 
         let mut view = self.view.lock();
@@ -123,7 +105,7 @@ impl Node {
             view.numbering = status.member.map(|(cluster, _)| Numbering::of(cluster)).unwrap_or_default();
         }
         // A frontend serves under one ID only.
-        let must_end = view.membership != membership || membership == Membership::Ended;
+        let must_end = view.membership != membership;
         drop(view);
 
         if must_end { self.end() } else { self.waits.notify_all(&Topic::Cluster, WaitEvent::Changed) }
@@ -137,7 +119,7 @@ impl Node {
         self.waits.notify_everyone();
     }
 
-    fn on_notification(&self, group: GroupId, notification: Notification) {
+    fn on_notification(&self, notification: Notification) {
         match notification {
             Notification::Lock(notification) => self.on_lock_notification(notification),
             Notification::SagaDropped(saga, uncompensated) => {
@@ -156,7 +138,13 @@ impl Node {
                 self.waits.notify_range(readers, WaitEvent::Changed);
             }
             Notification::Digest(StateDigest { version, index, digest }) => {
-                let digest = Digest { group, index, scheme: version, state: Some(digest), replies: None };
+                let digest = Digest {
+                    group: GroupId::default(),
+                    index,
+                    scheme: version,
+                    state: Some(digest),
+                    replies: None,
+                };
                 self.report(Fact::Digest(digest));
             }
         }
@@ -189,14 +177,14 @@ impl Node {
         }
     }
 
-    /// Logs and counts the changes of a group's leader.
-    fn on_group_status(&self, group: GroupId, status: Status) {
+    /// Logs and counts the changes of the leader.
+    fn on_raft_status(&self, status: Status) {
         let Some(leader) = status.leader else { return };
 
         let mut view = self.view.lock();
-        let previous = view.leaders.insert(group, leader);
+        let previous = view.leader.replace(leader);
         if previous != Some(leader) {
-            tracing::info!(%group, %leader, term = status.term.get(), "elected a leader");
+            tracing::info!(%leader, term = status.term.get(), "elected a leader");
             if previous.is_some() {
                 view.leader_changes += 1;
             }

@@ -7,7 +7,7 @@
 use super::machine::Machine;
 use super::{Node, Unavailable};
 use quorate::raft::Role;
-use quorate::transaction::Request;
+use quorate::replicated::Request;
 use quorate_kv::service::Command;
 use std::time::Duration;
 
@@ -18,16 +18,14 @@ impl Node {
     /// Returns true if a key is overdue. The leader also begins to remove the overdue keys.
     pub(crate) async fn expire_overdue(&self) -> Result<bool, Unavailable> {
         let now_millis = self.timers.unix_millis();
-        let read = |machine: &Machine| {
-            let machine = machine.groups().get(Default::default()).expect("there is one group");
-            (machine.application().application().keyspace.first_time_of_day(), machine.status().role)
-        };
+        let read =
+            |machine: &Machine| (machine.application().keyspace.first_time_of_day(), machine.status().role);
         let (first_deadline, role) = self.inspect(read).await?;
 
         let is_overdue = first_deadline.is_some_and(|deadline| deadline <= now_millis);
         if is_overdue && role == Role::Leader {
             let command = Command::TimeOfDay(now_millis);
-            self.submit_and_forget(Request::Command { group: Default::default(), command });
+            self.submit_and_forget(Request::Command(command));
         }
         Ok(is_overdue)
     }

@@ -37,9 +37,7 @@ impl Node {
 
     /// Returns the index of the last entry that this node has applied, and caches it.
     async fn applied(&self) -> Result<Index, Unavailable> {
-        let applied =
-            move |machine: &Machine| machine.groups().get(Default::default()).map(|group| group.applied());
-        let last = self.inspect(applied).await?.ok_or(Unavailable::Stopped)?;
+        let last = self.inspect(Machine::applied).await?;
 
         let mut view = self.view.lock();
         // Index 0 is not cached. A node that has applied nothing may still load restored data, whose indexes

@@ -15,9 +15,9 @@ pub(crate) use subscriber::{Quota, Subscriber};
 use crate::glob::{MAX_PATTERN_BYTES, Pattern};
 use crate::resp::Value;
 use crate::sync::Mutex;
-use quorate::transaction::Request;
+use quorate::replicated::Request;
 use quorate_kv::keyspace::limits::KEY_BYTES;
-use quorate_kv::keyspace::{self, Blob, Message, Operation, Transaction, WriteOperation};
+use quorate_kv::keyspace::{self, Blob, Message, Operation, WriteOperation};
 use quorate_kv::service::{Command, Service};
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -96,35 +96,22 @@ impl Start {
 
 /// Stamps the messages in a request with the time of day of its submission.
 pub(super) fn stamp(request: &mut Request<Service>, unix: Duration) {
+    let Request::Command(Command::Keyspace(command, _)) = request else { return };
     let stamp_write = |write: &mut WriteOperation| {
         if let WriteOperation::Publish(message) = write {
             message.unix_micros = unix.as_micros() as u64;
         }
     };
-    let stamp_all = |transaction: &mut Transaction| {
-        for operation in &mut transaction.operations {
-            if let Operation::Write(write) = operation {
-                stamp_write(write);
-            }
-        }
-    };
 
-    match request {
-        Request::Command {
-            command: Command::Keyspace(command, _) | Command::Pipelined(_, command, _),
-            ..
-        } => match command {
-            keyspace::Command::Write(write) => stamp_write(write),
-            keyspace::Command::Transaction(transaction) | keyspace::Command::Optimistic(transaction) => {
-                stamp_all(transaction)
-            }
-        },
-        Request::Transact { write_sets } => {
-            for (_, part) in write_sets {
-                stamp_all(&mut part.transaction);
+    match command {
+        keyspace::Command::Write(write) => stamp_write(write),
+        keyspace::Command::Transaction(transaction) | keyspace::Command::Optimistic(transaction) => {
+            for operation in &mut transaction.operations {
+                if let Operation::Write(write) = operation {
+                    stamp_write(write);
+                }
             }
         }
-        Request::Command { .. } | Request::Query { .. } | Request::DecideHeuristically { .. } => {}
     }
 }
 

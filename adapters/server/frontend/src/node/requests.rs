@@ -1,7 +1,6 @@
 //! Requests to the machine of a node, from the tasks that make them to their outcomes.
 //!
-//! Queries are linearizable: a query sees each command and transaction whose reply came before the query was
-//! sent, and no writes of an undecided transaction.
+//! Queries are linearizable: a query sees each command whose reply came before the query was sent.
 
 use super::admission::Admitted;
 use super::machine::Machine;
@@ -9,7 +8,7 @@ use super::{Node, REQUEST_TIMEOUT, Unavailable, pubsub};
 use futures_channel::oneshot;
 use futures_util::future::FutureExt;
 use quorate::cluster::{self, Cluster, Fact, Operation, Reason, Rejection};
-use quorate::transaction::{self, Failure, Outcome, Request, Ticket};
+use quorate::replicated::{self, Failure, Outcome, Request, Ticket};
 use quorate::{Instant, Machine as _, NodeId, Timestamp, lock_service, saga};
 use quorate_kv::keyspace::{Blob, Command, OperationReply, Query, Reply, Transaction};
 use quorate_kv::service::{self, LockTable, SagaCommand, SagaQueryReply, Service};
@@ -110,9 +109,9 @@ impl Node {
             };
             // The first `?` handles a dropped request, and the second a refusal or a timeout.
             match outcome.map_err(|_| Unavailable::Stopped)?? {
-                Outcome::Failed(Failure::TimedOut) => Err(Unavailable::Unconfirmed),
-                Outcome::Failed(Failure::LockTimeout) => Err(Unavailable::Aborted),
-                Outcome::Failed(Failure::CapacityExceeded) => Err(Unavailable::Busy),
+                // The command may have taken effect, or may still do so.
+                Outcome::Failed(Failure::TimedOut | Failure::SessionExpired) => Err(Unavailable::Unconfirmed),
+                Outcome::Failed(Failure::TooLarge) => Err(Unavailable::Busy),
                 outcome => Ok(outcome),
             }
         })
@@ -134,7 +133,7 @@ impl Node {
         command: Command,
     ) -> Result<impl Future<Output = Result<Reply, Unavailable>> + use<>, Unavailable> {
         let command = service::Command::Keyspace(command, self.account);
-        let pending = self.submit(Request::Command { group: Default::default(), command }).await?;
+        let pending = self.submit(Request::Command(command)).await?;
         Ok(pending.map(|outcome| outcome.map(keyspace_reply)))
     }
 
@@ -144,7 +143,7 @@ impl Node {
         command: Box<SagaCommand>,
     ) -> Result<impl Future<Output = Result<saga::Reply<Blob>, Unavailable>> + use<>, Unavailable> {
         let command = service::Command::Saga(command, self.account);
-        let pending = self.submit(Request::Command { group: Default::default(), command }).await?;
+        let pending = self.submit(Request::Command(command)).await?;
         Ok(pending.map(|outcome| match outcome? {
             Outcome::Applied { reply: service::Reply::Saga(reply), .. } => Ok(*reply),
             outcome => unexpected(&outcome),
@@ -153,7 +152,7 @@ impl Node {
 
     /// Executes a command of an administrator. Returns whether it took effect.
     pub(crate) async fn administer(&self, command: service::Command) -> Result<bool, Unavailable> {
-        let outcome = self.submit(Request::Command { group: Default::default(), command }).await?.await?;
+        let outcome = self.submit(Request::Command(command)).await?.await?;
         Ok(matches!(outcome, Outcome::Applied { reply: service::Reply::Changed(true), .. }))
     }
 
@@ -183,7 +182,7 @@ impl Node {
     }
 
     async fn ask(&self, query: service::Query) -> Result<service::QueryReply, Unavailable> {
-        match self.submit(Request::Query { group: Default::default(), query }).await?.await? {
+        match self.submit(Request::Query(query)).await?.await? {
             Outcome::Queried(reply) => Ok(reply),
             outcome => unexpected(&outcome),
         }
@@ -244,13 +243,7 @@ impl Node {
         &self,
         read: impl FnOnce(&Service, Timestamp) -> T + Send + 'static,
     ) -> Result<T, Unavailable> {
-        let read_group = move |machine: &Machine| {
-            machine
-                .groups()
-                .get(Default::default())
-                .map(|group| read(group.application().application(), group.time()))
-        };
-        self.inspect(read_group).await?.ok_or(Unavailable::Stopped)
+        self.inspect(|machine| read(machine.application(), machine.time())).await
     }
 
     /// Calls a function with the machine, which pauses during the call.
@@ -293,8 +286,8 @@ impl Node {
         result.await.unwrap_or(Err(Reason::Rejected(Rejection::Unconfirmed)))
     }
 
-    /// Begins to transfer the leadership of all groups that this node leads to another node.
-    pub(crate) fn transfer_leaderships(&self, to: NodeId) {
+    /// Begins to transfer the leadership to another node, if this node leads.
+    pub(crate) fn transfer_leadership(&self, to: NodeId) {
         self.enqueue(Work::Transfer(to));
     }
 
@@ -428,7 +421,10 @@ fn refused(refusal: <Cluster<Machine> as quorate::Machine>::Refusal) -> Unavaila
         cluster::Refusal::Cluster(_) => Unavailable::NotMember,
         cluster::Refusal::Machine(refusal) => {
             assert!(
-                matches!(refusal.reason, transaction::Reason::Busy | transaction::Reason::SnapshotPending),
+                !matches!(
+                    refusal.reason,
+                    replicated::Reason::TooLarge { .. } | replicated::Reason::Encoding(_)
+                ),
                 "parsing checks all limits: {:?}",
                 refusal.reason
             );

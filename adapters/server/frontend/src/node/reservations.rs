@@ -13,7 +13,7 @@ use super::waits::{Topic, WaitEvent};
 use super::{Node, REQUEST_TIMEOUT, Unavailable};
 use crate::sync::{Mutex, Permit, Semaphore};
 use quorate::Instant;
-use quorate::transaction::Request;
+use quorate::replicated::Request;
 use quorate_kv::keyspace::{Blob, Command, Query, Transaction};
 use quorate_kv::service;
 use std::collections::BTreeMap;
@@ -164,6 +164,6 @@ impl Drop for Attempts<'_> {
         let operations = vec![Query::Exists { keys }.into()];
         let commit = Command::Optimistic(Transaction { watched: Vec::new(), operations });
         let command = service::Command::Keyspace(commit, node.account);
-        node.submit_and_forget(Request::Command { group: Default::default(), command });
+        node.submit_and_forget(Request::Command(command));
     }
 }

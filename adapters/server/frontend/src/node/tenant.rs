@@ -10,7 +10,7 @@ use super::pubsub::Quota;
 use super::{Meter, Node, REQUEST_TIMEOUT, Unavailable};
 use crate::sync::{Permit, Semaphore, Timers};
 use quorate::cluster::NodeState;
-use quorate::transaction::{Outcome, Request};
+use quorate::replicated::{Outcome, Request};
 use quorate_kv::keyspace::{Blob, OperationReply, Query};
 use quorate_kv::service::Service;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ impl Node {
         request: &Request<Service>,
     ) -> Result<Admitted, Unavailable> {
         let cost = Cost::of(request);
-        let is_query = matches!(request, Request::Query { .. });
+        let is_query = matches!(request, Request::Query(_));
         // A query runs only on this node, but every member applies a write.
         let nodes = if is_query { 1 } else { self.member_count() };
 

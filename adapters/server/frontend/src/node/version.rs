@@ -8,7 +8,7 @@
 use super::{Node, REQUEST_TIMEOUT, Unavailable};
 use futures_util::future::{BoxFuture, FutureExt};
 use quorate::cluster::{Operation, Reason, Rejection};
-use quorate::transaction::Request;
+use quorate::replicated::Request;
 use quorate_kv::VERSION;
 use quorate_kv::service::Service;
 
@@ -29,11 +29,8 @@ impl Release {
 
 fn version_of(request: &Request<Service>) -> u8 {
     match request {
-        Request::Command { command, .. } => command.version(),
-        Request::Transact { write_sets } => {
-            write_sets.iter().map(|(_, write_set)| write_set.transaction.version()).max().unwrap_or(1)
-        }
-        Request::Query { .. } | Request::DecideHeuristically { .. } => 1,
+        Request::Command(command) => command.version(),
+        Request::Query(_) | Request::ChangeMembership(_) => 1,
     }
 }
 

@@ -9,7 +9,7 @@
 use futures_util::stream::{self, BoxStream, StreamExt};
 use quorate::codec::{BufferFull, Sink};
 use quorate::{FrozenSnapshot, NodeId, Position};
-use quorate_frontend::{Backup, FrozenGroup, GROUPS};
+use quorate_frontend::{Backup, FrozenGroup};
 use quorate_kv::VERSION;
 use quorate_kv::keyspace::limits::STATE_BYTES;
 use quorate_tokio::backup::{BLOCK_BYTES, BackupKey, BlockReader, LATEST_TIME, open_blocks};
@@ -178,7 +178,7 @@ impl<R: Read> BackupReader<R> {
         }
 
         let header: BackupHeader = serde_json::from_value(header).map_err(not_a_backup)?;
-        if !(1..=GROUPS).contains(&(header.groups.len() as u64)) {
+        if header.groups.len() != 1 {
             return Err(io::Error::new(ErrorKind::InvalidData, "the number of groups is invalid"));
         }
         if header.created > LATEST_TIME {

@@ -3,11 +3,12 @@
 
 use super::backup::{BackupReader, GroupHeader};
 use super::disk::log_options;
-use quorate::cluster::Identity;
-use quorate::multi_raft::{MultiRaft, WithGroup};
+use quorate::cluster::{Config, Configure, Identity, Start};
 use quorate::replicated::WallClock;
 use quorate::{ClusterId, GroupId, Index, NodeId, Position};
-use quorate_frontend::{Group, GroupState, LOG_BYTES, group_settings};
+use quorate_frontend::{
+    DetachedService as GroupState, LOG_BYTES, Machine as Group, Release, cluster_settings,
+};
 use quorate_tokio::backup::{
     FirstNode, Inspection, Layout, Selection, Survivors, first_identity, from_snapshot, wall_clock,
 };
@@ -16,13 +17,12 @@ use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// A placeholder election timeout for groups that are loaded but never run.
-const ANY_TIMEOUT: Duration = Duration::from_secs(1);
-
-const LAYOUT: Layout<MultiRaft<Group>, Group> = Layout {
-    settings: |node| group_settings(node, ANY_TIMEOUT, LOG_BYTES),
-    split: |machine| Vec::from_iter(machine.into_groups()),
-    extract_record: |record| Ok(quorate::multi_raft::decode_record(record)?.1),
+const LAYOUT: Layout<Group, Group> = Layout {
+    settings: |node| {
+        cluster_settings(Config::new("", Start::Wait), Release::THIS, LOG_BYTES).machine.for_node(node)
+    },
+    split: |machine| vec![(GroupId::default(), machine)],
+    extract_record: |record| Ok(record),
 };
 
 /// Describes the directory of a node that has stopped. Changes nothing.
@@ -114,26 +114,23 @@ fn load_next(backup: &mut BackupReader<impl Read>, group: &GroupHeader) -> io::R
 fn load(last: Position, groups: u64, state: Vec<u8>) -> Result<Group, StorageError> {
     // A placeholder identity, which is needed only to derive the settings of a group.
     let identity = Identity::first(ClusterId::new(0), NodeId::new(1), &[].into(), groups, 0);
-    let settings = group_settings(&identity, ANY_TIMEOUT, LOG_BYTES);
-    let (_, settings) = settings.groups.first().ok_or_else(|| StorageError::new("there are no groups"))?;
-    from_snapshot(settings, last, state)
+    from_snapshot(&(LAYOUT.settings)(&identity), last, state)
 }
 
 /// Applies the whole log of a group, and writes the result.
 fn write_group(
-    first_node: &mut FirstNode<MultiRaft<Group>>,
+    first_node: &mut FirstNode<Group>,
     group: GroupId,
     machine: Group,
     clock: WallClock,
 ) -> Result<(), StorageError> {
     let state = GroupState::new(machine, clock, drop).map_err(StorageError::new)?;
-    first_node.write_group(group, &state, None, |inner| WithGroup { group, inner })
+    first_node.write_group(group, &state, None, |record| record)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate::transaction::Command;
     use quorate_kv::keyspace::{self, WriteOperation};
     use quorate_kv::service;
 
@@ -162,7 +159,7 @@ mod tests {
                             keyspace::Command::Write(delete),
                             quorate_kv::Account::ADMIN,
                         );
-                        state.apply(&Command::Application(command));
+                        state.apply(&command);
                         valid += 1;
                     }
                     Err(_) => refused += 1,

@@ -6,7 +6,7 @@ use super::round_trips::RoundTrips;
 use prometheus_client::collector::Collector;
 use quorate::NodeId;
 use quorate::cluster::{DiskReport, Problem};
-use quorate_driver::http::{Check, Monitored, READ_TIMEOUT, Traffic, as_seconds};
+use quorate_driver::http::{Check, Monitored, READ_TIMEOUT, Traffic};
 use quorate_driver::prometheus::NodeFigures;
 use quorate_driver::{Durations, Handle, Histogram, Service};
 use quorate_frontend::{Frontend, Unavailable, client_addresses};
@@ -115,7 +115,7 @@ impl<S: Service> Monitored for Monitor<S> {
 impl<S: Service> Monitor<S> {
     /// The groups, and whether a majority confirms a read in each within a second.
     pub(crate) async fn readable_groups(&self) -> Vec<(u64, bool)> {
-        let confirmed = timeout(READ_TIMEOUT, self.frontend.confirm_read(Default::default())).await;
+        let confirmed = timeout(READ_TIMEOUT, self.frontend.confirm_read()).await;
         vec![(0, matches!(confirmed, Ok(Ok(()))))]
     }
 

@@ -61,8 +61,8 @@ pub(crate) struct ObservedGroup {
 #[must_use]
 pub fn held_locks(machine: &Machine) -> Vec<ShownLock> {
     let mut locks = Vec::new();
-    for (id, group) in machine.groups().iter() {
-        let table = &group.application().application().locks;
+    for (id, group) in [(quorate::GroupId::default(), machine)] {
+        let table = &group.application().locks;
         for name in table.names(&[]) {
             if let Some(holder) = table.holders(name).first() {
                 locks.push((id, group.time(), table, name, holder));
@@ -73,7 +73,6 @@ pub fn held_locks(machine: &Machine) -> Vec<ShownLock> {
         Reverse((table.waiters(name).len(), now.since(holder.since)))
     });
 
-    let groups = machine.groups().iter().len() as u64;
     let session_locks = locks.into_iter().take(MAX_LOCKS).map(|(_, now, table, name, holder)| ShownLock {
         name: String::from_utf8_lossy(name).into_owned(),
         session: table.client(holder.session).map(|_| holder.session.get()),
@@ -90,8 +89,8 @@ pub fn held_locks(machine: &Machine) -> Vec<ShownLock> {
         key_expires_in: None,
     });
 
-    let keys = machine.groups().iter().flat_map(|(_, group)| {
-        let leases = group.application().application().keyspace.leases(MAX_KEYS / groups as usize);
+    let keys = [machine].into_iter().flat_map(|group| {
+        let leases = group.application().keyspace.leases(MAX_KEYS);
         leases.map(|(name, token, deadline)| ShownLock {
             name: String::from_utf8_lossy(name).into_owned(),
             token: token.get(),
@@ -108,9 +107,9 @@ impl ObservedNode {
     /// Reads the status of each group and the replication progress of each peer from the state machine.
     pub(crate) fn of(machine: &Machine) -> Self {
         let mut groups = Vec::new();
-        for (id, group) in machine.groups().iter() {
+        for (id, group) in [(quorate::GroupId::default(), machine)] {
             let status = Replicated::status(group);
-            let service = group.application().application();
+            let service = group.application();
             let totals = service.locks.totals();
             let Stats { keys, bytes } = match service.keyspace.query(group.time(), &Query::Stats) {
                 OperationReply::Stats(stats) => stats,
@@ -126,14 +125,9 @@ impl ObservedNode {
             });
         }
 
-        let mut peers = observe_peers(machine.groups().iter().map(|(_, group)| group));
-        for (id, silent_for) in machine.groups().silent_peers() {
-            if let Some(peer) = peers.iter_mut().find(|peer| peer.node == id.get()) {
-                peer.silent_for = silent_for;
-            }
-        }
+        let peers = observe_peers([machine].into_iter());
 
-        let members = machine.groups().iter().flat_map(|(_, group)| group.members());
+        let members = [machine].into_iter().flat_map(|group| group.members());
         let voters =
             members.filter(|member| member.role == MemberRole::Voter).map(|member| member.id.get()).collect();
         Self { groups, voters, peers, locks: held_locks(machine), ..Self::default() }

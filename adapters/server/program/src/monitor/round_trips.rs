@@ -49,7 +49,7 @@ fn members_and_followers(
 ) -> (BTreeSet<NodeId>, BTreeMap<(GroupId, NodeId), FollowerStatus>) {
     let mut members = BTreeSet::new();
     let mut followers = BTreeMap::new();
-    for (id, group) in machine.groups().iter() {
+    for (id, group) in [(GroupId::default(), machine)] {
         members.extend(group.members().iter().map(|member| member.id));
         followers.extend(group.followers().map(|follower| ((id, follower.id), follower)));
     }

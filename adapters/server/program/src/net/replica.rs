@@ -65,7 +65,7 @@ impl Replica {
         // contains the whole machine.
         Box::pin(async move {
             let ReplicaConfig { cluster, listener, tls, disk, idle_timeout, log_bytes } = config;
-            let config = Config { idle_timeout, ..Config::new(cluster.groups) };
+            let config = Config { idle_timeout, ..Config::default() };
             let program = Arc::new(Program::new());
             let secret = rand::generate(&SystemRandom::new()).expect("the system has random numbers");
             let service = FrontendService::new(program.clone(), config, &secret.expose(), time_of_day);
@@ -109,7 +109,7 @@ impl Replica {
         self.frontends.ready(self.handle()).await.err()
     }
 
-    /// Transfers the leadership of all groups to other nodes, and then closes the connections of clients:
+    /// Transfers the leadership to another node, and then closes the connections of clients:
     /// see [`Frontends::resign`].
     pub async fn resign(&self) {
         self.frontends.resign(self.handle()).await;

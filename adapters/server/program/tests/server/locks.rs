@@ -62,7 +62,15 @@ async fn acquire_returns_nil_after_its_timeout() {
 
 pub(crate) async fn wait_for_leader(nodes: &[(Arc<Replica>, TestServer)]) -> usize {
     for at in (0..nodes.len()).cycle().take(60_000) {
-        if nodes[at].0.frontend().groups().await.is_ok_and(|groups| groups[0].1.role == Role::Leader) {
+        if nodes[at]
+            .0
+            .frontend()
+            .raft_status()
+            .await
+            .ok()
+            .flatten()
+            .is_some_and(|status| status.role == Role::Leader)
+        {
             return at;
         }
         tokio::time::sleep(Duration::from_millis(1)).await;

@@ -72,15 +72,13 @@ pub(crate) async fn cluster(nodes: u64, data: &TempDir) -> Vec<(Arc<Replica>, Te
     running
 }
 
-/// Waits until a node knows the leader of each group, so that no request spends its timeout on the first
-/// elections.
+/// Waits until a node knows the leader, so that no request spends its timeout on the first election.
 async fn wait_for_leaders(replica: &Replica) {
-    let has_leader = |(_, status): &(_, quorate::raft::Status)| status.leader.is_some();
     while replica
         .frontend()
-        .groups()
+        .raft_status()
         .await
-        .is_ok_and(|groups| groups.is_empty() || !groups.iter().all(has_leader))
+        .is_ok_and(|status| status.and_then(|status| status.leader).is_none())
     {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }

@@ -8,7 +8,7 @@ use crate::node::waits::{RECHECK_INTERVAL, Subscription, Topic, WaitEvent};
 use crate::node::{Node, Unavailable};
 use futures_util::FutureExt;
 use quorate::lock_service::{Attempt, LockStatus, Name, Query, QueryReply, Reply, SessionId, Wait};
-use quorate::transaction::{Outcome, Request};
+use quorate::replicated::{Outcome, Request};
 use quorate::{Index, Instant};
 use quorate_kv::service::{self, LockCommand};
 use std::time::Duration;
@@ -40,7 +40,7 @@ pub(super) async fn execute(node: &Node, command: LockCommand) -> Result<Reply, 
 /// `None` if a key with the lock's name blocks the command.
 async fn apply(node: &Node, command: LockCommand) -> Result<Option<(Reply, Index)>, Unavailable> {
     let command = service::Command::Lock(command, node.account);
-    match node.submit(Request::Command { group: Default::default(), command }).await?.await? {
+    match node.submit(Request::Command(command)).await?.await? {
         Outcome::Applied { reply: service::Reply::Lock(reply), entry } => Ok(Some((reply, entry.index))),
         _ => Ok(None),
     }

@@ -179,7 +179,7 @@ mod tests {
     use quorate::cluster::{Config, Identity, Start};
     use quorate::paxos::lock::Lease;
     use quorate::paxos::synod::Ballot;
-    use quorate::{ClusterId, GroupId, NodeId};
+    use quorate::{ClusterId, NodeId};
     use quorate_server::{Replica, ReplicaConfig, Server, create_node, open_disk};
     use std::cell::Cell;
     use std::sync::Arc;
@@ -208,7 +208,7 @@ mod tests {
         );
         let replica = Replica::start(config).await.expect("a new node");
         let (stop, stopped) = watch::channel(false);
-        replica.frontend().confirm_read(GroupId::default()).await.expect("it elects itself");
+        replica.frontend().confirm_read().await.expect("it elects itself");
         Server::new(Arc::new(replica)).spawn(listener, stopped).expect("a socket");
         ((stop, data), Endpoint::parse(&format!("redis://{url}")).expect("a URL"))
     }

@@ -336,9 +336,9 @@ impl Cluster {
             let address = address.unwrap_or_default();
             let stopped = |role| NodeStatus::stopped(node.id, role, &node.last_status, &address);
             let status = match &node.state {
-                NodeState::Running(running) => match running.replica.frontend().groups().await {
-                    Ok(groups) => {
-                        node.last_status = groups;
+                NodeState::Running(running) => match running.replica.frontend().raft_status().await {
+                    Ok(status) => {
+                        node.last_status = Vec::from_iter(status.map(|status| (Default::default(), status)));
                         NodeStatus::of(node.id, &node.last_status, &address)
                     }
                     Err(_) => NodeStatus::unreachable(node.id.get(), Some(address)),

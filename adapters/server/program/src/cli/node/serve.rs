@@ -272,7 +272,7 @@ impl Process {
         let (stop, stopped) = watch::channel(false);
         let server = server.spawn(clone_listener(&self.clients)?, stopped)?;
 
-        if frontend.groups().await.is_ok_and(|groups| groups.is_empty()) {
+        if frontend.raft_status().await.is_ok_and(|status| status.is_none()) {
             println!("quorate: node ready, listening on {listen}; waiting for an ID from its cluster");
         }
         let announce = async {
