@@ -300,6 +300,10 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     type QueryReply = QueryReply;
     type Notification = Notification;
 
+    fn version_of(command: &Command) -> u8 {
+        command.version()
+    }
+
     fn tick(&mut self, now: EntryMeta) {
         self.keyspace.tick(now);
         self.tick_locks(now);

@@ -18,7 +18,7 @@ use quorate_kv::service::Service;
 pub struct Release {
     /// The latest version that the release can read.
     pub version: u8,
-    /// Returns the lowest version that supports all commands of a request.
+    /// Returns the lowest version that supports a request.
     pub version_of: fn(&Request<Service>) -> u8,
 }
 
