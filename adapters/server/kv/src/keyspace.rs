@@ -46,7 +46,6 @@ mod participant;
 mod prepared;
 mod shares;
 mod snapshot;
-mod split;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -65,7 +64,6 @@ pub use command::{
 pub use limits::OperationError;
 pub use optimistic::{KeyspaceCopy, OptimisticTransaction};
 pub use participant::{AbortReason, WriteSet};
-pub use split::{ReplyMerge, Split};
 pub use value::{Value, ValueKind};
 
 use crate::account::Account;

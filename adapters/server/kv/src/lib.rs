@@ -6,7 +6,6 @@
 //!   server replicates.
 //! - [`account`]: the shares of tenants in these tables.
 //! - [`digest`]: digests of the state, by which replicas are compared.
-//! - [`lock_sessions`]: sessions that hold locks in several groups.
 //! - [`numbering`]: the numbers that clients get for sessions and claims, which differ between clusters.
 //!
 //! The limits of the Redis frontend, such as the size of a value, are in [`keyspace::limits`].
@@ -24,7 +23,6 @@ extern crate std;
 pub mod account;
 pub mod digest;
 pub mod keyspace;
-pub mod lock_sessions;
 pub mod numbering;
 pub mod service;
 mod version;

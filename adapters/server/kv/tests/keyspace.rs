@@ -1,7 +1,7 @@
 //! Allocations of the most frequent commands.
 
-use quorate::{Application, EntryMeta, GroupId, Index, Timestamp};
-use quorate_kv::keyspace::{Command, Condition, Expiry, Keyspace, Query, Split, WriteOperation};
+use quorate::{Application, EntryMeta, Index, Timestamp};
+use quorate_kv::keyspace::{Command, Condition, Expiry, Keyspace, Query, WriteOperation};
 
 const ROUNDS: u64 = 100;
 
@@ -20,10 +20,6 @@ fn get(key: &str) -> Query {
     Query::Get { key: key.into() }
 }
 
-fn group_of(key: &[u8]) -> GroupId {
-    GroupId::new(key.len() as u64)
-}
-
 #[test]
 fn overwrite_and_get_do_not_allocate() {
     let mut keyspace: Keyspace = Keyspace::default();
@@ -38,20 +34,4 @@ fn overwrite_and_get_do_not_allocate() {
     };
     run(1..2);
     assert_eq!(allocation_counter::measure(|| run(2..ROUNDS)).count_total, 0);
-}
-
-#[test]
-fn single_group_split_does_not_allocate() {
-    let keys = ["a", "b", "c"].map(Into::into).to_vec();
-    let commands = [set("key"), Command::Write(WriteOperation::Delete { keys: keys.clone() })];
-    let queries = [get("key"), Query::GetAll { keys }];
-    let allocated = allocation_counter::measure(|| {
-        for command in commands {
-            assert!(matches!(command.split(group_of), Ok(Split::SingleGroup(..))));
-        }
-        for query in queries {
-            assert!(matches!(query.split(group_of), Split::SingleGroup(..)));
-        }
-    });
-    assert_eq!(allocated.count_total, 0);
 }

@@ -2,14 +2,13 @@ mod bounds;
 mod collections;
 mod model;
 mod participant;
-mod split;
 mod streams;
 
 use self::model::Model;
 use super::limits::{COMMAND_BYTES, ITEM_BYTES, KEY_BYTES, KEYS, OPERATIONS, VALUE_BYTES};
 use super::*;
 use quorate::transaction::Transactional;
-use quorate::{Command as _, GroupId, Index, NodeId, TxId, codec};
+use quorate::{Command as _, Index, NodeId, TxId, codec};
 use quorate_support::quickcheck;
 use std::vec;
 use std::vec::Vec;
@@ -250,7 +249,6 @@ fn element_moves_in_one_step_or_stays() {
     }
     assert_eq!(transaction.execute(WriteOperation::Move(list_move("b", "a")).into()), Ok(moved("1")));
     let command = Command::Transaction(transaction.into_transaction());
-    assert!(matches!(command.clone().split(|key| GroupId::new(key[0].into())), Ok(Split::MultiGroup(..))));
     keyspace.apply(at(8, 0), &command);
     assert_eq!((elements(&keyspace, "a"), elements(&keyspace, "b")), (values(&["2", "1"]), values(&[])));
 }

@@ -1,7 +1,5 @@
 //! Tests of a keyspace as a participant in transactions across groups.
 
-mod properties;
-
 use super::*;
 
 const fn tx(number: u64) -> TxId {
