@@ -1,14 +1,13 @@
 mod bounds;
 mod collections;
 mod model;
-mod participant;
 mod streams;
+mod transactions;
 
 use self::model::Model;
 use super::limits::{COMMAND_BYTES, ITEM_BYTES, KEY_BYTES, KEYS, OPERATIONS, VALUE_BYTES};
 use super::*;
-use quorate::transaction::Transactional;
-use quorate::{Command as _, Index, NodeId, TxId, codec};
+use quorate::{Command as _, Index, codec};
 use quorate_support::quickcheck;
 use std::vec;
 use std::vec::Vec;
@@ -248,7 +247,7 @@ fn element_moves_in_one_step_or_stays() {
         transaction.load(key.into(), item);
     }
     assert_eq!(transaction.execute(WriteOperation::Move(list_move("b", "a")).into()), Ok(moved("1")));
-    let command = Command::Transaction(transaction.into_transaction());
+    let command = Command::Optimistic(transaction.into_transaction());
     keyspace.apply(at(8, 0), &command);
     assert_eq!((elements(&keyspace, "a"), elements(&keyspace, "b")), (values(&["2", "1"]), values(&[])));
 }
@@ -348,7 +347,7 @@ quickcheck! {
             // A write that fails, or whose condition does not hold, changes nothing, so it is not repeated.
             if let Operation::Write(write) = &step
                 && !matches!(reply, OperationReply::Error(_))
-                && super::participant::is_condition_met(write, &reply)
+                && is_condition_met(write, &reply)
             {
                 // The commit does not return previous values again.
                 replies.push(if let WriteOperation::Set { .. } = write {
@@ -359,7 +358,7 @@ quickcheck! {
             }
         }
 
-        let command = Command::Transaction(transaction.into_transaction());
+        let command = Command::Optimistic(transaction.into_transaction());
         keyspace.apply(now, &command) == Reply::Transaction(replies)
     }
 }

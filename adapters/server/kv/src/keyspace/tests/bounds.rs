@@ -137,10 +137,8 @@ fn optimistic_transaction_removes_more_than_a_reply_can_hold() {
         assert_eq!(popped, Ok(OperationReply::Value(Some(large.clone()))));
     }
 
-    let write_set = WriteSet::new(transaction.into_transaction(), true);
-    let tx = TxId { coordinator: NodeId::new(1), number: 1 };
-    assert!(keyspace.prepare(at(5, 0), tx, &write_set).is_ok());
-    keyspace.apply_decision(at(5, 0), tx, &write_set, true);
+    let commit = Command::Optimistic(transaction.into_transaction());
+    assert!(matches!(keyspace.apply(at(5, 0), &commit), Reply::Transaction(_)));
     let length = |key: &str| item(&keyspace, key).map(|item| item.value.len());
     assert_eq!(keys.map(length), [Some(8), Some(8), Some(8), None]);
 }

@@ -31,22 +31,11 @@ impl ModelEntry {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Model {
     entries: Vec<ModelEntry>,
-    /// Keys that do not expire while prepared transactions lock them.
-    pub(super) locked_keys: Vec<Blob>,
 }
 
 impl Model {
     pub(super) fn tick(&mut self, now: EntryMeta) {
-        let Self { entries, locked_keys } = self;
-        entries.retain(|row| {
-            locked_keys.contains(&row.key)
-                || row.deadline.is_none_or(|deadline| deadline > now.time.as_micros())
-        });
-    }
-
-    /// Returns whether the deadline of the key has passed.
-    pub(super) fn is_past_deadline(&self, now: EntryMeta, key: &Blob) -> bool {
-        self.entry(key).and_then(|row| row.deadline).is_some_and(|deadline| deadline <= now.time.as_micros())
+        self.entries.retain(|row| row.deadline.is_none_or(|deadline| deadline > now.time.as_micros()));
     }
 
     pub(super) fn apply(&mut self, now: EntryMeta, command: &Command) -> Reply {
@@ -148,11 +137,7 @@ impl Model {
     }
 
     pub(super) fn deadline(&self) -> Option<u64> {
-        self.entries
-            .iter()
-            .filter(|row| !self.locked_keys.contains(&row.key))
-            .filter_map(|row| row.deadline)
-            .min()
+        self.entries.iter().filter_map(|row| row.deadline).min()
     }
 
     fn entry(&self, key: &Blob) -> Option<&ModelEntry> {
@@ -578,15 +563,10 @@ impl Arbitrary for Transaction {
 
 impl Arbitrary for Command {
     fn arbitrary(g: &mut Gen) -> Self {
-        match u8::arbitrary(g) % 4 {
+        match u8::arbitrary(g) % 5 {
             0 => Self::Transaction(Transaction::arbitrary(g)),
+            1 => Self::Optimistic(Transaction::arbitrary(g)),
             _ => Self::Write(WriteOperation::arbitrary(g)),
         }
-    }
-}
-
-impl Arbitrary for WriteSet {
-    fn arbitrary(g: &mut Gen) -> Self {
-        Self::new(Transaction::arbitrary(g), bool::arbitrary(g))
     }
 }
