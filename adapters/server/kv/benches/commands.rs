@@ -10,20 +10,16 @@ mod cluster;
 
 use cluster::{Cluster, NODES};
 use quorate::raft::Config;
-use quorate::replicated::Settings;
+use quorate::replicated::{Request, Settings};
 use quorate::space::Heap;
-use quorate::transaction::{self, Request, TransactionManager};
-use quorate::{GroupId, Input, Machine};
+use quorate::{Input, Machine, Replicated};
 use quorate_kv::keyspace::{Command, WriteOperation};
 use quorate_kv::service::{self, Service};
 use quorate_support::callgrind;
 
-type Node = TransactionManager<Service, Heap<8, 65_536>, 64, 1024>;
+type Node = Replicated<Service, Heap<8, 65_536>, 64, 1024>;
 
 const BATCH_SIZES: [u64; 3] = [1, 64, 512];
-const GROUPS: u64 = 4;
-/// Led by the first node.
-const GROUP: GroupId = GroupId::new(0);
 
 impl Cluster<Node> {
     fn new() -> Self {
@@ -33,13 +29,11 @@ impl Cluster<Node> {
             if id != NODES[0] {
                 config.election_timeout *= 2;
             }
-            transaction::spread_leaders(GROUPS, &NODES, &Settings::with_raft(config))
+            Settings::with_raft(config)
         });
-        for _ in 0..GROUPS {
-            cluster.now = cluster.nodes[0].deadline().expect("an election is due");
-            cluster.nodes[0].handle(cluster.now, Input::Wake);
-            cluster.run(0);
-        }
+        cluster.now = cluster.nodes[0].deadline().expect("an election is due");
+        cluster.nodes[0].handle(cluster.now, Input::Wake);
+        cluster.run(0);
         cluster
     }
 
@@ -58,7 +52,7 @@ impl Cluster<Node> {
                 };
                 let command =
                     service::Command::Keyspace(Command::Write(operation), quorate_kv::Account::ADMIN);
-                let accepted = self.nodes[0].request(self.now, Request::Command { group: GROUP, command });
+                let accepted = self.nodes[0].request(self.now, Request::Command(command));
                 assert!(accepted.is_ok(), "the machine has capacity");
             }
             self.run(0);
@@ -75,7 +69,7 @@ fn main() {
         let number = |text: &str| text.parse().expect("a number");
         return Cluster::new().execute(number(batch_size), number(count));
     }
-    println!("{} nodes, {GROUPS} groups, 256-byte values; per command:", NODES.len());
+    println!("{} nodes, 256-byte values; per command:", NODES.len());
     println!(" batch  instructions  messages  allocations");
     for batch_size in BATCH_SIZES {
         let count = 4096;

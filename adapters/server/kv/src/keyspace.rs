@@ -74,7 +74,6 @@ use executor::Executor;
 use limits::{
     BATCH_REPLY_BYTES, BATCH_SEARCHED_BYTES, REPLY_BYTES, REPLY_VALUE_BYTES, SEARCHED_BYTES, STATE_BYTES,
 };
-use participant::is_condition_met;
 use prepared::PreparedTransactions;
 use quorate::codec::{BufferFull, Malformed, Sink};
 use quorate::lock_manager::Mode;
@@ -526,6 +525,43 @@ const fn exceeded_limit(operation: &Operation, reply: &OperationReply) -> Option
             ),
         ) => Some(*error),
         _ => None,
+    }
+}
+
+/// Returns whether the condition of a write holds, according to its reply.
+fn is_condition_met(write: &WriteOperation, reply: &OperationReply) -> bool {
+    match write {
+        WriteOperation::Set { condition, return_previous: true, .. } => match condition {
+            Condition::Always => true,
+            Condition::IfAbsent => *reply == OperationReply::Value(None),
+            Condition::IfPresent => *reply != OperationReply::Value(None),
+        },
+        WriteOperation::Set { return_previous: false, .. } => *reply != OperationReply::ConditionFailed,
+        WriteOperation::CompareExpire { keys, .. } | WriteOperation::CreateAll { keys, .. } => {
+            keys.is_empty() || *reply != OperationReply::Integer(0)
+        }
+        WriteOperation::CompareOrCreate { .. } => *reply != OperationReply::Integer(0),
+        // A move between lists in different groups removes the element in one group and pushes it in the
+        // other. If the push committed although the removal found nothing, two clients would receive the same
+        // element.
+        // Rule keyspace.take: An element moves to another list only if nobody else has taken it.
+        WriteOperation::Collection {
+            command: CollectionCommand::List(ListCommand::TakeFirst | ListCommand::TakeLast),
+            ..
+        } => *reply != OperationReply::Integer(0),
+        WriteOperation::Move(_) => *reply != OperationReply::Value(None),
+        WriteOperation::Delete { .. }
+        | WriteOperation::Add { .. }
+        | WriteOperation::Expire { .. }
+        | WriteOperation::ExpireIf { .. }
+        | WriteOperation::ExpireAt { .. }
+        | WriteOperation::Persist { .. }
+        | WriteOperation::CompareDelete { .. }
+        | WriteOperation::SetAll { .. }
+        | WriteOperation::Collection { .. }
+        | WriteOperation::Restore { .. }
+        | WriteOperation::Copy { .. }
+        | WriteOperation::Publish(_) => true,
     }
 }
 

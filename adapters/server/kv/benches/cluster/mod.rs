@@ -11,7 +11,6 @@ pub struct Cluster<M> {
     pub now: Instant,
     pub buffers: Buffers,
     pub messages: u64,
-    pub bytes: u64,
     pub completed: u64,
 }
 
@@ -30,7 +29,7 @@ impl<M: HostedMachine> Cluster<M> {
         let stored = || StoredState { records: std::iter::empty(), snapshots: &[] };
         let node = |id| M::restore(&settings(id), id.get(), now, stored()).expect("the settings are valid");
         let nodes = NODES.map(node).into();
-        Self { nodes, now, buffers: Buffers::default(), messages: 0, bytes: 0, completed: 0 }
+        Self { nodes, now, buffers: Buffers::default(), messages: 0, completed: 0 }
     }
 
     /// Carries out the outputs of a node, and delivers all messages that follow.
@@ -40,7 +39,6 @@ impl<M: HostedMachine> Cluster<M> {
             for at in 0..self.nodes.len() {
                 while let Some((from, bytes)) = self.buffers.inboxes[at].pop_front() {
                     self.messages += 1;
-                    self.bytes += bytes.len() as u64;
                     let message = M::decode_message(&bytes).expect("the sender encoded it");
                     self.nodes[at].handle(self.now, Input::Message { from, message });
                     self.buffers.pool.push(bytes);

@@ -2,11 +2,11 @@
 
 use super::executor::{Executor, parse_canonical_integer};
 use super::limits::{COMMAND_BYTES, OperationError, REPLY_BYTES, STATE_BYTES};
-use super::participant::is_condition_met;
 use super::store::{Deadline, StoreView, StoredValue, ValueStore, Values};
 use super::{
     Blob, CollectionCommand, Command, Expiry, IsHeld, Item, ListCommand, ListMove, Operation, OperationReply,
-    Remaining, SortedSetCommand, Transaction, WriteOperation, query_within_limits, reply_bytes,
+    Remaining, SortedSetCommand, Transaction, WriteOperation, is_condition_met, query_within_limits,
+    reply_bytes,
 };
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::ToString;
@@ -164,7 +164,7 @@ impl OptimisticTransaction {
         Ok(reply)
     }
 
-    /// The command that repeats the writes if none of the loaded keys has changed.
+    /// The transaction for [`Command::Optimistic`], which repeats the writes if no loaded key has changed.
     #[must_use]
     pub fn into_transaction(self) -> Transaction {
         Transaction { watched: self.watched.into_iter().collect(), operations: self.writes }
@@ -228,7 +228,7 @@ fn silent_removal(command: CollectionCommand, arguments: &[Blob]) -> Option<(Col
 }
 
 /// Returns writes with the same effect that are easier to commit. Most writes stay as they are. A move
-/// becomes a push and a pop: the moved element is already known, so the two lists can be in different groups.
+/// becomes a push and a pop, because a pop has a [form without a reply](silent_removal).
 fn simplify_write(write: WriteOperation, reply: &OperationReply) -> Vec<WriteOperation> {
     match (write, reply) {
         (

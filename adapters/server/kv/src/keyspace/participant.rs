@@ -15,8 +15,8 @@ use super::prepared::{PreparedTransaction, WriteIntent};
 use super::store::StoreView;
 use super::write_buffer::{WriteBuffer, Writes};
 use super::{
-    Blob, CollectionCommand, Command, Condition, IsHeld, Keyspace, ListCommand, Notification, OnFailure,
-    Operation, OperationReply, Query, Transaction, WriteOperation, exceeded_limit,
+    Blob, CollectionCommand, Command, IsHeld, Keyspace, ListCommand, Notification, OnFailure, Operation,
+    OperationReply, Query, Transaction, WriteOperation, exceeded_limit, is_condition_met,
 };
 use crate::account::Account;
 use alloc::collections::BTreeMap;
@@ -281,42 +281,5 @@ fn check_operation(
             Err(AbortReason::ConditionFailed(reply.clone()))
         }
         (Operation::Write(_) | Operation::Query(_), _) => Ok(()),
-    }
-}
-
-/// Returns whether the condition of a write holds, according to its reply.
-pub(super) fn is_condition_met(write: &WriteOperation, reply: &OperationReply) -> bool {
-    match write {
-        WriteOperation::Set { condition, return_previous: true, .. } => match condition {
-            Condition::Always => true,
-            Condition::IfAbsent => *reply == OperationReply::Value(None),
-            Condition::IfPresent => *reply != OperationReply::Value(None),
-        },
-        WriteOperation::Set { return_previous: false, .. } => *reply != OperationReply::ConditionFailed,
-        WriteOperation::CompareExpire { keys, .. } | WriteOperation::CreateAll { keys, .. } => {
-            keys.is_empty() || *reply != OperationReply::Integer(0)
-        }
-        WriteOperation::CompareOrCreate { .. } => *reply != OperationReply::Integer(0),
-        // A move between lists in different groups removes the element in one group and pushes it in the
-        // other. If the push committed although the removal found nothing, two clients would receive the same
-        // element.
-        // Rule keyspace.take: An element moves to another list only if nobody else has taken it.
-        WriteOperation::Collection {
-            command: CollectionCommand::List(ListCommand::TakeFirst | ListCommand::TakeLast),
-            ..
-        } => *reply != OperationReply::Integer(0),
-        WriteOperation::Move(_) => *reply != OperationReply::Value(None),
-        WriteOperation::Delete { .. }
-        | WriteOperation::Add { .. }
-        | WriteOperation::Expire { .. }
-        | WriteOperation::ExpireIf { .. }
-        | WriteOperation::ExpireAt { .. }
-        | WriteOperation::Persist { .. }
-        | WriteOperation::CompareDelete { .. }
-        | WriteOperation::SetAll { .. }
-        | WriteOperation::Collection { .. }
-        | WriteOperation::Restore { .. }
-        | WriteOperation::Copy { .. }
-        | WriteOperation::Publish(_) => true,
     }
 }

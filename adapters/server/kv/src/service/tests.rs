@@ -255,29 +255,6 @@ fn truncated_or_corrupt_snapshot_is_rejected() {
     }
 }
 
-#[test]
-fn command_of_a_pipeline_waits_behind_an_earlier_one_on_other_keys() {
-    use quorate::transaction::{self, Participant};
-    let write = |key| match set(key, 60) {
-        Command::Keyspace(write, Account::ADMIN) => write,
-        command => unreachable!("{command:?}"),
-    };
-    let mut participant = Participant::<Service>::default();
-    participant.apply(meta(1, 0), &transaction::Command::AcquireReadLocks([(*b"data").into()].into()));
-    let mut is_queued = |index, pipeline, key| {
-        let command = transaction::Command::Application(Command::Pipelined(
-            Pipeline(pipeline),
-            write(key),
-            Account::ADMIN,
-        ));
-        matches!(participant.apply(meta(index, 0), &command), transaction::Reply::Queued { .. })
-    };
-
-    assert!(is_queued(2, 7, "data"));
-    assert!(is_queued(3, 7, "flag"));
-    assert!(!is_queued(4, 8, "other"), "other pipelines continue");
-}
-
 fn take_key(name: &str) -> Command {
     let keys = alloc::vec![name.into()];
     let value = "me".into();
