@@ -13,7 +13,7 @@ pub const INTERVAL: u64 = 4096;
 
 /// Version of the digest algorithm. It is increased whenever a release computes a different digest for the
 /// same state.
-pub const VERSION: u8 = 2;
+pub const VERSION: u8 = 3;
 
 /// The digest of a part of the state before an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

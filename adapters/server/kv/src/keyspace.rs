@@ -4,9 +4,8 @@
 //! entry whose time is at or after the deadline. The fencing token of a key is the index of the entry that
 //! created the key, so each creation yields a higher token.
 //!
-//! The keyspace participates in transactions across groups by preparing a [`WriteSet`], and then committing
-//! or aborting it. Like any [`Application`], the keyspace assumes that entries arrive in order, each after a
-//! `tick` with the time of that entry. A value is a string of bytes or a collection ([`ValueKind`]).
+//! Like any [`Application`], the keyspace assumes that entries arrive in order, each after a `tick` with the
+//! time of that entry. A value is a string of bytes or a collection ([`ValueKind`]).
 //!
 //! ```
 //! use quorate::{Application, EntryMeta, Index, Timestamp};
@@ -42,8 +41,6 @@ mod executor;
 mod footprint;
 pub mod limits;
 mod optimistic;
-mod participant;
-mod prepared;
 mod shares;
 mod snapshot;
 mod store;
@@ -63,7 +60,6 @@ pub use command::{
 };
 pub use limits::OperationError;
 pub use optimistic::{KeyspaceCopy, OptimisticTransaction};
-pub use participant::{AbortReason, WriteSet};
 pub use value::{Value, ValueKind};
 
 use crate::account::Account;
@@ -74,11 +70,8 @@ use executor::Executor;
 use limits::{
     BATCH_REPLY_BYTES, BATCH_SEARCHED_BYTES, REPLY_BYTES, REPLY_VALUE_BYTES, SEARCHED_BYTES, STATE_BYTES,
 };
-use prepared::PreparedTransactions;
 use quorate::codec::{BufferFull, Malformed, Sink};
-use quorate::lock_manager::Mode;
-use quorate::{Application, EntryMeta, FrozenSnapshot, Timestamp};
-use snapshot::FrozenKeyspace;
+use quorate::{Application, EntryMeta, FrozenSnapshot, Snapshot, Timestamp};
 use store::{StoreView, StoredValue, ValueStore};
 use write_buffer::WriteBuffer;
 
@@ -89,7 +82,6 @@ pub(crate) type IsHeld<'l> = &'l dyn Fn(&[u8]) -> bool;
 #[derive(Clone, Debug, Default)]
 pub struct Keyspace<const BYTES: u64 = STATE_BYTES> {
     store: ValueStore,
-    prepared: PreparedTransactions,
     /// Notifications of the last entry. They are not part of the replicated state.
     notifications: VecDeque<Notification>,
 }
@@ -121,41 +113,27 @@ impl<const BYTES: u64> Application for Keyspace<BYTES> {
     }
 
     fn query(&self, now: Timestamp, query: &Query) -> OperationReply {
-        if !self.prepared.is_empty() {
-            // Rule keyspace.query: A query does not read keys whose transaction is in doubt.
-            query.keys(&mut |key| self.assert_unlocked(key, Mode::Shared));
-        }
-        self.query_committed(now, query)
-    }
-
-    fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        snapshot::encode(self.store.values(), &self.prepared, sink)
-    }
-
-    fn freeze(&self, _: u8) -> Option<FrozenSnapshot> {
-        let values = self.store.values().clone();
-        let prepared = self.prepared.clone();
-        Some(Box::new(FrozenKeyspace { values, prepared }))
-    }
-
-    fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
-        let (store, prepared) = snapshot::decode(bytes, BYTES)?;
-        self.store = store;
-        self.prepared = prepared;
-        Ok(())
-    }
-}
-
-impl<const BYTES: u64> Keyspace<BYTES> {
-    /// Like [`query`](Application::query), for a read that may be stale. If an undecided transaction locks a
-    /// key, the read returns the value from before that transaction.
-    pub fn query_committed(&self, now: Timestamp, query: &Query) -> OperationReply {
         match query.check_limits() {
             Ok(()) => query_within_limits(&self.store, now, query),
             Err(error) => OperationReply::Error(error),
         }
     }
 
+    fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        self.store.values().write(sink)
+    }
+
+    fn freeze(&self, _: u8) -> Option<FrozenSnapshot> {
+        Some(Box::new(self.store.values().clone()))
+    }
+
+    fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
+        self.store = snapshot::decode(bytes, BYTES)?;
+        Ok(())
+    }
+}
+
+impl<const BYTES: u64> Keyspace<BYTES> {
     /// Executes a prefix of a batch of queries, within [`BATCH_SEARCHED_BYTES`] and [`BATCH_REPLY_BYTES`].
     /// Returns no replies if even the first reply is too large.
     pub(crate) fn query_batch(&self, now: Timestamp, queries: &[Query]) -> Vec<OperationReply> {
@@ -202,9 +180,8 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         self.store.first_time_of_day()
     }
 
-    /// Returns true if a key exists, or will if a prepared transaction commits.
-    pub(crate) fn may_exist(&self, key: &[u8]) -> bool {
-        self.store.get(key).is_some() || self.prepared.puts(key)
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        self.store.get(key).is_some()
     }
 
     /// Lists the keys that serve as locks with a lease: keys that have both a fencing token and a deadline.
@@ -225,40 +202,32 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         is_held: IsHeld<'_>,
     ) -> Reply {
         assert!(self.store.deadline().is_none_or(|deadline| now.time < deadline), "tick comes before apply");
+        // Rule keyspace.limits: A command is applied only within the limits on its size.
         if let Err(error) = command.check_limits() {
             return Reply::Operation(OperationReply::Error(error));
         }
-        if !self.prepared.is_empty() {
-            // Rule keyspace.command: A command does not access keys that a prepared transaction locks.
-            command.keys(&mut |key, mode| self.assert_unlocked(key, mode));
-        }
 
-        // A prepared transaction must be able to commit. If commands used the space that is reserved for the
-        // transaction, its commit would push the keyspace beyond the size limit.
-        // Rule keyspace.reserved: Commands leave the space that prepared transactions have reserved.
-        let limit_bytes = BYTES - self.prepared.reserved_bytes();
         let reply = match command {
             Command::Write(write) if account.is_tenant() => {
-                Reply::Operation(self.apply_tenant_write(now, write, account, limit_bytes, is_held))
+                Reply::Operation(self.apply_tenant_write(now, write, account, is_held))
             }
             Command::Write(write) => {
-                let mut executor = Executor { store: &mut self.store, limit_bytes, is_held };
+                let mut executor = Executor { store: &mut self.store, limit_bytes: BYTES, is_held };
                 let reply = executor.execute_write(now, write);
                 self.notify(write);
                 Reply::Operation(reply)
             }
             Command::Transaction(transaction) => {
-                self.apply_transaction(now, transaction, OnFailure::Continue, account, limit_bytes, is_held)
+                self.apply_transaction(now, transaction, OnFailure::Continue, account, is_held)
             }
             Command::Optimistic(transaction) => {
-                let reply =
-                    self.apply_transaction(now, transaction, OnFailure::Abort, account, limit_bytes, is_held);
+                let reply = self.apply_transaction(now, transaction, OnFailure::Abort, account, is_held);
                 self.notify_optimistic(transaction, &reply);
                 reply
             }
         };
 
-        self.assert_size_limit();
+        assert!(self.store.stats().bytes <= BYTES, "writes stay within the size limit");
         reply
     }
 
@@ -273,11 +242,10 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         now: EntryMeta,
         write: &WriteOperation,
         account: Account,
-        limit_bytes: u64,
         is_held: IsHeld<'_>,
     ) -> OperationReply {
         let mut buffer = WriteBuffer::of(&self.store);
-        let mut executor = Executor { store: &mut buffer, limit_bytes, is_held };
+        let mut executor = Executor { store: &mut buffer, limit_bytes: BYTES, is_held };
         let reply = executor.execute_write(now, write);
 
         match self.bill(buffer, account) {
@@ -296,15 +264,15 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         transaction: &Transaction,
         on_failure: OnFailure,
         account: Account,
-        limit_bytes: u64,
         is_held: IsHeld<'_>,
     ) -> Reply {
-        if !self.are_watched_unchanged(transaction) {
+        // Rule keyspace.watch: A transaction takes effect only if its watched keys are unchanged.
+        if self.changed_keys(transaction).next().is_some() {
             return Reply::Conflict;
         }
 
         let mut buffer = WriteBuffer::of(&self.store);
-        let mut executor = Executor { store: &mut buffer, limit_bytes, is_held };
+        let mut executor = Executor { store: &mut buffer, limit_bytes: BYTES, is_held };
         let replies = executor.execute_all(now, &transaction.operations, on_failure, account);
 
         let mut results = transaction.operations.iter().zip(&replies);
@@ -324,10 +292,6 @@ impl<const BYTES: u64> Keyspace<BYTES> {
     /// Removes keys whose deadline has passed at this Unix time.
     pub(crate) fn expire(&mut self, unix_millis: u64) {
         self.store.expire_at_time_of_day(unix_millis);
-    }
-
-    fn are_watched_unchanged(&self, transaction: &Transaction) -> bool {
-        self.changed_keys(transaction).next().is_none()
     }
 
     /// The watched keys that have changed.
@@ -378,18 +342,6 @@ impl<const BYTES: u64> Keyspace<BYTES> {
             _ => return,
         };
         self.notifications.push_back(notification);
-    }
-
-    fn assert_unlocked(&self, key: &Blob, mode: Mode) {
-        assert!(!self.prepared.conflicts(key, mode), "commands wait for keys of prepared transactions");
-    }
-
-    fn assert_size_limit(&self) {
-        let bytes = self.store.stats().bytes;
-        assert!(
-            bytes <= BYTES && self.prepared.reserved_bytes() <= BYTES - bytes,
-            "writes stay within the size limit"
-        );
     }
 }
 
@@ -501,6 +453,7 @@ fn abort_reply(operation: &Operation, reply: &OperationReply, on_failure: OnFail
     if let Some(error) = exceeded_limit(operation, reply) {
         return Some(Reply::Operation(OperationReply::Error(error)));
     }
+    // Rule keyspace.condition: A failed operation aborts an optimistic transaction.
     if on_failure == OnFailure::Continue {
         return None;
     }

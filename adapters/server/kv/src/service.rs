@@ -16,16 +16,14 @@ pub use shares::{BilledOptions, SAGA_LIFETIME};
 use crate::account::Account;
 use crate::digest::{Digester, INTERVAL, StateDigest, VERSION};
 use crate::keyspace::limits::STATE_BYTES;
-use crate::keyspace::{self, AbortReason, Blob, Keyspace, OperationReply, WriteSet};
+use crate::keyspace::{self, Blob, Keyspace, OperationReply};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::time::Duration;
 use quorate::codec::{BufferFull, Malformed, Sink, decode, encode};
-use quorate::lock_manager::Mode;
 use quorate::lock_service::{LockOptions, Name, Totals, Wait};
 use quorate::space::Heap;
-use quorate::transaction::Transactional;
-use quorate::{Application, EntryMeta, FrozenSnapshot, Snapshot, Timestamp, TxId, lock_service, saga};
+use quorate::{Application, EntryMeta, FrozenSnapshot, Snapshot, Timestamp, lock_service, saga};
 use serde::{Deserialize, Serialize};
 use shares::Owners;
 
@@ -112,23 +110,6 @@ pub struct Service<
     dropped_sagas: Vec<Notification>,
 }
 
-/// Commands that a node sends to a group without waiting for replies, and that have to take effect in order.
-///
-/// A command waits while a transaction locks its keys, and later commands on other keys overtake it. Only
-/// conflicting commands of one node keep their order. So each command of a pipeline also locks a key that is
-/// derived from the number of the pipeline, which makes all its commands conflict. The number is random. If
-/// two pipelines draw the same number, they merely wait for each other.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pipeline(pub u32);
-
-impl Pipeline {
-    fn key(self) -> [u8; 21] {
-        let mut key = *b"quorate:pipeline:....";
-        key[17..].copy_from_slice(&self.0.to_be_bytes());
-        key
-    }
-}
-
 /// Command for a part of the service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
@@ -138,8 +119,6 @@ pub enum Command {
     Lock(LockCommand, Account),
     /// Changes sagas. In a box, because most commands are smaller.
     Saga(Box<SagaCommand>, Account),
-    /// Changes keys, but not before the earlier commands of its pipeline.
-    Pipelined(Pipeline, keyspace::Command, Account),
     /// Removes the keys whose [deadline](keyspace::TimeOfDay) is at or before this Unix time, in
     /// milliseconds.
     TimeOfDay(u64),
@@ -219,8 +198,7 @@ impl quorate::Command for Command {
             Self::Keyspace(command, _) => command.size_bytes(),
             Self::Lock(command, _) => command.size_bytes(),
             Self::Saga(command, _) => command.size_bytes(),
-            // As a varint, a `u32` takes up to 5 bytes. A `u64` or a length takes up to 10.
-            Self::Pipelined(_, command, _) => 5 + command.size_bytes(),
+            // As a varint, a `u64` or a length takes up to 10 bytes.
             Self::TimeOfDay(_) => 10,
             Self::BreakLock(name) => 1 + name.len(),
             Self::DeleteSaga(name) => 10 + name.len(),
@@ -237,7 +215,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     /// Returns true if no session can acquire the lock with this name, because the name is in use as a key.
     #[must_use]
     pub fn is_key(&self, name: &[u8]) -> bool {
-        self.keyspace.may_exist(name) && !is_reserved(name)
+        self.keyspace.contains(name) && !is_reserved(name)
     }
 
     /// The digest of the part of the state that `round` selects.
@@ -252,7 +230,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
             let written = self.write_tables(&mut digester);
             assert!(written.is_ok(), "a digest is never full");
         }
-        digester.number(self.keyspace.prepared_count() as u64).number(rows).digest()
+        digester.number(rows).digest()
     }
 
     /// Writes the users, the accounts, the lock table and the saga table, followed by the length of the lock
@@ -317,7 +295,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 
     fn apply(&mut self, now: EntryMeta, command: &Command) -> Reply {
         match command {
-            Command::Keyspace(command, account) | Command::Pipelined(_, command, account) => {
+            Command::Keyspace(command, account) => {
                 let is_held_by_session = |name: &[u8]| is_held(&self.locks, name);
                 Reply::Keyspace(self.keyspace.apply_beside(now, command, *account, &is_held_by_session))
             }
@@ -429,73 +407,6 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         self.sagas.load_snapshot(sagas)?;
 
         if self.all_billed_entries_exist() { Ok(()) } else { Err(Malformed::Content) }
-    }
-}
-
-impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize> Transactional
-    for Service<BYTES, SESSIONS, LOCKS, WAITERS>
-{
-    type WriteSet = WriteSet;
-    type PreparedResult = Vec<OperationReply>;
-    type AbortReason = AbortReason;
-
-    fn keys(write_set: &WriteSet, visit: &mut dyn FnMut(&[u8], Mode)) {
-        Keyspace::<BYTES>::keys(write_set, visit);
-    }
-
-    fn is_read_only(write_set: &WriteSet) -> bool {
-        Keyspace::<BYTES>::is_read_only(write_set)
-    }
-
-    fn command_keys(command: &Command, visit: &mut dyn FnMut(&[u8], Mode)) {
-        match command {
-            Command::Keyspace(command, _) => Keyspace::<BYTES>::command_keys(command, visit),
-            Command::Pipelined(pipeline, command, _) => {
-                // Rule service.pipeline: The commands of a pipeline conflict, so none overtakes one that
-                // waits.
-                visit(&pipeline.key(), Mode::Exclusive);
-                Keyspace::<BYTES>::command_keys(command, visit);
-            }
-            Command::Lock(..)
-            | Command::Saga(..)
-            | Command::TimeOfDay(_)
-            | Command::SetUsers(_)
-            | Command::BreakLock(_)
-            | Command::DeleteSaga(_) => (),
-        }
-    }
-
-    fn query_keys(query: &Query, visit: &mut dyn FnMut(&[u8], Mode)) {
-        match query {
-            Query::Keyspace(query) => Keyspace::<BYTES>::query_keys(query, visit),
-            Query::Batch(queries) => {
-                for query in queries {
-                    Keyspace::<BYTES>::query_keys(query, visit);
-                }
-            }
-            Query::Lock(_) | Query::Saga(_) => (),
-        }
-    }
-
-    fn prepare(
-        &mut self,
-        now: EntryMeta,
-        tx: TxId,
-        write_set: &WriteSet,
-    ) -> Result<Vec<OperationReply>, AbortReason> {
-        self.keyspace.prepare_beside(now, tx, write_set, &|name| is_held(&self.locks, name))
-    }
-
-    fn apply_decision(&mut self, now: EntryMeta, tx: TxId, write_set: &WriteSet, commit: bool) {
-        self.keyspace.apply_decision(now, tx, write_set, commit);
-    }
-
-    fn prepared_count(&self) -> usize {
-        self.keyspace.prepared_count()
-    }
-
-    fn is_prepared(&self, tx: TxId, write_set: &WriteSet) -> bool {
-        self.keyspace.is_prepared(tx, write_set)
     }
 }
 

@@ -16,7 +16,7 @@ impl Command {
     #[must_use]
     pub fn version(&self) -> u8 {
         match self {
-            Self::Keyspace(command, _) | Self::Pipelined(_, command, _) => match command {
+            Self::Keyspace(command, _) => match command {
                 keyspace::Command::Write(write) => write_version(write),
                 keyspace::Command::Transaction(transaction) | keyspace::Command::Optimistic(transaction) => {
                     transaction.version()

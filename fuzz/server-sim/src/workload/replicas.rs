@@ -45,7 +45,7 @@ impl Replicas {
 
 /// The keys with all their metadata, and what a state derives from them.
 fn observe(service: &Service) -> impl PartialEq + use<> {
-    let query = |query| service.keyspace.query_committed(Timestamp::default(), &query);
+    let query = |query| service.keyspace.query(Timestamp::default(), &query);
     let mut keys = match query(Query::Scan { part: 0, count: u32::MAX, kind: None }) {
         OperationReply::Keys { keys, next: None } => keys,
         _ => Vec::new(),

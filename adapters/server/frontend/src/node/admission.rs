@@ -158,7 +158,7 @@ impl Admitted {
 /// separate permits, so that a flood of commands that add data cannot delay them.
 fn has_priority(command: &Command) -> bool {
     match command {
-        Command::Keyspace(command, _) | Command::Pipelined(_, command, _) => !command.adds_data(),
+        Command::Keyspace(command, _) => !command.adds_data(),
         Command::Lock(command, _) => {
             command.acquires().is_none() && !matches!(command, LockCommand::Open { .. })
         }

@@ -9,6 +9,7 @@ use super::cost::Cost;
 use super::pubsub::Quota;
 use super::{Meter, Node, REQUEST_TIMEOUT, Unavailable};
 use crate::sync::{Permit, Semaphore, Timers};
+use quorate::Application;
 use quorate::cluster::NodeState;
 use quorate::replicated::{Outcome, Request};
 use quorate_kv::keyspace::{Blob, OperationReply, Query};
@@ -120,7 +121,7 @@ impl Node {
     /// The size of the largest value among `keys`, in the state that this node has applied.
     async fn largest_bytes(&self, keys: Vec<Blob>) -> Result<usize, Unavailable> {
         let read = |service: &Service, now| {
-            let size = |key| match service.keyspace.query_committed(now, &Query::Item { key }) {
+            let size = |key| match service.keyspace.query(now, &Query::Item { key }) {
                 OperationReply::Item(Some(item)) => item.value.len(),
                 _ => 0,
             };

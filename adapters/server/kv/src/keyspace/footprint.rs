@@ -5,14 +5,6 @@ use super::{Blob, Command, ListMove, Message, Operation, Query, Transaction, Wri
 use quorate::lock_manager::Mode;
 
 impl Command {
-    /// Visits the keys with the lock mode that each needs.
-    pub(super) fn keys<'c>(&'c self, visit: &mut dyn FnMut(&'c Blob, Mode)) {
-        match self {
-            Self::Write(write) => write.keys(&mut |key| visit(key, Mode::Exclusive)),
-            Self::Transaction(transaction) | Self::Optimistic(transaction) => transaction.keys(visit),
-        }
-    }
-
     /// Visits the keys that the command may write.
     pub fn written_keys<'c>(&'c self, visit: &mut dyn FnMut(&'c Blob)) {
         match self {

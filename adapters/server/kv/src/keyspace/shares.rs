@@ -11,9 +11,9 @@ use super::{Blob, Keyspace, OperationError};
 use crate::account::{Account, Usage, is_within_share};
 
 impl<const BYTES: u64> Keyspace<BYTES> {
-    /// The bytes that each tenant uses in keys, and in prepared transactions.
-    pub(crate) const fn usage(&self) -> (&Usage, &Usage) {
-        (&self.store.usage, &self.prepared.usage)
+    /// The bytes that each tenant uses in keys.
+    pub(crate) const fn usage(&self) -> &Usage {
+        &self.store.usage
     }
 
     /// Assigns the buffered writes to `account`. Fails if they exceed a limit of that account.
@@ -34,8 +34,8 @@ impl<const BYTES: u64> Keyspace<BYTES> {
             return Err(OperationError::TenantCollectionTooLarge);
         }
 
-        let tenant_usage = self.store.usage.of(account) + self.prepared.reserved.of(account);
-        let total_usage = self.store.stats().bytes + self.prepared.reserved_bytes();
+        let tenant_usage = self.store.usage.of(account);
+        let total_usage = self.store.stats().bytes;
         let growth = self.store.billed_growth(account, written());
         if !is_within_share(growth, tenant_usage, total_usage, BYTES) {
             return Err(OperationError::ShareFull);
@@ -52,7 +52,7 @@ impl ValueStore {
     }
 
     /// The bytes that these writes add to the usage of `account`. Each key must occur only once.
-    pub(super) fn billed_growth<'w>(
+    fn billed_growth<'w>(
         &self,
         account: Account,
         writes: impl Iterator<Item = (&'w Blob, Option<&'w StoredValue>)>,

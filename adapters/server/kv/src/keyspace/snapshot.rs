@@ -3,50 +3,29 @@
 //! ```text
 //! format     u8
 //! keys       count, then each key with its value and metadata, in ascending order
-//! prepared   count, then each prepared transaction in ascending order: its ID, and a count of keys, then
-//!            each key with its write intent, in ascending order, and its account
 //! overdue    optional time: keys with a deadline up to this time have expired, but are not removed yet
 //! ```
 
 use super::Blob;
 use super::limits::KEY_BYTES;
-use super::prepared::PreparedTransactions;
 use super::store::{StoreView, StoredValue, ValueStore, Values};
 use quorate::Snapshot;
 use quorate::codec::{self, BufferFull, Malformed, Sink};
 
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 
-/// A copy of a keyspace, for another thread.
-pub(super) struct FrozenKeyspace {
-    pub(super) values: Values,
-    pub(super) prepared: PreparedTransactions,
-}
-
-impl Snapshot for FrozenKeyspace {
+impl Snapshot for Values {
     fn write(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        encode(&self.values, &self.prepared, sink)
+        codec::encode(&(FORMAT, self.len()), sink)?;
+        for item in self.iter() {
+            codec::encode(&item, sink)?;
+        }
+        codec::encode(&self.overdue_at, sink)
     }
 }
 
-pub(super) fn encode(
-    values: &Values,
-    prepared: &PreparedTransactions,
-    sink: &mut dyn Sink,
-) -> Result<(), BufferFull> {
-    codec::encode(&(FORMAT, values.len()), sink)?;
-    for item in values.iter() {
-        codec::encode(&item, sink)?;
-    }
-    prepared.encode(sink)?;
-    codec::encode(&values.overdue_at, sink)
-}
-
-/// Decodes a store of at most `limit_bytes`, and its prepared transactions.
-pub(super) fn decode(
-    mut bytes: &[u8],
-    limit_bytes: u64,
-) -> Result<(ValueStore, PreparedTransactions), Malformed> {
+/// Decodes a store of at most `limit_bytes`.
+pub(super) fn decode(mut bytes: &[u8], limit_bytes: u64) -> Result<ValueStore, Malformed> {
     let (format, key_count): (u8, u64) = codec::decode(&mut bytes)?;
     if format != FORMAT {
         return Err(Malformed::Version(format));
@@ -58,7 +37,7 @@ pub(super) fn decode(
     for _ in 0..key_count {
         let (key, item): (Blob, StoredValue) = codec::decode(&mut bytes)?;
         let is_ascending = previous_key.is_none_or(|previous_key| previous_key < key);
-        if !is_ascending || !is_valid(&key, Some(&item)) {
+        if !is_ascending || !is_valid(&key, &item) {
             return Err(Malformed::Content);
         }
 
@@ -69,15 +48,13 @@ pub(super) fn decode(
         }
     }
 
-    let prepared = PreparedTransactions::decode(&mut bytes, &mut store, limit_bytes)?;
     store.set_overdue_at(codec::decode(&mut bytes)?);
-    if bytes.is_empty() { Ok((store, prepared)) } else { Err(Malformed::Trailing) }
+    if bytes.is_empty() { Ok(store) } else { Err(Malformed::Trailing) }
 }
 
 /// Returns true if the key is within the length limit, and the metadata of its value is consistent: the
 /// creation is not after the last change, and a fencing token is not 0.
-pub(super) fn is_valid(key: &Blob, item: Option<&StoredValue>) -> bool {
-    let is_consistent =
-        |item: &StoredValue| item.created <= item.modified && (!item.is_fenced() || item.created.get() > 0);
-    key.len() <= KEY_BYTES && item.is_none_or(is_consistent)
+fn is_valid(key: &Blob, item: &StoredValue) -> bool {
+    let is_consistent = item.created <= item.modified && (!item.is_fenced() || item.created.get() > 0);
+    key.len() <= KEY_BYTES && is_consistent
 }

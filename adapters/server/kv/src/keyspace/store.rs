@@ -402,23 +402,6 @@ impl ValueStore {
         next_removal.or(self.deadlines.first().map(|(deadline, _)| *deadline))
     }
 
-    /// Keeps a key from expiring until [`resume_expiry`](Self::resume_expiry).
-    pub(super) fn suspend_expiry(&mut self, key: &Blob) {
-        match self.get(key) {
-            Some(item) => self.remove_deadline(key.clone(), item.deadline),
-            // The key may have expired without being removed yet. Remove it now, because a locked key must
-            // not be in the index of deadlines.
-            None => {
-                self.remove(key);
-            }
-        }
-    }
-
-    /// Schedules the expiry of a key again. Its deadline may have passed already.
-    pub(super) fn resume_expiry(&mut self, key: &Blob) {
-        self.add_deadline(key, self.by_key.get(key).and_then(|item| item.deadline));
-    }
-
     fn add_deadline(&mut self, key: &Blob, deadline: Option<Deadline>) {
         let Some(Deadline { time, unix_millis }) = deadline else { return };
 

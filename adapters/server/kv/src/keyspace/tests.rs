@@ -262,7 +262,7 @@ fn snapshot<const BYTES: u64>(keyspace: &Keyspace<BYTES>) -> Vec<u8> {
 fn snapshot_bytes_are_stable() {
     let mut keyspace: Keyspace = Keyspace::default();
     apply_write(&mut keyspace, at(7, 2), create_lock("k", "one", 1));
-    let golden = [1, 1, 1, b'k', 3, b'o', b'n', b'e', 7, 7, 1, 0xB8, 0x17, 1, 0, 0, 0];
+    let golden = [2, 1, 1, b'k', 3, b'o', b'n', b'e', 7, 7, 1, 0xB8, 0x17, 1, 0, 0];
     assert_eq!(snapshot(&keyspace), golden);
 }
 

@@ -95,8 +95,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 {
     /// The name of each table, with the usage of the tenants in that table.
     #[must_use]
-    pub fn usage(&self) -> [(&'static str, Usage); 5] {
-        let (keys, prepared) = self.keyspace.usage();
+    pub fn usage(&self) -> [(&'static str, Usage); 4] {
         let mut locks = Usage::default();
         for account in self.lock_accounts() {
             locks.add(account, 1);
@@ -106,8 +105,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
             ("sessions", self.owners.session_usage.clone()),
             ("locks", locks),
             ("saga-steps", self.owners.step_usage.clone()),
-            ("key-bytes", keys.clone()),
-            ("prepared-bytes", prepared.clone()),
+            ("key-bytes", self.keyspace.usage().clone()),
         ]
     }
 

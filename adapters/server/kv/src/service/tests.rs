@@ -141,16 +141,16 @@ fn snapshot_restores_all_parts() {
 
 #[test]
 fn snapshot_bytes_are_stable() {
-    // Each table begins with its version. The keyspace has two counts and no overdue keys. The users have a
+    // Each table begins with its version. The keyspace has one count and no overdue keys. The users have a
     // revision and no list. The accounts have two counts. The lock table has no deadline, three counts, and
     // no options. The saga table has one count.
     let parts: [&[u8]; 6] =
-        [&[1, 0, 0, 0], &[0; 4], &[1, 0, 0, 0, 0, 0], &[1, 0], &6_u64.to_le_bytes(), &4_u64.to_le_bytes()];
+        [&[2, 0, 0], &[0; 4], &[1, 0, 0, 0, 0, 0], &[1, 0], &6_u64.to_le_bytes(), &3_u64.to_le_bytes()];
     assert_eq!(snapshot(&<Service>::default()), parts.concat());
-    for version_at in [0, 8, 14] {
+    for version_at in [0, 7, 13] {
         let mut other = parts.concat();
-        other[version_at] = 2;
-        assert_eq!(<Service>::restore(&other).err(), Some(Malformed::Version(2)));
+        other[version_at] = 9;
+        assert_eq!(<Service>::restore(&other).err(), Some(Malformed::Version(9)));
     }
 }
 
@@ -202,7 +202,7 @@ fn digests(service: &mut Service) -> Vec<Notification> {
 
 #[test]
 fn releases_with_other_digests_have_another_version() {
-    assert_eq!((VERSION, service().digest(0)), (2, 8_607_725_020_234_468_827), "increase the version");
+    assert_eq!((VERSION, service().digest(0)), (3, 13_929_679_952_943_313_153), "increase the version");
 }
 
 #[test]

@@ -180,7 +180,7 @@ fn optimistic_command_bytes_are_stable() {
 
 #[test]
 fn snapshot_of_another_format_is_refused() {
-    assert_eq!(Keyspace::<STATE_BYTES>::restore(&[2, 0, 0]).err(), Some(Malformed::Version(2)));
+    assert_eq!(Keyspace::<STATE_BYTES>::restore(&[1, 0, 0, 0]).err(), Some(Malformed::Version(1)));
 }
 
 #[test]

@@ -69,7 +69,7 @@ impl Tables {
         matches!(reply, Reply::Keyspace(keyspace::Reply::Transaction(_)))
     }
 
-    fn usage(&self, account: Account) -> [u64; 5] {
+    fn usage(&self, account: Account) -> [u64; 4] {
         self.service.usage().map(|(_, usage)| usage.of(account))
     }
 
@@ -107,7 +107,7 @@ fn tenants_leave_sessions_for_newcomers_and_administrators() {
     assert_eq!(tables.apply(ANN, open(100, 9)), Reply::Lock(LockReply::Opened { session }));
     assert_eq!(tables.lock(ANN, LockCommand::Renew { session }), LockReply::Renewed);
     tables.lock(Account::ADMIN, LockCommand::Close { session });
-    assert_eq!(tables.usage(ANN), [3, 0, 0, 0, 0]);
+    assert_eq!(tables.usage(ANN), [3, 0, 0, 0]);
 }
 
 #[test]
@@ -127,7 +127,7 @@ fn grants_waits_and_delays_count_as_locks() {
     assert!(matches!(tables.acquire(ANN, second, 3), LockReply::Granted { .. }));
     assert_eq!(tables.service.locks.owner(&name(0)).map(|owner| owner.session), Some(second));
     tables.tick(60);
-    assert_eq!(tables.usage(ANN), [1, 2, 0, 0, 0]);
+    assert_eq!(tables.usage(ANN), [1, 2, 0, 0]);
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn only_the_wait_of_a_tenant_ends_after_a_day() {
         tables.tick(seconds);
         assert_eq!(tables.service.locks.totals().waiters, waiters);
     }
-    assert_eq!(tables.usage(ANN), [1, 0, 0, 0, 0]);
+    assert_eq!(tables.usage(ANN), [1, 0, 0, 0]);
 }
 
 #[test]
@@ -156,10 +156,10 @@ fn stuck_saga_of_a_tenant_is_reported_and_removed() {
 
     tables.tick(30 * DAY - 1);
     tables.restart();
-    assert_eq!((tables.usage(ANN), tables.service.deadline()), ([0, 0, 1, 0, 0], Some(tables.tick(1).time)));
+    assert_eq!((tables.usage(ANN), tables.service.deadline()), ([0, 0, 1, 0], Some(tables.tick(1).time)));
     let dropped = Notification::SagaDropped("trip".into(), ["flights".into()].into());
     assert_eq!(tables.service.next_notification(), Some(dropped));
-    assert_eq!((tables.usage(ANN), tables.service.sagas.step_count()), ([0; 5], 1));
+    assert_eq!((tables.usage(ANN), tables.service.sagas.step_count()), ([0; 4], 1));
 }
 
 #[test]
@@ -167,7 +167,7 @@ fn stuck_saga_of_a_tenant_is_reported_and_removed() {
 fn usage_equals_a_recount_and_stays_within_the_share() {
     let mut tables = Tables::default();
     let mut rng = Rng::new(1);
-    let mut most = [0; 5];
+    let mut most = [0; 4];
 
     for _ in 0..5_000 {
         let account = Account(rng.below(3) as u32);
@@ -193,11 +193,11 @@ fn usage_equals_a_recount_and_stays_within_the_share() {
         tables.restart();
         most = core::array::from_fn(|table| most[table].max(tables.usage(ANN)[table]));
     }
-    assert!(matches!(most, [4, 4, (1..), 1_000, 0]), "{most:?}");
+    assert!(matches!(most, [4, 4, (1..), 1_000]), "{most:?}");
 
     tables.tick(DAY);
     tables.tick(30 * DAY);
-    assert_eq!([ANN, BOB].map(|tenant| tables.usage(tenant)), [[0; 5]; 2]);
+    assert_eq!([ANN, BOB].map(|tenant| tables.usage(tenant)), [[0; 4]; 2]);
 }
 
 #[test]
@@ -231,6 +231,6 @@ fn key_is_billed_to_the_last_user_who_has_made_it_larger() {
         if is_written {
             keys = next;
         }
-        assert_eq!(tables.usage(ANN), [0, 0, 0, sum(&keys, ANN), 0]);
+        assert_eq!(tables.usage(ANN), [0, 0, 0, sum(&keys, ANN)]);
     }
 }
