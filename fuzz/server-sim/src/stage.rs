@@ -24,7 +24,7 @@ use std::time::Duration;
 
 /// The timer that starts a scenario during the faults.
 const START: u64 = u64::MAX;
-/// The cluster counts as healthy when its leaders have not changed for this time.
+/// The cluster counts as healthy when its leader has not changed for this time.
 const SETTLE_MILLIS: u64 = 600;
 /// Scenarios that begin during the faults, at most, and those that begin together after them.
 const SCENARIOS_WITH_FAULTS: u64 = 4;
@@ -83,7 +83,7 @@ struct Shared {
     health: Health,
     has_clock_jumped: bool,
     cut_off: Option<NodeId>,
-    /// Since then, all nodes have agreed on the leaders. `None` during the faults.
+    /// Since then, all nodes have agreed on the leader. `None` during the faults.
     stable_since: Option<u64>,
     sockets: BTreeMap<u64, Socket>,
     actions: Vec<Action>,
@@ -236,7 +236,7 @@ impl Stage {
         scenarios - u64::from(self.shared.borrow().node_count > 3)
     }
 
-    /// Notes whether all nodes follow the same leaders as before.
+    /// Notes whether all nodes follow the same leader as before.
     fn observe(&mut self, now: u64, servers: &[(NodeId, &Server)]) {
         let shared = &mut *self.shared.borrow_mut();
         let mut is_stable = shared.cut_off.is_none();

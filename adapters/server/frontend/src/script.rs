@@ -53,7 +53,7 @@ impl ScriptTransaction {
                 });
 
                 let mut keys: BTreeSet<_> = scripts.flatten().collect();
-                transaction.keys(&mut |key, _| {
+                transaction.keys(&mut |key| {
                     keys.insert(key.clone());
                 });
                 keys.into_iter().collect()

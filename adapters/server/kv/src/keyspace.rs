@@ -308,7 +308,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
             Reply::Conflict => Notification::Conflicted(self.changed_keys(transaction).cloned().collect()),
             Reply::Transaction(_) => {
                 let mut keys = Vec::new();
-                transaction.keys(&mut |key, _| keys.push(key.clone()));
+                transaction.keys(&mut |key| keys.push(key.clone()));
                 Notification::Committed(keys)
             }
             Reply::Operation(_) => return,
@@ -494,14 +494,6 @@ fn is_condition_met(write: &WriteOperation, reply: &OperationReply) -> bool {
             keys.is_empty() || *reply != OperationReply::Integer(0)
         }
         WriteOperation::CompareOrCreate { .. } => *reply != OperationReply::Integer(0),
-        // A move between lists in different groups removes the element in one group and pushes it in the
-        // other. If the push committed although the removal found nothing, two clients would receive the same
-        // element.
-        // Rule keyspace.take: An element moves to another list only if nobody else has taken it.
-        WriteOperation::Collection {
-            command: CollectionCommand::List(ListCommand::TakeFirst | ListCommand::TakeLast),
-            ..
-        } => *reply != OperationReply::Integer(0),
         WriteOperation::Move(_) => *reply != OperationReply::Value(None),
         WriteOperation::Delete { .. }
         | WriteOperation::Add { .. }

@@ -1,9 +1,9 @@
 //! The replicated application of the quorate server, without I/O.
 //!
 //! - [`keyspace`]: keys with values, expiry and revisions, as an [`Application`](quorate::Application) of a
-//!   replicated log. It takes part in transactions across groups.
-//! - [`service`]: the keyspace with a lock table and a saga table beside it, which is what each group of the
-//!   server replicates.
+//!   replicated log.
+//! - [`service`]: the keyspace with a lock table and a saga table beside it, which is what the server
+//!   replicates.
 //! - [`account`]: the shares of tenants in these tables.
 //! - [`digest`]: digests of the state, by which replicas are compared.
 //! - [`numbering`]: the numbers that clients get for sessions and claims, which differ between clusters.

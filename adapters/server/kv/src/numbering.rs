@@ -3,8 +3,7 @@
 //! Each number is a log index, and two clusters that receive the same commands have the same indexes. A
 //! client that reaches the wrong cluster would renew or close the session of another client there. So each
 //! cluster adds an offset, derived from its cluster ID, to the index. The resulting number still rises with
-//! the index. It is small enough for the floating-point numbers of Lua and JavaScript, except in a restored
-//! cluster with more than four groups.
+//! the index. It is small enough for the floating-point numbers of Lua and JavaScript.
 //!
 //! A cluster that is bootstrapped from the data of another cluster keeps the offset of that cluster. So the
 //! sessions in the data keep their numbers, and tokens continue to rise. The two clusters differ in their

@@ -1,9 +1,7 @@
-//! The state that each group of the server replicates: a keyspace, with a lock table and a saga table beside
-//! it.
+//! The state that the server replicates: a keyspace, with a lock table and a saga table beside it.
 //!
 //! The keyspace and the two tables share one log, so their commands have one order and see the same cluster
-//! time. Transactions across groups access only the keyspace. Each command of the lock table or the saga
-//! table is atomic by itself and changes no key.
+//! time. Each command is atomic, and changes only one of the three.
 //!
 //! Redis clients acquire a lock by creating a key, with any command. Other clients acquire a lock with a
 //! session. To keep the two kinds of clients from holding the same lock, a name is never both a key and the
@@ -27,14 +25,14 @@ use quorate::{Application, EntryMeta, FrozenSnapshot, Snapshot, Timestamp, lock_
 use serde::{Deserialize, Serialize};
 use shares::Owners;
 
-/// Maximum number of open lock sessions in a group.
+/// Maximum number of open lock sessions.
 pub const SESSIONS: usize = 16_384;
-/// Maximum number of locks that are held at a time in a group.
+/// Maximum number of locks that are held at a time.
 pub const LOCKS: usize = 4096;
-/// Maximum number of sessions that wait for locks in a group, over all its locks.
+/// Maximum number of sessions that wait for locks, over all locks.
 pub const WAITERS: usize = 16_384;
 
-/// Maximum number of steps in a group, over all its sagas.
+/// Maximum number of steps, over all sagas.
 pub const SAGA_STEPS: usize = 16_384;
 /// Maximum number of steps of a saga.
 pub const SAGA_LENGTH: usize = 16;
@@ -100,7 +98,7 @@ pub struct Service<
     pub locks: LockTable<SESSIONS, LOCKS, WAITERS>,
     /// Sagas and their steps.
     pub sagas: SagaTable,
-    /// The users. Only the first group has any.
+    /// The users.
     pub users: UserRecord,
     owners: Owners,
     /// The digest that the last entry has computed, until it is reported. Not part of the replicated state.
@@ -149,7 +147,7 @@ pub enum Reply {
     Changed(bool),
 }
 
-/// Event that a group reports on every node.
+/// Event that the service reports on every node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notification {
     /// Notification of the lock table.
@@ -256,7 +254,7 @@ pub fn is_held<const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize>(
 /// Returns true for the names of the server's own keys and locks. Such a name may be a key and a lock at the
 /// same time, so that no client can block the server by using the name.
 fn is_reserved(name: &[u8]) -> bool {
-    name.strip_prefix(b"\0").unwrap_or(name).starts_with(b"quorate:")
+    name.starts_with(b"quorate:")
 }
 
 /// The lock table and the saga table are digested once in `1 + rows / DIGEST_ROWS` rounds. This bounds the

@@ -258,10 +258,7 @@ fn default_value(answer: OperationReply) -> Value {
 /// The error reply for an operation that was refused.
 pub(crate) fn refusal_error(refused: OperationError) -> Value {
     let kind = match refused {
-        OperationError::Full
-        | OperationError::ShareFull
-        | OperationError::PreparedShareFull
-        | OperationError::TenantCollectionTooLarge => "OOM",
+        OperationError::Full | OperationError::ShareFull | OperationError::TenantCollectionTooLarge => "OOM",
         OperationError::HeldBySession => "LOCKED",
         OperationError::WrongType => "WRONGTYPE",
         OperationError::KeyTooLong
@@ -279,9 +276,7 @@ pub(crate) fn refusal_error(refused: OperationError) -> Value {
         | OperationError::Malformed
         | OperationError::IdTooLow
         | OperationError::TooMuchWork
-        | OperationError::CollectionTooLarge
-        | OperationError::CrossGroup => "ERR",
-        OperationError::Expiring => "TRYAGAIN",
+        | OperationError::CollectionTooLarge => "ERR",
     };
     Value::error(format!("{kind} {refused}"))
 }

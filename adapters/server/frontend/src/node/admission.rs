@@ -170,7 +170,7 @@ fn has_priority(command: &Command) -> bool {
 /// A surcharge for the keys of a script. Each key costs a validation or a write, however short it is.
 fn key_overhead_bytes(transaction: &Transaction) -> usize {
     let mut bytes = 0;
-    transaction.keys(&mut |_, _| bytes += ITEM_BYTES);
+    transaction.keys(&mut |_| bytes += ITEM_BYTES);
     bytes
 }
 

@@ -41,7 +41,7 @@ pub trait Host: Send + Sync + 'static {
         let _ = (kind, time, reply);
     }
 
-    /// Counts the time for which a command or a transaction was in flight.
+    /// Counts the time for which a command was in flight.
     fn on_commit(&self, time: Duration) {
         let _ = time;
     }
@@ -112,14 +112,14 @@ impl fmt::Debug for FrozenGroup {
 /// Kind of a request. The metrics separate the kinds, because their latencies differ.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestKind {
-    /// Reads one group.
+    /// Reads keys.
     Read,
-    /// Changes one group.
+    /// Changes keys, locks or sagas.
     Write,
-    /// Uses several groups, or runs a script.
+    /// Runs a script, or goes through all keys.
     Transaction,
     /// Waits for a lock, an element or a step of a saga.
     Wait,
-    /// Needs no group.
+    /// Needs no other node.
     Local,
 }

@@ -14,8 +14,6 @@ pub(crate) const DISKS_FULL: &str = "OOM disks are almost full, so writes that a
 pub enum Unavailable {
     /// The node is at capacity. The request had no effect.
     Busy,
-    /// The transaction was aborted: it did not get its locks in time. It had no effect.
-    Aborted,
     /// The request exceeds a tenant's limit on keys and arguments. It had no effect.
     TooManyItems,
     /// Other clients changed the same keys in each attempt. The request had no effect.
@@ -42,10 +40,6 @@ impl fmt::Display for Unavailable {
                 );
             }
             Self::Busy => "TRYAGAIN too many commands in flight on this node; nothing was changed, try again",
-            Self::Aborted => {
-                "TRYAGAIN transaction timed out while it waited for locked keys or \
-                 for a group without a quorum; nothing was changed, try again"
-            }
             Self::TooManyItems => {
                 return write!(
                     f,

@@ -296,7 +296,7 @@ pub enum Expiry {
 
 /// A deadline that a client has given as a time of day.
 ///
-/// Cluster time stops while a group has no leader, but the time of day continues. So the deadline is stored
+/// Cluster time stops while there is no leader, but the time of day continues. So the deadline is stored
 /// in both forms. The key expires when its time to live has passed in cluster time, or when a log entry
 /// [reports](crate::service::Command::TimeOfDay) that the time of day is reached, whichever is first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

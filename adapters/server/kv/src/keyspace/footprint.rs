@@ -2,7 +2,6 @@
 
 use super::limits::{OperationError, SizeCheck};
 use super::{Blob, Command, ListMove, Message, Operation, Query, Transaction, WriteOperation};
-use quorate::lock_manager::Mode;
 
 impl Command {
     /// Visits the keys that the command may write.
@@ -95,11 +94,11 @@ impl quorate::Command for Command {
 }
 
 impl Operation {
-    /// Visits the keys with the lock mode that each needs.
-    pub(super) fn keys<'s>(&'s self, visit: &mut dyn FnMut(&'s Blob, Mode)) {
+    /// Visits the keys that the operation reads or writes.
+    pub(super) fn keys<'s>(&'s self, visit: &mut dyn FnMut(&'s Blob)) {
         match self {
-            Self::Write(write) => write.keys(&mut |key| visit(key, Mode::Exclusive)),
-            Self::Query(query) => query.keys(&mut |key| visit(key, Mode::Shared)),
+            Self::Write(write) => write.keys(visit),
+            Self::Query(query) => query.keys(visit),
         }
     }
 }
@@ -265,10 +264,10 @@ impl WriteOperation {
 }
 
 impl Transaction {
-    /// Visits the keys with the lock mode that each needs. A watched key needs a shared lock.
-    pub fn keys<'t>(&'t self, visit: &mut dyn FnMut(&'t Blob, Mode)) {
+    /// Visits the watched keys, and the keys of all operations.
+    pub fn keys<'t>(&'t self, visit: &mut dyn FnMut(&'t Blob)) {
         for (key, _) in &self.watched {
-            visit(key, Mode::Shared);
+            visit(key);
         }
         for operation in &self.operations {
             operation.keys(visit);

@@ -19,11 +19,10 @@ pub const KEYS: usize = 4096;
 pub const OPERATIONS: usize = 4096;
 /// Maximum size of a command, with all its keys and values.
 pub const COMMAND_BYTES: usize = 1024 * 1024;
-/// Maximum total size of the values that a query returns. The queries of a transaction in one group share
-/// this limit.
+/// Maximum total size of the values that a query returns. The queries of a transaction share this limit.
 pub const REPLY_BYTES: usize = 1024 * 1024;
 /// Maximum total size of the collections that the commands of a transaction search. A collection counts once
-/// for each command. The group does nothing else during these searches.
+/// for each command. The node does nothing else during these searches.
 pub const SEARCHED_BYTES: usize = 64 * 1024 * 1024;
 /// Maximum size of the collections that a batch of queries searches, unless it has only one query.
 pub(super) const BATCH_SEARCHED_BYTES: usize = 1024 * 1024;
@@ -36,9 +35,6 @@ pub(super) const REPLY_VALUE_BYTES: usize = 4;
 pub const STATE_BYTES: u64 = 512 * 1024 * 1024;
 /// Overhead of a key in memory, which counts towards the limit.
 pub const ITEM_BYTES: usize = 128;
-
-/// Maximum total size of prepared transactions, counted like the keyspace itself.
-pub const PREPARED_BYTES: u64 = 64 * 1024 * 1024;
 
 /// Maximum overhead of each key, value and operation in a frame.
 const FRAMING: usize = 12;
@@ -64,11 +60,6 @@ pub enum OperationError {
     NotAnInteger,
     /// The sum does not fit into 64 bits.
     Overflow,
-    /// An operation in a transaction depends on keys of several groups.
-    CrossGroup,
-    /// The deadline of a key has passed, but a prepared transaction still locks the key. The client can retry
-    /// at once.
-    Expiring,
     /// The value is of another kind than the operation expects.
     WrongType,
     /// The arguments of a command on a collection are invalid.
@@ -91,8 +82,6 @@ pub enum OperationError {
     HeldBySession,
     /// The keys of a tenant would exceed its [share](crate::account).
     ShareFull,
-    /// The prepared transactions of a tenant would exceed its share of [`PREPARED_BYTES`].
-    PreparedShareFull,
     /// A tenant would grow a collection beyond [`TENANT_COLLECTION_BYTES`].
     TenantCollectionTooLarge,
 }
@@ -109,15 +98,9 @@ impl fmt::Display for OperationError {
             Self::Full => f.write_str("the keyspace is full: delete keys, or let some expire"),
             Self::ShareFull => write!(
                 f,
-                "this user has reached its share of the keyspace: the limit is {} bytes in a group, or less \
-                 if the group is nearly full; delete keys, or let some expire",
+                "this user has reached its share of the keyspace: the limit is {} bytes, or less if the \
+                 keyspace is nearly full; delete keys, or let some expire",
                 share(STATE_BYTES)
-            ),
-            Self::PreparedShareFull => write!(
-                f,
-                "this user has reached its share of transactions in progress: the limit is {} bytes in a \
-                 group, or less if others have many; write fewer large keys at a time",
-                share(PREPARED_BYTES)
             ),
             Self::TenantCollectionTooLarge => write!(
                 f,
@@ -126,11 +109,6 @@ impl fmt::Display for OperationError {
             ),
             Self::NotAnInteger => f.write_str("value is not an integer or out of range"),
             Self::Overflow => f.write_str("increment or decrement would overflow"),
-            Self::CrossGroup => f.write_str(
-                "its keys are in several groups: give them the same hash tag, or run it outside \
-                 of a transaction",
-            ),
-            Self::Expiring => f.write_str("a key is expiring: try again"),
             Self::WrongType => f.write_str("Operation against a key holding the wrong kind of value"),
             Self::Syntax => f.write_str("syntax error"),
             Self::NotAFloat => f.write_str("value is not a valid float"),

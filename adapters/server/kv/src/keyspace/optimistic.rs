@@ -27,13 +27,13 @@ impl KeyspaceCopy {
     pub fn item(&self, key: &[u8]) -> Option<Item> {
         self.values
             .get(key)
-            .filter(|stored| self.values.overdue(stored).is_none())
+            .filter(|stored| !self.values.is_overdue(stored))
             .map(|stored| stored.item(self.now))
     }
 
     /// All keys, in ascending order.
     pub fn keys(&self) -> impl Iterator<Item = &Blob> {
-        self.values.iter().filter(|(_, stored)| self.values.overdue(stored).is_none()).map(|(key, _)| key)
+        self.values.iter().filter(|(_, stored)| !self.values.is_overdue(stored)).map(|(key, _)| key)
     }
 }
 
@@ -116,7 +116,7 @@ impl OptimisticTransaction {
     /// The keys of the operation that are not loaded. Nothing has changed.
     pub fn execute(&mut self, operation: Operation) -> Result<OperationReply, Vec<Blob>> {
         let mut missing = Vec::new();
-        operation.keys(&mut |key, _| {
+        operation.keys(&mut |key| {
             if !self.watched.contains_key(key) {
                 missing.push(key.clone());
             }

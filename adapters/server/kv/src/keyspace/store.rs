@@ -147,7 +147,7 @@ impl StoredValue {
 const DIGEST_BYTES: u64 = 128 << 10;
 
 /// Maximum number of expired keys that one entry removes. A client can give a million keys the same deadline,
-/// and removing them all at once would stall the group.
+/// and removing them all at once would stall the node.
 const EXPIRIES: usize = 64;
 /// Delay before the next batch of expired keys is removed, if one log entry could not remove them all.
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(1);
@@ -159,8 +159,7 @@ const REPORTED_EXPIRIES: usize = 16_384;
 /// keyspace shares that partition. The clone takes well below a millisecond in the largest keyspace.
 const PARTS: usize = 1024;
 
-/// Number of keys up to which a keyspace has a single part. This saves memory on a node that hosts thousands
-/// of small keyspaces.
+/// Number of keys up to which a keyspace has a single part. Each script makes a small store for its copies.
 const SINGLE_PART_LEN: u64 = 64;
 
 /// All keys and their values. Copies share the parts, so a copy takes constant time.
@@ -203,11 +202,9 @@ impl Values {
         self.parts.get(self.part_of(key))?.get(key)
     }
 
-    /// The deadline of a value that has expired but is not removed yet.
-    pub(super) fn overdue(&self, item: &StoredValue) -> Option<Timestamp> {
-        let now = self.overdue_at?;
-        let deadline = item.deadline?.time;
-        (deadline <= now).then_some(deadline)
+    /// Returns true for a value that has expired but is not removed yet.
+    pub(super) fn is_overdue(&self, item: &StoredValue) -> bool {
+        self.overdue_at.zip(item.deadline).is_some_and(|(now, deadline)| deadline.time <= now)
     }
 
     fn insert(&mut self, key: Blob, value: StoredValue) -> Option<StoredValue> {
@@ -386,12 +383,6 @@ impl ValueStore {
         self.by_key.overdue_at = time;
     }
 
-    /// Returns true for a key that has expired but is not removed yet. A key whose expiry is suspended is not
-    /// in `deadlines`, and so outlives its deadline.
-    fn has_expired(&self, key: &[u8], item: &StoredValue) -> bool {
-        self.by_key.overdue(item).is_some_and(|deadline| self.deadlines.contains(&(deadline, key.into())))
-    }
-
     pub(super) fn first_time_of_day(&self) -> Option<u64> {
         self.times_of_day.first().map(|(unix_millis, _)| *unix_millis)
     }
@@ -430,7 +421,7 @@ fn first_expired<T: Ord>(index: &BTreeSet<(T, Blob)>, now: T) -> Option<Blob> {
 impl StoreView for ValueStore {
     fn get(&self, key: &[u8]) -> Option<&StoredValue> {
         // Rule keyspace.overdue: A key that has expired does not exist, even before it is removed.
-        self.by_key.get(key).filter(|item| !self.has_expired(key, item))
+        self.by_key.get(key).filter(|item| !self.by_key.is_overdue(item))
     }
 
     fn put(&mut self, key: Blob, mut item: StoredValue) {
@@ -461,7 +452,7 @@ impl StoreView for ValueStore {
         self.bytes -= bytes;
         self.usage.subtract(item.account, bytes);
 
-        let was_visible = !self.has_expired(&key, &item);
+        let was_visible = !self.by_key.is_overdue(&item);
         self.remove_deadline(key, item.deadline);
         was_visible
     }

@@ -33,12 +33,6 @@ pub enum ListCommand {
     Insert,
     /// `element`: returns the index of the first equal element.
     Find,
-    /// `element`: removes the first occurrence of the element. Returns 1, or 0 if the element is not in the
-    /// list. The reply 0 aborts a transaction that [requires all](crate::keyspace::WriteSet) its operations
-    /// to succeed.
-    TakeFirst,
-    /// Like [`TakeFirst`](Self::TakeFirst), for the last equal element.
-    TakeLast,
 }
 
 /// An end of a list.
@@ -69,15 +63,6 @@ impl ListEnd {
         }
     }
 
-    /// The command that removes the occurrence of a given element that is nearest to this end.
-    #[must_use]
-    pub const fn take(self) -> ListCommand {
-        match self {
-            Self::Front => ListCommand::TakeFirst,
-            Self::Back => ListCommand::TakeLast,
-        }
-    }
-
     /// The index of the element at this end.
     #[must_use]
     pub const fn index(self) -> &'static str {
@@ -99,15 +84,13 @@ impl ListCommand {
             | Self::Get
             | Self::Remove
             | Self::Trim
-            | Self::Find
-            | Self::TakeFirst
-            | Self::TakeLast => false,
+            | Self::Find => false,
         }
     }
 
     /// Returns true if the command looks for an element.
     pub(super) const fn compares_elements(self) -> bool {
-        matches!(self, Self::Remove | Self::Insert | Self::Find | Self::TakeFirst | Self::TakeLast)
+        matches!(self, Self::Remove | Self::Insert | Self::Find)
     }
 }
 
@@ -171,8 +154,6 @@ impl List {
             (ListCommand::Remove, [number, element]) => {
                 count(remove(elements, parse_integer(number)?, element))
             }
-            (ListCommand::TakeFirst, [element]) => count(remove(elements, 1, element)),
-            (ListCommand::TakeLast, [element]) => count(remove(elements, -1, element)),
             (ListCommand::Trim, [first, last]) => {
                 let range = positions(parse_integer(first)?, parse_integer(last)?, len);
                 elements.remove(range.end..len);
@@ -195,9 +176,7 @@ impl List {
                 | ListCommand::Remove
                 | ListCommand::Trim
                 | ListCommand::Insert
-                | ListCommand::Find
-                | ListCommand::TakeFirst
-                | ListCommand::TakeLast,
+                | ListCommand::Find,
                 _,
             ) => return Err(OperationError::Syntax),
         })
