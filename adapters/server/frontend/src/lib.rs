@@ -38,7 +38,7 @@ pub use node::machine::{
     DetachedService, LOG_BYTES, MAX_MEMBERS, MAX_WINDOW_BYTES, Machine, MachineEvent, cluster_settings,
 };
 pub use node::{Backup, FrozenGroup, Host, Job, Release, RequestKind, Unavailable, Worker};
-pub use resp::{Protocol, Value};
+pub use resp::{ErrorCode, Protocol, Value};
 pub use script::{ScriptLimits, dry_run_script};
 pub use service::{FrontendService, Frontends, NodeHandle};
 pub use sync::Time;

@@ -5,4 +5,4 @@ mod request;
 mod value;
 
 pub(crate) use request::{MAX_PARTS, MAX_REQUEST_BYTES, Parts, Request, RequestDecoder};
-pub use value::{Protocol, Value};
+pub use value::{ErrorCode, Protocol, Value};

@@ -9,7 +9,7 @@ use crate::command::{self, AnswerFormat, ReplyFormat, Row, refusal_error};
 use crate::node::pubsub::Start;
 use crate::node::{DISKS_FULL, Node, RequestKind, Unavailable};
 use crate::operation::{blocking, lock, saga, scan};
-use crate::resp::{Parts, Protocol, Value};
+use crate::resp::{ErrorCode, Parts, Protocol, Value};
 use crate::sync::Permit;
 use crate::{acl::Permissions, admin};
 use futures_util::future::{BoxFuture, FutureExt};
@@ -439,7 +439,7 @@ impl Connection {
         // failed write could take effect after that request, although the client sent the write first.
         //
         // Rule connection.unknown: No request begins while an earlier one may still take effect.
-        if matches!(&value, Value::Error(text) if text.starts_with("CLUSTERDOWN")) {
+        if value.error_code() == Some(ErrorCode::ClusterDown) {
             self.has_unknown_outcome = true;
         }
 

@@ -11,7 +11,7 @@ use crate::command::{
 };
 use crate::node::pubsub::{ChannelKind, Channels, Start, Subscriber};
 use crate::node::{Database, Node};
-use crate::resp::{Protocol, Request, Value};
+use crate::resp::{ErrorCode, Protocol, Request, Value};
 use crate::script::ScriptTransaction;
 use quorate::Index;
 use quorate_kv::keyspace::limits::KEYS;
@@ -254,7 +254,7 @@ impl ConnectionState {
             Some(transaction) => transaction.abort(),
             // As in Redis, a request that fails with `ERR` outside a transaction has no effect on later
             // requests. Other refusals, such as `NOPERM` or `CLUSTERDOWN`, are recorded below.
-            None if reason.starts_with("ERR") => {}
+            None if error.error_code() == Some(ErrorCode::Invalid) => {}
             None if request.is(0, "multi") => {
                 self.unmet_preconditions.insert(Precondition::Multi);
             }

@@ -15,12 +15,27 @@ pub enum Protocol {
     Resp3,
 }
 
+/// The class of an error reply. RESP encodes it as the first word of the reply, and clients act on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ErrorCode {
+    /// `ERR`: the request is invalid.
+    Invalid,
+    /// `TRYAGAIN`: the request had no effect, and a retry may succeed.
+    TryAgain,
+    /// `CLUSTERDOWN`: the cluster did not confirm the request. A write may still take effect.
+    ClusterDown,
+    /// `OOM`: a table or a disk is full.
+    Full,
+    /// Any other code, such as `NOPERM`, or one that a script has chosen.
+    Other,
+}
+
 /// A reply, independent of the protocol version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
     /// Simple string, such as `OK`.
     Simple(Cow<'static, str>),
-    /// Error message; its first word is the kind of error.
+    /// Error message; its first word is its [`ErrorCode`].
     Error(Cow<'static, str>),
     /// A count, a token or a time; 0 and 1 also stand for false and true.
     Integer(i64),
@@ -59,6 +74,19 @@ impl Value {
     /// An error. `text` begins with its kind, such as `ERR`, and must not contain a line end.
     pub fn error(text: impl Into<Cow<'static, str>>) -> Self {
         Self::Error(text.into())
+    }
+
+    /// The code of an error reply. `None` for any other reply.
+    #[must_use]
+    pub fn error_code(&self) -> Option<ErrorCode> {
+        let Self::Error(line) = self else { return None };
+        Some(match line.split(' ').next()? {
+            "ERR" => ErrorCode::Invalid,
+            "TRYAGAIN" => ErrorCode::TryAgain,
+            "CLUSTERDOWN" => ErrorCode::ClusterDown,
+            "OOM" => ErrorCode::Full,
+            _ => ErrorCode::Other,
+        })
     }
 
     /// A bulk string.
