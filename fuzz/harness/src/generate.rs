@@ -185,7 +185,9 @@ impl<const BYTES: u64> FuzzApplication for keyspace::Keyspace<BYTES> {
             false => Operation::Query(Self::generate_query(tape)),
         };
         let operations = (0..tape.below(4)).map(|_| step(tape)).collect();
-        keyspace::Command::Transaction(Transaction { watched, operations })
+        let command =
+            if tape.flag() { keyspace::Command::Optimistic } else { keyspace::Command::Transaction };
+        command(Transaction { watched, operations })
     }
 
     fn generate_query(tape: &mut Tape<'_>) -> keyspace::Query {
