@@ -17,8 +17,6 @@ use std::time::Duration;
 
 /// Maximum number of sagas in the reply to `SAGA.LIST`.
 const MAX_LISTED: usize = 1_000;
-/// Time for which a claim waits to learn whether a step is ready. A claim may exceed its wait by this time.
-const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval at which a waiting claim looks for a step even without a notification, since notifications can be
 /// lost.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -81,9 +79,7 @@ async fn claim(
 
     loop {
         // The query keeps the claims of idle workers out of the log.
-        let query = node.saga_query(Query::Ready { queue: queue.clone() });
-        let readiness =
-            node.timers.timeout(QUERY_TIMEOUT, query).await.unwrap_or(Err(Unavailable::Unconfirmed));
+        let readiness = node.saga_query(Query::Ready { queue: queue.clone() }).await;
         if let Ok(QueryReply::Ready(true)) = readiness {
             let claim = Command::Claim { worker: worker.clone(), ttl, work: Work::Queue(queue.clone()) };
             let reply = node.saga_command(claim.into()).await?.await?;
