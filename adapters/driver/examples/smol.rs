@@ -7,10 +7,9 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use quorate_driver::replica::{Error, Replica, ReplicaLaunch, RunningReplica};
-use quorate_driver::start::Start;
+use quorate_driver::replica::{Error, Replica, ReplicaLaunch, ReplicaRuntime, RunningReplica};
 use quorate_driver::system::{self, Workers};
-use quorate_driver::{Clock, Drivable, Io, Launch, Limits, Runtime, Task};
+use quorate_driver::{Clock, Drivable, Io, Launch, Limits, Runtime, Start, Task};
 use smol::future::{Boxed, poll_fn};
 use smol::{Async, Timer, prelude::*};
 
@@ -34,7 +33,9 @@ impl Runtime for Smol {
         smol::spawn(poll_fn(move |context| driver.poll(context))).detach();
         Ok(())
     }
+}
 
+impl ReplicaRuntime for Smol {
     fn launch_replica(launch: ReplicaLaunch) -> Boxed<Result<RunningReplica, Error>> {
         launch.run::<Self>()
     }

@@ -10,8 +10,11 @@
 //! refuses the connection. Then the operator sends one request at a time, and reads its answer.
 //! `docs/internals/reference/wire-format.md` describes the bytes.
 
+mod shards;
 mod status;
 
+pub use crate::network::operators::{HELLO, WELCOME};
+pub use shards::{MachineStatus, MoveStatus, ShardStatus, ShardsStatus};
 pub use status::{
     ClusterReport, GroupStatus, MemberReport, NodeMembership, client_address, leadership_name, not_member,
 };
@@ -26,19 +29,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
 use crate::network::clients::{MAX_RESPONSE_BYTES, append_message, read_frames};
-use crate::shards::ShardsStatus;
+use crate::network::operators::{MAX_REQUEST_BYTES, append_refusal};
 
-/// The first bytes from an operator. They are also a harmless Redis command, so the reply shows whether the
-/// port is that of a replica or of the lock server.
-pub const HELLO: &[u8] = b"PING quorate-operator-1\r\n";
-/// The first bytes from a node. No Redis reply begins like this.
-pub const WELCOME: &[u8] = b"quorate";
 /// The most locks in one answer.
 pub const MAX_LISTED_LOCKS: usize = 1000;
 /// The refusal of a [`Request::Drain`] by a cluster without shards.
 pub const NOT_SHARDED: &str = "only `Shards` has machines to drain: connect to the first port of a machine";
-/// The largest frame from an operator.
-pub(crate) const MAX_REQUEST_BYTES: usize = 1024;
 
 /// A request of an operator. Unless it names another [`Answer`], it gets [`Answer::Done`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -169,6 +165,16 @@ impl Request {
 }
 
 impl Answer {
+    /// The frame of an answer, or that of a refusal if the answer exceeds 8 MiB.
+    pub(crate) fn encode(answer: &Result<Self, Error>) -> Vec<u8> {
+        let mut frame = Vec::new();
+        let fits = append_message(&mut frame, MAX_RESPONSE_BYTES, answer);
+        if !fits {
+            append_refusal(&mut frame, "the answer has more than 8 MiB");
+        }
+        frame
+    }
+
     /// Removes the answer from the bytes that have followed [`WELCOME`]. Returns `None` while the answer is
     /// incomplete. The inner error is the refusal or the failure that the node reports.
     ///

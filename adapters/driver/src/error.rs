@@ -8,9 +8,6 @@ use quorate::{TxId, codec};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::node::{StartError, StopReason};
-use crate::storage::StorageError;
-
 const IN_DOUBT: &str = "the request may have taken effect: ";
 
 /// What went wrong, and what to do about it. Before repeating a command, ask
@@ -176,34 +173,6 @@ impl Error {
     pub fn refusal<T: DeserializeOwned>(&self) -> Option<(&str, T)> {
         let (_, Some(Abort::Refused(address, failure))) = self.transaction.as_deref()? else { return None };
         Some((address, codec::decode_exact(failure.value()?).ok()?))
-    }
-}
-
-impl From<StopReason> for Error {
-    fn from(reason: StopReason) -> Self {
-        match reason {
-            StopReason::Rejected(Rejection::UnknownAddress) => {
-                Self::new(ErrorKind::Stopped, format!("{reason} by leaving its own address out of `cluster`"))
-            }
-            // A cluster is limited to one member only if its node was started with `alone`.
-            StopReason::Rejected(Rejection::TooManyMembers(1)) => Self::new(
-                ErrorKind::Stopped,
-                "the listed node runs `alone`, so no other can join it: restart it without that setting",
-            ),
-            _ => Self::new(ErrorKind::Stopped, reason),
-        }
-    }
-}
-
-impl From<StartError> for Error {
-    fn from(error: StartError) -> Self {
-        Self::setup(error)
-    }
-}
-
-impl From<StorageError> for Error {
-    fn from(error: StorageError) -> Self {
-        Self::setup(error)
     }
 }
 

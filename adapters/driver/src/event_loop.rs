@@ -8,7 +8,7 @@ pub(crate) mod handle;
 pub mod system;
 mod watchdog;
 
-pub use builder::{Builder, Launch, Node, Runtime};
+pub use builder::{Builder, Launch, Node, Runtime, Start};
 pub use clock::Clock;
 pub(crate) use clock::random_seed;
 pub use drivable::Drivable;

@@ -40,7 +40,9 @@ pub mod sync;
 pub mod transactions;
 
 pub use bare::{Bare, PendingOutcome, RequestError, RequestResult};
-pub use event_loop::{Builder, Clock, Drivable, EventLoop, Handle, Io, Launch, Node, Runtime, Task, system};
+pub use event_loop::{
+    Builder, Clock, Drivable, EventLoop, Handle, Io, Launch, Node, Runtime, Start, Task, system,
+};
 pub use limits::Limits;
 #[cfg(feature = "http")]
 pub use monitoring::http;

@@ -210,6 +210,9 @@ impl<S: Service> RawNode<S> {
             Control::AnswerOperator(connection, answer) => {
                 self.outputs.network.answer_operator(connection, &answer)
             }
+            Control::RejectOperator(connection, cause) => {
+                self.outputs.network.reject_operator(connection, cause)
+            }
             Control::Shutdown => self.shut_down(),
             Control::Kill => self.stop(StopReason::Killed),
         }

@@ -33,7 +33,7 @@ pub use api::client::ClientHandle;
 pub use api::handle::ReplicaHandle;
 pub use api::json::Json;
 pub(crate) use api::launch::ReplicaSettings;
-pub use api::launch::{ReplicaLaunch, RunningReplica};
+pub use api::launch::{ReplicaLaunch, ReplicaRuntime, RunningReplica};
 pub use api::locks::{LockGuard, Locks};
 pub use api::query::Query;
 pub use api::status::{Member, Status};
@@ -60,7 +60,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use crate::event_loop::{Handle, Runtime};
+use crate::event_loop::Handle;
 use crate::node::StopReason;
 use crate::start::Builder;
 use api::admin::Extension;
@@ -77,7 +77,7 @@ pub struct Replica<S: StateMachine, R> {
     runtime: PhantomData<fn() -> R>,
 }
 
-impl<S: StateMachine, R: Runtime> Replica<S, R> {
+impl<S: StateMachine, R: ReplicaRuntime> Replica<S, R> {
     /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
     /// End with [`start`](Builder::start).
     pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> ReplicaBuilder<S, R> {

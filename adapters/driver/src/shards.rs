@@ -28,10 +28,10 @@ mod router;
 mod status;
 mod supervisor;
 
+pub use crate::admin::{MachineStatus, MoveStatus, ShardStatus, ShardsStatus};
 pub use builder::ShardsBuilder;
 pub use client::{ShardsClient, ShardsClientBuilder};
 pub use router::Router;
-pub use status::{MachineStatus, MoveStatus, ShardStatus, ShardsStatus};
 
 use std::fmt;
 use std::ops::Deref;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 
 use crate::error::Error;
-use crate::event_loop::Runtime;
+use crate::event_loop::{Runtime, Start};
 use crate::storage::Storage;
 pub(crate) use settings::{Settings, application_id, check_address, check_reachable};
 
@@ -60,18 +60,6 @@ pub trait NodeKind: Sized + Send + 'static {
 
     #[doc(hidden)]
     fn launch(builder: Builder<Self>) -> BoxFuture<'static, Result<Self, Error>>;
-}
-
-/// How a runtime hands a new node or client of the type `N` to its program.
-///
-/// A runtime with futures may return the future as it is. A runtime whose calls block waits for the future,
-/// and wraps the node in a type with blocking methods.
-pub trait Start<N, E = Error> {
-    /// The result of `start` or `connect`.
-    type Output;
-
-    /// Converts the future that starts the node into the result that the program receives.
-    fn start(launch: BoxFuture<'static, Result<N, E>>) -> Self::Output;
 }
 
 /// The settings of all nodes.

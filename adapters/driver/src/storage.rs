@@ -322,3 +322,9 @@ impl Error for StorageError {
         self.cause.source()
     }
 }
+
+impl From<StorageError> for crate::error::Error {
+    fn from(error: StorageError) -> Self {
+        Self::setup(error)
+    }
+}

@@ -31,15 +31,14 @@ use quorate::xa::{self, Coordinator, Decision, MAX_BRANCHES, Participant};
 use quorate::{Index, TxId};
 
 use crate::error::Error;
-use crate::event_loop::Runtime;
-use crate::replica::{self, Replica, ReplicaKind, ReplicaLaunch, ReplicaSettings, Status};
+use crate::replica::{self, Replica, ReplicaKind, ReplicaLaunch, ReplicaRuntime, ReplicaSettings, Status};
 use crate::start::{self, NodeKind};
 use requests::Draft;
 use worker::Worker;
 
 /// A runtime that can run futures which may block: the calls to a [`Resource`], and the tasks of
 /// [`Shards`](crate::shards::Shards).
-pub trait Spawn: Runtime {
+pub trait Spawn: ReplicaRuntime {
     /// Runs a future beside the node, or drops it if that is not possible now.
     fn spawn_call(call: BoxFuture<'static, ()>);
 }

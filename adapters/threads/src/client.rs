@@ -5,8 +5,8 @@ use std::ops::Deref;
 
 use pollster::block_on;
 use quorate::Index;
+use quorate_driver::Start;
 use quorate_driver::replica::{self, ClientBuilder, Error, Query, StateMachine, Watched};
-use quorate_driver::start::Start;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

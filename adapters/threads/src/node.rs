@@ -35,8 +35,7 @@ use std::{fmt, thread};
 use pollster::block_on;
 use quorate::cluster::{Config, Configure, Operation, Reason, Status};
 use quorate::{ClusterId, NodeId};
-use quorate_driver::start::Start;
-use quorate_driver::{Bare, RequestResult, Service};
+use quorate_driver::{Bare, RequestResult, Service, Start};
 pub use quorate_driver::{Counters, Driven, Limits, RequestError, Security, StartError, StopReason};
 
 use crate::Threads;

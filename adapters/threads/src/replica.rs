@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use pollster::block_on;
 use quorate::Index;
 use quorate::cluster::{Leadership, Role};
+use quorate_driver::Start;
 use quorate_driver::replica::{
     self, Change, Error, ReplicaBuilder, StateMachine, StateService, Status, Updates,
 };
 pub use quorate_driver::replica::{ClientBuilder, DamagedState, Member};
 pub use quorate_driver::start::Builder;
-use quorate_driver::start::Start;
 
 use crate::node::NodeHandle;
 use crate::runtime::Starting;

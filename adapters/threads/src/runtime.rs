@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Token};
-use quorate_driver::replica::{Error, ReplicaLaunch, RunningReplica};
+use quorate_driver::replica::{Error, ReplicaLaunch, ReplicaRuntime, RunningReplica};
 use quorate_driver::system::{self, Watchdog, WatchedTask, Workers};
 use quorate_driver::transactions::Spawn;
 use quorate_driver::{Clock, Drivable, EventLoop, Io, Launch, Limits, Runtime, Task};
@@ -57,7 +57,9 @@ impl Runtime for Threads {
         let driver = Box::new(launch.event_loop(io));
         std::thread::Builder::new().name("quorate-node".into()).spawn(move || run(driver, &waker)).map(drop)
     }
+}
 
+impl ReplicaRuntime for Threads {
     fn launch_replica(launch: ReplicaLaunch) -> Starting<RunningReplica> {
         launch.run::<Self>()
     }

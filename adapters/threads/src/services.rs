@@ -5,10 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use pollster::block_on;
-use quorate_driver::services;
 pub use quorate_driver::services::{Builder, FleetMember, RegisterValue, SilentNode};
 pub use quorate_driver::start::NodeKind;
-use quorate_driver::start::Start;
+use quorate_driver::{Start, services};
 
 use crate::runtime::Starting;
 use crate::{Error, Threads};

@@ -8,11 +8,10 @@ use std::path::PathBuf;
 
 use pollster::block_on;
 use quorate_driver::replica::{Error, Query, StateMachine};
-use quorate_driver::shards;
 pub use quorate_driver::shards::{
     MachineStatus, MoveStatus, ShardStatus, ShardsBuilder, ShardsClientBuilder, ShardsStatus,
 };
-use quorate_driver::start::Start;
+use quorate_driver::{Start, shards};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -6,8 +6,7 @@ use std::path::PathBuf;
 use pollster::block_on;
 use quorate::TxId;
 use quorate::xa::{self, Coordinator, Decision};
-use quorate_driver::start::Start;
-use quorate_driver::transactions;
+use quorate_driver::{Start, transactions};
 
 use crate::runtime::Starting;
 use crate::{Error, Replica, Resource, ResourceError, Status, Threads};

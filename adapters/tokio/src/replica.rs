@@ -5,11 +5,10 @@ use std::ops::Deref;
 use std::path::PathBuf;
 
 use futures_util::future::BoxFuture;
-use quorate_driver::Handle;
 use quorate_driver::replica::{self, StateService};
 pub use quorate_driver::replica::{ClientBuilder, DamagedState, Member, Updates};
 pub use quorate_driver::start::Builder;
-use quorate_driver::start::Start;
+use quorate_driver::{Handle, Start};
 
 use crate::{ClientHandle, Error, ReplicaBuilder, ReplicaHandle, StateMachine, Tokio};
 

@@ -13,12 +13,11 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate_driver::replica::{Error, ReplicaLaunch, RunningReplica, StateMachine};
+use quorate_driver::replica::{Error, ReplicaLaunch, ReplicaRuntime, RunningReplica, StateMachine};
 use quorate_driver::services::RegisterValue;
-use quorate_driver::start::Start;
 use quorate_driver::system::{self, Workers};
 use quorate_driver::transactions::Spawn;
-use quorate_driver::{Clock, Drivable, Io, Launch, Limits, Node, Runtime, Service, Task};
+use quorate_driver::{Clock, Drivable, Io, Launch, Limits, Node, Runtime, Service, Start, Task};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{spawn_blocking, yield_now};
@@ -69,7 +68,9 @@ impl Runtime for Tokio {
         tokio::spawn(turns::run(Box::new(launch.event_loop(io))));
         Ok(())
     }
+}
 
+impl ReplicaRuntime for Tokio {
     fn launch_replica(launch: ReplicaLaunch) -> BoxFuture<'static, Result<RunningReplica, Error>> {
         launch.run::<Self>()
     }

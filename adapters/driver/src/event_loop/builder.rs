@@ -22,8 +22,6 @@ use crate::limits::Limits;
 use crate::network::Security;
 use crate::network::operators::{OperatorSession, Operators};
 use crate::node::{Control, RawNode, Service, Setup, StartError, StopReason};
-use crate::replica::{ReplicaLaunch, RunningReplica};
-use crate::start::Start;
 use crate::storage::{DiskStorage, Storage, StorageError};
 
 /// A way to run nodes, such as tokio or plain threads. `examples/smol.rs` adds one.
@@ -65,13 +63,18 @@ pub trait Runtime: Sized + 'static {
     fn spawn_thread(name: &str, job: Box<dyn FnOnce() + Send>) -> std::io::Result<()> {
         std::thread::Builder::new().name(name.into()).spawn(job).map(drop)
     }
+}
 
-    /// Starts the node of a replica. Implement it as `launch.run::<Self>()`.
-    ///
-    /// This method has no default, to save compile time: `launch.run` instantiates the generic code of the
-    /// whole node. A default method would be compiled in each program that starts a replica. An
-    /// implementation is compiled only once, in the crate of the runtime.
-    fn launch_replica(launch: ReplicaLaunch) -> BoxFuture<'static, Result<RunningReplica, Error>>;
+/// How a runtime hands a new node or client of the type `N` to its program.
+///
+/// A runtime with futures may return the future as it is. A runtime whose calls block waits for the future,
+/// and wraps the node in a type with blocking methods.
+pub trait Start<N, E = Error> {
+    /// The result of `start` or `connect`.
+    type Output;
+
+    /// Converts the future that starts the node into the result that the program receives.
+    fn start(launch: BoxFuture<'static, Result<N, E>>) -> Self::Output;
 }
 
 /// A restored node, or a client, that has no driver yet.

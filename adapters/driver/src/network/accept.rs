@@ -10,8 +10,7 @@ use tracing::{debug, info, warn};
 use super::error::ConnectionError;
 use super::handshake::{Caller, Hello};
 use super::stream::Stream;
-use super::{Connection, ConnectionId, Network, Role};
-use crate::admin;
+use super::{Connection, ConnectionId, Network, Role, operators};
 
 /// Maximum number of accepted connections from nodes. A machine has up to 128 peers, and each peer opens two
 /// connections. The other half is for peers that dial this node under another name, and for unknown nodes.
@@ -78,9 +77,9 @@ impl Network {
 
     /// Answers a hello. Returns the size of the hello, or zero while it is incomplete.
     pub(super) fn read_hello(&mut self, id: ConnectionId, bytes: &[u8]) -> Result<usize, ConnectionError> {
-        if bytes.starts_with(admin::HELLO) {
+        if bytes.starts_with(operators::HELLO) {
             self.admit_operator(id)?;
-            return Ok(admin::HELLO.len());
+            return Ok(operators::HELLO.len());
         }
 
         let Some(hello) = Hello::decode(bytes)? else { return Ok(0) };

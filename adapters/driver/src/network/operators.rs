@@ -1,19 +1,26 @@
 //! The connections of [operators](crate::admin). They use the port for peers.
 //!
-//! The network decides who is an operator. A task beside the node carries out the requests.
+//! The network decides who is an operator. It carries requests and answers as bytes. A task beside the node
+//! decodes the requests, and carries them out.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_channel::mpsc::{self, UnboundedReceiver, UnboundedSender};
-use quorate::codec::{self, Malformed};
+use quorate::codec::Malformed;
 
 use super::clients::{MAX_RESPONSE_BYTES, append_message, read_frames};
 use super::error::ConnectionError;
 use super::{Connection, ConnectionId, Network, Role};
-use crate::admin::{Answer, MAX_REQUEST_BYTES, Request, WELCOME};
 use crate::error::{Error, ErrorKind};
 
+/// The first bytes from an operator. They are also a harmless Redis command, so the reply shows whether the
+/// port is that of a replica or of the lock server.
+pub const HELLO: &[u8] = b"PING quorate-operator-1\r\n";
+/// The first bytes from a node. No Redis reply begins like this.
+pub const WELCOME: &[u8] = b"quorate";
+/// The largest frame from an operator.
+pub(crate) const MAX_REQUEST_BYTES: usize = 1024;
 /// The most operators that a node serves at a time. Clients do not count, so they cannot keep operators out.
 const MAX_OPERATORS: usize = 16;
 /// A connection is closed if no request follows an answer within this time.
@@ -34,20 +41,21 @@ pub(crate) struct Operators {
     permits: Arc<()>,
 }
 
-/// An admitted operator, as the serving task sees the connection.
+/// An admitted operator, as the serving task sees the connection. The task sends the first answer, which
+/// accepts the connection.
 pub(crate) struct OperatorSession {
     pub(crate) connection: ConnectionId,
     /// The name in the certificate, if there is TLS.
     pub(crate) verified_name: Option<String>,
     pub(crate) address: std::net::SocketAddr,
-    /// Each request, with the user that it claims to come from. Ends with the connection.
-    pub(crate) requests: UnboundedReceiver<(String, Request)>,
+    /// The encoded requests. Ends with the connection.
+    pub(crate) requests: UnboundedReceiver<Vec<u8>>,
     _permit: Arc<()>,
 }
 
 /// An admitted operator, as the network sees the connection.
 pub(super) struct Operator {
-    requests: UnboundedSender<(String, Request)>,
+    requests: UnboundedSender<Vec<u8>>,
     awaits_answer: bool,
 }
 
@@ -81,7 +89,7 @@ impl Operators {
             _permit: Arc::clone(&self.permits),
         };
         self.sessions.unbounded_send(session).map_err(|_| NOT_SERVED)?;
-        Ok(Operator { requests: sender, awaits_answer: false })
+        Ok(Operator { requests: sender, awaits_answer: true })
     }
 }
 
@@ -96,13 +104,12 @@ impl Network {
         match admitted {
             Ok(operator) => connection.role = Role::Operator(operator),
             Err(reason) => {
-                append_answer(connection, &Err(Error::new(ErrorKind::Refused, reason)));
+                append_refusal(connection.stream.buffer(), reason);
                 return Err(ConnectionError::OperatorRefused(reason));
             }
         }
 
         self.handshakes.remove(id);
-        self.answer_operator(id, &Ok(Answer::Done));
         Ok(())
     }
 
@@ -119,24 +126,31 @@ impl Network {
             }
             operator.awaits_answer = true;
             *deadline = None;
-            operator.requests.unbounded_send(codec::decode_exact(message)?).map_err(|_| Malformed::Content)
+            operator.requests.unbounded_send(message.to_vec()).map_err(|_| Malformed::Content)
         })
     }
 
-    /// Sends an answer, unless the operator has disconnected.
-    pub(crate) fn answer_operator(&mut self, id: ConnectionId, answer: &Result<Answer, Error>) {
+    /// Sends the frame of an answer, unless the operator has disconnected.
+    pub(crate) fn answer_operator(&mut self, id: ConnectionId, frame: &[u8]) {
         let Some(connection) = self.connections.get_mut(&id) else { return };
         let Role::Operator(operator) = &mut connection.role else { return };
 
         operator.awaits_answer = false;
         connection.deadline = Some(self.now.after(IDLE_TIMEOUT));
-        append_answer(connection, answer);
+        connection.stream.buffer().extend_from_slice(frame);
+    }
+
+    /// Closes the connection of an operator whose request cannot be decoded, unless it is closed already.
+    pub(crate) fn reject_operator(&mut self, id: ConnectionId, cause: Malformed) {
+        if self.connections.contains_key(&id) {
+            self.on_error(id, &cause.into());
+        }
     }
 }
 
-fn append_answer(connection: &mut Connection, answer: &Result<Answer, Error>) {
-    let fits = append_message(connection.stream.buffer(), MAX_RESPONSE_BYTES, answer);
-    if !fits {
-        append_answer(connection, &Err(Error::new(ErrorKind::Refused, "the answer has more than 8 MiB")));
-    }
+/// Appends the frame of a refusal. The encoding of an `Err` does not depend on the type of the answer.
+pub(crate) fn append_refusal(bytes: &mut Vec<u8>, reason: &'static str) {
+    let refusal: Result<(), Error> = Err(Error::new(ErrorKind::Refused, reason));
+    let fits = append_message(bytes, MAX_RESPONSE_BYTES, &refusal);
+    assert!(fits, "a reason is short");
 }

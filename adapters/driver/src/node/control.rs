@@ -4,10 +4,9 @@ use std::fmt;
 
 use quorate::NodeId;
 use quorate::cluster::{Fact, Operation, Reason};
+use quorate::codec::Malformed;
 
 use super::reply::Reply;
-use crate::admin::Answer;
-use crate::error::Error;
 use crate::network::ConnectionId;
 
 /// Calls a function with the machine, or with `None` while the node has no ID.
@@ -31,8 +30,10 @@ pub enum Control<M> {
     Report(Fact),
     /// Drops all messages to and from a peer from now on (`true`), or delivers them again (`false`).
     Cut(NodeId, bool),
-    /// Sends the answer to the request of an operator.
-    AnswerOperator(ConnectionId, Box<Result<Answer, Error>>),
+    /// Sends the frame of an answer to an operator.
+    AnswerOperator(ConnectionId, Vec<u8>),
+    /// Disconnects an operator whose request cannot be decoded.
+    RejectOperator(ConnectionId, Malformed),
     /// Hands over the leaderships, answers the requests in flight, and stops the node.
     Shutdown,
     /// Stops the node as a crash would.

@@ -1,7 +1,6 @@
 //! Reasons why a node stopped or did not start.
 
 use std::any::Any;
-use std::error::Error;
 use std::{fmt, io};
 
 use quorate::RestoreError;
@@ -9,6 +8,7 @@ use quorate::cluster::{Loss, Rejection};
 use quorate::codec::BufferFull;
 use tracing::{error, info};
 
+use crate::error::{Error, ErrorKind};
 use crate::storage::StorageError;
 
 /// Reason why the machine of a node does not run.
@@ -96,8 +96,8 @@ impl fmt::Display for StopReason {
     }
 }
 
-impl Error for StopReason {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
+impl std::error::Error for StopReason {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
             Self::Storage(error) => Some(error),
             Self::Restore(error) => Some(error),
@@ -161,13 +161,35 @@ impl fmt::Display for StartError {
     }
 }
 
-impl Error for StartError {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
+impl std::error::Error for StartError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match self {
             Self::Listen { source, .. } | Self::Thread(source) => Some(source),
             Self::Storage(error) => Some(error),
             Self::Restore(error) => Some(error),
             Self::DataLost(_) | Self::Rejected(_) | Self::RestorePanicked => None,
         }
+    }
+}
+
+impl From<StopReason> for Error {
+    fn from(reason: StopReason) -> Self {
+        match reason {
+            StopReason::Rejected(Rejection::UnknownAddress) => {
+                Self::new(ErrorKind::Stopped, format!("{reason} by leaving its own address out of `cluster`"))
+            }
+            // A cluster is limited to one member only if its node was started with `alone`.
+            StopReason::Rejected(Rejection::TooManyMembers(1)) => Self::new(
+                ErrorKind::Stopped,
+                "the listed node runs `alone`, so no other can join it: restart it without that setting",
+            ),
+            _ => Self::new(ErrorKind::Stopped, reason),
+        }
+    }
+}
+
+impl From<StartError> for Error {
+    fn from(error: StartError) -> Self {
+        Self::setup(error)
     }
 }

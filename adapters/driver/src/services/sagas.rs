@@ -20,9 +20,9 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use super::refused;
 use crate::error::{Error, ErrorKind};
-use crate::event_loop::Runtime;
 use crate::replica::{
-    Replica, ReplicaHandle, ReplicaKind, ReplicaLaunch, ReplicaSettings, StateService, unless_shut_down,
+    Replica, ReplicaHandle, ReplicaKind, ReplicaLaunch, ReplicaRuntime, ReplicaSettings, StateService,
+    unless_shut_down,
 };
 use crate::start::{Builder, NodeKind};
 
@@ -161,7 +161,7 @@ impl Progress {
     }
 }
 
-impl<R: Runtime> NodeKind for Sagas<R> {
+impl<R: ReplicaRuntime> NodeKind for Sagas<R> {
     type Runtime = R;
     type Settings = ReplicaSettings;
 
@@ -171,11 +171,11 @@ impl<R: Runtime> NodeKind for Sagas<R> {
     }
 }
 
-impl<R: Runtime> ReplicaKind for Sagas<R> {
+impl<R: ReplicaRuntime> ReplicaKind for Sagas<R> {
     type State = Table;
 }
 
-impl<R: Runtime> Sagas<R> {
+impl<R: ReplicaRuntime> Sagas<R> {
     /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
     /// End with [`start`](Builder::start).
     pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> Builder<Self> {

@@ -10,8 +10,7 @@ use super::Shards;
 use super::launch::launch;
 use super::layout::ENGINE;
 use crate::error::Error;
-use crate::event_loop::Runtime;
-use crate::replica::{Query, ReplicaBuilder, StateMachine};
+use crate::replica::{Query, ReplicaBuilder, ReplicaRuntime, StateMachine};
 use crate::start::{Builder, NodeKind};
 use crate::storage::{Storage, StorageError};
 use crate::transactions::Spawn;
@@ -23,7 +22,7 @@ type Configure<S, R> = Box<dyn Fn(ReplicaBuilder<S, R>) -> ReplicaBuilder<S, R> 
 type OpenStorage = Box<dyn Fn(&Path) -> Result<Box<dyn Storage>, StorageError> + Send + Sync>;
 
 /// The settings that a machine has besides those of all nodes.
-pub struct ShardsSettings<S: StateMachine, R: Runtime> {
+pub struct ShardsSettings<S: StateMachine, R: ReplicaRuntime> {
     pub(super) count: usize,
     pub(super) memory_bytes: usize,
     pub(super) version: u8,

@@ -16,9 +16,8 @@ use quorate::shards::Assignment;
 use super::layout::assignment_name;
 use super::router::{Router, Routes};
 use crate::error::{Error, ErrorKind};
-use crate::event_loop::Runtime;
+use crate::event_loop::{Runtime, Start};
 use crate::replica::{Client, ClientBuilder, StateMachine};
-use crate::start::Start;
 
 /// A client of the [`Shards`](super::Shards) of a state `S`, on the runtime `R`. It has all methods of a
 /// [`Router`], and a connection for each shard.

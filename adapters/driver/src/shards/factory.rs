@@ -13,9 +13,8 @@ use super::builder::ShardsSettings;
 use super::client::ClientOptions;
 use super::layout::{Layout, Stored, assignment_name, replica_address, shard_name};
 use crate::error::Error;
-use crate::event_loop::Runtime;
 use crate::limits::Limits;
-use crate::replica::{Replica, ReplicaBuilder, StateMachine};
+use crate::replica::{Replica, ReplicaBuilder, ReplicaRuntime, StateMachine};
 use crate::start::Settings;
 use crate::storage::read_identity;
 
@@ -26,7 +25,7 @@ pub(super) const MIN_REPLICA_BYTES: usize = MEMORY_UNITS << 20;
 /// A machine runs many clusters, whose heartbeats add up and whose syncs wait for one disk.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) struct Factory<S: StateMachine, R: Runtime> {
+pub(super) struct Factory<S: StateMachine, R: ReplicaRuntime> {
     pub(super) layout: Layout,
     pub(super) own: ShardsSettings<S, R>,
     listen: String,
@@ -43,7 +42,7 @@ pub(super) struct Entrance {
     pub(super) machines: Vec<String>,
 }
 
-impl<S: StateMachine, R: Runtime> Factory<S, R> {
+impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
     pub(super) fn new(settings: Settings, own: ShardsSettings<S, R>) -> Self {
         let listen = settings.listen_address().into();
         let Settings { name, address, directory, .. } = settings;

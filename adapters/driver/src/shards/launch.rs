@@ -17,9 +17,8 @@ use super::router::{self, Router};
 use super::supervisor::Supervisor;
 use super::{Shards, ShardsBuilder};
 use crate::error::{Error, ErrorKind};
-use crate::event_loop::Runtime;
 use crate::node::StopReason;
-use crate::replica::{Replica, ReplicaBuilder, ReplicaLaunch, StateMachine};
+use crate::replica::{Replica, ReplicaBuilder, ReplicaLaunch, ReplicaRuntime, StateMachine};
 use crate::start::check_address;
 use crate::start::directory::claim_directory;
 use crate::transactions::Spawn;
@@ -60,7 +59,7 @@ pub(super) async fn launch<S: StateMachine, R: Spawn>(
 }
 
 /// The blocking part of the start.
-fn prepare<S: StateMachine, R: Runtime>(
+fn prepare<S: StateMachine, R: ReplicaRuntime>(
     factory: &Factory<S, R>,
 ) -> Result<(ReplicaBuilder<Assignment, R>, Option<Stored>), Error> {
     let layout = &factory.layout;
@@ -120,7 +119,7 @@ fn check_ports(Layout { address, count, listed, .. }: &Layout) -> Result<(), Err
 }
 
 /// Owns the replicas of a machine. Dropping it stops them as a crash would.
-struct Tasks<S: StateMachine, R: Runtime> {
+struct Tasks<S: StateMachine, R: ReplicaRuntime> {
     controller: Controller<S, R>,
     supervisors: Vec<Supervisor<S, R>>,
     assignment: Replica<Assignment, R>,

@@ -1,88 +1,19 @@
-//! The shards of each machine and the progress of moves, for people.
+//! Derives the status of all shards from the assignment.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
+use std::collections::BTreeSet;
 
-use quorate::shards::{Assignment, Phase, REPLICAS, ReplicaCondition, Shard, Stage};
-use quorate::{ClusterId, Timestamp, cluster};
-use serde::{Deserialize, Serialize};
+use quorate::shards::{Assignment, REPLICAS, ReplicaCondition, Shard, Stage};
+use quorate::{Timestamp, cluster};
 
 use super::layout::replica_address;
 use super::machine::{Machine, View};
+use crate::admin::{MachineStatus, MoveStatus, ShardStatus, ShardsStatus};
 use crate::sync::lock;
 
 const NO_MAJORITY: &str = "the machines have no majority, so nothing moves, and these values may be old; if \
     most of them have lost their data, see `quorate recover --help`";
 const OUTDATED_LIST: &str = "the list in `cluster` names none of the present machines, so new ones cannot \
     join, or would bootstrap a separate cluster: correct the list";
-
-/// All machines and shards, as one machine sees them. It displays as tables.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct ShardsStatus {
-    /// False while this machine lacks a majority of the machines. Shards may then still serve, but nothing
-    /// moves, and the other values may be old.
-    pub is_current: bool,
-    /// All shards have their three voters, the machines have their shares, and none is draining.
-    pub is_balanced: bool,
-    /// Sorted by address.
-    pub machines: Vec<MachineStatus>,
-    /// In the order of their numbers.
-    pub shards: Vec<ShardStatus>,
-    /// The moves that have begun and not ended.
-    pub moves: Vec<MoveStatus>,
-    /// The number of moves that have not ended, including those that have yet to begin.
-    pub moves_left: usize,
-    /// The number of moves that have begun since the bootstrap or the last restore.
-    pub move_count: u64,
-    /// What needs the attention of a person.
-    pub problems: Vec<String>,
-}
-
-/// A machine in a [`ShardsStatus`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct MachineStatus {
-    /// The address with which the machine was started.
-    pub address: String,
-    /// The reporting machine has heard from it within two seconds.
-    pub is_live: bool,
-    /// The machine gives up its replicas.
-    pub is_draining: bool,
-    /// The shards that are assigned to the machine, or still have a member there.
-    pub shards: Vec<usize>,
-}
-
-/// A shard in a [`ShardsStatus`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct ShardStatus {
-    /// `None` until the shard is bootstrapped.
-    pub cluster: Option<ClusterId>,
-    /// The machine that leads the shard, if one does and can commit.
-    pub leader: Option<String>,
-    /// The voters on live machines, by machine. Each is the address at which operators reach the shard
-    /// itself.
-    pub replicas: BTreeMap<String, String>,
-}
-
-/// A move in a [`ShardsStatus`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct MoveStatus {
-    /// The number of the shard.
-    pub shard: usize,
-    /// `None` if the shard gains a replica after a restore.
-    pub from: Option<String>,
-    /// The machine that gets the replica.
-    pub to: String,
-    /// How far the members have followed.
-    pub phase: Phase,
-    /// What the target has received since it started, rounded down to whole MiB and by up to an eighth.
-    pub copied_bytes: u64,
-    /// The time since the move began.
-    pub seconds: u64,
-}
 
 impl Machine {
     pub(super) fn status(&self) -> ShardsStatus {
@@ -232,80 +163,5 @@ impl Facts<'_> {
 
     fn is_live(&self, machine: &str) -> bool {
         self.live.contains(&machine)
-    }
-}
-
-impl ShardsStatus {
-    /// The tables of the machines and of the moves. They fit 80 columns with any IPv4 addresses.
-    #[must_use]
-    pub fn tables(&self) -> String {
-        const SHARDS_PER_LINE: usize = 12;
-        let row = |machine: &str, state: &str, shards: &str| format!("{machine:<21}  {state:<8}  {shards}");
-
-        let mut lines = vec![row("machine", "state", "shards (* leads, + arrives, - leaves)")];
-        for machine in &self.machines {
-            let shards =
-                Vec::from_iter(machine.shards.iter().map(|shard| self.marked(*shard, &machine.address)));
-            let mut parts = shards.chunks(SHARDS_PER_LINE).map(|part| part.join(" "));
-            lines.push(row(
-                &machine.address,
-                machine.state(),
-                &parts.next().unwrap_or_else(|| "none".into()),
-            ));
-            lines.extend(parts.map(|part| row("", "", &part)));
-        }
-
-        if !self.moves.is_empty() {
-            lines.push(format!("\nshard  {:<21}  {:<21}  progress", "from", "to"));
-            lines.extend(self.moves.iter().map(MoveStatus::row));
-        }
-        if self.moves_left > 0 {
-            lines.push(format!("\nmoves left: {}", self.moves_left));
-        }
-        lines.join("\n")
-    }
-
-    fn marked(&self, shard: usize, machine: &str) -> String {
-        let leader = self.shards.get(shard).and_then(|shard| shard.leader.as_deref());
-        let mark = match self.moves.iter().find(|moving| moving.shard == shard) {
-            Some(moving) if moving.to == machine => "+",
-            Some(moving) if moving.from.as_deref() == Some(machine) => "-",
-            _ if leader == Some(machine) => "*",
-            _ => "",
-        };
-        format!("{shard}{mark}")
-    }
-}
-
-impl MachineStatus {
-    const fn state(&self) -> &'static str {
-        match (self.is_draining, self.is_live) {
-            (true, _) => "draining",
-            (false, true) => "runs",
-            (false, false) => "silent",
-        }
-    }
-}
-
-impl MoveStatus {
-    fn row(&self) -> String {
-        let Self { shard, to, seconds, .. } = self;
-        let from = self.from.as_deref().unwrap_or("-");
-        let phase = match self.phase {
-            Phase::Starting => "starting".into(),
-            Phase::Copying => format!("copied {} MiB", self.copied_bytes >> 20),
-            Phase::Removing => "removing".into(),
-        };
-        format!("{shard:>5}  {from:<21}  {to:<21}  {phase}, {seconds} s")
-    }
-}
-
-impl fmt::Display for ShardsStatus {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}", self.tables())?;
-        for problem in &self.problems {
-            writeln!(f, "{problem}")?;
-        }
-        Ok(())
     }
 }

@@ -18,9 +18,8 @@ use super::factory::{Entrance, Factory};
 use super::layout;
 use super::machine::{Finding, Machine, View, rounded, spare_bytes};
 use crate::error::Error;
-use crate::event_loop::Runtime;
 use crate::node::StopReason;
-use crate::replica::{Replica, ReplicaHandle, StateMachine};
+use crate::replica::{Replica, ReplicaHandle, ReplicaRuntime, StateMachine};
 use crate::start::NodeKind;
 use crate::sync::lock;
 
@@ -36,7 +35,7 @@ const MAX_PROBLEM_BYTES: usize = 512;
 /// The running replicas of a machine, by shard.
 pub(super) type LocalReplicas<S> = Mutex<BTreeMap<usize, ReplicaHandle<S>>>;
 
-pub(super) struct Supervisor<S: StateMachine, R: Runtime> {
+pub(super) struct Supervisor<S: StateMachine, R: ReplicaRuntime> {
     number: usize,
     machine: Arc<Machine>,
     factory: Arc<Factory<S, R>>,
@@ -69,7 +68,7 @@ enum Verdict {
     Wait,
 }
 
-impl<S: StateMachine, R: Runtime> Supervisor<S, R> {
+impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
     pub(super) fn new(
         number: usize,
         machine: &Arc<Machine>,

@@ -6,8 +6,7 @@ use super::{Disk, Fault, HostPath, Site};
 use crate::ensure;
 use futures_util::future::BoxFuture;
 use quorate_disk::memory::out_of_descriptors;
-use quorate_driver::replica::{Error, ReplicaLaunch, RunningReplica};
-use quorate_driver::start;
+use quorate_driver::replica::{Error, ReplicaLaunch, ReplicaRuntime, RunningReplica};
 use quorate_driver::transactions::Spawn;
 use quorate_driver::{Clock, Drivable, EventLoop, Io, Launch, Runtime, Task};
 use std::cell::{Cell, RefCell};
@@ -118,13 +117,15 @@ impl Runtime for Simulated {
         current_site().tasks.spawn(None, async move { job() });
         Ok(())
     }
+}
 
+impl ReplicaRuntime for Simulated {
     fn launch_replica(launch: ReplicaLaunch) -> BoxFuture<'static, Result<RunningReplica, Error>> {
         launch.run::<Self>()
     }
 }
 
-impl<N, E> start::Start<N, E> for Simulated {
+impl<N, E> quorate_driver::Start<N, E> for Simulated {
     type Output = BoxFuture<'static, Result<N, E>>;
 
     fn start(launch: BoxFuture<'static, Result<N, E>>) -> Self::Output {

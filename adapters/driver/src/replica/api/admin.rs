@@ -10,7 +10,7 @@ use futures_util::future::BoxFuture;
 use quorate::client::feed::{LockName, MAX_NAME_BYTES, owner_of};
 use quorate::cluster::Operation;
 use quorate::lock_service::{LockOptions, SessionId};
-use quorate::{NodeId, Timestamp};
+use quorate::{NodeId, Timestamp, codec};
 use tracing::subscriber::NoSubscriber;
 
 use super::node_port::NodePort;
@@ -78,7 +78,17 @@ pub(super) fn serve(
 
 impl Session {
     async fn run(mut self) {
-        while let Some((user, request)) = self.operator.requests.next().await {
+        self.send(&Ok(Answer::Done));
+
+        while let Some(message) = self.operator.requests.next().await {
+            let (user, request): (String, Request) = match codec::decode_exact(&message) {
+                Ok(decoded) => decoded,
+                Err(cause) => {
+                    self.port.node.control(Control::RejectOperator(self.operator.connection, cause));
+                    return;
+                }
+            };
+
             // The request is logged first, because it may stop this node.
             self.audit(&user, &request, "requested");
             let answer = self.answer(&request).await;
@@ -87,8 +97,12 @@ impl Session {
                 Err(error) => self.audit(&user, &request, &format!("failed: {error}")),
                 Ok(_) => {}
             }
-            self.port.node.control(Control::AnswerOperator(self.operator.connection, Box::new(answer)));
+            self.send(&answer);
         }
+    }
+
+    fn send(&self, answer: &Result<Answer, Error>) {
+        self.port.node.control(Control::AnswerOperator(self.operator.connection, Answer::encode(answer)));
     }
 
     async fn answer(&mut self, request: &Request) -> Result<Answer, Error> {

@@ -12,10 +12,9 @@ use serde::de::DeserializeOwned;
 use super::launch::{ReplicaLaunch, ReplicaSettings};
 use super::query::{self, Query};
 use crate::error::Error;
-use crate::event_loop::Runtime;
 use crate::limits::Limits;
 use crate::replica::service::ClientAccess;
-use crate::replica::{Replica, StateMachine};
+use crate::replica::{Replica, ReplicaRuntime, StateMachine};
 use crate::start::{Builder, NodeKind};
 
 /// The settings of a [`Replica`] of the state `S` on the runtime `R`. [`Builder`] lists them.
@@ -184,11 +183,11 @@ impl<N: ReplicaKind> Builder<N> {
     }
 }
 
-impl<S: StateMachine, R: Runtime> ReplicaKind for Replica<S, R> {
+impl<S: StateMachine, R: ReplicaRuntime> ReplicaKind for Replica<S, R> {
     type State = S;
 }
 
-impl<S: StateMachine, R: Runtime> NodeKind for Replica<S, R> {
+impl<S: StateMachine, R: ReplicaRuntime> NodeKind for Replica<S, R> {
     type Runtime = R;
     type Settings = ReplicaSettings;
 

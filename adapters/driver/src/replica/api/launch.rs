@@ -58,7 +58,17 @@ pub struct ReplicaSettings {
     pub(crate) http: Option<String>,
 }
 
-/// All settings of a replica, for [`Runtime::launch_replica`].
+/// A runtime that runs replicas, and the services on them.
+pub trait ReplicaRuntime: Runtime {
+    /// Starts the node of a replica. Implement it as `launch.run::<Self>()`.
+    ///
+    /// This method has no default, to save compile time: `launch.run` instantiates the generic code of the
+    /// whole node. A default method would be compiled in each program that starts a replica. An
+    /// implementation is compiled only once, in the crate of the runtime.
+    fn launch_replica(launch: ReplicaLaunch) -> BoxFuture<'static, Result<RunningReplica, Error>>;
+}
+
+/// All settings of a replica, for [`ReplicaRuntime::launch_replica`].
 pub struct ReplicaLaunch {
     settings: Settings,
     replica: ReplicaSettings,

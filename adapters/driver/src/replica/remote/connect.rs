@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use super::{Remote, RemoteControl};
 use crate::error::Error;
 use crate::event_loop::handle::{Shared, Tasks};
-use crate::event_loop::{Input, Launch, Runtime};
+use crate::event_loop::{Input, Launch, Runtime, Start};
 use crate::limits::Limits;
 #[cfg(feature = "tls")]
 use crate::network::tls::{Purpose, Tls};
@@ -25,7 +25,7 @@ use crate::replica::api::client::Access;
 use crate::replica::api::port::{Port, RemotePort};
 use crate::replica::parcel::Parcel;
 use crate::replica::{ClientHandle, StateMachine};
-use crate::start::{Start, application_id, check_address};
+use crate::start::{application_id, check_address};
 use crate::sync::Monitor;
 
 /// A client of the cluster that replicates `S`, on the runtime `R`. It is no member and stores nothing. It
