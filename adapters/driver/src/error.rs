@@ -1,6 +1,7 @@
 //! The one error of replicas, locks and transactions.
 
 use std::fmt;
+use std::sync::Arc;
 
 use quorate::cluster::{Reason, Rejection};
 use quorate::xa::Abort;
@@ -8,34 +9,49 @@ use quorate::{TxId, codec};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-const IN_DOUBT: &str = "the request may have taken effect: ";
+type Cause = dyn std::error::Error + Send + Sync;
 
-/// What went wrong, and what to do about it. Before repeating a command, ask
-/// [`may_have_taken_effect`](Self::may_have_taken_effect).
+/// What went wrong, and what to do about it. Programs match on its [`kind`](Self::kind). Before repeating a
+/// command, ask [`may_have_taken_effect`](Self::may_have_taken_effect).
+///
+/// The message is complete, because it also travels to clients and operators. The
+/// [`source`](std::error::Error::source), such as an `io::Error`, stays in the process in which the error has
+/// occurred. Comparisons ignore the source.
 ///
 /// ```
 /// use quorate_driver::replica::{Error, ErrorKind};
 ///
 /// fn is_worth_repeating(error: &Error) -> bool {
-///     error.kind() == ErrorKind::Unavailable && !error.may_have_taken_effect()
+///     error.kind().is_transient() && !error.may_have_taken_effect()
 /// }
+/// assert!(is_worth_repeating(&Error::new(ErrorKind::Overloaded, "the queue is full")));
 /// assert!(!is_worth_repeating(&Error::new(ErrorKind::Refused, "the command is too large")));
 /// ```
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Error {
     kind: ErrorKind,
-    may_have_taken_effect: bool,
+    effect: Effect,
     message: String,
     /// Not encoded, because clients cannot begin transactions.
     #[serde(skip)]
     transaction: Option<Box<(TxId, Option<Abort>)>>,
+    #[serde(skip)]
+    source: Option<Arc<Cause>>,
+}
+
+/// What a failed request has done.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum Effect {
+    None,
+    InDoubt,
+    Executed,
 }
 
 /// The kind of an [`Error`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The cluster has not answered in time, or the node is overloaded. A later attempt may succeed.
+    /// The cluster has not answered in time, or the node cannot serve. A later attempt may succeed.
     Unavailable,
     /// The request is not valid or not allowed, or the application has [refused](crate::replica::Refusal) it.
     Refused,
@@ -71,38 +87,67 @@ pub enum ErrorKind {
     /// The addresses of a client lead to a cluster that is unrelated to the one that has served it before.
     /// The client never uses that cluster.
     OtherCluster,
+    /// A node, a client or a table has more requests than it can hold, or can serve in time. Send fewer
+    /// requests, and retry after a pause.
+    Overloaded,
+    /// A client has repeated a command so late that the cluster no longer knows whether it has executed the
+    /// command. Read the state to find out.
+    Forgotten,
+}
+
+impl ErrorKind {
+    /// Returns true for [`Unavailable`](Self::Unavailable) and [`Overloaded`](Self::Overloaded), after which
+    /// the same request may succeed later.
+    #[must_use]
+    pub const fn is_transient(self) -> bool {
+        matches!(self, Self::Unavailable | Self::Overloaded)
+    }
 }
 
 impl Error {
     /// An error after which the request has had no effect.
     pub fn new(kind: ErrorKind, message: impl fmt::Display) -> Self {
-        Self { kind, may_have_taken_effect: false, message: message.to_string(), transaction: None }
+        Self { kind, effect: Effect::None, message: message.to_string(), transaction: None, source: None }
+    }
+
+    /// As [`new`](Self::new), with `cause` as the source and as the message.
+    pub fn caused_by(kind: ErrorKind, cause: impl Into<Box<Cause>>) -> Self {
+        let cause = cause.into();
+        Self::new(kind, &cause).with_source(cause)
+    }
+
+    /// Sets the source, and keeps the message.
+    #[must_use]
+    pub fn with_source(self, source: impl Into<Box<Cause>>) -> Self {
+        Self { source: Some(Arc::from(source.into())), ..self }
     }
 
     /// Marks this error as belonging to a request whose outcome is unknown, so that the request may have
     /// taken effect.
     #[must_use]
     pub fn in_doubt(self) -> Self {
-        if self.may_have_taken_effect {
-            return self;
-        }
-        Self { may_have_taken_effect: true, message: format!("{IN_DOUBT}{}", self.message), ..self }
+        if self.may_have_taken_effect() { self } else { Self { effect: Effect::InDoubt, ..self } }
     }
 
     /// Marks this error as having occurred after the command took effect.
     pub(crate) fn after_effect(self) -> Self {
         let message = format!("the command took effect, but {}", self.message);
-        Self { may_have_taken_effect: true, message, ..self }
-    }
-
-    /// The error for a value that the checked encoder has refused. `role` names it, as in "the reply".
-    pub(crate) fn encoding(role: &str, cause: impl fmt::Display) -> Self {
-        Self::new(ErrorKind::Encoding, format!("{role} cannot be encoded: {cause}"))
+        Self { effect: Effect::Executed, message, ..self }
     }
 
     /// Marks this error as belonging to a request that has certainly had no effect. This undoes `in_doubt`.
     pub(crate) fn certain(self) -> Self {
-        Self::new(self.kind, self.message.strip_prefix(IN_DOUBT).unwrap_or(&self.message))
+        Self { effect: Effect::None, ..self }
+    }
+
+    /// Puts the operation or the object that has failed before the message.
+    pub(crate) fn context(self, context: impl fmt::Display) -> Self {
+        Self { message: format!("{context}: {}", self.message), ..self }
+    }
+
+    /// The error for a value that the checked encoder has refused. `role` names it, as in "the reply".
+    pub(crate) fn encoding(role: &str, cause: impl Into<Box<Cause>>) -> Self {
+        Self::caused_by(ErrorKind::Encoding, cause).context(format_args!("{role} cannot be encoded"))
     }
 
     pub(crate) fn of_transaction(self, tx: TxId, abort: Option<Abort>) -> Self {
@@ -113,27 +158,21 @@ impl Error {
         Self::new(ErrorKind::Stopped, "the client has stopped with its runtime")
     }
 
-    /// Returns true if this error has the same message as `other`, apart from a prefix such as `in_doubt`
-    /// adds.
-    pub(crate) fn is(&self, other: &Self) -> bool {
-        self.message.ends_with(&other.message)
-    }
-
     pub(crate) fn overloaded() -> Self {
         let message =
             "this node has more requests than its application serves in time: send fewer, and retry";
-        Self::new(ErrorKind::Unavailable, message)
+        Self::new(ErrorKind::Overloaded, message)
     }
 
     pub(crate) fn reply_lost() -> Self {
         let message =
             "the command was executed, but this node has skipped or forgotten its reply: read the state";
-        Self { may_have_taken_effect: true, ..Self::new(ErrorKind::ReplyLost, message) }
+        Self { effect: Effect::Executed, ..Self::new(ErrorKind::ReplyLost, message) }
     }
 
     pub(crate) fn forgotten() -> Self {
         Self::new(
-            ErrorKind::Unavailable,
+            ErrorKind::Forgotten,
             "the cluster cannot tell any more whether it has executed the command",
         )
     }
@@ -146,6 +185,10 @@ impl Error {
         Self::new(ErrorKind::Setup, message)
     }
 
+    pub(crate) fn setup_from(cause: impl Into<Box<Cause>>) -> Self {
+        Self::caused_by(ErrorKind::Setup, cause)
+    }
+
     /// The cause, for a program to match on. The message is for people.
     #[must_use]
     pub const fn kind(&self) -> ErrorKind {
@@ -156,7 +199,7 @@ impl Error {
     /// this returns false, repeating the request is safe.
     #[must_use]
     pub const fn may_have_taken_effect(&self) -> bool {
-        self.may_have_taken_effect
+        !matches!(self.effect, Effect::None)
     }
 
     /// The ID of the transaction that was aborted or may have taken effect. For a transaction with a key, the
@@ -179,21 +222,23 @@ impl Error {
 impl From<Reason> for Error {
     fn from(reason: Reason) -> Self {
         let kind = match reason {
-            Reason::NotMember | Reason::Busy | Reason::Rejected(Rejection::Unconfirmed) => {
-                ErrorKind::Unavailable
+            Reason::Rejected(Rejection::Unconfirmed) => {
+                let error = Self::new(ErrorKind::Unavailable, "no majority has confirmed the change");
+                return error.with_source(reason).in_doubt();
             }
+            Reason::NotMember | Reason::Busy => ErrorKind::Unavailable,
             Reason::Version(_) | Reason::Rejected(Rejection::Outdated(_)) => ErrorKind::Outdated,
             Reason::Fixed | Reason::Rejected(_) => ErrorKind::Refused,
         };
-        Self {
-            may_have_taken_effect: reason == Reason::Rejected(Rejection::Unconfirmed),
-            ..Self::new(kind, reason)
-        }
+        Self::caused_by(kind, reason)
     }
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.effect == Effect::InDoubt {
+            f.write_str("the request may have taken effect: ")?;
+        }
         f.write_str(&self.message)
     }
 }
@@ -201,8 +246,54 @@ impl fmt::Display for Error {
 /// Prints the kind and the plain message, because `main` and `unwrap` show errors to people with `Debug`.
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?}: {}", self.kind, self.message)
+        write!(f, "{:?}: {self}", self.kind)
     }
 }
 
-impl std::error::Error for Error {}
+impl PartialEq for Error {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { kind, effect, message, transaction, source: _ } = self;
+        (kind, effect, message, transaction)
+            == (&other.kind, &other.effect, &other.message, &other.transaction)
+    }
+}
+
+impl Eq for Error {}
+
+// A derived `source` would return the `Arc`, which callers cannot downcast to the cause.
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(self.source.as_deref()?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::error::Error as _;
+    use std::io;
+
+    use super::*;
+
+    #[test]
+    fn context_keeps_kind_effect_and_source() {
+        let error = Error::setup_from(io::Error::other("cause")).in_doubt().context("shard 1");
+
+        assert_eq!(format!("{error:?}"), "Setup: the request may have taken effect: shard 1: cause");
+        assert!(error.source().is_some_and(|source| source.is::<io::Error>()));
+        assert_eq!(error.certain().to_string(), "shard 1: cause");
+    }
+
+    #[test]
+    fn errors_have_these_bytes() {
+        let errors = [
+            Error::caused_by(ErrorKind::Overloaded, io::Error::other("a")),
+            Error::new(ErrorKind::Forgotten, "a").in_doubt(),
+            Error { message: "a".into(), ..Error::reply_lost() },
+        ];
+        let mut bytes = Vec::new();
+        codec::encode(&errors, &mut bytes).expect("a vector grows");
+
+        assert_eq!(bytes, [13, 0, 1, b'a', 14, 1, 1, b'a', 3, 2, 1, b'a']);
+        assert_eq!(codec::decode_exact(&bytes), Ok(errors));
+    }
+}

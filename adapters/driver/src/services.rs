@@ -103,7 +103,7 @@ impl<S: Service> Port<S> {
     /// the operator.
     fn explain(&self, reason: StopReason) -> Error {
         let StopReason::DataLost(loss) = reason else { return reason.into() };
-        Error::new(ErrorKind::Stopped, format!("{loss}; {}", self.remedy))
+        Error::new(ErrorKind::Stopped, format!("{loss}; {}", self.remedy)).with_source(reason)
     }
 
     /// Waits until the node has stopped, and returns the reason.

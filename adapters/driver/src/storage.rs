@@ -325,6 +325,6 @@ impl Error for StorageError {
 
 impl From<StorageError> for crate::error::Error {
     fn from(error: StorageError) -> Self {
-        Self::setup(error)
+        Self::setup_from(error)
     }
 }

@@ -148,7 +148,9 @@ fn each_mistake_is_reported_with_its_requirement() {
         let mut disks = BTreeMap::<usize, MemoryDisk>::new();
         let found = check_storage(|place| Ok(Faulty(disks.entry(place).or_default().open(), mistake)));
         assert!(
-            found.as_ref().is_err_and(|found| found.starts_with(&format!("requirement {requirement}"))),
+            found
+                .as_ref()
+                .is_err_and(|found| found.to_string().starts_with(&format!("requirement {requirement}"))),
             "{mistake:?}: {found:?}"
         );
     }

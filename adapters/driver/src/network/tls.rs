@@ -28,11 +28,12 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
-    AlertDescription, CertificateError, ClientConfig, ClientConnection, CommonState, Connection, Error,
+    AlertDescription, CertificateError, ClientConfig, ClientConnection, CommonState, Connection,
     RootCertStore, ServerConfig, ServerConnection,
 };
 
 use super::{Encryption, Security};
+use crate::error::Error;
 
 /// The file with the certificates of the trusted authorities. It may list several, so that an authority can
 /// be replaced without an outage.
@@ -118,8 +119,8 @@ fn provider() -> Arc<CryptoProvider> {
 ///
 /// # Errors
 /// A file is missing or damaged.
-pub fn client_config(directory: &Path) -> Result<Arc<ClientConfig>, String> {
-    Files::read(directory)?.connector().map_err(|error| format!("{}: {error}", directory.display()))
+pub fn client_config(directory: &Path) -> Result<Arc<ClientConfig>, Error> {
+    Files::read(directory)?.connector().map_err(|error| error.context(directory.display()))
 }
 
 /// The host of `address`, which is `host:port`, as the name that its certificate has to contain.
@@ -136,12 +137,12 @@ pub fn server_name(address: &str) -> io::Result<ServerName<'static>> {
 #[must_use]
 pub fn explain_tls_error(error: io::Error) -> io::Error {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
-    if let Some(Error::AlertReceived(AlertDescription::CertificateRequired)) = inner {
+    if let Some(rustls::Error::AlertReceived(AlertDescription::CertificateRequired)) = inner {
         return invalid(format!(
             "the other end requires a certificate: add {CERTIFICATE_FILE} and {KEY_FILE}"
         ));
     }
-    let Some(Error::InvalidCertificate(reason)) = inner else { return error };
+    let Some(rustls::Error::InvalidCertificate(reason)) = inner else { return error };
 
     let reason = match reason {
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => "has expired",
@@ -163,20 +164,22 @@ fn invalid(message: String) -> io::Error {
 impl Files {
     /// Reads the files in a directory. The authorities are required. The certificate and the key have to be
     /// both present or both absent.
-    fn read(directory: &Path) -> Result<Self, String> {
+    fn read(directory: &Path) -> Result<Self, Error> {
         let read = |name| {
             let path = directory.join(name);
             match fs::read(&path) {
                 Ok(bytes) => Ok(Some(bytes)),
                 Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-                Err(error) => Err(format!("cannot read {}: {error}", path.display())),
+                Err(error) => {
+                    Err(Error::setup_from(error).context(format!("cannot read {}", path.display())))
+                }
             }
         };
         let missing = |name| {
-            format!(
+            Error::setup(format!(
                 "{} does not exist; `quorate certificates issue` or `tls::Authority` makes it",
                 directory.join(name).display()
-            )
+            ))
         };
 
         let authorities = read(AUTHORITY_FILE)?.ok_or_else(|| missing(AUTHORITY_FILE))?;
@@ -189,33 +192,30 @@ impl Files {
         Ok(Self { authorities, credentials })
     }
 
-    fn roots(&self) -> Result<Arc<RootCertStore>, String> {
+    fn roots(&self) -> Result<Arc<RootCertStore>, Error> {
         let mut roots = RootCertStore::empty();
         for authority in certificates(&self.authorities, AUTHORITY_FILE)? {
-            roots.add(authority).map_err(|error| format!("{AUTHORITY_FILE}: {error}"))?;
+            roots.add(authority).map_err(|error| Error::setup_from(error).context(AUTHORITY_FILE))?;
         }
         Ok(Arc::new(roots))
     }
 
     /// The certificate chain and the private key of the directory's owner.
-    fn chain_and_key(
-        &self,
-    ) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, String> {
+    fn chain_and_key(&self) -> Result<Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>, Error> {
         let Some((chain, key)) = &self.credentials else { return Ok(None) };
-        let key = PrivateKeyDer::from_pem_slice(key).map_err(|error| format!("{KEY_FILE}: {error}"))?;
+        let key =
+            PrivateKeyDer::from_pem_slice(key).map_err(|error| Error::setup_from(error).context(KEY_FILE))?;
         Ok(Some((certificates(chain, CERTIFICATE_FILE)?, key)))
     }
 
     /// Builds the TLS settings for the connections that this process dials.
-    fn connector(&self) -> Result<Arc<ClientConfig>, String> {
+    fn connector(&self) -> Result<Arc<ClientConfig>, Error> {
         let builder = ClientConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
+            .map_err(Error::setup_from)?
             .with_root_certificates(self.roots()?);
         let mut config = match self.chain_and_key()? {
-            Some((chain, key)) => {
-                builder.with_client_auth_cert(chain, key).map_err(|error| error.to_string())?
-            }
+            Some((chain, key)) => builder.with_client_auth_cert(chain, key).map_err(Error::setup_from)?,
             None => builder.with_no_client_auth(),
         };
 
@@ -224,24 +224,24 @@ impl Files {
     }
 
     /// Builds the TLS settings for the connections that this process accepts.
-    fn acceptor(&self, client_certificate: ClientCertificate) -> Result<Arc<ServerConfig>, String> {
-        let (chain, key) = self
-            .chain_and_key()?
-            .ok_or_else(|| format!("a node or its client needs {CERTIFICATE_FILE} and {KEY_FILE}"))?;
+    fn acceptor(&self, client_certificate: ClientCertificate) -> Result<Arc<ServerConfig>, Error> {
+        let (chain, key) = self.chain_and_key()?.ok_or_else(|| {
+            Error::setup(format!("a node or its client needs {CERTIFICATE_FILE} and {KEY_FILE}"))
+        })?;
 
         let verifier = WebPkiClientVerifier::builder_with_provider(self.roots()?, provider());
         let verifier = match client_certificate {
             ClientCertificate::Required => verifier,
             ClientCertificate::Optional => verifier.allow_unauthenticated(),
         };
-        let verifier = verifier.build().map_err(|error| error.to_string())?;
+        let verifier = verifier.build().map_err(Error::setup_from)?;
 
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
+            .map_err(Error::setup_from)?
             .with_client_cert_verifier(verifier)
             .with_single_cert(chain, key)
-            .map_err(|error| error.to_string())?;
+            .map_err(Error::setup_from)?;
 
         // Session resumption is disabled, because a resumed session would stay valid after the client's
         // certificate has expired.
@@ -252,7 +252,7 @@ impl Files {
 
     /// Builds the TLS settings for both directions. Fails unless the certificate belongs to a node. A client
     /// may also have the certificate of a user.
-    fn into_node(self, purpose: Purpose) -> Result<NodeTls, String> {
+    fn into_node(self, purpose: Purpose) -> Result<NodeTls, Error> {
         let connector = self.connector()?;
         let for_peers = self.acceptor(ClientCertificate::Required)?;
         let for_clients = self.acceptor(ClientCertificate::Optional)?;
@@ -267,7 +267,9 @@ impl Files {
             Some(Owner { cluster, role: Role::User(_) }) if purpose == Purpose::Client => cluster,
             other => {
                 let owner = other.map_or_else(|| leaf.subject, |owner| owner.to_string());
-                return Err(format!("{CERTIFICATE_FILE} belongs to {owner}, and not to a node"));
+                return Err(Error::setup(format!(
+                    "{CERTIFICATE_FILE} belongs to {owner}, and not to a node"
+                )));
             }
         };
 
@@ -276,11 +278,15 @@ impl Files {
 }
 
 /// Parses all certificates in `pem`, and fails if there is none. `file` is the name for error messages.
-fn certificates(pem: &[u8], file: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+fn certificates(pem: &[u8], file: &str) -> Result<Vec<CertificateDer<'static>>, Error> {
     let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem)
         .collect::<Result<_, _>>()
-        .map_err(|error| format!("{file}: {error}"))?;
-    if certificates.is_empty() { Err(format!("{file} has no certificate in PEM")) } else { Ok(certificates) }
+        .map_err(|error| Error::setup_from(error).context(file))?;
+    if certificates.is_empty() {
+        Err(Error::setup(format!("{file} has no certificate in PEM")))
+    } else {
+        Ok(certificates)
+    }
 }
 
 impl Tls {
@@ -289,15 +295,15 @@ impl Tls {
     ///
     /// # Errors
     /// A file is missing or damaged, or the certificate is not that of a node.
-    pub fn open(directory: &Path) -> Result<Arc<Self>, String> {
+    pub fn open(directory: &Path) -> Result<Arc<Self>, Error> {
         Self::open_for(directory, Purpose::Node)
     }
 
     /// Reads the certificates in a directory, and starts the thread that reloads them when they change.
-    pub(crate) fn open_for(directory: &Path, purpose: Purpose) -> Result<Arc<Self>, String> {
-        let current = Files::read(directory)?
-            .into_node(purpose)
-            .map_err(|error| format!("cannot use the certificates in {}: {error}", directory.display()))?;
+    pub(crate) fn open_for(directory: &Path, purpose: Purpose) -> Result<Arc<Self>, Error> {
+        let current = Files::read(directory)?.into_node(purpose).map_err(|error| {
+            error.context(format!("cannot use the certificates in {}", directory.display()))
+        })?;
         let tls = Arc::new(Self {
             directory: directory.to_owned(),
             purpose,
@@ -306,7 +312,9 @@ impl Tls {
 
         let watched = Arc::downgrade(&tls);
         let thread = std::thread::Builder::new().name("quorate-tls".into());
-        thread.spawn(move || watch(&watched)).map_err(|error| format!("cannot start a thread: {error}"))?;
+        thread
+            .spawn(move || watch(&watched))
+            .map_err(|error| Error::setup_from(error).context("cannot start a thread"))?;
         Ok(tls)
     }
 
@@ -326,14 +334,16 @@ impl Tls {
     ///
     /// # Errors
     /// The certificate is not valid for the address, so all peers would refuse the node.
-    pub fn check_address(&self, address: &str) -> Result<(), String> {
+    pub fn check_address(&self, address: &str) -> Result<(), Error> {
         let leaf = self.current().files.chain_and_key()?.and_then(|(chain, _)| chain.into_iter().next());
         if leaf.is_some_and(|leaf| PeerCertificate(leaf).covers(address)) {
             return Ok(());
         }
 
         let directory = self.directory.display();
-        Err(format!("the certificate in {directory} is not valid for {address}: issue one for this host"))
+        Err(Error::setup(format!(
+            "the certificate in {directory} is not valid for {address}: issue one for this host"
+        )))
     }
 }
 
@@ -437,7 +447,7 @@ fn watch(tls: &Weak<Tls>) {
 #[derive(Default)]
 struct Watcher {
     /// Why the previous check could not use the files.
-    last_error: Option<String>,
+    last_error: Option<Error>,
     warned_at: Option<Instant>,
 }
 
@@ -548,7 +558,7 @@ impl NodeTls {
 /// The certificate of the other end, and its owner.
 fn peer_certificate(connection: &CommonState) -> io::Result<Option<(Option<Owner>, PeerCertificate)>> {
     let Some(der) = connection.peer_certificates().and_then(<[_]>::first) else { return Ok(None) };
-    let owner = Certificate::read(der).map_err(invalid)?.owner;
+    let owner = Certificate::read(der).map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?.owner;
     Ok(Some((owner, PeerCertificate(der.clone().into_owned()))))
 }
 
@@ -573,7 +583,7 @@ mod tests {
         let reason = |second| {
             let time = |seconds| UnixTime::since_unix_epoch(Duration::from_secs(seconds));
             let expired = CertificateError::ExpiredContext { time: time(second), not_after: time(1) };
-            let error = io::Error::new(ErrorKind::InvalidData, Error::InvalidCertificate(expired));
+            let error = io::Error::new(ErrorKind::InvalidData, rustls::Error::InvalidCertificate(expired));
             explain_tls_error(error).to_string()
         };
         assert_eq!(reason(2), reason(3));

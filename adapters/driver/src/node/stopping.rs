@@ -12,6 +12,7 @@ use super::RawNode;
 use super::reason::StopReason;
 use super::service::Service;
 use super::store::Task;
+use crate::error::{Error, ErrorKind};
 use crate::storage::StorageError;
 
 /// Number of shutdown timeouts for which a node waits for its storage. A sync on a busy disk takes seconds.
@@ -137,10 +138,10 @@ impl<S: Service> RawNode<S> {
         let reason = if is_closed || !is_shutdown {
             reason.clone()
         } else if is_storage_closed {
-            StopReason::Application(
-                "it was shut down; a call of its application does not return, and keeps the state open"
-                    .into(),
-            )
+            StopReason::Application(Error::new(
+                ErrorKind::Stopped,
+                "it was shut down; a call of its application does not return, and keeps the state open",
+            ))
         } else {
             StopReason::Storage(StorageError::new(
                 "a write or a snapshot does not end, and keeps the directory in use: check the disk, and the \

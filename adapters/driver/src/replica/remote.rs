@@ -229,9 +229,11 @@ impl Remote {
         match cause {
             Cause::Refused => refusal,
             Cause::TimedOut => {
-                let message =
-                    format!("timed out after {:?}; {}{}", self.timeout, refusal.certain(), self.causes());
-                Error::new(ErrorKind::Unavailable, message)
+                let refusal = refusal.certain();
+                let is_overloaded = refusal.kind() == ErrorKind::Overloaded;
+                let kind = if is_overloaded { ErrorKind::Overloaded } else { ErrorKind::Unavailable };
+                let message = format!("timed out after {:?}; {refusal}{}", self.timeout, self.causes());
+                Error::new(kind, message).with_source(refusal)
             }
             Cause::OtherCluster => {
                 let message = format!(
@@ -307,7 +309,7 @@ impl Drivable for Remote {
             }
             Err(_) => {
                 let message = "this client has 4,096 requests, or 64 MiB of them: wait until some have ended";
-                reply.answer(Err(Error::new(ErrorKind::Unavailable, message)));
+                reply.answer(Err(Error::new(ErrorKind::Overloaded, message)));
             }
         }
     }

@@ -139,8 +139,10 @@ fn open_storage(
 /// Converts the error of a start. After lost or damaged data, the message includes the advice in `remedy`.
 fn explain(error: StartError, remedy: &str) -> Error {
     match error {
-        StartError::DataLost(loss) => Error::setup(format!("{loss}; {remedy}")),
-        StartError::Storage(error) if error.is_damaged() => Error::setup(format!("{error}; {remedy}")),
+        StartError::DataLost(loss) => Error::setup(format!("{loss}; {remedy}")).with_source(error),
+        StartError::Storage(error) if error.is_damaged() => {
+            Error::setup(format!("{error}; {remedy}")).with_source(error)
+        }
         error => error.into(),
     }
 }

@@ -204,7 +204,7 @@ impl Service for WaitQueue {
                 return;
             }
             Call::Lock(_) => {
-                Err(Error::new(ErrorKind::Unavailable, "this node has too many waiters: try again"))
+                Err(Error::new(ErrorKind::Overloaded, "this node has too many waiters: try again"))
             }
             Call::Gone(peer) => machine
                 .request(now, cluster::Request::Machine(Request::Gone(peer)))

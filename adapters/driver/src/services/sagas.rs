@@ -200,7 +200,7 @@ impl<R: ReplicaRuntime> Sagas<R> {
             let full = "the saga table is full: add workers, or keep ended sagas for a shorter time";
             match table.command(Command::Start { saga: name?, steps, pivot, timeout, keep }).await? {
                 Reply::Started => Ok(()),
-                Reply::Full => Err(Error::new(ErrorKind::Unavailable, full)),
+                Reply::Full => Err(Error::new(ErrorKind::Overloaded, full)),
                 _ => Err(refused("a saga with this name and other steps exists: choose another name")),
             }
         })

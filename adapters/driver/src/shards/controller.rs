@@ -167,7 +167,7 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
 
         let Some(row) = assignment.machines.get(&machine).filter(|row| row.count == count) else {
             let reply = self.machine.replica.command(Command::Register { machine, count, condition }).await?;
-            return reply.map_err(Error::setup);
+            return reply.map_err(Error::setup_from);
         };
 
         self.machine.layout.check_count(assignment)?;

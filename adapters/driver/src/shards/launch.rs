@@ -75,10 +75,12 @@ fn prepare<S: StateMachine, R: ReplicaRuntime>(
 
     for shard in 0..layout.count {
         // Any shard may move here later, when nobody watches the machine start.
-        factory.replica(shard).check().map_err(|error| Error::setup(format!("shard {shard}: {error}")))?;
+        factory.replica(shard).check().map_err(|error| error.context(format!("shard {shard}")))?;
 
         let directory = layout.shard_directory(shard);
-        let failed = |error| Error::setup(format!("cannot delete {}.deleted: {error}", directory.display()));
+        let failed = |error| {
+            Error::setup_from(error).context(format!("cannot delete {}.deleted", directory.display()))
+        };
         // Rule shards.delete.resumed: A deletion that a crash has interrupted ends at the next start.
         layout::finish_deletion(&directory).map_err(failed)?;
     }

@@ -57,7 +57,9 @@ impl Layout {
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(Error::setup(format!("cannot read {}: {error}", path.display()))),
+            Err(error) => {
+                return Err(Error::setup_from(error).context(format!("cannot read {}", path.display())));
+            }
         };
 
         let stored = serde_json::from_slice::<Stored>(&bytes).ok().filter(|stored| stored.format == FORMAT);
@@ -85,7 +87,7 @@ impl Layout {
     }
 
     pub(super) fn check_count(&self, assignment: &Assignment) -> Result<(), Error> {
-        assignment.check_count(self.count).map_err(Error::setup)
+        assignment.check_count(self.count).map_err(Error::setup_from)
     }
 }
 

@@ -74,7 +74,7 @@ impl Machine {
 
     /// Changes the assignment. A refusal has the kind `Refused`.
     pub(super) async fn command(&self, command: Command) -> Result<(), Error> {
-        self.replica.command(command).await?.map_err(|refusal| Error::new(ErrorKind::Refused, refusal))
+        self.replica.command(command).await?.map_err(|refusal| Error::caused_by(ErrorKind::Refused, refusal))
     }
 
     pub(super) fn condition(&self) -> Condition {

@@ -71,9 +71,8 @@ impl<S: StateMachine, R: Runtime> Router<S, R> {
         let mut replies = Vec::new();
         for (number, shard) in self.clients.iter().enumerate() {
             let reply = shard.query(query.clone());
-            replies.push(async move {
-                reply.await.map_err(|error| Error::new(error.kind(), format!("shard {number}: {error}")))
-            });
+            replies
+                .push(async move { reply.await.map_err(|error| error.context(format!("shard {number}"))) });
         }
         try_join_all(replies).await
     }
@@ -109,7 +108,7 @@ impl<S: StateMachine, R: Runtime> Router<S, R> {
 
 pub(super) fn partition(count: usize) -> Result<Partition, Error> {
     let valid = u32::try_from(count).ok().and_then(NonZeroU32::new).filter(|_| count <= MAX_SHARDS);
-    valid.map(Partition::new).ok_or_else(|| Error::setup(Refusal::InvalidCount(count)))
+    valid.map(Partition::new).ok_or_else(|| Error::setup_from(Refusal::InvalidCount(count)))
 }
 
 impl Routes {

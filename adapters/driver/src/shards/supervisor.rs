@@ -244,7 +244,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
             let directory = self.directory.clone();
             let deleted = R::unblock(move || layout::delete(&directory)).boxed().await;
             deleted.map_err(|error| {
-                Error::setup(format!("cannot delete {}: {error}", self.directory.display()))
+                Error::setup_from(error).context(format!("cannot delete {}", self.directory.display()))
             })?;
             info!(shard = self.number, "deleted the files of a former replica");
         }

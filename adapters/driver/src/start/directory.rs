@@ -37,12 +37,12 @@ pub(crate) fn claim_directory(directory: &Path, application: &str) -> Result<(),
 
     let content = format!("{application}\n");
     if let Some(file) = foreign_file(directory, content.as_bytes()) {
-        return Err(Error::setup(quorate_disk::Error::ForeignFile { file }));
+        return Err(Error::setup_from(quorate_disk::Error::ForeignFile { file }));
     }
 
-    let _lock = quorate_disk::DirectoryLock::new(directory).map_err(Error::setup)?;
+    let _lock = quorate_disk::DirectoryLock::new(directory).map_err(Error::setup_from)?;
     quorate_disk::replace_file(directory, NAME_FILE, content.as_bytes())
-        .map_err(|error| Error::setup(format!("cannot write in {}: {error}", directory.display())))
+        .map_err(|error| Error::setup_from(error).context(format!("cannot write in {}", directory.display())))
 }
 
 /// Looks for a file of another program that a node would overwrite or delete. The directory has no
@@ -77,7 +77,7 @@ fn is_reserved(name: &str) -> bool {
 /// Checks that a directory has no data of another application. Returns true if the directory already belongs
 /// to this application, and false if no application has claimed it yet.
 pub(crate) fn check_directory(directory: &Path, application: &str) -> Result<bool, Error> {
-    check_not_interrupted(directory).map_err(Error::setup)?;
+    check_not_interrupted(directory).map_err(Error::setup_from)?;
 
     let shown = directory.display();
     let message = match read_application(directory)? {
@@ -110,7 +110,7 @@ pub(crate) fn read_application(directory: &Path) -> Result<Option<String>, Error
     match std::fs::read_to_string(directory.join(NAME_FILE)) {
         Ok(name) => Ok(Some(name.trim_end().into())),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Error::setup(format!("cannot read {}: {error}", directory.display()))),
+        Err(error) => Err(Error::setup_from(error).context(format!("cannot read {}", directory.display()))),
     }
 }
 

@@ -6,6 +6,7 @@ use quorate::cluster::{Identity, IdentityFile};
 use quorate::{ClusterId, GroupId, Index, NodeId, Position, Retained, Rng, SnapshotId, Term};
 
 use super::{Contents, Storage, StorageError};
+use crate::error::Error;
 
 const GROUPS: [GroupId; 3] = [GroupId::new(0), GroupId::new(1), quorate::cluster::NODE_GROUP];
 const ROUNDS: usize = 40;
@@ -31,7 +32,7 @@ type Check<S> = fn(&mut Checker<'_, S>) -> Result<(), StorageError>;
 /// ```
 pub fn check_storage<S: Storage>(
     mut open: impl FnMut(usize) -> Result<S, StorageError>,
-) -> Result<(), String> {
+) -> Result<(), Error> {
     let checks: [(&str, Check<S>); 7] = [
         ("9 and 10: synced records stay in order, and no others appear", |checker| checker.check_log(false)),
         ("11: a checkpoint replaces the records of its group", |checker| checker.check_log(true)),
@@ -44,7 +45,9 @@ pub fn check_storage<S: Storage>(
 
     for (place, (requirement, check)) in checks.into_iter().enumerate() {
         let mut checker = Checker { open: &mut || open(place), storage: None, rng: Rng::new(7) };
-        checker.run(check).map_err(|error| format!("requirement {requirement}: {error}"))?;
+        checker
+            .run(check)
+            .map_err(|error| Error::from(error).context(format!("requirement {requirement}")))?;
     }
     Ok(())
 }

@@ -159,7 +159,7 @@ fn read_identity_in(directory: &dyn DataDirectory) -> Result<Option<IdentityFile
     match directory.read_file(IDENTITY_FILE) {
         Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(explain(format_args!("cannot read {}", file.display()), &error)),
+        Err(error) => Err(explain(format_args!("cannot read {}", file.display()), error)),
     }
 }
 
@@ -179,7 +179,7 @@ fn set_data_aside(directory: &dyn DataDirectory) -> Result<(), StorageError> {
     let moves_first = if is_empty { None } else { Some(IDENTITY_FILE) };
 
     let failed =
-        |error| explain(format_args!("cannot set the log in {} aside", directory.path().display()), &error);
+        |error| explain(format_args!("cannot set the log in {} aside", directory.path().display()), error);
     let moved = directory.set_aside(&name, moves_first).map_err(failed)?;
     if let Some(moved) = moved {
         info!("the data of the previous ID are in {}; delete them when you like", moved.display());
@@ -223,7 +223,7 @@ impl Storage for DiskStorage {
         let path = self.directory().join(IDENTITY_FILE);
         self.directory
             .replace_file(IDENTITY_FILE, &bytes)
-            .map_err(|error| explain(format_args!("cannot write {}", path.display()), &error))
+            .map_err(|error| explain(format_args!("cannot write {}", path.display()), error))
     }
 
     fn reset(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
@@ -390,16 +390,24 @@ impl From<Error> for StorageError {
 
 /// Converts an I/O error, and classifies it as a full disk, a transient error or a fatal failure. `failure`
 /// describes the operation for the message.
-fn explain(failure: std::fmt::Arguments<'_>, cause: &std::io::Error) -> StorageError {
-    match cause.kind() {
+fn explain(failure: std::fmt::Arguments<'_>, source: std::io::Error) -> StorageError {
+    let error = FileError { failure: failure.to_string(), source, advice: "" };
+    match error.source.kind() {
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
-            StorageError::full(format!("{failure}: {cause}; free some space"))
+            StorageError::full(FileError { advice: "; free some space", ..error })
         }
-        _ if quorate_disk::is_out_of_descriptors(cause) => {
-            StorageError::transient(format!("{failure}: {cause}"))
-        }
-        _ => StorageError::new(format!("{failure}: {cause}")),
+        _ if quorate_disk::is_out_of_descriptors(&error.source) => StorageError::transient(error),
+        _ => StorageError::new(error),
     }
+}
+
+/// A failed operation on a file beside the log.
+#[derive(Debug, thiserror::Error)]
+#[error("{failure}: {source}{advice}")]
+struct FileError {
+    failure: String,
+    source: std::io::Error,
+    advice: &'static str,
 }
 
 const fn to_owner(cluster: ClusterId, node: NodeId) -> Identity {

@@ -132,7 +132,7 @@ impl Worker {
         let busy_message =
             "this node has had `max_transactions` requests in progress for too long: send fewer, and retry";
         let acquired = self.node.tasks().until(deadline, self.permits.until(try_acquire)).await;
-        acquired.unwrap_or_else(|| Err(Error::new(ErrorKind::Unavailable, busy_message)))
+        acquired.unwrap_or_else(|| Err(Error::new(ErrorKind::Overloaded, busy_message)))
     }
 
     /// Waits up to twice the timeout until this node learns the decision on a transaction. Succeeds only if
@@ -383,7 +383,17 @@ impl Drop for Permit {
 
 impl From<Rejection> for Error {
     fn from(rejection: Rejection) -> Self {
-        let is_temporary = matches!(rejection, Rejection::Unavailable(_) | Rejection::Busy(_));
-        Self::new(if is_temporary { ErrorKind::Unavailable } else { ErrorKind::Refused }, rejection)
+        let kind = match rejection {
+            Rejection::Unavailable(_) => ErrorKind::Unavailable,
+            Rejection::Busy(_) => ErrorKind::Overloaded,
+            Rejection::Invalid
+            | Rejection::KeyConflict(_)
+            | Rejection::Aborted(_)
+            | Rejection::Unknown
+            | Rejection::Decided
+            | Rejection::Undecided
+            | Rejection::Full => ErrorKind::Refused,
+        };
+        Self::new(kind, rejection)
     }
 }

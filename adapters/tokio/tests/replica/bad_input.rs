@@ -15,6 +15,16 @@ pub fn assert_says<T: std::fmt::Debug>(result: Result<T, Error>, kind: ErrorKind
 }
 
 #[tokio::test]
+async fn error_of_the_system_is_among_the_sources() {
+    let machines = Machines::new();
+    std::fs::write(machines.directory(0), "a file").expect("it is written");
+    let error = machines.unlisted::<List>(0).alone().start().await.expect_err("it is no directory");
+
+    let mut sources = std::iter::successors(std::error::Error::source(&error), |cause| cause.source());
+    assert!(sources.any(|cause| cause.is::<std::io::Error>()), "{error}");
+}
+
+#[tokio::test]
 async fn wrong_settings_are_refused_at_the_start() {
     let machines = Machines::new();
     let (node, address) = (ready(machines.unlisted::<List>(0).alone()).await, &machines.addresses[0]);

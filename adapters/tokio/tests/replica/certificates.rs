@@ -107,7 +107,7 @@ fn node_accepts_only_the_certificate_of_a_peer_at_its_address() {
     // The dialling node checks the address, too.
     let misplaced = Tls::open(&ours.issue("9", "quorate://a/node", "127.0.0.9", unchanged)).expect("valid");
     let [refused, _] = connect(&node, &misplaced);
-    assert!(refused.contains("not valid for name"), "{refused}");
+    assert!(refused.to_string().contains("not valid for name"), "{refused}");
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn certificate_of_a_user_is_not_that_of_a_node() {
     let ours = Authority::new();
     let user = ours.issue("ann", "quorate://a/user/ann", "127.0.0.2", |_| {});
     let refused = Tls::open(&user).expect_err("it is not for a node");
-    assert!(refused.contains("belongs to quorate://a/user/ann, and not to a node"), "{refused}");
+    assert!(refused.to_string().contains("belongs to quorate://a/user/ann, and not to a node"), "{refused}");
     // It does not help to use it with another program.
     let node = Tls::open(&ours.issue("1", "quorate://a/node", "127.0.0.1", |_| {})).expect("valid");
     let (settings, host) = (tls::client_config(&user).expect("valid"), tls::server_name("127.0.0.1:1"));

@@ -41,6 +41,17 @@ pub async fn client<S: StateMachine>(addresses: &[String]) -> Client<S> {
     Client::of(addresses).timeout(TIMEOUT).connect().await.expect("a node serves")
 }
 
+#[tokio::test]
+async fn overload_of_a_node_reaches_its_client_as_a_kind() {
+    let machines = Machines::new();
+    let builder = machines.unlisted::<List>(0).alone().serve_clients();
+    let _node = ready(builder.limits(|limits| limits.client_bytes = 0)).await;
+
+    let client = Client::<List>::of(&machines.addresses[..1]).timeout(Duration::from_secs(2));
+    let result = async { client.connect().await?.command(1).await }.await;
+    assert_eq!(result.map_err(|error| error.kind()), Err(ErrorKind::Overloaded));
+}
+
 /// `.ci/deep` sets `QUORATE_RESTARTS` to 100.
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_restarts_leave_no_command_in_doubt_lost_or_doubled() {

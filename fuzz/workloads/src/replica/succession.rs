@@ -345,7 +345,7 @@ impl Succession {
         let error = loop {
             let event = match watch.next().await {
                 Ok(event) => event,
-                Err(error) if error.kind() == ErrorKind::Unavailable => continue,
+                Err(error) if error.kind().is_transient() => continue,
                 Err(error) => break error,
             };
             let is_next = last.replace(event.value).is_none_or(|last| event.value == last + 1);

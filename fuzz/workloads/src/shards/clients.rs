@@ -179,7 +179,7 @@ impl World {
             loop {
                 let event = match watch.next().await {
                     Err(error) if error.kind() == ErrorKind::TooOld => break,
-                    Err(error) if error.kind() == ErrorKind::Unavailable => continue,
+                    Err(error) if error.kind().is_transient() => continue,
                     event => succeeds("a watch continues", event)?,
                 };
                 total += 1;

@@ -7,6 +7,8 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
+use crate::error::Error;
+
 const SCHEME: &str = "quorate://";
 
 /// The owner of a certificate, stored as a URI among its subject alternative names: `quorate://CLUSTER/node`,
@@ -79,11 +81,11 @@ impl Certificate {
     ///
     /// # Errors
     /// The file has no certificate, or a certificate cannot be parsed.
-    pub fn read_all(pem: &[u8]) -> Result<Vec<Self>, String> {
+    pub fn read_all(pem: &[u8]) -> Result<Vec<Self>, Error> {
         let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem)
-            .map(|der| Self::read(&der.map_err(|error| error.to_string())?))
-            .collect::<Result<_, String>>()?;
-        if certificates.is_empty() { Err("no certificate in PEM".to_owned()) } else { Ok(certificates) }
+            .map(|der| Self::read(&der.map_err(Error::setup_from)?))
+            .collect::<Result<_, Error>>()?;
+        if certificates.is_empty() { Err(Error::setup("no certificate in PEM")) } else { Ok(certificates) }
     }
 
     /// The time at which the first certificate expires on the path from this one to a trusted authority. If
@@ -108,9 +110,9 @@ impl Certificate {
         expires_at
     }
 
-    pub(super) fn read(der: &CertificateDer<'_>) -> Result<Self, String> {
-        let (_, parsed) = X509Certificate::from_der(der).map_err(|error| error.to_string())?;
-        let names = parsed.subject_alternative_name().map_err(|error| error.to_string())?;
+    pub(super) fn read(der: &CertificateDer<'_>) -> Result<Self, Error> {
+        let (_, parsed) = X509Certificate::from_der(der).map_err(Error::setup_from)?;
+        let names = parsed.subject_alternative_name().map_err(Error::setup_from)?;
         let names = names.map_or(&[][..], |names| &names.value.general_names);
         let owner = names.iter().find_map(|name| match name {
             GeneralName::URI(uri) => Owner::parse(uri),

@@ -127,7 +127,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
                 Ok(None) => {
                     applied.until(|latest| (*latest != seen || latest.is_none()).then_some(())).await;
                 }
-                Err(error) if error.kind() == ErrorKind::Unavailable => self.port.pause().await,
+                Err(error) if error.kind().is_transient() => self.port.pause().await,
                 Err(error) => return Err(error),
             }
         }

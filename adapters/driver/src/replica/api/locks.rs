@@ -170,7 +170,7 @@ impl<S: StateMachine> ClientHandle<S> {
                         "a singleton was dropped, because its lease has expired"
                     );
                 }
-                Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::LockLost) => {
+                Err(error) if error.kind().is_transient() || error.kind() == ErrorKind::LockLost => {
                     self.access.tasks.sleep(RETRY_DELAY).await;
                 }
                 Err(error) => return Err(error),
@@ -354,16 +354,21 @@ impl LockRequest {
     /// Waits until the holder has lost or given up the lock, and returns the reason as an error.
     async fn lost(&self) -> Error {
         match self.until(|status| status.reason().is_some()).await.and_then(Status::reason) {
-            None => Error::lock_lost(self.access.port.closed().await),
+            None => {
+                let cause = self.access.port.closed().await;
+                Error::lock_lost(&cause).with_source(cause)
+            }
             Some(Reason::Unavailable) => self.access.port.unavailable(),
             Some(Reason::Full(_)) => {
                 let message =
                     "the lock table is full, or this client has its share of it: release some locks";
-                Error::new(ErrorKind::Unavailable, message)
+                Error::new(ErrorKind::Overloaded, message)
             }
             Some(Reason::Lapsed) => Error::lock_lost("no majority has renewed its lease in time"),
             Some(Reason::SessionEnded) => match self.origin.end.get() {
-                Some(error) if error.kind() == ErrorKind::Restored => Error::lock_lost(error),
+                Some(error) if error.kind() == ErrorKind::Restored => {
+                    Error::lock_lost(error).with_source(error.clone())
+                }
                 Some(error) => error.clone(),
                 None => Error::lock_lost("its lease has expired, or an operator has broken it"),
             },

@@ -117,8 +117,7 @@ impl NodePort {
         }
         // The command has had no effect so far. Its error is therefore not marked as in doubt, even if the
         // outcome of the upgrade is unknown.
-        let refused =
-            |error: Error| Error::new(error.kind(), format!("the command needs version {version}: {error}"));
+        let refused = |error: Error| error.certain().context(format!("the command needs version {version}"));
         let upgrade = async {
             self.operate(Operation::Upgrade(version)).await?;
             self.status_where(|status| status.version >= version).await

@@ -51,8 +51,8 @@ pub(crate) type Handler = fn(&Parcel, Seen<'_>) -> Result<Parcel, Error>;
 pub(crate) fn run<S: 'static, Q: Query<S>>(query: Q, seen: &Seen<'_>) -> Result<Q::Reply, Error> {
     query.run(seen.state(), seen.time).map_err(|error| match find_cause::<DamagedState>(&*error) {
         // The damage is local to this node, so the client may retry on another node.
-        Some(damage) => Error::new(ErrorKind::Unavailable, damage),
-        None => Error::new(ErrorKind::Refused, format!("the query has failed: {error}")),
+        Some(damage) => Error::caused_by(ErrorKind::Unavailable, damage.clone()),
+        None => Error::caused_by(ErrorKind::Refused, error).context("the query has failed"),
     })
 }
 

@@ -69,7 +69,8 @@ impl<T: Serialize + DeserializeOwned> Watch<T> {
     /// lost, and the next call continues with the same request.
     ///
     /// # Errors
-    /// - [`ErrorKind::Unavailable`]: no node has served the watch for a timeout. Call again to keep waiting.
+    /// - [`ErrorKind::Unavailable`] or [`ErrorKind::Overloaded`]: no node has served the watch for a timeout.
+    ///   Call again to keep waiting.
     /// - [`ErrorKind::TooOld`]: the next events are not known any more, or the cluster was restored. A node
     ///   has the last 16 MiB of those since it has opened or restored its state.
     /// - [`ErrorKind::Encoding`]: the value could not be encoded, or is no `T`, as when another release has
@@ -113,7 +114,8 @@ impl<T: Serialize + DeserializeOwned> Watch<T> {
                 Ok(Watched { index, key: event.key().into(), value })
             }
             Err(cause) if label.release == release => {
-                Err(Error::new(ErrorKind::Encoding, format!("{} cannot be read: {cause}", role())))
+                Err(Error::caused_by(ErrorKind::Encoding, cause)
+                    .context(format!("{} cannot be read", role())))
             }
             Ok(_) | Err(_) => Err(Error::new(ErrorKind::Encoding, label.mismatch::<T>(release, &role()))),
         }
@@ -138,9 +140,9 @@ impl Access {
                 Err(error) => error,
             };
             if error.kind() == ErrorKind::Restored {
-                return Err(Error::new(ErrorKind::TooOld, error));
+                return Err(Error::caused_by(ErrorKind::TooOld, error));
             }
-            if error.kind() != ErrorKind::Unavailable || self.tasks.now() >= deadline {
+            if !error.kind().is_transient() || self.tasks.now() >= deadline {
                 return Err(error);
             }
             self.tasks.sleep(RETRY_DELAY).await;

@@ -136,7 +136,9 @@ impl Backup {
         let Self { last, head, reply } = self;
         reply.answer(match body {
             Ok(body) => Ok(Frozen { last, head, body }),
-            Err(error) => Err(Error::setup(format!("the state cannot be copied, because {error}"))),
+            Err(error) => {
+                Err(Error::setup(format!("the state cannot be copied, because {error}")).with_source(error))
+            }
         });
     }
 }
@@ -146,7 +148,7 @@ pub struct Done {
     pub(crate) applier: Box<dyn Applier>,
     pub(crate) effects: Effects,
     /// The error ends the sentence "node stopped because".
-    pub(crate) outcome: Result<Outcome, String>,
+    pub(crate) outcome: Result<Outcome, Error>,
 }
 
 /// The effects of the entries that a job has applied. They are valid even if the job has failed later.
@@ -216,7 +218,7 @@ impl Work for Job {
 /// The state of any application, as its node uses it.
 pub(crate) trait Applier: Send {
     /// Carries out a task, which may block. After an error or a panic, the state is closed.
-    fn run_job(&mut self, task: Task, effects: &mut Effects, signals: &Signals) -> Result<Outcome, String>;
+    fn run_job(&mut self, task: Task, effects: &mut Effects, signals: &Signals) -> Result<Outcome, Error>;
 
     /// The last entry that was applied to the state.
     fn applied(&self) -> Index;
@@ -279,15 +281,17 @@ struct Applied<S: StateMachine> {
 }
 
 impl<S: StateMachine> Applier for StateApplier<S> {
-    fn run_job(&mut self, task: Task, effects: &mut Effects, signals: &Signals) -> Result<Outcome, String> {
+    fn run_job(&mut self, task: Task, effects: &mut Effects, signals: &Signals) -> Result<Outcome, Error> {
         let run = || {
             let outcome = self.run(task, effects, signals);
             self.deadline = self.open.as_ref().and_then(OpenState::deadline);
             self.wall_deadline = self.open.as_ref().and_then(OpenState::wall_deadline);
-            outcome.map_err(|error| self.explain(&error))
+            outcome.map_err(|error| Error::new(ErrorKind::Stopped, self.explain(&error)).with_source(error))
         };
         let outcome = catch_unwind(AssertUnwindSafe(run));
-        let outcome = outcome.unwrap_or_else(|panic| Err(explain_panic(&*panic, self.applying)));
+        let outcome = outcome.unwrap_or_else(|panic| {
+            Err(Error::new(ErrorKind::Stopped, explain_panic(&*panic, self.applying)))
+        });
 
         if outcome.is_err() {
             // Rule replica.failed.closed: A state that has failed is not committed or called again.
@@ -692,7 +696,7 @@ impl<S: StateMachine> StateApplier<S> {
     /// The error for a request that arrives while no state is open.
     fn no_state_error(&self) -> Error {
         match &self.damage {
-            Some(damage) => Error::new(ErrorKind::Unavailable, damage),
+            Some(damage) => Error::caused_by(ErrorKind::Unavailable, damage.clone()),
             None => Error::new(ErrorKind::Unavailable, "this node has no state yet: wait until it is ready"),
         }
     }

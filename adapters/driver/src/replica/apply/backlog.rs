@@ -317,7 +317,7 @@ impl Backlog {
 
     /// Takes the applier back from a finished job, and answers the job's callers. Returns the outcome that
     /// the service still has to handle.
-    pub(crate) fn on_done(&mut self, now: Instant, done: Done) -> Result<Outcome, String> {
+    pub(crate) fn on_done(&mut self, now: Instant, done: Done) -> Result<Outcome, Error> {
         let Done { applier, effects, outcome } = done;
         let Activity::Running(job) = std::mem::replace(&mut self.activity, Activity::Idle(applier)) else {
             unreachable!("a result comes from a job")

@@ -333,8 +333,8 @@ impl Clients {
 /// Wraps an error for a client, with the remedy that tells the client whether and where to retry.
 fn refusal(error: Error) -> Refusal<Error> {
     let remedy = match error.kind() {
-        _ if error.is(&Error::overloaded()) => Remedy::Later,
-        _ if error.is(&Error::forgotten()) => Remedy::NewId,
+        ErrorKind::Overloaded => Remedy::Later,
+        ErrorKind::Forgotten => Remedy::NewId,
         ErrorKind::Unavailable | ErrorKind::Stopped => Remedy::Elsewhere,
         // Another node may run another release, or may still have the reply or the events.
         ErrorKind::Outdated | ErrorKind::ReplyLost | ErrorKind::TooOld => Remedy::AnyOther,
@@ -348,4 +348,18 @@ fn refusal(error: Error) -> Refusal<Error> {
         | ErrorKind::OtherCluster => Remedy::None,
     };
     Refusal { is_in_doubt: error.may_have_taken_effect(), error, remedy }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remedy_follows_the_kind_and_not_the_message() {
+        for (error, remedy) in [(Error::overloaded(), Remedy::Later), (Error::forgotten(), Remedy::NewId)] {
+            assert_eq!(refusal(Error::new(error.kind(), "other words")).remedy, remedy);
+            // An application may quote such an error when it refuses a command.
+            assert_eq!(refusal(Error::new(ErrorKind::Refused, error)).remedy, Remedy::None);
+        }
+    }
 }

@@ -147,7 +147,7 @@ impl Endpoint {
     pub(crate) fn with_certificates(self, directory: Option<&Path>) -> Result<Self, String> {
         let encryption = match (self.encryption, directory) {
             (Encryption::Needed | Encryption::IfPossible, Some(directory)) => Encryption::Tls(
-                quorate_tokio::tls::client_config(directory)?.into(),
+                quorate_tokio::tls::client_config(directory).map_err(|error| error.to_string())?.into(),
                 certificates(directory)?,
             ),
             (Encryption::Needed, None) => {

@@ -246,5 +246,8 @@ pub(super) fn look<S>(probe: &Probe<S>) -> Result<Index, BrokenInvariant> {
 }
 
 pub(super) const fn is_passing(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Stopped)
+    matches!(
+        error.kind(),
+        ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::Forgotten | ErrorKind::Stopped
+    )
 }
