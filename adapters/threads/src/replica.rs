@@ -22,6 +22,10 @@ use crate::{ClientHandle, Threads};
 /// its data, finds or joins its cluster, and heals after the loss of its disk. [The front page](crate) has an
 /// example.
 ///
+/// Start a replica with [`at`](Self::at), change its state with [`command`](Self::command), and look at the
+/// state with [`read`](Self::read). Further reads and the members come from [`ReplicaHandle`]. Idempotency
+/// keys, locks and watches come from [`ClientHandle`].
+///
 /// Clones refer to the same node, which stops as in a crash when the last one is dropped.
 #[must_use = "dropping a replica stops it as in a crash"]
 pub struct Replica<S: StateMachine> {
@@ -31,6 +35,26 @@ pub struct Replica<S: StateMachine> {
 }
 
 impl<S: StateMachine> Replica<S> {
+    /// Executes a command on all nodes, exactly once, and returns its reply. The command is durable on a
+    /// majority by then.
+    ///
+    /// # Errors
+    /// No majority has answered in time, this node is overloaded or has stopped, or the command is
+    /// [refused](replica::ClientHandle::command). Before repeating it, ask [`Error::may_have_taken_effect`].
+    pub fn command(&self, command: S::Command) -> Result<S::Reply, Error> {
+        self.handle.command(command)
+    }
+
+    /// Calls a function with the state, after all commands that any node has answered before. This is
+    /// linearizable. Commands wait for the function.
+    ///
+    /// # Errors
+    /// No majority has answered in time, this node is overloaded or has stopped, or the function has
+    /// panicked.
+    pub fn read<T: Send + 'static>(&self, read: impl FnOnce(&S) -> T + Send + 'static) -> Result<T, Error> {
+        self.handle.read(read)
+    }
+
     /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
     /// [`Builder`] lists the settings. End with [`start`](Builder::start).
     pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> ReplicaBuilder<S, Threads> {
