@@ -16,7 +16,6 @@ mod crdt;
 mod deferral;
 mod encodings;
 mod golden;
-mod layers;
 mod lock_manager;
 mod lock_service;
 mod multi_raft;
