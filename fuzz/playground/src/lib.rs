@@ -14,7 +14,7 @@ mod story;
 
 pub use cue::Cues;
 pub use pictures::pictures;
-pub use replay::{Played, Replay};
+pub use replay::{AddressError, Played, Replay};
 pub use services::{Jobs, Locks, Record, Scenario, Service, ServiceMachine, Trips};
 pub use stories::stories;
 pub use story::{Caption, Story};
@@ -84,7 +84,7 @@ pub fn answer(address: &str) -> String {
     let step = address.split('&').find_map(|parameter| parameter.strip_prefix("step=")?.parse().ok());
     match address.parse::<Replay>() {
         Ok(replay) => serde_json::to_string(&replay.play(step.unwrap_or(0))).expect("all keys are texts"),
-        Err(error) => json!({ "error": error }).to_string(),
+        Err(error) => json!({ "error": error.to_string() }).to_string(),
     }
 }
 

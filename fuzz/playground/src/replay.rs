@@ -178,22 +178,38 @@ impl Replay {
     }
 }
 
-impl FromStr for Replay {
-    type Err = String;
+/// Why an address describes no [`Replay`].
+#[derive(Debug, thiserror::Error)]
+pub enum AddressError {
+    /// The parameter `seed` is not valid.
+    #[error("its seed is not a number")]
+    Seed(#[from] std::num::ParseIntError),
+    /// The parameter `machine` is missing or unknown.
+    #[error("it names no machine of this page")]
+    Machine,
+    /// The parameter `nodes` is missing or out of range.
+    #[error("a cluster has 2 to 9 nodes")]
+    Nodes,
+    /// This action, counted from 1, is malformed or out of order.
+    #[error("its action number {0} is not possible")]
+    Action(usize),
+}
 
-    fn from_str(address: &str) -> Result<Self, String> {
+impl FromStr for Replay {
+    type Err = AddressError;
+
+    fn from_str(address: &str) -> Result<Self, AddressError> {
         let parameter =
             |name: &str| address.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
-        let seed =
-            parameter("seed").map(|seed| seed.parse().map_err(|_| "its seed is not a number")).transpose()?;
+        let seed = parameter("seed").map(str::parse).transpose()?;
         let name = parameter("machine").unwrap_or_default();
         let playable =
             if seed.is_some() { SEEDED } else { MANUAL }.iter().find(|playable| playable.name == name);
-        let playable = playable.ok_or("it names no machine of this page")?;
+        let playable = playable.ok_or(AddressError::Machine)?;
         let nodes =
             parameter("nodes").and_then(|nodes| nodes.parse().ok()).filter(|nodes| (2..=9).contains(nodes));
         let mut replay =
-            Self { playable, nodes: nodes.ok_or("a cluster has 2 to 9 nodes")?, seed, actions: Vec::new() };
+            Self { playable, nodes: nodes.ok_or(AddressError::Nodes)?, seed, actions: Vec::new() };
         let requests = replay.play(0).requests;
         for text in parameter("actions").into_iter().flat_map(|list| list.split_terminator(',')) {
             let action = || {
@@ -205,8 +221,7 @@ impl FromStr for Replay {
                 (is_next && (is_on_node || ON_MESSAGES.contains(&verb) || ["heal", "split"].contains(&verb)))
                     .then(|| (step, verb.into(), number))
             };
-            let action = action()
-                .ok_or_else(|| format!("its action number {} is not possible", replay.actions.len() + 1))?;
+            let action = action().ok_or(AddressError::Action(replay.actions.len() + 1))?;
             replay.actions.push(action);
         }
         Ok(replay)

@@ -7,6 +7,8 @@ use quorate::raft::{self, Member, MemberRole};
 use quorate::{ClusterId, GroupId, Instant, NodeId};
 use serde::{Deserialize, Serialize};
 
+use crate::error::{Error, ErrorKind};
+
 /// The pause between two requests for reports.
 const REPORT_INTERVAL: Duration = Duration::from_millis(25);
 /// The most requests for one status. Together they outlast the two seconds for which a member that has just
@@ -52,7 +54,7 @@ impl ClusterReport {
     pub async fn collect<F: Future<Output = Status>>(
         now: Instant,
         ask: impl Fn(Fact, Duration) -> F,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, Error> {
         let mut status = Status::default();
         for _ in 0..REPORT_ATTEMPTS {
             status = ask(Fact::ReportsWanted, REPORT_INTERVAL).await;
@@ -65,8 +67,10 @@ impl ClusterReport {
             }
         }
 
-        let (cluster, node) =
-            status.member.filter(|_| !status.nodes.is_empty()).ok_or_else(|| not_member(&status))?;
+        let (cluster, node) = status
+            .member
+            .filter(|_| !status.nodes.is_empty())
+            .ok_or_else(|| Error::new(ErrorKind::Unavailable, not_member(&status)))?;
         let member = |node: &NodeStatus| MemberReport {
             id: node.row.id,
             address: client_address(node),
@@ -146,9 +150,9 @@ impl NodeMembership {
     ///
     /// # Errors
     /// The node is no member. The text names what it waits for.
-    pub fn list(status: &Status, groups: &[Vec<Member>]) -> Result<Vec<Self>, String> {
+    pub fn list(status: &Status, groups: &[Vec<Member>]) -> Result<Vec<Self>, Error> {
         if status.member.is_none() {
-            return Err(not_member(status));
+            return Err(Error::new(ErrorKind::Unavailable, not_member(status)));
         }
         Ok(status.nodes.iter().map(|node| membership(node, status, groups)).collect())
     }

@@ -9,7 +9,7 @@ mod journal;
 mod load;
 
 use crate::figures::configure_as_template;
-use crate::{Cluster, Conditions, World};
+use crate::{Cluster, Conditions, Violation, World};
 use embassy_futures::select::{Either, select};
 use embassy_time::Timer;
 use journal::{Commands, Journal};
@@ -51,7 +51,11 @@ const SCENARIOS: [(&str, Scenario); 17] = [
 ///
 /// # Errors
 /// The first invariant that did not hold.
-pub fn run(loss: f64, seed: u64) -> Result<(), String> {
+pub fn run(loss: f64, seed: u64) -> Result<(), Violation> {
+    play_scenarios(loss, seed).map_err(|message| Violation { seed, message, steps: Vec::new() })
+}
+
+fn play_scenarios(loss: f64, seed: u64) -> Checked {
     let key = (seed % 2 == 1).then_some(KEY);
     let mut site = Site::new(16 + seed / 2 % 35, loss, seed, |config| config.key = key)?;
     let mut scenarios = SCENARIOS.to_vec();
@@ -69,8 +73,9 @@ pub fn run(loss: f64, seed: u64) -> Result<(), String> {
 ///
 /// # Errors
 /// An invariant did not hold.
-pub fn fail_over(clients: u64, loss: f64, seed: u64) -> Result<Duration, String> {
-    Site::new(clients, loss, seed, configure_as_template)?.fail_over()
+pub fn fail_over(clients: u64, loss: f64, seed: u64) -> Result<Duration, Violation> {
+    let took = Site::new(clients, loss, seed, configure_as_template).and_then(|mut site| site.fail_over());
+    took.map_err(|message| Violation { seed, message, steps: Vec::new() })
 }
 
 /// Between two scenarios, all boards are on and idle.

@@ -170,7 +170,7 @@ async fn status(port: &NodePort) -> Result<ClusterReport, Error> {
         node.tasks().sleep(pause).await;
         node.status()
     });
-    let mut report = report.await.map_err(|reason| Error::new(ErrorKind::Unavailable, reason))?;
+    let mut report = report.await?;
 
     // A replica has one port for peers, clients and operators.
     for member in &mut report.members {
@@ -181,8 +181,7 @@ async fn status(port: &NodePort) -> Result<ClusterReport, Error> {
 
 async fn members(port: &NodePort) -> Result<Vec<NodeMembership>, Error> {
     let applied = port.node.inspect(|log| log.applied_members().to_vec()).await.unwrap_or_default();
-    let members = NodeMembership::list(&port.node.status(), &[applied]);
-    let mut members = members.map_err(|reason| Error::new(ErrorKind::Unavailable, reason))?;
+    let mut members = NodeMembership::list(&port.node.status(), &[applied])?;
 
     for member in &mut members {
         member.address = Some(member.peer_address.clone());

@@ -130,7 +130,7 @@ fn run(boards: &Boards, first: u64, seeds: u32) -> Report {
         });
         // Its limits of time hold up to this loss.
         if boards.voters == Voters::Three && boards.loss <= 20 {
-            history.violation = history.violation.or_else(|| crowd::run(loss, seed).err());
+            history.violation = history.violation.or_else(|| Some(crowd::run(loss, seed).err()?.message));
         }
         if boards.loss <= 20 {
             history.violation = history
@@ -206,7 +206,9 @@ fn measure(boards: &Boards, sleep: Option<Duration>, lora: Option<u8>, seeds: u3
 fn fail_over(clients: u8, seeds: u32) -> Report {
     let (mut report, mut times) = (Report::default(), Vec::new());
     for seed in (0..seeds).progress() {
-        let took = crowd::fail_over(clients.into(), 0.0, seed.into()).map(|took| took.as_millis());
+        let took = crowd::fail_over(clients.into(), 0.0, seed.into())
+            .map(|took| took.as_millis())
+            .map_err(|violation| violation.message);
         report.rows.push(json!({ "seed": seed, "ms": took.as_ref().ok(), "violation": took.as_ref().err() }));
         match took {
             Ok(millis) => times.push(millis),

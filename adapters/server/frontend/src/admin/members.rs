@@ -100,7 +100,7 @@ fn not_member_error(status: &Status) -> Value {
     cluster_down(not_member(status))
 }
 
-fn cluster_down(reason: String) -> Value {
+fn cluster_down(reason: impl std::fmt::Display) -> Value {
     Value::error(format!("CLUSTERDOWN {reason}"))
 }
 

@@ -19,25 +19,39 @@ struct Entry {
     argument: Option<String>,
 }
 
+/// Why a configuration file is not valid. The message has the name of the file, the line and the problem.
+#[derive(Debug, thiserror::Error)]
+#[error("{place}: {source}")]
+pub struct ConfigError {
+    place: String,
+    source: Box<dyn Error + Send + Sync>,
+}
+
+impl ConfigError {
+    fn new(place: impl Into<String>, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self { place: place.into(), source: source.into() }
+    }
+}
+
 impl ConfigFile {
     /// Parses the text of a file. Checks each option by itself, and then all options together. Required
     /// options may be missing, because they can also come from the command line.
     ///
     /// # Errors
-    /// A message with the name of the file, the line and the problem.
-    pub fn parse(name: &str, text: &str, command: &Command) -> Result<Self, String> {
-        let table = DeTable::parse(text).map_err(|error| format!("{name}: {error}"))?;
+    /// The text is not TOML, or an option is unknown, has an invalid value, or conflicts with another.
+    pub fn parse(name: &str, text: &str, command: &Command) -> Result<Self, ConfigError> {
+        let table = DeTable::parse(text).map_err(|error| ConfigError::new(name, error))?;
         let command = command.clone().mut_args(|argument| argument.required(false));
 
         let mut entries = Vec::new();
         for (key, value) in table.get_ref() {
             let line = text[..key.span().start].matches('\n').count() + 1;
             let entry = Entry::parse(key.get_ref(), value, text, &command);
-            entries.push(entry.map_err(|error| format!("{name}:{line}: {error}"))?);
+            entries.push(entry.map_err(|error| ConfigError::new(format!("{name}:{line}"), error))?);
         }
 
         match check(&command, entries.iter().filter_map(|entry| entry.argument.as_deref())) {
-            Err(error) if error.kind() == ErrorKind::ArgumentConflict => Err(format!("{name}: {error}")),
+            Err(error) if error.kind() == ErrorKind::ArgumentConflict => Err(ConfigError::new(name, error)),
             Ok(()) | Err(_) => Ok(Self(entries)),
         }
     }

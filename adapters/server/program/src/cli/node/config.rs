@@ -61,7 +61,7 @@ fn read(path: &Path) -> Result<ConfigFile, String> {
     let name = path.display().to_string();
     let text = fs::read_to_string(path).map_err(|error| format!("cannot read {name}: {error}"))?;
     let serve = Arguments::command().find_subcommand(SERVE).cloned().unwrap_or_default();
-    ConfigFile::parse(&name, &text, &serve)
+    ConfigFile::parse(&name, &text, &serve).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
