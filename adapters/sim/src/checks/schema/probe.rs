@@ -48,7 +48,7 @@ pub(super) fn describe<T: DeserializeOwned>(root: &str) -> Result<String, String
                 }
                 "an earlier element of its tuple takes only special values; give the fields names".into()
             }
-            Some(Stop::Failed(error)) => error,
+            Some(Stop::Failed(error) | Stop::UnexpectedMap(error)) => error,
             None => "its `Deserialize` ignores an error".into(),
         };
         return Err(format!("cannot find the layout of `{place}`: {problem}"));
@@ -71,6 +71,8 @@ enum Stop {
     },
     /// The type at this path has refused its sample.
     Refused(Vec<usize>),
+    /// A visitor takes no map.
+    UnexpectedMap(String),
     Failed(String),
 }
 
@@ -85,6 +87,11 @@ impl std::error::Error for Stop {}
 impl de::Error for Stop {
     fn custom<T: fmt::Display>(message: T) -> Self {
         Self::Failed(message.to_string())
+    }
+
+    fn invalid_type(found: de::Unexpected<'_>, expected: &dyn de::Expected) -> Self {
+        let message = format!("invalid type: {found}, expected {expected}");
+        if found == de::Unexpected::Map { Self::UnexpectedMap(message) } else { Self::Failed(message) }
     }
 }
 
@@ -143,7 +150,7 @@ impl<'de> Probe<'de> {
         }
         let visited = visitor.visit_map(Part { name: Some(names[part.target]), ..part });
         visited.map_err(|stop| match stop {
-            Stop::Failed(error) if error.starts_with("invalid type: map") => Stop::Refused(by_name),
+            Stop::UnexpectedMap(_) => Stop::Refused(by_name),
             stop => stop,
         })
     }

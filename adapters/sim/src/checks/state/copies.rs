@@ -114,6 +114,27 @@ pub(super) struct Flaw {
     pub(super) steps: Vec<Step>,
     /// What the first copy has shown, and the one that differs from it.
     pub(super) copies: Vec<Vec<Observation>>,
+    /// The commands fail only among the other lists of the check, so no seed or printed test repeats the
+    /// flaw.
+    pub(super) needs_other_lists: bool,
+}
+
+impl Flaw {
+    pub(super) const fn new(
+        broken: BrokenInvariant,
+        steps: Vec<Step>,
+        copies: Vec<Vec<Observation>>,
+    ) -> Self {
+        Self { broken, steps, copies, needs_other_lists: false }
+    }
+
+    /// Marks the flaw as one that its own commands do not repeat.
+    pub(super) fn among_other_lists(mut self) -> Self {
+        self.broken.detail +=
+            "\n  These commands fail only among the other lists of the check: repeat all of it.";
+        self.needs_other_lists = true;
+        self
+    }
 }
 
 /// What is asked of the copies of an application.
@@ -233,19 +254,19 @@ impl Copies {
         let second = match self.observe(steps, mode, sampling) {
             Ok(second) => second,
             // The first copy has survived these commands.
-            Err(Flaw { broken, steps, mut copies }) => {
+            Err(Flaw { broken, steps, mut copies, .. }) => {
                 copies.insert(0, first[..=steps.len()].to_vec());
                 // No second state exists that could differ from the first.
                 if broken.invariant == laws::READABLE_SNAPSHOT {
-                    return Some(Flaw { broken, steps, copies });
+                    return Some(Flaw::new(broken, steps, copies));
                 }
                 let detail = format!("only at n2, {}: {}", laws::headline(broken.invariant), broken.detail);
-                return Some(Flaw { broken: BrokenInvariant { invariant, detail }, steps, copies });
+                return Some(Flaw::new(BrokenInvariant { invariant, detail }, steps, copies));
             }
         };
         let (at, detail) = first_difference(first, &second)?;
         let copies = vec![first[..=at].to_vec(), second[..=at].to_vec()];
-        Some(Flaw { broken: BrokenInvariant { invariant, detail }, steps: steps[..at].to_vec(), copies })
+        Some(Flaw::new(BrokenInvariant { invariant, detail }, steps[..at].to_vec(), copies))
     }
 
     /// Lets a new copy apply the commands. The error is a panic, a law of timers or a claim of the user.
@@ -284,7 +305,7 @@ impl Copies {
         }
         match broken {
             None => Ok(seen),
-            Some(broken) => Err(Flaw { broken, steps: steps[..seen.len() - 1].to_vec(), copies: vec![seen] }),
+            Some(broken) => Err(Flaw::new(broken, steps[..seen.len() - 1].to_vec(), vec![seen])),
         }
     }
 

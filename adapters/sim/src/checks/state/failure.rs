@@ -16,10 +16,6 @@ const MAX_LISTED: usize = 12;
 /// A test with more bytes of commands would push the report off the screen. Its seed repeats the failure.
 const MAX_PRINTED_BYTES: usize = 1_000;
 
-/// A flaw with this detail has no printed test.
-pub(super) const NEEDS_OTHER_LISTS: &str =
-    "\n  These commands fail only among the other lists of the check: repeat all of it.";
-
 /// A mistake of an application. `Display` explains it, and has a test that repeats it.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
@@ -86,7 +82,7 @@ impl Failure {
             "{call} has not ended within {call_timeout:?}\n  If it is only slow, raise `call_timeout`."
         );
         let seen = vec![Observation::default(); steps.len() + 1];
-        let flaw = Flaw { broken: BrokenInvariant::new(laws::CALL_ENDS, detail), steps, copies: vec![seen] };
+        let flaw = Flaw::new(BrokenInvariant::new(laws::CALL_ENDS, detail), steps, vec![seen]);
         Self::explain(copies, &flaw, "not shrunk".into(), origin, None)
     }
 
@@ -94,8 +90,7 @@ impl Failure {
         let BrokenInvariant { invariant, detail } = &flaw.broken;
         let detail = format!("{detail}{}", advice(invariant));
         let input = commands::encode(&flaw.steps);
-        let test = if detail.contains(NEEDS_OTHER_LISTS) || seed.is_some() && input.len() > MAX_PRINTED_BYTES
-        {
+        let test = if flaw.needs_other_lists || seed.is_some() && input.len() > MAX_PRINTED_BYTES {
             String::new()
         } else {
             regression::test_of(copies, origin.is_test.then_some(&origin.test), &input)

@@ -51,7 +51,7 @@ fn treatments(invariant: &str) -> [&'static str; 2] {
 }
 
 /// Each copy is a node, and each command a step.
-fn events(Flaw { broken, steps, copies }: &Flaw, detail: &str) -> Vec<TraceEvent> {
+fn events(Flaw { broken, steps, copies, .. }: &Flaw, detail: &str) -> Vec<TraceEvent> {
     let (mut recorder, mut micros) = (Recorder::default(), 0);
     for at in steps.len().saturating_sub(MAX_STEPS)..=steps.len() {
         let step = at.checked_sub(1).map(|at| &steps[at]);

@@ -7,7 +7,6 @@
 
 use super::commands::{self, Step};
 use super::copies::{Copies, Flaw, Instance, Mode, Observation, Sampling, entry_of, first_difference};
-use super::failure::NEEDS_OTHER_LISTS;
 use super::hosts::{self, HOSTS, Host, Library, Reads};
 use super::{Failure, Technique, failed};
 use crate::base::directory::Scratch;
@@ -158,21 +157,23 @@ impl Copies {
         let alone =
             flaws.iter().take(12).find_map(|(at, flaw)| Some((*at, self.examine_process(&flaw.steps)?)));
         alone.or_else(|| {
-            let (at, mut flaw) = flaws.into_iter().next()?;
-            flaw.broken.detail += NEEDS_OTHER_LISTS;
-            Some((at, flaw))
+            let (at, flaw) = flaws.into_iter().next()?;
+            Some((at, flaw.among_other_lists()))
         })
     }
 
     /// A dead process names no list, and each further try could take a timeout. So this flaw has no commands.
     fn fatal_flaw(&self) -> Option<Flaw> {
         let differences = self.processes.fatal_host.get()?.describe(self.processes.reads().as_ref());
-        let detail = format!("n2 is a new process, and has hung or aborted.{differences}{NEEDS_OTHER_LISTS}");
-        Some(Flaw {
-            broken: BrokenInvariant::new(laws::ANY_HOST, detail),
-            steps: Vec::new(),
-            copies: vec![vec![Observation::default()]; 2],
-        })
+        let detail = format!("n2 is a new process, and has hung or aborted.{differences}");
+        Some(
+            Flaw::new(
+                BrokenInvariant::new(laws::ANY_HOST, detail),
+                Vec::new(),
+                vec![vec![Observation::default()]; 2],
+            )
+            .among_other_lists(),
+        )
     }
 
     /// Changes the process in the middle of the commands, before the last one, or before the first state.
@@ -231,10 +232,7 @@ impl Copies {
             let mut copies = vec![first[at].seen.clone(), other.seen];
             // The first process may have failed before its last command.
             copies[0].resize(steps.len() + 1, Observation::default());
-            Some((
-                at,
-                Flaw { broken: BrokenInvariant::new(invariant, detail), steps: steps.to_vec(), copies },
-            ))
+            Some((at, Flaw::new(BrokenInvariant::new(invariant, detail), steps.to_vec(), copies)))
         };
         second.into_iter().rev().enumerate().filter_map(flaw).collect()
     }

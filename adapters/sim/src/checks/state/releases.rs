@@ -86,7 +86,7 @@ fn compare(
                 Some(BrokenInvariant::new(laws::SAME_RELEASES, when(first_difference(&first, &second)?.1)))
             };
             let broken = broken.clone().or(also_broken).or_else(difference)?;
-            Some(Flaw { broken, steps: steps.to_vec(), copies: vec![first.clone(), second] })
+            Some(Flaw::new(broken, steps.to_vec(), vec![first.clone(), second]))
         })
     })
 }

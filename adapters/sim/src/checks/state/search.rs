@@ -4,7 +4,7 @@ use super::commands::Step;
 use super::copies::{Copies, DEFAULT_CLUSTERS, Flaw, Sampling};
 use super::edits::Editor;
 use super::erased::Command;
-use super::failure::{Failure, NEEDS_OTHER_LISTS, Origin};
+use super::failure::{Failure, Origin};
 use super::hosts::COMMON_VARIABLES;
 use super::runs::RunCluster;
 use super::{Technique, lists, releases};
@@ -80,7 +80,7 @@ impl Copies {
             .examine_short_lists(generate, &mut tried)
             .or_else(|| self.examine_long_lists(generate, &mut tried));
         if let Some((seed, flaw)) = found {
-            let seed = Some(seed).filter(|_| !flaw.broken.detail.contains(NEEDS_OTHER_LISTS));
+            let seed = Some(seed).filter(|_| !flaw.needs_other_lists);
             return Some(Failure::of(self, flaw, origin, seed));
         }
 
