@@ -1,31 +1,58 @@
 //! Writes and reads backups, and bootstraps a new cluster from old data. `Replica` offers this through its
-//! methods `backup`, `restore` and `recover`.
+//! methods `backup`, `restore` and `recover`, and the lock server through its command line.
 //!
 //! A backup is a series of blocks, each prefixed with its length (u32, little-endian). The first block is a
-//! header in JSON. The states follow, and each ends with an empty block. In a file, the blocks are
-//! compressed, and also encrypted if there is a key. Only the files need the feature `backup`.
+//! [header](BackupHeader) in JSON. Two states follow, and each ends with an empty block. The *head* is the
+//! snapshot of the machine, and the *body* is the state that the application keeps outside the machine.
+//!
+//! In a file, the blocks are compressed, and also encrypted if there is a key. Only the files need the
+//! feature `backup`.
 
+mod encoder;
 #[cfg(feature = "backup")]
 mod file;
+mod header;
 mod inspection;
 mod recovery;
+mod restore;
 mod staging;
+mod successor;
 
+pub(crate) use encoder::write_state;
+pub use encoder::{Backup, BlockStream};
 #[cfg(feature = "backup")]
 pub use file::{BackupKey, BackupWriter, NewBackup, open_blocks};
-pub use inspection::{InspectedGroup, Inspection, LoggedCommand, LoggedEntry, Selection};
-pub(crate) use recovery::{Body, Survivor};
-pub use recovery::{FirstNode, Layout, Survivors, first_identity, from_snapshot, wall_clock};
+pub use header::BackupHeader;
+pub use inspection::{InspectedLog, Inspection, LoggedCommand, LoggedEntry, Selection};
+pub(crate) use recovery::Survivor;
+pub use recovery::Survivors;
 pub use staging::{all_or_nothing, check_not_interrupted};
 pub(crate) use staging::{files_in, move_files, remove};
+pub(crate) use successor::Body;
+pub use successor::Target;
 
-use std::io::{self, BufWriter, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
+
+use quorate::{DurableMachine, Index};
+
+use crate::error::Error;
 
 /// Maximum length of a block.
 pub const BLOCK_BYTES: usize = 256 << 10;
-/// The end of the year 9999, in seconds. A header with a later time is invalid.
-pub const LATEST_TIME: u64 = 253_402_300_799;
+
+/// How a kind of node stores the state of its machine `M`.
+#[derive(Debug)]
+pub struct Layout<M: DurableMachine> {
+    /// The settings of a node without an ID. The machine that is restored with them never runs.
+    pub settings: fn() -> M::Settings,
+    /// The limit for the head of a backup, which is read into memory.
+    pub max_head_bytes: u64,
+    /// True if the application keeps its state outside the machine.
+    pub has_body: bool,
+    /// An upper bound of the fencing tokens that the machine has issued. A new cluster starts above it.
+    pub highest_token: fn(&M) -> Index,
+}
 
 /// Reads the blocks of a backup. Pass an error to [`explain`] to get a message for the user.
 #[derive(Debug)]
@@ -35,6 +62,14 @@ impl<R: Read> BlockReader<R> {
     /// Reads blocks that are neither compressed nor encrypted.
     pub const fn new(blocks: R) -> Self {
         Self(blocks)
+    }
+
+    /// Reads the first block of a backup.
+    ///
+    /// # Errors
+    /// As [`next_block`](Self::next_block) and [`BackupHeader::decode`].
+    pub fn read_header(&mut self) -> io::Result<BackupHeader> {
+        BackupHeader::decode(&self.next_block()?)
     }
 
     /// Reads the next block, of up to [`BLOCK_BYTES`]. An empty block marks the end of a state.
@@ -88,44 +123,14 @@ impl<R: Read> BlockReader<R> {
     }
 }
 
-/// Receives the blocks of a backup.
-pub(crate) type BlockSink<'s> = dyn FnMut(&[u8]) -> io::Result<()> + 's;
-
-/// Passes on the bytes that `write` produces as a series of blocks, followed by an empty block.
-pub(crate) fn write_state(
-    sink: &mut BlockSink<'_>,
-    write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-) -> io::Result<()> {
-    let mut blocks = BufWriter::with_capacity(BLOCK_BYTES, Blocks(sink));
-    write(&mut blocks)?;
-
-    let Blocks(sink) = blocks.into_inner().map_err(io::IntoInnerError::into_error)?;
-    sink(&[])
-}
-
-/// Turns each write into one block.
-struct Blocks<'b, 's>(&'b mut BlockSink<'s>);
-
-impl Write for Blocks<'_, '_> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        // An empty write appends no block, because an empty block marks the end of a state.
-        let Some(block) = bytes.chunks(BLOCK_BYTES).next() else { return Ok(0) };
-        (self.0)(block)?;
-        Ok(block.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 /// Turns an error from reading the backup at `path` into a message for the user.
 #[must_use]
-pub fn explain(path: &Path, error: &io::Error) -> String {
+pub fn explain(path: &Path, error: io::Error) -> Error {
     let path = path.display();
-    match error.kind() {
+    let message = match error.kind() {
         ErrorKind::UnexpectedEof => format!("{path} cannot be used: it is truncated"),
         ErrorKind::NotFound | ErrorKind::PermissionDenied => format!("cannot open {path}: {error}"),
         _ => format!("{path} cannot be used: {error}"),
-    }
+    };
+    Error::setup(message)
 }

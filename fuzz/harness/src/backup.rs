@@ -1,11 +1,11 @@
-//! Fuzzes the reader of backups with invented files, and with damaged ones. It returns an error or loads all
-//! groups, and its memory is bounded.
+//! Fuzzes the reader of backups with invented files, and with damaged ones. It returns an error or loads the
+//! state, and its memory is bounded.
 
 use crate::alter::alter;
 use crate::tape::Tape;
-use quorate_driver::backup::{BackupKey, BackupWriter, BlockReader};
-use quorate_server::{BackupReader, check_backup, open_backup};
-use std::io;
+use quorate_driver::backup::{BackupKey, BackupWriter, BlockReader, open_blocks};
+use quorate_server::check_backup;
+use std::io::{self, Read};
 use std::sync::LazyLock;
 
 /// A backup of a cluster with data of all kinds.
@@ -14,21 +14,16 @@ const KEY: BackupKey = [7; 32];
 /// Heap limit for an input of the fuzzer: mostly the blocks of an LZ4 frame, which have up to 4 MiB.
 const MAX_HEAP_BYTES: u64 = 24 << 20;
 
-/// The content of [`BACKUP`]: its header, and the state of each group.
-static BLOCKS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| {
-    let mut backup = open_backup(BACKUP, None).expect("a valid backup");
-    let header = serde_json::to_vec(backup.header()).expect("a JSON form");
-    let groups = 0..backup.header().groups.len();
-    std::iter::once(header).chain(groups.map(|_| backup.next_state().expect("a valid backup"))).collect()
+/// The blocks of [`BACKUP`]: its header, its head, and the empty blocks that end the head and the body.
+static BLOCKS: LazyLock<[Vec<u8>; 4]> = LazyLock::new(|| {
+    let mut blocks = open_blocks(BACKUP, None).expect("a valid backup");
+    [(); 4].map(|()| blocks.next_block().expect("a valid backup"))
 });
 
 static ENCRYPTED: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let mut file = BackupWriter::new(Vec::new(), Some(&KEY)).expect("a vector is never full");
-    for (number, block) in BLOCKS.iter().enumerate() {
+    for block in &*BLOCKS {
         file.write_block(block).expect("a vector is never full");
-        if number > 0 {
-            file.write_block(&[]).expect("a vector is never full");
-        }
     }
     file.finish().expect("a vector is never full")
 });
@@ -37,28 +32,32 @@ static ENCRYPTED: LazyLock<Vec<u8>> = LazyLock::new(|| {
 pub fn run(bytes: &[u8]) {
     let mut tape = Tape::new(bytes);
     match tape.byte() % 4 {
-        0 => _ = check(|| check_backup(open_backup(tape.rest(), None)?)),
+        0 => _ = check(|| load(open_blocks(tape.rest(), None)?)),
         1 => {
             let mut file = ENCRYPTED.clone();
             let is_damaged = damage(&mut tape, &mut file);
-            let result = check(|| check_backup(open_backup(&*file, Some(&KEY))?));
+            let result = check(|| load(open_blocks(&*file, Some(&KEY))?));
             assert_eq!(result.is_err(), is_damaged, "a damaged file is detected: {result:?}");
         }
         _ => {
             let mut blocks = BLOCKS.clone();
-            let damaged = tape.below(blocks.len());
+            // The header in one case of three, and otherwise the head.
+            let damaged = tape.below(3).min(1);
             damage(&mut tape, &mut blocks[damaged]);
             let mut content = Vec::new();
-            for (number, block) in blocks.iter().enumerate() {
+            for block in blocks {
                 content.extend((block.len() as u32).to_le_bytes());
                 content.extend(block);
-                if number > 0 {
-                    content.extend([0; 4]);
-                }
             }
-            let _ = check(|| check_backup(BackupReader::new(BlockReader::new(&*content))?));
+            let _ = check(|| load(BlockReader::new(&*content)));
         }
     }
+}
+
+fn load(mut blocks: BlockReader<impl Read>) -> io::Result<()> {
+    let header = blocks.read_header()?;
+    check_backup(&header, &mut blocks)?;
+    blocks.finish()
 }
 
 /// Reads a backup, and checks its heap usage.

@@ -12,7 +12,8 @@ use quorate::{
     StoredState,
 };
 
-use super::recovery::{Layout, Survivor, load_snapshot, read_node};
+use super::Layout;
+use super::recovery::{Survivor, load_snapshot, read_node};
 use crate::storage::{Contents, DiskReader, StorageError, body, read_identity};
 
 /// The contents of a data directory, as far as they are intact.
@@ -23,20 +24,18 @@ pub struct Inspection {
     pub identity: Option<Identity>,
     /// The members after the last entry that this node has stored, including removed ones.
     pub members: Vec<Row>,
-    /// The snapshots of the application's groups, each with the number of its bytes that are stored.
+    /// The snapshots of the application, each with the number of its bytes that are stored.
     pub snapshots: Vec<(SnapshotId, u64)>,
-    /// The groups of the application.
-    pub groups: Vec<InspectedGroup>,
+    /// The log of the application. `None` if it cannot be read.
+    pub log: Option<InspectedLog>,
     /// One message for each part that is damaged or cannot be read.
     pub damage: Vec<String>,
 }
 
-/// The log of one group.
+/// The log of the application.
 #[derive(Debug)]
 #[non_exhaustive]
-pub struct InspectedGroup {
-    /// 0 for a replica.
-    pub group: GroupId,
+pub struct InspectedLog {
     /// The last entry of the snapshot from which the node would start. Only later entries can be shown.
     pub snapshot: Index,
     /// The last entry that the node has recorded as committed. Later ones may be committed too.
@@ -71,7 +70,7 @@ pub struct LoggedCommand {
     pub bytes: Vec<u8>,
 }
 
-/// The entries of each group that an [`Inspection`] lists.
+/// The entries that an [`Inspection`] lists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Selection {
     /// This many entries at the end of the log.
@@ -88,9 +87,9 @@ impl Inspection {
     ///
     /// # Errors
     /// The directory is in use, or has no log. Damage is no error.
-    pub fn read<M: DurableMachine, A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>(
+    pub fn read<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>(
         directory: &Path,
-        layout: &Layout<M, Replicated<A, S, SESSIONS, REPLIES>>,
+        layout: &Layout<Replicated<A, S, SESSIONS, REPLIES>>,
         selection: Selection,
         describe: fn(&A::Command) -> String,
         commands_of: fn(A::Notification) -> Vec<LoggedCommand>,
@@ -108,29 +107,24 @@ impl Inspection {
         let checked = inspection.check_files(&reader);
         inspection.note(checked);
 
-        let Some((node, machine)) = inspection.note(read_node(directory, reader, layout)) else {
+        let Some((node, mut log)) = inspection.note(read_node(directory, reader, layout)) else {
             return Ok(inspection);
         };
         inspection.identity = Some(node.identity.clone());
         inspection.members = inspection.note(read_members(&node)).unwrap_or_default();
 
-        for (group, mut log) in (layout.split)(machine) {
-            if !node.is_trusted(group) {
-                inspection
-                    .damage
-                    .push(format!("the state of group {} differs from other nodes", group.get()));
-            }
-
-            let mut inspected = InspectedGroup {
-                group,
-                snapshot: Index::default(),
-                commit: log.last_known_committed().index,
-                last: log.last_entry(),
-                entries: Vec::new(),
-            };
-            inspection.note(inspected.read_entries(&node, &mut log, selection, describe, commands_of));
-            inspection.groups.push(inspected);
+        if !node.is_trusted {
+            inspection.damage.push("the state differs from that of other nodes".into());
         }
+
+        let mut inspected = InspectedLog {
+            snapshot: Index::default(),
+            commit: log.last_known_committed().index,
+            last: log.last_entry(),
+            entries: Vec::new(),
+        };
+        inspection.note(inspected.read_entries(&node, &mut log, selection, describe, commands_of));
+        inspection.log = Some(inspected);
         Ok(inspection)
     }
 
@@ -157,7 +151,7 @@ impl Inspection {
     }
 }
 
-impl InspectedGroup {
+impl InspectedLog {
     /// Replays the log from its snapshot, because only a replay gives the commands their positions.
     fn read_entries<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>(
         &mut self,
@@ -169,11 +163,11 @@ impl InspectedGroup {
     ) -> Result<(), StorageError> {
         load_snapshot(log, |snapshot| {
             self.snapshot = snapshot.last_included.index;
-            node.reader.read_snapshot(snapshot.in_group(self.group))
+            node.reader.read_snapshot(snapshot)
         })?;
 
         let mut current = None;
-        let replayed = node.apply_log(self.group, log, |step| match step {
+        let replayed = node.apply_log(log, |step| match step {
             Replayed::Entry(index, entry) => {
                 self.entries.extend(current.take().and_then(|previous| selection.narrow(previous)));
                 current = selection.may_include(index, self.last.index).then(|| LoggedEntry {

@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use quorate::client::feed::{Encoded, Feed, Operation};
-use quorate::cluster::Configure;
 use quorate::replicated::{Request, Settings};
-use quorate::{GroupId, Index, NodeId, Replicated, raft, space::Heap};
+use quorate::{Index, NodeId, Replicated, raft, space::Heap};
 
 use super::{MAX_COMMAND_BYTES, StateMachine};
 use crate::backup::Layout;
@@ -31,15 +30,15 @@ pub(super) type Space = Heap<{ 2 * MAX_MEMBERS + 1 }, LOG_ENTRIES, CHUNK_BYTES, 
 /// The machine that a driver runs for a replica.
 pub type CommandLog = Replicated<Feed, Space, SESSIONS, IN_FLIGHT>;
 
-pub(super) type Detached = quorate::replicated::DetachedState<Feed, Space, SESSIONS, IN_FLIGHT>;
-
 /// An arbitrary election timeout, for machines that only load stored data and never run.
-pub(super) const ANY_TIMEOUT: Duration = Duration::from_secs(1);
+const ANY_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) const LAYOUT: Layout<CommandLog, CommandLog> = Layout {
-    settings: |identity| settings(ANY_TIMEOUT, false).for_node(identity),
-    split: |log| vec![(GroupId::default(), log)],
-    extract_record: |record| Ok(record),
+pub(super) const LAYOUT: Layout<CommandLog> = Layout {
+    settings: || settings(ANY_TIMEOUT, false),
+    // All sessions, keys and locks together take less.
+    max_head_bytes: 64 << 20,
+    has_body: true,
+    highest_token: |log| log.application().position(),
 };
 
 /// Encodes a command of the application for the log.

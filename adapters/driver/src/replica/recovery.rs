@@ -12,19 +12,17 @@ use std::borrow::Borrow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::time::Duration;
 use std::{fmt, io};
 
 use quorate::client::feed::{Delivery, Entry, Step};
-use quorate::cluster::Identity;
-use quorate::replicated::{DetachedState, Replayed, WallClock};
-use quorate::{EntryMeta, GroupId, Index, SnapshotId, WallTime};
+use quorate::replicated::Replayed;
+use quorate::{EntryMeta, Index, SnapshotId, WallTime};
 use serde::{Deserialize, Serialize};
 
 use super::apply::state_directory::OpenState;
-use super::log::{self, CommandLog, Detached};
+use super::log::{self, CommandLog};
 use super::{ReplicaKind, ReplicaSettings, StateError, StateMachine};
-use crate::backup::{Body, FirstNode, Survivor, Survivors, all_or_nothing, check_not_interrupted, files_in};
+use crate::backup::{Body, Survivor, Survivors, Target, all_or_nothing, check_not_interrupted, files_in};
 use crate::error::Error;
 use crate::event_loop::Runtime;
 use crate::node::reason::panic_message;
@@ -44,7 +42,7 @@ const ENTRIES_PER_COMMIT: u64 = 64;
 ///
 /// assert_eq!("17:09f3a61c".parse::<CommandRef>()?.to_string(), "17:09f3a61c");
 /// assert!("17".parse::<CommandRef>().is_err());
-/// # Ok::<(), String>(())
+/// # Ok::<(), quorate_driver::replica::Error>(())
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandRef {
@@ -65,9 +63,9 @@ impl fmt::Display for CommandRef {
 }
 
 impl FromStr for CommandRef {
-    type Err = String;
+    type Err = Error;
 
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, Error> {
         let parse = || {
             let (position, hash) = text.split_once(':')?;
             Some(Self {
@@ -75,7 +73,9 @@ impl FromStr for CommandRef {
                 hash: u32::from_str_radix(hash, 16).ok()?,
             })
         };
-        parse().ok_or_else(|| format!("'{text}' is not a POSITION:HASH, as `quorate inspect` prints it"))
+        parse().ok_or_else(|| {
+            Error::setup(format!("'{text}' is not a POSITION:HASH, as `quorate inspect` prints it"))
+        })
     }
 }
 
@@ -174,17 +174,16 @@ impl Recovery<'_> {
     }
 
     /// Copies the state of the survivor with the most up-to-date log, and replays that log on the copy.
-    fn write_successor(&self, mut survivors: Survivors<CommandLog>, target: &Path) -> Result<(), StateError> {
-        let clock = WallClock { now: self.now.as_unix(), written_at: Duration::ZERO };
-        let last_index =
-            survivors.last_entries().map(|(_, position)| position.index).max().unwrap_or_default();
-        let first_index = clock.index_after(last_index)?;
-        let identity = survivors.first_identity(|old| old.successor(first_index), &self.settings.address);
-        check_version(identity.version, self.replica.state_type.release)?;
+    fn write_successor(&self, survivors: Survivors<CommandLog>, target: &Path) -> Result<(), StateError> {
+        let first_node = survivors.first_node(Target {
+            address: &self.settings.address,
+            directory: target,
+            release: self.replica.state_type.release,
+            now: self.now.as_unix(),
+        })?;
 
-        let committed = survivors.known_commit(GroupId::default());
-        let (_, (mut log, survivor, snapshot)) = survivors.groups.pop_first().ok_or("there is no log")?;
-        let directory = state_directory(target, (identity.cluster, identity.id));
+        let Survivors { chosen: survivor, mut log, snapshot, known_commit, .. } = survivors;
+        let directory = state_directory(target, (first_node.identity.cluster, first_node.identity.id));
         let mut state = (self.replica.copy_state)(
             &survivor,
             snapshot,
@@ -204,19 +203,15 @@ impl Recovery<'_> {
 
         let mut committed_position = log.application().position();
         replay_log(&survivor, &mut log, self.skipped, &mut |entry| {
-            if entry.log_index <= committed {
+            if entry.log_index <= known_commit {
                 committed_position = entry.last().index;
             }
             self.replay_entry(&mut *state, entry)
         })?;
         check_log_reaches_state(log.application().last_delivered(), state.progress())?;
-        // The positions are ahead of the log index, and the new cluster has to start above them too.
-        clock.index_after(log.application().position())?;
 
-        let head = DetachedState::new(log, clock, drop)?;
-        let version = head.application().last_delivered().version;
-        let identity = Identity { version: identity.version.max(version), ..identity };
-        write_node(target, identity, &head, state.finish(committed_position)?)
+        first_node.write(&log::LAYOUT, log, Some(state.finish(committed_position)?))?;
+        Ok(())
     }
 
     /// Applies one entry, and commits the state at regular indexes.
@@ -257,7 +252,7 @@ pub(super) fn replay_log(
 ) -> Result<(), StateError> {
     let mut missing = skipped.to_vec();
     let mut applied = Ok(());
-    survivor.apply_log(GroupId::default(), log, |step| {
+    survivor.apply_log(log, |step| {
         let Replayed::Notification(Delivery::Entry(entry)) = step else { return };
         missing.retain(|command| entry.steps().all(|step| CommandRef::of(&step) != Some(*command)));
         if applied.is_ok() {
@@ -303,28 +298,6 @@ pub(super) fn read_survivors(
         check_directory(directory, application)?;
     }
     Ok(Survivors::read(directories, &log::LAYOUT)?)
-}
-
-/// Writes the data directory of the first node of a new cluster, with the head and the body of its snapshot.
-pub(super) fn write_node(
-    directory: &Path,
-    identity: Identity,
-    head: &Detached,
-    body: Body<'_>,
-) -> Result<(), StateError> {
-    let mut first = FirstNode::<CommandLog>::create(identity, directory, log::disk_options())?;
-    first.write_group(GroupId::default(), head, Some(body), |record| record)?;
-    first.finish()?;
-    Ok(())
-}
-
-pub(super) fn check_version(version: u8, release: u8) -> Result<(), String> {
-    if version > release {
-        return Err(format!(
-            "the data have version {version} of the application: use a release that knows it"
-        ));
-    }
-    Ok(())
 }
 
 /// The state of any application during a recovery. A program compiles only this part for its own type.
@@ -419,39 +392,11 @@ fn copy_survivor_state<S: StateMachine>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup;
-    use quorate::{ClusterId, DurableMachine, Instant, NodeId, StoredState};
 
     #[test]
     fn state_that_is_an_upgrade_ahead_of_its_log_is_refused() {
         let last = EntryMeta { version: 1, ..EntryMeta::new(Index::new(10), quorate::Timestamp::default()) };
         assert!(check_log_reaches_state(last, (Index::new(12), 1)).is_ok());
         assert!(check_log_reaches_state(last, (Index::new(12), 2)).is_err());
-    }
-
-    #[test]
-    fn id_and_version_follow_from_all_survivors_whichever_log_counts() {
-        let root = tempfile::tempdir().expect("a directory");
-        let settings = log::LAYOUT.settings;
-        // The log of a node that is written later ends at a greater index.
-        let [behind, ahead] = [(9, 2, 0), (3, 1, 1)].map(|(id, version, later)| {
-            let identity = backup::first_identity([NodeId::new(id - 1)], ClusterId::new(7), "", 1, version);
-            let empty = StoredState { records: std::iter::empty(), snapshots: &[] };
-            let log =
-                CommandLog::restore(&settings(&identity), 1, Instant::default(), empty).expect("it is valid");
-            let now = Duration::from_secs((1 << 31) + later);
-            let directory = root.path().join(id.to_string());
-            let state = Detached::new(log, WallClock { now, written_at: now }, drop).expect("a right clock");
-            let mut node =
-                FirstNode::<CommandLog>::create(identity, &directory, log::disk_options()).expect("new");
-            node.write_group(GroupId::default(), &state, None, |record| record).expect("there is space");
-            node.finish().map(|_| directory).expect("there is space")
-        });
-        for both in [[behind.clone(), ahead.clone()], [ahead.clone(), behind]] {
-            let all = Survivors::read(&both, &log::LAYOUT).expect("logs");
-            assert_eq!(all.groups[&GroupId::default()].1.directory, ahead);
-            let identity = all.first_identity(|_| ClusterId::new(8), "");
-            assert_eq!((identity.id, identity.version), (NodeId::new(10), 2));
-        }
     }
 }

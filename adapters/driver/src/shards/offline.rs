@@ -9,10 +9,10 @@ use std::path::Path;
 use quorate::shards::{Assignment, MAX_SHARDS};
 
 use super::layout::{ENGINE, Layout, replica_address, shard_name};
-use crate::backup::{BlockReader, explain};
+use crate::backup::{BackupHeader, BlockReader, explain};
 use crate::error::Error;
 use crate::replica::fill_empty_directory;
-use crate::replica::offline::{self, BackupHeader};
+use crate::replica::offline;
 
 /// The name of the application, if this is the first header of a backup of all shards.
 #[must_use]
@@ -56,7 +56,7 @@ pub fn restore(
     address: &str,
     directory: &Path,
 ) -> Result<(), Error> {
-    let explain = |error| explain(file, &error);
+    let explain = |error| explain(file, error);
 
     fill_empty_directory(directory, &first.application, |directory| {
         // The new cluster must know none of the old machines, which may still run.
@@ -98,7 +98,7 @@ fn read_header(
 ) -> io::Result<BackupHeader> {
     let header = match blocks.next_block() {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => None,
-        block => BackupHeader::decode(&block?),
+        block => BackupHeader::decode(&block?).ok(),
     };
 
     let name = shard_name(sharded_name(first).unwrap_or_default(), number, assignment.shards.len());

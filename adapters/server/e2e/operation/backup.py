@@ -77,9 +77,11 @@ def backup(claims, binary, directory):
 
         with claim("quorate backup inspect shows what a backup contains"):
             shown = json.loads(run(cluster, "backup", "inspect", str(plain), "-o", "json").stdout)
-            equal((len(shown["groups"]), shown["nodes"]), (1, [1, 2, 3]))
-            assert sum(group["keys"] for group in shown["groups"]) >= len(before)
-            assert "last entry" in run(cluster, "backup", "inspect", str(encrypted), "--key", str(key)).stdout
+            equal(shown["application"], "quorate lock server")
+            assert shown["keys"] >= len(before)
+            assert (
+                "after entry" in run(cluster, "backup", "inspect", str(encrypted), "--key", str(key)).stdout
+            )
         with claim("a truncated or altered backup is refused, and so is a wrong key"):
             content, bad = bytearray(plain.read_bytes()), directory / "bad"
             content[len(content) // 2] ^= 1

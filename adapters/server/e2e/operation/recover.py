@@ -77,7 +77,7 @@ def recover(claims, binary, directory):
         left.ended()
         with claim("without --accept-data-loss, recover shows how far the data go and changes nothing"):
             shown = run(cluster, *command)
-            equal(len(re.findall(r"^ +\d+ +\d+ +\d+$", shown.stdout, re.M)), 1)
+            assert re.search(r"end with entry \d+ of term \d+", shown.stdout), shown
             assert shown.returncode == 1 and "--accept-data-loss" in shown.stderr, shown
             assert not new.exists()
         port, peer_port = free_ports(2)

@@ -34,10 +34,9 @@ pub use admin::members::{SeedNodes, addresses as client_addresses};
 pub use command::command_table;
 pub use connection::{Connection, End};
 pub use frontend::{Config, Counters, Frontend};
-pub use node::machine::{
-    DetachedService, LOG_BYTES, MAX_MEMBERS, MAX_WINDOW_BYTES, Machine, MachineEvent, cluster_settings,
-};
-pub use node::{Backup, FrozenGroup, Host, Job, Release, RequestKind, Unavailable, Worker};
+pub use node::machine::{LOG_BYTES, MAX_MEMBERS, MAX_WINDOW_BYTES, Machine, MachineEvent, cluster_settings};
+pub use node::{Host, Job, Release, RequestKind, Unavailable, Worker};
+pub use operation::backup::APPLICATION;
 pub use resp::{ErrorCode, Protocol, Value};
 pub use script::{ScriptLimits, dry_run_script};
 pub use service::{FrontendService, Frontends, NodeHandle};

@@ -22,7 +22,7 @@ pub(crate) mod waits;
 
 pub(crate) use admission::REQUEST_TIMEOUT;
 pub(crate) use database::Database;
-pub use host::{Backup, FrozenGroup, Host, Job, RequestKind, Worker};
+pub use host::{Host, Job, RequestKind, Worker};
 pub(crate) use meter::Meter;
 pub(crate) use reservations::Attempts;
 pub(crate) use tenant::{SHARES, Tenant};

@@ -1,6 +1,5 @@
 //! Files: data directories, backups, exports and settings.
 
-pub(crate) mod backup;
 pub(crate) mod config_file;
 pub(crate) mod disk;
 pub(crate) mod exported_key;

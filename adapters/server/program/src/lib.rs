@@ -7,11 +7,10 @@ mod data;
 mod monitor;
 mod net;
 
-pub use data::backup::{BackupHeader, BackupReader, GroupHeader, open_backup};
 pub use data::config_file::{ConfigError, ConfigFile};
 pub use data::disk::{create_node, open_disk};
 pub use data::exported_key::ExportedKey;
-pub use data::recovery::{check_backup, inspect, read_survivors, recover, restore_backup};
+pub use data::recovery::{check_backup, inspect, read_survivors, recover, restore};
 pub use monitor::metrics::METRICS;
 pub use monitor::observed_node::held_locks;
 pub use net::replica::{Replica, ReplicaConfig};

@@ -321,7 +321,7 @@ fn commands_work_if_no_node_answers_at_its_advertised_address() {
 }
 
 #[test]
-fn spare_keeps_its_id_without_its_settings_and_makes_no_backup() {
+fn spare_keeps_its_id_without_its_settings_and_makes_a_backup() {
     let data = TempDir::new().expect("a directory");
     let [peer, client, spare_peer, spare] = std::array::from_fn(|_| free_address());
     let [first, second, file] = ["1", "2", "backup"].map(|name| data.path().join(name));
@@ -338,8 +338,8 @@ fn spare_keeps_its_id_without_its_settings_and_makes_no_backup() {
     let _joined_again = Process::start(&join);
     wait_for_status(&client, 2);
 
-    let refused = run_failing(&["backup", file.to_str().expect("a plain name"), "--connect", &spare]);
-    assert!(refused.contains("node 2 does not vote"), "{refused}");
+    let made = run(&["backup", file.to_str().expect("a plain name"), "--connect", &spare]);
+    assert!(made.status.success(), "{made:?}");
 }
 
 #[test]

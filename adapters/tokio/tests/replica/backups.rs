@@ -71,7 +71,7 @@ async fn unusable_backup_is_refused_and_leaves_nothing_behind() {
     let refusal = |name: &str, key| {
         machines.unlisted::<List>(1).name(name).restore(&file, key).expect_err("it is unusable").to_string()
     };
-    assert!(refusal("Other", None).contains("no backup of the application 'Other'"));
+    assert!(refusal("Other", None).contains("of the application 'List', and this is 'Other'"));
     assert!(refusal("List", Some(&KEY)).contains("not encrypted"));
     let bytes = std::fs::read(&file).expect("it exists");
     for length in [0, 20].into_iter().chain(bytes.len() - 12..bytes.len()) {

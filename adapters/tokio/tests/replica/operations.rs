@@ -46,7 +46,7 @@ async fn count_down(machines: &Machines, last: u32) -> Result<CommandRef> {
     assert_eq!(within(node.shutdown()).await.is_ok(), last > 0);
 
     let inspection = offline::inspect(&machines.directory(0), Selection::Last(u64::MAX))?;
-    let mut commands = inspection.groups[0].entries.iter().flat_map(|entry| &entry.commands);
+    let mut commands = inspection.log.iter().flat_map(|log| &log.entries).flat_map(|entry| &entry.commands);
     Ok(commands.next_back().expect("a command").name.parse()?)
 }
 

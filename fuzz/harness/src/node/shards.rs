@@ -7,7 +7,6 @@ use crate::tape::Tape;
 use quorate::Index;
 use quorate::shards::{Assignment, Command, Member, Observation, Stage, Step};
 use quorate_driver::backup::open_blocks;
-use quorate_driver::replica::offline::BackupHeader;
 use quorate_driver::replica::{Error, Replica};
 use quorate_driver::shards::offline::check_backup;
 use quorate_sim::nodes::{Program, Simulated, address_of};
@@ -87,6 +86,6 @@ fn with_shards(assignment: &[Vec<u8>]) -> Vec<Vec<u8>> {
 
 fn count_shards(backup: &[u8]) -> io::Result<usize> {
     let mut blocks = open_blocks(backup, None)?;
-    let first = BackupHeader::decode(&blocks.next_block()?).ok_or(io::ErrorKind::InvalidData)?;
+    let first = blocks.read_header()?;
     Ok(check_backup(&first, blocks)?.len())
 }

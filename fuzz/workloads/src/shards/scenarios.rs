@@ -6,7 +6,6 @@ use futures_util::future::try_join_all;
 use quorate_driver::admin::{Answer, Request};
 use quorate_driver::backup::BlockReader;
 use quorate_driver::replica::ErrorKind;
-use quorate_driver::replica::offline::BackupHeader;
 use quorate_driver::shards::{ShardsStatus, offline};
 use quorate_sim::nodes::{Delay, Disk, Harness, SECOND};
 use quorate_sim::{BrokenInvariant, Check, ensure};
@@ -312,6 +311,6 @@ impl World {
 
 fn check_backup(parts: &[Vec<u8>]) -> io::Result<()> {
     let mut blocks = BlockReader::new(io::Cursor::new(parts.concat()));
-    let first = BackupHeader::decode(&blocks.next_block()?).expect("a header");
+    let first = blocks.read_header()?;
     offline::check_backup(&first, blocks).map(drop)
 }

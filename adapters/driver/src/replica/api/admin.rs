@@ -17,11 +17,12 @@ use super::node_port::NodePort;
 use crate::admin::{
     Answer, ClusterReport, HeldLock, LockRequest, MAX_LISTED_LOCKS, NOT_SHARDED, NodeMembership, Request,
 };
+use crate::backup::BlockStream;
 use crate::error::{Error, ErrorKind};
 use crate::network::operators::OperatorSession;
 use crate::node::Control;
 use crate::replica::CommandLog;
-use crate::replica::recovery::backup::BackupStream;
+use crate::replica::recovery::backup;
 use crate::replica::service::request;
 
 /// What a service on a replica, such as `Transactions`, adds for its operators. The defaults add nothing.
@@ -58,7 +59,7 @@ struct Session {
     operator: OperatorSession,
     port: Arc<NodePort>,
     extension: Arc<dyn Extension>,
-    backup: Option<BackupStream>,
+    backup: Option<BlockStream>,
 }
 
 /// Serves operators on the task of the node, until the node stops.
@@ -128,7 +129,7 @@ impl Session {
             Request::Backup => {
                 // An unfinished backup would keep the turn for which the new one waits.
                 self.backup = None;
-                self.backup = Some(BackupStream::start(port).await?);
+                self.backup = Some(backup::stream(port).await?);
                 self.next_block().await
             }
             Request::NextBlock => self.next_block().await,
@@ -137,10 +138,11 @@ impl Session {
 
     async fn next_block(&mut self) -> Result<Answer, Error> {
         let no_backup = || Error::new(ErrorKind::Refused, "no backup is in progress: start one");
-        let backup = self.backup.take().ok_or_else(no_backup)?;
-        let Some((block, rest)) = backup.next_block().await? else { return Ok(Answer::Done) };
+        let mut blocks = self.backup.take().ok_or_else(no_backup)?;
+        let Some(block) = blocks.next().await else { return Ok(Answer::Done) };
+        let block = block.map_err(|error| Error::setup(format!("the state cannot be encoded: {error}")))?;
 
-        self.backup = Some(rest);
+        self.backup = Some(blocks);
         Ok(Answer::Block(block))
     }
 

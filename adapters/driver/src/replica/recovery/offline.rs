@@ -8,16 +8,14 @@ use quorate::State;
 use quorate::client::feed::{Delivery, Operation, TurnRequest};
 use quorate::lock_service::lease_holder::Action;
 
-use super::backup;
-pub use super::backup::BackupHeader;
 use super::plan;
 use crate::backup::{
-    BlockReader, Inspection, LoggedCommand, Selection, Survivors, check_not_interrupted, explain, wall_clock,
-    write_state,
+    BackupHeader, BlockReader, Inspection, LoggedCommand, Selection, Survivors, Target,
+    check_not_interrupted, explain, write_state,
 };
 use crate::error::Error;
 use crate::replica::apply::state_directory::OpenState;
-use crate::replica::{CommandLog, CommandRef, StateError, StateMachine, log};
+use crate::replica::{CommandLog, CommandRef, StateMachine, log};
 use crate::start::directory;
 
 /// The services that have fixed members, and no log of commands.
@@ -110,9 +108,8 @@ pub fn plan_recovery(
     plan::check_absent(directory)?;
 
     // This is the recovery without its state, so the program meets no error that could be reported now.
-    for (log, survivor, _) in survivors.groups.values_mut() {
-        super::replay_log(survivor, log, skipped, &mut |_| Ok(())).map_err(Error::setup)?;
-    }
+    super::replay_log(&survivors.chosen, &mut survivors.log, skipped, &mut |_| Ok(()))
+        .map_err(Error::setup)?;
 
     super::fill_empty_directory(directory, application, |target| plan::write(target, &survivors, skipped))
 }
@@ -132,7 +129,7 @@ pub fn restore(
 ) -> Result<(), Error> {
     super::fill_empty_directory(directory, &header.application, |directory| {
         restore_part(file, header, &mut blocks, address, directory)?;
-        Ok(blocks.finish().map_err(|error| explain(file, &error))?)
+        Ok(blocks.finish().map_err(|error| explain(file, error))?)
     })
 }
 
@@ -141,19 +138,18 @@ pub fn restore(
 ///
 /// # Errors
 /// As [`restore`], but files may be left behind.
-pub fn restore_part(
+pub(crate) fn restore_part(
     file: &Path,
     header: &BackupHeader,
     blocks: &mut BlockReader<impl Read>,
     address: &str,
     directory: &Path,
-) -> Result<(), StateError> {
+) -> Result<(), Error> {
     directory::claim_directory(directory, &header.application)?;
 
-    let now = wall_clock(std::time::Duration::ZERO).now;
     // The program checks the version when it starts.
-    let target = backup::Target { address, directory, now, release: u8::MAX };
-    backup::restore(header, blocks, &target, &|error| explain(file, &error))
+    let release = u8::MAX;
+    log::LAYOUT.restore(file, header, blocks, Target::new(address, directory, release)).map(drop)
 }
 
 /// Reads the blocks after the header of a backup, and lets `edit` change their state, which may have up to
@@ -167,8 +163,8 @@ pub fn edit_backup<S: State + StateMachine>(
 ) -> io::Result<BlockReader<io::Cursor<Vec<u8>>>> {
     let mut head = Vec::new();
     let mut body = Vec::new();
-    blocks.copy_state(backup::MAX_HEAD_BYTES, &mut head)?;
-    blocks.copy_state(backup::MAX_HEAD_BYTES, &mut body)?;
+    blocks.copy_state(log::LAYOUT.max_head_bytes, &mut head)?;
+    blocks.copy_state(log::LAYOUT.max_head_bytes, &mut body)?;
 
     // A state in memory needs no directory.
     let state = OpenState::<S>::restore(Path::new(""), &body[..]).map_err(io::Error::other)?;
@@ -192,6 +188,6 @@ pub fn edit_backup<S: State + StateMachine>(
 /// # Errors
 /// The backup is truncated or damaged.
 pub fn check_backup(header: &BackupHeader, blocks: &mut BlockReader<impl Read>) -> io::Result<u64> {
-    backup::read_head(header, blocks)?;
-    blocks.copy_state(u64::MAX, &mut io::sink())
+    let (_, body_bytes) = log::LAYOUT.check_backup(header, blocks)?;
+    Ok(body_bytes)
 }

@@ -48,11 +48,12 @@ pub(crate) fn write(
     survivors: &Survivors<CommandLog>,
     skipped: &[CommandRef],
 ) -> Result<(), StateError> {
-    let plan = Plan { format: FORMAT, survivors: survivors.nodes.len().try_into()?, skipped: skipped.into() };
+    let plan =
+        Plan { format: FORMAT, survivors: survivors.nodes().count().try_into()?, skipped: skipped.into() };
     let pending = directory.join(PENDING);
     fs::create_dir(&pending)?;
 
-    for (survivor, copy) in survivors.nodes.iter().zip(plan.copies(&pending)) {
+    for (survivor, copy) in survivors.nodes().zip(plan.copies(&pending)) {
         copy_survivor(survivor, &copy)?;
     }
     sync_directory(&pending)?;

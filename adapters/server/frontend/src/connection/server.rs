@@ -2,14 +2,13 @@
 
 use super::output::SMALL_BYTES;
 use crate::acl::{ClientList, SessionOwner, Users};
-use crate::admin::members;
-use crate::node::{Backup, Meter, Node, REQUEST_TIMEOUT, SHARES, Unavailable};
+use crate::node::{Meter, Node, REQUEST_TIMEOUT, SHARES, Unavailable};
 use crate::operation::backup::freeze;
 use crate::resp::Value;
 use crate::script::{ScriptLimits, Scripts};
 use crate::sync::{Mutex, Permit, Semaphore};
-use futures_util::stream::{BoxStream, StreamExt};
-use quorate::codec::BufferFull;
+use futures_util::stream::StreamExt;
+use quorate_driver::backup::BlockStream;
 use quorate_kv::keyspace::{OperationReply, Query};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -92,7 +91,7 @@ pub(crate) struct Server {
 
 /// A backup on its way to a client.
 pub(super) struct BackupStream {
-    blocks: BoxStream<'static, Result<Vec<u8>, BufferFull>>,
+    blocks: BlockStream,
     _permit: Permit,
 }
 
@@ -164,8 +163,8 @@ impl Server {
         };
 
         match stream.blocks.next().await {
-            Some(Ok(block)) => Ok((Value::Bulk(block.into()), Some(stream))),
-            Some(Err(BufferFull)) => Err(Value::error("ERR the state cannot be encoded")),
+            Some(Ok(block)) => Ok((Value::Bulk(Vec::from(block).into()), Some(stream))),
+            Some(Err(_)) => Err(Value::error("ERR the state cannot be encoded")),
             None => Ok((Value::Null, None)),
         }
     }
@@ -173,18 +172,7 @@ impl Server {
     /// Copies the state, and starts to encode it. Returns `None` if another backup is running.
     async fn begin_backup(&self) -> Result<Option<BackupStream>, Unavailable> {
         let Some(permit) = self.backups.try_acquire(1) else { return Ok(None) };
-        let groups = vec![freeze(&self.node).await?];
-
-        let cluster = self.node.cluster();
-        let member_ids = members::applied(&self.node).await?.into_iter().map(|member| member.id);
-        let nodes = cluster.nodes.iter().map(|node| node.row.id).chain(member_ids).collect();
-
-        let backup = Backup {
-            cluster: members::cluster_name(&cluster),
-            created: self.node.timers.unix(),
-            nodes,
-            groups,
-        };
+        let backup = freeze(&self.node).await?;
         Ok(Some(BackupStream { blocks: self.node.host.encode_backup(backup), _permit: permit }))
     }
 }

@@ -1,11 +1,10 @@
 //! What the frontend needs from the program or the simulator around it.
 
 use crate::resp::Value;
-use futures_util::stream::{self, BoxStream, StreamExt};
-use quorate::codec::BufferFull;
-use quorate::{FrozenSnapshot, NodeId, Position};
+use futures_util::stream::{self, StreamExt};
+use quorate::NodeId;
+use quorate_driver::backup::{Backup, BlockStream};
 use std::any::Any;
-use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
@@ -25,9 +24,9 @@ pub trait Host: Send + Sync + 'static {
     }
 
     /// Encodes a backup as blocks for a client, at the pace at which the stream is polled.
-    fn encode_backup(&self, backup: Backup) -> BoxStream<'static, Result<Vec<u8>, BufferFull>> {
+    fn encode_backup(&self, backup: Backup) -> BlockStream {
         let _ = backup;
-        stream::iter([Ok(Vec::new())]).boxed()
+        stream::iter([Ok(bytes::Bytes::new())]).boxed()
     }
 
     /// Returns true while this node has a connection to another one.
@@ -77,35 +76,6 @@ impl Worker {
     /// Runs a job, and wakes its request.
     pub fn run(&mut self, job: Job) {
         (job.0)(self);
-    }
-}
-
-/// The state of all groups at one moment.
-#[derive(Debug)]
-pub struct Backup {
-    /// ID of the cluster, formatted for display.
-    pub cluster: String,
-    /// Unix time at which the copy was taken.
-    pub created: Duration,
-    /// All nodes that the cluster has had.
-    pub nodes: BTreeSet<NodeId>,
-    /// The groups, in their order.
-    pub groups: Vec<FrozenGroup>,
-}
-
-/// A copy of the state of a group.
-pub struct FrozenGroup {
-    /// Last entry that the state includes.
-    pub last: Position,
-    /// The size of the group's keyspace.
-    pub stats: quorate_kv::keyspace::Stats,
-    /// Shares memory with the group, and can be encoded on another thread.
-    pub state: FrozenSnapshot,
-}
-
-impl fmt::Debug for FrozenGroup {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "FrozenGroup({:?})", self.last)
     }
 }
 

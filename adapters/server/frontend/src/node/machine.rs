@@ -2,7 +2,7 @@
 
 use super::{REQUEST_TIMEOUT, Release};
 use quorate::cluster::{self, Config};
-use quorate::replicated::{self, DetachedState};
+use quorate::replicated;
 use quorate::space::Heap;
 use quorate::{NodeId, Replicated, raft};
 use quorate_kv::keyspace::limits::COMMAND_BYTES;
@@ -35,8 +35,6 @@ type Space = Heap<PEERS, WINDOW_ENTRIES, CHUNK_BYTES, REQUESTS>;
 pub type Machine = Replicated<Service, Space, SESSIONS, IN_FLIGHT>;
 /// An event of the machine.
 pub type MachineEvent = replicated::Event<Service>;
-/// The state of the machine apart from its cluster.
-pub type DetachedService = DetachedState<Service, Space, SESSIONS, IN_FLIGHT>;
 
 /// The settings of a server node. The version and the member limit in `config` are overwritten. `log_bytes`
 /// is the disk space for the log.

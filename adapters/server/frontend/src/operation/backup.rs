@@ -1,21 +1,28 @@
 //! Copies the state for a backup.
 
 use crate::node::machine::Machine;
-use crate::node::{FrozenGroup, Node, Unavailable};
+use crate::node::{Node, Unavailable};
 use quorate::cluster::Problem;
 use quorate::{Position, Snapshot};
+use quorate_driver::backup::{Backup, BackupHeader};
+
+/// The name of the application in the backups of the server.
+pub const APPLICATION: &str = "quorate lock server";
 
 /// Copies the state, with everything that was acknowledged before the call.
-pub(crate) async fn freeze(node: &Node) -> Result<FrozenGroup, Unavailable> {
-    if node.cluster().problems.iter().any(Problem::distrusts_state) {
+pub(crate) async fn freeze(node: &Node) -> Result<Backup, Unavailable> {
+    node.catch_up().await?;
+    let cluster = node.cluster();
+    if cluster.problems.iter().any(Problem::distrusts_state) {
         return Err(Unavailable::NotMember);
     }
 
-    node.catch_up().await?;
     let copy = |machine: &Machine| {
         let last = Position { term: machine.status().term, index: machine.applied() };
-        let stats = machine.application().keyspace.stats();
-        Some(FrozenGroup { last, stats, state: machine.snapshot().freeze()? })
+        Some((last, machine.snapshot().freeze()?))
     };
-    node.inspect(copy).await?.ok_or(Unavailable::Busy)
+    let (last, snapshot) = node.inspect(copy).await?.ok_or(Unavailable::Busy)?;
+
+    let header = BackupHeader::new(APPLICATION, &cluster, last, node.timers.unix());
+    Ok(Backup::new(header.ok_or(Unavailable::NotMember)?, snapshot))
 }

@@ -1,21 +1,16 @@
 //! Opens the data directory of a node.
 
 use quorate::cluster::Identity;
-use quorate_disk::Options;
 use quorate_frontend::MAX_WINDOW_BYTES;
 use quorate_tokio::storage::{DiskStorage, Storage, StorageError};
 use std::path::Path;
-
-pub(crate) fn log_options() -> Options {
-    DiskStorage::options_for(MAX_WINDOW_BYTES)
-}
 
 /// Opens the data directory of a node, or creates it.
 ///
 /// # Errors
 /// The directory is in use, has another version, or cannot be read.
 pub fn open_disk(directory: &Path) -> Result<DiskStorage, StorageError> {
-    DiskStorage::open_managed(directory, log_options())
+    DiskStorage::open_managed(directory, DiskStorage::options_for(MAX_WINDOW_BYTES))
 }
 
 /// Creates the data directory of a founding voter of a new cluster.

@@ -1,11 +1,9 @@
 //! Binds the frontends of a node to its handle, to the clocks, and to threads for their jobs.
 
-use crate::data::backup;
 use crate::monitor::metrics::ClientMetrics;
-use futures_util::stream::BoxStream;
 use quorate::NodeId;
-use quorate::codec::BufferFull;
-use quorate_frontend::{Backup, Host, Job, NodeHandle, RequestKind, Time, Value, Worker};
+use quorate_driver::backup::{Backup, BlockStream};
+use quorate_frontend::{Host, Job, NodeHandle, RequestKind, Time, Value, Worker};
 use rustix::time::{ClockId, clock_gettime};
 use std::cell::RefCell;
 use std::sync::{Arc, LazyLock, OnceLock};
@@ -56,8 +54,10 @@ impl Host for Program {
         clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
     }
 
-    fn encode_backup(&self, backup: Backup) -> BoxStream<'static, Result<Vec<u8>, BufferFull>> {
-        backup::encode(backup)
+    fn encode_backup(&self, backup: Backup) -> BlockStream {
+        let (job, blocks) = backup.into_stream();
+        self.runtime.spawn_blocking(job);
+        blocks
     }
 
     fn is_connected(&self, peer: NodeId) -> bool {

@@ -210,7 +210,7 @@ fn find_poison(directories: &[PathBuf]) -> Result<(Index, CommandRef), BrokenInv
             inspection.damage.concat()
         })?;
 
-        let entries = inspection.groups.into_iter().flat_map(|group| group.entries);
+        let entries = inspection.log.into_iter().flat_map(|log| log.entries);
         found = entries
             .flat_map(|entry| entry.commands)
             .find(|command| command.bytes == [Command::Panic as u8])

@@ -1,12 +1,16 @@
 //! The calls with which a program writes and restores the files of backups itself.
 
 use std::fs::File;
+use std::io;
 use std::path::{Path, PathBuf};
 
-use super::{Backup, BackupHeader, Target, restore, spawn_encoder};
-use crate::backup::{self, BackupKey, NewBackup};
+use futures_channel::oneshot;
+
+use super::{THREAD_NAME, take};
+use crate::backup::{self, BackupKey, NewBackup, Target};
 use crate::error::Error;
 use crate::event_loop::Runtime;
+use crate::replica::log::LAYOUT;
 use crate::replica::{ReplicaHandle, ReplicaKind, StateMachine};
 use crate::start::Builder;
 
@@ -22,15 +26,20 @@ impl<S: StateMachine> ReplicaHandle<S> {
     pub async fn backup(&self, file: impl Into<PathBuf>, key: Option<&BackupKey>) -> Result<u64, Error> {
         let path = file.into();
         let key = key.copied();
-        let backup = Backup::take(&self.port).await?;
+        let backup = take(&self.port).await?;
 
         let context = format!("cannot write the backup {}", path.display());
-        let written = spawn_encoder(&self.port, move || {
+        let write = move || {
             let mut file = NewBackup::create(&path, key.as_ref())?;
             backup.encode(&mut |block| file.blocks.write_block(block))?;
             file.finish()
-        });
-        written.await.map_err(|error| Error::setup(format!("{context}: {error}")))
+        };
+
+        let failed = |error: io::Error| Error::setup(format!("{context}: {error}"));
+        let (sender, written) = oneshot::channel();
+        let job = Box::new(move || drop(sender.send(write())));
+        (self.port.shared.spawn_thread)(THREAD_NAME, job).map_err(failed)?;
+        written.await.unwrap_or_else(|_| Err(io::Error::other("the application panicked"))).map_err(failed)
     }
 }
 
@@ -46,17 +55,12 @@ impl<N: ReplicaKind> Builder<N> {
     pub fn restore(self, file: impl AsRef<Path>, key: Option<&BackupKey>) -> Result<Self, Error> {
         let path = file.as_ref();
         self.bootstrap(|settings, _, directory| {
-            let explain = |error| backup::explain(path, &error);
+            let explain = |error| backup::explain(path, error);
             let mut blocks =
                 File::open(path).and_then(|file| backup::open_blocks(file, key)).map_err(explain)?;
 
-            let application = settings.application();
-            let header = BackupHeader::decode(&blocks.next_block().map_err(explain)?);
-            let Some(header) = header.filter(|header| header.application == application) else {
-                return Err(
-                    format!("{} is no backup of the application '{application}'", path.display()).into()
-                );
-            };
+            let header = blocks.read_header().map_err(explain)?;
+            header.check_application(&settings.application()).map_err(explain)?;
 
             let target = Target {
                 address: &settings.address,
@@ -64,7 +68,7 @@ impl<N: ReplicaKind> Builder<N> {
                 now: N::Runtime::clock().wall_time().as_unix(),
                 release: N::State::VERSION,
             };
-            restore(&header, &mut blocks, &target, &explain)?;
+            LAYOUT.restore(path, &header, &mut blocks, target)?;
             Ok(blocks.finish().map_err(explain)?)
         })
     }

@@ -5,7 +5,7 @@ mod shards;
 
 use crate::cli::admin::Admin;
 use crate::cli::arguments::{BackupArgs, BackupCommand, Output, RestoreArgs};
-use crate::cli::client::{NO_ANSWER, Protocol};
+use crate::cli::client::NO_ANSWER;
 use crate::cli::data::recover::{bootstrap_server, print_replica_steps};
 use crate::cli::endpoint::Endpoint;
 use crate::cli::error::BoxError;
@@ -14,24 +14,22 @@ use crate::cli::node::settings::NodeSettings;
 use crate::cli::node::stop;
 use crate::cli::terminal::spinner;
 use bytes::Bytes;
-use file::{Key, open, open_of_replica};
+use file::{Key, open};
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
-use quorate::cluster::Role;
 use quorate_driver::admin::Request;
 use quorate_driver::replica::offline;
 use quorate_driver::shards::offline::sharded_name;
-use quorate_server::{BackupHeader, check_backup, restore_backup};
-use quorate_tokio::backup::{NewBackup, explain};
+use quorate_frontend::APPLICATION;
+use quorate_tokio::backup::{BackupHeader, NewBackup, explain};
 use std::path::Path;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-/// Time within which the node has to become the leader of all groups.
-const LEAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time within which the node has to reach a majority, and to finish another backup.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause between two requests for the first block.
-const LEAD_INTERVAL: Duration = Duration::from_millis(50);
-/// Time within which a starting node has to accept connections, and to appear as a voter.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// Time within which a starting node has to accept connections.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-const NO_VOTE: &str = "does not vote; use a member that `quorate members` lists";
 
 /// Writes a backup, or shows one.
 pub(crate) async fn run(arguments: &BackupArgs) -> Result<(), BoxError> {
@@ -66,19 +64,8 @@ async fn create(connect: &Endpoint, path: &Path, key: &Key) -> Result<(), BoxErr
     let (mut admin, header) = first_block(connect).await?;
     file.blocks.write_block(&header)?;
 
-    let (mut content, template) = match offline::BackupHeader::decode(&header) {
-        Some(header) => (
-            format!("the application '{}'", header.application),
-            "{spinner} {prefix}{bytes}, {bytes_per_sec}",
-        ),
-        None => {
-            let BackupHeader { groups, .. } = serde_json::from_slice(&header)?;
-            progress.set_length(groups.iter().map(|group| group.bytes).sum());
-            let keys: u64 = groups.iter().map(|group| group.keys).sum();
-            (format!("{keys} keys"), "{bar:40} {bytes} of about {total_bytes}, {bytes_per_sec}")
-        }
-    };
-    progress.set_style(ProgressStyle::with_template(template)?);
+    let mut content = format!("the application '{}'", BackupHeader::decode(&header)?.application);
+    progress.set_style(ProgressStyle::with_template("{spinner} {prefix}{bytes}, {bytes_per_sec}")?);
 
     copy_blocks(&mut admin, &mut file, &progress).await?;
     if let Some(status) = admin.shards().await? {
@@ -106,125 +93,86 @@ async fn copy_blocks(
 }
 
 /// Requests the first block of a backup, and returns it with the connection for the other blocks. Retries
-/// while the node starts, joins its cluster, or becomes the leader of all groups.
+/// while the node starts, joins its cluster, or is busy.
 async fn first_block(connect: &Endpoint) -> Result<(Admin, Bytes), BoxError> {
     let started = Instant::now();
     loop {
-        let error = match try_first_block(connect, started).await {
+        let error = match try_first_block(connect).await {
             Ok(first) => return Ok(first),
             Err(error) => error,
         };
 
-        let mentions_any = |texts: [&str; 2]| texts.iter().any(|text| error.contains(text));
-        if mentions_any(["TRYAGAIN", "CLUSTERDOWN"]) {
-            if started.elapsed() > LEAD_TIMEOUT {
-                let reason = "a group has no majority, or another backup takes long";
+        if ["TRYAGAIN", "CLUSTERDOWN"].iter().any(|code| error.contains(code)) {
+            if started.elapsed() > BUSY_TIMEOUT {
+                let reason = "the cluster has no majority, or another backup takes long";
                 return Err(format!("{reason} ({error}); see `quorate status`").into());
             }
-        } else if !mentions_any([NO_ANSWER, NO_VOTE]) || started.elapsed() > START_TIMEOUT {
+        } else if !error.contains(NO_ANSWER) || started.elapsed() > START_TIMEOUT {
             return Err(error.into());
         }
-        tokio::time::sleep(LEAD_INTERVAL).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// Requests the first block of a backup on one connection. A node of the lock server has to lead all groups
-/// for that, and asks the other nodes for their leaderships.
-async fn try_first_block(connect: &Endpoint, started: Instant) -> Result<(Admin, Bytes), String> {
+async fn try_first_block(connect: &Endpoint) -> Result<(Admin, Bytes), String> {
     let mut admin = Admin::connect(connect).await?;
-    let cluster = admin.status().await?;
-    let own_role =
-        cluster.members.iter().find(|member| member.id == cluster.node).and_then(|member| member.role);
-    if admin.protocol == Protocol::Redis && own_role != Some(Role::Voter) {
-        return Err(format!("node {} {NO_VOTE}", cluster.node.get()));
-    }
-
-    loop {
-        match admin.block(&Request::Backup).await {
-            Err(error) if error.contains("TRYAGAIN") && started.elapsed() < LEAD_TIMEOUT => {}
-            first => return Ok((admin, first?.ok_or("the node sent an empty backup")?)),
-        }
-        admin.call(&Request::Transfer(cluster.node)).await?;
-        tokio::time::sleep(LEAD_INTERVAL).await;
-    }
+    let header = admin.block(&Request::Backup).await?.ok_or("the node sent an empty backup")?;
+    Ok((admin, header))
 }
 
 fn inspect(path: &Path, key: &Key, output: Option<Output>) -> Result<(), BoxError> {
-    let Some((header, mut blocks)) = open_of_replica(path, key)? else {
-        return inspect_of_server(path, key, output);
-    };
+    let (header, mut blocks) = open(path, key)?;
     if sharded_name(&header).is_some() {
         return shards::inspect(path, &header, blocks, output);
     }
 
     let progress = spinner("checking the backup");
-    let bytes = offline::check_backup(&header, &mut blocks).map_err(|error| explain(path, &error))?;
-    blocks.finish().map_err(|error| explain(path, &error))?;
+    let checked = if header.application == APPLICATION {
+        quorate_server::check_backup(&header, &mut blocks).map(|stats| (Some(stats.keys), stats.bytes))
+    } else {
+        offline::check_backup(&header, &mut blocks).map(|bytes| (None, bytes))
+    };
+    let (keys, bytes) = checked.map_err(|error| explain(path, error))?;
+    blocks.finish().map_err(|error| explain(path, error))?;
     drop(progress);
 
-    let offline::BackupHeader { application, cluster, created, last, .. } = header;
+    let BackupHeader { application, version, cluster, created, last, .. } = header;
     let cluster = format!("{:016x}", cluster.get());
     if let Some(Output::Json) = output {
         let fields = serde_json::json!({
-            "application": application, "cluster": cluster, "created": created, "last": last, "bytes": bytes,
+            "application": application, "version": version, "cluster": cluster, "created": created,
+            "last": last, "keys": keys, "bytes": bytes,
         });
         println!("{fields}");
         return Ok(());
     }
 
     let created = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(created));
+    let keys = keys.map(|count| format!("{count} keys, ")).unwrap_or_default();
     println!("Backup of cluster {cluster}, made at {created}\n");
-    println!("the application '{application}': {} after entry {}", HumanBytes(bytes), last.index.get());
+    println!("the application '{application}': {keys}{} after entry {}", HumanBytes(bytes), last.index.get());
     Ok(())
-}
-
-fn inspect_of_server(path: &Path, key: &Key, output: Option<Output>) -> Result<(), BoxError> {
-    let header = check(path, key)?;
-    if let Some(Output::Json) = output {
-        println!("{}", serde_json::to_string(&header)?);
-        return Ok(());
-    }
-
-    let created = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(header.created));
-    println!("Backup of cluster {}, made by release {} at {created}\n", header.cluster, header.release);
-    println!("group        keys         size  last entry");
-    for (group, content) in header.groups.iter().enumerate() {
-        let size = HumanBytes(content.bytes).to_string();
-        println!("{group:>5}  {:>10}  {size:>11}  {:>10}", content.keys, content.last.index.get());
-    }
-    Ok(())
-}
-
-/// Reads the whole file, and loads each group.
-fn check(path: &Path, key: &Key) -> Result<BackupHeader, BoxError> {
-    let backup = open(path, key)?;
-    let header = backup.header().clone();
-    check_backup(backup).map_err(|error| explain(path, &error))?;
-    Ok(header)
 }
 
 /// Prepares the first node of a new cluster with the data of a backup.
 pub(crate) fn restore(arguments: RestoreArgs) -> Result<(), BoxError> {
     let RestoreArgs { file, encryption, node } = arguments;
-    let key = Key::read(&encryption)?;
+    let (header, blocks) = open(&file, &Key::read(&encryption)?)?;
 
     let progress = spinner("restoring the backup");
-    if let Some((header, blocks)) = open_of_replica(&file, &key)? {
-        if sharded_name(&header).is_some() {
-            return shards::restore(&file, &header, blocks, &node, progress);
-        }
+    if sharded_name(&header).is_some() {
+        return shards::restore(&file, &header, blocks, &node, progress);
+    }
+    if header.application != APPLICATION {
         offline::restore(&file, &header, blocks, &node.peer_address, &node.data)?;
         drop(progress);
         print_replica_steps(&header.application, &node.data);
         return Ok(());
     }
 
-    // Check the whole backup before anything is written.
-    check(&file, &key)?;
     check_unused(&node.data)?;
-
     bootstrap_server(&node.data, &NodeSettings::prepared(&node), |target| {
-        let id = restore_backup(open(&file, &key)?, &node.peer_address, target)?;
+        let id = quorate_server::restore(&file, &header, blocks, &node.peer_address, target)?;
         drop(progress);
         Ok(id)
     })

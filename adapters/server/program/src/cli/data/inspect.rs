@@ -5,7 +5,7 @@ use crate::cli::error::BoxError;
 use crate::cli::terminal::{spinner, table, wrap};
 use quorate::Index;
 use quorate::cluster::{Role, Row};
-use quorate_driver::backup::{InspectedGroup, Inspection, LoggedCommand, LoggedEntry, Selection};
+use quorate_driver::backup::{InspectedLog, Inspection, LoggedCommand, LoggedEntry, Selection};
 use quorate_driver::replica::offline;
 use serde_json::{Value, json};
 use std::process::ExitCode;
@@ -34,7 +34,7 @@ pub(crate) fn run(arguments: &InspectArgs) -> Result<ExitCode, BoxError> {
     };
     drop(progress);
 
-    let first_entry = inspection.groups.iter().flat_map(|group| &group.entries).next();
+    let first_entry = inspection.log.iter().flat_map(|log| &log.entries).next();
     match (output, command, first_entry) {
         (_, Some(position), None) if inspection.damage.is_empty() => {
             return Err(format!(
@@ -72,18 +72,16 @@ fn print_directory(application: Option<&str>, inspection: &Inspection) {
         .map(|row| [row.id.get().to_string(), state(row).into(), row.node.address.clone()]);
     print_table(["node", "state", "peers"], members);
 
-    let groups = inspection.groups.iter().map(|InspectedGroup { group, snapshot, commit, last, .. }| {
-        [group.get(), snapshot.get(), commit.get(), last.index.get(), last.term.get()]
-            .map(|number| number.to_string())
+    let log = inspection.log.iter().map(|InspectedLog { snapshot, commit, last, .. }| {
+        [snapshot.get(), commit.get(), last.index.get(), last.term.get()].map(|number| number.to_string())
     });
-    print_table(["group", "snapshot", "committed", "last entry", "term"], groups);
+    print_table(["snapshot", "committed", "last entry", "term"], log);
 
     let snapshots = inspection.snapshots.iter().map(|(id, stored_bytes)| {
-        [id.group.get(), id.last_included.index.get(), id.size_bytes, *stored_bytes]
-            .map(|number| number.to_string())
+        [id.last_included.index.get(), id.size_bytes, *stored_bytes].map(|number| number.to_string())
     });
-    print_table(["group", "snapshot", "bytes", "stored"], snapshots);
-    print_table(["group", "entry", "term", "content"], inspection.groups.iter().flat_map(entry_rows));
+    print_table(["snapshot", "bytes", "stored"], snapshots);
+    print_table(["entry", "term", "content"], inspection.log.iter().flat_map(entry_rows));
 
     for damage in &inspection.damage {
         println!("\n{}", wrap(&format!("damage: {damage}")));
@@ -103,17 +101,11 @@ fn print_table<const N: usize>(titles: [&str; N], rows: impl Iterator<Item = [St
 }
 
 /// One row for each command of a replica, and one for each other entry.
-fn entry_rows(group: &InspectedGroup) -> Vec<[String; 4]> {
+fn entry_rows(log: &InspectedLog) -> Vec<[String; 3]> {
     let mut rows = Vec::new();
-    for LoggedEntry { position, content, commands, .. } in &group.entries {
-        let row = |content: String| {
-            [
-                group.group.get().to_string(),
-                position.index.get().to_string(),
-                position.term.get().to_string(),
-                content,
-            ]
-        };
+    for LoggedEntry { position, content, commands, .. } in &log.entries {
+        let row =
+            |content: String| [position.index.get().to_string(), position.term.get().to_string(), content];
 
         if commands.is_empty() {
             rows.push(row(content.clone()));
@@ -150,12 +142,12 @@ fn to_json(application: Option<&str>, inspection: &Inspection) -> Value {
         let commands = Value::from_iter(commands.iter().map(command));
         json!({ "index": position.index, "term": position.term, "content": content, "commands": commands })
     };
-    let group = |InspectedGroup { group, snapshot, commit, last, entries, .. }: &InspectedGroup| {
+    let log = |InspectedLog { snapshot, commit, last, entries, .. }: &InspectedLog| {
         let entries = Value::from_iter(entries.iter().map(entry));
-        json!({ "group": group, "snapshot": snapshot, "commit": commit, "last": last, "entries": entries })
+        json!({ "snapshot": snapshot, "commit": commit, "last": last, "entries": entries })
     };
     let snapshots = inspection.snapshots.iter().map(|(id, stored_bytes)| {
-        json!({ "group": id.group, "last": id.last_included, "bytes": id.size_bytes, "stored": stored_bytes })
+        json!({ "last": id.last_included, "bytes": id.size_bytes, "stored": stored_bytes })
     });
     let member = |row: &Row| json!({ "id": row.id, "state": state(row), "peer_address": row.node.address });
 
@@ -167,7 +159,7 @@ fn to_json(application: Option<&str>, inspection: &Inspection) -> Value {
         "version": identity.map(|identity| identity.version),
         "members": Value::from_iter(inspection.members.iter().map(member)),
         "snapshots": Value::from_iter(snapshots),
-        "groups": Value::from_iter(inspection.groups.iter().map(group)),
+        "log": inspection.log.as_ref().map(log),
         "damage": inspection.damage,
     })
 }

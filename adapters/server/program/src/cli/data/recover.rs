@@ -21,9 +21,8 @@ const MAJORITY: &str = "These nodes are a majority of the voters that their logs
     effect if they were not: check the transactions in doubt and the running sagas afterwards.";
 const REPLICA_RISK: &str = "Commands that were acknowledged after this entry are lost. Transactions that the \
     last entries decide are listed as in doubt, and a saga may lack steps that its services have performed.";
-const SERVER_RISK: &str = "Writes that were acknowledged after these entries are lost, and a transaction \
-    over several groups may have taken effect in some of them only. A saga may lack steps that its services \
-    have performed: check the running ones before you start workers.";
+const SERVER_RISK: &str = "Writes that were acknowledged after this entry are lost. A saga may lack steps \
+    that its services have performed: check the running ones before you start workers.";
 
 /// Shows what is left of a cluster. With `--accept-data-loss`, bootstraps a new cluster from those data.
 pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
@@ -85,12 +84,13 @@ fn recover_server(arguments: &RecoverArgs) -> Result<(), BoxError> {
 }
 
 /// Prints what a recovery would lose, and fails unless the operator has accepted that.
-fn assess<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>(
+fn assess<A: Application + 'static, S: Space, const SESSIONS: usize, const REPLIES: usize>(
     RecoverArgs { from, data, accept_data_loss, skip, .. }: &RecoverArgs,
     survivors: &Survivors<Replicated<A, S, SESSIONS, REPLIES>>,
     risk: &str,
 ) -> Result<(), BoxError> {
-    if survivors.last_entries().all(|(_, last)| last == Position::default()) {
+    let last = survivors.last_entry();
+    if last == Position::default() {
         return Err(format!(
             "{} has no data; choose the directory of a node that still has them",
             join(from)
@@ -98,10 +98,7 @@ fn assess<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         .into());
     }
 
-    println!("The data in {} end with these entries:\n\n group  last entry  term", join(from));
-    for (group, last) in survivors.last_entries() {
-        println!("{:>6}  {:>10}  {:>4}", group.get(), last.index.get(), last.term.get());
-    }
+    println!("The data in {} end with entry {} of term {}.", join(from), last.index.get(), last.term.get());
     println!("\n{}", wrap(if survivors.are_majority() { MAJORITY } else { risk }));
     for command in skip {
         println!("The command {command} is to be left out, if the log has it.");

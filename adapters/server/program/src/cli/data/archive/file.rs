@@ -1,9 +1,8 @@
 //! Opens backup files and reads their encryption keys.
 
 use crate::cli::arguments::Encryption;
-use quorate_driver::replica::offline::BackupHeader;
-use quorate_server::BackupReader;
-use quorate_tokio::backup::{BackupKey, BlockReader, explain, open_blocks};
+use crate::cli::error::BoxError;
+use quorate_tokio::backup::{BackupHeader, BackupKey, BlockReader, explain, open_blocks};
 use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::path::Path;
@@ -31,34 +30,24 @@ fn parse_key(digits: &str) -> Option<BackupKey> {
     [decode(high)?, decode(low)?].concat().try_into().ok()
 }
 
-/// Opens a backup of the lock server, and reads its header.
-pub(super) fn open(path: &Path, key: &Key) -> Result<BackupReader<impl Read + use<>>, String> {
-    BackupReader::new(open_file(path, key)?).map_err(|error| explain(path, &error))
-}
-
-/// Opens the backup of a replica, and reads its header. Returns `None` for any other backup.
-pub(super) fn open_of_replica(
+/// Opens a backup, and reads its header.
+pub(super) fn open(
     path: &Path,
-    key: &Key,
-) -> Result<Option<(BackupHeader, BlockReader<impl Read + use<>>)>, String> {
-    let mut blocks = open_file(path, key)?;
-    let header = blocks.next_block().map_err(|error| explain(path, &error))?;
-    Ok(BackupHeader::decode(&header).map(|header| (header, blocks)))
-}
-
-fn open_file(path: &Path, Key(key): &Key) -> Result<BlockReader<impl Read + use<>>, String> {
-    File::open(path).and_then(|file| open_blocks(file, key.as_ref())).map_err(|error| {
-        let remedy = if key.is_some() {
-            "is not encrypted; omit --key"
-        } else {
-            "is encrypted; name the file with its key in --key"
-        };
-        if error.kind() == ErrorKind::InvalidInput {
-            format!("{} {remedy}", path.display())
-        } else {
-            explain(path, &error)
+    Key(key): &Key,
+) -> Result<(BackupHeader, BlockReader<impl Read + use<>>), BoxError> {
+    let mut blocks = match File::open(path).and_then(|file| open_blocks(file, key.as_ref())) {
+        Err(error) if error.kind() == ErrorKind::InvalidInput => {
+            let remedy = match key {
+                Some(_) => "is not encrypted; omit --key",
+                None => "is encrypted; name the file with its key in --key",
+            };
+            return Err(format!("{} {remedy}", path.display()).into());
         }
-    })
+        opened => opened.map_err(|error| explain(path, error))?,
+    };
+
+    let header = blocks.read_header().map_err(|error| explain(path, error))?;
+    Ok((header, blocks))
 }
 
 #[cfg(test)]

@@ -10,9 +10,8 @@ use bytes::Bytes;
 use indicatif::{HumanBytes, ProgressBar};
 use quorate::ClusterId;
 use quorate_driver::admin::Request;
-use quorate_driver::replica::offline::BackupHeader;
 use quorate_driver::shards::offline;
-use quorate_tokio::backup::{BlockReader, NewBackup, explain};
+use quorate_tokio::backup::{BackupHeader, BlockReader, NewBackup, explain};
 use serde_json::json;
 use std::io::Read;
 use std::path::Path;
@@ -70,7 +69,7 @@ async fn begin_at(replica: &Endpoint, cluster: Option<ClusterId>) -> Result<(Adm
     let mut admin = Admin::connect(replica).await?;
     let header = admin.block(&Request::Backup).await?.ok_or(UNEXPECTED)?;
 
-    if BackupHeader::decode(&header).map(|header| header.cluster) != cluster {
+    if BackupHeader::decode(&header).ok().map(|header| header.cluster) != cluster {
         return Err(format!("{replica} leads to another cluster; run this command on one of the machines"));
     }
     Ok((admin, header))
@@ -83,7 +82,7 @@ pub(super) fn inspect(
     output: Option<Output>,
 ) -> Result<(), BoxError> {
     let progress = spinner("checking the backup");
-    let shards = offline::check_backup(first, blocks).map_err(|error| explain(path, &error))?;
+    let shards = offline::check_backup(first, blocks).map_err(|error| explain(path, error))?;
     drop(progress);
 
     if let Some(Output::Json) = output {

@@ -1,0 +1,126 @@
+//! The first block of a backup.
+
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+
+use quorate::cluster::Status;
+use quorate::{ClusterId, NodeId, Position};
+use serde::{Deserialize, Serialize};
+
+const FORMAT: u32 = 3;
+/// The end of the year 9999, in seconds. A header with a later time is invalid.
+const LATEST_TIME: u64 = 253_402_300_799;
+
+/// Describes a backup.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupHeader {
+    format: u32,
+    /// The [name](crate::start::Builder::name) of the application.
+    pub application: String,
+    /// The version of the application that the cluster used.
+    pub version: u8,
+    /// The cluster that was copied.
+    pub cluster: ClusterId,
+    /// The highest ID in the table of members, including removed members.
+    pub highest_node: NodeId,
+    /// Unix time in seconds.
+    pub created: u64,
+    /// The last entry that the state includes.
+    pub last: Position,
+}
+
+/// The field that the headers of all formats have.
+#[derive(Deserialize)]
+struct AnyHeader {
+    format: u32,
+}
+
+impl BackupHeader {
+    /// Describes a copy of the state after the entry `last`, taken at the Unix time `now`. Returns `None` if
+    /// the node is not a member of a cluster.
+    #[must_use]
+    pub fn new(application: &str, status: &Status, last: Position, now: Duration) -> Option<Self> {
+        let (cluster, own_id) = status.member?;
+        Some(Self {
+            format: FORMAT,
+            application: application.into(),
+            version: status.version,
+            cluster,
+            highest_node: status.nodes.iter().map(|node| node.row.id).fold(own_id, NodeId::max),
+            created: now.as_secs(),
+            last,
+        })
+    }
+
+    /// Decodes the first block of a backup.
+    ///
+    /// # Errors
+    /// The block is not a header, or has another format ([`ErrorKind::Unsupported`]).
+    pub fn decode(block: &[u8]) -> io::Result<Self> {
+        let invalid = || io::Error::new(ErrorKind::InvalidData, "it is not a backup of quorate");
+
+        let AnyHeader { format } = serde_json::from_slice(block).map_err(|_| invalid())?;
+        if format != FORMAT {
+            let reason = format!(
+                "the backup has format {format}, and this build reads format {FORMAT}; use the build that \
+                 made it, and copy the data through a client, such as `quorate export`"
+            );
+            return Err(io::Error::new(ErrorKind::Unsupported, reason));
+        }
+
+        let header: Self = serde_json::from_slice(block).map_err(|_| invalid())?;
+        if header.created > LATEST_TIME {
+            return Err(invalid());
+        }
+        Ok(header)
+    }
+
+    /// Checks that the backup belongs to an application.
+    ///
+    /// # Errors
+    /// It belongs to another one.
+    pub fn check_application(&self, application: &str) -> io::Result<()> {
+        if self.application == application {
+            return Ok(());
+        }
+        Err(io::Error::other(format!(
+            "it is a backup of the application '{}', and this is '{application}'; choose another file",
+            self.application
+        )))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GOLDEN: &str = concat!(
+        r#"{"format":3,"application":"Seats","version":1,"cluster":7,"highest_node":2,"#,
+        r#""created":60,"last":{"term":0,"index":0}}"#
+    );
+
+    #[test]
+    fn header_encoding_is_stable() {
+        let member = Some((ClusterId::new(7), NodeId::new(2)));
+        let status = Status { member, version: 1, ..Status::default() };
+        let header = BackupHeader::new("Seats", &status, Position::default(), Duration::from_secs(60));
+
+        assert_eq!(serde_json::to_string(&header).expect("a JSON form"), GOLDEN);
+        assert_eq!(BackupHeader::decode(GOLDEN.as_bytes()).ok(), header);
+    }
+
+    #[test]
+    fn other_format_is_named_whatever_its_fields_are() {
+        for format in [FORMAT - 1, FORMAT + 1] {
+            let block = format!(r#"{{"format":{format},"cluster":"7f"}}"#);
+            let error = BackupHeader::decode(block.as_bytes()).expect_err("another format");
+            assert_eq!(error.kind(), ErrorKind::Unsupported);
+            assert!(error.to_string().contains(&format!("has format {format}")), "{error}");
+        }
+    }
+
+    #[test]
+    fn time_that_cannot_be_shown_is_invalid() {
+        assert!(BackupHeader::decode(GOLDEN.replace("60", &u64::MAX.to_string()).as_bytes()).is_err());
+    }
+}

@@ -1,0 +1,128 @@
+//! Writes the first node of a cluster that starts from the data of an old one.
+//!
+//! Each restore and each recovery ends here. The new cluster gets indexes and node IDs above all that the
+//! old data name, so that fencing tokens only ever rise.
+
+use std::io::{self, Write};
+use std::path::Path;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use quorate::cluster::{self, Cluster, Identity, IdentityFile};
+use quorate::replicated::{DetachedState, WallClock};
+use quorate::{
+    Application, ClusterId, DurableMachine, GroupId, Index, NodeId, Replicated, Snapshot, SnapshotId, Space,
+};
+
+use super::Layout;
+use crate::error::Error;
+use crate::storage::body::{self, WriteError};
+use crate::storage::{DiskStorage, Storage};
+
+/// The node that old data become.
+#[derive(Clone, Copy, Debug)]
+pub struct Target<'t> {
+    /// The address at which other nodes reach the node.
+    pub address: &'t str,
+    /// Its data directory, as [`all_or_nothing`](super::all_or_nothing) provides it.
+    pub directory: &'t Path,
+    /// The latest version of the application that its program knows.
+    pub release: u8,
+    /// The Unix time, from which its first index is derived.
+    pub now: Duration,
+}
+
+impl<'t> Target<'t> {
+    /// A target with the current time of this machine.
+    #[must_use]
+    pub fn new(address: &'t str, directory: &'t Path, release: u8) -> Self {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        Self { address, directory, release, now }
+    }
+}
+
+/// The old cluster, as its backup or its survivors describe it.
+pub(crate) struct Predecessor {
+    pub(crate) cluster: ClusterId,
+    pub(crate) highest_node: NodeId,
+    pub(crate) version: u8,
+    pub(crate) last_index: Index,
+    /// The Unix time at which the data were written, or zero if it is unknown.
+    pub(crate) written_at: Duration,
+}
+
+/// Writes the part of a state that lives outside its machine.
+pub(crate) type Body<'b> = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + 'b>;
+
+/// The only node of the new cluster, before it is written.
+pub(crate) struct FirstNode<'t> {
+    pub(crate) identity: Identity,
+    clock: WallClock,
+    target: Target<'t>,
+}
+
+impl<'t> FirstNode<'t> {
+    /// Chooses the identity. Fails if the clock is behind the old data, or the release is.
+    pub(crate) fn new(old: &Predecessor, target: Target<'t>) -> Result<Self, Error> {
+        check_version(old.version, target.release).map_err(Error::setup)?;
+        let clock = WallClock { now: target.now, written_at: old.written_at };
+        let first_index = clock.index_after(old.last_index).map_err(Error::setup)?;
+
+        // The state may still refer to the old nodes.
+        let id = old.highest_node.next();
+        let founders = [(id, target.address.to_owned())].into();
+        let identity = Identity::first(old.cluster.successor(first_index), id, &founders, 1, old.version);
+        Ok(Self { identity, clock, target })
+    }
+
+    /// Writes the state of a log that is applied to its end: a snapshot with this node as its only member,
+    /// and a checkpoint that refers to the snapshot. Returns the ID of the node.
+    pub(crate) fn write<A: Application + 'static, S: Space, const SESSIONS: usize, const REPLIES: usize>(
+        self,
+        layout: &Layout<Replicated<A, S, SESSIONS, REPLIES>>,
+        log: Replicated<A, S, SESSIONS, REPLIES>,
+        body: Option<Body<'_>>,
+    ) -> Result<NodeId, Error> {
+        let Self { mut identity, clock, target } = self;
+        let id = identity.id;
+
+        // The log may have an upgrade that the node had not recorded yet.
+        identity.version = identity.version.max(log.version());
+        check_version(identity.version, target.release).map_err(Error::setup)?;
+        clock.index_after((layout.highest_token)(&log)).map_err(Error::setup)?;
+
+        let state = DetachedState::new(log, clock, drop).map_err(Error::setup)?;
+        let last = state.last_included();
+        let mut head = Vec::new();
+        state.snapshot(id).write(&mut head).map_err(Error::setup)?;
+
+        let options = DiskStorage::options_for((layout.settings)().raft.window_bytes);
+        let mut disk = DiskStorage::open(target.directory, identity.cluster, id, options)?;
+        let writer = disk.begin_snapshot(GroupId::default(), last, head.len() as u64)?;
+        let is_cancelled = || false;
+        let snapshot = match body::write(writer, SnapshotId::new(last, 0), &head, body, &is_cancelled) {
+            Ok(snapshot) => snapshot,
+            Err(WriteError::Storage(error)) => return Err(error.into()),
+            Err(WriteError::Body(error)) => return Err(Error::setup(error)),
+        };
+
+        let checkpoint = cluster::Record::Machine(state.checkpoint(snapshot));
+        let mut record = Vec::new();
+        Cluster::<Replicated<A, S, SESSIONS, REPLIES>>::encode_record(&checkpoint, &mut record)
+            .map_err(Error::setup)?;
+        disk.checkpoint(GroupId::default(), &record, Some(snapshot))?;
+        disk.sync()?;
+
+        // The identity comes last, so that no node starts from a part of the files.
+        disk.store_identity(&IdentityFile::Member(identity))?;
+        Ok(id)
+    }
+}
+
+pub(super) fn check_version(version: u8, release: u8) -> io::Result<()> {
+    if version > release {
+        return Err(io::Error::other(format!(
+            "the data have version {version} of the application: use a release that knows it"
+        )));
+    }
+    Ok(())
+}
