@@ -26,10 +26,14 @@ pub mod backup;
 mod bare;
 mod error;
 mod event_loop;
+#[cfg(feature = "http")]
+pub mod http;
 mod limits;
 mod monitoring;
 mod network;
 mod node;
+#[cfg(feature = "prometheus")]
+pub mod prometheus;
 pub mod replica;
 pub mod services;
 pub mod shards;
@@ -44,10 +48,6 @@ pub use event_loop::{
     Builder, Clock, Drivable, EventLoop, Handle, Io, Launch, Node, Runtime, Start, Task, system,
 };
 pub use limits::Limits;
-#[cfg(feature = "http")]
-pub use monitoring::http;
-#[cfg(feature = "prometheus")]
-pub use monitoring::prometheus;
 pub use monitoring::{BUCKETS, Counter, Counters, Durations, Histogram, Metrics, OperationTimer};
 #[cfg(feature = "tls")]
 pub use network::tls;

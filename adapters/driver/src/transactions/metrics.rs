@@ -10,7 +10,7 @@ use quorate::xa::{Counters, Participant};
 
 use super::Transactions;
 use super::worker::Worker;
-use crate::monitoring::prometheus::{Metric, one};
+use crate::prometheus::{Metric, one};
 
 static METRICS: &[Metric<Counters>] = &[
     Metric::new(

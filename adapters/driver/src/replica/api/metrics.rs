@@ -8,7 +8,7 @@ use prometheus_client::metrics::MetricType::Gauge;
 use quorate::raft::Role;
 
 use super::node_port::NodePort;
-use crate::monitoring::prometheus::{Metric, NodeFigures, one};
+use crate::prometheus::{Metric, NodeFigures, one};
 use crate::replica::{ReplicaHandle, StateMachine, Status};
 use crate::sync::lock;
 

@@ -18,7 +18,7 @@ use crate::admin::{GroupStatus, HeldLock};
 use crate::error::Error;
 use crate::event_loop::Runtime;
 use crate::event_loop::system::Listen;
-use crate::monitoring::http::{self, Check, MAX_LOCKS, Monitored, READ_TIMEOUT, ShownLock, Traffic};
+use crate::http::{self, Check, MAX_LOCKS, Monitored, READ_TIMEOUT, ShownLock, Traffic};
 use crate::node::StopReason;
 use crate::replica::CommandLog;
 use crate::sync::lock;

@@ -2,10 +2,10 @@
 //! values. The lock server uses it, and so does a replica with the setting
 //! [`http`](crate::start::Builder::http).
 
-mod page;
+mod locks;
 mod traffic;
 
-pub use page::{MAX_LOCKS, ObservedPeer, ShownLock, as_seconds, observe_peers};
+pub use locks::{MAX_LOCKS, ObservedPeer, ShownLock, as_seconds, observe_peers};
 pub use traffic::Traffic;
 
 use http_body_util::Full;

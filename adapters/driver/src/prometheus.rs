@@ -6,7 +6,7 @@ use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::MetricType::{Counter, Gauge, Histogram};
 
-use super::{Counters, Durations};
+use crate::monitoring::{Counters, Durations};
 
 /// A metric whose values are read from an observation of the type `T`.
 #[derive(Debug)]
