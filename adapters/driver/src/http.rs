@@ -3,10 +3,13 @@
 //! [`http`](crate::start::Builder::http).
 
 mod locks;
+mod monitor;
+mod observation;
 mod traffic;
 
-pub use locks::{MAX_LOCKS, ObservedPeer, ShownLock, as_seconds, observe_peers};
-pub use traffic::Traffic;
+pub use locks::{MAX_LOCKS, ObservedLocks, ShownLock};
+pub use monitor::{Check, Monitored, READ_TIMEOUT};
+pub use observation::{Observation, PORT_METRICS};
 
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
@@ -16,9 +19,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::text;
-use prometheus_client::registry::Registry;
+use monitor::Monitor;
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -38,10 +39,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum size of a request.
 const MAX_REQUEST_BYTES: usize = 16 << 10;
-/// Time within which a healthy node answers, and a healthy disk completes a sync.
-const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time in which a majority has to confirm a read.
-pub const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause after a failed `accept`.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -55,32 +52,19 @@ const CONTENT_SECURITY_POLICY: &str =
 const PATHS: &str = "/         status page\n\
                      /status   its values, as JSON\n\
                      /livez    does this node work?\n\
-                     /readyz   can it read and commit in all groups?\n\
+                     /readyz   can it read and commit?\n\
                      /metrics  values for Prometheus\n\
                      With ?verbose, /livez and /readyz list their checks.\n";
 
 type Reply = Response<Full<Bytes>>;
 
-/// The name of a health check, and the reason for its failure if it has failed.
-pub type Check = (String, Option<String>);
-
-/// A node, as its HTTP port sees it. An error is a text for the reply.
-pub trait Monitored: Send + Sync + 'static {
-    /// The values of the status page. The names and holders of locks are left out unless `shows_locks`.
-    fn status(&self, shows_locks: bool) -> impl Future<Output = Result<serde_json::Value, String>> + Send;
-
-    /// The values for Prometheus.
-    fn metrics(&self) -> impl Future<Output = Result<Box<dyn Collector>, String>> + Send;
-
-    /// Waits for a step of the node, and returns the time since its current sync began.
-    fn sync_running_for(&self) -> impl Future<Output = Result<Duration, String>> + Send;
-
-    /// Checks that new requests would succeed, within about [`READ_TIMEOUT`].
-    fn readiness(&self) -> impl Future<Output = Vec<Check>> + Send;
+/// Observes a node, and answers requests until the future is dropped.
+pub async fn serve(node: impl Monitored, listener: TcpListener) {
+    let monitor = Arc::new(Monitor::new(node));
+    tokio::join!(monitor.measure(), accept(&monitor, listener));
 }
 
-/// Answers requests until the future is dropped.
-pub async fn serve(monitor: &Arc<impl Monitored>, listener: TcpListener) {
+async fn accept(monitor: &Arc<Monitor<impl Monitored>>, listener: TcpListener) {
     let mut connections = JoinSet::new();
     let large_pages = Arc::new(Semaphore::new(MAX_LARGE_PAGES));
 
@@ -100,7 +84,7 @@ pub async fn serve(monitor: &Arc<impl Monitored>, listener: TcpListener) {
 }
 
 async fn serve_connection(
-    monitor: Arc<impl Monitored>,
+    monitor: Arc<Monitor<impl Monitored>>,
     large_pages: Arc<Semaphore>,
     socket: TcpStream,
     from: SocketAddr,
@@ -119,7 +103,7 @@ async fn serve_connection(
 
 /// Routes a request to its page. `large_pages` limits how many expensive pages are produced at a time.
 async fn answer(
-    monitor: &impl Monitored,
+    monitor: &Monitor<impl Monitored>,
     large_pages: &Semaphore,
     from: SocketAddr,
     request: &Request<Incoming>,
@@ -137,14 +121,14 @@ async fn answer(
     match request.uri().path() {
         "/" => reply(StatusCode::OK, HTML, include_str!("http/status.html")),
         // The names of locks are shown only to clients on this machine.
-        "/status" => match monitor.status(is_local(from, request)).await {
+        "/status" => match monitor.page(is_local(from, request)).await {
             Ok(values) => reply(StatusCode::OK, JSON, values.to_string()),
-            Err(error) => reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, error),
+            Err(error) => reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, error.to_string()),
         },
-        "/livez" => report(&check_liveness(monitor).await, is_verbose),
-        "/readyz" => report(&monitor.readiness().await, is_verbose),
-        "/metrics" => match monitor.metrics().await {
-            Ok(metrics) => reply(StatusCode::OK, OPEN_METRICS, exposition(metrics)),
+        "/livez" => report(&monitor.liveness().await, is_verbose),
+        "/readyz" => report(&monitor.node.readiness().await, is_verbose),
+        "/metrics" => match monitor.exposition().await {
+            Ok(metrics) => reply(StatusCode::OK, OPEN_METRICS, metrics),
             Err(error) => reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{error}\n")),
         },
         _ => reply(StatusCode::NOT_FOUND, TEXT, PATHS),
@@ -163,33 +147,6 @@ fn is_local<B>(from: SocketAddr, request: &Request<B>) -> bool {
     from.ip().to_canonical().is_loopback()
         && !is_relayed
         && host.is_some_and(|host| is_localhost_or_ip(host.host()))
-}
-
-/// Checks that the node responds and that its disk does not hang. Liveness does not depend on other nodes,
-/// because a restart of this node would not bring back a majority.
-async fn check_liveness(monitor: &impl Monitored) -> Vec<Check> {
-    let observed = timeout(LIVENESS_TIMEOUT, monitor.sync_running_for()).await;
-    let limit = LIVENESS_TIMEOUT.as_secs();
-    let node_failure = match &observed {
-        Ok(Ok(_)) => None,
-        Ok(Err(error)) => Some(error.clone()),
-        Err(_) => Some(format!("no answer within {limit} s")),
-    };
-
-    let sync_duration = observed.ok().and_then(Result::ok).unwrap_or_default();
-    let disk_failure = (sync_duration > LIVENESS_TIMEOUT)
-        .then(|| format!("a sync has taken {} s so far", sync_duration.as_secs()));
-    vec![("node".to_owned(), node_failure), ("disk".to_owned(), disk_failure)]
-}
-
-/// The metrics in the text format of OpenMetrics.
-fn exposition(metrics: Box<dyn Collector>) -> String {
-    let mut registry = Registry::default();
-    registry.register_collector(metrics);
-
-    let mut text = String::new();
-    text::encode(&mut text, &registry).expect("a string has space");
-    text
 }
 
 /// Lists the failed checks, or all checks if `is_verbose`.

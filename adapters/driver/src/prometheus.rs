@@ -1,12 +1,18 @@
 //! Describes metrics for `prometheus-client`, and defines the ones that every node has.
 
 use std::fmt;
+use std::time::{SystemTime, UNIX_EPOCH};
 
+use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::MetricType::{Counter, Gauge, Histogram};
+use quorate::cluster::{DiskReport, NodeState, NodeStatus, Problem, Status};
+use quorate::raft;
 
+use crate::event_loop::Handle;
 use crate::monitoring::{Counters, Durations};
+use crate::node::Service;
 
 /// A metric whose values are read from an observation of the type `T`.
 #[derive(Debug)]
@@ -34,107 +40,130 @@ pub enum Sample {
     Durations(Durations),
 }
 
-/// An observation of the figures that every node has.
+/// The figures that every node has. The public fields are for its service to fill in.
 #[derive(Clone, Debug, Default)]
 pub struct NodeFigures {
-    /// For each group: its ID, whether this node leads it, and the number of committed entries that are not
-    /// applied yet.
-    pub groups: Vec<(u64, bool, u64)>,
-    /// Changes of the leaders of all groups.
+    /// Changes of the leader.
     pub leader_changes: u64,
-    /// The result of [`Handle::counters`](crate::Handle::counters).
-    pub counters: Counters,
     /// The durations of commands.
     pub commits: Durations,
-    /// The durations of syncs.
-    pub syncs: Durations,
-    /// The size and the free space of the disk in bytes, and whether it is almost full.
-    pub disk: Option<(u64, u64, bool)>,
-    /// Unix time in seconds at which the certificate expires.
-    pub certificate_expires_at: Option<u64>,
+    /// `None` without TLS.
+    pub certificate_expires_at: Option<SystemTime>,
+    pub(crate) cluster: Status,
+    pub(crate) raft: Option<raft::Status>,
+    /// What the log has delivered, and a state outside the machine has not applied yet.
+    pub(crate) backlog: u64,
+    pub(crate) counters: Counters,
+    pub(crate) syncs: Durations,
+    pub(crate) disk: Option<DiskReport>,
 }
 
-#[allow(missing_docs, reason = "each has its help")]
-impl<T: AsRef<NodeFigures>> Metric<T> {
-    pub const LEADER: Self = Self::new(
-        "quorate_group_leader",
-        "group",
-        Gauge,
-        "1 if this node leads the group, 0 if not.",
-        |all| groups(all.as_ref(), |(_, leads, _)| leads.into()),
-    );
-    pub const LEADER_CHANGES: Self = Self::new(
-        "quorate_leader_changes_total",
-        "",
-        Counter,
-        "Changes of the leaders of all groups, as this node has seen them.",
-        |all| one(all.as_ref().leader_changes),
-    );
-    pub const APPLY_LAG: Self = Self::new(
-        "quorate_apply_lag_entries",
-        "group",
-        Gauge,
+impl NodeFigures {
+    /// Reads the figures that need neither the machine nor the service.
+    pub(crate) fn of(node: &Handle<impl Service>) -> Self {
+        Self {
+            cluster: node.status(),
+            counters: node.metrics().read(),
+            syncs: node.metrics().sync_timer.finished.read(),
+            disk: node.disk_report(),
+            ..Self::default()
+        }
+    }
+
+    pub(crate) fn members(&self) -> impl Iterator<Item = &NodeStatus> {
+        self.cluster.nodes.iter().filter(|node| node.state != NodeState::Removed)
+    }
+
+    fn apply_lag(&self) -> Option<u64> {
+        self.raft.map(|raft| raft.commit.get().saturating_sub(raft.applied.get()) + self.backlog)
+    }
+
+    fn state_differences(&self) -> u64 {
+        let differs = |problem: &&Problem| {
+            problem.distrusts_state() || matches!(problem, Problem::Differs { .. } | Problem::Diverged(_))
+        };
+        self.cluster.problems.iter().filter(differs).count() as u64
+    }
+
+    fn certificate_expiry_seconds(&self) -> Option<u64> {
+        Some(self.certificate_expires_at?.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
+    }
+}
+
+/// The metrics of every node.
+#[rustfmt::skip]
+pub static NODE_METRICS: &[Metric<NodeFigures>] = &[
+    Metric::new("quorate_has_leader", "", Gauge,
+        "1 if this node knows a leader, 0 if not.",
+        |all| one(all.raft.is_some_and(|raft| raft.leader.is_some()).into())),
+    Metric::new("quorate_is_leader", "", Gauge,
+        "1 if this node leads, 0 if not.",
+        |all| one(all.raft.is_some_and(|raft| raft.role == raft::Role::Leader).into())),
+    Metric::new("quorate_leader_changes_total", "", Counter,
+        "Changes of the leader, as this node has seen them.",
+        |all| one(all.leader_changes)),
+    Metric::new("quorate_members", "", Gauge,
+        "Members of the cluster.",
+        |all| one(all.members().count() as u64)),
+    Metric::new("quorate_members_silent", "", Gauge,
+        "Members that this node has not heard for two seconds.",
+        |all| one(all.members().filter(|member| !member.is_live).count() as u64)),
+    Metric::new("quorate_problems", "", Gauge,
+        "Problems in the status, which need the attention of a person.",
+        |all| one(all.cluster.problems.len() as u64)),
+    Metric::new("quorate_state_differences", "", Gauge,
+        "Those of the problems in which the data of nodes differ.",
+        |all| one(all.state_differences())),
+    Metric::new("quorate_apply_lag_entries", "", Gauge,
         "Committed log entries that this node has not applied yet.",
-        |all| groups(all.as_ref(), |(.., lag)| lag),
-    );
-    pub const COMMIT: Self = Self::new(
-        "quorate_commit_seconds",
-        "",
-        Histogram,
-        "Time from the submission of a command or transaction until it is durable on a majority and \
-         applied.",
-        |all| histogram(all.as_ref().commits),
-    );
-    pub const DISK_SYNC: Self = Self::new(
-        "quorate_disk_sync_seconds",
-        "",
-        Histogram,
+        |all| optional(all.apply_lag())),
+    Metric::new("quorate_commit_seconds", "", Histogram,
+        "Time from the submission of a command until it is durable on a majority and applied.",
+        |all| histogram(all.commits)),
+    Metric::new("quorate_disk_sync_seconds", "", Histogram,
         "Time of a sync, which also writes the records.",
-        |all| histogram(all.as_ref().syncs),
-    );
-    pub const DISK_WRITTEN: Self = Self::new(
-        "quorate_disk_written_bytes_total",
-        "",
-        Counter,
+        |all| histogram(all.syncs)),
+    Metric::new("quorate_disk_written_bytes_total", "", Counter,
         "Bytes of durable log records, without snapshots.",
-        |all| one(all.as_ref().counters.record_bytes),
-    );
-    pub const DISK_FREE: Self = Self::new(
-        "quorate_disk_free_bytes",
-        "",
-        Gauge,
+        |all| one(all.counters.record_bytes)),
+    Metric::new("quorate_disk_free_bytes", "", Gauge,
         "Free space on the disk of the data directory.",
-        |all| optional(all.as_ref().disk.map(|(_, free, _)| free)),
-    );
-    pub const DISK_SIZE: Self =
-        Self::new("quorate_disk_size_bytes", "", Gauge, "Size of this disk.", |all| {
-            optional(all.as_ref().disk.map(|(size, ..)| size))
-        });
-    pub const DISK_ALMOST_FULL: Self = Self::new(
-        "quorate_disk_almost_full",
-        "",
-        Gauge,
-        "1 if the next snapshots may not fit on this disk, 0 if they do.",
-        |all| optional(all.as_ref().disk.map(|(.., is_full)| is_full.into())),
-    );
-    pub const SENT: Self =
-        Self::new("quorate_peer_sent_bytes_total", "", Counter, "Bytes sent to other nodes.", |all| {
-            one(all.as_ref().counters.bytes_out)
-        });
-    pub const RECEIVED: Self = Self::new(
-        "quorate_peer_received_bytes_total",
-        "",
-        Counter,
+        |all| optional(all.disk.as_ref().map(|disk| disk.free_bytes))),
+    Metric::new("quorate_disk_size_bytes", "", Gauge,
+        "Size of this disk.",
+        |all| optional(all.disk.as_ref().map(|disk| disk.total_bytes))),
+    Metric::new("quorate_disk_almost_full", "", Gauge,
+        "1 if the next snapshot may not fit on this disk, 0 if it does.",
+        |all| optional(all.disk.as_ref().map(|disk| disk.almost_full.into()))),
+    Metric::new("quorate_peer_sent_bytes_total", "", Counter,
+        "Bytes sent to other nodes.",
+        |all| one(all.counters.bytes_out)),
+    Metric::new("quorate_peer_received_bytes_total", "", Counter,
         "Bytes received from other nodes.",
-        |all| one(all.as_ref().counters.bytes_in),
-    );
-    pub const CERTIFICATE_EXPIRY: Self = Self::new(
-        "quorate_certificate_expiry_timestamp_seconds",
-        "",
-        Gauge,
+        |all| one(all.counters.bytes_in)),
+    Metric::new("quorate_certificate_expiry_timestamp_seconds", "", Gauge,
         "Unix time from which the certificate of this node is not valid any more.",
-        |all| optional(all.as_ref().certificate_expires_at),
-    );
+        |all| optional(all.certificate_expiry_seconds())),
+];
+
+/// A collector of the values that some metrics have in one observation.
+pub fn collector<T: fmt::Debug + Send + Sync>(
+    metrics: &'static [Metric<T>],
+    observation: T,
+) -> Box<dyn Collector> {
+    Box::new(Scrape { metrics, observation })
+}
+
+#[derive(Debug)]
+struct Scrape<T: 'static> {
+    metrics: &'static [Metric<T>],
+    observation: T,
+}
+
+impl<T: fmt::Debug + Send + Sync> Collector for Scrape<T> {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        self.metrics.iter().try_for_each(|metric| metric.encode(&self.observation, &mut encoder))
+    }
 }
 
 impl<T> Metric<T> {
@@ -200,15 +229,11 @@ pub fn one(value: u64) -> Samples {
 }
 
 /// The samples of a metric without a label: one sample, or none if the value is unknown.
-fn optional(value: Option<u64>) -> Samples {
+#[must_use]
+pub fn optional(value: Option<u64>) -> Samples {
     value.into_iter().map(|value| (String::new(), Sample::Number(value as f64))).collect()
 }
 
 fn histogram(durations: Durations) -> Samples {
     vec![(String::new(), Sample::Durations(durations))]
-}
-
-/// One sample for each group, labelled with the group's ID. `read` selects the value.
-fn groups(figures: &NodeFigures, read: fn((u64, bool, u64)) -> u64) -> Samples {
-    figures.groups.iter().map(|group| (group.0.to_string(), Sample::Number(read(*group) as f64))).collect()
 }

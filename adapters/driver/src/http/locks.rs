@@ -1,36 +1,23 @@
-//! The peers and the locks on the status page.
+//! The locks on the status page.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
 use std::time::Duration;
 
-use quorate::{Application, NodeId, Replicated, Space};
+use quorate::lock_service::{LockTable, OptionsStorage};
+use quorate::{Space, Timestamp};
 use serde::{Serialize, Serializer};
-
-use crate::monitoring::Durations;
 
 /// Maximum number of locks on the page.
 pub const MAX_LOCKS: usize = 20;
 
-/// Another member, as this node sees it.
-#[derive(Clone, Debug, Default, Serialize)]
-pub struct ObservedPeer {
-    /// ID of the peer.
-    pub node: u64,
-    /// True if this node has a connection to the peer.
-    pub is_connected: bool,
-    /// The time for which the peer has left messages unanswered.
-    #[serde(serialize_with = "as_seconds")]
-    pub silent_for: Duration,
-    /// The slowest of the latest round trips in the groups that this node leads. Zero if there is none.
-    #[serde(serialize_with = "as_seconds")]
-    pub round_trip: Duration,
-    /// All round trips that were measured since this node started.
-    #[serde(skip)]
-    pub round_trips: Durations,
-    /// Log entries that the peer still has to receive, in the groups that this node leads.
-    pub missing_entries: u64,
-    /// Bytes of snapshots that the peer still has to receive from this node.
-    pub missing_snapshot_bytes: u64,
+/// A summary of a lock table.
+#[derive(Clone, Debug)]
+pub struct ObservedLocks {
+    /// Up to [`MAX_LOCKS`] locks: first those with the most waiters, then those held longest.
+    pub shown: Vec<ShownLock>,
+    pub(super) held: u64,
+    pub(super) waiters: u64,
+    pub(super) sessions: u64,
 }
 
 /// A lock that sessions hold, or a key that is a lock.
@@ -56,39 +43,49 @@ pub struct ShownLock {
     pub waiters: usize,
 }
 
-/// The other members of some groups, sorted by ID, with their progress in the groups that this node leads.
-pub fn observe_peers<'g, A: Application + 'g, S: Space + 'g, const SESSIONS: usize, const REPLIES: usize>(
-    groups: impl IntoIterator<Item = &'g Replicated<A, S, SESSIONS, REPLIES>>,
-) -> Vec<ObservedPeer> {
-    let mut peers = BTreeMap::new();
-    for group in groups {
-        let status = group.status();
-        for member in group.members().iter().filter(|member| member.role.is_member()) {
-            if member.id != status.id {
-                peers.entry(member.id).or_insert_with(|| ObservedPeer::new(member.id));
-            }
-        }
-        for follower in group.followers() {
-            let peer = peers.entry(follower.id).or_insert_with(|| ObservedPeer::new(follower.id));
-            peer.round_trip = peer.round_trip.max(follower.round_trip.unwrap_or_default());
-            peer.missing_entries += status.last.get().saturating_sub(follower.matched.get());
-            peer.missing_snapshot_bytes +=
-                follower.snapshot.map_or(0, |(snapshot, received)| snapshot.size_bytes - received);
-        }
-    }
-    peers.into_values().collect()
-}
+impl ObservedLocks {
+    /// Summarizes a table at the cluster time `now`.
+    pub fn of<
+        S: Space,
+        const SESSIONS: usize,
+        const LOCKS: usize,
+        const WAITERS: usize,
+        const NAME: usize,
+    >(
+        table: &LockTable<S, SESSIONS, LOCKS, WAITERS, NAME, impl OptionsStorage>,
+        now: Timestamp,
+    ) -> Self {
+        let (holders, _) = table.requests();
+        let mut locks = Vec::from_iter(holders.chunk_by(|left, right| left.name == right.name));
+        locks
+            .sort_by_cached_key(|holders| (Reverse(table.waiters(&holders[0].name).len()), holders[0].since));
 
-impl ObservedPeer {
-    fn new(id: NodeId) -> Self {
-        Self { node: id.get(), ..Self::default() }
+        let shown = locks.iter().take(MAX_LOCKS).map(|holders| {
+            let first = &holders[0];
+            let value = first.options.as_ref().and_then(|options| options.borrow().value.as_ref());
+            ShownLock {
+                name: String::from_utf8_lossy(&first.name).into_owned(),
+                session: table.client(first.session).map(|_| first.session.get()),
+                value: value.map(|value| String::from_utf8_lossy(value).into_owned()).unwrap_or_default(),
+                token: first.token.get(),
+                held_for: now.since(first.since),
+                key_expires_in: None,
+                holders: holders.len(),
+                waiters: table.waiters(&first.name).len(),
+            }
+        });
+
+        let totals = table.totals();
+        Self {
+            shown: shown.collect(),
+            held: locks.len() as u64,
+            waiters: totals.waiters.into(),
+            sessions: totals.sessions.into(),
+        }
     }
 }
 
 /// Serializes a duration as a number of seconds, because JSON has no type for durations.
-///
-/// # Errors
-/// Those of the serializer.
-pub fn as_seconds<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
+pub(super) fn as_seconds<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_f64(duration.as_secs_f64())
 }

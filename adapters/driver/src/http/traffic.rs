@@ -14,12 +14,12 @@ const MAX_INTERVALS: usize = 60;
 
 /// The requests of the last five minutes. It serializes as a list of intervals.
 #[derive(Debug, Default, Serialize)]
-pub struct Traffic(Mutex<VecDeque<Interval>>);
+pub(super) struct Traffic(Mutex<VecDeque<Interval>>);
 
 impl Traffic {
     /// Appends a summary every few seconds, and drops the oldest ones. `requests` returns the cumulative
     /// histogram of each kind of request. Runs until the future is dropped.
-    pub async fn record(&self, requests: impl Fn() -> Vec<(&'static str, Durations)>) {
+    pub(super) async fn record(&self, requests: impl Fn() -> Vec<(&'static str, Durations)>) {
         loop {
             let before = requests();
             let begun_at = Instant::now();

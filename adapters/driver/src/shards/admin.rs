@@ -98,7 +98,7 @@ impl Extension for Machine {
     #[cfg(feature = "http")]
     fn readiness(&self) -> Option<Vec<crate::http::Check>> {
         let problem = "this machine has not joined, or a shard is not bootstrapped: see `quorate status`";
-        Some(vec![("shards".into(), (!self.is_ready(&self.view())).then(|| problem.into()))])
+        Some(vec![("shards", (!self.is_ready(&self.view())).then(|| problem.into()))])
     }
 
     #[cfg(feature = "http")]

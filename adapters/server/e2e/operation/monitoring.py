@@ -87,7 +87,7 @@ def page(claims, binary, directory):
             waiting.start()
             until("the waiter is shown", lambda: metrics(two)["quorate_lock_waiters"] == 1, TIMEOUT)
             text = shown(two)
-            assert "quorate, node 2" in text and "All groups can be used." in text, text
+            assert "quorate, node 2" in text and "The cluster serves." in text, text
             assert all(f"{HOST}:{node.port}" in text for node in cluster.nodes) and name in text, text
             assert "<i>web1</i>: lpr" in text, text
             until("the requests are drawn", lambda: shown(one).count("0 to ") == 2, TIMEOUT)
@@ -101,7 +101,7 @@ def page(claims, binary, directory):
             two.send(signal.SIGKILL)
             two.ended()
             text = shown(one)
-            assert "No majority in group 0" in text and "explain Q101" in text, text
+            assert "No majority" in text and "explain Q101" in text, text
 
 
 def monitoring(claims, binary, directory):
@@ -165,10 +165,10 @@ def monitoring(claims, binary, directory):
                 node.send(signal.SIGKILL)
                 node.ended()
             status, text = get(one, "/readyz?verbose")
-            equal((status, text.splitlines()[0]), (503, "group 0: no majority confirmed a read within 1 s"))
+            equal((status, text.splitlines()[0]), (503, "reads: no majority confirmed a read within 1 s"))
             equal(get(one, "/livez"), (200, "ok\n"))
             values = metrics(one)
-            equal(values["quorate_group_readable"], 0)
+            equal(values["quorate_readable"], 0)
             assert values["quorate_peer_silent_seconds"] > 0
         with claim("the log has elections, and the loss of the majority with its code"):
             elected = [line for line in logged(one) if line["message"] == "elected a leader"]

@@ -30,7 +30,7 @@ mod service;
 mod sync;
 
 pub use acl::Certificate;
-pub use admin::members::{SeedNodes, addresses as client_addresses};
+pub use admin::members::SeedNodes;
 pub use command::command_table;
 pub use connection::{Connection, End};
 pub use frontend::{Config, Counters, Frontend};

@@ -1,6 +1,129 @@
-//! Measurements, metrics, health checks and the status page.
+//! What the server adds to the library's [HTTP port](quorate_driver::http): its clients and its keys.
 
 pub(crate) mod metrics;
-pub(crate) mod observation;
-pub(crate) mod observed_node;
-pub(crate) mod round_trips;
+
+use metrics::{ClientMetrics, SERVER_METRICS, ServerFigures};
+use prometheus_client::collector::Collector;
+use quorate::cluster::Problem;
+use quorate::raft::{FollowerStatus, Status};
+use quorate_driver::Durations;
+use quorate_driver::http::{Check, MAX_LOCKS, Monitored, ObservedLocks, READ_TIMEOUT, ShownLock};
+use quorate_driver::prometheus::{NodeFigures, collector};
+use quorate_frontend::{Frontend, FrontendService, Machine, NodeHandle};
+use quorate_kv::numbering::Numbering;
+use quorate_tokio::tls::Tls;
+use serde_json::{Value, json};
+use std::sync::Arc;
+use tokio::time::timeout;
+
+/// Maximum number of keys that are searched for locks. The search blocks the machine.
+const MAX_KEYS: usize = 10_000;
+
+/// A node of the server, as its HTTP port sees it.
+pub(crate) struct Pages {
+    pub(crate) frontend: Arc<Frontend>,
+    pub(crate) node: NodeHandle,
+    pub(crate) clients: Arc<ClientMetrics>,
+    pub(crate) tls: Option<Arc<Tls>>,
+    pub(crate) max_connections: usize,
+}
+
+impl Monitored for Pages {
+    type Service = FrontendService;
+
+    fn handle(&self) -> &NodeHandle {
+        &self.node
+    }
+
+    fn replication(machine: &Machine) -> (Status, Vec<FollowerStatus>) {
+        (machine.status(), machine.followers().collect())
+    }
+
+    fn locks(machine: &Machine) -> ObservedLocks {
+        held_locks(machine)
+    }
+
+    fn complete(&self, figures: &mut NodeFigures) {
+        figures.leader_changes = self.frontend.counters().leader_changes;
+        figures.commits = self.clients.commits.read();
+        figures.certificate_expires_at = self.tls.as_ref().map(|tls| tls.expires_at());
+    }
+
+    fn requests(&self) -> Vec<(&'static str, Durations)> {
+        self.clients.requests().collect()
+    }
+
+    async fn confirm_read(&self) -> bool {
+        self.frontend.confirm_read().await.is_ok()
+    }
+
+    async fn readiness(&self) -> Vec<Check> {
+        let is_readable = timeout(READ_TIMEOUT, self.confirm_read()).await.unwrap_or(false);
+        let read_failure = (!is_readable).then(|| "no majority confirmed a read within 1 s".to_owned());
+
+        // Reads are not enough: a node whose disk hangs still confirms reads of the entries that it has
+        // applied.
+        let problems = &self.frontend.cluster().problems;
+        let stall = problems.iter().find(|problem| matches!(problem, Problem::Stalled { .. }));
+        let write_failure = (!self.frontend.can_serve()).then(|| match stall {
+            Some(stall) => stall.to_string(),
+            None => "this node joins, leaves or is behind the others".to_owned(),
+        });
+
+        let expiry = problems.iter().find(|problem| **problem == Problem::CertificateExpired);
+        vec![
+            ("reads", read_failure),
+            ("writes", write_failure),
+            ("certificate", expiry.map(Problem::to_string)),
+        ]
+    }
+
+    async fn extend_page(&self, page: &mut Value) {
+        let figures = self.figures().await;
+        let keyspace = figures.keyspace.unwrap_or_default();
+        page["keys"] = json!(keyspace.keys);
+        page["bytes"] = json!(keyspace.bytes);
+        page["refuses_data"] = json!(figures.refuses_data);
+        page["longest_wait"] = json!(figures.frontend.longest_wait.as_secs_f64());
+        page["connections"] = json!(self.clients.connected());
+
+        let member = self.frontend.cluster().member;
+        let numbering = member.map(|(cluster, _)| Numbering::of(cluster)).unwrap_or_default();
+        for lock in page["locks"].as_array_mut().into_iter().flatten() {
+            lock["session"] = json!(lock["session"].as_u64().map(|session| numbering.to_client(session)));
+        }
+    }
+
+    async fn own_metrics(&self) -> Box<dyn Collector> {
+        collector(SERVER_METRICS, self.figures().await)
+    }
+}
+
+impl Pages {
+    async fn figures(&self) -> ServerFigures {
+        ServerFigures {
+            keyspace: self.node.inspect(|machine| machine.application().keyspace.stats()).await.ok(),
+            frontend: self.frontend.counters(),
+            refuses_data: self.frontend.cluster().refuses_data,
+            clients: Arc::clone(&self.clients),
+            max_connections: self.max_connections,
+        }
+    }
+}
+
+/// Summarizes the locks for display. Keys that serve as locks follow the locks of sessions.
+#[must_use]
+pub fn held_locks(machine: &Machine) -> ObservedLocks {
+    let service = machine.application();
+    let keys = service.keyspace.leases(MAX_KEYS).map(|(name, token, deadline)| ShownLock {
+        name: String::from_utf8_lossy(name).into_owned(),
+        token: token.get(),
+        key_expires_in: Some(deadline.since(machine.time()).as_secs()),
+        holders: 1,
+        ..ShownLock::default()
+    });
+
+    let mut locks = ObservedLocks::of(&service.locks, machine.time());
+    locks.shown.extend(keys.take(MAX_LOCKS - locks.shown.len()));
+    locks
+}

@@ -198,9 +198,7 @@ async fn metrics_count_commands() {
     node.command(1).await.expect("it runs");
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, &registry).expect("a string has space");
-    for line in
-        ["quorate_commit_seconds_count 1", "quorate_members 1.0", "quorate_group_leader{group=\"0\"} 1.0"]
-    {
+    for line in ["quorate_commit_seconds_count 1", "quorate_members 1.0", "quorate_is_leader 1.0"] {
         assert!(text.lines().any(|one| one == line), "{line} is not in {text}");
     }
     let documented = include_str!("../../../../docs/server/reference/metrics.md");

@@ -203,16 +203,15 @@ async fn locks(port: &NodePort, prefix: String) -> Result<Vec<HeldLock>, Error> 
 }
 
 /// The first held locks whose names begin with `prefix`.
-pub(super) fn held_locks(log: &CommandLog, prefix: &str) -> Vec<HeldLock> {
+fn held_locks(log: &CommandLog, prefix: &str) -> Vec<HeldLock> {
     let table = log.application().locks();
     let request = |session: SessionId, token, since: Timestamp, options: Option<&LockOptions>| {
         let max_holders = options.map_or(1, |options| options.max_holders.get());
-        let process = table.client(session).map(|holder| format!("process {:08x}", owner_of(holder)));
         LockRequest {
             session: Some(session.get()),
             token,
             limit: (max_holders < u32::MAX).then_some(max_holders.into()),
-            value: process.unwrap_or_default(),
+            value: process_of(log, session),
             age_ms: Some(millis(log.time().since(since))),
         }
     };
@@ -234,6 +233,12 @@ pub(super) fn held_locks(log: &CommandLog, prefix: &str) -> Vec<HeldLock> {
     };
     let names = table.names(prefix.as_bytes()).take_while(|name| name.starts_with(prefix.as_bytes()));
     names.take(MAX_LISTED_LOCKS).map(lock).collect()
+}
+
+/// Names the process of a lock session. Empty if the session has expired.
+pub(super) fn process_of(log: &CommandLog, session: SessionId) -> String {
+    let holder = log.application().locks().client(session);
+    holder.map(|holder| format!("process {:08x}", owner_of(holder))).unwrap_or_default()
 }
 
 async fn break_lock(port: &NodePort, name: &str) -> Result<bool, Error> {

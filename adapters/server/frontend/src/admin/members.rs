@@ -28,7 +28,7 @@ pub(crate) fn cluster_name(status: &Status) -> String {
 }
 
 /// The nodes that have not been removed, with their client addresses if known.
-pub fn addresses(status: &Status) -> impl Iterator<Item = (NodeId, Option<String>)> {
+pub(crate) fn addresses(status: &Status) -> impl Iterator<Item = (NodeId, Option<String>)> {
     unremoved_nodes(status).map(|node| (node.row.id, client_address(node)))
 }
 

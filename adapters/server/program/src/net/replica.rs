@@ -1,7 +1,6 @@
 //! One node of a cluster, and its frontend.
 
 use super::host::{Program, time_of_day};
-use crate::monitor::round_trips::{self, RoundTrips};
 use quorate::cluster;
 use quorate_driver::Node;
 use quorate_frontend::{
@@ -50,7 +49,6 @@ pub struct Replica {
     node: Node<FrontendService, Tokio>,
     frontends: Frontends,
     pub(super) program: Arc<Program>,
-    pub(super) round_trips: RoundTrips,
 }
 
 impl Replica {
@@ -86,13 +84,11 @@ impl Replica {
             // A wake-up that the frontend requested before the handle was set has been lost, so wake the node
             // once now.
             handle.wake();
-            let round_trips = RoundTrips::default();
-            tokio::spawn(round_trips::measure(handle.clone(), Arc::clone(&round_trips)));
 
             // Wait for the frontend's first step, which reads the users. No client may connect before that.
             // If the node has stopped already, `ended` reports the reason.
             let _ = frontends.ready(node.handle()).await;
-            Ok(Self { node, frontends, program, round_trips })
+            Ok(Self { node, frontends, program })
         })
     }
 

@@ -8,7 +8,7 @@
 use super::host::Program;
 use super::replica::{Replica, node_runtime};
 use super::{socket, tls};
-use crate::monitor::observation::Monitor;
+use crate::monitor::Pages;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use quorate_driver::http;
@@ -51,7 +51,7 @@ pub struct Server {
     replica: Arc<Replica>,
     frontend: Arc<Frontend>,
     max_connections: usize,
-    http: Vec<TcpListener>,
+    http: Option<TcpListener>,
     tls: Option<Arc<Tls>>,
 }
 
@@ -60,7 +60,7 @@ impl Server {
     #[must_use]
     pub fn new(replica: Arc<Replica>) -> Self {
         let frontend = replica.frontend();
-        Self { replica, frontend, max_connections: MAX_CONNECTIONS, http: Vec::new(), tls: None }
+        Self { replica, frontend, max_connections: MAX_CONNECTIONS, http: None, tls: None }
     }
 
     /// The frontend that this server serves. Set the password on this frontend rather than on
@@ -83,10 +83,10 @@ impl Server {
         Self { tls, ..self }
     }
 
-    /// Serves health checks, metrics and the status page on sockets of their own.
+    /// Serves health checks, metrics and the status page on a socket of their own.
     #[must_use]
-    pub fn with_http(self, listeners: impl IntoIterator<Item = TcpListener>) -> Self {
-        Self { http: listeners.into_iter().collect(), ..self }
+    pub fn with_http(self, http: Option<TcpListener>) -> Self {
+        Self { http, ..self }
     }
 
     /// Accepts and serves clients until `stop` becomes true. Clients then receive outstanding replies before
@@ -95,25 +95,17 @@ impl Server {
     /// # Errors
     /// The socket cannot move to the thread of the node.
     pub fn spawn(mut self, listener: TcpListener, stop: watch::Receiver<bool>) -> io::Result<JoinHandle<()>> {
-        let Replica { program, round_trips, .. } = &*self.replica;
-        let monitor = Arc::new(Monitor {
-            frontend: self.frontend(),
-            node: self.replica.handle().clone(),
-            metrics: Arc::clone(&program.metrics),
-            round_trips: Arc::clone(round_trips),
-            traffic: Default::default(),
-            tls: self.tls.clone(),
-            max_connections: self.max_connections,
-        });
-
-        // These tasks end with the task of the server, even if that task is aborted.
+        // This task ends with the task of the server, even if that task is aborted.
         let mut pages = JoinSet::new();
-        for listener in self.http.drain(..) {
-            let monitor = Arc::clone(&monitor);
-            pages.spawn(async move { http::serve(&monitor, listener).await });
-        }
-        if !pages.is_empty() {
-            pages.spawn(async move { monitor.traffic.record(|| monitor.metrics.requests()).await });
+        if let Some(listener) = self.http.take() {
+            let node = Pages {
+                frontend: self.frontend(),
+                node: self.replica.handle().clone(),
+                clients: Arc::clone(&self.replica.program.metrics),
+                tls: self.tls.clone(),
+                max_connections: self.max_connections,
+            };
+            pages.spawn(http::serve(node, listener));
         }
 
         let runtime =

@@ -52,7 +52,7 @@ async fn idle_connections_do_not_delay_a_health_check() {
     let listener = bind().await;
     let address = listener.local_addr().expect("it listens");
     Server::new(Arc::clone(&nodes[0].0))
-        .with_http([listener])
+        .with_http(Some(listener))
         .spawn(bind().await, stopped)
         .expect("a socket");
     let mut idle = Vec::new();

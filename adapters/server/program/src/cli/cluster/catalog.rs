@@ -1,23 +1,29 @@
 //! `quorate metrics`: lists the metrics of a node.
 
 use crate::cli::arguments::{MetricsArgs, Output};
-use quorate_server::METRICS;
-use serde_json::json;
+use quorate_driver::http::PORT_METRICS;
+use quorate_driver::prometheus::{Metric, NODE_METRICS};
+use quorate_server::SERVER_METRICS;
+use serde_json::{Value, json};
 
 /// Prints the name, type, label and meaning of each metric.
 pub(crate) fn list_metrics(arguments: &MetricsArgs) {
+    let metrics = rows(NODE_METRICS).chain(rows(PORT_METRICS)).chain(rows(SERVER_METRICS));
     match arguments.output {
         Some(Output::Json) => {
-            let metric = |metric: &quorate_driver::prometheus::Metric<_>| {
-                let kind = metric.kind();
-                json!({ "name": metric.name, "type": kind, "label": metric.label, "help": metric.help })
-            };
-            println!("{}", json!(METRICS.iter().map(metric).collect::<Vec<_>>()));
+            let objects = metrics.map(|[name, kind, label, help]| {
+json!({ "name": name, "type": kind, "label": label, "help": help })
+});
+            println!("{}", Value::from_iter(objects));
         }
         None => {
-            for metric in METRICS {
-                println!("{:<39} {:<9}  {}\n    {}", metric.name, metric.kind(), metric.label, metric.help);
+            for [name, kind, label, help] in metrics {
+                println!("{name:<39} {kind:<9}  {label}\n    {help}");
             }
         }
     }
+}
+
+fn rows<T>(metrics: &[Metric<T>]) -> impl Iterator<Item = [&str; 4]> {
+    metrics.iter().map(|metric| [metric.name, metric.kind(), metric.label, metric.help])
 }

@@ -358,7 +358,7 @@ impl Cluster {
             if let NodeState::Running(running) = &node.state { Some(running) } else { None }
         });
         let Some(running) = running else { return Vec::new() };
-        running.replica.frontend().inspect(held_locks).await.unwrap_or_default()
+        running.replica.frontend().inspect(|machine| held_locks(machine).shown).await.unwrap_or_default()
     }
 
     /// The lines of the screen: the status table, the legend if the terminal is tall enough, the health of

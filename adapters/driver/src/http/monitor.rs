@@ -1,0 +1,240 @@
+//! Observes a node for the pages of its HTTP port.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::text;
+use prometheus_client::registry::Registry;
+use quorate::NodeId;
+use quorate::cluster::{NodeState, Role, Row};
+use quorate::raft::{self, FollowerStatus};
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use super::locks::ObservedLocks;
+use super::observation::{Observation, ObservedPeer, PORT_METRICS};
+use super::traffic::Traffic;
+use crate::admin::not_member;
+use crate::error::{Error, ErrorKind};
+use crate::event_loop::Handle;
+use crate::monitoring::{Durations, Histogram};
+use crate::node::{Service, StopReason};
+use crate::prometheus::{NODE_METRICS, NodeFigures, collector};
+use crate::sync::lock;
+
+/// Time in which a majority has to confirm a read.
+pub const READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time within which a healthy node answers, and a healthy disk completes a sync.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time between two samples of the peers. The round trips themselves come from heartbeats and reads.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The name of a health check, and the reason for its failure if it has failed.
+pub type Check = (&'static str, Option<String>);
+
+type MachineOf<N> = <<N as Monitored>::Service as Service>::Machine;
+
+/// What a kind of node contributes to its HTTP port.
+pub trait Monitored: Send + Sync + 'static {
+    /// The service that the node runs.
+    type Service: Service;
+
+    /// The running node.
+    fn handle(&self) -> &Handle<Self::Service>;
+
+    /// The status of the log, and that of the followers if this node leads.
+    fn replication(machine: &MachineOf<Self>) -> (raft::Status, Vec<FollowerStatus>);
+
+    /// The locks that this node has applied. This blocks the machine.
+    fn locks(machine: &MachineOf<Self>) -> ObservedLocks;
+
+    /// Adds the figures that the service measures itself.
+    fn complete(&self, figures: &mut NodeFigures);
+
+    /// The cumulative durations of each kind of request.
+    fn requests(&self) -> Vec<(&'static str, Durations)>;
+
+    /// Returns true once a majority has confirmed a read of this node, and false if the read fails.
+    fn confirm_read(&self) -> impl Future<Output = bool> + Send;
+
+    /// Checks that new requests would succeed, within about [`READ_TIMEOUT`].
+    fn readiness(&self) -> impl Future<Output = Vec<Check>> + Send;
+
+    /// Adds the service's own values to those of the status page.
+    fn extend_page(&self, page: &mut Value) -> impl Future<Output = ()> + Send;
+
+    /// The metrics that only this service has.
+    fn own_metrics(&self) -> impl Future<Output = Box<dyn Collector>> + Send;
+}
+
+/// A node, and what was measured since its port opened.
+pub(super) struct Monitor<N> {
+    pub(super) node: N,
+    traffic: Traffic,
+    peers: Mutex<BTreeMap<NodeId, PeerHistory>>,
+}
+
+struct PeerHistory {
+    /// The last sample in which the peer was live, or else the first sample.
+    heard_at: Instant,
+    round_trips: Histogram,
+    /// The status whose round trip was recorded last.
+    recorded: Option<FollowerStatus>,
+}
+
+impl<N: Monitored> Monitor<N> {
+    pub(super) fn new(node: N) -> Self {
+        Self { node, traffic: Traffic::default(), peers: Mutex::default() }
+    }
+
+    /// Samples the requests and the peers until the future is dropped.
+    pub(super) async fn measure(&self) {
+        let sample_peers = async {
+            loop {
+                let replication = self.node.handle().inspect(N::replication).await;
+                self.sample_peers(&replication.map(|(_, followers)| followers).unwrap_or_default());
+                sleep(SAMPLE_INTERVAL).await;
+            }
+        };
+        tokio::join!(self.traffic.record(|| self.node.requests()), sample_peers);
+    }
+
+    fn sample_peers(&self, followers: &[FollowerStatus]) {
+        let handle = self.node.handle();
+        let mut nodes = handle.status().nodes;
+        nodes.retain(|node| node.state != NodeState::Removed && node.row.id != handle.id());
+
+        let now = Instant::now();
+        let mut peers = lock(&self.peers);
+        peers.retain(|id, _| nodes.iter().any(|node| node.row.id == *id));
+        for node in nodes {
+            let new = || PeerHistory { heard_at: now, round_trips: Histogram::default(), recorded: None };
+            let peer = peers.entry(node.row.id).or_insert_with(new);
+            if node.is_live {
+                peer.heard_at = now;
+            }
+
+            // A silent follower keeps its latest round trip, which counts only once.
+            if let Some(follower) = followers.iter().find(|follower| follower.id == node.row.id)
+                && let Some(time) = follower.round_trip
+                && peer.recorded.is_none_or(|recorded| recorded.round != follower.round)
+            {
+                peer.round_trips.record(time);
+                peer.recorded = Some(*follower);
+            }
+        }
+    }
+
+    /// The values of the status page. The names and holders of locks are left out unless `shows_locks`.
+    pub(super) async fn page(&self, shows_locks: bool) -> Result<Value, Error> {
+        let (figures, Observation { is_readable, peers, locks }) = self.observe().await;
+        let cluster = &figures.cluster;
+        if cluster.member.is_none() {
+            return Err(Error::new(ErrorKind::Unavailable, not_member(cluster)));
+        }
+        let locks = locks.ok_or_else(|| Error::new(ErrorKind::Unavailable, "the node is busy"))?;
+
+        let voters =
+            figures.members().filter(|node| node.row.role == Role::Voter && node.state != NodeState::Joining);
+        let serving = figures.members().filter(|node| node.can_serve);
+        let mut page = json!({
+            "id": self.node.handle().id(),
+            "version": cluster.version,
+            "leader": figures.raft.and_then(|raft| raft.leader),
+            "applied": figures.raft.map(|raft| raft.applied),
+            "is_readable": is_readable,
+            "addresses": Vec::from_iter(figures.members().map(|node| (node.row.id, address(&node.row)))),
+            "voters": Vec::from_iter(voters.map(|node| node.row.id)),
+            "serving": Vec::from_iter(serving.map(|node| node.row.id)),
+            "peers": peers,
+            "problems": Vec::from_iter(cluster.problems.iter().map(ToString::to_string)),
+            "disk": figures.disk,
+            "traffic": self.traffic,
+            "locks_held": locks.held,
+            "lock_waiters": locks.waiters,
+            "locks": if shows_locks { locks.shown } else { Vec::new() },
+        });
+        self.node.extend_page(&mut page).await;
+        Ok(page)
+    }
+
+    /// The metrics in the text format of OpenMetrics.
+    pub(super) async fn exposition(&self) -> Result<String, fmt::Error> {
+        let (figures, observation) = self.observe().await;
+        let mut registry = Registry::default();
+        registry.register_collector(collector(NODE_METRICS, figures));
+        registry.register_collector(collector(PORT_METRICS, observation));
+        registry.register_collector(self.node.own_metrics().await);
+
+        let mut text = String::new();
+        text::encode(&mut text, &registry)?;
+        Ok(text)
+    }
+
+    /// Checks that the node responds and that its disk does not hang. Liveness does not depend on other
+    /// nodes, because a restart of this node would not bring back a majority.
+    pub(super) async fn liveness(&self) -> Vec<Check> {
+        let handle = self.node.handle();
+        let node_failure = match timeout(LIVENESS_TIMEOUT, handle.inspect(|_| ())).await {
+            // A restart would not help a node that waits for its cluster.
+            Ok(Ok(()) | Err(StopReason::NotMember)) => None,
+            Ok(Err(reason)) => Some(reason.to_string()),
+            Err(_) => Some(format!("no answer within {} s", LIVENESS_TIMEOUT.as_secs())),
+        };
+
+        let sync_duration = handle.metrics().sync_timer.running_for();
+        let disk_failure = (sync_duration > LIVENESS_TIMEOUT)
+            .then(|| format!("a sync has taken {} s so far", sync_duration.as_secs()));
+        vec![("node", node_failure), ("disk", disk_failure)]
+    }
+
+    /// Performs a linearizable read, and collects the values. Those of the machine are missing if the node is
+    /// not a member, or does not answer in time.
+    async fn observe(&self) -> (NodeFigures, Observation) {
+        let handle = self.node.handle();
+        let is_readable = timeout(READ_TIMEOUT, self.node.confirm_read()).await.unwrap_or(false);
+        let inspected = handle.inspect(|machine| (N::replication(machine), N::locks(machine)));
+        let (replication, locks) = timeout(READ_TIMEOUT, inspected).await.ok().and_then(Result::ok).unzip();
+        let (raft, followers) = replication.unzip();
+
+        let mut figures = NodeFigures { raft, ..NodeFigures::of(handle) };
+        self.node.complete(&mut figures);
+        let peers = self.observe_peers(&figures, &followers.unwrap_or_default());
+        (figures, Observation { is_readable, peers, locks })
+    }
+
+    fn observe_peers(&self, figures: &NodeFigures, followers: &[FollowerStatus]) -> Vec<ObservedPeer> {
+        let handle = self.node.handle();
+        let histories = lock(&self.peers);
+
+        let mut peers = Vec::new();
+        for node in figures.members().filter(|node| node.row.id != handle.id()) {
+            let id = node.row.id;
+            let is_live = node.is_live && handle.is_connected(id);
+            let mut peer = ObservedPeer { node: id, is_live, ..ObservedPeer::default() };
+
+            if let Some(history) = histories.get(&id) {
+                peer.round_trips = history.round_trips.read();
+                peer.silent_for = if is_live { Duration::ZERO } else { history.heard_at.elapsed() };
+            }
+            if let Some(raft) = figures.raft
+                && let Some(follower) = followers.iter().find(|follower| follower.id == id)
+            {
+                peer.round_trip = follower.round_trip.unwrap_or_default();
+                peer.missing_entries = raft.last.get().saturating_sub(follower.matched.get());
+                peer.missing_snapshot_bytes =
+                    follower.snapshot.map_or(0, |(snapshot, received)| snapshot.size_bytes - received);
+            }
+            peers.push(peer);
+        }
+        peers
+    }
+}
+
+/// The address for clients. A replica serves them at its address for peers.
+fn address(Row { node, .. }: &Row) -> &str {
+    if node.client_address.is_empty() { &node.address } else { &node.client_address }
+}
