@@ -4,11 +4,11 @@ groups:
   - name: quorate
     rules:
       - alert: QuorateNoMajority
-        expr: max by (job, group) (quorate_group_readable) == 0
+        expr: max by (job) (quorate_readable) == 0
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: Group {{ $labels.group }} of {{ $labels.job }} has no majority
+          summary: Cluster {{ $labels.job }} has no majority
           description: Its keys and locks cannot be used. See `quorate explain Q101`.
       - alert: QuorateNodeSilent
         expr: max by (job, peer) (quorate_peer_silent_seconds) > 60
@@ -24,12 +24,10 @@ groups:
           summary: Node {{ $labels.peer }} of {{ $labels.job }} does not catch up
           description: See `quorate explain Q103`.
       - alert: QuorateLeadersChange
-        expr: >
-          increase(quorate_leader_changes_total[15m])
-          / on (job, instance) count by (job, instance) (quorate_group_leader) > 4
+        expr: increase(quorate_leader_changes_total[15m]) > 4
         labels: { severity: warning }
         annotations:
-          summary: The groups of {{ $labels.job }} changed their leaders {{ $value | humanize }} times in 15 minutes
+          summary: Cluster {{ $labels.job }} changed its leader {{ $value | humanize }} times in 15 minutes
           description: See `quorate explain Q104`.
       - alert: QuorateCommitsSlow
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(quorate_commit_seconds_bucket[5m]))) > 0.25
@@ -81,10 +79,10 @@ groups:
           summary: One in a hundred syncs of {{ $labels.instance }} takes more than {{ $value | humanizeDuration }}
           description: See `quorate explain Q203`.
       - alert: QuorateKeyspaceAlmostFull
-        expr: max by (job, group) (quorate_keyspace_bytes) / on (job) group_left max by (job) (quorate_keyspace_limit_bytes) > 0.8
+        expr: max by (job) (quorate_keyspace_bytes) / max by (job) (quorate_keyspace_limit_bytes) > 0.8
         labels: { severity: warning }
         annotations:
-          summary: Group {{ $labels.group }} of {{ $labels.job }} uses {{ $value | humanizePercentage }} of its limit for data
+          summary: Cluster {{ $labels.job }} uses {{ $value | humanizePercentage }} of its limit for data
           description: See `quorate explain Q206`.
       - alert: QuorateDataDiffer
         expr: max by (job) (quorate_state_differences) > 0
@@ -92,13 +90,6 @@ groups:
         annotations:
           summary: Nodes of {{ $labels.job }} have different data
           description: See `quorate explain Q402`.
-      - alert: QuorateTransactionInDoubt
-        expr: max by (job) (quorate_transaction_in_doubt_seconds) > 10
-        for: 1m
-        labels: { severity: warning }
-        annotations:
-          summary: A transaction of {{ $labels.job }} has been in doubt for {{ $value | humanizeDuration }}
-          description: See `quorate explain Q405`.
       - alert: QuorateConnectionsRefused
         expr: increase(quorate_connections_refused_total[5m]) > 0
         labels: { severity: warning }

@@ -5,29 +5,24 @@ tests:
   - name: one node that is cut off is no loss of the majority
     interval: 15s
     input_series:
-      - { series: 'quorate_group_readable{job="a", instance="1", group="0"}', values: 0x40 }
-      - { series: 'quorate_group_readable{job="a", instance="2", group="0"}', values: 1x40 }
-      - { series: 'quorate_group_readable{job="a", instance="2", group="1"}', values: 0x40 }
+      - { series: 'quorate_readable{job="a", instance="1"}', values: 0x40 }
+      - { series: 'quorate_readable{job="a", instance="2"}', values: 1x40 }
+      - { series: 'quorate_readable{job="b", instance="3"}', values: 0x40 }
     alert_rule_test:
       - eval_time: 45s
         alertname: QuorateNoMajority
       - eval_time: 5m
         alertname: QuorateNoMajority
         exp_alerts:
-          - exp_labels: { severity: critical, job: a, group: "1" }
+          - exp_labels: { severity: critical, job: b }
             exp_annotations:
-              summary: Group 1 of a has no majority
+              summary: Cluster b has no majority
               description: Its keys and locks cannot be used. See `quorate explain Q101`.
-  - name: changes of leaders count for each group
+  - name: only frequent changes of the leader are reported
     interval: 15s
     input_series:
       - { series: 'quorate_leader_changes_total{job="a", instance="1"}', values: 0+1x60 }
-      - { series: 'quorate_group_leader{job="a", instance="1", group="0"}', values: 1x60 }
-      - { series: 'quorate_leader_changes_total{job="b", instance="2"}', values: 0+1x60 }
-      - { series: 'quorate_group_leader{job="b", instance="2", group="0"}', values: 1x60 }
-      - { series: 'quorate_group_leader{job="b", instance="2", group="1"}', values: 1x60 }
-      - { series: 'quorate_group_leader{job="b", instance="2", group="2"}', values: 1x60 }
-      - { series: 'quorate_group_leader{job="b", instance="2", group="3"}', values: 1x60 }
+      - { series: 'quorate_leader_changes_total{job="b", instance="2"}', values: 0+0.25x60 }
     promql_expr_test:
       - expr: count by (job) (ALERTS{alertname="QuorateLeadersChange", alertstate="firing"})
         eval_time: 3m
@@ -46,7 +41,7 @@ tests:
       - { series: 'quorate_request_errors_total{job="a", instance="1", error="CLUSTERDOWN"}', values: 0+1x120 }
       - { series: 'quorate_request_errors_total{job="a", instance="1", error="ERR"}', values: 0+50x120 }
       - { series: 'quorate_request_seconds_count{job="a", instance="1", kind="write"}', values: 0+50x120 }
-      - { series: 'quorate_keyspace_bytes{job="a", instance="1", group="2"}', values: 500x120 }
+      - { series: 'quorate_keyspace_bytes{job="a", instance="1"}', values: 500x120 }
       - { series: 'quorate_keyspace_limit_bytes{job="a", instance="1"}', values: 600x120 }
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
