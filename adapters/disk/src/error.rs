@@ -150,7 +150,7 @@ impl fmt::Display for Error {
             Self::Version { file, found } => write!(
                 f,
                 "cannot read {}: it has format version {found}, and this build reads version {VERSION}; use \
-                 the build that wrote it",
+                 the build that wrote it, and copy the data through a client, such as `quorate export`",
                 file.display()
             ),
             Self::Corrupt { file, offset, evidence } => write!(

@@ -5,8 +5,8 @@ use crc32fast::Hasher;
 
 use crate::options::Identity;
 
-/// Version of the format of all files.
-pub(crate) const VERSION: u32 = 4;
+/// Version of the format of all files. It also rises when the nodes change the content of their records.
+pub(crate) const VERSION: u32 = 5;
 pub(crate) const SEGMENT_MAGIC: [u8; 8] = *b"qrt-log\0";
 pub(crate) const MARK_MAGIC: [u8; 8] = *b"qrt-mark";
 pub(crate) const SNAPSHOT_MAGIC: [u8; 8] = *b"qrt-snap";

@@ -214,7 +214,7 @@ mod tests {
 
         let written = disk.read("file");
         let fields = [1, 2, 3, 4, 5, 6, 7].map(u64::to_le_bytes).concat();
-        assert_eq!((&written[..8], u32_at(&written, 8)), (&b"qrt-snap"[..], 4));
+        assert_eq!((&written[..8], u32_at(&written, 8)), (&b"qrt-snap"[..], 5));
         assert_eq!(written[16..72], fields);
         assert_eq!(written[72..], crc32fast::hash(&written[..72]).to_le_bytes());
         assert_eq!(decode_snapshot_header(&written), Ok((identity, id)));

@@ -27,7 +27,7 @@ fn hex(bytes: &[u8]) -> String {
 fn segment_header_encoding_is_stable() {
     let expected = concat!(
         "7172742d6c6f6700", // qrt-log
-        "040000009d81418e", // version, checksum so far
+        "05000000f8e6fd36", // version, checksum so far
         "c100000000000000", // cluster
         "0700000000000000", // node
         "0300000000000000", // number
@@ -70,7 +70,7 @@ fn batch_and_high_water_mark_encoding_is_stable() {
     assert_eq!(log.tail_end, 8192);
     let mark = concat!(
         "7172742d6d61726b", // qrt-mark
-        "040000002a2f2daf", // version, checksum so far
+        "050000004f489117", // version, checksum so far
         "c100000000000000", // cluster
         "0700000000000000", // node
         "0100000000000000", // the last durable batch

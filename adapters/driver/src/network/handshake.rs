@@ -17,7 +17,7 @@ use super::stream::Encryption;
 const MAGIC: &[u8; 7] = b"quorate";
 
 /// Version of the handshake. Frames and messages have a separate version, `codec::VERSION`.
-pub(super) const VERSION: u8 = 2;
+pub(super) const VERSION: u8 = 3;
 
 /// Size of the head with which each handshake message starts: magic, version, cluster, sender and receiver.
 /// The size is the same in every version.
@@ -385,7 +385,7 @@ mod tests {
 
     #[test]
     fn hello_encoding_is_stable() {
-        let mut golden = b"quorate\x02".to_vec();
+        let mut golden = b"quorate\x03".to_vec();
         golden.resize(HEAD_BYTES, 0);
         golden[8] = 7;
         golden[16] = 1;

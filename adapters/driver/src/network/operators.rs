@@ -16,7 +16,7 @@ use crate::error::{Error, ErrorKind};
 
 /// The first bytes from an operator. They are also a harmless Redis command, so the reply shows whether the
 /// port is that of a replica or of the lock server.
-pub const HELLO: &[u8] = b"PING quorate-operator-1\r\n";
+pub const HELLO: &[u8] = b"PING quorate-operator-2\r\n";
 /// The first bytes from a node. No Redis reply begins like this.
 pub const WELCOME: &[u8] = b"quorate";
 /// The largest frame from an operator.

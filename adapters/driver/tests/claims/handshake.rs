@@ -3,7 +3,7 @@
 use quorate::{ClusterId, NodeId};
 
 /// Handshake version.
-pub const VERSION: u8 = 2;
+pub const VERSION: u8 = 3;
 
 /// Length of a hello: its head, the lane, and an address after its length.
 pub const HELLO_BYTES: usize = 32 + 1 + 1 + 255;

@@ -57,7 +57,7 @@ def bad_input(claims, cluster):
             reason = refused(ResponseError, lambda: good.execute_command(*command))
             assert named in reason.lower(), reason
     with claims.claim("garbage on the ports for peers has no effect"):
-        for sent in (b"\xff" * 4096, b"quorate", b"quorate\x02" + b"\xff" * 24, b"GET / HTTP/1.1\r\n\r\n"):
+        for sent in (b"\xff" * 4096, b"quorate", b"quorate\x03" + b"\xff" * 24, b"GET / HTTP/1.1\r\n\r\n"):
             for port in cluster.peer_ports:
                 with socket.create_connection((HOST, port), timeout=TIMEOUT) as connection:
                     connection.sendall(sent)

@@ -1,4 +1,6 @@
-"""Claims about formats: a node reads the golden data directories and backups, and refuses another version.
+"""Claims about formats: a node reads the golden data directories and backups, and refuses other formats.
+
+`golden/refused` has files of earlier formats, which are never rewritten.
 
 Each file in `golden` has data of all kinds, one half in snapshots and the other one in the log. The JSON file
 beside it has requests and their replies. This writes the files of a version:
@@ -14,11 +16,11 @@ import subprocess
 import sys
 import tarfile
 import tempfile
-import zlib
 
 
 from claims import equal, until
 from cluster import HOST, TIMEOUT, Node, free_ports
+from operation.dev import free_port
 
 GOLDEN = pathlib.Path(__file__).parents[1] / "golden"
 # Longest lease of a lock session. The time of a cluster stops with its nodes.
@@ -88,24 +90,51 @@ def check_golden(node, name):
 
 
 def formats(claims, binary, directory):
-    for file in sorted(GOLDEN.iterdir()):
+    for file in sorted(GOLDEN.glob("version-*")):
         if file.suffix != ".json":
             with (
                 claims.claim(f"a node starts with {file.name}"),
                 running(open_node(binary, file, directory)) as node,
             ):
                 check_golden(node, file.name.removesuffix(".backup").removesuffix(".tar.gz"))
-    with claims.claim("a node does not start on data of another version, says so, and changes nothing"):
-        (directory / "other").mkdir()
-        node = open_node(binary, GOLDEN / "version-1.tar.gz", directory / "other")
-        for segment in node.data.glob("*.log"):
-            stored = segment.read_bytes()
-            start = stored[:8] + (200).to_bytes(4, "little")
-            segment.write_bytes(start + zlib.crc32(start).to_bytes(4, "little") + stored[16:])
-        before = {file.name: file.read_bytes() for file in node.data.iterdir()}
-        refused = subprocess.run(node.command, capture_output=True, text=True, timeout=TIMEOUT)
-        assert refused.returncode == 1 and "version 200" in refused.stderr, refused
-        equal([file.name for file in node.data.iterdir() if file.read_bytes() != before.get(file.name)], [])
+    refusals(claims, binary, directory / "refused")
+
+
+def contents(directory):
+    """The paths below a directory, with the bytes of each file."""
+    return {path: path.is_file() and path.read_bytes() for path in directory.rglob("*")}
+
+
+def refusals(claims, binary, directory):
+    old, new, backup = directory / "node-1", directory / "new", directory / "old.backup"
+    with tarfile.open(GOLDEN / "refused" / "format-4.tar.gz") as files:
+        files.extractall(old, filter="data")
+    backup.write_bytes((GOLDEN / "refused" / "format-2.backup").read_bytes())
+    port, peer_port = free_ports(2)
+    addresses = ["--listen", f"{HOST}:{port}", "--peer-address", f"{HOST}:{peer_port}"]
+
+    def check(command, path, format_name):
+        before = contents(directory)
+        refused = subprocess.run([binary, *command], capture_output=True, text=True, timeout=TIMEOUT)
+        equal(refused.returncode, 1)
+        for text in (str(path), format_name, "use the build that"):
+            assert text in refused.stderr, refused.stderr
+        assert contents(directory) == before, "files have changed"
+
+    for command in (
+        ["serve", "--data", old, *addresses],
+        ["dev", "--data", directory, "--port", str(free_port())],
+        ["init", "--data", old],
+        ["join", f"{HOST}:{port}", "--data", old],
+        ["restore", GOLDEN / "version-1.backup", "--data", old],
+        ["recover", "--from", old, "--data", new, "--accept-data-loss"],
+        ["inspect", old],
+    ):
+        with claims.claim(f"{command[0]} names a directory of an earlier format, and changes nothing"):
+            check(command, old, "format version 4")
+    for command in (["restore", backup, "--data", new], ["backup", "inspect", backup]):
+        with claims.claim(f"{command[0]} names a backup of an earlier format, and changes nothing"):
+            check(command, backup, "format 2")
 
 
 def fill(node, part):

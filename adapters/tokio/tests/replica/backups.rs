@@ -1,5 +1,7 @@
 //! Backups, and new clusters from them or from surviving nodes.
 
+use std::collections::BTreeMap;
+
 use quorate_tokio::Replica;
 use quorate_tokio::tls::Authority;
 
@@ -138,4 +140,31 @@ async fn bootstrap_can_be_repeated_after_its_port_was_in_use() {
     let _first = ready(machines.unlisted::<List>(1).init().expect("it is still empty")).await;
     let _restored =
         ready(machines.unlisted::<List>(2).restore(&file, None).expect("it is still empty")).await;
+}
+
+#[tokio::test]
+async fn directory_of_an_earlier_format_is_refused_and_unchanged() {
+    /// The start of a segment: magic, version and checksum.
+    const FORMAT_4: &[u8] = b"qrt-log\0\x04\0\0\0\x9d\x81\x41\x8e";
+
+    let machines = Machines::new();
+    kill(ready(machines.unlisted::<List>(0).alone()).await).await;
+    let files = || {
+        let entries = machines.directory(0).read_dir().expect("a directory").flatten();
+        BTreeMap::from_iter(
+            entries.map(|entry| (entry.path(), std::fs::read(entry.path()).unwrap_or_default())),
+        )
+    };
+    for (path, bytes) in files().into_iter().filter(|(_, bytes)| bytes.starts_with(b"qrt-log")) {
+        std::fs::write(path, [FORMAT_4, &bytes[FORMAT_4.len()..]].concat()).expect("there is space");
+    }
+
+    let before = files();
+    let started = machines.unlisted::<List>(0).alone().start().await.map(drop);
+    let recovered = machines.unlisted::<List>(1).recover([machines.directory(0)]).map(drop);
+    for result in [started, recovered] {
+        let error = result.expect_err("another format").to_string();
+        assert!(error.contains("format version 4"), "{error}");
+    }
+    assert!(files() == before);
 }

@@ -22,7 +22,7 @@ impl Raw {
     /// Returns once the node has said that it is ready.
     async fn connect(machines: &Machines) -> Self {
         let mut hello =
-            [&b"quorate\x02"[..], &SnapshotId::of(Position::ORIGIN, b"List").digest.to_le_bytes()].concat();
+            [&b"quorate\x03"[..], &SnapshotId::of(Position::ORIGIN, b"List").digest.to_le_bytes()].concat();
         hello.resize(289, 0);
         hello[32] = 2;
         let mut stream = TcpStream::connect(&machines.addresses[0]).await.expect("it listens");

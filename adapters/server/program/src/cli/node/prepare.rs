@@ -100,8 +100,12 @@ fn is_refusal(error: &io::Error) -> bool {
 }
 
 /// The identity of the node in a data directory. `None` unless the identity file exists and describes a
-/// cluster member.
+/// cluster member. Fails if the directory has another format.
 pub(crate) fn stored_identity(data: &Path) -> Result<Option<Identity>, BoxError> {
+    if let Err(error @ quorate_disk::Error::Version { .. }) = quorate_disk::owner(data) {
+        return Err(error.into());
+    }
+
     match read_identity(data)? {
         Some(IdentityFile::Member(identity)) => Ok(Some(identity)),
         _ => Ok(None),
