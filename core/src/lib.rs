@@ -114,8 +114,6 @@
 //! - [`three_phase`] and [`election`]: textbook protocols that fail in a partition, for study.
 //! - [`mutex`]: mutual exclusion between nodes without a server.
 //! - [`lock_manager`]: locks on keys for transactions, with wound-wait instead of deadlock detection.
-//! - `transaction` (feature `alloc`): an application that is partitioned over groups, with
-//!   transactions across them.
 //! - `client` (feature `alloc`): a client outside a cluster, whose commands take effect once.
 //! - [`failure_detector`]: how suspicious the silence of a peer is.
 //! - [`swim`]: the running members of a fleet.
@@ -166,8 +164,6 @@ pub mod saga;
 pub mod shards;
 pub mod swim;
 mod textbook;
-#[cfg(feature = "alloc")]
-pub mod transaction;
 pub mod two_phase;
 #[cfg(feature = "alloc")]
 pub mod xa;

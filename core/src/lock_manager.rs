@@ -290,24 +290,6 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
         queue.iter().any(|request| request.mode.conflicts(mode))
     }
 
-    /// The transactions that [`next_granted`](Self::next_granted) will return, sorted by ID.
-    #[cfg(feature = "alloc")]
-    pub(crate) fn newly_granted(&self) -> impl Iterator<Item = TxId> {
-        let granted =
-            self.transactions.iter().filter(|transaction| transaction.state == RequestState::NewlyGranted);
-        granted.map(|transaction| transaction.tx)
-    }
-
-    /// The transactions that hold or request the key, oldest first.
-    #[cfg(feature = "alloc")]
-    pub(crate) fn transactions_of<Q: Ord + ?Sized>(&self, key: &Q) -> impl Iterator<Item = TxId>
-    where
-        K: Borrow<Q>,
-    {
-        let (_, queue) = queue::queue_of(&self.requests, key);
-        queue.iter().map(|request| request.priority.tx)
-    }
-
     /// Returns whether a grant or a wound is unreported.
     pub fn has_notifications(&self) -> bool {
         // `may_have_notifications` only serves to skip the search. Snapshots omit the flag, so a restored
@@ -318,16 +300,6 @@ impl<K: Debug + Ord, S: Space, const KEYS: usize, const TXS: usize> LockManager<
                 .transactions
                 .iter()
                 .any(|transaction| transaction.is_wounded || transaction.state == RequestState::NewlyGranted)
-    }
-
-    /// Returns whether a transaction holds or requests the key in this mode, or in a stricter one.
-    #[cfg(feature = "alloc")]
-    pub(crate) fn has_request<Q: Ord + ?Sized>(&self, tx: TxId, key: &Q, mode: Mode) -> bool
-    where
-        K: Borrow<Q>,
-    {
-        let (_, queue) = queue::queue_of(&self.requests, key);
-        queue.iter().any(|request| request.priority.tx == tx && request.mode >= mode)
     }
 
     /// Status of a transaction; `None` if it has neither locks nor a request.

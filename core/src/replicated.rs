@@ -54,8 +54,6 @@ pub use operation::{LogOperation, StampedOperation};
 pub use output::{Event, Message};
 pub use request::{Failure, Outcome, Reason, Refusal, Request, Ticket};
 pub use session::{Sequence, SessionId};
-#[cfg(feature = "alloc")]
-pub(crate) use snapshot::PartlyEncoded;
 pub use snapshot::StateSnapshot;
 pub use snapshot_check::RefusedSnapshot;
 pub use upgrade::UpgradeError;
@@ -371,12 +369,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     pub fn set_wall_time(&mut self, time: WallTime) {
         const { assert!(!S::Profile::IS_COMPACT, "the profile `Compact` logs no time of day") };
         self.wall_time = S::Profile::to_logged(time);
-    }
-
-    /// The time by which the election timeout exceeds its minimum.
-    #[cfg(feature = "alloc")]
-    pub(crate) const fn election_timeout_growth(&self) -> Duration {
-        self.election_timeout().saturating_sub(self.raft.config().election_timeout)
     }
 
     /// See [`Settings::is_state_durable`]. Always false without the heap, so that firmware omits the code.

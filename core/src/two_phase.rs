@@ -54,7 +54,7 @@
 //! A prepared participant waits for its coordinator, or for another participant that knows the decision.
 //! While none of them is reachable, the participant stays in doubt and keeps its locks. An operator can then
 //! make a [heuristic decision](participant::Request::DecideHeuristically).
-//! [`transaction`](crate::transaction) avoids blocking by replicating the coordinator's log.
+//! `xa` (feature `alloc`) avoids blocking by replicating the coordinator's log.
 //!
 //! # Limits
 //!

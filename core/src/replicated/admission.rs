@@ -69,7 +69,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// Returns true if further commands may have to wait until the driver answers a snapshot request.
-    pub(crate) fn is_blocked_by_snapshot(&self) -> bool {
+    fn is_blocked_by_snapshot(&self) -> bool {
         self.raft.awaits_stored_snapshot() || (self.is_writing_snapshot && self.is_log_nearly_full())
     }
 
@@ -82,19 +82,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// Maximum size of a command.
     pub(crate) fn max_command_bytes(&self) -> usize {
         self.raft.config().append_bytes.saturating_sub(ENVELOPE_BYTES)
-    }
-
-    /// Returns true if more than a quarter of the capacity for this kind of request is free.
-    #[cfg(feature = "alloc")]
-    pub(crate) fn has_spare_capacity(&self, request: &Request<A>) -> bool {
-        let has_free_quarter = |in_use: u64, capacity: u64| in_use < capacity - capacity / 4;
-        if let Request::Query(_) = request {
-            return has_free_quarter(self.pending_queries.len() as u64, S::REQUESTS as u64);
-        }
-
-        has_free_quarter(self.own_in_flight(), REPLIES as u64)
-            && has_free_quarter(self.pending_commands.len() as u64, S::REQUESTS as u64)
-            && has_free_quarter(self.pending_commands.size_bytes(), self.raft.config().window_bytes)
     }
 
     pub(super) fn next_ticket(&mut self) -> Ticket {

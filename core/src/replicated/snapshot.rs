@@ -47,9 +47,9 @@ impl LogSize {
 
 /// A snapshot whose first part is encoded already.
 #[cfg(feature = "alloc")]
-pub(crate) struct PartlyEncoded {
-    pub(crate) encoded: alloc::vec::Vec<u8>,
-    pub(crate) rest: crate::FrozenSnapshot,
+struct PartlyEncoded {
+    encoded: alloc::vec::Vec<u8>,
+    rest: crate::FrozenSnapshot,
 }
 
 #[cfg(feature = "alloc")]

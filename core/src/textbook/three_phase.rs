@@ -2,8 +2,8 @@
 //!
 //! The protocol treats silence as a crash. After a partition, or a single message that is late by more than
 //! the timeout, some nodes may commit while others abort. `quorate-sim --machine three-phase` finds such
-//! schedules within a second. Use [`two_phase`](crate::two_phase), which waits instead, or `transaction`,
-//! whose participants survive failures.
+//! schedules within a second. Use [`two_phase`](crate::two_phase), which waits instead, or `xa`, whose
+//! coordinator survives failures.
 //!
 //! Sources: D. Skeen, *Nonblocking Commit Protocols*, SIGMOD 1981; P. Bernstein, V. Hadzilacos, N. Goodman,
 //! *Concurrency Control and Recovery in Database Systems*, 1987, chapter 7.

@@ -34,6 +34,5 @@ mod retirement;
 mod saga;
 mod shards;
 mod swim;
-mod transaction;
 mod two_phase;
 mod xa;

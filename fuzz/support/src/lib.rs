@@ -3,7 +3,7 @@
 //! Without features, this crate needs no allocator: `adapters/radio/templates/sizes` runs [`world`] on a
 //! chip.
 //!
-//! The other features must not enable `alloc`. The tests of `quorate` and `quorate-radio` use them,
+//! No feature may enable `quorate/alloc`. The tests of `quorate` and `quorate-radio` use this crate,
 //! so they would never run without `alloc`, and would not compile with `--cfg quorate_narrow`.
 
 #![cfg_attr(not(feature = "std"), no_std)]
@@ -12,8 +12,6 @@
 pub mod lock_world;
 pub mod world;
 
-#[cfg(all(feature = "alloc", feature = "std"))]
-pub mod bank;
 #[cfg(feature = "std")]
 pub mod callgrind;
 #[cfg(feature = "std")]

@@ -11,7 +11,6 @@ const ENGINES: &[(&str, &[&str])] = &[
     ("replicated", &["raft"]),
     ("multi_raft", &["raft", "replicated"]),
     ("cluster", &["raft", "replicated", "multi_raft"]),
-    ("transaction", &["raft", "replicated", "multi_raft", "lock_manager"]),
     ("client", &["lock_service"]),
     ("lock_service", &[]),
     ("lock_manager", &[]),
