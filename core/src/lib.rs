@@ -107,7 +107,6 @@
 //! - [`cluster`]: how a cluster bootstraps, grows, heals and is upgraded, and which node has lost data.
 //! - [`lock_service`]: an application with leases, locks, wait queues and fencing tokens.
 //! - [`saga`]: an application that completes or undoes work in several steps, and work queues.
-//! - `multi_raft` (feature `alloc`): many Raft groups on one node. Idle groups send no messages.
 //! - [`paxos`]: registers and locks without a leader.
 //! - [`two_phase`]: atomic commitment across nodes.
 //! - `xa` (feature `alloc`): two-phase commit between databases, with a replicated coordinator.
@@ -152,8 +151,6 @@ pub mod driver;
 pub mod lock_manager;
 pub mod lock_service;
 mod machine;
-#[cfg(feature = "alloc")]
-pub mod multi_raft;
 pub mod mutex;
 pub mod paxos;
 pub mod placement;

@@ -38,10 +38,10 @@ pub use partition::Partition;
 pub use rendezvous::Rendezvous;
 pub use ring::Ring;
 
-use crate::{GroupId, NodeId};
+use crate::NodeId;
 use core::fmt::Debug;
 
-/// Node, group or other target of a placement. Targets with the same number are the same.
+/// Node, shard or other target of a placement. Targets with the same number are the same.
 ///
 /// For targets with names, use the [`hash`] of the name.
 pub trait PlacementTarget: Copy + Debug {
@@ -50,12 +50,6 @@ pub trait PlacementTarget: Copy + Debug {
 }
 
 impl PlacementTarget for NodeId {
-    fn number(self) -> u64 {
-        self.get()
-    }
-}
-
-impl PlacementTarget for GroupId {
     fn number(self) -> u64 {
         self.get()
     }

@@ -51,7 +51,6 @@
 //! | `retention`, `older` | a log that is larger than memory |
 //! | `refill` | a node that has lost the state of its application |
 //! | `divergence` | a leader that contradicts a committed entry |
-//! | `quiescence` | idle groups that send no heartbeats |
 //! | `width` | IDs, terms and indexes with fewer than 64 bits |
 
 mod commit;
@@ -71,8 +70,6 @@ mod older;
 pub(crate) mod output;
 mod placeholder;
 mod progress;
-#[cfg(feature = "alloc")]
-mod quiescence;
 mod read;
 mod record;
 mod refill;
@@ -113,8 +110,6 @@ use crate::{
 use divergence::StoredCommit;
 use election::{ElectionTimer, PendingReply};
 use log::Log;
-#[cfg(feature = "alloc")]
-pub use quiescence::QuiescentState;
 use read::Reads;
 use role::{Candidate, Follower, RoleState};
 use snapshot::{IncomingSnapshot, OutgoingChunk, PendingLoad};

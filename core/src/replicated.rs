@@ -38,8 +38,6 @@ mod operation;
 pub(crate) mod output;
 mod pending;
 mod propose;
-#[cfg(feature = "alloc")]
-mod quiescence;
 mod request;
 mod session;
 mod snapshot;

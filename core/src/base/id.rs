@@ -69,7 +69,7 @@ name! {
     ClusterId, "c"
 }
 name! {
-    /// One of many Raft groups on the same nodes. Each has its own log.
+    /// One of the logs that share the store of a node, such as the application's and the member table's.
     GroupId, "g", Word
 }
 name! {

@@ -13,7 +13,6 @@ use super::settings::Settings;
 use super::status::{Loss, Problem, Status, Stop};
 use super::table::{Rejection, Table};
 use crate::groups::Trust;
-use crate::multi_raft::GroupMachine;
 use crate::replicated::output::ReplicatedPlan;
 use crate::{
     DurableMachine, GroupId, HostedMachine, Index, Input, Instant, Machine, Membership, NodeId, Output,

@@ -2,7 +2,7 @@
 
 use super::peers::{MAX_ADDRESS_BYTES, MAX_PEERS, hash_list};
 use super::table::{MAX_MEMBERS, NodeInfo, Role};
-use crate::{ClusterId, HostedMachine, NodeId, RestoreError, Space, multi_raft, raft, replicated};
+use crate::{ClusterId, HostedMachine, NodeId, RestoreError, Space, raft, replicated};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -311,12 +311,5 @@ impl<S: Space> Configure for raft::Config<S> {
 impl<S: Space> Configure for replicated::Settings<S> {
     fn for_node(&self, identity: &Identity) -> Self {
         Self { raft: self.raft.for_node(identity), ..self.clone() }
-    }
-}
-
-impl<T: Configure + Clone> Configure for multi_raft::Settings<T> {
-    fn for_node(&self, identity: &Identity) -> Self {
-        let groups = self.groups.iter().map(|(group, settings)| (*group, settings.for_node(identity)));
-        Self { groups: groups.collect(), ..self.clone() }
     }
 }

@@ -365,8 +365,6 @@ impl LeaseHolder {
                 self.on_no_session();
             }
             (State::Finding { .. }, Reply::Full(_)) => self.on_no_session(),
-            // The holder closes even an expired session. On a server, a session spans several groups, and may
-            // have expired in only one of them.
             (_, Reply::SessionExpired) => self.become_closing(now, Reason::SessionEnded),
             (State::Closing { reason, .. }, Reply::Closed) => {
                 self.state = State::Ended { is_closed: true, reason };

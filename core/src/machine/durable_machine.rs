@@ -34,8 +34,8 @@ use core::fmt;
 /// A machine whose [log is on the disk](crate::replicated::Settings::log_bytes) requests its older entries in
 /// the same way. A store that never runs such a machine treats [`RecordKind::Entries`] as any other record.
 ///
-/// The provided methods are for machines that write checkpoints or snapshots, or that host many groups. Other
-/// machines keep the defaults.
+/// The provided methods are for machines that write checkpoints or snapshots, or that have several logs.
+/// Other machines keep the defaults.
 pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::Debug + Sized {
     /// The configuration of a node, constant while it runs: its ID, its peers, limits and timeouts.
     type Settings: Clone;
@@ -120,7 +120,7 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
     /// the disk writes a snapshot instead of copying that log, unless a follower is catching up.
     fn checkpoint(&mut self, _now: Instant) {}
 
-    /// [`checkpoint`](Self::checkpoint) for one group of a machine with many. Unknown groups are ignored.
+    /// [`checkpoint`](Self::checkpoint) for one group of a machine with several. Unknown groups are ignored.
     fn checkpoint_group(&mut self, now: Instant, _group: GroupId) {
         self.checkpoint(now);
     }

@@ -118,7 +118,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         let RoleState::Follower(follower) = &mut self.state else { return };
         follower.snapshot_request_due |= lacks_state;
         follower.heartbeat_sent_at = Some(sent_at);
-        follower.wake_due = false;
 
         // Record since when the commit index has been stuck behind the leader's, for `stall`. The time
         // restarts whenever the commit index has advanced.

@@ -595,13 +595,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         }
     }
 
-    /// Returns true if this leader still sends the log to a former member.
-    #[cfg(feature = "alloc")]
-    pub(super) fn has_former_replicas(&self) -> bool {
-        S::MEMBERSHIP_CHANGES
-            && !self.replicas.difference(select(&self.members, MemberRole::is_member)).is_empty()
-    }
-
     /// Returns true if a follower waits for a new snapshot. The application should then write one, and
     /// compact the log.
     ///

@@ -370,4 +370,13 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             },
         }
     }
+
+    /// The recipient of a planned message.
+    #[cfg(feature = "alloc")]
+    pub(crate) fn recipient(&self, plan: &RaftPlan) -> Option<crate::NodeId> {
+        match *plan {
+            RaftPlan::Send { to, .. } => self.peer_id(to),
+            RaftPlan::Save(_) | RaftPlan::Snapshot(_) | RaftPlan::Event(_) => None,
+        }
+    }
 }

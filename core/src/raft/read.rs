@@ -69,12 +69,6 @@ impl<S: Space> Reads<S> {
         S::READS && self.last_requested > self.last_confirmed
     }
 
-    /// Returns true if no read is unconfirmed or unreported.
-    #[cfg(feature = "alloc")]
-    pub(super) const fn is_idle(&self) -> bool {
-        !self.has_unconfirmed() && self.in_flight.is_none() && self.ready.is_none()
-    }
-
     /// Cancels the batch in flight after a change of role. Its reads join the next batch.
     pub(super) fn abort_batch(&mut self) {
         self.in_flight = None;

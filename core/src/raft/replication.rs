@@ -575,9 +575,8 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         // node, a majority without them could elect the next leader.
         // Rule raft.acknowledge.durable: A follower acknowledges only entries that are durable on this node.
         let matched = follower.matched.min(self.log.durable());
-        if follower.reply_due || follower.wake_due || matched > follower.acknowledged {
+        if follower.reply_due || matched > follower.acknowledged {
             follower.reply_due = false;
-            follower.wake_due = false;
             follower.acknowledged = matched;
             if !follower.snapshot_reply_due && !self.reads.has_unconfirmed() {
                 self.peers_due.remove(to);

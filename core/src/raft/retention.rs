@@ -429,4 +429,10 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         }
         Ok(())
     }
+
+    /// Frees the trailing entries and the spare capacity of the log in memory.
+    #[cfg(feature = "alloc")]
+    pub(crate) fn shrink_log(&mut self) {
+        self.log.shrink_to_fit();
+    }
 }

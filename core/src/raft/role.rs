@@ -73,8 +73,6 @@ pub(super) struct Follower {
     pub(super) round: Round,
     /// A reply is due, even without new durable entries.
     pub(super) reply_due: bool,
-    /// This node has left quiescence, and its leader may still be quiescent. A reply wakes the leader.
-    pub(super) wake_due: bool,
     /// An `InstallSnapshotReply` is due.
     pub(super) snapshot_reply_due: bool,
     /// This node has lost the state of its application, so a `RequestSnapshot` precedes its next heartbeat
@@ -100,7 +98,6 @@ impl Follower {
             acknowledged: Index::default(),
             round: Round::default(),
             reply_due: false,
-            wake_due: false,
             snapshot_reply_due: false,
             snapshot_request_due: false,
             append_round: Round::default(),

@@ -9,7 +9,7 @@
 //!   for slow disks and a narrow link;
 //! - the leader's own disk, if it is much slower than the disks of a quorum: two election timeouts.
 //!
-//! The waits are counted in heartbeats, so time in which the node is paused or quiescent does not count.
+//! The waits are counted in heartbeats, so time in which the node is paused does not count.
 //! Safety does not depend on any of this.
 
 use super::role::{Follower, RoleState};
@@ -60,9 +60,6 @@ impl Backlog {
 pub(super) struct Stalls {
     /// How long the leader has waited for its disk since that disk became much slower than those of a quorum.
     disk_lag_micros: u64,
-    /// At the last heartbeat, the leader had a write pending on a disk that is much slower than those of a
-    /// quorum.
-    pub(super) waits_for_disk: bool,
     /// The leader has tried to transfer its leadership because of its disk.
     has_tried_transfer: bool,
     /// The commit index at the last stall, and the number of stalls at that index.
@@ -134,10 +131,9 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         let last_index = self.log.last().index;
         let has_silent_voter = !self.other_voters().difference(leader.active_peers()).is_empty();
 
-        self.stalls.waits_for_disk = is_disk_slow && self.timing.is_writing();
         if !is_disk_slow {
             self.stalls.on_disk_recovered();
-        } else if self.stalls.waits_for_disk {
+        } else if self.timing.is_writing() {
             // The followers' measurements may be old, and their disks may be just as slow by now.
             // Rule raft.stall.compare: A leader with a slow disk gives its followers an entry to write.
             if self.stalls.disk_lag_micros == 0

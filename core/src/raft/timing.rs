@@ -5,9 +5,7 @@
 //! followers the round trip in which it reaches a quorum. A follower that is farther away is told its own
 //! round trip. Without a leader nobody measures the network, so a failed election doubles the timeout.
 //!
-//! A sample is *old* after the longest election timeout. An old sync does not count. A round trip becomes old
-//! only in a quiescent group. If the leader's node then goes silent, the old round trip does not delay the
-//! election.
+//! A sync is *old* after the longest election timeout, and then does not count.
 //!
 //! All of this decides when a node acts, and never what it may do, so safety does not depend on it. Without
 //! [`Space::ADAPTIVE_TIMING`], only a node's own elections lengthen its timeout, and following a leader
@@ -39,8 +37,6 @@ pub(super) struct Timing {
     pub(super) timeout_micros: u64,
     /// The estimate of the round trip between voters.
     pub(super) round_trip_micros: u32,
-    /// On a leader: the timeout is still much longer than the latest measurements require.
-    pub(super) is_shrinking: bool,
     /// The time at which this node last requested votes.
     pub(super) votes_requested_at: Instant,
     /// The durations of the latest timed write, and of the one before.
@@ -172,7 +168,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     }
 
     /// Returns true if a sample that was taken at `sampled_at` is old.
-    pub(super) fn has_aged(&self, sampled_at: Instant) -> bool {
+    fn has_aged(&self, sampled_at: Instant) -> bool {
         self.now >= sampled_at.after(self.config.max_election_timeout)
     }
 
@@ -206,11 +202,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             self.timing.round_trip_micros = micros;
         }
 
-        let measured = measured.unwrap_or(0);
-        let current_timeout = self.timeout_micros_for(self.timing.round_trip_micros, 0);
-        // The timeout counts as shrinking while it exceeds the timeout for 125% of the measured round trip.
-        let ample_timeout = self.timeout_micros_for(measured.saturating_add(measured / 4), 0);
-        self.timing.is_shrinking = current_timeout > ample_timeout;
         self.update_timeout();
     }
 }

@@ -24,7 +24,7 @@ use crate::{Batch, ClusterId, Index, NodeId, Position, SnapshotId, Space};
 use core::fmt;
 use core::time::Duration;
 
-/// More entries than a group appends in a second.
+/// More entries than a cluster appends in a second.
 const ENTRIES_PER_SECOND: u64 = 1 << 20;
 /// The beginning of 2025, in seconds. A clock that shows less was never set.
 const EARLIEST: u64 = 1_735_689_600;
@@ -157,7 +157,7 @@ pub enum Replayed<'e, A: Application, S: Space> {
     Notification(A::Notification),
 }
 
-/// The state of a group after the last entry of a log, and the commands that were applied to it since.
+/// The state of a cluster after the last entry of a log, and the commands that were applied to it since.
 #[derive(Debug)]
 pub struct DetachedState<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>(
     Replicated<A, S, SESSIONS, REPLIES>,

@@ -1,9 +1,10 @@
 //! A replicated application as a machine with one group.
 
 use super::Replicated;
+use super::output::ReplicatedPlan;
 use crate::groups::{GroupStatus, Groups, Stall, Trust, WantedMember};
 use crate::raft::Content;
-use crate::space::{HeapOnly, Profile};
+use crate::space::{HeapOnly, Profile, Window};
 use crate::{Application, GroupId, Index, Instant, NodeId, Space, Timestamp, WallTime};
 use alloc::vec::Vec;
 
@@ -65,6 +66,28 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             is_follower_catching_up: self.raft.is_follower_catching_up(only_with_snapshot),
             stall: self.stall().or(is_unproven_leader.then_some(Stall::NoQuorum)),
             election_timeout: self.election_timeout(),
+        }
+    }
+
+    /// The incarnation that the receipts of this machine name.
+    pub(crate) const fn incarnation(&self) -> u64 {
+        self.raft.incarnation()
+    }
+
+    /// The recipient of a planned message.
+    pub(crate) fn recipient(&self, plan: &ReplicatedPlan<A>) -> Option<NodeId> {
+        match plan {
+            ReplicatedPlan::Raft(plan) => self.raft.recipient(plan),
+            ReplicatedPlan::Forward { to, .. }
+            | ReplicatedPlan::Flush { to, .. }
+            | ReplicatedPlan::FlushReply { to, .. } => Some(*to),
+            ReplicatedPlan::RequestCompleted { .. }
+            | ReplicatedPlan::Notification(_)
+            | ReplicatedPlan::SnapshotLoaded
+            | ReplicatedPlan::SnapshotRefused(_)
+            | ReplicatedPlan::ReadEntries(_)
+            | ReplicatedPlan::CatchUpAbandoned(_)
+            | ReplicatedPlan::WriteSnapshot => None,
         }
     }
 }
@@ -132,20 +155,24 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         // An application or a follower that is behind needs the entries that were read from the disk.
         if self.applied.index == self.last_entry().index && !self.raft.is_log_needed(self.applied.index) {
             self.raft.shrink_log();
-            self.shrink_queues();
+            self.pending_commands.shrink_to_fit();
+            self.pending_queries.shrink_to_fit();
+            self.sessions.shrink_to_fit();
         }
     }
 
     fn set_lost_voters(&mut self, now: Instant, lost: &[NodeId]) {
-        self.raft_at(now).set_lost_voters(lost);
+        self.advance_clock(now);
+        self.raft.set_lost_voters(lost);
     }
 
     fn hand_over(&mut self, now: Instant, to: Option<NodeId>) {
+        self.advance_clock(now);
         match to {
             Some(to) => {
-                self.raft_at(now).transfer_leadership(now, to);
+                self.raft.transfer_leadership(now, to);
             }
-            None => self.raft_at(now).resign(now),
+            None => self.raft.resign(now),
         }
     }
 }

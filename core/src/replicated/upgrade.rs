@@ -122,15 +122,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// Requires that `version` is activated before any later command of this node. The version is capped at
-    /// the latest one that this release supports. Returns true if the required version has risen.
-    pub(crate) fn require_version(&mut self, version: u8) -> bool {
+    /// the latest one that this release supports.
+    pub(crate) fn require_version(&mut self, version: u8) {
         let version = version.min(A::VERSION);
-        let has_risen = version > self.required_version.latest.max(1);
-        if has_risen {
+        if version > self.required_version.latest.max(1) {
             self.required_version.latest = version;
         }
-
-        has_risen
     }
 
     /// On a leader, appends the required version if the log may lack it. Returns false if the log had no

@@ -18,7 +18,6 @@ mod encodings;
 mod golden;
 mod lock_manager;
 mod lock_service;
-mod multi_raft;
 mod own_loop;
 mod paxos;
 mod placement;

@@ -2,13 +2,13 @@
 
 use crate::driver::node;
 use crate::sum::{Sum, SumCommand};
+use quorate::cluster::{self, Cluster, NODE_GROUP};
 use quorate::driver::{Change, Contents, Driver, Error, MemoryStore, Store};
-use quorate::multi_raft::{self, MultiRaft};
 use quorate::paxos::{Update, register};
 use quorate::space::Heap;
 use quorate::{
-    Command, DurableMachine, GroupId, Instant, NodeId, Position, Raft, Replicated, RestoreError, Rng,
-    SnapshotId, codec, raft, replicated,
+    ClusterId, Command, DurableMachine, GroupId, Instant, NodeId, Position, Raft, Replicated, RestoreError,
+    Rng, SnapshotId, codec, raft, replicated,
 };
 use std::cell::Cell;
 use std::time::Duration;
@@ -29,6 +29,8 @@ struct FailingStore {
     calls: u64,
     failing_call: u64,
     alters_snapshots: Cell<bool>,
+    /// The group of each checkpoint so far.
+    checkpoints: Vec<GroupId>,
 }
 
 impl FailingStore {
@@ -50,6 +52,9 @@ impl Store for FailingStore {
     }
 
     fn write(&mut self, change: Change<'_>) -> Result<(), &'static str> {
+        if let Change::Checkpoint { group, .. } = change {
+            self.checkpoints.push(group);
+        }
         self.call()?;
         if let Change::Checkpoint { snapshot: Some(snapshot), .. } = change {
             let bytes = self.synced.read_snapshot(snapshot, 0, snapshot.size_bytes as usize).unwrap();
@@ -210,27 +215,32 @@ fn leader_stops_instead_of_sending_an_altered_snapshot() {
     });
 }
 
+/// A checkpoint would abort a snapshot transfer of the idle group.
 #[test]
-fn busy_group_does_not_abort_the_transfer_of_another() {
-    let [idle, busy] = [1, 2].map(GroupId::new);
-    let mut nodes = IDS.map(|id| {
-        let settings =
-            multi_raft::Settings::new([idle, busy].map(|group| (group, raft::Config::new(id, &IDS))));
-        Driver::start(&settings, FailingStore::default(), id.get(), Instant::default()).unwrap()
-    });
+fn busy_group_causes_no_checkpoint_of_another() {
+    type Node = Cluster<Raft<Text, Space, String>>;
+    let config = raft::Config::new(IDS[0], &IDS[..1]);
+    let settings = cluster::Settings::fixed(ClusterId::new(7), IDS[0], [].into(), config);
+    let mut driver =
+        Driver::<Node, _>::start(&settings, FailingStore::default(), 1, Instant::default()).unwrap();
 
-    // The transfer takes 313 chunks, during which the busy group writes 2.5 MB.
-    run_with_latecomer::<MultiRaft<Raft<Text, Space, String>>>(&mut nodes, |driver, now, has_joined| {
-        let (group, command_bytes, state_bytes) =
-            if has_joined { (busy, 8_000, 1) } else { (idle, 1, 20_000) };
-        let raft = driver.machine().get(group).unwrap();
-        let request = propose_or_compact(raft, Text("c".repeat(command_bytes)), "s".repeat(state_bytes));
-        let _ = driver.request(now, multi_raft::Request { group, request });
-    });
+    let mut at_start = 0;
+    for tick in 0..500 {
+        let now = Instant::from_micros(tick * 10_000);
+        driver.step(now, |_, _| {}, |_| {}).unwrap();
+        if tick < 100 {
+            at_start = driver.store().checkpoints.len();
+            continue;
+        }
 
-    let [first, _, late] = nodes.map(|driver| driver.machine().get(idle).unwrap().applied());
-    assert!(first.index.get() > 100);
-    assert_eq!(late, first);
+        let raft = driver.machine().machine().unwrap();
+        let request = propose_or_compact(raft, Text("c".repeat(8_000)), String::new());
+        driver.request(now, cluster::Request::Machine(request)).unwrap();
+    }
+
+    let (early, later) = driver.store().checkpoints.split_at(at_start);
+    assert!(early.contains(&NODE_GROUP));
+    assert!(!later.is_empty() && !later.contains(&NODE_GROUP), "{later:?}");
 }
 
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]

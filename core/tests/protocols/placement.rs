@@ -2,7 +2,7 @@
 
 use quorate::placement::{BoundedRing, Move, Partition, PlacementTarget, Refusal, Rendezvous, Ring, hash};
 use quorate::space::{Fixed, Heap};
-use quorate::{GroupId, NodeId, Space};
+use quorate::{NodeId, Space};
 use quorate_support::quickcheck;
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -305,15 +305,14 @@ quickcheck! {
 }
 
 #[test]
-fn ring_spreads_keys_over_groups() {
-    let groups = (0..4).map(GroupId::new);
-    let ring =
-        Ring::<GroupId, Heap<0, 0>, 64, 65_536>::of(groups.clone().map(|group| (group, 1024))).unwrap();
-    let mut keys = BTreeMap::<GroupId, u32>::new();
+fn ring_spreads_keys_over_shards() {
+    let shards = 0..4;
+    let ring = Ring::<u64, Heap<0, 0>, 64, 65_536>::of(shards.clone().map(|shard| (shard, 1024))).unwrap();
+    let mut keys = BTreeMap::<u64, u32>::new();
     for key in 0..40_000 {
         *keys.entry(ring.owner_of(format!("key:{key}").as_bytes())).or_default() += 1;
     }
-    assert!(groups.eq(keys.keys().copied()));
+    assert!(shards.eq(keys.keys().copied()));
     assert!(keys.values().all(|count| (8_000..12_000).contains(count)), "{keys:?}");
 }
 
@@ -342,8 +341,8 @@ fn partitions_are_balanced() {
 }
 
 #[test]
-fn nodes_and_groups_hash_by_their_numbers() {
-    assert_eq!((NodeId::new(7).number(), GroupId::new(8).number(), 9.number()), (7, 8, 9));
+fn targets_hash_by_their_numbers() {
+    assert_eq!((NodeId::new(7).number(), 9.number()), (7, 9));
 }
 
 #[test]

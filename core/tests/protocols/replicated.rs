@@ -12,7 +12,6 @@ use crate::driver::disk::{Checkpoint, Disk, Job, encoded};
 use crate::driver::{App, Driver, Envelope};
 use crate::sum::{Sum, SumCommand};
 use quorate::groups::Groups;
-use quorate::multi_raft::GroupMachine;
 use quorate::raft::{self, Role};
 use quorate::replicated::{
     DetachedState, Event, Failure, LogOperation, Message, Outcome, Reason, Request, Sequence, SessionId,

@@ -286,18 +286,6 @@ fn refill_keeps_its_copy_through_a_pause() {
 const CATCH_UP_TIME: Duration = Duration::from_secs(100);
 
 #[test]
-fn quiescent_group_holds_no_log_for_a_lost_follower() {
-    let mut cluster = Cluster::with(on_disk::<100_000>);
-    let (leader, follower) = begin_transfer(&mut cluster);
-    cluster.flood(leader, 300);
-    cluster.advance(Duration::from_secs(10));
-    assert!(cluster.node(leader).quiescent_state(&|id| id.get() == follower).is_some());
-    cluster.node_mut(leader).shrink_to_fit();
-    cluster.act(leader, Node::checkpoint);
-    assert!(cluster.node(leader).disk_usage().is_some_and(|(bytes, _)| bytes < 500));
-}
-
-#[test]
 fn follower_that_answers_and_stores_nothing_holds_the_log_only_once() {
     for (wait, reports) in [(Duration::ZERO, 1), (CATCH_UP_TIME, 0)] {
         let mut cluster = Cluster::with(on_disk::<2000>);

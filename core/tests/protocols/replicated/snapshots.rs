@@ -41,17 +41,15 @@ fn a_log_grows_by_half_if_it_is_smaller_than_the_last_snapshot() {
 }
 
 #[test]
-fn a_node_with_a_snapshot_due_does_not_quiesce() {
+fn abandoned_snapshot_is_written_after_a_checkpoint() {
     let (mut cluster, _) = Cluster::writing_a_snapshot();
     cluster.end_snapshot(ABANDONED);
     cluster.call(1, Node::checkpoint);
     cluster.poll(1);
     assert_eq!(cluster.host(1).pending.len(), 1, "the checkpoint is written first");
-    assert_eq!(cluster.node(1).quiescent_state(&|_| false), None, "the snapshot follows the checkpoint");
     cluster.host(1).holds_snapshots = false;
     cluster.drain(1);
     assert_eq!(cluster.host(1).written_snapshots.len(), 1);
-    assert!(cluster.node(1).quiescent_state(&|_| false).is_some());
 }
 
 #[test]

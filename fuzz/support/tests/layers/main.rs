@@ -9,8 +9,7 @@ use std::path::{Path, PathBuf};
 const ENGINES: &[(&str, &[&str])] = &[
     ("raft", &[]),
     ("replicated", &["raft"]),
-    ("multi_raft", &["raft", "replicated"]),
-    ("cluster", &["raft", "replicated", "multi_raft"]),
+    ("cluster", &["raft", "replicated"]),
     ("client", &["lock_service"]),
     ("lock_service", &[]),
     ("lock_manager", &[]),

@@ -32,7 +32,7 @@ fn leader_works_towards_the_wanted_members_and_leaves_last() {
     assert!(!cluster.call(leading, |raft, now| raft.change_towards(now, &wanted)), "no steps are left");
 }
 
-/// `quorate-sim --machine groups --seed 502535`: two leaders that had to leave returned the leadership to
+/// Found by the simulator: two leaders that had to leave returned the leadership to
 /// each other, before either removed the dead voters that kept the other one from leaving.
 #[test]
 fn leader_that_leaves_transfers_the_leadership_to_a_node_that_stays() {
