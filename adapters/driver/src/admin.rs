@@ -16,7 +16,7 @@ mod status;
 pub use crate::network::operators::{HELLO, WELCOME};
 pub use shards::{MachineStatus, MoveStatus, ShardStatus, ShardsStatus};
 pub use status::{
-    ClusterReport, GroupStatus, MemberReport, NodeMembership, client_address, leadership_name, not_member,
+    ClusterReport, LogStatus, MemberReport, NodeMembership, client_address, leadership_name, not_member,
 };
 
 use std::{fmt, io};

@@ -269,7 +269,7 @@ def measure(target, machines, shards, in_flight, writes):
             time.sleep(4)
             contact = site.founders[0]
         else:
-            contact = site.founders[json.loads(site.insist("status -o json"))["groups"][0]["leader"] - 1]
+            contact = site.founders[json.loads(site.insist("status -o json"))["leader"] - 1]
 
         before = [sample(process) for process in site.machines.values()]
         kind = "sharded" if shards else "unsharded"

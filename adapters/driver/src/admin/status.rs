@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate::cluster::{Fact, Leadership, NodeState, NodeStatus, Report, Role, Status};
 use quorate::raft::{self, Member, MemberRole};
-use quorate::{ClusterId, GroupId, Instant, NodeId};
+use quorate::{ClusterId, Instant, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, ErrorKind};
@@ -85,11 +85,9 @@ impl ClusterReport {
     }
 }
 
-/// Raft status of a group on a node.
+/// The state of the application's log on a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct GroupStatus {
-    /// Number of the group, from 0.
-    pub group: u64,
+pub struct LogStatus {
     /// Role of the node, such as `leader`.
     pub role: String,
     /// Latest term.
@@ -102,12 +100,11 @@ pub struct GroupStatus {
     pub applied: u64,
 }
 
-impl GroupStatus {
-    /// Converts the status of a group for display.
+impl LogStatus {
+    /// Converts Raft's status for display.
     #[must_use]
-    pub fn new(group: GroupId, status: &raft::Status) -> Self {
+    pub fn new(status: &raft::Status) -> Self {
         Self {
-            group: group.get(),
             role: status.role.to_string(),
             term: status.term.get(),
             leader: status.leader.map(NodeId::get),
@@ -117,13 +114,12 @@ impl GroupStatus {
     }
 }
 
-/// A node and its roles in the groups, as `quorate members` shows them.
+/// A node and its role, as `quorate members` shows them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeMembership {
     /// ID that the cluster has given to the node.
     pub id: u64,
-    /// `member`, `spare`, `learner` or `removed`; or `joining`, `demoted` or `leaving` with the number of
-    /// groups that are done.
+    /// `member`, `spare`, `learner` or `removed`; or `joining`, `demoted` or `leaving`.
     pub state: String,
     /// `preferred`, `normal` or `avoided`.
     pub leadership: String,
@@ -135,65 +131,50 @@ pub struct NodeMembership {
     pub removed: bool,
     /// True if the node is a spare, which does not vote.
     pub spare: bool,
-    /// Number of groups of the cluster.
-    pub groups: usize,
-    /// Number of groups in which the node votes.
-    pub voter_in: usize,
-    /// Number of groups in which the node receives the log and does not vote.
-    pub learner_in: usize,
-    /// Number of groups that have not removed the node yet.
-    pub leaving: usize,
+    /// True if the node votes, according to the changes that the asked node has applied.
+    pub votes: bool,
 }
 
 impl NodeMembership {
-    /// Lists the nodes in a status. `groups` has the members of each group, as the node has applied them.
+    /// Lists the nodes in a status. `members` is the Raft configuration that the node has applied.
     ///
     /// # Errors
     /// The node is no member. The text names what it waits for.
-    pub fn list(status: &Status, groups: &[Vec<Member>]) -> Result<Vec<Self>, Error> {
+    pub fn list(status: &Status, members: &[Member]) -> Result<Vec<Self>, Error> {
         if status.member.is_none() {
             return Err(Error::new(ErrorKind::Unavailable, not_member(status)));
         }
-        Ok(status.nodes.iter().map(|node| membership(node, status, groups)).collect())
+        Ok(status.nodes.iter().map(|node| membership(node, members)).collect())
     }
 }
 
-/// Summarizes a node's state and its roles in the groups.
-fn membership(node: &NodeStatus, status: &Status, groups: &[Vec<Member>]) -> NodeMembership {
-    let NodeStatus { row, state, settled_groups, .. } = node;
-    let count_groups_with_role = |roles: &[MemberRole]| {
-        let members = groups.iter().flatten();
-        members.filter(|member| member.id == row.id && roles.contains(&member.role)).count()
-    };
-    let leaving = if *state == NodeState::Leaving { groups.len().saturating_sub(*settled_groups) } else { 0 };
+/// Summarizes a node's state and its role.
+fn membership(node: &NodeStatus, members: &[Member]) -> NodeMembership {
+    let row = &node.row;
+    let role = members.iter().find(|member| member.id == row.id).map(|member| member.role);
 
     NodeMembership {
         id: row.id.get(),
-        state: state_name(node, status.groups),
+        state: state_name(node).to_owned(),
         leadership: leadership_name(row.leadership).to_owned(),
         address: client_address(node),
         peer_address: row.node.address.clone(),
         removed: row.removal.is_some(),
         spare: row.role == Role::Spare,
-        groups: groups.len(),
-        voter_in: count_groups_with_role(&[MemberRole::Voter, MemberRole::Incoming]),
-        learner_in: count_groups_with_role(&[MemberRole::Learner]),
-        leaving,
+        votes: matches!(role, Some(MemberRole::Voter | MemberRole::Incoming)),
     }
 }
 
 /// The text for [`NodeMembership::state`].
-fn state_name(NodeStatus { row, state, settled_groups, .. }: &NodeStatus, groups: u64) -> String {
+const fn state_name(NodeStatus { row, state, .. }: &NodeStatus) -> &'static str {
     match (state, row.role) {
-        (NodeState::Joining, Role::Learner) if row.joining.is_none() => {
-            format!("demoted ({settled_groups}/{groups})")
-        }
-        (NodeState::Joining, _) => format!("joining ({settled_groups}/{groups})"),
-        (NodeState::Leaving, _) => format!("leaving ({settled_groups}/{groups})"),
-        (NodeState::Removed, _) => "removed".to_owned(),
-        (NodeState::Active, Role::Voter) => "member".to_owned(),
-        (NodeState::Active, Role::Spare) => "spare".to_owned(),
-        (NodeState::Active, Role::Learner) => "learner".to_owned(),
+        (NodeState::Joining, Role::Learner) if row.joining.is_none() => "demoted",
+        (NodeState::Joining, _) => "joining",
+        (NodeState::Leaving, _) => "leaving",
+        (NodeState::Removed, _) => "removed",
+        (NodeState::Active, Role::Voter) => "member",
+        (NodeState::Active, Role::Spare) => "spare",
+        (NodeState::Active, Role::Learner) => "learner",
     }
 }
 

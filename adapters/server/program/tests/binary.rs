@@ -87,7 +87,7 @@ fn free_address() -> String {
     addresses.find(|address| TcpListener::bind(address).is_ok()).expect("endless")
 }
 
-/// Status of the cluster, once each group has a leader and this many nodes can be reached.
+/// Status of the cluster, once it has a leader and this many nodes can be reached.
 fn wait_for_status(address: &str, reachable: usize) -> Value {
     let start = Instant::now();
     loop {
@@ -96,8 +96,7 @@ fn wait_for_status(address: &str, reachable: usize) -> Value {
             let status: Value = serde_json::from_slice(&output.stdout).expect("JSON");
             let nodes = status["nodes"].as_array().expect("nodes");
             let reached = nodes.iter().filter(|node| node["reachable"] == true).count();
-            let groups = status["groups"].as_array().expect("groups");
-            if groups.iter().all(|group| !group["leader"].is_null()) && reached == reachable {
+            if !status["leader"].is_null() && reached == reachable {
                 return status;
             }
         }
@@ -160,8 +159,7 @@ fn cluster_survives_leader_kill_and_readmits_it() {
     };
     let mut nodes: Vec<_> = (0..3).map(start).collect();
 
-    let leader =
-        wait_for_status(&clients[0], 3)["groups"][0]["leader"].as_u64().expect("a number") as usize - 1;
+    let leader = wait_for_status(&clients[0], 3)["leader"].as_u64().expect("a number") as usize - 1;
     let other = (leader + 1) % 3;
     assert_eq!(request_until_available(&clients[other], "SET k mine PX 3600000", 5), "+OK\r\n");
     let mut holder =
@@ -170,7 +168,7 @@ fn cluster_survives_leader_kill_and_readmits_it() {
     let token = said.next().expect("a line").expect("text");
     nodes[leader].0.kill().expect("it runs");
     assert_eq!(request_until_available(&clients[other], "SET k other NX", 5), "$-1\r\n");
-    assert_ne!(wait_for_status(&clients[other], 2)["groups"][0]["leader"], Value::from(leader + 1));
+    assert_ne!(wait_for_status(&clients[other], 2)["leader"], Value::from(leader + 1));
     // The same session still holds the lock: it was renewed through another node.
     assert_eq!(said.next().expect("a line").expect("text"), format!("still {token}"));
     assert!(holder.0.wait().expect("a child").success());
@@ -273,14 +271,14 @@ fn node_raises_its_soft_file_limit_or_refuses_to_start() {
     assert_eq!(limit.split_whitespace().nth(3), Some("1000"), "{limit}");
 }
 
-/// Waits until a node votes in all groups.
+/// Waits until a node votes.
 fn wait_for_member(address: &str, id: u64) {
     let started = Instant::now();
     loop {
         let listed = run(&["members", "--connect", address, "-o", "json"]).stdout;
         let nodes: Value = serde_json::from_slice(&listed).unwrap_or_default();
         let node = nodes.as_array().and_then(|nodes| nodes.iter().find(|node| node["id"] == id));
-        if node.is_some_and(|node| node["voter_in"] == node["groups"]) {
+        if node.is_some_and(|node| node["votes"] == true) {
             return;
         }
         assert!(started.elapsed() < TIMEOUT, "{nodes}");
@@ -435,12 +433,12 @@ fn dev_cluster_reports_status_and_stops_on_sigterm() {
     let mut dev = Process::start(&["dev", "--nodes", "1", "--port", port, "--data", data]);
     let status = wait_for_status(&address, 1);
     let node = &status["nodes"][0];
-    let group = &node["groups"][0];
-    assert_eq!((&group["leader"], &group["role"]), (&Value::from(1), &Value::from("leader")), "{status}");
+    let log = &node["log"];
+    assert_eq!((&log["leader"], &log["role"]), (&Value::from(1), &Value::from("leader")), "{status}");
     assert_eq!(node["address"], Value::from(address.as_str()), "{status}");
-    assert!(group["term"].is_u64() && group["commit"].is_u64() && group["applied"].is_u64(), "{status}");
+    assert!(log["term"].is_u64() && log["commit"].is_u64() && log["applied"].is_u64(), "{status}");
     let table = String::from_utf8(run(&["status", "--connect", &address]).stdout).expect("text");
-    assert!(table.starts_with("group node  role          term"), "{table}");
+    assert!(table.starts_with("node  role          term"), "{table}");
     let said = run_failing(&["transactions", "--connect", &address]);
     assert!(said.contains("this is a lock server"), "{said}");
 

@@ -183,7 +183,7 @@ async fn status(port: &NodePort) -> Result<ClusterReport, Error> {
 
 async fn members(port: &NodePort) -> Result<Vec<NodeMembership>, Error> {
     let applied = port.node.inspect(|log| log.applied_members().to_vec()).await.unwrap_or_default();
-    let mut members = NodeMembership::list(&port.node.status(), &[applied])?;
+    let mut members = NodeMembership::list(&port.node.status(), &applied)?;
 
     for member in &mut members {
         member.address = Some(member.peer_address.clone());

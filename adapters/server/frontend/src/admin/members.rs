@@ -66,7 +66,7 @@ pub(crate) async fn applied(node: &Node) -> Result<Vec<Member>, Unavailable> {
 /// `QUORATE.NODES`.
 pub(crate) async fn describe(node: &Node) -> Result<Value, Unavailable> {
     let members = applied(node).await?;
-    Ok(NodeMembership::list(&node.cluster(), &[members]).map_or_else(cluster_down, |nodes| json(&nodes)))
+    Ok(NodeMembership::list(&node.cluster(), &members).map_or_else(cluster_down, |nodes| json(&nodes)))
 }
 
 /// `QUORATE.STATUS ALL`.

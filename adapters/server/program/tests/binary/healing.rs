@@ -175,7 +175,7 @@ fn node_with_other_data_than_a_majority_gets_a_copy() {
             };
             assert_eq!(differing[0]["nodes"], json!([1, 2]));
             let shown = run(&["status", "--connect", &clients[0]]).stdout;
-            assert!(String::from_utf8_lossy(&shown).contains("nodes 1 and 2 have different data in group"));
+            assert!(String::from_utf8_lossy(&shown).contains("nodes 1 and 2 have different data:"));
         }
     }
 }

@@ -11,7 +11,7 @@ use quorate::cluster::{Operation, Role};
 use quorate_driver::admin::{ClusterReport, Request, leadership_name};
 use std::time::{Duration, Instant};
 
-/// Time that a command waits for all groups to apply a change.
+/// Time that a command waits for the cluster to apply a change.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that `transfer` waits for the elections.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -85,8 +85,7 @@ async fn list(arguments: &StatusArgs) -> Result<(), BoxError> {
     Ok(())
 }
 
-/// Sends a request that changes a node, and waits until the node has the state `goal` in all groups. Prints
-/// the progress.
+/// Sends a request that changes a node, and waits until the node has the state `goal`. Prints the progress.
 async fn change(
     contact: &Contact,
     operation: Operation,
@@ -140,8 +139,8 @@ async fn change(
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 
-    Err("not all groups have made the change: they have no majority for it, or a new node is still copying \
-         its data; they continue, and `quorate members` shows the progress"
+    Err("the change is not complete: there is no majority for it, or a new node is still copying \
+         its data; it continues, and `quorate members` shows the progress"
         .into())
 }
 
@@ -160,7 +159,7 @@ async fn reconnect(lost: &Admin, cluster: &ClusterReport, changed: NodeId) -> Op
     reached.into_iter().flatten().next().map(|(admin, _)| admin)
 }
 
-/// Asks for the leadership of all groups for the node `to`, until it leads them or the time limit has passed.
+/// Asks for the leadership for the node `to`, until it leads or the time limit has passed.
 async fn transfer(to: NodeId, contact: &Contact) -> Result<(), BoxError> {
     let mut admin = Admin::connect(&contact.node()?).await?;
     let number = to.get();
@@ -171,18 +170,17 @@ async fn transfer(to: NodeId, contact: &Contact) -> Result<(), BoxError> {
         let voter = members.find(|member| member.id == to && member.role == Some(Role::Voter));
         let voter = voter
             .ok_or_else(|| format!("node {number} does not vote; `quorate members` lists the members"))?;
-        let groups = voter.report.ok_or_else(|| format!("node {number} does not answer; start it"))?.groups;
+        let report = voter.report.ok_or_else(|| format!("node {number} does not answer; start it"))?;
 
-        let led_groups = groups.iter().filter(|group| group.leader == Some(to)).count();
-        let summary = format!("node {number} leads {led_groups} of {} groups", groups.len());
-        if led_groups == groups.len() {
-            println!("{summary}");
+        if report.groups.first().is_some_and(|log| log.leader == Some(to)) {
+            println!("node {number} leads");
             return Ok(());
         }
         if started.elapsed() > TRANSFER_TIMEOUT {
-            return Err(
-                format!("{summary}: it is behind, or has just handed over; see `quorate status`").into()
-            );
+            return Err(format!(
+                "node {number} does not lead: it is behind, or has just handed over; see `quorate status`"
+            )
+            .into());
         }
 
         admin.call(&Request::Transfer(to)).await?;

@@ -25,7 +25,8 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Output of `quorate status -o json`.
 #[derive(Debug, Serialize)]
 struct ClusterStatus {
-    groups: Vec<GroupLeader>,
+    /// The leader of the latest term.
+    leader: Option<u64>,
     nodes: Vec<NodeStatus>,
     redundancy: Option<Redundancy>,
     /// The version of the application that the cluster uses.
@@ -80,10 +81,8 @@ impl Findings {
         self.refuses_data |= report.refuses_data;
         self.problems.extend(report.application_problem.clone().map(|cause| NodeProblem { node, cause }));
 
-        for group in &report.groups {
-            if let Some(stall) = group.stall {
-                self.stalls.insert(Stall { node, group: group.group.get(), cause: stall.to_string() });
-            }
+        if let Some(stall) = report.groups.first().and_then(|log| log.stall) {
+            self.stalls.insert(Stall { node, cause: stall.to_string() });
         }
         for problem in &report.problems {
             self.add_problem(node, problem);
@@ -97,30 +96,25 @@ impl Findings {
             Problem::Diverged(diverged) => _ = self.diverged_nodes.insert(diverged.get()),
             Problem::OtherCluster { address, .. } => _ = self.other_clusters.insert(address.clone()),
             Problem::OtherHistory { address } => _ = self.other_histories.insert(address.clone()),
-            Problem::Differs { group, node: other } => {
+            Problem::Differs { node: other, .. } => {
                 let nodes = [node.min(other.get()), node.max(other.get())];
-                self.differing_states.insert(DifferingStates { group: group.get(), nodes });
+                self.differing_states.insert(DifferingStates { nodes });
             }
             // A node with many writes queued behind a hung disk stops reading, and sends no report itself.
             Problem::HungDisk(hung) => {
-                self.stalls.insert(Stall {
-                    node: hung.get(),
-                    group: 0,
-                    cause: raft::Stall::Disk.to_string(),
-                });
+                self.stalls.insert(Stall { node: hung.get(), cause: raft::Stall::Disk.to_string() });
             }
-            // The groups of the report show a stall sooner.
+            // The log of the report shows a stall sooner.
             Problem::Stalled { .. } => {}
             other => self.problems.push(NodeProblem { node, cause: other.to_string() }),
         }
     }
 }
 
-/// A node that cannot commit in a group.
+/// A node that cannot commit.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 struct Stall {
     node: u64,
-    group: u64,
     cause: String,
 }
 
@@ -167,18 +161,10 @@ impl Redundancy {
     }
 }
 
-/// Two nodes with different states after the same entry of a group.
+/// Two nodes with different states after the same entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 struct DifferingStates {
-    group: u64,
     nodes: [u64; 2],
-}
-
-#[derive(Debug, Serialize)]
-struct GroupLeader {
-    group: u64,
-    /// Leader of the latest term.
-    leader: Option<u64>,
 }
 
 /// The status as it is printed.
@@ -187,7 +173,7 @@ struct Report {
     /// A warning that some voters are down although the cluster works. The warning goes to standard error, so
     /// that scripts read only the table.
     warning: Option<String>,
-    /// Success if all groups can be used.
+    /// Success if the cluster can be used.
     exit_code: ExitCode,
 }
 
@@ -246,19 +232,14 @@ async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
         data_lost: findings.lost.contains(&member.id.get()),
         ..NodeStatus::reported(member)
     }));
-    let groups = group_leaders(&nodes);
+    let leader = leader(&nodes);
     let redundancy = Redundancy::of(&findings, &nodes);
 
-    let leaderless: Vec<_> =
-        groups.iter().filter(|group| group.leader.is_none()).map(|group| group.group.to_string()).collect();
     let has_two_histories = !findings.diverged_nodes.is_empty()
         || !findings.other_clusters.is_empty()
         || !findings.other_histories.is_empty();
-    let is_leader_stalled = findings.stalls.iter().any(|stall| {
-        groups.iter().any(|group| group.group == stall.group && group.leader == Some(stall.node))
-    });
-    let accepts_writes =
-        !groups.is_empty() && leaderless.is_empty() && !findings.refuses_data && !is_leader_stalled;
+    let is_leader_stalled = findings.stalls.iter().any(|stall| leader == Some(stall.node));
+    let accepts_writes = leader.is_some() && !findings.refuses_data && !is_leader_stalled;
     let exit_code = if !accepts_writes {
         ExitCode::from(NO_WRITES_STATUS)
     } else if has_two_histories {
@@ -267,12 +248,12 @@ async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
         ExitCode::SUCCESS
     };
 
-    let may_warn = output.is_none() && leaderless.is_empty();
+    let may_warn = output.is_none() && leader.is_some();
     let warning = if may_warn { redundancy.and_then(Redundancy::warning) } else { None };
     let lines = match output {
         Some(Output::Json) => {
             vec![serde_json::to_string(&ClusterStatus {
-                groups,
+                leader,
                 nodes,
                 redundancy,
                 version: cluster.version,
@@ -280,7 +261,7 @@ async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
             })?]
         }
         None => {
-            let problems = problems(&nodes, &leaderless, &findings);
+            let problems = problems(&nodes, &findings);
             [table_heading()]
                 .into_iter()
                 .chain(status_rows(&nodes))
@@ -344,13 +325,12 @@ fn pending_upgrade(cluster: &ClusterReport) -> Option<String> {
 }
 
 /// Describes each problem of the cluster for an operator, with its remedy.
-fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) -> Vec<String> {
+fn problems(nodes: &[NodeStatus], findings: &Findings) -> Vec<String> {
     let mut lines = Vec::new();
-    if !leaderless.is_empty() {
+    if leader(nodes).is_none() {
         lines.push(format!(
-            "\nno leader in group {}: {} of {} nodes answer. A leader needs a majority of the voters.\n\
-             Until there is one, the data and locks of the group cannot be used.",
-            leaderless.join(", "),
+            "\nno leader: {} of {} nodes answer. A leader needs a majority of the voters.\n\
+             Until there is one, the data and locks cannot be used.",
             nodes.iter().filter(|node| node.reachable).count(),
             nodes.len()
         ));
@@ -362,8 +342,8 @@ fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) ->
     for stall in findings.stalls.iter().filter(|stall| stall.cause != lacks_leader) {
         first_stalls.entry(stall.node).or_insert(stall);
     }
-    for (node, Stall { group, cause, .. }) in first_stalls {
-        lines.push(format!("\nnode {node} cannot commit in group {group}:\n{}.", cause.replace(": ", ":\n")));
+    for (node, Stall { cause, .. }) in first_stalls {
+        lines.push(format!("\nnode {node} cannot commit:\n{}.", cause.replace(": ", ":\n")));
     }
 
     for NodeProblem { node, cause } in &findings.problems {
@@ -378,7 +358,7 @@ fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) ->
             node.id
         ));
     }
-    if !leaderless.is_empty() && nodes.iter().any(|node| node.data_lost) {
+    if leader(nodes).is_none() && nodes.iter().any(|node| node.data_lost) {
         lines.push("\nIf a majority has lost its data for good, see `quorate recover --help`.".to_owned());
     }
 
@@ -403,9 +383,9 @@ fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) ->
              directories or keep them off this network."
         ));
     }
-    for DifferingStates { group, nodes: [one, other] } in &findings.differing_states {
+    for DifferingStates { nodes: [one, other] } in &findings.differing_states {
         lines.push(format!(
-            "\nnodes {one} and {other} have different data in group {group}: the memory of one may have\n\
+            "\nnodes {one} and {other} have different data: the memory of one may have\n\
              failed. A node that differs from a majority gets a copy: start all nodes.\n\
              If no majority agrees, replace the node that you trust less."
         ));
@@ -424,19 +404,11 @@ fn problems(nodes: &[NodeStatus], leaderless: &[String], findings: &Findings) ->
     lines
 }
 
-/// The leader of each group. If several nodes claim to lead a group, the node with the latest term is chosen.
-fn group_leaders(nodes: &[NodeStatus]) -> Vec<GroupLeader> {
-    let mut leaders = BTreeMap::<u64, Option<(u64, u64)>>::new();
-    for (node, group) in nodes.iter().flat_map(|node| node.groups.iter().map(move |group| (node, group))) {
-        let leader = leaders.entry(group.group).or_default();
-        let claim = (group.role == "leader").then_some((group.term, node.id));
-        *leader = (*leader).max(claim);
-    }
-
-    leaders
-        .into_iter()
-        .map(|(group, leader)| GroupLeader { group, leader: leader.map(|(_, node)| node) })
-        .collect()
+/// The node that claims to lead. Of several, the one with the latest term.
+fn leader(nodes: &[NodeStatus]) -> Option<u64> {
+    let logs = nodes.iter().filter_map(|node| Some((node.id, node.log.as_ref()?)));
+    let leaders = logs.filter(|(_, log)| log.role == "leader");
+    leaders.max_by_key(|(_, log)| log.term).map(|(id, _)| id)
 }
 
 #[cfg(test)]
@@ -447,7 +419,7 @@ mod tests {
     fn voter_that_answers_and_cannot_store_is_no_redundancy() {
         let nodes =
             [1, 2, 3, 4, 5].map(|id| NodeStatus { reachable: true, ..NodeStatus::unreachable(id, None) });
-        let stall = |node, cause: raft::Stall| Stall { node, group: 0, cause: cause.to_string() };
+        let stall = |node, cause: raft::Stall| Stall { node, cause: cause.to_string() };
         let findings = Findings {
             voters: (1..=5).collect(),
             lost: [1].into(),

@@ -14,9 +14,10 @@ use crate::cli::node::prepare::{new_cluster_id, stored_identity};
 use crate::cli::node::stop;
 use crate::cli::terminal::{Colour, Key, Keyboard, LiveText, paint};
 use events::Events;
+use quorate::NodeId;
 use quorate::cluster::{Config, Identity, Start};
 use quorate::raft::Status;
-use quorate::{GroupId, NodeId};
+use quorate_driver::admin::LogStatus;
 use quorate_driver::http::ShownLock;
 use quorate_frontend::Frontend;
 use quorate_server::{MAX_CONNECTIONS, Replica, ReplicaConfig, Server, create_node, held_locks, open_disk};
@@ -41,10 +42,9 @@ const MAX_LOCKS: usize = 3;
 const BACKLOG: u32 = 1024;
 
 /// Lines below the table; each fits 80 columns.
-const LEGEND: [&str; 5] = [
+const LEGEND: [&str; 4] = [
     "",
-    "group    a shard of the keys and locks, with a log and a leader of its own",
-    "term     number of the election; it rises when a group elects a new leader",
+    "term     number of the election; it rises when the cluster elects a new leader",
     "commit   last log entry that a majority of the nodes has stored",
     "applied  last log entry that this node has executed",
 ];
@@ -125,8 +125,8 @@ impl Settings {
 struct DevNode {
     id: NodeId,
     state: NodeState,
-    /// Latest status of each group while the node ran.
-    last_status: Vec<(GroupId, Status)>,
+    /// Latest status while the node ran.
+    last_status: Option<Status>,
 }
 
 enum NodeState {
@@ -224,7 +224,7 @@ impl Cluster {
         let mut nodes = Vec::new();
         for (id, listeners) in listeners {
             let state = start_node(Arc::clone(&settings), id, listeners).await?;
-            nodes.push(DevNode { id, state, last_status: Vec::new() });
+            nodes.push(DevNode { id, state, last_status: None });
         }
         Ok(Self { settings, nodes, events: Events::new() })
     }
@@ -276,7 +276,7 @@ impl Cluster {
                     screen.show(&self.screen_lines(&nodes, &self.locks().await, has_keys));
                 }
                 None => {
-                    for line in status_rows(&changed_groups(&previous, &nodes)) {
+                    for line in status_rows(&changed_nodes(&previous, &nodes)) {
                         // The nodes keep running even if nobody reads the output any more.
                         let _ = writeln!(io::stdout(), "{line}");
                     }
@@ -334,12 +334,12 @@ impl Cluster {
         for node in &mut self.nodes {
             let address = self.settings.client_addresses.get(&node.id).map(SocketAddr::to_string);
             let address = address.unwrap_or_default();
-            let stopped = |role| NodeStatus::stopped(node.id, role, &node.last_status, &address);
+            let stopped = |role| NodeStatus::stopped(node.id, role, node.last_status.as_ref(), &address);
             let status = match &node.state {
                 NodeState::Running(running) => match running.replica.frontend().raft_status().await {
                     Ok(status) => {
-                        node.last_status = Vec::from_iter(status.map(|status| (Default::default(), status)));
-                        NodeStatus::of(node.id, &node.last_status, &address)
+                        node.last_status = status;
+                        NodeStatus::of(node.id, node.last_status.as_ref(), &address)
                     }
                     Err(_) => NodeStatus::unreachable(node.id.get(), Some(address)),
                 },
@@ -504,21 +504,18 @@ fn lock_line(ShownLock { name, value, token, held_for, key_expires_in, waiters, 
     }
 }
 
-/// Each node with only those groups whose role or term has changed since `previous`.
-fn changed_groups(previous: &[NodeStatus], nodes: &[NodeStatus]) -> Vec<NodeStatus> {
+/// Each node, with its log only if its role or term has changed since `previous`.
+fn changed_nodes(previous: &[NodeStatus], nodes: &[NodeStatus]) -> Vec<NodeStatus> {
     let changed = nodes.iter().map(|node| {
         let previous_node = previous.iter().find(|old| old.id == node.id);
-        let is_unchanged = |group: &quorate_driver::admin::GroupStatus| {
-            previous_node
-                .into_iter()
-                .flat_map(|old| &old.groups)
-                .any(|old| old.group == group.group && old.role == group.role && old.term == group.term)
-        };
-        let groups = node.groups.iter().filter(|group| !is_unchanged(group)).cloned().collect();
+        let old_log = previous_node.and_then(|old| old.log.as_ref());
+        let is_changed =
+            |log: &LogStatus| old_log.is_none_or(|old| old.role != log.role || old.term != log.term);
+        let log = node.log.clone().filter(is_changed);
         // A node that stays unreachable should be printed only once. From the second time on, it is marked as
-        // reachable. A reachable node without groups produces no row.
+        // reachable. A reachable node without a log produces no row.
         let reachable = node.reachable || previous_node.is_some_and(|old| !old.reachable);
-        NodeStatus { groups, reachable, ..node.clone() }
+        NodeStatus { log, reachable, ..node.clone() }
     });
     changed.collect()
 }

@@ -2,22 +2,22 @@
 
 use crate::cli::cluster::show::NodeStatus;
 use quorate::NodeId;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use tokio::time::Instant;
 
 const MAX_LINES: usize = 4;
 
 pub(super) struct Events {
     lines: VecDeque<String>,
-    /// The latest term with a leader, by group.
-    terms: BTreeMap<u64, u64>,
+    /// The latest term with a leader.
+    term: u64,
     /// The time of the last kill or restart, or of the start of the cluster.
     changed_at: Instant,
 }
 
 impl Events {
     pub(super) fn new() -> Self {
-        Self { lines: VecDeque::new(), terms: BTreeMap::new(), changed_at: Instant::now() }
+        Self { lines: VecDeque::new(), term: 0, changed_at: Instant::now() }
     }
 
     /// The user has killed or restarted a node.
@@ -28,15 +28,14 @@ impl Events {
 
     /// Records the leaders that were elected since the last call.
     pub(super) fn observe(&mut self, nodes: &[NodeStatus]) {
-        for (node, group) in nodes.iter().flat_map(|node| node.groups.iter().map(|group| (node.id, group))) {
-            let is_new_term = self.terms.get(&group.group).is_none_or(|term| *term < group.term);
-            if group.role == "leader" && is_new_term {
-                self.terms.insert(group.group, group.term);
-                self.add(format!(
-                    "node {node} leads group {} after {:.1} s",
-                    group.group,
-                    self.changed_at.elapsed().as_secs_f64()
-                ));
+        for node in nodes {
+            if let Some(log) = &node.log
+                && log.role == "leader"
+                && log.term > self.term
+            {
+                self.term = log.term;
+                let seconds = self.changed_at.elapsed().as_secs_f64();
+                self.add(format!("node {} leads after {seconds:.1} s", node.id));
             }
         }
     }
