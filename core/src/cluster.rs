@@ -103,7 +103,7 @@ mod table;
 
 #[cfg(feature = "alloc")]
 pub use {
-    admin::{AdminMessage, DiskReport, GroupReport, Report},
+    admin::{AdminMessage, DiskReport, LogReport, Report},
     comparison::Digest,
     controller::TableGroup,
     durable_machine::{NODE_GROUP, StoredRecord, TABLE_GROUP},

@@ -171,7 +171,7 @@ use machine::{application, bounded, cluster_config, durable_machine, state};
 #[doc(inline)]
 pub use {
     base::{codec, quorum, space},
-    machine::{durable, groups},
+    machine::{durable, group},
     swim::failure_detector,
     textbook::{election, three_phase},
 };

@@ -7,7 +7,7 @@ pub mod durable;
 pub(crate) mod durable_machine;
 #[cfg(feature = "alloc")]
 pub(crate) mod event;
-pub mod groups;
+pub mod group;
 pub(crate) mod hosted_machine;
 pub(crate) mod snapshot;
 pub(crate) mod state;

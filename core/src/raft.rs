@@ -85,7 +85,7 @@ mod timing;
 mod transfer;
 mod width;
 
-pub use crate::groups::{Member, MemberRole, Stall, WantedMember, WantedRole};
+pub use crate::group::{Member, MemberRole, Stall, WantedMember, WantedRole};
 pub use config::{CommitPropagation, Config};
 pub use lease::MAX_CLOCK_ERROR;
 pub(crate) use member::TooManyMembers;

@@ -33,7 +33,7 @@ mod detached;
 mod durable_machine;
 mod forward;
 #[cfg(feature = "alloc")]
-mod groups;
+mod group;
 mod operation;
 pub(crate) mod output;
 mod pending;
@@ -57,7 +57,7 @@ pub use snapshot_check::RefusedSnapshot;
 pub use upgrade::UpgradeError;
 
 use crate::application::{Application, Timestamp};
-use crate::groups::Trust;
+use crate::group::Trust;
 use crate::raft::{self, Member, Raft, ReadTicket, Status};
 use crate::space::{HeapOnly, Profile, Window};
 use crate::{

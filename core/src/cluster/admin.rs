@@ -8,7 +8,7 @@ use super::admission::PeerSession;
 use super::health::DiskState;
 use super::member::LocalNode;
 use super::status::{Problem, Status};
-use crate::groups::{GroupStatus, Stall};
+use crate::group::{GroupStatus, Stall};
 use crate::{GroupId, Index, Instant, NodeId, Term};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -36,7 +36,7 @@ pub enum AdminMessage {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// The groups of the machine, in their order.
-    pub groups: Vec<GroupReport>,
+    pub groups: Vec<LogReport>,
     /// `None` until the disk has been measured.
     pub disk: Option<DiskReport>,
     /// See [`Status::refuses_data`].
@@ -49,7 +49,7 @@ pub struct Report {
 
 /// The progress of one group on one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupReport {
+pub struct LogReport {
     /// 0 in a machine with a single group.
     pub group: GroupId,
     /// The latest term that the member knows.
@@ -118,7 +118,7 @@ impl Admin {
         let almost_full = status.disk != DiskState::Ample;
         let disk = |(total_bytes, free_bytes)| DiskReport { total_bytes, free_bytes, almost_full };
         Report {
-            groups: node.groups.iter().map(GroupReport::of).collect(),
+            groups: node.groups.iter().map(LogReport::of).collect(),
             disk: self.disk_bytes.map(disk),
             refuses_data: status.refuses_data,
             problems: status.problems,
@@ -127,7 +127,7 @@ impl Admin {
     }
 }
 
-impl GroupReport {
+impl LogReport {
     const fn of(&GroupStatus { group, term, leader, commit, applied, stall, .. }: &GroupStatus) -> Self {
         Self { group, term, leader, commit, applied, stall }
     }

@@ -32,7 +32,7 @@
 use super::admission::{PeerSession, Relation};
 use super::member::LocalNode;
 use super::status::Problem;
-use crate::groups::{GroupStatus, Groups, MemberRole, Trust};
+use crate::group::{Group, GroupStatus, MemberRole, Trust};
 use crate::{GroupId, Index, Instant, NodeId};
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -433,7 +433,7 @@ impl LocalNode {
     }
 
     /// Passes the pending changes of trust to the wrapped machine.
-    pub(super) fn update_trust(&mut self, groups: &mut dyn Groups) {
+    pub(super) fn update_trust(&mut self, groups: &mut dyn Group) {
         while let Some((group, trust)) = self.comparisons.trust_due.pop_first() {
             let is_supported = groups.set_trust(self.now, group, trust);
             // If the machine cannot replace its state, the replica is quarantined. It would otherwise wait

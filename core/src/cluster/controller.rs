@@ -13,7 +13,7 @@ use super::settings::{Config, Configure, Identity};
 use super::status::NodeState;
 use super::steering::Steering;
 use super::table::{Command, MAX_MEMBERS, MAX_REMOVED, Proposal, Rejection, Removal, Role, Row, Table};
-use crate::groups::{GroupStatus, Groups};
+use crate::group::{Group, GroupStatus};
 use crate::space::Heap;
 use crate::{Application, EntryMeta, Instant, Machine, NodeId, Replicated, Timestamp, raft, replicated};
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -139,7 +139,7 @@ impl Controller {
 
     /// Makes each group that this node leads match the table of nodes, in its members and its leader. If this
     /// node leads the Raft group of the table, it also proposes the next change that the table needs.
-    pub(super) fn tick(&mut self, node: &mut LocalNode, groups: &mut dyn Groups) {
+    pub(super) fn tick(&mut self, node: &mut LocalNode, groups: &mut dyn Group) {
         node.follow_version(self.table().version);
         // Rule cluster.version.groups: The groups activate the version that the cluster uses.
         groups.require_version(node.record.identity.version);

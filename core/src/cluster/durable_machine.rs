@@ -206,7 +206,7 @@ impl<M: HostedMachine> Settings<M> {
                 return start_as_joiner(Directory::Unusable(Some(identity), Loss::Damaged));
             }
         };
-        let Some(groups) = machine.as_groups() else {
+        let Some(groups) = machine.as_group() else {
             return Err(RestoreError::InvalidSettings(
                 "managed members need Raft groups in the profile `Standard`",
             ));
@@ -240,7 +240,7 @@ impl<M: HostedMachine> Cluster<M> {
         let Some((session, _)) = body.split_first_chunk() else { return };
         let Some(sender) = member.node.sender(from, u64::from_le_bytes(*session)) else { return };
 
-        let groups = machine.as_groups().map(|groups| groups.statuses()).unwrap_or_default();
+        let groups = machine.as_group().map(|groups| groups.statuses()).unwrap_or_default();
         // Rule cluster.undecodable.leader: Only its leader can make a node stop.
         // Without this check, any peer could stop this node by sending garbage.
         let is_leader = groups.iter().any(|group| group.leader == Some(sender));

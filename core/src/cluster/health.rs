@@ -1,6 +1,6 @@
 //! Replicas that fall behind, and disks that fill up.
 
-use crate::groups::GroupStatus;
+use crate::group::GroupStatus;
 use crate::{Index, Instant};
 use alloc::vec::Vec;
 use core::time::Duration;

@@ -12,7 +12,7 @@ use super::request::{Event, Fact, Reason, Record, Refusal, Request, Ticket};
 use super::settings::Settings;
 use super::status::{Loss, Problem, Status, Stop};
 use super::table::{Rejection, Table};
-use crate::groups::Trust;
+use crate::group::Trust;
 use crate::replicated::output::ReplicatedPlan;
 use crate::{
     DurableMachine, GroupId, HostedMachine, Index, Input, Instant, Machine, Membership, NodeId, Output,
@@ -146,7 +146,7 @@ impl<M: HostedMachine> Cluster<M> {
     /// Sets the time of day for the entries that the groups append on this node, until the next call.
     pub fn set_wall_time(&mut self, time: WallTime) {
         if let State::Member(_, machine) = &mut self.state
-            && let Some(groups) = machine.as_groups()
+            && let Some(groups) = machine.as_group()
         {
             groups.set_wall_time(time);
         }
@@ -164,12 +164,12 @@ impl<M: HostedMachine> Cluster<M> {
     /// no group is being repaired.
     pub fn may_shrink(&mut self) -> bool {
         // Rule cluster.shrink.absent: A member that is away can still catch up from the log.
-        if self.status().nodes.iter().any(|node| node.is_in_groups && !node.is_live) {
+        if self.status().nodes.iter().any(|node| node.is_replica && !node.is_live) {
             return false;
         }
 
         let Some((_, machine)) = self.running(self.now) else { return false };
-        let Some(groups) = machine.as_groups() else { return true };
+        let Some(groups) = machine.as_group() else { return true };
         groups.statuses().iter().all(|group| {
             // Rule cluster.shrink.doubted: An idle node keeps its log while its state may be wrong.
             let is_trusted = group.trust == Trust::Full;
@@ -180,7 +180,7 @@ impl<M: HostedMachine> Cluster<M> {
     /// Frees the memory that only busy groups need.
     pub fn release_memory(&mut self) {
         if let State::Member(_, machine) = &mut self.state
-            && let Some(groups) = machine.as_groups()
+            && let Some(groups) = machine.as_group()
         {
             groups.release_memory();
         }
@@ -237,13 +237,13 @@ impl<M: HostedMachine> Cluster<M> {
             State::Member(member, _) if member.node.is_stopping() => return,
             State::Member(member, machine) => {
                 member.node.now = now;
-                member.tick(machine.as_groups());
+                member.tick(machine.as_group());
                 if is_greeting_due {
                     member.greet();
                 }
 
                 if let Some(HandOver::Until(until)) = self.hand_over {
-                    member.resign(machine.as_groups());
+                    member.resign(machine.as_group());
                     self.tick_at = self.tick_at.min(now.after(HAND_OVER_INTERVAL));
                     if now >= until || !member.all_groups().any(|group| group.has_successor) {
                         self.hand_over = Some(HandOver::Done);
@@ -274,14 +274,14 @@ impl<M: HostedMachine> Cluster<M> {
         match fact {
             Fact::DiskSpace(space) => {
                 let has_catch_up = || {
-                    let Some(groups) = machine.as_groups() else { return false };
+                    let Some(groups) = machine.as_group() else { return false };
                     groups.statuses().iter().any(|group| group.is_follower_catching_up)
                 };
                 let (state, should_free_storage) = space.assess(member.node.disk, has_catch_up);
 
                 member.node.disk = state;
                 member.admin.disk_bytes = Some((space.total_bytes, space.free_bytes));
-                if let Some(groups) = machine.as_groups() {
+                if let Some(groups) = machine.as_group() {
                     groups.set_lacks_space(state != DiskState::Ample);
                 }
                 if should_free_storage {
@@ -293,24 +293,24 @@ impl<M: HostedMachine> Cluster<M> {
                 self.on_digest(id, digest);
             }
             Fact::Deadline(deadline) => {
-                if let Some(groups) = machine.as_groups() {
+                if let Some(groups) = machine.as_group() {
                     groups.set_deadline(deadline);
                 }
             }
             Fact::WallDeadline(deadline) => {
-                if let Some(groups) = machine.as_groups() {
+                if let Some(groups) = machine.as_group() {
                     groups.set_wall_deadline(deadline);
                 }
             }
             Fact::CertificateExpired(is_expired) => member.node.is_certificate_expired = is_expired,
             Fact::ReportsWanted => {
-                member.tick(machine.as_groups());
+                member.tick(machine.as_group());
                 member.collect_reports();
                 self.tick();
             }
             Fact::Damage => member.node.lose(Loss::Damaged),
             Fact::LostState => {
-                if let Some(groups) = machine.as_groups() {
+                if let Some(groups) = machine.as_group() {
                     groups.lose_state();
                 }
                 member.node.condition.has_lost_state = true;
@@ -331,7 +331,7 @@ impl<M: HostedMachine> Cluster<M> {
         let Some((member, machine)) = self.running(self.now) else { return };
         match message {
             AdminMessage::RequestReport(asked_at) => {
-                member.tick(machine.as_groups());
+                member.tick(machine.as_group());
                 let report = member.admin.own_report(&member.node, member.status());
                 member.admin.send(&member.node, from, AdminMessage::Report(asked_at, report.into()));
             }
@@ -339,7 +339,7 @@ impl<M: HostedMachine> Cluster<M> {
                 member.admin.on_report(from, Instant::from_micros(asked_at), *report);
             }
             AdminMessage::Transfer(to) => {
-                if let Some(groups) = machine.as_groups() {
+                if let Some(groups) = machine.as_group() {
                     groups.hand_over(member.node.now, Some(to));
                 }
             }
@@ -612,7 +612,7 @@ impl<M: HostedMachine> Machine for Cluster<M> {
             }
             (Request::Transfer(to), Some((member, machine))) => {
                 member.admin.broadcast(&member.node, &AdminMessage::Transfer(to));
-                if let Some(groups) = machine.as_groups() {
+                if let Some(groups) = machine.as_group() {
                     groups.hand_over(now, Some(to));
                 }
                 Ok(Ticket::Done)

@@ -13,7 +13,7 @@ use super::settings::Identity;
 use super::status::{Loss, Problem, Status, Stop};
 use super::table::{NodeInfo, Rejection};
 use crate::durable::{Gated, Ledger};
-use crate::groups::{GroupStatus, Groups, MemberRole, Stall};
+use crate::group::{Group, GroupStatus, MemberRole, Stall};
 use crate::rng::mix;
 use crate::{GroupId, Instant, NodeId, Receipt, Write};
 use alloc::collections::BTreeSet;
@@ -161,7 +161,7 @@ impl Member {
 
     /// Updates the condition of this node from its groups, and its relations and sessions from the latest
     /// greetings. Then runs the controller.
-    pub(super) fn tick(&mut self, mut groups: Option<&mut (dyn Groups + '_)>) {
+    pub(super) fn tick(&mut self, mut groups: Option<&mut (dyn Group + '_)>) {
         let Self { node, controller, .. } = self;
         // Rule cluster.silence.frozen: The time in which this node was frozen does not count against its
         // peers.
@@ -231,7 +231,7 @@ impl Member {
     }
 
     /// Hands all leaderships of this node to other voters.
-    pub(super) fn resign(&mut self, groups: Option<&mut (dyn Groups + '_)>) {
+    pub(super) fn resign(&mut self, groups: Option<&mut (dyn Group + '_)>) {
         if let Some(groups) = groups {
             groups.hand_over(self.node.now, None);
         }

@@ -11,14 +11,14 @@ use super::controller::Controller;
 use super::member::LocalNode;
 use super::peers::Peer;
 use crate::NodeId;
-use crate::groups::{Groups, MemberRole};
+use crate::group::{Group, MemberRole};
 use alloc::vec::Vec;
 
 impl Controller {
     /// In a cluster of two voters, tells all groups whether the other voter has lost its data, so that this
     /// node may commit alone. A group forgets the lost voters when its members change, so `tick` calls this
     /// function after it has changed the members.
-    pub(super) fn exclude_lost_partners(&mut self, node: &mut LocalNode, groups: &mut dyn Groups) {
+    pub(super) fn exclude_lost_partners(&mut self, node: &mut LocalNode, groups: &mut dyn Group) {
         if !self.config.allows_pair {
             return;
         }

@@ -5,7 +5,7 @@ use super::health::DiskState;
 use super::request::Operation;
 use super::settings::IdentityFile;
 use super::table::{Rejection, Role, Row, check_majority};
-use crate::groups::Stall;
+use crate::group::Stall;
 use crate::{ClusterId, GroupId, Index, Instant, NodeId};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -96,7 +96,7 @@ pub struct NodeStatus {
     ///
     /// A restarted node applies its log again, so `row` and `state` may show a member that left long ago.
     /// This field is then false.
-    pub is_in_groups: bool,
+    pub is_replica: bool,
     /// The node is the reporting node itself, or has greeted it within the last two seconds.
     pub is_live: bool,
     /// Clients may be sent to the node. It is live, is neither joining nor leaving, and reports that it is

@@ -4,7 +4,7 @@ use super::controller::Controller;
 use super::member::LocalNode;
 use super::status::{NodeState, NodeStatus};
 use super::table::{Role, Row};
-use crate::groups::{GroupStatus, Groups, MemberRole, WantedMember, WantedRole};
+use crate::group::{Group, GroupStatus, MemberRole, WantedMember, WantedRole};
 use crate::{GroupId, Machine, NodeId, Term, replicated};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -35,7 +35,7 @@ pub(super) enum Steering {
 
 impl Controller {
     /// Takes the next steps to make the members of the groups that this node leads match the table of nodes.
-    pub(super) fn steer_members(&mut self, node: &LocalNode, groups: &mut dyn Groups) {
+    pub(super) fn steer_members(&mut self, node: &LocalNode, groups: &mut dyn Group) {
         let now = node.now;
         let mut wanted = self.wanted_members(node);
 
@@ -82,7 +82,7 @@ impl Controller {
 
     /// Spreads the leaders over the voters with the highest [`Leadership`](super::Leadership). If a voter has
     /// a higher priority than this node, hands this node's groups to that voter.
-    pub(super) fn steer_leaders(&mut self, node: &LocalNode, groups: &mut dyn Groups) {
+    pub(super) fn steer_leaders(&mut self, node: &LocalNode, groups: &mut dyn Group) {
         let now = node.now;
         let table = self.table();
         let voters = table.members().filter(|row| row.is_active(Role::Voter));
@@ -126,7 +126,7 @@ impl Controller {
                     None => self.state_of(node, &row),
                 },
                 settled_groups: node.groups.iter().filter(|group| is_settled(group, &row)).count(),
-                is_in_groups: node.groups.iter().any(|group| group.keeps(row.id)),
+                is_replica: node.groups.iter().any(|group| group.keeps(row.id)),
                 is_live: info.is_some(),
                 can_serve: row.joining.is_none()
                     && row.removal.is_none()

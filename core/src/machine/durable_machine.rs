@@ -127,7 +127,7 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
 
     /// Frees storage that is almost full: replaces the log by a snapshot, or by a checkpoint if nothing was
     /// applied since the last snapshot. Entries for a follower that is catching up stay, unless
-    /// `Groups::set_lacks_space` was called.
+    /// `Group::set_lacks_space` was called.
     fn free_storage(&mut self, now: Instant) {
         self.checkpoint(now);
     }

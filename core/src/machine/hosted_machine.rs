@@ -64,7 +64,7 @@ pub trait HostedMachine: DurableMachine {
 
     /// The replication groups of the machine, for a host that changes their members or moves their leaders.
     #[cfg(feature = "alloc")]
-    fn as_groups(&mut self) -> Option<&mut dyn crate::groups::Groups> {
+    fn as_group(&mut self) -> Option<&mut dyn crate::group::Group> {
         None
     }
 }

@@ -2,7 +2,7 @@
 //! [`membership`](super::membership) has the rules for when a change is allowed.
 
 use super::Content;
-use crate::groups::{Member, MemberRole};
+use crate::group::{Member, MemberRole};
 use crate::quorum::{NodeSet, Quorum};
 use crate::space::{List, retain};
 use crate::{NodeId, RestoreError};

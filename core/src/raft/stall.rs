@@ -15,7 +15,7 @@
 use super::role::{Follower, RoleState};
 use super::timing::is_much_slower;
 use super::{Content, Raft, SnapshotState};
-use crate::groups::Stall;
+use crate::group::Stall;
 use crate::quorum::NodeSet;
 use crate::{Command, Index, Space, time};
 

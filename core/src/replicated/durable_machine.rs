@@ -402,7 +402,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Host
     }
 
     #[cfg(feature = "alloc")]
-    fn as_groups(&mut self) -> Option<&mut dyn crate::groups::Groups> {
+    fn as_group(&mut self) -> Option<&mut dyn crate::group::Group> {
         // A host of groups forwards commands, sets the time of day and moves leaders. The compact profile has
         // none of these features.
         if S::FORWARDING { Some(self) } else { None }

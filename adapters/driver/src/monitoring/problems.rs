@@ -49,7 +49,7 @@ pub(crate) fn log_changes(before: &Status, after: &Status) {
 
 /// Logs the state of a node if it differs from the state in the status `before`.
 fn log_node_change(before: &Status, node: &NodeStatus) {
-    let NodeStatus { row, state, is_in_groups, .. } = node;
+    let NodeStatus { row, state, is_replica, .. } = node;
     let has_changed = match before.nodes.iter().find(|earlier| earlier.row.id == row.id) {
         Some(earlier) => earlier.state != *state,
         // After a restart, all members are missing from the earlier status. Only a join in progress is logged
@@ -61,7 +61,7 @@ fn log_node_change(before: &Status, node: &NodeStatus) {
     }
 
     let is_being_replaced =
-        *state == NodeState::Leaving && matches!(row.removal, Some(Removal::Silent)) && *is_in_groups;
+        *state == NodeState::Leaving && matches!(row.removal, Some(Removal::Silent)) && *is_replica;
     if is_being_replaced {
         warn!(code = "Q102", node = %row.id, "a spare replaces a silent node");
     } else {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use quorate::cluster::{Problem, Rejection};
-use quorate::groups::Stall;
+use quorate::group::Stall;
 use quorate::shards::{ReplicaCondition, Shard};
 use quorate::{ClusterId, Instant, NodeId};
 use tracing::{debug, error, info};

@@ -91,7 +91,7 @@ fn restarted_nodes_report_no_loss_that_has_healed() {
         hosts.step();
         assert!(!hosts.problems(1).contains(&Problem::LostData(id(3))));
     }
-    let kept = hosts.node(1).status().nodes.iter().filter(|node| node.is_in_groups);
+    let kept = hosts.node(1).status().nodes.iter().filter(|node| node.is_replica);
     let kept: Vec<_> = kept.map(|node| node.row.id).collect();
     assert!(kept.contains(&id(2)) && !kept.contains(&id(3)), "{kept:?}");
 }

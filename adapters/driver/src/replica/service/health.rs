@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate::cluster::{self, Cluster, DiskState, Problem};
-use quorate::groups::Stall;
+use quorate::group::Stall;
 use quorate::replicated::{self, Failure};
 use quorate::{GroupId, Index, Instant, Machine};
 use tracing::{info, warn};

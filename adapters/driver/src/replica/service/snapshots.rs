@@ -195,7 +195,7 @@ pub(super) fn lacks_majority(status: &Status) -> bool {
 }
 
 pub(super) fn voters(status: &Status) -> impl Iterator<Item = &NodeStatus> {
-    let voters = status.nodes.iter().filter(|node| node.is_in_groups && node.row.role == Role::Voter);
+    let voters = status.nodes.iter().filter(|node| node.is_replica && node.row.role == Role::Voter);
     voters.filter(|node| node.row.joining.is_none())
 }
 

@@ -1,7 +1,7 @@
 //! Nodes as rows of a table and as JSON.
 
 use quorate::NodeId;
-use quorate::cluster::{DiskReport, GroupReport, Role};
+use quorate::cluster::{DiskReport, LogReport, Role};
 use quorate::raft::Status;
 use quorate_driver::admin::{LogStatus, MemberReport};
 use serde::Serialize;
@@ -33,7 +33,7 @@ impl NodeStatus {
         let unreachable = Self::unreachable(member.id.get(), member.address.clone());
         let Some(report) = &member.report else { return unreachable };
 
-        let role = |log: &GroupReport| match member.role {
+        let role = |log: &LogReport| match member.role {
             _ if log.leader == Some(member.id) => "leader",
             Some(Role::Learner) => "learner",
             Some(Role::Spare) => "spare",

@@ -1,6 +1,6 @@
 //! Machines that consist of replication groups, each with a leader and with members that can change.
 //!
-//! A host observes and steers such a machine through `Groups` (feature `alloc`), whatever its protocol is.
+//! A host observes and steers such a machine through `Group` (feature `alloc`), whatever its protocol is.
 
 use crate::NodeId;
 use core::fmt;
@@ -14,7 +14,7 @@ use {
 
 /// The replication groups of a machine: one, or many.
 #[cfg(feature = "alloc")]
-pub trait Groups {
+pub trait Group {
     /// The state of each group on this node.
     fn statuses(&self) -> Vec<GroupStatus>;
 

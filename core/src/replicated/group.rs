@@ -2,7 +2,7 @@
 
 use super::Replicated;
 use super::output::ReplicatedPlan;
-use crate::groups::{GroupStatus, Groups, Stall, Trust, WantedMember};
+use crate::group::{Group, GroupStatus, Stall, Trust, WantedMember};
 use crate::raft::Content;
 use crate::space::{HeapOnly, Profile, Window};
 use crate::{Application, GroupId, Index, Instant, NodeId, Space, Timestamp, WallTime};
@@ -92,7 +92,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 }
 
-impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Groups
+impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Group
     for Replicated<A, S, SESSIONS, REPLIES>
 {
     fn statuses(&self) -> Vec<GroupStatus> {
