@@ -1,7 +1,7 @@
 //! The life cycle of a cluster: how it is bootstrapped, how nodes join and leave it, and how it heals.
 //!
 //! `Cluster` (feature `alloc`) wraps another machine. `Cluster` decides which peers' messages reach the
-//! wrapped machine, and which nodes are members of the machine's Raft groups. [`Lineage`], the part that
+//! wrapped machine, and which nodes are members of the machine's Raft group. [`Lineage`], the part that
 //! detects lost data, also works alone and needs no allocator. `docs/protocols/reference/cluster.md` has the
 //! invariants, and the situations that no node can recognise.
 //!
@@ -32,7 +32,7 @@
 //! their sender. From the greetings, a member derives its relation to each peer.
 //!
 //! The *table* lists the nodes of the cluster. The table is replicated by a Raft group of its own, which runs
-//! beside the groups of the application. The leader of the table's group compares the table with the latest
+//! beside the group of the application. The leader of the table's group compares the table with the latest
 //! greetings, and proposes one correction at a time. The leader of each group then changes the group's
 //! members until they match the table. All progress is recorded in the table, so any node can continue where
 //! another one stopped.

@@ -9,7 +9,7 @@ use super::health::DiskState;
 use super::member::LocalNode;
 use super::status::{Problem, Status};
 use crate::group::{GroupStatus, Stall};
-use crate::{GroupId, Index, Instant, NodeId, Term};
+use crate::{Index, Instant, NodeId, Term};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -28,15 +28,15 @@ pub enum AdminMessage {
     RequestReport(u64),
     /// Answers the request of this time.
     Report(u64, Box<Report>),
-    /// Asks the receiver to transfer its leaderships to this voter.
+    /// Asks the receiver to transfer its leadership to this voter.
     Transfer(NodeId),
 }
 
 /// The condition of a member, as the member itself reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// The groups of the machine, in their order.
-    pub groups: Vec<LogReport>,
+    /// `None` if the machine has no replicated log.
+    pub log: Option<LogReport>,
     /// `None` until the disk has been measured.
     pub disk: Option<DiskReport>,
     /// See [`Status::refuses_data`].
@@ -47,11 +47,9 @@ pub struct Report {
     pub application_problem: Option<String>,
 }
 
-/// The progress of one group on one member.
+/// The progress of the application's log on one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogReport {
-    /// 0 in a machine with a single group.
-    pub group: GroupId,
     /// The latest term that the member knows.
     pub term: Term,
     /// The leader of `term`, if the member knows it.
@@ -60,7 +58,7 @@ pub struct LogReport {
     pub commit: Index,
     /// The last entry that the member has applied.
     pub applied: Index,
-    /// The reason why the member cannot commit in the group.
+    /// The reason why the member cannot commit.
     pub stall: Option<Stall>,
 }
 
@@ -118,7 +116,7 @@ impl Admin {
         let almost_full = status.disk != DiskState::Ample;
         let disk = |(total_bytes, free_bytes)| DiskReport { total_bytes, free_bytes, almost_full };
         Report {
-            groups: node.groups.iter().map(LogReport::of).collect(),
+            log: node.group.as_ref().map(LogReport::of),
             disk: self.disk_bytes.map(disk),
             refuses_data: status.refuses_data,
             problems: status.problems,
@@ -128,7 +126,7 @@ impl Admin {
 }
 
 impl LogReport {
-    const fn of(&GroupStatus { group, term, leader, commit, applied, stall, .. }: &GroupStatus) -> Self {
-        Self { group, term, leader, commit, applied, stall }
+    const fn of(&GroupStatus { term, leader, commit, applied, stall, .. }: &GroupStatus) -> Self {
+        Self { term, leader, commit, applied, stall }
     }
 }

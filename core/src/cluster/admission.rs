@@ -44,7 +44,7 @@ pub(super) enum Relation {
     /// The peer's ID last ran at another address. This node has just started, so it cannot tell yet whether
     /// the peer has moved or is a copy of a node that still runs.
     Moved,
-    /// The peer was removed, and has left all groups.
+    /// The peer was removed, and has left both groups.
     Departed,
     /// The peer cannot run the version of the cluster.
     TooOld,
@@ -145,7 +145,7 @@ impl LocalNode {
     }
 
     /// Classifies one peer by its latest `greeting`. `accepted` holds the peers that this node has accepted
-    /// so far, and `departed` the removed nodes that have left all groups.
+    /// so far, and `departed` the removed nodes that have left both groups.
     fn relation_to(
         &self,
         peer: &Peer,
@@ -310,7 +310,7 @@ impl LocalNode {
     /// - the node has a leader, and there is no majority without the node;
     /// - the node has waited long enough for a silent accuser.
     ///
-    /// `members` is empty if the machine has no groups.
+    /// `members` is empty if the machine has no group.
     pub(super) fn update_standing(&mut self, members: &[Member], leader: Option<NodeId>) {
         let live_accusers: BTreeSet<_> = self
             .related(Relation::Accuser)
@@ -380,11 +380,11 @@ impl LocalNode {
         }
     }
 
-    /// Returns true if, in each group, a majority of the voters is running even without `excluded`. A voter
-    /// counts as running if this node or one of its peers receives the voter's greetings.
+    /// Returns true if a majority of the machine's voters is running even without `excluded`. A voter counts
+    /// as running if this node or one of its peers receives the voter's greetings.
     pub(super) fn hears_quorums_without(&self, excluded: NodeId) -> bool {
         let is_heard = |id| id != excluded && self.heard_addresses(id).next().is_some();
-        self.groups.iter().all(|group| is_quorum(&group.members, &BTreeSet::new(), is_heard))
+        self.group.as_ref().is_none_or(|group| is_quorum(&group.members, &BTreeSet::new(), is_heard))
     }
 
     /// The running peers that have confirmed this node's claim, and do not accuse it of having lost data.

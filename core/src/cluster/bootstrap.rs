@@ -18,13 +18,13 @@ struct ListedJoiner<'p> {
 
 impl JoinRequest {
     /// The ID that the `other` joiner would have in a new cluster. `None` unless both joiners were started
-    /// with the same list of nodes and the same number of groups.
+    /// with the same list of nodes.
     pub(super) fn listed_id(&self, other: &Self) -> Option<NodeId> {
         let Start::Listed { nodes: own_nodes, .. } = &self.start else { return None };
         let Start::Listed { id, nodes } = &other.start else { return None };
 
-        // Rule cluster.bootstrap.list: The first voters agree on their IDs, their addresses and the groups.
-        let is_same_cluster = nodes == own_nodes && other.groups == self.groups;
+        // Rule cluster.bootstrap.list: The first voters agree on their IDs and their addresses.
+        let is_same_cluster = nodes == own_nodes;
         is_same_cluster.then_some(*id)
     }
 }
@@ -54,7 +54,7 @@ impl Peers {
 
         let contacts = founders.iter().skip(1).map(|founder| founder.address.clone()).collect();
         let cluster = ClusterId::new(mix(!self.process));
-        Some(Identity { cluster, id: *id, groups: own_request.groups, version, founders, contacts })
+        Some(Identity { cluster, id: *id, version, founders, contacts })
     }
 
     /// Returns the empty peer that is listed under `id`, and its nonce. Returns `None` if the peer's latest
@@ -82,8 +82,7 @@ impl Peers {
         self.listed(own_request).map(|listed| listed.peer.met_at).max().unwrap_or_default()
     }
 
-    /// The peers without an ID that were started with the same list of nodes and number of groups as this
-    /// node.
+    /// The peers without an ID that were started with the same list of nodes as this node.
     fn listed<'p>(&'p self, own_request: &JoinRequest) -> impl Iterator<Item = ListedJoiner<'p>> {
         self.iter().filter_map(|peer| {
             let request = peer.as_joiner()?;

@@ -1,6 +1,6 @@
-//! Compares the replicas of each group, and repairs a replica that differs from a majority.
+//! Compares the replicas of the application, and repairs a replica that differs from a majority.
 //!
-//! **Guarantees.** A comparison never removes a node's ID, log or vote, so a group never loses its majority
+//! **Guarantees.** A comparison never removes a node's ID, log or vote, so a cluster never loses its majority
 //! through one. A replica replaces its state only if it contradicts a quorum of voters that agree with each
 //! other in both state and replies. The replica keeps its old state until a snapshot from a leader is
 //! durable. The replica serves no requests meanwhile, even after a restart. If no quorum agrees, no replica
@@ -24,23 +24,23 @@
 //!   +----------------+-------------------------------------------------------------+
 //! ```
 //!
-//! **How it works.** Each node sends its digests to all peers, and judges only its own replicas. It stores
-//! each [`Verdict`] in its record, and reports it in its greetings. Digests of different schemes are not
-//! compared. A learner is judged like a voter, but its digest counts in no quorum. In a joint configuration,
-//! a quorum is a majority of both the old and the new voters.
+//! **How it works.** Each node sends its digests to all peers, and judges only its own replica. It stores the
+//! [`Verdict`] in its record, and reports it in its greetings. Digests of different schemes are not compared.
+//! A learner is judged like a voter, but its digest counts in no quorum. In a joint configuration, a quorum
+//! is a majority of both the old and the new voters.
 
 use super::admission::{PeerSession, Relation};
 use super::member::LocalNode;
 use super::status::Problem;
 use crate::group::{Group, GroupStatus, MemberRole, Trust};
-use crate::{GroupId, Index, Instant, NodeId};
+use crate::{Index, Instant, NodeId};
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
-/// The number of recent digests that are kept for each node in each group. Replicas reach an entry at
-/// different times, so a digest has to be kept until the digests of the slower replicas arrive.
+/// The number of recent digests that are kept for each node. Replicas reach an entry at different times, so a
+/// digest has to be kept until the digests of the slower replicas arrive.
 const KEPT_DIGESTS: usize = 8;
 /// The number of digests that may wait to be sent. Further digests are dropped. That is harmless, because a
 /// lost digest only skips one comparison.
@@ -52,11 +52,9 @@ const DECISION_TIMEOUT: Duration = Duration::from_secs(2);
 /// state. Hosts skip states that take long to hash.
 const SKIPPED_STATE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Hashes of a replica of a group. All replicas compute them after the same entries.
+/// Hashes of a replica. All replicas compute them after the same entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest {
-    /// The group whose replica was hashed.
-    pub group: GroupId,
     /// The last applied entry.
     pub index: Index,
     /// Names the way in which the hashes are computed. Only hashes of one scheme are compared.
@@ -144,49 +142,9 @@ impl Verdict {
     }
 }
 
-pub(super) type Verdicts = BTreeMap<GroupId, Verdict>;
-
 /// The volatile part of the comparisons of a node.
 #[derive(Debug, Default)]
 pub(super) struct Comparisons {
-    groups: BTreeMap<GroupId, Comparison>,
-    /// Changes of trust that `update_trust` has not passed to the wrapped machine yet.
-    trust_due: BTreeMap<GroupId, Trust>,
-    digests_due: VecDeque<(PeerSession, Digest)>,
-}
-
-impl Comparisons {
-    /// Continues with the verdicts of an earlier run.
-    pub(super) fn restore(verdicts: &mut Verdicts) -> Self {
-        let mut comparisons = Self::default();
-        for (group, verdict) in verdicts {
-            *verdict = verdict.after_restart();
-            comparisons.groups.insert(*group, Comparison::default());
-            // Rule cluster.differs.restart: A restart does not make a node trust a state that has differed.
-            comparisons.trust_due.insert(*group, verdict.trust());
-        }
-        comparisons
-    }
-
-    pub(super) fn confirmed(&self, group: GroupId) -> Index {
-        self.groups.get(&group).map(|comparison| comparison.confirmed).unwrap_or_default()
-    }
-
-    pub(super) fn plan_digest(&mut self) -> Option<(PeerSession, Digest)> {
-        self.digests_due.pop_front()
-    }
-
-    /// Queues a digest for the peer of each session. Drops the digest if the queue is full.
-    fn send(&mut self, sessions: &[PeerSession], digest: Digest) {
-        if self.digests_due.len() < MAX_QUEUED_DIGESTS {
-            self.digests_due.extend(sessions.iter().map(|session| (*session, digest)));
-        }
-    }
-}
-
-/// The comparison of one group.
-#[derive(Debug, Default)]
-struct Comparison {
     /// The latest digests of each member, the oldest first.
     digests: BTreeMap<NodeId, VecDeque<Digest>>,
     /// The peers that have contradicted this replica and not confirmed it since, each with the index of the
@@ -201,6 +159,9 @@ struct Comparison {
     stranded_since: Option<Instant>,
     /// This replica has received a copy since the node started.
     was_repaired: bool,
+    /// A change of trust that `update_trust` has not passed to the wrapped machine yet.
+    trust_due: Option<Trust>,
+    digests_due: VecDeque<(PeerSession, Digest)>,
 }
 
 /// What the digests at one entry say about this replica.
@@ -215,7 +176,33 @@ enum Tally {
     Open,
 }
 
-impl Comparison {
+impl Comparisons {
+    /// Continues with the verdict of an earlier run.
+    pub(super) fn restore(verdict: &mut Option<Verdict>) -> Self {
+        let mut comparisons = Self::default();
+        if let Some(verdict) = verdict {
+            *verdict = verdict.after_restart();
+            // Rule cluster.differs.restart: A restart does not make a node trust a state that has differed.
+            comparisons.trust_due = Some(verdict.trust());
+        }
+        comparisons
+    }
+
+    pub(super) const fn confirmed(&self) -> Index {
+        self.confirmed
+    }
+
+    pub(super) fn plan_digest(&mut self) -> Option<(PeerSession, Digest)> {
+        self.digests_due.pop_front()
+    }
+
+    /// Queues a digest for the peer of each session. Drops the digest if the queue is full.
+    fn send(&mut self, sessions: &[PeerSession], digest: Digest) {
+        if self.digests_due.len() < MAX_QUEUED_DIGESTS {
+            self.digests_due.extend(sessions.iter().map(|session| (*session, digest)));
+        }
+    }
+
     /// Stores a digest, and forgets the nodes that have left the group. A sender that replays its log sends a
     /// second digest for the same index, which replaces the first.
     fn add(&mut self, group: &GroupStatus, from: NodeId, digest: Digest) {
@@ -316,19 +303,19 @@ impl LocalNode {
     /// changed.
     pub(super) fn on_digest(&mut self, from: NodeId, digest: Digest) -> bool {
         let own_id = self.id();
-        if self.verdict_of(from, digest.group).is_some_and(|verdict| !verdict.admits(digest.index)) {
+        if self.verdict_of(from).is_some_and(|verdict| !verdict.admits(digest.index)) {
             return false;
         }
         if from == own_id {
             self.comparisons.send(&self.sessions, digest);
         }
 
-        let Some(group) = self.groups.iter().find(|group| group.group == digest.group) else { return false };
-        let comparison = self.comparisons.groups.entry(digest.group).or_default();
+        let Some(group) = &self.group else { return false };
+        let comparison = &mut self.comparisons;
         comparison.add(group, from, digest);
         let Some(own_digest) = comparison.digest_at(own_id, digest.index) else { return false };
 
-        let verdict = self.record.verdicts.get(&own_digest.group).copied();
+        let verdict = self.record.verdict;
         let new_verdict = match comparison.tally(group, &own_digest) {
             Tally::Confirmed => {
                 comparison.confirmed = comparison.confirmed.max(own_digest.index);
@@ -347,27 +334,23 @@ impl LocalNode {
             }
             Tally::Contested | Tally::Open => verdict,
         };
-        self.set_verdict(own_digest.group, new_verdict);
+        self.set_verdict(new_verdict);
         new_verdict != verdict
     }
 
-    /// Updates the verdicts from timeouts, from the state of the groups, and from the latest greetings.
-    pub(super) fn review_verdicts(&mut self) {
+    /// Updates the verdict from timeouts, from the state of the group, and from the latest greetings.
+    pub(super) fn review_verdict(&mut self) {
         for (_, greeting) in self.peers.members().filter(|(peer, _)| peer.relation == Relation::Accepted) {
-            for (group, verdict) in &greeting.verdicts {
-                if let Some(comparison) = self.comparisons.groups.get_mut(group) {
-                    comparison.apply_verdict(greeting.id, *verdict);
-                }
+            if let Some(verdict) = greeting.verdict {
+                self.comparisons.apply_verdict(greeting.id, verdict);
             }
         }
 
-        let mut changes = Vec::new();
-        for group in &self.groups {
-            let verdict = self.record.verdicts.get(&group.group).copied();
+        if let Some(group) = &self.group {
+            let verdict = self.record.verdict;
             let lacks_source = verdict.is_some_and(Verdict::is_rejected) && self.lacks_source(group);
-            let Some(comparison) = self.comparisons.groups.get_mut(&group.group) else { continue };
-            let dispute = comparison.take_dispute(group, self.now);
-            let is_stranded = comparison.update_stranded(lacks_source, self.now);
+            let dispute = self.comparisons.take_dispute(group, self.now);
+            let is_stranded = self.comparisons.update_stranded(lacks_source, self.now);
 
             let new_verdict = match verdict {
                 // Rule cluster.differs.disputed: A replica that differs without a majority is not trusted.
@@ -380,22 +363,17 @@ impl LocalNode {
                 Some(Verdict::Disputed(_)) if self.has_only_state(group) => None,
                 None | Some(_) => verdict,
             };
-            if new_verdict != verdict {
-                changes.push((group.group, new_verdict));
-            }
-        }
-        for (group, verdict) in changes {
-            self.set_verdict(group, verdict);
+            self.set_verdict(new_verdict);
         }
 
-        self.condition.differs = self.record.verdicts.values().any(|verdict| !verdict.is_trusted());
+        self.condition.differs = self.record.verdict.is_some_and(|verdict| !verdict.is_trusted());
     }
 
     /// Returns true if no running voter has a trusted state from which to send a snapshot, although this node
     /// and a quorum still have their states.
     fn lacks_source(&self, group: &GroupStatus) -> bool {
         let has_state = |node| self.condition_of(node).is_some_and(|condition| !condition.has_lost_state);
-        let is_trusted = |node| self.verdict_of(node, group.group).is_none_or(Verdict::is_trusted);
+        let is_trusted = |node| self.verdict_of(node).is_none_or(Verdict::is_trusted);
         has_state(self.id())
             && is_quorum(group, has_state)
             && !voters(group).any(|node| has_state(node) && is_trusted(node))
@@ -408,21 +386,18 @@ impl LocalNode {
         has_vote(group, self.id()) && voters(group).all(|node| has_lost_state(node) != (node == self.id()))
     }
 
-    /// Stores the verdict on this node's replica of a group, and schedules the matching change of trust for
-    /// the machine. `None` means that the replica is trusted.
-    fn set_verdict(&mut self, group: GroupId, verdict: Option<Verdict>) {
-        let previous = match verdict {
-            Some(verdict) => self.record.verdicts.insert(group, verdict),
-            None => self.record.verdicts.remove(&group),
-        };
+    /// Stores the verdict on this node's replica, and schedules the matching change of trust for the machine.
+    /// `None` means that the replica is trusted.
+    fn set_verdict(&mut self, verdict: Option<Verdict>) {
+        let previous = core::mem::replace(&mut self.record.verdict, verdict);
         if previous == verdict {
             return;
         }
         self.save();
-        self.comparisons.trust_due.insert(group, verdict.map_or(Trust::Full, Verdict::trust));
+        self.comparisons.trust_due = Some(verdict.map_or(Trust::Full, Verdict::trust));
 
         let id = self.id();
-        let comparison = self.comparisons.groups.entry(group).or_default();
+        let comparison = &mut self.comparisons;
         comparison.was_repaired |= matches!(verdict, Some(Verdict::Repaired(_)));
         // The digests of a rejected state take no further part in comparisons.
         if verdict.is_some_and(Verdict::is_rejected) {
@@ -432,79 +407,75 @@ impl LocalNode {
         }
     }
 
-    /// Passes the pending changes of trust to the wrapped machine.
-    pub(super) fn update_trust(&mut self, groups: &mut dyn Group) {
-        while let Some((group, trust)) = self.comparisons.trust_due.pop_first() {
-            let is_supported = groups.set_trust(self.now, group, trust);
+    /// Passes the pending change of trust to the wrapped machine.
+    pub(super) fn update_trust(&mut self, machine: &mut dyn Group) {
+        while let Some(trust) = self.comparisons.trust_due.take() {
+            let is_supported = machine.set_trust(self.now, trust);
             // If the machine cannot replace its state, the replica is quarantined. It would otherwise wait
             // for a snapshot forever.
-            if !is_supported && let Some(Verdict::Outvoted(index)) = self.verdict_of(self.id(), group) {
-                self.set_verdict(group, Some(Verdict::Quarantined(index)));
+            if !is_supported && let Some(Verdict::Outvoted(index)) = self.verdict_of(self.id()) {
+                self.set_verdict(Some(Verdict::Quarantined(index)));
             }
         }
     }
 
-    /// Resends this node's recent digests of each group in which replicas still differ. A peer may have
-    /// missed the digests, or may have been down.
+    /// Resends this node's recent digests while replicas still differ. A peer may have missed the digests, or
+    /// may have been down.
     pub(super) fn repeat_digests(&mut self) {
-        let mut repeated = Vec::new();
-        for (group, comparison) in &self.comparisons.groups {
-            let is_disputed = |node| matches!(self.verdict_of(node, *group), Some(Verdict::Disputed(_)));
-            let is_open = !comparison.differing.is_empty()
-                || is_disputed(self.id())
-                || self.sessions.iter().any(|session| is_disputed(session.id));
-            if is_open {
-                repeated.extend(comparison.digests.get(&self.id()).into_iter().flatten().copied());
-            }
+        let is_disputed = |node| matches!(self.verdict_of(node), Some(Verdict::Disputed(_)));
+        let is_open = !self.comparisons.differing.is_empty()
+            || is_disputed(self.id())
+            || self.sessions.iter().any(|session| is_disputed(session.id));
+        if !is_open {
+            return;
         }
+
+        let repeated = self.comparisons.digests.get(&self.id()).cloned().unwrap_or_default();
         for digest in repeated {
             self.comparisons.send(&self.sessions, digest);
         }
     }
 
-    /// Returns true if a quorum has rejected the state that this node has in some group.
+    /// Returns true if a quorum has rejected the state of this node.
     pub(super) fn is_rejected(&self) -> bool {
-        self.record.verdicts.values().any(|verdict| verdict.is_rejected())
+        self.record.verdict.is_some_and(Verdict::is_rejected)
     }
 
-    pub(super) fn is_quarantined(&self) -> bool {
-        self.record.verdicts.values().any(|verdict| matches!(verdict, Verdict::Quarantined(_)))
+    pub(super) const fn is_quarantined(&self) -> bool {
+        matches!(self.record.verdict, Some(Verdict::Quarantined(_)))
     }
 
     /// The problems that the comparisons have found: first those of this node, then the peers that differ.
     pub(super) fn differences(&self) -> Vec<Problem> {
-        let own_problems = self.record.verdicts.iter().filter_map(|(&group, verdict)| match *verdict {
-            Verdict::Disputed(index) => Some(Problem::Disputed { group, index }),
-            Verdict::Outvoted(index) => Some(Problem::Outvoted { group, index }),
-            Verdict::Quarantined(index) => Some(Problem::Quarantined { group, index }),
+        let own_problem = self.record.verdict.and_then(|verdict| match verdict {
+            Verdict::Disputed(index) => Some(Problem::Disputed { index }),
+            Verdict::Outvoted(index) => Some(Problem::Outvoted { index }),
+            Verdict::Quarantined(index) => Some(Problem::Quarantined { index }),
             Verdict::Repaired(_) => None,
         });
-        let mut problems = Vec::from_iter(own_problems);
+        let mut problems = Vec::from_iter(own_problem);
 
-        let has_peer_verdicts = self.peers.members().any(|(_, greeting)| !greeting.verdicts.is_empty());
-        for group in &self.groups {
-            let differing = self.comparisons.groups.get(&group.group).map(|comparison| &comparison.differing);
+        let has_peer_verdicts = self.peers.members().any(|(_, greeting)| greeting.verdict.is_some());
+        if let Some(group) = &self.group {
             let differs = |node: &NodeId| {
-                differing.is_some_and(|differing| differing.contains_key(node))
-                    || (has_peer_verdicts
-                        && self.verdict_of(*node, group.group).is_some_and(Verdict::is_rejected))
+                self.comparisons.differing.contains_key(node)
+                    || (has_peer_verdicts && self.verdict_of(*node).is_some_and(Verdict::is_rejected))
             };
             let peers =
                 group.members.iter().filter(|member| member.role.is_member() && member.id != self.id());
             let nodes = peers.map(|member| member.id).filter(differs);
-            problems.extend(nodes.map(|node| Problem::Differs { group: group.group, node }));
+            problems.extend(nodes.map(|node| Problem::Differs { node }));
         }
         problems
     }
 
-    /// The verdict on the replica that `node` has of a group. For a peer, the verdict is taken from its
-    /// latest greeting.
-    fn verdict_of(&self, node: NodeId, group: GroupId) -> Option<Verdict> {
+    /// The verdict on the replica of `node`. For a peer, the verdict is taken from its latest greeting.
+    fn verdict_of(&self, node: NodeId) -> Option<Verdict> {
         if node == self.id() {
-            return self.record.verdicts.get(&group).copied();
+            return self.record.verdict;
         }
         let (_, greeting) = self.related(Relation::Accepted).find(|(_, greeting)| greeting.id == node)?;
-        greeting.verdicts.get(&group).copied()
+        greeting.verdict
     }
 }
 

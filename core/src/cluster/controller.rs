@@ -81,7 +81,7 @@ impl Controller {
             is_table_ready: true,
             group: None,
             raft_status: None,
-            steering: Steering::Allowed(Vec::new()),
+            steering: Steering::Allowed(None),
             proposal: None,
             silence: BTreeMap::new(),
             leaderless: Duration::ZERO,
@@ -118,12 +118,11 @@ impl Controller {
         // outputs.
         self.raft_status = None;
 
-        if let Steering::Reading(read_ticket, leaderships) = &mut self.steering
-            && *read_ticket == ticket
+        if let Steering::Reading(read_ticket, term) = self.steering
+            && read_ticket == ticket
         {
             let has_succeeded = matches!(outcome, replicated::Outcome::Queried(()));
-            let allowed = if has_succeeded { core::mem::take(leaderships) } else { Vec::new() };
-            self.steering = Steering::Allowed(allowed);
+            self.steering = Steering::Allowed(has_succeeded.then_some(term));
             return None;
         }
         if self.proposal == Some(ticket) {
@@ -139,10 +138,10 @@ impl Controller {
 
     /// Makes each group that this node leads match the table of nodes, in its members and its leader. If this
     /// node leads the Raft group of the table, it also proposes the next change that the table needs.
-    pub(super) fn tick(&mut self, node: &mut LocalNode, groups: &mut dyn Group) {
+    pub(super) fn tick(&mut self, node: &mut LocalNode, machine: &mut dyn Group) {
         node.follow_version(self.table().version);
-        // Rule cluster.version.groups: The groups activate the version that the cluster uses.
-        groups.require_version(node.record.identity.version);
+        // Rule cluster.version.machine: The machine activates the version that the cluster uses.
+        machine.require_version(node.record.identity.version);
 
         let has_leader = self.table.status().leader.is_some();
         self.leaderless = if has_leader { Duration::ZERO } else { self.leaderless + node.elapsed };
@@ -155,10 +154,10 @@ impl Controller {
 
         let is_suspended = node.condition.standing == Standing::Suspended;
         if !is_suspended && self.is_current() && !self.table().rows.is_empty() {
-            self.steer_members(node, groups);
-            self.steer_leaders(node, groups);
+            self.steer_members(node, machine);
+            self.steer_leaders(node, machine);
         }
-        self.exclude_lost_partners(node, groups);
+        self.exclude_lost_partners(node, machine);
         if is_suspended {
             return;
         }
@@ -244,7 +243,7 @@ impl Controller {
         commands.extend(table.members().filter_map(|row| self.next_step(node, row)));
 
         if table.removed.len() > MAX_REMOVED {
-            // Rule cluster.removed.forget: A row is forgotten only after its node has left all groups.
+            // Rule cluster.removed.forget: A row is forgotten only after its node has left both groups.
             let oldest = table.removed.iter().find(|id| self.has_left(node, **id));
             commands.extend(oldest.copied().map(Command::Forget));
         }

@@ -44,7 +44,7 @@ const ADMIN_MESSAGE: u8 = 4;
 /// The first byte of a record. A machine that ran without a cluster has its format version there instead.
 const MACHINE_TAG: u8 = 0xC0;
 const TABLE_TAG: u8 = 0xC1;
-const NODE_TAG: u8 = 0xC4;
+const NODE_TAG: u8 = 0xC5;
 
 /// A record in the log of a node, for programs that read the data of a stopped node.
 #[derive(Debug)]
@@ -206,12 +206,12 @@ impl<M: HostedMachine> Settings<M> {
                 return start_as_joiner(Directory::Unusable(Some(identity), Loss::Damaged));
             }
         };
-        let Some(groups) = machine.as_group() else {
+        let Some(group) = machine.as_group() else {
             return Err(RestoreError::InvalidSettings(
-                "managed members need Raft groups in the profile `Standard`",
+                "managed members need a machine on Raft in the profile `Standard`",
             ));
         };
-        groups.require_version(identity.version);
+        group.require_version(identity.version);
 
         let peers = Peers::new(config.node.clone(), config.list_hash(), process);
         let controller = Controller::new(config.clone(), table);
@@ -240,10 +240,10 @@ impl<M: HostedMachine> Cluster<M> {
         let Some((session, _)) = body.split_first_chunk() else { return };
         let Some(sender) = member.node.sender(from, u64::from_le_bytes(*session)) else { return };
 
-        let groups = machine.as_group().map(|groups| groups.statuses()).unwrap_or_default();
+        let leader = machine.as_group().and_then(|group| group.group_status().leader);
         // Rule cluster.undecodable.leader: Only its leader can make a node stop.
         // Without this check, any peer could stop this node by sending garbage.
-        let is_leader = groups.iter().any(|group| group.leader == Some(sender));
+        let is_leader = leader == Some(sender);
         if is_leader {
             member.node.stop(Stop::Rejected(Rejection::Undecodable(sender)));
         }
@@ -278,8 +278,7 @@ impl<M: HostedMachine> DurableMachine for Cluster<M> {
             Members::Fixed { cluster, id, peers } => {
                 read_result?;
                 // Fixed members never upgrade, so the highest version lets all requests through.
-                let group_count = 1;
-                let identity = Identity::first(*cluster, *id, &BTreeMap::new(), group_count, u8::MAX);
+                let identity = Identity::first(*cluster, *id, &BTreeMap::new(), u8::MAX);
                 let peers = Peers::fixed(*id, peers, mix(process ^ id.get()));
                 settings.start_fixed(identity, peers, contents, self.now)?
             }

@@ -2,7 +2,6 @@
 
 use crate::group::GroupStatus;
 use crate::{Index, Instant};
-use alloc::vec::Vec;
 use core::time::Duration;
 
 /// The bounds of the space that is reserved for the log. Within the bounds, the reserve is 1/32 of the disk.
@@ -11,39 +10,39 @@ const MAX_LOG_BYTES: u64 = 512 << 20;
 /// A node whose state is older than this cannot serve clients. An ordinary election is over sooner.
 const MAX_STALENESS: Duration = Duration::from_secs(2);
 
-/// Measures how far this node's state lags behind its groups, as a time. The number of unapplied entries
+/// Measures how far this node's state lags behind its leader, as a time. The number of unapplied entries
 /// would be a poor measure, because a busy node always has some.
 #[derive(Debug, Default)]
 pub(super) struct Freshness {
     /// This node has applied all entries that it knew to be committed at this time.
     current_at: Option<Instant>,
-    /// The next value for `current_at`, and the commit index of each group at that time.
-    target: Option<(Instant, Vec<Index>)>,
+    /// The next value for `current_at`, and the commit index at that time.
+    target: Option<(Instant, Index)>,
 }
 
 impl Freshness {
     /// Returns true if this node has applied everything that was committed at some time within the last
     /// `MAX_STALENESS`.
-    pub(super) fn update(&mut self, now: Instant, groups: &[GroupStatus]) -> bool {
-        self.check_target(groups);
+    pub(super) fn update(&mut self, now: Instant, group: &GroupStatus) -> bool {
+        self.check_target(group);
 
         // Rule cluster.serve.stalled: A node that cannot commit does not know how far behind it is.
-        if groups.iter().all(|group| group.stall.is_none()) {
-            self.target.get_or_insert_with(|| (now, groups.iter().map(|group| group.commit).collect()));
-            self.check_target(groups);
+        if group.stall.is_none() {
+            self.target.get_or_insert((now, group.commit));
+            self.check_target(group);
         }
 
         self.current_at.is_some_and(|current_at| now < current_at.after(MAX_STALENESS))
     }
 
-    /// Advances `current_at` to the time of the target, once each group has applied the entries that were
+    /// Advances `current_at` to the time of the target, once this node has applied the entries that were
     /// committed at that time.
-    fn check_target(&mut self, groups: &[GroupStatus]) {
-        let Some((sampled_at, commit_indexes)) = &self.target else { return };
-        // Rule cluster.serve.behind: A node cannot serve before it has applied what its leaders have
+    fn check_target(&mut self, group: &GroupStatus) {
+        let Some((sampled_at, commit)) = self.target else { return };
+        // Rule cluster.serve.behind: A node cannot serve before it has applied what its leader has
         // committed.
-        if groups.iter().zip(commit_indexes).all(|(group, commit)| group.applied >= *commit) {
-            self.current_at = Some(*sampled_at);
+        if group.applied >= commit {
+            self.current_at = Some(sampled_at);
             self.target = None;
         }
     }
@@ -60,7 +59,7 @@ pub struct DiskSpace {
     pub snapshot_bytes: u64,
     /// The part of the log that new snapshots would free.
     pub old_log_bytes: u64,
-    /// The size of new snapshots of all groups.
+    /// The size of new snapshots.
     pub state_bytes: u64,
     /// The size of the largest of these new snapshots.
     pub largest_state_bytes: u64,

@@ -19,7 +19,7 @@ impl Controller {
     /// A member that is removed, isolated or suspended may need a new ID. This node's own table may be
     /// outdated, so the node leaves that decision to the running peers that share its history.
     pub(super) fn own_request(&self, node: &LocalNode, peer: &Peer) -> Option<JoinRequest> {
-        let Identity { cluster, id, groups, .. } = *node.identity();
+        let Identity { cluster, id, .. } = *node.identity();
         let is_removed = self.table().row(id).is_some_and(|row| row.removal.is_some());
         // A healthy member must not ask: the answer of a peer with another history could make it discard its
         // data.
@@ -40,7 +40,6 @@ impl Controller {
             && !self.has_had_leader;
         Some(JoinRequest {
             start: self.config.start.clone(),
-            groups,
             previous: Some((cluster, id)),
             nonce: None,
             knows_cluster: true,

@@ -60,7 +60,6 @@ impl Joiner {
 
         JoinRequest {
             start: self.config.start.clone(),
-            groups: self.config.groups,
             rejoins: self.config.rejoins,
             listed_role: self.config.listed_role,
             previous: self.identity().map(|identity| (identity.cluster, identity.id)),

@@ -15,8 +15,8 @@ use super::table::{Rejection, Table};
 use crate::group::Trust;
 use crate::replicated::output::ReplicatedPlan;
 use crate::{
-    DurableMachine, GroupId, HostedMachine, Index, Input, Instant, Machine, Membership, NodeId, Output,
-    OutputOf, SplitPoll, WallTime, Write,
+    DurableMachine, HostedMachine, Index, Input, Instant, Machine, Membership, NodeId, Output, OutputOf,
+    SplitPoll, WallTime, Write,
 };
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -58,7 +58,7 @@ const HAND_OVER_TIMEOUTS: u32 = 6;
 /// assert_eq!(start(&settings)?.status().member, None);
 ///
 /// // Storing a first identity bootstraps a cluster explicitly.
-/// let identity = Identity::first(ClusterId::new(0x7f3a), id, &[(id, address.into())].into(), 1, 1);
+/// let identity = Identity::first(ClusterId::new(0x7f3a), id, &[(id, address.into())].into(), 1);
 /// settings.identity = Some(IdentityFile::Member(identity));
 /// assert_eq!(start(&settings)?.status().member, Some((ClusterId::new(0x7f3a), id)));
 /// # Ok::<(), quorate::RestoreError>(())
@@ -138,17 +138,17 @@ impl<M: HostedMachine> Cluster<M> {
 
     /// The last index at which a quorum of voters had the same [`Digest`] as this node, since this node
     /// started.
-    pub fn confirmed(&self, group: GroupId) -> Index {
+    pub fn confirmed(&self) -> Index {
         let State::Member(member, _) = &self.state else { return Index::default() };
-        member.node.comparisons.confirmed(group)
+        member.node.comparisons.confirmed()
     }
 
-    /// Sets the time of day for the entries that the groups append on this node, until the next call.
+    /// Sets the time of day for the entries that the machine appends on this node, until the next call.
     pub fn set_wall_time(&mut self, time: WallTime) {
         if let State::Member(_, machine) = &mut self.state
-            && let Some(groups) = machine.as_group()
+            && let Some(group) = machine.as_group()
         {
-            groups.set_wall_time(time);
+            group.set_wall_time(time);
         }
     }
 
@@ -161,7 +161,7 @@ impl<M: HostedMachine> Cluster<M> {
     }
 
     /// Returns true if this node may drop its log only to save space: the cluster has no absent member, and
-    /// no group is being repaired.
+    /// this node's state is not being repaired.
     pub fn may_shrink(&mut self) -> bool {
         // Rule cluster.shrink.absent: A member that is away can still catch up from the log.
         if self.status().nodes.iter().any(|node| node.is_replica && !node.is_live) {
@@ -169,20 +169,19 @@ impl<M: HostedMachine> Cluster<M> {
         }
 
         let Some((_, machine)) = self.running(self.now) else { return false };
-        let Some(groups) = machine.as_group() else { return true };
-        groups.statuses().iter().all(|group| {
-            // Rule cluster.shrink.doubted: An idle node keeps its log while its state may be wrong.
-            let is_trusted = group.trust == Trust::Full;
-            is_trusted && group.stall.is_none() && !group.lacks_state && !group.is_follower_catching_up
-        })
+        let Some(group) = machine.as_group() else { return true };
+        let group = group.group_status();
+        // Rule cluster.shrink.doubted: An idle node keeps its log while its state may be wrong.
+        let is_trusted = group.trust == Trust::Full;
+        is_trusted && group.stall.is_none() && !group.lacks_state && !group.is_follower_catching_up
     }
 
-    /// Frees the memory that only busy groups need.
+    /// Frees the memory that only a busy node needs.
     pub fn release_memory(&mut self) {
         if let State::Member(_, machine) = &mut self.state
-            && let Some(groups) = machine.as_group()
+            && let Some(group) = machine.as_group()
         {
-            groups.release_memory();
+            group.release_memory();
         }
     }
 
@@ -273,16 +272,14 @@ impl<M: HostedMachine> Cluster<M> {
         let Some((member, machine)) = self.running(now) else { return };
         match fact {
             Fact::DiskSpace(space) => {
-                let has_catch_up = || {
-                    let Some(groups) = machine.as_group() else { return false };
-                    groups.statuses().iter().any(|group| group.is_follower_catching_up)
-                };
+                let has_catch_up =
+                    || machine.as_group().is_some_and(|group| group.group_status().is_follower_catching_up);
                 let (state, should_free_storage) = space.assess(member.node.disk, has_catch_up);
 
                 member.node.disk = state;
                 member.admin.disk_bytes = Some((space.total_bytes, space.free_bytes));
-                if let Some(groups) = machine.as_group() {
-                    groups.set_lacks_space(state != DiskState::Ample);
+                if let Some(group) = machine.as_group() {
+                    group.set_lacks_space(state != DiskState::Ample);
                 }
                 if should_free_storage {
                     self.free_storage(now);
@@ -293,13 +290,13 @@ impl<M: HostedMachine> Cluster<M> {
                 self.on_digest(id, digest);
             }
             Fact::Deadline(deadline) => {
-                if let Some(groups) = machine.as_group() {
-                    groups.set_deadline(deadline);
+                if let Some(group) = machine.as_group() {
+                    group.set_deadline(deadline);
                 }
             }
             Fact::WallDeadline(deadline) => {
-                if let Some(groups) = machine.as_group() {
-                    groups.set_wall_deadline(deadline);
+                if let Some(group) = machine.as_group() {
+                    group.set_wall_deadline(deadline);
                 }
             }
             Fact::CertificateExpired(is_expired) => member.node.is_certificate_expired = is_expired,
@@ -310,8 +307,8 @@ impl<M: HostedMachine> Cluster<M> {
             }
             Fact::Damage => member.node.lose(Loss::Damaged),
             Fact::LostState => {
-                if let Some(groups) = machine.as_group() {
-                    groups.lose_state();
+                if let Some(group) = machine.as_group() {
+                    group.lose_state();
                 }
                 member.node.condition.has_lost_state = true;
                 self.tick();
@@ -339,8 +336,8 @@ impl<M: HostedMachine> Cluster<M> {
                 member.admin.on_report(from, Instant::from_micros(asked_at), *report);
             }
             AdminMessage::Transfer(to) => {
-                if let Some(groups) = machine.as_group() {
-                    groups.hand_over(member.node.now, Some(to));
+                if let Some(group) = machine.as_group() {
+                    group.hand_over(member.node.now, Some(to));
                 }
             }
         }
@@ -612,8 +609,8 @@ impl<M: HostedMachine> Machine for Cluster<M> {
             }
             (Request::Transfer(to), Some((member, machine))) => {
                 member.admin.broadcast(&member.node, &AdminMessage::Transfer(to));
-                if let Some(groups) = machine.as_group() {
-                    groups.hand_over(now, Some(to));
+                if let Some(group) = machine.as_group() {
+                    group.hand_over(now, Some(to));
                 }
                 Ok(Ticket::Done)
             }

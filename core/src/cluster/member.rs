@@ -2,7 +2,7 @@
 
 use super::admin::{Admin, AdminMessage};
 use super::admission::{AddressHistory, PeerSession, Relation, Standing};
-use super::comparison::{Comparisons, Verdicts};
+use super::comparison::{Comparisons, Verdict};
 use super::controller::Controller;
 use super::health::{DiskState, Freshness};
 use super::joiner::REPORT_WAIT_AFTER;
@@ -15,7 +15,7 @@ use super::table::{NodeInfo, Rejection};
 use crate::durable::{Gated, Ledger};
 use crate::group::{Group, GroupStatus, MemberRole, Stall};
 use crate::rng::mix;
-use crate::{GroupId, Instant, NodeId, Receipt, Write};
+use crate::{Instant, NodeId, Receipt, Write};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -38,14 +38,14 @@ pub struct NodeRecord {
     pub(super) accuser: Option<NodeId>,
     /// Set once the data are known to be unusable.
     pub(super) loss: Option<Loss>,
-    /// The groups in which the replica of this node has differed from others.
-    pub(super) verdicts: Verdicts,
+    /// Set if the replica of this node has differed from others.
+    pub(super) verdict: Option<Verdict>,
 }
 
 impl NodeRecord {
-    /// The groups in which this node's replica has differed, and has not been confirmed by a quorum since.
-    pub fn doubted_groups(&self) -> impl Iterator<Item = GroupId> {
-        self.verdicts.keys().copied()
+    /// Returns true if this node's replica has differed, and has not been confirmed by a quorum since.
+    pub const fn is_doubted(&self) -> bool {
+        self.verdict.is_some()
     }
 
     pub(super) fn new(identity: Identity) -> Self {
@@ -55,7 +55,7 @@ impl NodeRecord {
             addresses: AddressHistory::default(),
             accuser: None,
             loss: None,
-            verdicts: Verdicts::new(),
+            verdict: None,
         }
     }
 }
@@ -68,15 +68,15 @@ pub(super) struct LocalNode {
     /// does not count in full.
     pub(super) elapsed: Duration,
     ticked_at: Instant,
-    /// For how long this node has been unable to commit in some group.
+    /// For how long this node has been unable to commit.
     stalled: Duration,
     /// For how long this node has waited for a silent accuser, while it had a supporter.
     pub(super) accused_for: Duration,
     pub(super) record: NodeRecord,
     pub(super) peers: Peers,
     pub(super) sessions: Vec<PeerSession>,
-    /// The groups of the machine at the last tick.
-    pub(super) groups: Vec<GroupStatus>,
+    /// The group of the machine at the last tick.
+    pub(super) group: Option<GroupStatus>,
     pub(super) condition: Condition,
     pub(super) disk: DiskState,
     pub(super) is_certificate_expired: bool,
@@ -120,7 +120,7 @@ impl Member {
         ledger.stage();
 
         let standing = record.accuser.map_or(Standing::Undisputed, |_| Standing::Suspended);
-        let comparisons = Comparisons::restore(&mut record.verdicts);
+        let comparisons = Comparisons::restore(&mut record.verdict);
         let node = LocalNode {
             now,
             elapsed: Duration::ZERO,
@@ -130,7 +130,7 @@ impl Member {
             record,
             peers,
             sessions: Vec::new(),
-            groups: Vec::new(),
+            group: None,
             condition: Condition { standing, ..Condition::default() },
             disk: DiskState::default(),
             is_certificate_expired: false,
@@ -161,7 +161,7 @@ impl Member {
 
     /// Updates the condition of this node from its groups, and its relations and sessions from the latest
     /// greetings. Then runs the controller.
-    pub(super) fn tick(&mut self, mut groups: Option<&mut (dyn Group + '_)>) {
+    pub(super) fn tick(&mut self, mut machine: Option<&mut (dyn Group + '_)>) {
         let Self { node, controller, .. } = self;
         // Rule cluster.silence.frozen: The time in which this node was frozen does not count against its
         // peers.
@@ -172,16 +172,16 @@ impl Member {
         self.admin.expire_reports(node.now);
 
         // Observe the groups.
-        if let Some(groups) = groups.as_deref_mut() {
-            node.update_trust(groups);
+        if let Some(machine) = machine.as_deref_mut() {
+            node.update_trust(machine);
         }
-        node.groups = groups.as_ref().map(|groups| groups.statuses()).unwrap_or_default();
+        node.group = machine.as_ref().map(|machine| machine.group_status());
         let table_status = controller.as_mut().map(Controller::refresh_status);
         node.update_condition(table_status.as_ref());
         node.reject_outdated_followers(table_status.as_ref());
 
         // Decide which peers get a session.
-        let leader = table_status.as_ref().or(node.groups.first()).and_then(|group| group.leader);
+        let leader = table_status.as_ref().or(node.group.as_ref()).and_then(|group| group.leader);
         let is_departed =
             |id: &NodeId| controller.as_ref().is_some_and(|controller| controller.has_left(node, *id));
         let departed: Vec<_> =
@@ -189,30 +189,30 @@ impl Member {
         node.classify(&departed, leader.is_some());
         let members = match controller {
             Some(controller) => controller.table_group().members().to_vec(),
-            None => node.groups.first().map(|group| group.members.clone()).unwrap_or_default(),
+            None => node.group.as_ref().map(|group| group.members.clone()).unwrap_or_default(),
         };
         node.update_standing(&members, leader);
         node.update_sessions();
 
         // Decide whether this node can serve.
-        node.review_verdicts();
-        if let Some(groups) = groups.as_deref_mut() {
-            node.update_trust(groups);
+        node.review_verdict();
+        if let Some(machine) = machine.as_deref_mut() {
+            node.update_trust(machine);
         }
         if controller.is_some() {
             node.update_can_serve();
         }
 
         if let Some(controller) = controller.as_mut()
-            && let Some(groups) = groups.as_deref_mut()
+            && let Some(machine) = machine.as_deref_mut()
         {
             node.abandon_failed_bootstrap();
-            controller.tick(node, groups);
+            controller.tick(node, machine);
         }
 
         // A leader that cannot write commits nothing, and a quarantined leader sends no snapshots.
         if node.disk == DiskState::Full || node.is_quarantined() {
-            self.resign(groups);
+            self.resign(machine);
         }
     }
 
@@ -231,19 +231,19 @@ impl Member {
     }
 
     /// Hands all leaderships of this node to other voters.
-    pub(super) fn resign(&mut self, groups: Option<&mut (dyn Group + '_)>) {
-        if let Some(groups) = groups {
-            groups.hand_over(self.node.now, None);
+    pub(super) fn resign(&mut self, machine: Option<&mut (dyn Group + '_)>) {
+        if let Some(machine) = machine {
+            machine.hand_over(self.node.now, None);
         }
         if let Some(controller) = &mut self.controller {
             controller.table_mut().hand_over(self.node.now, None);
         }
     }
 
-    /// The groups of the machine and that of the table, at the last tick.
+    /// The group of the machine and that of the table, at the last tick.
     pub(super) fn all_groups(&self) -> impl Iterator<Item = &GroupStatus> {
         let table = self.controller.as_ref().and_then(|controller| controller.group.as_ref());
-        self.node.groups.iter().chain(table)
+        self.node.group.iter().chain(table)
     }
 
     /// The greeting for a peer.
@@ -262,7 +262,7 @@ impl Member {
             version,
             claim: node.claim_for(peer),
             condition: node.condition,
-            verdicts: node.record.verdicts.clone(),
+            verdict: node.record.verdict,
             contacts: contacts.map(|(peer, greeting)| (greeting.id, peer.info().address.clone())).collect(),
             addresses: node.record.addresses.clone(),
             request: controller.as_ref().and_then(|controller| controller.own_request(node, peer)),
@@ -284,7 +284,6 @@ impl Member {
 
         Status {
             member: Some((identity.cluster, identity.id)),
-            groups: identity.groups,
             version: identity.version,
             nodes: controller.as_ref().map(|controller| controller.nodes(node)).unwrap_or_default(),
             admitted: node.settled_peers(),
@@ -374,9 +373,8 @@ impl Member {
 
         // Rule cluster.status.stalled: The status has a problem while writes fail.
         if node.stalled >= STALL_TIME {
-            let stall_of =
-                |status: &GroupStatus| Some(Problem::Stalled { group: status.group, stall: status.stall? });
-            problems.extend(node.groups.iter().find_map(stall_of));
+            let stall = node.group.as_ref().and_then(|group| group.stall);
+            problems.extend(stall.map(|stall| Problem::Stalled { stall }));
         }
     }
 }
@@ -390,17 +388,18 @@ impl LocalNode {
         &self.record.identity
     }
 
-    pub(super) fn led_groups(&self) -> impl Iterator<Item = &GroupStatus> {
-        self.groups.iter().filter(|group| group.leader == Some(self.id()))
+    /// The machine's group, if this node leads it.
+    pub(super) fn led_group(&self) -> Option<&GroupStatus> {
+        self.group.as_ref().filter(|group| group.leader == Some(self.id()))
     }
 
-    /// Derives the condition of this node from the machine's groups, and from the `table`'s group.
+    /// Derives the condition of this node from the machine's group, and from the `table`'s group.
     fn update_condition(&mut self, table: Option<&GroupStatus>) {
-        let is_stalled = self.groups.iter().any(|group| group.stall.is_some());
+        let is_stalled = self.group.as_ref().is_some_and(|group| group.stall.is_some());
         self.stalled = if is_stalled { self.stalled + self.elapsed } else { Duration::ZERO };
 
-        let all_groups = || self.groups.iter().chain(table);
-        let waits_for_disk = self.groups.iter().any(|group| group.stall == Some(Stall::Disk));
+        let all_groups = || self.group.iter().chain(table);
+        let waits_for_disk = self.group.as_ref().is_some_and(|group| group.stall == Some(Stall::Disk));
         self.condition = Condition {
             has_entries: all_groups().any(|group| group.has_entries),
             is_ready: all_groups().all(|group| group.role_of(self.id()).is_member()),
@@ -414,7 +413,7 @@ impl LocalNode {
 
     /// Stops admitting the followers that have lost entries which they had acknowledged to this node.
     fn reject_outdated_followers(&mut self, table: Option<&GroupStatus>) {
-        let all_groups = self.groups.iter().chain(table);
+        let all_groups = self.group.iter().chain(table);
         let outdated: Vec<_> =
             all_groups.flat_map(|group| group.outdated_followers.iter().copied()).collect();
 
@@ -429,14 +428,14 @@ impl LocalNode {
         }
     }
 
-    /// Decides whether this node can serve clients. The node has to participate in all groups, and have a
-    /// recent, trusted state of each group.
+    /// Decides whether this node can serve clients. The node has to participate in both groups, and have a
+    /// recent, trusted state.
     fn update_can_serve(&mut self) {
-        let is_fresh = self.freshness.update(self.now, &self.groups);
+        let is_fresh = self.group.as_ref().is_none_or(|group| self.freshness.update(self.now, group));
         self.condition.can_serve = is_fresh
             && self.condition.is_ready
             && self.condition.standing != Standing::Suspended
-            && self.groups.iter().all(|group| !group.lacks_state)
+            && self.group.as_ref().is_none_or(|group| !group.lacks_state)
             // Rule cluster.serve.differs: A node whose state is not trusted cannot serve.
             && !self.condition.differs;
     }
@@ -565,7 +564,7 @@ impl LocalNode {
     /// Returns true if some disk is almost full, and the voters with space are not a majority. A voter that
     /// is down stores nothing, so it does not count as having space.
     fn refuses_data(&self) -> bool {
-        let Some(group) = self.groups.first() else { return false };
+        let Some(group) = self.group.as_ref() else { return false };
         let voters = group.members.iter().filter(|member| member.role == MemberRole::Voter);
         let running = voters.clone().filter_map(|voter| self.condition_of(voter.id));
 

@@ -2,7 +2,7 @@
 
 use super::admin::AdminMessage;
 use super::admission::{AddressHistory, Standing};
-use super::comparison::{Digest, Verdicts};
+use super::comparison::{Digest, Verdict};
 use super::lineage::Claim;
 use super::settings::{Identity, IdentityFile, Start};
 use super::status::Stop;
@@ -82,7 +82,6 @@ pub(super) enum Sender {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct JoinRequest {
     pub(super) start: Start,
-    pub(super) groups: u64,
     /// The cluster and the node ID in the sender's data, if it has any.
     pub(super) previous: Option<(ClusterId, NodeId)>,
     /// Set if the sender is empty and may become a founder. The value is derived from the nonce in the
@@ -120,8 +119,8 @@ pub(super) struct MemberGreeting {
     /// The ID under which the receiver has greeted, and the sender's claim for that node.
     pub(super) claim: Option<(NodeId, Claim)>,
     pub(super) condition: Condition,
-    /// The groups in which the sender's replica has differed from others.
-    pub(super) verdicts: Verdicts,
+    /// Set if the sender's replica has differed from others.
+    pub(super) verdict: Option<Verdict>,
     /// The members that the sender admits and hears, with their addresses.
     pub(super) contacts: Vec<(NodeId, String)>,
     pub(super) addresses: AddressHistory,
@@ -143,14 +142,14 @@ impl MemberGreeting {
 pub(super) struct Condition {
     /// Some log of the member has an entry.
     pub(super) has_entries: bool,
-    /// The member has the data of all groups.
+    /// The member has the data of both groups.
     pub(super) is_ready: bool,
     pub(super) has_diverged: bool,
     pub(super) is_disk_almost_full: bool,
-    /// The member keeps up with all groups. Fixed members seldom greet, and always report false.
+    /// The member keeps up with its leader. Fixed members seldom greet, and always report false.
     pub(super) can_serve: bool,
     pub(super) standing: Standing,
-    /// The member's state is not trusted in some group.
+    /// The member's state is not trusted.
     pub(super) differs: bool,
     /// The application has lost the state that it stores itself, and no copy has arrived yet.
     pub(super) has_lost_state: bool,

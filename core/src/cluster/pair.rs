@@ -15,10 +15,10 @@ use crate::group::{Group, MemberRole};
 use alloc::vec::Vec;
 
 impl Controller {
-    /// In a cluster of two voters, tells all groups whether the other voter has lost its data, so that this
+    /// In a cluster of two voters, tells both groups whether the other voter has lost its data, so that this
     /// node may commit alone. A group forgets the lost voters when its members change, so `tick` calls this
     /// function after it has changed the members.
-    pub(super) fn exclude_lost_partners(&mut self, node: &mut LocalNode, groups: &mut dyn Group) {
+    pub(super) fn exclude_lost_partners(&mut self, node: &mut LocalNode, machine: &mut dyn Group) {
         if !self.config.allows_pair {
             return;
         }
@@ -35,7 +35,7 @@ impl Controller {
         }
 
         let lost = self.lost_partners(node);
-        groups.set_lost_voters(node.now, &lost);
+        machine.set_lost_voters(node.now, &lost);
         self.table_mut().set_lost_voters(node.now, &lost);
     }
 

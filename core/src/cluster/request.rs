@@ -22,8 +22,8 @@ pub enum Request<R> {
     /// Changes the table. The outcome arrives when the change is committed. The groups adopt the change
     /// afterwards.
     Operation(Operation),
-    /// Asks all members to transfer their leaderships to a voter, in those groups in which that voter is
-    /// ready. Nothing is retried: repeat the request until the voter leads.
+    /// Asks the leader to transfer its leadership to a voter, if that voter is ready. Nothing is retried:
+    /// repeat the request until the voter leads.
     Transfer(NodeId),
     /// Transfers the leaderships of this node to any other voters, before a shutdown. The outcome arrives
     /// when no group with a possible successor is left, or after six election timeouts.
@@ -35,7 +35,7 @@ pub enum Request<R> {
 /// What an operator can ask of a cluster that manages its members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Operation {
-    /// Removes a node. It stops once it has left all groups.
+    /// Removes a node. It stops once it has left both groups.
     Remove(NodeId),
     /// Makes a node a voter, a spare or a learner.
     SetRole(NodeId, Role),
@@ -58,7 +58,8 @@ pub enum Operation {
 pub enum Fact {
     /// A measurement of the disk. Report one a few times a second while space may run out.
     DiskSpace(DiskSpace),
-    /// The digest of a group's state on this node. The node compares it with the digests of the other nodes.
+    /// The digest of the application's state on this node. The node compares it with the digests of the other
+    /// nodes.
     ///
     /// A node that differs from a majority keeps its log and its vote. It refuses requests, and reports
     /// [`Problem::Outvoted`], until it has asked the driver to load a snapshot from a leader. That snapshot

@@ -81,7 +81,7 @@ pub enum Members {
         /// The addresses of the other nodes. An entry for this node is ignored.
         peers: BTreeMap<NodeId, String>,
     },
-    /// The table lists the members. The machine has to consist of Raft groups whose members can change.
+    /// The table lists the members. The machine has to be a Raft group whose members can change.
     Managed(Config),
 }
 
@@ -110,9 +110,6 @@ pub struct Config {
     /// these names. A cluster recognises the empty nodes that are meant for it by a hash of their settings.
     /// That hash covers these names, because the seeds may change with each lookup.
     pub lookups: Vec<String>,
-    /// The number of groups, if this node bootstraps the cluster. Nodes that join learn the number from the
-    /// cluster.
-    pub groups: u64,
     /// A cluster with this many members admits a node only as a replacement. The maximum is 15. If all
     /// members may be replaced at once, the value must also be at most half the [`Space::PEERS`] of the
     /// machine.
@@ -123,7 +120,7 @@ pub struct Config {
     /// its old data to do so. A node that is removed while it runs always stops.
     pub rejoins: bool,
     /// Lets two listed nodes bootstrap a cluster, and lets one of two voters replace the other voter when it
-    /// returns without its data. The machine must have a single group.
+    /// returns without its data.
     ///
     /// **Two empty disks then create a second cluster**, so use this only for an application that stays safe
     /// without its log.
@@ -141,7 +138,6 @@ impl Config {
             listed_role: Role::Voter,
             seeds: Vec::new(),
             lookups: Vec::new(),
-            groups: 1,
             max_members: 9,
             replace_after: Duration::from_secs(600),
             rejoins: false,
@@ -253,8 +249,6 @@ pub struct Identity {
     pub cluster: ClusterId,
     /// This node. No other directory gets this ID.
     pub id: NodeId,
-    /// The number of the machine's Raft groups, which is fixed at bootstrap.
-    pub groups: u64,
     /// The version of the application that the cluster uses, as far as this node knows.
     pub version: u8,
     /// The first voters of the cluster, if this node is one of them. Empty if this node has joined later.
@@ -278,17 +272,11 @@ pub struct Founder {
 impl Identity {
     /// Bootstraps a cluster explicitly. Call this for each of `nodes`, and store each result once, in a new
     /// directory. Choose a random `cluster`.
-    pub fn first(
-        cluster: ClusterId,
-        id: NodeId,
-        nodes: &BTreeMap<NodeId, String>,
-        groups: u64,
-        version: u8,
-    ) -> Self {
+    pub fn first(cluster: ClusterId, id: NodeId, nodes: &BTreeMap<NodeId, String>, version: u8) -> Self {
         let founder = |(&id, address): (_, &String)| Founder { id, address: address.clone(), nonce: None };
         let others = nodes.iter().filter(|(other, _)| **other != id);
         let contacts = others.map(|(_, address)| address.clone()).collect();
-        Self { cluster, id, groups, version, founders: nodes.iter().map(founder).collect(), contacts }
+        Self { cluster, id, version, founders: nodes.iter().map(founder).collect(), contacts }
     }
 }
 

@@ -6,7 +6,7 @@ use super::request::Operation;
 use super::settings::IdentityFile;
 use super::table::{Rejection, Role, Row, check_majority};
 use crate::group::Stall;
-use crate::{ClusterId, GroupId, Index, Instant, NodeId};
+use crate::{ClusterId, Index, Instant, NodeId};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -18,8 +18,6 @@ use serde::{Deserialize, Serialize};
 pub struct Status {
     /// The cluster and the ID of this node. `None` while the node is waiting for an ID.
     pub member: Option<(ClusterId, NodeId)>,
-    /// The number of groups. Zero while this node is waiting for an ID.
-    pub groups: u64,
     /// The version of the application that the cluster uses.
     pub version: u8,
     /// The rows of the table, sorted by ID. Empty if the members are fixed.
@@ -82,17 +80,15 @@ impl Status {
     }
 }
 
-/// A row of the table, and how far the groups have followed it.
+/// A row of the table, and how far the cluster has followed it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeStatus {
     /// The row, with the addresses of the node's latest greeting.
     pub row: Row,
-    /// How far the groups have followed the row.
+    /// How far the cluster has followed the row.
     pub state: NodeState,
-    /// The number of the machine's groups in which the node has reached its final role.
-    pub settled_groups: usize,
-    /// True if the node is a member of one of the machine's groups, and no later entry in the reporting
-    /// node's log removes it.
+    /// True if the node replicates the application's log, and no later entry in the reporting node's log
+    /// removes it.
     ///
     /// A restarted node applies its log again, so `row` and `state` may show a member that left long ago.
     /// This field is then false.
@@ -100,20 +96,20 @@ pub struct NodeStatus {
     /// The node is the reporting node itself, or has greeted it within the last two seconds.
     pub is_live: bool,
     /// Clients may be sent to the node. It is live, is neither joining nor leaving, and reports that it is
-    /// less than two seconds behind the leader of each group.
+    /// less than two seconds behind the leader.
     pub can_serve: bool,
 }
 
 /// The progress of a node on its way into the cluster or out of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeState {
-    /// The node is copying the data, or some groups have not given it its role yet.
+    /// The node is copying the data, or has not got its role yet.
     Joining,
-    /// The node has its role in all groups.
+    /// The node has its role.
     Active,
-    /// The node was removed, but is still a member of some groups.
+    /// The node was removed, but is still in a Raft configuration.
     Leaving,
-    /// The node has left all groups.
+    /// The node has left the cluster.
     Removed,
 }
 
@@ -160,7 +156,7 @@ pub enum Problem {
     AwaitsMajority,
     /// This node needs a new ID, and the cluster has not given it one.
     AwaitsId(Loss),
-    /// A listed node was started with another list, or with another number of groups.
+    /// A listed node was started with another list.
     ListsDiffer {
         /// The address of that node.
         address: String,
@@ -192,9 +188,7 @@ pub enum Problem {
     },
     /// This node has not been able to commit for two seconds.
     Stalled {
-        /// The first group that is stalled.
-        group: GroupId,
-        /// What the node waits for in that group.
+        /// What the node waits for.
         stall: Stall,
     },
     /// The application of this node has lost its state. The node votes, and waits for a copy.
@@ -206,23 +200,17 @@ pub enum Problem {
     /// A peer has another state or other replies than this node, or reports that a majority has outvoted it.
     /// If this node's own state may be the faulty one, the node also reports [`Disputed`](Self::Disputed).
     Differs {
-        /// The group whose replicas differ.
-        group: GroupId,
         /// The peer.
         node: NodeId,
     },
     /// This node differs from a majority. It votes, serves nothing, and waits for a copy of the state.
     Outvoted {
-        /// The group whose replicas differ.
-        group: GroupId,
         /// The entry after which they were compared.
         index: Index,
     },
     /// The state of this node differs from that of a majority again after a repair, or its machine cannot
     /// load a snapshot for a repair. The node votes, but serves no requests until it restarts.
     Quarantined {
-        /// The group whose replicas differ.
-        group: GroupId,
         /// The entry after which they were compared.
         index: Index,
     },
@@ -230,8 +218,6 @@ pub enum Problem {
     /// Until a later comparison decides, the node keeps its state, its last snapshot and the log after that
     /// snapshot, and sends no snapshots to others.
     Disputed {
-        /// The group whose replicas differ.
-        group: GroupId,
         /// The entry after which they were compared.
         index: Index,
     },
@@ -292,11 +278,9 @@ impl fmt::Display for Problem {
             ),
             Self::AwaitsMajority => write!(f, "waiting for an ID, {MAJORITY}"),
             Self::AwaitsId(loss) => write!(f, "{loss}; waiting for a new ID, {MAJORITY}"),
-            Self::ListsDiffer { address } => write!(
-                f,
-                "the node at {address} lists other nodes or has another number of groups: start all with the \
-                 same"
-            ),
+            Self::ListsDiffer { address } => {
+                write!(f, "the node at {address} lists other nodes: start all with the same list")
+            }
             Self::Unlisted { address } => write!(
                 f,
                 "the node at {address} has called this one, but is not listed: list it to join its cluster, \
@@ -321,7 +305,7 @@ impl fmt::Display for Problem {
                      node"
                 )
             }
-            Self::Stalled { group, stall } => write!(f, "writes fail in group {}: {stall}", group.get()),
+            Self::Stalled { stall } => write!(f, "writes fail: {stall}"),
             Self::LostState => f.write_str(
                 "the state of this node is missing: it waits for a copy from a voter that has the state; if \
                  none has it, restore a backup",
@@ -340,32 +324,28 @@ impl fmt::Display for Problem {
                  these, or remove it to keep what the others have done since",
                 node.get()
             ),
-            Self::Differs { group, node } => write!(
+            Self::Differs { node } => write!(
                 f,
-                "node {} has other data than this node in group {}: a node that differs from a majority gets \
+                "node {} has other data than this node: a node that differs from a majority gets \
                  a copy by itself; if this lasts, see the status of that node",
-                node.get(),
-                group.get()
+                node.get()
             ),
-            Self::Outvoted { group, index } => write!(
+            Self::Outvoted { index } => write!(
                 f,
-                "the state of this node differs from that of a majority, in group {} at entry {}: it serves \
+                "the state of this node differs from that of a majority at entry {}: it serves \
                  again once it has a copy; {CAUSES}",
-                group.get(),
                 index.get()
             ),
-            Self::Quarantined { group, index } => write!(
+            Self::Quarantined { index } => write!(
                 f,
-                "the state of this node differs from that of a majority, in group {} at entry {}, and a copy \
+                "the state of this node differs from that of a majority at entry {}, and a copy \
                  does not help: it only votes until it restarts; {CAUSES}",
-                group.get(),
                 index.get()
             ),
-            Self::Disputed { group, index } => write!(
+            Self::Disputed { index } => write!(
                 f,
-                "the replicas of group {} differ at entry {}, and no majority agrees: start all voters; if \
+                "the replicas differ at entry {}, and no majority agrees: start all voters; if \
                  this lasts, {CAUSES}, and restart all nodes with the corrected program",
-                group.get(),
                 index.get()
             ),
         }

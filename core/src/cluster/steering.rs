@@ -5,7 +5,7 @@ use super::member::LocalNode;
 use super::status::{NodeState, NodeStatus};
 use super::table::{Role, Row};
 use crate::group::{Group, GroupStatus, MemberRole, WantedMember, WantedRole};
-use crate::{GroupId, Machine, NodeId, Term, replicated};
+use crate::{Machine, NodeId, Term, replicated};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -17,10 +17,7 @@ const TRANSFER_AFTER: Duration = Duration::from_secs(2);
 /// commands for a while, so it must not be repeated at once.
 const TRANSFER_PAUSE: Duration = Duration::from_secs(5);
 
-/// The groups that this node leads and whose members differ from the table, each with its term.
-type Leaderships = Vec<(GroupId, Term)>;
-
-/// Whether this node may change the members of the groups that it leads.
+/// Whether this node may change the members of the machine's group, which it leads.
 ///
 /// An earlier leader of a group may have applied a newer version of the table than this node has. Following
 /// the older table would undo that leader's membership changes. So this node changes the members of a group
@@ -28,40 +25,36 @@ type Leaderships = Vec<(GroupId, Term)>;
 /// leader.
 #[derive(Debug)]
 pub(super) enum Steering {
-    /// A read of the table is pending. Once it succeeds, this node may change the members of these groups.
-    Reading(replicated::Ticket, Leaderships),
-    Allowed(Leaderships),
+    /// A read of the table is pending. Once it succeeds, this node may change the members in this term.
+    Reading(replicated::Ticket, Term),
+    Allowed(Option<Term>),
 }
 
 impl Controller {
     /// Takes the next steps to make the members of the groups that this node leads match the table of nodes.
-    pub(super) fn steer_members(&mut self, node: &LocalNode, groups: &mut dyn Group) {
+    pub(super) fn steer_members(&mut self, node: &LocalNode, machine: &mut dyn Group) {
         let now = node.now;
         let mut wanted = self.wanted_members(node);
 
         let differs =
             |group: &&GroupStatus| wanted.iter().any(|member| !has_role(group, member.id, member.role));
-        let to_steer: Leaderships =
-            node.led_groups().filter(differs).map(|group| (group.group, group.term)).collect();
-        match &self.steering {
-            Steering::Reading(..) => {}
-            // Rule cluster.steer.read: A leader does not undo a change that its table lacks.
-            Steering::Allowed(allowed) if !to_steer.iter().all(|leadership| allowed.contains(leadership)) => {
-                if let Ok(ticket) = self.table_mut().request(now, replicated::Request::Query(())) {
-                    self.steering = Steering::Reading(ticket, to_steer);
+        if let Some(&GroupStatus { term, .. }) = node.led_group().filter(differs) {
+            match self.steering {
+                Steering::Reading(..) => {}
+                // Rule cluster.steer.read: A leader does not undo a change that its table lacks.
+                Steering::Allowed(allowed) if allowed != Some(term) => {
+                    if let Ok(ticket) = self.table_mut().request(now, replicated::Request::Query(())) {
+                        self.steering = Steering::Reading(ticket, term);
+                    }
                 }
-            }
-            Steering::Allowed(_) => {
-                for (group, _) in to_steer {
-                    groups.steer(now, group, &wanted);
-                }
+                Steering::Allowed(_) => machine.steer(now, &wanted),
             }
         }
 
-        // A removed node may still lead a group, and needs a current table to remove itself from that group.
-        // So the node remains a learner of the table's group until it has left all other groups.
+        // A removed node may still lead the machine's group, and needs a current table to remove itself.
+        // So the node remains a learner of the table's group until it has left the machine's.
         for member in wanted.iter_mut().filter(|member| member.role == WantedRole::Removed) {
-            if !self.has_left_groups(&node.groups, member.id) {
+            if !self.has_left_group(node.group.as_ref(), member.id) {
                 member.role = WantedRole::Learner;
             }
         }
@@ -72,7 +65,7 @@ impl Controller {
     /// table has already forgotten its row.
     fn wanted_members(&self, node: &LocalNode) -> Vec<WantedMember> {
         let table = self.table();
-        let members = node.groups.iter().chain(&self.group).flat_map(|group| &group.members);
+        let members = node.group.iter().chain(&self.group).flat_map(|group| &group.members);
         let issued_ids = members.map(|member| member.id).filter(|id| *id <= table.last_id);
 
         let mut roles: BTreeMap<_, _> = issued_ids.map(|id| (id, WantedRole::Removed)).collect();
@@ -80,16 +73,11 @@ impl Controller {
         roles.into_iter().map(|(id, role)| WantedMember { id, role }).collect()
     }
 
-    /// Spreads the leaders over the voters with the highest [`Leadership`](super::Leadership). If a voter has
-    /// a higher priority than this node, hands this node's groups to that voter.
-    pub(super) fn steer_leaders(&mut self, node: &LocalNode, groups: &mut dyn Group) {
+    /// Hands the leadership to a voter with a higher [`Leadership`](super::Leadership), if there is one.
+    pub(super) fn steer_leaders(&mut self, node: &LocalNode, machine: &mut dyn Group) {
         let now = node.now;
         let table = self.table();
         let voters = table.members().filter(|row| row.is_active(Role::Voter));
-
-        let highest_priority = voters.clone().map(|row| row.leadership).max();
-        let leaders = voters.clone().filter(|row| Some(row.leadership) == highest_priority).map(|row| row.id);
-        groups.spread_leaders(&Vec::from_iter(leaders));
 
         let own_priority = table.row(node.id()).map(|row| row.leadership);
         let can_lead = |id| {
@@ -101,12 +89,12 @@ impl Controller {
             .max_by_key(|row| row.leadership)
             .map(|row| row.id);
 
-        if target.is_none() || node.led_groups().next().is_none() {
+        if target.is_none() || node.led_group().is_none() {
             // No transfer is needed now. The delay restarts, so that a later transfer waits the full
             // `TRANSFER_AFTER`.
             self.transfer_at = self.transfer_at.max(now.after(TRANSFER_AFTER));
         } else if now >= self.transfer_at {
-            groups.hand_over(now, target);
+            machine.hand_over(now, target);
             self.transfer_at = now.after(TRANSFER_PAUSE);
         }
     }
@@ -125,8 +113,7 @@ impl Controller {
                     Some(_) => self.recalled_state_of(&row),
                     None => self.state_of(node, &row),
                 },
-                settled_groups: node.groups.iter().filter(|group| is_settled(group, &row)).count(),
-                is_replica: node.groups.iter().any(|group| group.keeps(row.id)),
+                is_replica: node.group.as_ref().is_some_and(|group| group.keeps(row.id)),
                 is_live: info.is_some(),
                 can_serve: row.joining.is_none()
                     && row.removal.is_none()
@@ -138,7 +125,7 @@ impl Controller {
     }
 
     pub(super) fn state_of(&self, node: &LocalNode, row: &Row) -> NodeState {
-        let is_settled_in_all = node.groups.iter().chain(&self.group).all(|group| is_settled(group, row));
+        let is_settled_in_all = node.group.iter().chain(&self.group).all(|group| is_settled(group, row));
         match row.removal {
             Some(_) if self.has_left(node, row.id) => NodeState::Removed,
             Some(_) => NodeState::Leaving,
@@ -152,7 +139,7 @@ impl Controller {
     }
 
     /// The state of a row of the recalled table. No group has applied its log yet, so the members at the end
-    /// of the table's log stand in for those of all groups.
+    /// of the table's log stand in for those of both groups.
     fn recalled_state_of(&self, row: &Row) -> NodeState {
         let member = self.table_group().members().iter().find(|member| member.id == row.id);
         let role = member.map_or(MemberRole::Stranger, |member| member.role);
@@ -175,15 +162,15 @@ impl Controller {
         }
 
         // A group may still need the node's vote to commit the removal.
-        // Rule cluster.removed.groups: A removed node participates until it has left all groups.
-        self.has_left_groups(&node.groups, id) && self.has_left_groups(self.group.as_slice(), id)
+        // Rule cluster.removed.groups: A removed node participates until it has left both groups.
+        self.has_left_group(node.group.as_ref(), id) && self.has_left_group(self.group.as_ref(), id)
     }
 
-    /// Returns true if the removed node `id` is no longer needed in any of `groups`.
-    fn has_left_groups(&self, groups: &[GroupStatus], id: NodeId) -> bool {
-        // A node that was still joining has no vote anywhere, and some groups may never have added it.
+    /// Returns true if the removed node `id` is no longer needed in `group`.
+    fn has_left_group(&self, group: Option<&GroupStatus>, id: NodeId) -> bool {
+        // A node that was still joining has no vote anywhere, and the group may never have added it.
         let may_vote = self.table().row(id).is_some_and(|row| row.joining.is_none());
-        let has_left_group = |group: &GroupStatus| {
+        let shows_removal = |group: &GroupStatus| {
             // IDs are issued in ascending order, so a group that knows this ID or a greater one has applied
             // the node's addition.
             // Rule cluster.removed.lag: A replica that has not applied the addition of a node knows nothing
@@ -191,14 +178,14 @@ impl Controller {
             let has_applied_addition = group.members.iter().any(|member| member.id >= id);
             has_applied_addition && !group.role_of(id).is_member()
         };
-        !may_vote || (!groups.is_empty() && groups.iter().all(has_left_group))
+        !may_vote || group.is_some_and(shows_removal)
     }
 }
 
 fn wanted_role(row: &Row) -> WantedRole {
     match row.removal {
         Some(_) => WantedRole::Removed,
-        // Rule cluster.join.learner: A node votes only after it has the data of all groups.
+        // Rule cluster.join.learner: A node votes only after it has the data of both groups.
         None if row.is_active(Role::Voter) => WantedRole::Voter,
         None => WantedRole::Learner,
     }

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 /// The maximum number of members of any cluster. In addition, each member may have a successor that is still
 /// joining.
 pub(super) const MAX_MEMBERS: usize = 15;
-/// The number of removed nodes that the table keeps after they have left all groups.
+/// The number of removed nodes that the table keeps after they have left both groups.
 pub(super) const MAX_REMOVED: usize = 32;
 /// The number of hashes of address lists that the table keeps.
 const MAX_LISTS: usize = 128;
@@ -36,7 +36,7 @@ impl NodeInfo {
     }
 }
 
-/// The role that a member should have in all groups.
+/// The role that a member should have in both groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Role {
     /// The member votes.
@@ -52,7 +52,7 @@ pub enum Role {
 pub enum Leadership {
     /// The voter leads only if no other node can.
     Avoided,
-    /// The voter leads its share of the groups.
+    /// The voter leads if it is elected, and no preferred voter can.
     #[default]
     Normal,
     /// The voter leads whenever it can.
@@ -83,7 +83,7 @@ pub struct Row {
     pub role: Role,
     /// The node's priority for leadership.
     pub leadership: Leadership,
-    /// The process that was granted this ID. The field is set until the node has the data of all groups.
+    /// The process that was granted this ID. The field is set until the node has the data of both groups.
     pub joining: Option<u64>,
     /// The members whose address or data this node has taken over. They leave once this node has all data,
     /// unless they turn out to be running.
@@ -174,7 +174,7 @@ pub enum Command {
     Found(Vec<Founder>, u8),
     /// Gives a joiner an ID.
     Join(Join),
-    /// A joining node has the data of all groups. It gets its role, and its predecessors leave.
+    /// A joining node has the data of both groups. It gets its role, and its predecessors leave.
     Activate(NodeId),
     /// A node has another address or version.
     Update(NodeId, NodeInfo),
@@ -192,7 +192,7 @@ pub enum Command {
     Upgrade(u8),
     /// A member was started with the list of addresses that has this hash.
     AddList(u64),
-    /// Deletes the row of a node that has left all groups.
+    /// Deletes the row of a node that has left both groups.
     Forget(NodeId),
     /// No voter lists this removed node any more, so a later list may add its address again.
     Delist(NodeId),

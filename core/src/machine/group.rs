@@ -1,4 +1,4 @@
-//! Machines that consist of replication groups, each with a leader and with members that can change.
+//! Machines that form a replication group, with a leader and with members that can change.
 //!
 //! A host observes and steers such a machine through `Group` (feature `alloc`), whatever its protocol is.
 
@@ -7,26 +7,23 @@ use core::fmt;
 use serde::{Deserialize, Serialize};
 #[cfg(feature = "alloc")]
 use {
-    crate::{GroupId, Index, Instant, Term, Timestamp, WallTime},
+    crate::{Index, Instant, Term, Timestamp, WallTime},
     alloc::vec::Vec,
     core::time::Duration,
 };
 
-/// The replication groups of a machine: one, or many.
+/// The replica of a group on one node, as its host sees it.
 #[cfg(feature = "alloc")]
 pub trait Group {
-    /// The state of each group on this node.
-    fn statuses(&self) -> Vec<GroupStatus>;
+    /// The state of the group on this node.
+    fn group_status(&self) -> GroupStatus;
 
     /// Takes the next steps towards these members, if this node leads the group. Nodes that `wanted` does not
     /// list keep their role. Repeat the call a few times a second until the group has the wanted members.
-    fn steer(&mut self, now: Instant, group: GroupId, wanted: &[WantedMember]);
-
-    /// Spreads the preferred leaders of the groups over these nodes. All nodes pass the same list.
-    fn spread_leaders(&mut self, _nodes: &[NodeId]) {}
+    fn steer(&mut self, now: Instant, wanted: &[WantedMember]);
 
     /// Reports that all members can run this version of the application, and that the decision to use it is
-    /// final. Each group activates the version before any later command of this node. A group whose
+    /// final. The group activates the version before any later command of this node. A group whose
     /// application does not support the version activates the latest one that it supports.
     fn require_version(&mut self, version: u8);
 
@@ -34,41 +31,38 @@ pub trait Group {
     fn set_wall_time(&mut self, time: WallTime);
 
     /// Sets the next deadline, in cluster time, of a state that the host stores outside the machine. A leader
-    /// appends a tick at that time. Only a single group on the heap acts on this call.
-    fn set_deadline(&mut self, _deadline: Option<Timestamp>) {}
+    /// appends a tick at that time. Only a machine on the heap acts on this call.
+    fn set_deadline(&mut self, deadline: Option<Timestamp>);
 
     /// As [`set_deadline`](Self::set_deadline), for the next deadline at a time of day.
-    fn set_wall_deadline(&mut self, _deadline: Option<WallTime>) {}
+    fn set_wall_deadline(&mut self, deadline: Option<WallTime>);
 
     /// Reports that an application which stores its own state has lost that state. The node keeps its log and
-    /// its vote, and applies nothing until a leader has sent it a snapshot. The default ignores the call.
-    fn lose_state(&mut self) {}
+    /// its vote, and applies nothing until a leader has sent it a snapshot.
+    fn lose_state(&mut self);
 
-    /// Reports how far the state of a group can be trusted. Returns false if the machine ignores the call, as
-    /// the default does.
-    fn set_trust(&mut self, _now: Instant, _group: GroupId, _trust: Trust) -> bool {
-        false
-    }
+    /// Reports how far the state of this node can be trusted. Returns false if the machine cannot replace its
+    /// state.
+    fn set_trust(&mut self, now: Instant, trust: Trust) -> bool;
 
     /// Reports whether the disk is almost full. While it is, a log on the disk keeps no entries for
-    /// followers, and only as many unapplied entries as fit into memory. The default ignores the call.
-    fn set_lacks_space(&mut self, _lacks_space: bool) {}
+    /// followers, and only as many unapplied entries as fit into memory.
+    fn set_lacks_space(&mut self, lacks_space: bool);
 
-    /// Frees the memory that only a busy group needs. Slow followers may then need a snapshot. The default
-    /// ignores the call.
-    fn release_memory(&mut self) {}
+    /// Frees the memory that only a busy group needs. Slow followers may then need a snapshot.
+    fn release_memory(&mut self);
 
     /// Names the voters that have lost their data. In a group of two voters of which one is lost, the
-    /// survivor then decides alone. Repeat the call a few times a second. The default ignores the call.
-    fn set_lost_voters(&mut self, _now: Instant, _lost: &[NodeId]) {}
+    /// survivor then decides alone. Repeat the call a few times a second.
+    fn set_lost_voters(&mut self, now: Instant, lost: &[NodeId]);
 
-    /// Transfers all leaderships to a node. With `None`, this node hands over to any other node, and refuses
+    /// Transfers the leadership to a node. With `None`, this node hands over to any other node, and refuses
     /// to lead for a while.
     fn hand_over(&mut self, now: Instant, to: Option<NodeId>);
 }
 
-/// How far a node trusts its state in a group, after a comparison with the other replicas. The node keeps its
-/// log and its vote in any case.
+/// How far a node trusts its state, after a comparison with the other replicas. The node keeps its log and
+/// its vote in any case.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Trust {
     /// No comparison has shown a difference.
@@ -87,8 +81,6 @@ pub enum Trust {
 #[cfg(feature = "alloc")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupStatus {
-    /// 0 in a machine with a single group.
-    pub group: GroupId,
     /// The latest term that this node knows.
     pub term: Term,
     /// The leader of `term`, if this node knows it.

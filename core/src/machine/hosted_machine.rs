@@ -62,7 +62,7 @@ pub trait HostedMachine: DurableMachine {
         false
     }
 
-    /// The replication groups of the machine, for a host that changes their members or moves their leaders.
+    /// The replication group of the machine, for a host that changes its members or moves its leader.
     #[cfg(feature = "alloc")]
     fn as_group(&mut self) -> Option<&mut dyn crate::group::Group> {
         None

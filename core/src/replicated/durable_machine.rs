@@ -403,7 +403,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Host
 
     #[cfg(feature = "alloc")]
     fn as_group(&mut self) -> Option<&mut dyn crate::group::Group> {
-        // A host of groups forwards commands, sets the time of day and moves leaders. The compact profile has
+        // A group's host forwards commands, sets the time of day and moves leaders. The compact profile has
         // none of these features.
         if S::FORWARDING { Some(self) } else { None }
     }

@@ -1,11 +1,11 @@
-//! A replicated application as a machine with one group.
+//! A replicated application as a [`Group`], which a cluster steers.
 
 use super::Replicated;
 use super::output::ReplicatedPlan;
 use crate::group::{Group, GroupStatus, Stall, Trust, WantedMember};
 use crate::raft::Content;
 use crate::space::{HeapOnly, Profile, Window};
-use crate::{Application, GroupId, Index, Instant, NodeId, Space, Timestamp, WallTime};
+use crate::{Application, Index, Instant, NodeId, Space, Timestamp, WallTime};
 use alloc::vec::Vec;
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
@@ -36,39 +36,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.lose_state(self.applied.index);
     }
 
-    pub(crate) fn group_status(&self) -> GroupStatus {
-        let status = self.status();
-
-        // In a series of short leaderships, no leader may last long enough to report a stall. So a leader
-        // counts as stalled until it commits its first entry.
-        let is_unproven_leader = self.raft.leader_first_index().is_some_and(|first| status.commit < first);
-
-        let members = self.applied_members();
-        let is_still_member =
-            |id| self.raft.members().iter().any(|member| member.id == id && member.role.is_member());
-        let only_with_snapshot = false;
-        let member_ids = members.iter().filter(|member| member.role.is_member()).map(|member| member.id);
-
-        GroupStatus {
-            group: GroupId::default(),
-            term: status.term,
-            leader: status.leader,
-            has_entries: status.last > Index::default(),
-            commit: self.raft.announced_commit(),
-            applied: status.applied,
-            members: members.to_vec(),
-            departing: member_ids.filter(|id| !is_still_member(*id)).collect(),
-            outdated_followers: self.outdated_followers().collect(),
-            has_successor: self.has_successor(),
-            has_diverged: self.has_diverged(),
-            lacks_state: self.raft.lacks_state(),
-            trust: self.trust.get().copied().unwrap_or_default(),
-            is_follower_catching_up: self.raft.is_follower_catching_up(only_with_snapshot),
-            stall: self.stall().or(is_unproven_leader.then_some(Stall::NoQuorum)),
-            election_timeout: self.election_timeout(),
-        }
-    }
-
     /// The incarnation that the receipts of this machine name.
     pub(crate) const fn incarnation(&self) -> u64 {
         self.raft.incarnation()
@@ -95,11 +62,39 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Group
     for Replicated<A, S, SESSIONS, REPLIES>
 {
-    fn statuses(&self) -> Vec<GroupStatus> {
-        Vec::from([self.group_status()])
+    fn group_status(&self) -> GroupStatus {
+        let status = self.status();
+
+        // In a series of short leaderships, no leader may last long enough to report a stall. So a leader
+        // counts as stalled until it commits its first entry.
+        let is_unproven_leader = self.raft.leader_first_index().is_some_and(|first| status.commit < first);
+
+        let members = self.applied_members();
+        let is_still_member =
+            |id| self.raft.members().iter().any(|member| member.id == id && member.role.is_member());
+        let only_with_snapshot = false;
+        let member_ids = members.iter().filter(|member| member.role.is_member()).map(|member| member.id);
+
+        GroupStatus {
+            term: status.term,
+            leader: status.leader,
+            has_entries: status.last > Index::default(),
+            commit: self.raft.announced_commit(),
+            applied: status.applied,
+            members: members.to_vec(),
+            departing: member_ids.filter(|id| !is_still_member(*id)).collect(),
+            outdated_followers: self.outdated_followers().collect(),
+            has_successor: self.has_successor(),
+            has_diverged: self.has_diverged(),
+            lacks_state: self.raft.lacks_state(),
+            trust: self.trust.get().copied().unwrap_or_default(),
+            is_follower_catching_up: self.raft.is_follower_catching_up(only_with_snapshot),
+            stall: self.stall().or(is_unproven_leader.then_some(Stall::NoQuorum)),
+            election_timeout: self.election_timeout(),
+        }
     }
 
-    fn steer(&mut self, now: Instant, _: GroupId, wanted: &[WantedMember]) {
+    fn steer(&mut self, now: Instant, wanted: &[WantedMember]) {
         self.change_towards(now, wanted);
     }
 
@@ -129,7 +124,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         }
     }
 
-    fn set_trust(&mut self, now: Instant, _: GroupId, trust: Trust) -> bool {
+    fn set_trust(&mut self, now: Instant, trust: Trust) -> bool {
         self.advance_clock(now);
         let Some(current) = self.trust.get_mut() else { return false };
         let previous = core::mem::replace(current, trust);

@@ -431,7 +431,7 @@ fn with_durable_state(id: u64) -> Settings<Space> {
 
 impl Cluster {
     fn lacks_state(&mut self, id: u64) -> bool {
-        self.node(id).statuses()[0].lacks_state
+        self.node(id).group_status().lacks_state
     }
 
     /// Submits commands through a node, whether they commit or not.

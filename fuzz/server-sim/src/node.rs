@@ -47,7 +47,7 @@ impl Settings {
         let mut config = Config::new(address(id), Start::Wait);
         config.node.client_address = format!("localhost:{}", 6378 + id.get());
         let addresses = nodes.iter().map(|node| (*node, address(*node))).collect();
-        let identity = Identity::first(cluster, id, &addresses, 1, quorate_kv::VERSION);
+        let identity = Identity::first(cluster, id, &addresses, quorate_kv::VERSION);
         let cluster = cluster::Settings {
             identity: Some(IdentityFile::Member(identity)),
             ..cluster_settings(config, Release::THIS, quorate_frontend::LOG_BYTES)

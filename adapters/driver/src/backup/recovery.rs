@@ -226,7 +226,7 @@ pub(super) fn read_node<M: DurableMachine<Settings: Configure>>(
         match StoredRecord::decode(record).map_err(StorageError::new)? {
             StoredRecord::Machine(record) => machine_records.push(record),
             StoredRecord::Node(record) => {
-                is_trusted = record.doubted_groups().all(|group| group == TABLE_GROUP);
+                is_trusted = !record.is_doubted();
                 identity = Some(record.identity);
             }
             // The new cluster has other members.

@@ -70,7 +70,7 @@ impl<'t> FirstNode<'t> {
         // The state may still refer to the old nodes.
         let id = old.highest_node.next();
         let founders = [(id, target.address.to_owned())].into();
-        let identity = Identity::first(old.cluster.successor(first_index), id, &founders, 1, old.version);
+        let identity = Identity::first(old.cluster.successor(first_index), id, &founders, old.version);
         Ok(Self { identity, clock, target })
     }
 

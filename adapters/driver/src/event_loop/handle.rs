@@ -95,7 +95,7 @@ impl<S: Service> Handle<S> {
     }
 
     /// Changes the members of a managed cluster, or its version. Returns when a majority has stored the
-    /// change. The Raft groups apply the change later, and [`status`](Self::status) shows their progress.
+    /// change. The members apply the change later, and [`status`](Self::status) shows their progress.
     ///
     /// # Errors
     /// The change is not allowed, or no majority has confirmed it. After [`Rejection::Unconfirmed`], the
@@ -115,8 +115,7 @@ impl<S: Service> Handle<S> {
         self.control(Control::Report(fact));
     }
 
-    /// Starts to transfer leadership to the voter `to`, in each group in which that voter is ready
-    /// to take over.
+    /// Starts to transfer leadership to the voter `to`, if that voter is ready to take over.
     pub fn transfer_leaderships(&self, to: NodeId) {
         self.control(Control::Transfer(to));
     }

@@ -300,7 +300,7 @@ fn expect(holds: bool, problem: &str) -> Result<(), StorageError> {
 }
 
 fn identity(id: u64) -> Identity {
-    Identity::first(ClusterId::new(7), NodeId::new(id), &BTreeMap::new(), 1, 1)
+    Identity::first(ClusterId::new(7), NodeId::new(id), &BTreeMap::new(), 1)
 }
 
 const fn position(index: u64) -> Position {

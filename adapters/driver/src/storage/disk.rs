@@ -454,7 +454,7 @@ mod tests {
     }
 
     fn member(id: u64) -> quorate::cluster::Identity {
-        quorate::cluster::Identity::first(ClusterId::new(7), NodeId::new(id), &[].into(), 1, 1)
+        quorate::cluster::Identity::first(ClusterId::new(7), NodeId::new(id), &[].into(), 1)
     }
 
     fn open(directory: &Path) -> DiskStorage {

@@ -65,7 +65,7 @@ impl Host {
     /// The storage of the only voter of a new cluster, at version 1.
     fn first_storage(&self) -> impl Storage + use<> {
         let (mut storage, nodes) = (MemoryDisk::default().open(), [(ONE, self.config.node.address.clone())]);
-        storage.init(Identity::first(CLUSTER, ONE, &nodes.into(), 1, 1)).expect("the disk is empty");
+        storage.init(Identity::first(CLUSTER, ONE, &nodes.into(), 1)).expect("the disk is empty");
         storage
     }
 }

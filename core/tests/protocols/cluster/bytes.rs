@@ -4,7 +4,7 @@ use super::hosts::{Hosts, Node, joining};
 use crate::driver::Envelope;
 use quorate::cluster::{Message, NODE_GROUP, Rejection, Role, Stop, StoredRecord};
 use quorate::codec::Malformed;
-use quorate::{DurableMachine, NodeId};
+use quorate::{DurableMachine, NodeId, RestoreError};
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -21,8 +21,8 @@ fn greeting_and_node_record_have_these_bytes() {
         [hex(&hosts.in_flight[0].bytes), hex(&record.expect("the first record").bytes)],
         [
             "000a686f7374323a373531310001e5c6f3e6a8dee9e0df01\
-             01000101cfb5bf94b0d9c2c5ed010002000100010000000000",
-            "c4010701010101010a686f7374313a3735313100000101dfc48aa212000199a6e7c30500000000"
+             01000101cfb5bf94b0d9c2c5ed0100020001000000000000",
+            "c50107010101010a686f7374313a3735313100000101dfc48aa212000199a6e7c30500000000"
         ]
     );
 }
@@ -30,11 +30,11 @@ fn greeting_and_node_record_have_these_bytes() {
 #[test]
 fn messages_of_a_session_have_these_bytes() {
     // A `FlushReply` of the machine and one of the table, and a digest.
-    let of_groups = [(1, &[3, 5, 6][..]), (2, &[3, 5, 6]), (3, &[4, 5, 6, 1, 7, 1, 8])];
-    // A request for a report, a report with one group and a disk, and a transfer.
-    let report = [1, 9, 1, 0, 2, 1, 3, 5, 4, 1, 0, 1, 100, 50, 0, 0, 0, 0];
+    let of_replicas = [(1, &[3, 5, 6][..]), (2, &[3, 5, 6]), (3, &[5, 6, 1, 7, 1, 8])];
+    // A request for a report, a report with a log and a disk, and a transfer.
+    let report = [1, 9, 1, 2, 1, 3, 5, 4, 1, 0, 1, 100, 50, 0, 0, 0, 0];
     let for_operators = [(4, &[0, 9][..]), (4, &report), (4, &[2, 3])];
-    for (tag, content) in of_groups.into_iter().chain(for_operators) {
+    for (tag, content) in of_replicas.into_iter().chain(for_operators) {
         let bytes = [&[tag, 1, 2, 3, 4, 5, 6, 7, 8], content].concat();
         let (message, mut encoded) = (Node::decode_message(&bytes).expect("a message"), Vec::new());
         let decoded = match message {
@@ -52,6 +52,12 @@ fn messages_of_a_session_have_these_bytes() {
 #[test]
 fn record_of_a_machine_without_a_cluster_is_refused() {
     assert!(matches!(StoredRecord::decode(&[1, 0, 1, 0]), Err(Malformed::Version(_))));
+}
+
+#[test]
+fn node_record_of_an_earlier_format_is_refused_and_is_no_damage() {
+    let error = StoredRecord::decode(&[0xC4, 1, 7, 1, 1, 1]).expect_err("its identity counts groups");
+    assert!(!RestoreError::from(error).is_damaged());
 }
 
 #[test]

@@ -4,8 +4,6 @@ use super::hosts::{Hosts, id, joining, listed};
 use quorate::cluster::{Digest, Fact, Problem, Request, Role};
 use quorate::{GroupId, Index, NodeId};
 
-const GROUP: GroupId = GroupId::new(0);
-
 /// The hashes of the state and of the replies.
 type Hashes = (u64, u64);
 const RIGHT: Hashes = (1, 1);
@@ -22,8 +20,7 @@ impl Hosts {
 
     fn report(&mut self, index: Index, hashes: &[(u64, Hashes)]) {
         for &(host, (state, replies)) in hashes {
-            let digest =
-                Digest { group: GROUP, index, scheme: 1, state: Some(state), replies: Some(replies) };
+            let digest = Digest { index, scheme: 1, state: Some(state), replies: Some(replies) };
             self.submit(host, Request::Fact(Fact::Digest(digest))).expect("a fact");
         }
     }
@@ -41,7 +38,7 @@ impl Hosts {
     }
 
     fn has_snapshot(&self, host: u64) -> bool {
-        self.disk(host).store.snapshots.iter().any(|(snapshot, _)| snapshot.group == GROUP)
+        self.disk(host).store.snapshots.iter().any(|(snapshot, _)| snapshot.group == GroupId::default())
     }
 }
 
@@ -53,7 +50,7 @@ fn outvoted_replica_keeps_its_id_and_gets_a_copy() {
         hosts.report(index, &[1, 2, 3].map(|host| (host, if host == odd { wrong } else { RIGHT })));
 
         hosts.until(|hosts| hosts.verdict(odd).is_some());
-        assert_eq!(hosts.verdict(odd), Some(&Problem::Outvoted { group: GROUP, index }));
+        assert_eq!(hosts.verdict(odd), Some(&Problem::Outvoted { index }));
         assert!(!hosts.can_serve(odd));
 
         hosts.until_healthy(&[1, 2, 3]);
@@ -66,12 +63,12 @@ fn outvoted_replica_still_waits_for_a_copy_after_a_restart() {
     let mut hosts = Hosts::three();
     let index = hosts.next_entry(1);
     hosts.report(index, &[(1, RIGHT), (2, RIGHT), (3, WRONG_STATE)]);
-    hosts.until(|hosts| hosts.problems(1).contains(&Problem::Differs { group: GROUP, node: id(3) }));
+    hosts.until(|hosts| hosts.problems(1).contains(&Problem::Differs { node: id(3) }));
     hosts.step();
     hosts.step();
 
     hosts.relaunch(3);
-    assert_eq!(hosts.verdict(3), Some(&Problem::Outvoted { group: GROUP, index }));
+    assert_eq!(hosts.verdict(3), Some(&Problem::Outvoted { index }));
     hosts.until_healthy(&[1, 2, 3]);
 }
 
@@ -82,7 +79,7 @@ fn nobody_is_outvoted_unless_a_majority_agrees_in_state_and_replies() {
     hosts.report(index, &[(1, WRONG_REPLY), (2, WRONG_STATE), (3, RIGHT)]);
     hosts.run_seconds(3);
     for host in 1..=3 {
-        assert_eq!(hosts.verdict(host), Some(&Problem::Disputed { group: GROUP, index }));
+        assert_eq!(hosts.verdict(host), Some(&Problem::Disputed { index }));
         assert!(!hosts.can_serve(host) && !hosts.has_snapshot(host));
     }
 
@@ -95,7 +92,7 @@ fn nobody_is_outvoted_unless_a_majority_agrees_in_state_and_replies() {
 fn dispute_waits_a_while_for_a_voter_that_has_skipped_its_state() {
     let mut hosts = Hosts::three();
     let index = hosts.next_entry(1);
-    let skipped = Digest { group: GROUP, index, scheme: 1, state: None, replies: Some(RIGHT.1) };
+    let skipped = Digest { index, scheme: 1, state: None, replies: Some(RIGHT.1) };
     hosts.submit(3, Request::Fact(Fact::Digest(skipped))).expect("a fact");
     hosts.run_seconds(1);
 
@@ -104,7 +101,7 @@ fn dispute_waits_a_while_for_a_voter_that_has_skipped_its_state() {
     assert_eq!(hosts.verdict(1), None);
 
     hosts.run_seconds(11);
-    assert_eq!(hosts.verdict(1), Some(&Problem::Disputed { group: GROUP, index }));
+    assert_eq!(hosts.verdict(1), Some(&Problem::Disputed { index }));
 }
 
 #[test]
@@ -189,7 +186,7 @@ fn node_that_returns_decides_a_dispute() {
     hosts.kill(3);
     hosts.report(index, &[(1, RIGHT), (2, WRONG_STATE)]);
     hosts.run_seconds(3);
-    assert!((1..=2).all(|host| hosts.verdict(host) == Some(&Problem::Disputed { group: GROUP, index })));
+    assert!((1..=2).all(|host| hosts.verdict(host) == Some(&Problem::Disputed { index })));
 
     hosts.relaunch(3);
     hosts.run_seconds(2);
@@ -249,7 +246,7 @@ fn learner_and_other_scheme_cause_no_dispute() {
     hosts.until(|hosts| hosts.can_serve(4));
     let index = hosts.next_entry(1);
     hosts.report(index, &[(1, RIGHT), (4, WRONG_STATE)]);
-    let digest = Digest { group: GROUP, index, scheme: 2, state: Some(9), replies: Some(9) };
+    let digest = Digest { index, scheme: 2, state: Some(9), replies: Some(9) };
     hosts.submit(2, Request::Fact(Fact::Digest(digest))).expect("a fact");
     hosts.run_seconds(3);
     assert!((1..=3).all(|host| hosts.verdict(host).is_none()));

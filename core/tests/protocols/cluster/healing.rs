@@ -2,7 +2,6 @@
 
 use super::hosts::{Disk, Hosts, NO_LEADER, address, id, joining};
 use crate::driver::Envelope;
-use quorate::GroupId;
 use quorate::cluster::{
     Config, DiskSpace, Fact, Identity, IdentityFile, Loss, Operation, Problem, Rejection, Request, Role,
     Start, Stop,
@@ -423,6 +422,6 @@ fn node_whose_disk_hangs_says_so() {
     hosts.host(1).is_disk_stalled = true;
     assert_eq!(hosts.add(2, 1), Some(1));
     hosts.run_seconds(5);
-    assert_eq!(hosts.problems(1), [Problem::Stalled { group: GroupId::default(), stall: Stall::Disk }]);
+    assert_eq!(hosts.problems(1), [Problem::Stalled { stall: Stall::Disk }]);
     assert_eq!(hosts.problems(2), [Problem::HungDisk(id(1))]);
 }

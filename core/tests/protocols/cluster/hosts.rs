@@ -7,17 +7,14 @@ use quorate::cluster::{
     Cluster, Config, Event, Identity, IdentityFile, Members, Message, NodeState, Operation, Outcome, Problem,
     Reason, Refusal, Rejection, Request, Role, Settings, Start, Stop, address_id,
 };
-use quorate::{
-    ClusterId, DurableMachine, GroupId, Input, Machine, NodeId, Replicated, replicated, space::Heap,
-};
+use quorate::{ClusterId, DurableMachine, Input, Machine, NodeId, Replicated, replicated, space::Heap};
 use std::time::Duration;
 
 pub type App = Replicated<Sum, Heap<12, 64>>;
 pub type Node = Cluster<App>;
 pub type Hosts = Driver<Node, Process>;
 
-pub const NO_LEADER: Problem =
-    Problem::Stalled { group: GroupId::new(0), stall: quorate::raft::Stall::NoLeader };
+pub const NO_LEADER: Problem = Problem::Stalled { stall: quorate::raft::Stall::NoLeader };
 const STEP: Duration = Duration::from_millis(10);
 
 pub fn address(host: u64) -> String {
@@ -121,8 +118,7 @@ impl Hosts {
 
     /// Bootstraps a cluster of one node explicitly.
     pub fn init(&mut self, host: u64, cluster: u64) {
-        let identity =
-            Identity::first(ClusterId::new(cluster), id(1), &[(id(1), address(host))].into(), 1, 1);
+        let identity = Identity::first(ClusterId::new(cluster), id(1), &[(id(1), address(host))].into(), 1);
         self.set_disk(host, Disk { identity: Some(IdentityFile::Member(identity)), ..Disk::default() });
         self.launch(host, Config::new(address(host), Start::Wait));
     }

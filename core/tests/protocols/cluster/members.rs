@@ -210,7 +210,7 @@ fn version_that_one_peer_claims_stops_nobody() {
     let mut hosts = Hosts::three();
     let (cluster, _) = hosts.node(1).status().member.expect("the cluster has settled");
     let forged =
-        Identity::first(cluster, id(9), &[1, 2, 3, 9].map(|host| (id(host), address(host))).into(), 1, 200);
+        Identity::first(cluster, id(9), &[1, 2, 3, 9].map(|host| (id(host), address(host))).into(), 200);
     hosts.app(9).identity = Some(IdentityFile::Member(forged));
     hosts.launch(9, release(joining(9, 1, Role::Voter, None), 200));
     hosts.run_seconds(5);
@@ -340,7 +340,7 @@ fn new_leader_does_not_undo_a_promotion_that_its_table_lacks() {
 
 #[test]
 fn correction_has_no_effect_after_another_entry_than_it_assumes() {
-    let founders = Identity::first(ClusterId::new(7), id(1), &[(id(1), "a".into())].into(), 1, 1).founders;
+    let founders = Identity::first(ClusterId::new(7), id(1), &[(id(1), "a".into())].into(), 1).founders;
     let mut table = Table::default();
     let found = Proposal { command: Command::Found(founders, 1), after: Some(Index::new(1)) };
     let prefer = Proposal { command: Command::SetLeadership(id(1), Leadership::Preferred), after: None };

@@ -300,7 +300,7 @@ fn follower_that_answers_and_stores_nothing_holds_the_log_only_once() {
         }
         assert_eq!(cluster.hosts[&leader].app.abandoned_catch_ups.len(), reports);
         cluster.pass_chunks(1);
-        assert!(cluster.node(leader).statuses()[0].is_follower_catching_up, "it has stored a chunk");
+        assert!(cluster.node(leader).group_status().is_follower_catching_up, "it has stored a chunk");
     }
 }
 
@@ -322,10 +322,10 @@ fn catch_up_ends_for_a_follower_that_always_has_entries_in_flight() {
         cluster.flood(leader, 1);
         cluster.advance(CATCH_UP_TIME / 1000);
         assert!(
-            step > 100 || cluster.node(leader).statuses()[0].is_follower_catching_up,
+            step > 100 || cluster.node(leader).group_status().is_follower_catching_up,
             "it may still be slow"
         );
     }
-    assert!(!cluster.node(leader).statuses()[0].is_follower_catching_up);
+    assert!(!cluster.node(leader).group_status().is_follower_catching_up);
     assert_eq!(cluster.hosts[&follower].app.loaded_snapshots.len(), 1);
 }

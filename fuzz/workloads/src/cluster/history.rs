@@ -5,7 +5,7 @@ use super::host::Skew;
 use super::scenario::Scenario;
 use super::workload::{Context, Site};
 use quorate::cluster::{Digest, Fact, Request};
-use quorate::{GroupId, NodeId, replicated};
+use quorate::{NodeId, replicated};
 use quorate_sim::{At, Check};
 use std::collections::BTreeMap;
 
@@ -37,7 +37,7 @@ impl Site {
         let mut hash = |is_wrong| Some(if is_wrong { context.rng.next_u64() } else { link.hash });
         let state = hash(matches!(skew, Some(Skew::State | Skew::Both)));
         let replies = hash(matches!(skew, Some(Skew::Replies | Skew::Both)));
-        let digest = Digest { group: GroupId::default(), index: link.index, scheme: 0, state, replies };
+        let digest = Digest { index: link.index, scheme: 0, state, replies };
         context.submit(node, 0, Request::Fact(Fact::Digest(digest)));
     }
 

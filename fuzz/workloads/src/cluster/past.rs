@@ -215,7 +215,7 @@ impl Site {
         }
 
         let (id, config) = (NodeId::new(1), Config::new(&address, Start::Wait));
-        let identity = Identity::first(OTHER_CLUSTER, id, &[(id, address)].into(), 1, 1);
+        let identity = Identity::first(OTHER_CLUSTER, id, &[(id, address)].into(), 1);
         let directory = Directory {
             file: Some(IdentityFile::Member(identity)),
             is_foreign: true,

@@ -194,7 +194,7 @@ impl Site {
     /// The settings of a host for its next start.
     fn settings_of(&self, host: &Host) -> Settings<ReplicatedChain> {
         if let (true, Start::Listed { id, nodes }) = (self.is_fixed, &host.config.start) {
-            let identity = Identity::first(ClusterId::new(1), *id, nodes, 1, LATEST_VERSION);
+            let identity = Identity::first(ClusterId::new(1), *id, nodes, LATEST_VERSION);
             return Settings::fixed(identity.cluster, *id, nodes.clone(), self.machine.for_node(&identity));
         }
         Settings {
@@ -245,7 +245,7 @@ impl Workload<Node> for Site {
             if first.contains(&id) {
                 (host.is_in_use, host.role) = (true, Some(Role::Voter));
                 let identity =
-                    Identity::first(ClusterId::new(1), first_id(id), &founders, 1, LATEST_VERSION - 1);
+                    Identity::first(ClusterId::new(1), first_id(id), &founders, LATEST_VERSION - 1);
                 self.given_ids.insert((identity.cluster, identity.id));
                 host.directory.file = is_explicit.then_some(IdentityFile::Member(identity));
             }

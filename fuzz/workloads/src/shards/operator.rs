@@ -86,8 +86,7 @@ impl World {
 
     async fn assignment_leader(&self, asked: usize) -> Option<String> {
         let Answer::Status(cluster) = self.operate(asked, Request::Status).await.ok()? else { return None };
-        let leader =
-            cluster.members.iter().find_map(|member| member.report.as_ref()?.groups.first()?.leader)?;
+        let leader = cluster.members.iter().find_map(|member| member.report.as_ref()?.log?.leader)?;
         cluster.members.into_iter().find(|member| member.id == leader)?.address
     }
 }

@@ -181,11 +181,10 @@ impl ReplicaSettings {
         Ok(())
     }
 
-    /// The identity of node 1 as the only member of a new cluster with one group. `seed` becomes the cluster
-    /// ID.
+    /// The identity of node 1 as the only member of a new cluster. `seed` becomes the cluster ID.
     fn first_identity(&self, settings: &Settings, seed: u64) -> Identity {
         let id = NodeId::new(1);
-        Identity::first(ClusterId::new(seed), id, &[(id, settings.address.clone())].into(), 1, self.version)
+        Identity::first(ClusterId::new(seed), id, &[(id, settings.address.clone())].into(), self.version)
     }
 }
 

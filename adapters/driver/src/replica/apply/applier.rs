@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate::client::feed::{Comparison, Entry, Step};
 use quorate::cluster::Digest;
-use quorate::{EntryMeta, Event, FrozenDigest, GroupId, Index, Position, Timestamp, WallTime, codec};
+use quorate::{EntryMeta, Event, FrozenDigest, Index, Position, Timestamp, WallTime, codec};
 use tracing::info;
 
 use super::journal::Journal;
@@ -575,7 +575,7 @@ impl<S: StateMachine> StateApplier<S> {
         // Releases may encode equal values differently, so only digests of the same scheme are compared.
         let scheme = S::VERSION;
         let replies = self.replies_hash.replace(0);
-        let mut digest = Digest { group: GroupId::default(), index, scheme, state: None, replies };
+        let mut digest = Digest { index, scheme, state: None, replies };
         if comparison == Comparison::Replies {
             effects.digests.push(digest);
             return Ok(());

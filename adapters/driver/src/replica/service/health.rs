@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate::cluster::{self, Cluster, DiskState, Problem};
 use quorate::group::Stall;
 use quorate::replicated::{self, Failure};
-use quorate::{GroupId, Index, Instant, Machine};
+use quorate::{Index, Instant, Machine};
 use tracing::{info, warn};
 
 use super::{PERIODS_PER_TIMEOUT, Phase, StateService};
@@ -297,7 +297,7 @@ impl StateService {
     fn problems(&self, cluster: &cluster::Status) -> Vec<Problem> {
         let mut problems = Vec::new();
         if self.health.is_hung {
-            problems.push(Problem::Stalled { group: GroupId::default(), stall: Stall::Application });
+            problems.push(Problem::Stalled { stall: Stall::Application });
         }
 
         // The cluster's status still reports a lost state until the next tick after the restore. That stale

@@ -10,7 +10,7 @@ use std::io;
 use std::time::Duration;
 
 use quorate::cluster::{Cluster, DiskState, NodeStatus, Role, Status};
-use quorate::{GroupId, Index, Instant, Position, Snapshot};
+use quorate::{Index, Instant, Position, Snapshot};
 
 use super::{StateService, Turn};
 use crate::error::Error;
@@ -128,7 +128,7 @@ impl StateService {
     pub(super) fn needs_confirmation(&self, machine: &Cluster<CommandLog>) -> bool {
         let Some(held) = &self.snapshots.held else { return false };
         let is_due = held.body.is_some() && self.now >= held.compare_at && !self.is_checking_state();
-        is_due && machine.confirmed(GroupId::default()) < held.index
+        is_due && machine.confirmed() < held.index
     }
 
     /// Passes the waiting snapshot on to be written, once its wait has ended. If the state may be wrong,
@@ -137,7 +137,7 @@ impl StateService {
         let is_hashing = self.is_checking_state() && !self.health.is_hung;
         let Some(held) = &mut self.snapshots.held else { return };
         let needs_space = needs_space(machine);
-        let is_confirmed = machine.confirmed(GroupId::default()) >= held.index;
+        let is_confirmed = machine.confirmed() >= held.index;
         let is_hopeless = (self.now >= held.expires_at && !is_hashing) || lacks_majority(machine.status());
         let has_wait_ended = is_confirmed || is_hopeless || needs_space || self.difference.is_some();
         if !has_wait_ended {

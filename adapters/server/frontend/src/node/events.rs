@@ -7,7 +7,7 @@ use quorate::cluster::{self, Digest, Fact};
 use quorate::lock_service::Notification as LockNotification;
 use quorate::raft::Status;
 use quorate::replicated::{Event, Ticket};
-use quorate::{ClusterId, GroupId, Index, NodeId};
+use quorate::{ClusterId, Index, NodeId};
 use quorate_kv::digest::StateDigest;
 use quorate_kv::keyspace;
 use quorate_kv::numbering::Numbering;
@@ -138,13 +138,7 @@ impl Node {
                 self.waits.notify_range(readers, WaitEvent::Changed);
             }
             Notification::Digest(StateDigest { version, index, digest }) => {
-                let digest = Digest {
-                    group: GroupId::default(),
-                    index,
-                    scheme: version,
-                    state: Some(digest),
-                    replies: None,
-                };
+                let digest = Digest { index, scheme: version, state: Some(digest), replies: None };
                 self.report(Fact::Digest(digest));
             }
         }

@@ -134,8 +134,7 @@ fn node_with_other_data_than_a_majority_gets_a_copy() {
         if size == 2 {
             let listed = (1..).map(NodeId::new).zip(peers.clone()).collect();
             for node in 0..size {
-                let identity =
-                    Identity::first(ClusterId::new(7), NodeId::new(node as u64 + 1), &listed, 1, 1);
+                let identity = Identity::first(ClusterId::new(7), NodeId::new(node as u64 + 1), &listed, 1);
                 quorate_server::create_node(&directory(node), identity).expect("a new directory");
             }
         }

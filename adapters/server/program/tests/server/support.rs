@@ -59,7 +59,7 @@ pub(crate) async fn cluster(nodes: u64, data: &TempDir) -> Vec<(Arc<Replica>, Te
     let mut running = Vec::new();
     for (id, address, listener) in listeners {
         let directory = data.path().join(id.to_string());
-        create_node(&directory, Identity::first(cluster, id, &peers, 1, quorate_kv::VERSION))
+        create_node(&directory, Identity::first(cluster, id, &peers, quorate_kv::VERSION))
             .expect("a new log");
         let (cluster, disk) = (Config::new(address, Start::Wait), open_disk(&directory).expect("it is free"));
         let plan = ReplicaConfig::new(cluster, listener, disk);

@@ -172,7 +172,7 @@ async fn transfer(to: NodeId, contact: &Contact) -> Result<(), BoxError> {
             .ok_or_else(|| format!("node {number} does not vote; `quorate members` lists the members"))?;
         let report = voter.report.ok_or_else(|| format!("node {number} does not answer; start it"))?;
 
-        if report.groups.first().is_some_and(|log| log.leader == Some(to)) {
+        if report.log.is_some_and(|log| log.leader == Some(to)) {
             println!("node {number} leads");
             return Ok(());
         }

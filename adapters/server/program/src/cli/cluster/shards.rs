@@ -88,11 +88,7 @@ pub(super) async fn ask_for_leaders(admin: &Admin, status: &mut ShardsStatus) {
 async fn leader_of(replica: Endpoint, shard: &ShardStatus) -> Option<String> {
     let mut replica = Admin::connect(&replica).await.ok()?;
     let leads = |member: &MemberReport| {
-        member
-            .report
-            .iter()
-            .filter_map(|report| report.groups.first())
-            .any(|log| log.leader == Some(member.id))
+        member.report.iter().filter_map(|report| report.log).any(|log| log.leader == Some(member.id))
     };
 
     let leader = replica.status().await.ok()?.members.into_iter().find(leads)?;

@@ -33,13 +33,13 @@ impl NodeStatus {
         let unreachable = Self::unreachable(member.id.get(), member.address.clone());
         let Some(report) = &member.report else { return unreachable };
 
-        let role = |log: &LogReport| match member.role {
+        let role = |log: LogReport| match member.role {
             _ if log.leader == Some(member.id) => "leader",
             Some(Role::Learner) => "learner",
             Some(Role::Spare) => "spare",
             Some(Role::Voter) | None => "follower",
         };
-        let log = report.groups.first().map(|log| LogStatus {
+        let log = report.log.map(|log| LogStatus {
             role: role(log).into(),
             term: log.term.get(),
             leader: log.leader.map(NodeId::get),

@@ -81,7 +81,7 @@ impl Findings {
         self.refuses_data |= report.refuses_data;
         self.problems.extend(report.application_problem.clone().map(|cause| NodeProblem { node, cause }));
 
-        if let Some(stall) = report.groups.first().and_then(|log| log.stall) {
+        if let Some(stall) = report.log.and_then(|log| log.stall) {
             self.stalls.insert(Stall { node, cause: stall.to_string() });
         }
         for problem in &report.problems {
@@ -96,7 +96,7 @@ impl Findings {
             Problem::Diverged(diverged) => _ = self.diverged_nodes.insert(diverged.get()),
             Problem::OtherCluster { address, .. } => _ = self.other_clusters.insert(address.clone()),
             Problem::OtherHistory { address } => _ = self.other_histories.insert(address.clone()),
-            Problem::Differs { node: other, .. } => {
+            Problem::Differs { node: other } => {
                 let nodes = [node.min(other.get()), node.max(other.get())];
                 self.differing_states.insert(DifferingStates { nodes });
             }

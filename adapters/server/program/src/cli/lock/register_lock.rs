@@ -198,7 +198,7 @@ mod tests {
 
         let nodes = [(NodeId::new(1), address.clone())].into();
         let cluster = ClusterId::new(peers.local_addr().expect("an address").port().into());
-        create_node(data.path(), Identity::first(cluster, NodeId::new(1), &nodes, 1, quorate_kv::VERSION))
+        create_node(data.path(), Identity::first(cluster, NodeId::new(1), &nodes, quorate_kv::VERSION))
             .expect("it is empty");
 
         let config = ReplicaConfig::new(

@@ -98,7 +98,7 @@ impl Settings {
         let Some(Identity { founders, .. }) = stored.iter().flatten().next() else {
             let cluster = new_cluster_id();
             for &id in nodes.keys() {
-                let identity = Identity::first(cluster, id, &nodes, 1, quorate_kv::VERSION);
+                let identity = Identity::first(cluster, id, &nodes, quorate_kv::VERSION);
                 create_node(&self.directory(id), identity)?;
             }
             return Ok(());

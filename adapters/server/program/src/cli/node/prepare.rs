@@ -21,7 +21,7 @@ pub(crate) fn init(InitArgs { node }: &InitArgs) -> Result<(), BoxError> {
 
     let id = NodeId::new(1);
     let nodes = [(id, node.peer_address.clone())].into();
-    create_node(&node.data, Identity::first(new_cluster_id(), id, &nodes, 1, quorate_kv::VERSION))?;
+    create_node(&node.data, Identity::first(new_cluster_id(), id, &nodes, quorate_kv::VERSION))?;
     NodeSettings::prepared(node).store(&node.data)?;
 
     println!("node 1 is prepared; start it with:\nquorate serve --data {}", node.data.display());
