@@ -198,6 +198,8 @@ impl<M: FuzzMachine> Environment<M> for RaftPeers {
         Ok(())
     }
 
+    fn on_start(&mut self, _: usize) {}
+
     fn on_delivered(&mut self, from: NodeId, _: &M::Message<'_>) {
         self.senders.insert(from);
     }
