@@ -1,28 +1,40 @@
 //! Why a lock is not held.
 
-use redis::{ErrorKind, RedisError};
-use std::fmt;
+use redis::{ConnectionAddr, ErrorKind, RedisError};
 
 /// Why a lock was not acquired, or is not held any more.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// Another client held the lock for the whole wait.
+    #[error("another client holds the lock")]
     NotAcquired,
     /// The lease has expired, and other clients may hold the lock.
+    #[error("the lease has expired")]
     Expired,
-    /// No node executed the request in time. Contains the address and the last error of each node.
-    Unavailable(String),
+    /// No node executed the request in time.
+    #[error("no node can execute the request ({0})")]
+    Unavailable(NodeErrors),
     /// The nodes refuse the request.
+    #[error("the request was refused ({0})")]
     Refused(String),
     /// An address is missing, or has another form than `HOST:PORT` or `redis://USER:PASSWORD@HOST:PORT`.
+    #[error("an address is missing or not of the form HOST:PORT or redis://USER:PASSWORD@HOST:PORT")]
     Address,
+}
+
+/// The address and the last error of each node that a request has tried.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct NodeErrors {
+    message: String,
+    is_login_refused: bool,
 }
 
 impl Error {
     /// No node has replied yet.
     pub(crate) fn no_reply() -> Self {
-        Self::Unavailable("no reply in time".to_owned())
+        Self::Unavailable(NodeErrors { message: "no reply in time".to_owned(), is_login_refused: false })
     }
 
     /// The error for a reply that a quorate node would never send.
@@ -39,21 +51,23 @@ impl Error {
     }
 }
 
-impl fmt::Display for Error {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NotAcquired => f.write_str("another client holds the lock"),
-            Self::Expired => f.write_str("the lease has expired"),
-            Self::Unavailable(errors) => write!(f, "no node can execute the request ({errors})"),
-            Self::Refused(error) => write!(f, "the request was refused ({error})"),
-            Self::Address => f.write_str(
-                "an address is missing or not of the form HOST:PORT or redis://USER:PASSWORD@HOST:PORT",
-            ),
+impl NodeErrors {
+    pub(crate) fn new(errors: &[(&ConnectionAddr, RedisError)]) -> Self {
+        let described = errors.iter().map(|(address, error)| format!("{address}: {}", describe(error)));
+        Self {
+            message: Vec::from_iter(described).join("; "),
+            is_login_refused: errors.iter().any(|(_, error)| {
+                error.code() == Some("WRONGPASS") || error.kind() == ErrorKind::AuthenticationFailed
+            }),
         }
     }
-}
 
-impl std::error::Error for Error {}
+    /// Returns true if a node has refused the user or the password.
+    #[must_use]
+    pub const fn is_login_refused(&self) -> bool {
+        self.is_login_refused
+    }
+}
 
 /// The text of an error reply, or of a connection error.
 pub(crate) fn describe(error: &RedisError) -> String {

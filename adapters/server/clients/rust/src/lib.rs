@@ -31,7 +31,7 @@ mod request;
 mod resolver;
 mod session;
 
-pub use error::Error;
+pub use error::{Error, NodeErrors};
 pub use participants::{HeldLock, Observer, Participant};
 pub use redis;
 pub use request::Request;

@@ -1,7 +1,7 @@
 //! Sends requests to one node of a cluster, and fails over to the next node if that node fails.
 
 use crate::clock;
-use crate::error::{Error, describe};
+use crate::error::{Error, NodeErrors};
 use crate::resolver::{FAST_LOOKUP, Resolver};
 use redis::aio::MultiplexedConnection;
 use redis::{
@@ -123,7 +123,6 @@ impl Nodes {
                 }
                 Err(error) => error,
             };
-            errors.push(format!("{}: {}", self.address(node_index), describe(&error)));
 
             // A node that is merely at capacity remains the current node, because it still serves the
             // requests that it has accepted, such as waits for locks.
@@ -132,11 +131,13 @@ impl Nodes {
                 self.idle().retain(|(node, _)| *node != node_index);
                 self.fail_over_from(node_index);
             }
+            errors.push((self.address(node_index), error));
+
             let next = (node_index + 1) % self.clients.len();
             node_index = if is_busy || !is_current { next } else { *current.borrow() };
         }
 
-        Err(Error::Unavailable(errors.join("; ")))
+        Err(Error::Unavailable(NodeErrors::new(&errors)))
     }
 
     /// Pings a node until a ping fails, and returns the error. Lease renewals detect only a failure of the

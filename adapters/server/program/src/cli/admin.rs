@@ -6,7 +6,7 @@ mod redis;
 
 pub(crate) use redis::lock_request;
 
-use crate::cli::client::{Client, Protocol, with_timeout};
+use crate::cli::client::{Client, Protocol, reply_code, with_timeout};
 use crate::cli::endpoint::Endpoint;
 use bytes::Bytes;
 use quorate_driver::admin::{Answer, ClusterReport, MemberReport, NodeMembership, Request};
@@ -27,7 +27,17 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) const UNEXPECTED: &str = "unexpected reply; is this a quorate node of the same release?";
 
-/// Errors of all methods name the node.
+/// Why a request of an operator has failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AdminError {
+    #[error("{node}: {source}")]
+    Connect { node: String, source: io::Error },
+    #[error("{node}: {}", explain(.source, *.is_change))]
+    Request { node: String, source: io::Error, is_change: bool },
+    #[error("{UNEXPECTED}")]
+    Unexpected,
+}
+
 #[derive(Debug)]
 pub(crate) struct Admin {
     pub(crate) endpoint: Endpoint,
@@ -36,9 +46,10 @@ pub(crate) struct Admin {
 }
 
 impl Admin {
-    pub(crate) async fn connect(endpoint: &Endpoint) -> Result<Self, String> {
+    pub(crate) async fn connect(endpoint: &Endpoint) -> Result<Self, AdminError> {
         let connected = Client::connect_as_operator(endpoint).await;
-        let (client, protocol) = connected.map_err(|error| format!("{endpoint}: {error}"))?;
+        let (client, protocol) =
+            connected.map_err(|source| AdminError::Connect { node: endpoint.to_string(), source })?;
         Ok(Self { endpoint: endpoint.clone(), protocol, client })
     }
 
@@ -60,11 +71,11 @@ impl Admin {
     }
 
     /// Sends a change, and repeats it while the lock server asks for that, as it does just after its start.
-    pub(crate) async fn change(&mut self, request: &Request) -> Result<(), String> {
+    pub(crate) async fn change(&mut self, request: &Request) -> Result<(), AdminError> {
         let started = Instant::now();
         loop {
             match self.call(request).await {
-                Err(error) if error.contains("TRYAGAIN") && started.elapsed() < STATUS_TIMEOUT => {}
+                Err(error) if error.code() == Some("TRYAGAIN") && started.elapsed() < STATUS_TIMEOUT => {}
                 answer => return answer.map(drop),
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -73,7 +84,7 @@ impl Admin {
 
     /// Sends a request, and waits for its answer. After an error other than a refusal, the connection cannot
     /// be used again.
-    pub(crate) async fn call(&mut self, request: &Request) -> Result<Answer, String> {
+    pub(crate) async fn call(&mut self, request: &Request) -> Result<Answer, AdminError> {
         let (timeout, is_change) = match request {
             Request::Status | Request::Members | Request::Shards => (STATUS_TIMEOUT, false),
             Request::Locks(_) | Request::Transactions => (CHANGE_TIMEOUT, false),
@@ -93,48 +104,67 @@ impl Admin {
                 with_timeout(timeout, redis::call(&mut self.client, &self.endpoint, request)).await
             }
         };
-        answer.map_err(|error| self.explain(&error, is_change))
+        answer.map_err(|error| self.failure(error, is_change))
     }
 
-    pub(crate) async fn status(&mut self) -> Result<ClusterReport, String> {
+    pub(crate) async fn status(&mut self) -> Result<ClusterReport, AdminError> {
         let Answer::Status(report) = self.call(&Request::Status).await? else {
-            return Err(UNEXPECTED.into());
+            return Err(AdminError::Unexpected);
         };
         Ok(report)
     }
 
-    pub(crate) async fn members(&mut self) -> Result<Vec<NodeMembership>, String> {
+    pub(crate) async fn members(&mut self) -> Result<Vec<NodeMembership>, AdminError> {
         let Answer::Members(nodes) = self.call(&Request::Members).await? else {
-            return Err(UNEXPECTED.into());
+            return Err(AdminError::Unexpected);
         };
         Ok(nodes)
     }
 
     /// Returns `None` unless the node is a machine of shards.
-    pub(crate) async fn shards(&mut self) -> Result<Option<ShardsStatus>, String> {
+    pub(crate) async fn shards(&mut self) -> Result<Option<ShardsStatus>, AdminError> {
         match self.call(&Request::Shards).await? {
             Answer::Shards(status) => Ok(Some(status)),
             Answer::Done => Ok(None),
-            _ => Err(UNEXPECTED.into()),
+            _ => Err(AdminError::Unexpected),
         }
     }
 
     /// Requests a block of a backup. Returns `None` after the last block.
-    pub(crate) async fn block(&mut self, request: &Request) -> Result<Option<Bytes>, String> {
+    pub(crate) async fn block(&mut self, request: &Request) -> Result<Option<Bytes>, AdminError> {
         match self.call(request).await? {
             Answer::Block(block) => Ok(Some(block)),
             Answer::Done => Ok(None),
-            _ => Err(UNEXPECTED.into()),
+            _ => Err(AdminError::Unexpected),
         }
     }
 
-    fn explain(&self, error: &io::Error, is_change: bool) -> String {
-        let endpoint = &self.endpoint;
-        let doubt = if is_change { "; the change may have taken effect" } else { "" };
-        match error.kind() {
-            ErrorKind::Other => format!("{endpoint}: {error}"),
-            ErrorKind::UnexpectedEof => format!("{endpoint}: the node has closed the connection{doubt}"),
-            _ => format!("{endpoint}: {error}{doubt}"),
+    fn failure(&self, source: io::Error, is_change: bool) -> AdminError {
+        AdminError::Request { node: self.endpoint.to_string(), source, is_change }
+    }
+}
+
+impl AdminError {
+    /// The code of the lock server's error reply, if there was one.
+    pub(crate) fn code(&self) -> Option<&str> {
+        match self {
+            Self::Connect { source, .. } | Self::Request { source, .. } => reply_code(source),
+            Self::Unexpected => None,
         }
+    }
+
+    /// Returns true if no node answers at the address.
+    pub(crate) fn is_unanswered(&self) -> bool {
+        let Self::Connect { source, .. } = self else { return false };
+        matches!(source.kind(), ErrorKind::ConnectionRefused | ErrorKind::TimedOut)
+    }
+}
+
+fn explain(error: &io::Error, is_change: bool) -> String {
+    let doubt = if is_change { "; the change may have taken effect" } else { "" };
+    match error.kind() {
+        ErrorKind::Other => error.to_string(),
+        ErrorKind::UnexpectedEof => format!("the node has closed the connection{doubt}"),
+        _ => format!("{error}{doubt}"),
     }
 }

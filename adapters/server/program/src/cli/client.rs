@@ -21,7 +21,7 @@ const NOT_REDIS: &str =
     "not a reply of the Redis protocol or of a replica; if the node uses TLS, pass --tls DIR";
 const CLOSED: &str = "the connection was closed at once; check that a node runs behind this address, and \
     pass --tls DIR, with the certificates of its cluster, only if it uses TLS";
-pub(crate) const NO_ANSWER: &str = "no node answers; start it, or name another one";
+const NO_ANSWER: &str = "no node answers; start it, or name another one";
 
 /// The kind of port that an operator has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,6 +31,11 @@ pub(crate) enum Protocol {
     /// The port of a replica of the library.
     Replica,
 }
+
+/// An error reply of the Redis protocol.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct ErrorReply(String);
 
 /// A socket, with or without TLS.
 trait Stream: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
@@ -63,7 +68,8 @@ impl Client {
         .await
     }
 
-    /// Connects to either kind of port. Only the lock server gets a password.
+    /// Connects to either kind of port. Only the lock server gets a password. A lock server that has too many
+    /// clients is [`ErrorKind::ResourceBusy`].
     pub(crate) async fn connect_as_operator(endpoint: &Endpoint) -> Result<(Self, Protocol)> {
         endpoint.check_login().map_err(Error::other)?;
         let addresses = endpoint.look_up().await?;
@@ -105,7 +111,9 @@ impl Client {
         }
         match self.receive().await? {
             // `NOAUTH` and the like are expected before the login. `ERR` comes from a node that is full.
-            OwnedFrame::Error(error) if error.starts_with("ERR") => Err(Error::other(error)),
+            OwnedFrame::Error(error) if error_code(&error) == "ERR" => {
+                Err(Error::new(ErrorKind::ResourceBusy, ErrorReply(error)))
+            }
             _ => Ok(Protocol::Redis),
         }
     }
@@ -138,7 +146,7 @@ impl Client {
     /// As [`request`](Self::request), and an error reply becomes an error.
     pub(crate) async fn checked_request<P: AsRef<[u8]>>(&mut self, parts: &[P]) -> Result<OwnedFrame> {
         match self.request(parts).await? {
-            OwnedFrame::Error(error) => Err(Error::other(error)),
+            OwnedFrame::Error(error) => Err(Error::other(ErrorReply(error))),
             frame => Ok(frame),
         }
     }
@@ -207,10 +215,20 @@ async fn expect_answer<T>(connect: impl Future<Output = Result<T>>) -> Result<T>
     })
 }
 
-/// Sends a request that needs no quorum. An error reply becomes an error.
-pub(crate) async fn send_request(node: &Endpoint, request: &[&str]) -> Result<OwnedFrame> {
-    let mut client = Client::connect(node).await?;
-    with_timeout(REQUEST_TIMEOUT, client.checked_request(request)).await
+/// The first word of an error reply, such as `TRYAGAIN`. The other words are for people.
+pub(crate) fn error_code(reply: &str) -> &str {
+    reply.split_once(' ').map_or(reply, |(code, _)| code)
+}
+
+/// Returns true for an error reply with this code.
+pub(crate) fn is_error(frame: &OwnedFrame, code: &str) -> bool {
+    matches!(frame, OwnedFrame::Error(reply) if error_code(reply) == code)
+}
+
+/// The code of the error reply that has failed a request. `None` for any other error.
+pub(crate) fn reply_code(error: &Error) -> Option<&str> {
+    let ErrorReply(reply) = error.get_ref()?.downcast_ref()?;
+    Some(error_code(reply))
 }
 
 pub(crate) fn items(frame: &OwnedFrame) -> Option<&[OwnedFrame]> {

@@ -3,9 +3,8 @@
 mod file;
 mod shards;
 
-use crate::cli::admin::Admin;
+use crate::cli::admin::{Admin, AdminError};
 use crate::cli::arguments::{BackupArgs, BackupCommand, Output, RestoreArgs};
-use crate::cli::client::NO_ANSWER;
 use crate::cli::data::recover::{bootstrap_server, print_replica_steps};
 use crate::cli::endpoint::Endpoint;
 use crate::cli::error::BoxError;
@@ -102,21 +101,21 @@ async fn first_block(connect: &Endpoint) -> Result<(Admin, Bytes), BoxError> {
             Err(error) => error,
         };
 
-        if ["TRYAGAIN", "CLUSTERDOWN"].iter().any(|code| error.contains(code)) {
+        if matches!(error.code(), Some("TRYAGAIN" | "CLUSTERDOWN")) {
             if started.elapsed() > BUSY_TIMEOUT {
                 let reason = "the cluster has no majority, or another backup takes long";
                 return Err(format!("{reason} ({error}); see `quorate status`").into());
             }
-        } else if !error.contains(NO_ANSWER) || started.elapsed() > START_TIMEOUT {
+        } else if !error.is_unanswered() || started.elapsed() > START_TIMEOUT {
             return Err(error.into());
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn try_first_block(connect: &Endpoint) -> Result<(Admin, Bytes), String> {
+async fn try_first_block(connect: &Endpoint) -> Result<(Admin, Bytes), AdminError> {
     let mut admin = Admin::connect(connect).await?;
-    let header = admin.block(&Request::Backup).await?.ok_or("the node sent an empty backup")?;
+    let header = admin.block(&Request::Backup).await?.ok_or(AdminError::Unexpected)?;
     Ok((admin, header))
 }
 

@@ -1,7 +1,7 @@
 //! `quorate export` and `quorate import`: keys and values as lines of JSON.
 
 use crate::cli::arguments::{ExportArgs, ImportArgs};
-use crate::cli::client::{Client, items, number, text};
+use crate::cli::client::{Client, is_error, items, number, text};
 use crate::cli::endpoint::Endpoint;
 use crate::cli::error::BoxError;
 use quorate_kv::keyspace::parts;
@@ -84,11 +84,12 @@ async fn print_values(
     }
 
     for (key, mut value, ttl) in received {
-        let is_collection = matches!(&value, OwnedFrame::Error(error) if error.starts_with("WRONGTYPE"));
+        let is_collection = is_error(&value, "WRONGTYPE");
         if is_collection {
             value = client.request(&[b"DUMP".as_slice(), key]).await?;
         }
-        let is_large = matches!(&value, OwnedFrame::Error(error) if error.contains("value is longer"));
+        // `DUMP` refuses a collection that is too large for one `RESTORE`.
+        let is_large = is_collection && is_error(&value, "ERR");
         let value = match value {
             OwnedFrame::BulkString(value) => value,
             _ if is_large => Vec::new(),
@@ -334,10 +335,11 @@ async fn write(client: &mut Client, requests: &[Vec<Vec<u8>>]) -> Result<(), Box
 
         let mut refused = Vec::new();
         for request in pending {
-            match reply(client.receive().await?) {
-                Err(error) if error.to_string().starts_with("TRYAGAIN") => refused.push(request),
-                Err(error) => return Err(error),
-                Ok(_) => (),
+            let frame = client.receive().await?;
+            if is_error(&frame, "TRYAGAIN") {
+                refused.push(request);
+            } else {
+                reply(frame)?;
             }
         }
         if refused.is_empty() {
@@ -363,15 +365,15 @@ async fn write_at_once(client: &mut Client, requests: &[Request]) -> Result<(), 
         for _ in 0..=requests.len() {
             reply(client.receive().await?)?;
         }
-        match reply(client.receive().await?) {
-            Ok(OwnedFrame::Array(replies)) => {
+        match client.receive().await? {
+            OwnedFrame::Array(replies) => {
                 for frame in replies {
                     reply(frame)?;
                 }
                 return Ok(());
             }
-            Err(error) if error.to_string().starts_with("TRYAGAIN") => tokio::time::sleep(RETRY_DELAY).await,
-            refused => return refused.map(drop),
+            frame if is_error(&frame, "TRYAGAIN") => tokio::time::sleep(RETRY_DELAY).await,
+            frame => return reply(frame).map(drop),
         }
     }
     Err("the node is busy".into())

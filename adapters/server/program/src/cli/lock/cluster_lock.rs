@@ -25,7 +25,7 @@ impl ClusterLock {
     ) -> Result<Self, RunError> {
         match Client::connect_with(nodes).await {
             Ok(client) => Ok(Self { client: client.with_ttl(ttl), request, lock: None }),
-            Err(Error::Unavailable(errors)) if errors.contains("WRONGPASS") => Err(RunError::Other(format!(
+            Err(Error::Unavailable(errors)) if errors.is_login_refused() => Err(RunError::Other(format!(
                 "the login was refused ({errors}); check the user and the password"
             ))),
             Err(Error::Unavailable(errors)) => Err(RunError::Other(format!(

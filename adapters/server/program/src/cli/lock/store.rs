@@ -5,7 +5,7 @@
 //! recurs: each change raises the promised ballot.
 
 use super::cell;
-use crate::cli::client::{Client, text};
+use crate::cli::client::{Client, error_code, is_error, text};
 use crate::cli::endpoint::Endpoint;
 use quorate::paxos::lock::Lock;
 use quorate::paxos::synod::{Acceptor, Ballot, Conflict};
@@ -168,11 +168,12 @@ impl Store {
                 // Rule stores.unchanged: The state of an acceptor is replaced only if no other client has
                 // changed it.
                 let request = &["SET", key, new, "IFEQ", old];
-                match send(client, request).await {
-                    Err(error) if error.starts_with("ERR syntax error") => {
+                match client.request(request).await {
+                    // A store that lacks `IFEQ` reports a syntax error.
+                    Ok(reply) if is_error(&reply, "ERR") => {
                         send(client, &["EVAL", COMPARE_AND_SET, "1", key, old, new]).await?
                     }
-                    reply => reply?,
+                    reply => check_reply(reply)?,
                 }
             }
         };
@@ -182,7 +183,11 @@ impl Store {
 
 /// Sends a request. An error reply becomes an error, with advice.
 async fn send(client: &mut Client, request: &[&str]) -> Result<OwnedFrame, String> {
-    match client.request(request).await {
+    check_reply(client.request(request).await)
+}
+
+fn check_reply(reply: std::io::Result<OwnedFrame>) -> Result<OwnedFrame, String> {
+    match reply {
         Ok(OwnedFrame::Error(error)) => Err(advise(error)),
         reply => reply.map_err(|error| error.to_string()),
     }
@@ -190,7 +195,7 @@ async fn send(client: &mut Client, request: &[&str]) -> Result<OwnedFrame, Strin
 
 /// Appends advice to a known error.
 fn advise(error: String) -> String {
-    let advice = match error.split(' ').next().unwrap_or_default() {
+    let advice = match error_code(&error) {
         "NOAUTH" | "WRONGPASS" => "write its URL as redis://USER:PASSWORD@HOST:PORT",
         "NOPERM" => "the user needs GET, SET, EVAL and INFO, and keys that begin with 'quorate-lock:'",
         "READONLY" => "name its primary",

@@ -2,8 +2,8 @@
 //! cluster first.
 
 use crate::cli::arguments::{InitArgs, JoinArgs};
-use crate::cli::client::{send_request, text};
-use crate::cli::endpoint::is_loopback;
+use crate::cli::client::{Client, Protocol, REQUEST_TIMEOUT, reply_code, text, with_timeout};
+use crate::cli::endpoint::{Endpoint, is_loopback};
 use crate::cli::error::BoxError;
 use crate::cli::node::settings::{JoinSettings, NodeSettings, SETTINGS_FILE};
 use quorate::cluster::{Identity, IdentityFile};
@@ -73,12 +73,7 @@ pub(crate) async fn look_up(join: &JoinSettings, settings: &NodeSettings) -> Res
     let mut errors = Vec::new();
     let mut is_refused = false;
     for contact in &join.contacts {
-        let reply = send_request(&security.contact(contact, *insecure)?, &["QUORATE.JOIN"]).await;
-        let seeds = reply.and_then(|reply| {
-            let seeds = text(&reply).and_then(|text| serde_json::from_str(&text).ok());
-            seeds.ok_or_else(|| io::Error::other("unexpected reply; is this a quorate node?"))
-        });
-        match seeds {
+        match ask_for_seeds(&security.contact(contact, *insecure)?).await {
             Ok(seeds) => return Ok(Lookup::Found(seeds)),
             Err(error) => {
                 is_refused |= is_refusal(&error);
@@ -91,11 +86,20 @@ pub(crate) async fn look_up(join: &JoinSettings, settings: &NodeSettings) -> Res
     if is_refused { Err(format!("cannot join: {errors}").into()) } else { Ok(Lookup::Unanswered(errors)) }
 }
 
+async fn ask_for_seeds(contact: &Endpoint) -> io::Result<SeedNodes> {
+    let (mut client, protocol) = Client::connect_as_operator(contact).await?;
+    if protocol == Protocol::Replica {
+        return Err(io::Error::other("this is a replica of the library; name a node of the lock server"));
+    }
+
+    let reply = with_timeout(REQUEST_TIMEOUT, client.checked_request(&["QUORATE.JOIN"])).await?;
+    let seeds = text(&reply).and_then(|text| serde_json::from_str(&text).ok());
+    seeds.ok_or_else(|| io::Error::other("unexpected reply; is this a quorate node?"))
+}
+
 /// Returns true for an error reply or a TLS error that is not temporary.
 fn is_refusal(error: &io::Error) -> bool {
-    let is_temporary = ["CLUSTERDOWN", "TRYAGAIN", "ERR max number"]
-        .iter()
-        .any(|start| error.to_string().starts_with(start));
+    let is_temporary = matches!(reply_code(error), Some("CLUSTERDOWN" | "TRYAGAIN"));
     matches!(error.kind(), ErrorKind::Other | ErrorKind::InvalidData) && !is_temporary
 }
 

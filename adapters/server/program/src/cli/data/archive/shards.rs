@@ -41,7 +41,7 @@ pub(super) async fn append(
 }
 
 /// Begins the backup of a shard at any of its replicas, and returns the header.
-async fn begin(contact: &Endpoint, number: usize) -> Result<(Admin, Bytes), String> {
+async fn begin(contact: &Endpoint, number: usize) -> Result<(Admin, Bytes), BoxError> {
     // The shard may have moved while the earlier ones were copied.
     let status = Admin::connect(contact).await?.shards().await?.ok_or(UNEXPECTED)?;
     let shard = status.shards.get(number).ok_or(UNEXPECTED)?;
@@ -55,7 +55,7 @@ async fn begin(contact: &Endpoint, number: usize) -> Result<(Admin, Bytes), Stri
     let mut replicas = Vec::from_iter(&shard.replicas);
     replicas.sort_by_key(|(machine, _)| is_source(machine));
 
-    let mut last_error = "none of its replicas runs; see `quorate status`".to_owned();
+    let mut last_error = "none of its replicas runs; see `quorate status`".into();
     for (_, address) in replicas {
         match begin_at(&contact.at(address), shard.cluster).await {
             Ok(begun) => return Ok(begun),
@@ -65,12 +65,14 @@ async fn begin(contact: &Endpoint, number: usize) -> Result<(Admin, Bytes), Stri
     Err(last_error)
 }
 
-async fn begin_at(replica: &Endpoint, cluster: Option<ClusterId>) -> Result<(Admin, Bytes), String> {
+async fn begin_at(replica: &Endpoint, cluster: Option<ClusterId>) -> Result<(Admin, Bytes), BoxError> {
     let mut admin = Admin::connect(replica).await?;
     let header = admin.block(&Request::Backup).await?.ok_or(UNEXPECTED)?;
 
     if BackupHeader::decode(&header).ok().map(|header| header.cluster) != cluster {
-        return Err(format!("{replica} leads to another cluster; run this command on one of the machines"));
+        return Err(
+            format!("{replica} leads to another cluster; run this command on one of the machines").into()
+        );
     }
     Ok((admin, header))
 }
