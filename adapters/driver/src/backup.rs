@@ -132,5 +132,5 @@ pub fn explain(path: &Path, error: io::Error) -> Error {
         ErrorKind::NotFound | ErrorKind::PermissionDenied => format!("cannot open {path}: {error}"),
         _ => format!("{path} cannot be used: {error}"),
     };
-    Error::setup(message)
+    Error::setup(message).with_source(error)
 }

@@ -121,9 +121,9 @@ impl<A: Application + 'static, S: Space, const SESSIONS: usize, const REPLIES: u
         let mut nodes = Vec::new();
         for directory in directories {
             let node = DiskReader::open(directory).and_then(|reader| read_node(directory, reader, layout));
-            nodes.push(
-                node.map_err(|error| Error::setup(format!("cannot read {}: {error}", directory.display())))?,
-            );
+            nodes.push(node.map_err(|error| {
+                Error::setup_from(error).context(format!("cannot read {}", directory.display()))
+            })?);
         }
         nodes.sort_by_key(|(node, log)| Reverse((log.last_entry(), node.is_trusted)));
 

@@ -63,9 +63,9 @@ pub(crate) struct FirstNode<'t> {
 impl<'t> FirstNode<'t> {
     /// Chooses the identity. Fails if the clock is behind the old data, or the release is.
     pub(crate) fn new(old: &Predecessor, target: Target<'t>) -> Result<Self, Error> {
-        check_version(old.version, target.release).map_err(Error::setup)?;
+        check_version(old.version, target.release).map_err(Error::setup_from)?;
         let clock = WallClock { now: target.now, written_at: old.written_at };
-        let first_index = clock.index_after(old.last_index).map_err(Error::setup)?;
+        let first_index = clock.index_after(old.last_index).map_err(Error::setup_from)?;
 
         // The state may still refer to the old nodes.
         let id = old.highest_node.next();
@@ -87,13 +87,13 @@ impl<'t> FirstNode<'t> {
 
         // The log may have an upgrade that the node had not recorded yet.
         identity.version = identity.version.max(log.version());
-        check_version(identity.version, target.release).map_err(Error::setup)?;
-        clock.index_after((layout.highest_token)(&log)).map_err(Error::setup)?;
+        check_version(identity.version, target.release).map_err(Error::setup_from)?;
+        clock.index_after((layout.highest_token)(&log)).map_err(Error::setup_from)?;
 
-        let state = DetachedState::new(log, clock, drop).map_err(Error::setup)?;
+        let state = DetachedState::new(log, clock, drop).map_err(Error::setup_from)?;
         let last = state.last_included();
         let mut head = Vec::new();
-        state.snapshot(id).write(&mut head).map_err(Error::setup)?;
+        state.snapshot(id).write(&mut head).map_err(Error::setup_from)?;
 
         let options = DiskStorage::options_for((layout.settings)().raft.window_bytes);
         let mut disk = DiskStorage::open(target.directory, identity.cluster, id, options)?;
@@ -102,13 +102,13 @@ impl<'t> FirstNode<'t> {
         let snapshot = match body::write(writer, SnapshotId::new(last, 0), &head, body, &is_cancelled) {
             Ok(snapshot) => snapshot,
             Err(WriteError::Storage(error)) => return Err(error.into()),
-            Err(WriteError::Body(error)) => return Err(Error::setup(error)),
+            Err(WriteError::Body(error)) => return Err(Error::setup_from(error)),
         };
 
         let checkpoint = cluster::Record::Machine(state.checkpoint(snapshot));
         let mut record = Vec::new();
         Cluster::<Replicated<A, S, SESSIONS, REPLIES>>::encode_record(&checkpoint, &mut record)
-            .map_err(Error::setup)?;
+            .map_err(Error::setup_from)?;
         disk.checkpoint(GroupId::default(), &record, Some(snapshot))?;
         disk.sync()?;
 

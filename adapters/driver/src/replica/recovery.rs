@@ -144,12 +144,12 @@ pub(crate) fn fill_empty_directory(
         claim_directory(target, application)?;
         write(target)
     });
-    filled.map_err(|error| Error::setup(format!("no cluster was bootstrapped: {error}")))
+    filled.map_err(|error| Error::setup_from(error).context("no cluster was bootstrapped"))
 }
 
 fn check_empty(directory: &Path) -> Result<(), Error> {
-    check_not_interrupted(directory).map_err(Error::setup)?;
-    if files_in(directory).map_err(Error::setup)?.is_empty() {
+    check_not_interrupted(directory).map_err(Error::setup_from)?;
+    if files_in(directory).map_err(Error::setup_from)?.is_empty() {
         return Ok(());
     }
     Err(Error::setup(format!("{} is not empty: choose a new directory", directory.display())))

@@ -140,7 +140,7 @@ impl Session {
         let no_backup = || Error::new(ErrorKind::Refused, "no backup is in progress: start one");
         let mut blocks = self.backup.take().ok_or_else(no_backup)?;
         let Some(block) = blocks.next().await else { return Ok(Answer::Done) };
-        let block = block.map_err(|error| Error::setup(format!("the state cannot be encoded: {error}")))?;
+        let block = block.map_err(|error| Error::setup_from(error).context("the state cannot be encoded"))?;
 
         self.backup = Some(blocks);
         Ok(Answer::Block(block))

@@ -59,7 +59,7 @@ pub(super) fn serve(
         }
         drop(open_port);
     });
-    (port.shared.spawn_thread)("quorate-http", job).map_err(Error::setup)
+    (port.shared.spawn_thread)("quorate-http", job).map_err(Error::setup_from)
 }
 
 impl Monitored for Pages {

@@ -15,7 +15,7 @@ const THREAD_NAME: &str = "quorate-backup";
 /// Takes a backup, which a new thread encodes as fast as an operator fetches its blocks.
 pub(in crate::replica) async fn stream(port: &NodePort) -> Result<BlockStream, Error> {
     let (job, blocks) = take(port).await?.into_stream();
-    (port.shared.spawn_thread)(THREAD_NAME, Box::new(job)).map_err(Error::setup)?;
+    (port.shared.spawn_thread)(THREAD_NAME, Box::new(job)).map_err(Error::setup_from)?;
     Ok(blocks)
 }
 

@@ -30,7 +30,7 @@ pub fn application_of(directory: &Path) -> Result<Option<String>, Error> {
     if !directory.is_dir() {
         return Err(Error::setup(format!("there is no directory {}: check the path", directory.display())));
     }
-    check_not_interrupted(directory).map_err(Error::setup)?;
+    check_not_interrupted(directory).map_err(Error::setup_from)?;
     plan::check_absent(directory)?;
 
     match directory::read_application(directory)? {
@@ -90,7 +90,7 @@ fn commands_of(delivery: Delivery) -> Vec<LoggedCommand> {
 /// # Errors
 /// A directory is in use, has no intact log, or belongs to another application or cluster.
 pub fn read_survivors(application: &str, directories: &[PathBuf]) -> Result<Survivors<CommandLog>, Error> {
-    super::read_survivors(application, directories).map_err(Error::setup)
+    super::read_survivors(application, directories).map_err(Error::setup_from)
 }
 
 /// Prepares an empty `directory` so that the next start of the application there
@@ -109,7 +109,7 @@ pub fn plan_recovery(
 
     // This is the recovery without its state, so the program meets no error that could be reported now.
     super::replay_log(&survivors.chosen, &mut survivors.log, skipped, &mut |_| Ok(()))
-        .map_err(Error::setup)?;
+        .map_err(Error::setup_from)?;
 
     super::fill_empty_directory(directory, application, |target| plan::write(target, &survivors, skipped))
 }

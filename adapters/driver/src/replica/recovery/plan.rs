@@ -81,7 +81,7 @@ pub(crate) fn carry_out(settings: &Settings, replica: &ReplicaSettings, now: Wal
         return Ok(());
     }
 
-    let _lock = DirectoryLock::new(directory).map_err(Error::setup)?;
+    let _lock = DirectoryLock::new(directory).map_err(Error::setup_from)?;
     let is_replayed =
         pending.join(READY).exists() || fs::read_dir(&pending).is_ok_and(|files| files.count() == 0);
     if !is_replayed {
@@ -91,11 +91,13 @@ pub(crate) fn carry_out(settings: &Settings, replica: &ReplicaSettings, now: Wal
                  first delete {}",
                 directory.display()
             ))
+            .with_source(error)
         })?;
     }
 
     let installed = install(&pending, directory);
-    installed.map_err(|error| Error::setup(format!("cannot complete {}: {error}", pending.display())))
+    installed
+        .map_err(|error| Error::setup_from(error).context(format!("cannot complete {}", pending.display())))
 }
 
 /// Writes the new node to [`READY`].

@@ -35,7 +35,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
             file.finish()
         };
 
-        let failed = |error: io::Error| Error::setup(format!("{context}: {error}"));
+        let failed = |error: io::Error| Error::setup_from(error).context(&context);
         let (sender, written) = oneshot::channel();
         let job = Box::new(move || drop(sender.send(write())));
         (self.port.shared.spawn_thread)(THREAD_NAME, job).map_err(failed)?;
