@@ -232,7 +232,7 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
         &self.node
     }
 
-    /// The `Io` that was passed to [`Launch::driver`], for a runtime that waits on it between two turns.
+    /// The `Io` that was passed to [`Launch::event_loop`], for a runtime that waits on it between two turns.
     pub const fn io_mut(&mut self) -> &mut I {
         &mut self.io
     }
