@@ -36,11 +36,6 @@ def free_ports(count):
     raise RuntimeError("no ports are free")
 
 
-def led_by(view):
-    """The leader in the output of `quorate status`."""
-    return view["groups"][0]["leader"] if view["groups"] else None
-
-
 class Node:
     """One node: its command, process, port and files."""
 
@@ -144,7 +139,7 @@ class Cluster:
         def look():
             running = [node for node in self.nodes if node.runs()]
             views = [self.view(node) for node in running]
-            leaders = {view and led_by(view) for view in views}
+            leaders = {view and view["leader"] for view in views}
             reached = all(
                 view and sum(one["reachable"] for one in view["nodes"]) == len(running) for view in views
             )

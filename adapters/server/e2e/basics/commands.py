@@ -5,7 +5,7 @@ from redis.sentinel import Sentinel
 
 from basics.locks import LONG
 from claims import equal, eventually, refused
-from cluster import HOST, TIMEOUT, led_by
+from cluster import HOST, TIMEOUT
 
 # Digest of node-redlock's script that acquires several locks.
 CREATE_ALL = "96da70f7716f27d278a5218544df37fd8b0a5e4c"
@@ -114,7 +114,7 @@ def status(claims, cluster):
                     [
                         "differing_states",
                         "diverged_nodes",
-                        "groups",
+                        "leader",
                         "nodes",
                         "other_clusters",
                         "other_histories",
@@ -125,20 +125,18 @@ def status(claims, cluster):
                         "version",
                     ],
                 )
-                equal(led_by(view), leader.number)
+                equal(view["leader"], leader.number)
                 equal([node["id"] for node in view["nodes"]], [1, 2, 3])
                 for node, shown in zip(cluster.nodes, view["nodes"]):
-                    equal(sorted(shown), ["address", "data_lost", "disk", "groups", "id", "reachable"])
+                    equal(sorted(shown), ["address", "data_lost", "disk", "id", "log", "reachable"])
                     equal((shown["address"], shown["reachable"]), (f"{HOST}:{node.port}", True))
-                    for group in shown["groups"]:
-                        equal(sorted(group), ["applied", "commit", "group", "leader", "role", "term"])
-                        equal(group["role"], "leader" if node is leader else "follower")
-                        assert all(isinstance(group[name], int) for name in ("term", "commit", "applied")), (
-                            group
-                        )
-                        assert group["applied"] <= group["commit"], group
+                    log = shown["log"]
+                    equal(sorted(log), ["applied", "commit", "leader", "role", "term"])
+                    equal(log["role"], "leader" if node is leader else "follower")
+                    assert all(isinstance(log[name], int) for name in ("term", "commit", "applied")), log
+                    assert log["applied"] <= log["commit"], log
 
-        # Leaders may change between two requests.
+        # The leader may change between two requests.
         eventually("it does", shows, TIMEOUT)
     with claims.claim("quorate status without -o is a table"):
         lines = []
@@ -148,4 +146,4 @@ def status(claims, cluster):
             equal(len(lines), 1 + len(cluster.nodes))
 
         eventually("it does", shows, TIMEOUT)
-        equal(lines[0].split(), ["group", "node", "role", "term", "leader", "commit", "applied", "address"])
+        equal(lines[0].split(), ["node", "role", "term", "leader", "commit", "applied", "address"])

@@ -16,7 +16,7 @@ from redis.cluster import ClusterNode, RedisCluster
 
 from basics.locks import LONG, acquire, fence, open_session
 from claims import equal, eventually, refused, until
-from cluster import HOST, TIMEOUT, led_by
+from cluster import HOST, TIMEOUT
 
 # Maximum time without writes after the leader is killed; generous, since the machine may be busy.
 OUTAGE_SECONDS = 20
@@ -118,8 +118,8 @@ def kill_the_leader(claims, cluster, writers):
             view = cluster.view(cluster.others(leader)[0])
             assert view, "it shows nothing"
             shown = next(node for node in view["nodes"] if node["id"] == leader.number)
-            equal((shown["reachable"], shown["groups"]), (False, []))
-            assert led_by(view) not in (None, leader.number), view
+            equal((shown["reachable"], shown["log"]), (False, None))
+            assert view["leader"] not in (None, leader.number), view
 
         eventually("it does", shows, TIMEOUT)
     with claims.claim(
@@ -156,13 +156,12 @@ def restart(claims, cluster, node):
         def caught_up():
             view = cluster.view(other)
             by_number = view and {shown["id"]: shown for shown in view["nodes"]}
-            if not view or led_by(view) is None:
+            if not view or view["leader"] is None:
                 return False
-            shown = by_number[node.number]["groups"]
-            return shown and shown[0]["applied"] >= aim
+            log = by_number[node.number]["log"]
+            return log and log["applied"] >= aim
 
-        groups = [group for shown in cluster.view(other)["nodes"] for group in shown["groups"]]
-        aim = max(group["commit"] for group in groups)
+        aim = max(shown["log"]["commit"] for shown in cluster.view(other)["nodes"] if shown["log"])
         until("it has applied what was committed", caught_up, TIMEOUT)
         assert list(node.data.glob("*.snapshot")), "it has no snapshot"
         note(f"{aim} entries, {time.monotonic() - start:.2f} s after its start")

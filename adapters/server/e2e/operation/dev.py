@@ -22,8 +22,8 @@ ROWS, COLUMNS = 32, 80
 # Time without requests.
 IDLE_SECONDS = 3
 NODES = 3
-# A row of the table: group, node, role, term, leader, commit, applied, address.
-ROW = re.compile(r" +0 +(\d+)  ([a-z-]+) +(\d+) +(\d+|-) +(\d+) +(\d+)  ([\d.:]+)$")
+# A row of the table: node, role, term, leader, commit, applied, address.
+ROW = re.compile(r" +(\d+)  ([a-z-]+) +(\d+) +(\d+|-) +(\d+) +(\d+)  ([\d.:]+)$")
 CONTROL = re.compile(r"\x1b\[([\d;?]*)([A-Za-z])|(.)", re.DOTALL)
 # The beginning of a control sequence, at the end of what was read.
 INCOMPLETE = re.compile(r"(\x1b(\[[\d;?]*)?)?\Z")

@@ -9,7 +9,7 @@ import time
 
 
 from claims import equal, until
-from cluster import HOST, TIMEOUT, Cluster, Writer, free_ports, led_by
+from cluster import HOST, TIMEOUT, Cluster, Writer, free_ports
 
 # Round trip and duration of a sync, in seconds.
 CONDITIONS = [(0.001, 0), (0.3, 0), (0.8, 0), (0, 0.35)]
@@ -62,14 +62,14 @@ def leadership(node):
     """The leader and the term, as a node sees them."""
     reply = node.client().execute_command("QUORATE.STATUS")
     fields = lambda pairs: pairs if isinstance(pairs, dict) else dict(zip(pairs[::2], pairs[1::2]))
-    status = fields(fields(reply)[b"groups"][0])
+    status = fields(fields(reply)[b"log"])
     return status[b"leader"], status[b"term"]
 
 
 def wait_until_steady(cluster):
     """Waits until all nodes follow the preferred leader, and returns that node."""
     first = cluster.nodes[0]
-    is_shown = lambda view: view and led_by(view) == first.number
+    is_shown = lambda view: view and view["leader"] == first.number
     until("the first node leads", lambda: all(map(is_shown, map(cluster.view, cluster.nodes))), 3 * TIMEOUT)
     is_known = lambda node: leadership(node)[0] == first.number
     until("each node has heard the leader", lambda: all(map(is_known, cluster.nodes)), TIMEOUT)

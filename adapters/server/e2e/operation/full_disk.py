@@ -51,10 +51,8 @@ def almost_full(cluster, node):
 
 
 def applied(cluster, node):
-    """The entries that each node has applied, by group."""
-    return [
-        {one["group"]: one["applied"] for one in shown["groups"]} for shown in cluster.view(node)["nodes"]
-    ]
+    """The last entry that each node has applied."""
+    return [shown["log"] and shown["log"]["applied"] for shown in cluster.view(node)["nodes"]]
 
 
 def full_disk(claims, binary, directory):

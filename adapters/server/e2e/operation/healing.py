@@ -6,7 +6,7 @@ import time
 
 
 from claims import despite_stalls, equal, until
-from cluster import TIMEOUT, Cluster, Writer, free_ports, led_by
+from cluster import TIMEOUT, Cluster, Writer, free_ports
 from operation.members import REPLACED_SECONDS, join, latest_id, listed, token, votes
 
 # Maximum time without acknowledged writes when a node hands over its leaderships.
@@ -41,7 +41,7 @@ def empty(cluster, node, other):
 def is_whole(cluster):
     """Whether all nodes run, and have a leader."""
     views = [cluster.view(node) for node in cluster.nodes]
-    return all(view and all(node["reachable"] for node in view["nodes"]) and led_by(view) for view in views)
+    return all(view and all(node["reachable"] for node in view["nodes"]) and view["leader"] for view in views)
 
 
 def damage_log(data):

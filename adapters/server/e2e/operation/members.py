@@ -10,7 +10,7 @@ import redis
 
 
 from claims import equal, until
-from cluster import HOST, TIMEOUT, Cluster, Writer, free_ports, led_by
+from cluster import HOST, TIMEOUT, Cluster, Writer, free_ports
 
 # Exit status of a node that was removed.
 REMOVED = 5
@@ -136,13 +136,13 @@ def members(claims, binary, directory):
             change = lambda *arguments: equal(
                 run(cluster, "members", *arguments, "--connect", f"{HOST}:{one.port}").returncode, 0
             )
-            leader = lambda: led_by(cluster.view(one))
+            leader = lambda: cluster.view(one)["leader"]
             change("leadership", str(two.number), "preferred")
             until("it leads", lambda: leader() == two.number, TIMEOUT)
             change("leadership", str(two.number), "avoided")
             until("another node leads", lambda: leader() in (one.number, three.number), TIMEOUT)
             change("demote", str(three.number))
-            equal(listed(cluster, one)[three.number]["voter_in"], 0)
+            equal(listed(cluster, one)[three.number]["votes"], False)
             assert three.client().set("learner", "writes")
             change("promote", str(three.number))
             change("leadership", str(two.number), "normal")

@@ -29,11 +29,8 @@ def transfers(node, stopping):
 
 def caught_up(cluster, node):
     """Whether a node has applied all that the others have."""
-    groups = [group for each in cluster.view(node)["nodes"] for group in each["groups"]]
-    last = {}
-    for group in groups:
-        last.setdefault(group["group"], set()).update((group["commit"], group["applied"]))
-    return all(len(indexes) == 1 for indexes in last.values())
+    logs = [shown["log"] for shown in cluster.view(node)["nodes"]]
+    return all(logs) and len({log[name] for log in logs for name in ("commit", "applied")}) == 1
 
 
 def recover(claims, binary, directory):
@@ -64,7 +61,7 @@ def recover(claims, binary, directory):
         stopping.set()
 
         with claim("quorate status reports that there is no leader, and exits with status 3"):
-            verdict = "no leader in group 0: 1 of 3 nodes answer."
+            verdict = "no leader: 1 of 3 nodes answer."
             until("it reports all", lambda: verdict in cluster.status(left).stdout, TIMEOUT)
             equal(cluster.status(left).returncode, 3)
 

@@ -227,12 +227,13 @@ def withstand(cluster, preparation, kinds):
     session = int(holder("LOCK.OPEN 1 60000")[1:])
     alone, _ = measure(writer, holder, session, SECONDS / 2)
 
-    def terms():
+    def term():
         status = admin.execute_command("QUORATE.STATUS")
-        return [group[group.index(b"term") + 1] for group in status[status.index(b"groups") + 1]]
+        log = status[status.index(b"log") + 1]
+        return log[log.index(b"term") + 1]
 
     before, attacker = (
-        terms(),
+        term(),
         multiprocessing.get_context("fork").Process(target=flood, args=(cluster.nodes, kinds)),
     )
     attacker.start()
@@ -242,7 +243,7 @@ def withstand(cluster, preparation, kinds):
     finally:
         attacker.kill()
         attacker.join()
-    elections = sum(terms()) - sum(before)
+    elections = term() - before
     figures = (
         f"renewal {renewal * 1000:.0f} ms, {beside / alone:.0%} of"
         f" {alone:.0f} writes/s, {elections} elections"
