@@ -1,7 +1,7 @@
 //! The quorate lock server on sockets, files and threads.
 //!
-//! All decisions about requests are made in [`quorate_frontend`]. A [`Replica`] runs a node and its frontend,
-//! and a [`Server`] moves the bytes of at most [`MAX_CONNECTIONS`] clients.
+//! All decisions about requests are made in [`quorate_frontend`]. A [`ServerNode`] runs a node and its
+//! frontend, and a [`Server`] moves the bytes of at most [`MAX_CONNECTIONS`] clients.
 
 mod data;
 mod monitor;
@@ -13,5 +13,5 @@ pub use data::exported_key::ExportedKey;
 pub use data::recovery::{check_backup, inspect, read_survivors, recover, restore};
 pub use monitor::held_locks;
 pub use monitor::metrics::SERVER_METRICS;
-pub use net::replica::{Replica, ReplicaConfig};
+pub use net::node::{NodeConfig, ServerNode};
 pub use net::server::{MAX_CONNECTIONS, Server};

@@ -6,7 +6,7 @@
 //! threads.
 
 use super::host::Program;
-use super::replica::{Replica, node_runtime};
+use super::node::{ServerNode, node_runtime};
 use super::{socket, tls};
 use crate::monitor::Pages;
 use futures_util::stream::FuturesUnordered;
@@ -48,7 +48,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Serves one frontend of a node to clients of the Redis protocol.
 #[derive(Debug)]
 pub struct Server {
-    replica: Arc<Replica>,
+    node: Arc<ServerNode>,
     frontend: Arc<Frontend>,
     max_connections: usize,
     http: Option<TcpListener>,
@@ -58,13 +58,13 @@ pub struct Server {
 impl Server {
     /// A server for the current frontend of a node, with at most [`MAX_CONNECTIONS`] clients.
     #[must_use]
-    pub fn new(replica: Arc<Replica>) -> Self {
-        let frontend = replica.frontend();
-        Self { replica, frontend, max_connections: MAX_CONNECTIONS, http: None, tls: None }
+    pub fn new(node: Arc<ServerNode>) -> Self {
+        let frontend = node.frontend();
+        Self { node, frontend, max_connections: MAX_CONNECTIONS, http: None, tls: None }
     }
 
     /// The frontend that this server serves. Set the password on this frontend rather than on
-    /// `Replica::frontend`: the node may replace its frontend at any time, and a new frontend has no
+    /// `ServerNode::frontend`: the node may replace its frontend at any time, and a new frontend has no
     /// password.
     #[must_use]
     pub fn frontend(&self) -> Arc<Frontend> {
@@ -100,8 +100,8 @@ impl Server {
         if let Some(listener) = self.http.take() {
             let node = Pages {
                 frontend: self.frontend(),
-                node: self.replica.handle().clone(),
-                clients: Arc::clone(&self.replica.program.metrics),
+                node: self.node.handle().clone(),
+                clients: Arc::clone(&self.node.program.metrics),
                 tls: self.tls.clone(),
                 max_connections: self.max_connections,
             };
@@ -128,7 +128,7 @@ impl Server {
     /// the clients to receive their outstanding replies.
     async fn serve(&self, listener: TcpListener, mut stop: watch::Receiver<bool>, time_slice: &TimeSlice) {
         let frontend = self.frontend();
-        let program = &self.replica.program;
+        let program = &self.node.program;
         frontend.set_max_connections(self.max_connections);
 
         let mut clients = FuturesUnordered::new();

@@ -1,13 +1,13 @@
 //! Tests of `quorate-server-client` with nodes in this process.
 
 use crate::support::{TIMEOUT, TestClient, TestServer, cluster, data_directory};
-use quorate_server::Replica;
+use quorate_server::ServerNode;
 use quorate_server_client::{Client, Error, Request, blocking};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
-type Nodes = Vec<(Arc<Replica>, TestServer)>;
+type Nodes = Vec<(Arc<ServerNode>, TestServer)>;
 
 fn addresses(nodes: &Nodes) -> Vec<String> {
     nodes.iter().map(|(_, served)| served.address.to_string()).collect()
@@ -69,9 +69,9 @@ async fn observer_sees_the_present_leader_and_then_each_change() {
     assert_eq!((leader.value.as_str(), leader.token), ("one", Some(first.token())));
     let next = tokio::spawn(async move { leaders.next().await.map(|present| (present, leaders)) });
     // The observer continues at another node.
-    let (replica, served) = nodes.remove(0);
+    let (node, served) = nodes.remove(0);
     served.stop.send_replace(true);
-    replica.shutdown().await;
+    node.shutdown().await;
     first.release().await.expect("it is held");
     let (present, mut leaders) = within(next).await.expect("no panic").expect("they run");
     assert_eq!(present, []);
@@ -109,9 +109,9 @@ async fn holder_and_waiter_continue_when_their_node_stops() {
         let client = client.clone();
         async move { client.lock("printer").await }
     });
-    let (replica, served) = nodes.remove(0);
+    let (node, served) = nodes.remove(0);
     served.stop.send_replace(true);
-    replica.shutdown().await;
+    node.shutdown().await;
     // Longer than the lease: it is renewed through another node.
     tokio::time::sleep(Duration::from_secs(12)).await;
     assert!(held.holds() && !waiting.is_finished());
@@ -127,9 +127,9 @@ async fn holder_learns_that_its_lock_is_in_jeopardy_and_then_lost() {
     let (nodes, client) = connect(&data).await;
     let ttl = Duration::from_secs(3);
     let held = client.with_ttl(ttl).lock("printer").await.expect("it is free");
-    for (replica, served) in nodes {
+    for (node, served) in nodes {
         served.stop.send_replace(true);
-        replica.shutdown().await;
+        node.shutdown().await;
     }
     let start = Instant::now();
     let error = within(held.jeopardy(ttl / 3)).await;

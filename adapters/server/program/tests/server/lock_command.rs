@@ -2,7 +2,7 @@
 
 use crate::support::{TIMEOUT, TestClient, TestServer, cluster, data_directory};
 
-use quorate_server::Replica;
+use quorate_server::ServerNode;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::process::{ExitStatus, Output, Stdio};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tokio::signal::unix::{self, SignalKind};
 
 /// Running nodes and their data directories.
 struct TestCluster {
-    running: Vec<(Arc<Replica>, TestServer)>,
+    running: Vec<(Arc<ServerNode>, TestServer)>,
     _data: TempDir,
 }
 
@@ -31,9 +31,9 @@ impl TestCluster {
 
     /// Shuts a node down after its clients have received their replies.
     async fn stop(&mut self, at: usize) {
-        let (replica, served) = self.running.remove(at);
+        let (node, served) = self.running.remove(at);
         served.stop.send_replace(true);
-        replica.shutdown().await;
+        node.shutdown().await;
     }
 
     /// A client with an open session.

@@ -2,7 +2,7 @@
 
 use crate::support::{TestClient, TestServer, cluster, data_directory};
 use quorate::raft::Role;
-use quorate_server::Replica;
+use quorate_server::ServerNode;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -60,7 +60,7 @@ async fn acquire_returns_nil_after_its_timeout() {
     ann.assert_replies(&[(&format!("LOCK.RELEASE {session} x {granted}"), "0")]).await;
 }
 
-pub(crate) async fn wait_for_leader(nodes: &[(Arc<Replica>, TestServer)]) -> usize {
+pub(crate) async fn wait_for_leader(nodes: &[(Arc<ServerNode>, TestServer)]) -> usize {
     for at in (0..nodes.len()).cycle().take(60_000) {
         if nodes[at]
             .0
@@ -115,7 +115,7 @@ async fn released_lock_is_granted_within_about_one_commit() {
     panic!("it takes more than that");
 }
 
-async fn handover_takes_about_one_commit(nodes: &[(Arc<Replica>, TestServer)]) -> bool {
+async fn handover_takes_about_one_commit(nodes: &[(Arc<ServerNode>, TestServer)]) -> bool {
     let leader = wait_for_leader(nodes).await;
     let (mut ann, one) = open_session(&nodes[leader].1, 1, 3_600_000).await;
     let (mut bob, other) = open_session(&nodes[(leader + 1) % 3].1, 2, 3_600_000).await;

@@ -47,10 +47,10 @@ async fn acknowledged_writes_survive_their_node() {
 #[tokio::test]
 async fn frontend_ends_with_the_reason_of_its_node() {
     let data = data_directory();
-    let (replica, _served) = cluster(1, &data).await.remove(0);
-    let frontend = replica.frontend();
-    replica.shutdown().await;
-    assert!(tokio::time::timeout(LEADER_TIMEOUT, replica.ended(&frontend)).await.expect("it ends").is_some());
+    let (node, _served) = cluster(1, &data).await.remove(0);
+    let frontend = node.frontend();
+    node.shutdown().await;
+    assert!(tokio::time::timeout(LEADER_TIMEOUT, node.ended(&frontend)).await.expect("it ends").is_some());
 }
 
 #[tokio::test]
@@ -77,8 +77,8 @@ async fn status_shows_no_leader_without_a_majority() {
     let leader = wait_for_leader(&nodes).await;
     nodes.swap(leader, 2);
     let mut client = TestClient::connect(&nodes[2].1).await;
-    for (replica, _served) in nodes.drain(..2) {
-        replica.shutdown().await;
+    for (node, _served) in nodes.drain(..2) {
+        node.shutdown().await;
     }
     let start = Instant::now();
     while client.request("QUORATE.STATUS").await.contains("\"role\" \"leader\"") {

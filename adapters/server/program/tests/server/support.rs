@@ -2,7 +2,7 @@
 
 use quorate::cluster::{Config, Identity, Start};
 use quorate::{ClusterId, NodeId};
-use quorate_server::{Replica, ReplicaConfig, Server, create_node, open_disk};
+use quorate_server::{NodeConfig, Server, ServerNode, create_node, open_disk};
 use redis_protocol::resp2::decode::decode;
 use redis_protocol::resp2::types::OwnedFrame;
 use std::collections::BTreeMap;
@@ -25,10 +25,10 @@ pub(crate) struct TestServer {
 }
 
 /// Serves a node to at most `connections` clients.
-pub(crate) async fn serve(replica: Arc<Replica>, connections: usize) -> TestServer {
+pub(crate) async fn serve(node: Arc<ServerNode>, connections: usize) -> TestServer {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
-    let server = Server::new(replica).with_max_connections(connections);
+    let server = Server::new(node).with_max_connections(connections);
     let (stop, stopped) = watch::channel(false);
     server.spawn(listener, stopped).expect("a socket");
     TestServer { address, stop }
@@ -46,7 +46,7 @@ pub(crate) fn data_directory() -> TempDir {
 }
 
 /// Starts nodes with files and sockets, each with its server.
-pub(crate) async fn cluster(nodes: u64, data: &TempDir) -> Vec<(Arc<Replica>, TestServer)> {
+pub(crate) async fn cluster(nodes: u64, data: &TempDir) -> Vec<(Arc<ServerNode>, TestServer)> {
     static CLUSTERS: AtomicU64 = AtomicU64::new(1);
     let cluster = ClusterId::new(CLUSTERS.fetch_add(1, Ordering::Relaxed));
     let mut listeners = Vec::new();
@@ -62,19 +62,19 @@ pub(crate) async fn cluster(nodes: u64, data: &TempDir) -> Vec<(Arc<Replica>, Te
         create_node(&directory, Identity::first(cluster, id, &peers, quorate_kv::VERSION))
             .expect("a new log");
         let (cluster, disk) = (Config::new(address, Start::Wait), open_disk(&directory).expect("it is free"));
-        let plan = ReplicaConfig::new(cluster, listener, disk);
-        let replica = Arc::new(Replica::start(plan).await.expect("a new node"));
-        let served = serve(Arc::clone(&replica), 100).await;
-        running.push((replica, served));
+        let plan = NodeConfig::new(cluster, listener, disk);
+        let node = Arc::new(ServerNode::start(plan).await.expect("a new node"));
+        let served = serve(Arc::clone(&node), 100).await;
+        running.push((node, served));
     }
-    let leading = running.iter().map(|(replica, _)| wait_for_leaders(replica));
+    let leading = running.iter().map(|(node, _)| wait_for_leader(node));
     tokio::time::timeout(TIMEOUT, futures_util::future::join_all(leading)).await.expect("leaders in time");
     running
 }
 
 /// Waits until a node knows the leader, so that no request spends its timeout on the first election.
-async fn wait_for_leaders(replica: &Replica) {
-    while replica
+async fn wait_for_leader(node: &ServerNode) {
+    while node
         .frontend()
         .raft_status()
         .await

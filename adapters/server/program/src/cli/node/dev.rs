@@ -20,7 +20,7 @@ use quorate::raft::Status;
 use quorate_driver::admin::LogStatus;
 use quorate_driver::http::ShownLock;
 use quorate_frontend::Frontend;
-use quorate_server::{MAX_CONNECTIONS, Replica, ReplicaConfig, Server, create_node, held_locks, open_disk};
+use quorate_server::{MAX_CONNECTIONS, NodeConfig, Server, ServerNode, create_node, held_locks, open_disk};
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -141,7 +141,7 @@ enum NodeState {
 }
 
 struct RunningNode {
-    replica: Arc<Replica>,
+    node: Arc<ServerNode>,
     /// The frontend that `server` serves.
     frontend: Arc<Frontend>,
     server: JoinHandle<()>,
@@ -315,7 +315,7 @@ impl Cluster {
                 match &node.state {
                     NodeState::Running(running) => {
                         let reason =
-                            running.replica.ended(&running.frontend).await.map(|reason| reason.to_string());
+                            running.node.ended(&running.frontend).await.map(|reason| reason.to_string());
                         let reason =
                             reason.unwrap_or_else(|| "it was removed, or has lost its data".to_owned());
                         format!("node {} stopped: {reason}", node.id.get())
@@ -336,7 +336,7 @@ impl Cluster {
             let address = address.unwrap_or_default();
             let stopped = |role| NodeStatus::stopped(node.id, role, node.last_status.as_ref(), &address);
             let status = match &node.state {
-                NodeState::Running(running) => match running.replica.frontend().raft_status().await {
+                NodeState::Running(running) => match running.node.frontend().raft_status().await {
                     Ok(status) => {
                         node.last_status = status;
                         NodeStatus::of(node.id, node.last_status.as_ref(), &address)
@@ -358,7 +358,7 @@ impl Cluster {
             if let NodeState::Running(running) = &node.state { Some(running) } else { None }
         });
         let Some(running) = running else { return Vec::new() };
-        running.replica.frontend().inspect(|machine| held_locks(machine).shown).await.unwrap_or_default()
+        running.node.frontend().inspect(|machine| held_locks(machine).shown).await.unwrap_or_default()
     }
 
     /// The lines of the screen: the status table, the legend if the terminal is tall enough, the health of
@@ -409,9 +409,9 @@ impl Cluster {
         for node in &running {
             node.stop.send_replace(true);
         }
-        for RunningNode { replica, server, .. } in running {
+        for RunningNode { node, server, .. } in running {
             let _ = server.await;
-            replica.shutdown().await;
+            node.shutdown().await;
         }
     }
 }
@@ -455,24 +455,24 @@ async fn start_node(
     let seeds = peer_addresses.values().map(SocketAddr::to_string).collect();
     let mut cluster = Config { seeds, ..Config::new(listener.local_addr()?.to_string(), Start::Wait) };
     cluster.node.client_address = socket.local_addr()?.to_string();
-    let replica = Arc::new(Replica::start(ReplicaConfig::new(cluster, listener, disk)).await?);
+    let node = Arc::new(ServerNode::start(NodeConfig::new(cluster, listener, disk)).await?);
 
     // All nodes accept HTTP connections on the same socket, so the status page is available as long as any
     // node runs.
     let http = settings.page.as_ref().map(|page| TcpListener::from_std(page.try_clone()?)).transpose()?;
-    let server = Server::new(Arc::clone(&replica)).with_max_connections(*max_connections).with_http(http);
+    let server = Server::new(Arc::clone(&node)).with_max_connections(*max_connections).with_http(http);
     let frontend = server.frontend();
     let (stop, stopped) = watch::channel(false);
     let server = server.spawn(socket, stopped)?;
-    Ok(NodeState::Running(RunningNode { replica, frontend, server, stop }))
+    Ok(NodeState::Running(RunningNode { node, frontend, server, stop }))
 }
 
 /// Stops a node as a crash would: it sends no further reply and closes all connections.
-async fn kill_node(settings: Arc<Settings>, id: NodeId, node: RunningNode) -> Result<NodeState, BoxError> {
-    let RunningNode { replica, server, .. } = node;
+async fn kill_node(settings: Arc<Settings>, id: NodeId, running: RunningNode) -> Result<NodeState, BoxError> {
+    let RunningNode { node, server, .. } = running;
     server.abort();
     let _ = server.await;
-    replica.kill().await;
+    node.kill().await;
 
     match (settings.peer_addresses.get(&id), settings.client_addresses.get(&id)) {
         (Some(peers), Some(clients)) => Ok(NodeState::Killed(Ports::reserve(*peers, *clients)?)),

@@ -9,7 +9,7 @@ use crate::cli::node::stop;
 use crate::cli::security;
 use quorate::cluster::{Config, Identity, Problem, Rejection, Role, Start};
 use quorate_frontend::{Frontend, MAX_MEMBERS};
-use quorate_server::{Replica, ReplicaConfig, Server, open_disk};
+use quorate_server::{NodeConfig, Server, ServerNode, open_disk};
 use quorate_tokio::node::{StartError, StopReason};
 use quorate_tokio::tls::Tls;
 use sd_notify::NotifyState;
@@ -142,14 +142,14 @@ impl Process {
 
         let disk = open_disk(&self.arguments.data)?;
         self.settings.store(&self.arguments.data)?;
-        let config = ReplicaConfig {
+        let config = NodeConfig {
             tls: self.tls.clone(),
             idle_timeout: self.arguments.idle_timeout,
             // The option is in MiB.
             log_bytes: self.arguments.log_on_disk << 20,
-            ..ReplicaConfig::new(cluster, clone_listener(&self.peers)?, disk)
+            ..NodeConfig::new(cluster, clone_listener(&self.peers)?, disk)
         };
-        let replica = match Replica::start(config).await {
+        let node = match ServerNode::start(config).await {
             Err(StartError::Rejected(rejection)) => return Ok(End::Stopped(StopReason::Rejected(rejection))),
             started => Arc::new(started?),
         };
@@ -158,10 +158,10 @@ impl Process {
         // manager does not wait for the other nodes.
         let _ = sd_notify::notify(&[NotifyState::Ready]);
         loop {
-            match self.serve_clients(&replica, has_no_contact).await? {
+            match self.serve_clients(&node, has_no_contact).await? {
                 End::FrontendReplaced => {}
                 end => {
-                    replica.shutdown().await;
+                    node.shutdown().await;
                     return Ok(end);
                 }
             }
@@ -256,9 +256,9 @@ impl Process {
 
     /// Serves clients with the current frontend of the node, and returns why that has ended. `has_no_contact`
     /// is true for a joining node that has not found its cluster yet.
-    async fn serve_clients(&self, replica: &Arc<Replica>, has_no_contact: bool) -> Result<End, BoxError> {
+    async fn serve_clients(&self, node: &Arc<ServerNode>, has_no_contact: bool) -> Result<End, BoxError> {
         let NodeSettings { security, listen, .. } = &self.settings;
-        let server = Server::new(Arc::clone(replica))
+        let server = Server::new(Arc::clone(node))
             .with_max_connections(self.max_connections)
             .with_tls(self.tls.clone())
             .with_http(self.http.as_ref().map(clone_listener).transpose()?);
@@ -283,7 +283,7 @@ impl Process {
 
         let end = tokio::select! {
             () = self.stop_requested() => End::Requested,
-            reason = replica.ended(&frontend) => reason.map_or(End::FrontendReplaced, End::Stopped),
+            reason = node.ended(&frontend) => reason.map_or(End::FrontendReplaced, End::Stopped),
             () = stays_unanswered(&frontend), if has_no_contact => End::Isolated,
             _ = async { tokio::join!(announce, security.watch(&frontend, password)) } => {
                 unreachable!("the files are watched for ever")
@@ -291,7 +291,7 @@ impl Process {
         };
 
         if matches!(end, End::Requested) {
-            replica.resign().await;
+            node.resign().await;
         }
         stop.send_replace(true);
         server.await?;

@@ -16,9 +16,9 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::runtime;
 
-/// Settings of a [`Replica`].
+/// Settings of a [`ServerNode`].
 #[derive(Debug)]
-pub struct ReplicaConfig {
+pub struct NodeConfig {
     /// The addresses of the node, and how it finds its cluster. The server overrides the version and the
     /// maximum number of members.
     pub cluster: cluster::Config,
@@ -34,7 +34,7 @@ pub struct ReplicaConfig {
     pub log_bytes: u64,
 }
 
-impl ReplicaConfig {
+impl NodeConfig {
     /// A node without TLS.
     #[must_use]
     pub const fn new(cluster: cluster::Config, listener: TcpListener, disk: DiskStorage) -> Self {
@@ -42,27 +42,25 @@ impl ReplicaConfig {
     }
 }
 
-/// A running node. If the node gets a new ID, it also gets a new frontend. Dropping the replica stops the
+/// A running node. If the node gets a new ID, it also gets a new frontend. Dropping the node stops the
 /// node as a crash would.
 #[derive(Debug)]
-pub struct Replica {
+pub struct ServerNode {
     node: Node<FrontendService, Tokio>,
     frontends: Frontends,
     pub(super) program: Arc<Program>,
 }
 
-impl Replica {
+impl ServerNode {
     /// Starts a node from its data directory.
     ///
     /// # Errors
     /// The stored state cannot be read or restored.
-    pub fn start(
-        config: ReplicaConfig,
-    ) -> futures_util::future::BoxFuture<'static, Result<Self, StartError>> {
+    pub fn start(config: NodeConfig) -> futures_util::future::BoxFuture<'static, Result<Self, StartError>> {
         // The future is boxed because each crate that awaits an `async fn` compiles it again, and this one
         // contains the whole machine.
         Box::pin(async move {
-            let ReplicaConfig { cluster, listener, tls, disk, idle_timeout, log_bytes } = config;
+            let NodeConfig { cluster, listener, tls, disk, idle_timeout, log_bytes } = config;
             let config = Config { idle_timeout, ..Config::default() };
             let program = Arc::new(Program::new());
             let secret = rand::generate(&SystemRandom::new()).expect("the system has random numbers");
@@ -117,7 +115,7 @@ impl Replica {
     }
 
     /// Stops the node as a crash would, and waits until its storage is closed. Takes effect when the last
-    /// clone of the `Arc` is dropped, so the caller stops the servers of this replica first.
+    /// clone of the `Arc` is dropped, so the caller stops the servers of this node first.
     pub async fn kill(self: Arc<Self>) -> StopReason {
         let handle = self.handle().clone();
         drop(self);
