@@ -56,5 +56,6 @@ def everything(claims, cluster, only_locks):
 
 
 def clients(claims, binary, directory, only_locks=False):
-    with Cluster(binary, directory) as cluster:
+    # A node compacts a log of large entries at 1/32 of this limit.
+    with Cluster(binary, directory, options=["--log-on-disk", "2048"]) as cluster:
         everything(claims, cluster, only_locks)

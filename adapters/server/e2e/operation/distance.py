@@ -67,13 +67,13 @@ def leadership(node):
 
 
 def wait_until_steady(cluster):
-    """Waits until all nodes follow the preferred leader, and returns that node."""
-    first = cluster.nodes[0]
-    is_shown = lambda view: view and view["leader"] == first.number
-    until("the first node leads", lambda: all(map(is_shown, map(cluster.view, cluster.nodes))), 3 * TIMEOUT)
-    is_known = lambda node: leadership(node)[0] == first.number
-    until("each node has heard the leader", lambda: all(map(is_known, cluster.nodes)), TIMEOUT)
-    return first
+    """Waits until all nodes follow the same leader, and returns that node."""
+
+    def look():
+        leader = cluster.leader()
+        return all(leadership(node)[0] == leader.number for node in cluster.nodes) and leader
+
+    return until("each node has heard the leader", look, 3 * TIMEOUT)
 
 
 def slow_environment(directory, sync):

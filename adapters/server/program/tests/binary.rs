@@ -194,7 +194,9 @@ fn idle_clients_leave_files_for_snapshots() {
     let directories = [0, 1, 2].map(|node| data.path().join(node.to_string()));
     let start = |node: usize| {
         let id = (node + 1).to_string();
-        let arguments = serve(&id, &cluster, &clients[node], &directories[node]);
+        let mut arguments = serve(&id, &cluster, &clients[node], &directories[node]);
+        // With a short log, a snapshot comes soon.
+        arguments.extend(["--log-on-disk", "256"]);
         Process::started(start_limited(FILES, &arguments))
     };
     let mut nodes: Vec<_> = (0..3).map(start).collect();

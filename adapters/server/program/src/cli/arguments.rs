@@ -324,8 +324,8 @@ pub(crate) enum MembersCommand {
     },
     /// Make a node the leader.
     ///
-    /// After some seconds, the leadership returns to the preferred leader. A leader that stops transfers its
-    /// leadership by itself.
+    /// A voter with a higher preference gets the leadership back after some seconds. A leader that stops
+    /// transfers its leadership by itself.
     Transfer {
         /// ID of the node.
         #[arg(value_parser = id, value_name = "N")]
