@@ -52,6 +52,11 @@ fn early_step_of_a_lease_is_refused_there() {
 }
 
 #[test]
+fn count_that_shows_late_is_a_step() {
+    assert_passes_corner("raft", Corner::CountBeforeNewTerm, 0..20);
+}
+
+#[test]
 fn entry_that_is_written_after_a_later_term_is_a_step() {
     assert_passes_corner("saga", Corner::EntryAfterLaterTerm, [3859]);
 }
