@@ -382,11 +382,11 @@ impl<I: StoreView> Executor<'_, I> {
             let is_refused = searches_too_much || total_removed_bytes > max_bytes;
             let reply = match operation {
                 _ if is_refused => OperationReply::Error(OperationError::TooMuchWork),
-                Operation::Write(write) => self.execute_write(now, write),
-                // Skip the query: every node would spend time on a reply that is then dropped.
-                Operation::Query(_) if are_replies_full => {
+                // Skip the operation: every node would spend time on a reply that is then dropped.
+                Operation::Query(_) | Operation::Write(WriteOperation::Move(_)) if are_replies_full => {
                     OperationReply::Error(OperationError::ReplyTooLarge)
                 }
+                Operation::Write(write) => self.execute_write(now, write),
                 Operation::Query(query) => execute_query(self.store, now.time, query),
             };
             if let Operation::Write(WriteOperation::Collection { command, .. }) = operation {
@@ -469,7 +469,7 @@ fn abort_reply(operation: &Operation, reply: &OperationReply, on_failure: OnFail
 /// whose name a session has locked. Such an error fails the whole transaction, because the client could not
 /// foresee it. Other errors, such as a wrong type, fail only their operation.
 const fn exceeded_limit(operation: &Operation, reply: &OperationReply) -> Option<OperationError> {
-    use OperationError::{CollectionTooLarge, Full, HeldBySession, TooMuchWork, ValueTooLong};
+    use OperationError::{CollectionTooLarge, Full, HeldBySession, ReplyTooLarge, TooMuchWork, ValueTooLong};
     match (operation, reply) {
         (
             Operation::Write(_),
@@ -477,6 +477,10 @@ const fn exceeded_limit(operation: &Operation, reply: &OperationReply) -> Option
                 error @ (Full | ValueTooLong | CollectionTooLarge | TooMuchWork | HeldBySession),
             ),
         ) => Some(*error),
+        // The client would not learn which element it has moved.
+        (Operation::Write(WriteOperation::Move(_)), OperationReply::Error(ReplyTooLarge)) => {
+            Some(ReplyTooLarge)
+        }
         _ => None,
     }
 }
@@ -514,7 +518,6 @@ fn is_condition_met(write: &WriteOperation, reply: &OperationReply) -> bool {
 fn returns_removed(write: &WriteOperation, reply: &OperationReply) -> bool {
     match write {
         WriteOperation::Set { return_previous, .. } => *return_previous && is_condition_met(write, reply),
-        WriteOperation::Move(_) => true,
         WriteOperation::Collection { command, .. } => matches!(
             command,
             CollectionCommand::List(ListCommand::PopFront | ListCommand::PopBack)

@@ -25,9 +25,11 @@ fn only_consecutive_writes_are_in_flight_together() {
 }
 
 #[test]
-fn pipeline_has_one_write_in_flight_that_searches_a_collection() {
+fn pipeline_has_one_costly_write_in_flight() {
     let server = Standalone::start();
-    for search in ["LINSERT l BEFORE b c\r\n", "LREM l 0 b\r\n", "MULTI\r\nLPOS l b\r\nEXEC\r\n"] {
+    for search in
+        ["LINSERT l BEFORE b c\r\n", "LREM l 0 b\r\n", "RPOPLPUSH l l\r\n", "MULTI\r\nLPOS l b\r\nEXEC\r\n"]
+    {
         let mut client = TestClient::connect(&server);
         client.request("RPUSH l a");
         server.set_disk_hangs(true);

@@ -17,10 +17,10 @@ const IN_FLIGHT: usize = 128;
 /// A request that lists a collection's elements counts as this many requests, because its reply can take
 /// several MiB.
 const LIST_WEIGHT: usize = 16;
-/// A command that searches a collection counts as this many requests, so a connection never has two such
-/// commands in flight. The node would apply both without serving other clients in between. Queries need no
-/// such limit, because the node executes only as much of a batch as its budget allows.
-const SEARCH_WEIGHT: usize = IN_FLIGHT / 2 + 1;
+/// A [costly](is_costly) command counts as this many requests, so a connection never has two such commands in
+/// flight. The node would apply both without serving other clients in between. Queries need no such limit,
+/// because the node executes only as much of a batch as its budget allows.
+const COSTLY_WEIGHT: usize = IN_FLIGHT / 2 + 1;
 /// A query counts as one additional request for each multiple of this many bytes of keys, which bounds the
 /// size of a batch.
 const KEY_BYTES_PER_WEIGHT: usize = 4096;
@@ -80,8 +80,8 @@ impl InFlight {
             query.keys(&mut |key| key_bytes += key.len() + ITEM_BYTES);
         }
 
-        let weight = if matches!(call, Call::Command(command, _) if searches(command)) {
-            SEARCH_WEIGHT
+        let weight = if matches!(call, Call::Command(command, _) if is_costly(command)) {
+            COSTLY_WEIGHT
         } else if lists_elements(call) {
             LIST_WEIGHT
         } else if let Call::Subscribe(_, confirmations) = call {
@@ -147,17 +147,18 @@ pub(super) const fn uses_cluster(call: &Call) -> bool {
     }
 }
 
-/// Returns true if a command may go through all elements of a collection.
-fn searches(command: &Command) -> bool {
-    let write_searches = |write: &WriteOperation| match write {
+/// Returns true if a command may go through all elements of a collection, or moves an element of any size.
+fn is_costly(command: &Command) -> bool {
+    let is_costly_write = |write: &WriteOperation| match write {
         WriteOperation::Collection { command, arguments, .. } => command.searches(arguments),
+        WriteOperation::Move(_) => true,
         _ => false,
     };
     match command {
-        Command::Write(write) => write_searches(write),
+        Command::Write(write) => is_costly_write(write),
         Command::Transaction(transaction) | Command::Optimistic(transaction) => {
             transaction.operations.iter().any(|operation| match operation {
-                Operation::Write(write) => write_searches(write),
+                Operation::Write(write) => is_costly_write(write),
                 Operation::Query(Query::Collection { command, arguments, .. }) => command.searches(arguments),
                 Operation::Query(_) => false,
             })

@@ -221,3 +221,25 @@ fn reply_of_a_write_without_effect_is_bounded() {
     };
     assert_eq!(replies.last(), Some(&OperationReply::Error(OperationError::ReplyTooLarge)));
 }
+
+/// A rotation removes nothing, so a short transaction could otherwise ask for any number of copies.
+#[test]
+fn transaction_is_refused_if_its_moved_elements_exceed_a_reply() {
+    let mut keyspace: Keyspace = Keyspace::default();
+    let command = CollectionCommand::List(ListCommand::PushBack);
+    let arguments = vec![vec![b'x'; VALUE_BYTES].into()];
+    apply_write(&mut keyspace, at(1, 0), WriteOperation::Collection { key: "l".into(), command, arguments });
+    let rotation =
+        ListMove { from: "l".into(), to: "l".into(), source: ListEnd::Front, target: ListEnd::Back };
+    let rotate =
+        |times| Command::Transaction(transaction(vec![WriteOperation::Move(rotation.clone()); times]));
+
+    assert!(matches!(keyspace.apply(at(2, 0), &rotate(2)), Reply::Transaction(_)));
+
+    let before = snapshot(&keyspace);
+    let allocated = allocation_counter::measure(|| {
+        assert!(keyspace.apply(at(3, 0), &rotate(100)) == refused(OperationError::ReplyTooLarge));
+    });
+    assert!(snapshot(&keyspace) == before);
+    assert!(allocated.bytes_total < 50 * VALUE_BYTES as u64, "the moves after the limit are skipped");
+}
