@@ -53,8 +53,7 @@ const DEFAULT_RULES: &str = "on nopass ~* &* +@all";
 /// The user that a client logs in as if it presents a node's certificate. This user may only join the cluster
 /// and read the cluster's state. The name contains a space, so `ACL SETUSER` cannot create it.
 const NODE_USER: &str = "a node";
-const NODE_RULES: &str =
-    "on +quorate.join +quorate.status +quorate.members +quorate.nodes +quorate.transactions +info +ping";
+const NODE_RULES: &str = "on +quorate.join +quorate.status +quorate.members +quorate.nodes +info +ping";
 static NODE: LazyLock<Arc<User>> = LazyLock::new(|| Arc::new(User::parse(NODE_RULES)));
 /// A client with an operator's certificate logs in under this prefix and its name. The prefix has a space
 /// too.
@@ -334,4 +333,17 @@ fn parse_list(stored: Option<&[u8]>) -> StoredUsers {
         tracing::error!(code = "Q408", %error, "the list of users is damaged, so nobody can log in");
         BTreeMap::from([(DEFAULT_USER.to_owned(), String::new())])
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rules_for_nodes_name_only_existing_commands() {
+        let mut user = User::default();
+        for rule in NODE_RULES.split(' ') {
+            assert_eq!(user.apply(rule), Ok(()), "{rule}");
+        }
+    }
 }
