@@ -82,10 +82,9 @@ pub enum DiskState {
 impl DiskSpace {
     /// The free space below which the disk is almost full.
     pub fn needed_bytes(&self) -> u64 {
-        // The groups share one log, which shrinks only after every group has written a snapshot. The groups
-        // write their snapshots one at a time, and each group deletes its previous snapshot only afterwards.
-        // So the disk needs space for the growth of all states, a second copy of the largest state, and the
-        // log.
+        // The log shrinks only after the application and the table of members have written snapshots. Each
+        // deletes its previous snapshot only afterwards. So the disk needs space for the growth of the
+        // states, a second copy of the largest state, and the log.
         let log_bytes = (self.total_bytes / 32).clamp(MIN_LOG_BYTES, MAX_LOG_BYTES);
         let growth_bytes = self.state_bytes.saturating_sub(self.snapshot_bytes);
         growth_bytes.saturating_add(self.largest_state_bytes).saturating_add(log_bytes)

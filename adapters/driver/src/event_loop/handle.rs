@@ -116,7 +116,7 @@ impl<S: Service> Handle<S> {
     }
 
     /// Starts to transfer leadership to the voter `to`, if that voter is ready to take over.
-    pub fn transfer_leaderships(&self, to: NodeId) {
+    pub fn transfer_leadership(&self, to: NodeId) {
         self.control(Control::Transfer(to));
     }
 

@@ -312,7 +312,7 @@ fn name_bytes(text: &str) -> usize {
 mod tests {
     use super::*;
 
-    const APPEND: &str = "WithGroup { group: GroupId(1), inner: Raft(AppendEntries { term: Term(2), prev: \
+    const APPEND: &str = "Envelope { group: GroupId(1), inner: Raft(AppendEntries { term: Term(2), prev: \
                           Position { term: Term(1), index: Index(7) }, round: Round(3), sent_at: 5, \
                           text: \"a, }\" }) }";
 
@@ -321,7 +321,7 @@ mod tests {
         let value = Value::parse(APPEND);
         assert_eq!((value.variant(), value.to_string().as_str()), ("AppendEntries", APPEND));
         let inner = "AppendEntries { term: t2, prev: i7/t1, round: 3, text: \"a, }\" }";
-        assert_eq!(value.short(), format!("WithGroup {{ group: g1, inner: Raft({inner}) }}"));
+        assert_eq!(value.short(), format!("Envelope {{ group: g1, inner: Raft({inner}) }}"));
         assert_eq!(Value::parse("Store(Ticket(7))").variant(), "Store");
         assert_eq!(Value::parse("Forward { version: 0, operations: [Tick] }").variant(), "Tick");
     }

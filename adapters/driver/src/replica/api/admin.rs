@@ -192,7 +192,7 @@ async fn members(port: &NodePort) -> Result<Vec<NodeMembership>, Error> {
 }
 
 fn transfer(port: &NodePort, to: NodeId) -> Answer {
-    port.node.transfer_leaderships(to);
+    port.node.transfer_leadership(to);
     Answer::Done
 }
 

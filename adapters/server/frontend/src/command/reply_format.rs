@@ -227,7 +227,7 @@ fn double(score: Option<Blob>) -> Value {
     score.map_or(Value::Null, Value::Double)
 }
 
-/// Group alternating names and values into pairs. `convert_value` converts the second item of each pair.
+/// Groups alternating names and values into pairs. `convert_value` converts the second item of each pair.
 fn pairs(values: Vec<Option<Blob>>, convert_value: fn(Option<Blob>) -> Value) -> Vec<(Value, Value)> {
     let mut values = values.into_iter();
     std::iter::from_fn(|| Some((value(values.next()?), convert_value(values.next()?)))).collect()

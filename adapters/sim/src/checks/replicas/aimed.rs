@@ -99,7 +99,7 @@ impl<S: Checkable> Cluster<S> {
     /// A leader hears nothing of the election that it has asked for.
     async fn try_unnoticed_transfer(self: &Rc<Self>, at: usize, successor: usize) -> Check {
         self.cut(&|_, to| to == at, self.now() + 2 * SECOND);
-        self.running(at)?.node().transfer_leaderships(self.running(successor)?.node().id());
+        self.running(at)?.node().transfer_leadership(self.running(successor)?.node().id());
         self.tasks.sleep(10_000).await;
         Rc::clone(self).read_after_successor(at).await
     }
