@@ -1,9 +1,10 @@
 //! The lock table of a cluster of boards: alone, or beside a state.
 
+use core::time::Duration;
 use quorate::codec::{BufferFull, Malformed, Sink};
 use quorate::lock_service::{Command, LockTable, Reply};
 use quorate::space::Fixed;
-use quorate::{Application, Bounded, EntryMeta, Space, Timestamp};
+use quorate::{Application, Bounded, EntryMeta, Space, Timestamp, WallTime};
 use serde::{Deserialize, Serialize};
 
 /// The state of a cluster that serves locks: four locks with names of up to 16 bytes, and eight holders or
@@ -82,7 +83,13 @@ impl<A: Bounded, L: Bounded> Bounded for WithLocks<A, L> {
     const STATE_BYTES: usize = size_of::<u32>() + L::STATE_BYTES + A::STATE_BYTES;
 }
 
+// A board has no allocator, and so lacks the methods of the feature `alloc`. A narrow build never has them.
+#[cfg_attr(quorate_narrow, deny(clippy::missing_trait_methods))]
 impl<A: Application, L: Application> Application for WithLocks<A, L> {
+    const CHECKS_SNAPSHOTS: bool = A::CHECKS_SNAPSHOTS || L::CHECKS_SNAPSHOTS;
+    const CHECKS_COMMANDS: bool = A::CHECKS_COMMANDS || L::CHECKS_COMMANDS;
+    const NOTIFIES_CLIENTS: bool = A::NOTIFIES_CLIENTS || L::NOTIFIES_CLIENTS;
+    const MAX_DEFERRAL: Duration = A::MAX_DEFERRAL;
     const VERSION: u8 = A::VERSION;
 
     type Command = StateOrLock<A::Command, L::Command>;
@@ -147,6 +154,35 @@ impl<A: Application, L: Application> Application for WithLocks<A, L> {
         self.locks.load_snapshot(locks)?;
         self.state.load_snapshot(state)
     }
+
+    fn restore(bytes: &[u8]) -> Result<Self, Malformed> {
+        let mut restored = Self::default();
+        restored.load_snapshot(bytes)?;
+        Ok(restored)
+    }
+
+    fn wall_deadline(&self) -> Option<WallTime> {
+        self.state.wall_deadline()
+    }
+
+    /// The lock table has no digest.
+    fn digest(&self, version: u8) -> Option<u64> {
+        self.state.digest(version)
+    }
+
+    fn can_wait(&self, command: &Self::Command) -> bool {
+        match command {
+            StateOrLock::State(command) => self.state.can_wait(command),
+            StateOrLock::Lock(command) => self.locks.can_wait(command),
+        }
+    }
+
+    fn batch_len(command: &Self::Command) -> usize {
+        match command {
+            StateOrLock::State(command) => A::batch_len(command),
+            StateOrLock::Lock(command) => L::batch_len(command),
+        }
+    }
 }
 
 /// Counts bytes.
@@ -161,4 +197,36 @@ impl Sink for Length {
 
 const fn max(first: usize, second: usize) -> usize {
     if first > second { first } else { second }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, Default, Serialize, Deserialize)]
+    struct Alarm;
+
+    impl quorate::State for Alarm {
+        type Command = ();
+        type Reply = ();
+
+        fn apply(&mut self, _: EntryMeta, (): &()) {}
+
+        fn wall_deadline(&self) -> Option<WallTime> {
+            Some(WallTime::UNIX_EPOCH)
+        }
+    }
+
+    #[test]
+    fn state_beside_locks_keeps_its_wall_deadline_and_digest() {
+        let both = WithLocks::<Alarm>::default();
+        assert_eq!(both.wall_deadline(), Some(WallTime::UNIX_EPOCH));
+        assert_eq!(both.digest(1), Alarm.digest(1));
+    }
+
+    #[test]
+    fn state_beside_locks_can_turn_off_the_check_of_snapshots() {
+        let checks = [WithLocks::<Alarm>::CHECKS_SNAPSHOTS, WithLocks::<Locks>::CHECKS_SNAPSHOTS];
+        assert_eq!(checks, [true, false]);
+    }
 }

@@ -1,8 +1,9 @@
 //! A state that records its replies, since only one board's reply is sent.
 
 use quorate::codec::{BufferFull, Malformed, Sink};
-use quorate::{Application, Bounded, EntryMeta, Timestamp};
+use quorate::{Application, Bounded, EntryMeta, Timestamp, WallTime};
 use std::cell::RefCell;
+use std::time::Duration;
 
 /// Acts as `A`, and has its encoding.
 #[derive(Debug, Default)]
@@ -26,10 +27,13 @@ impl<A: Bounded> Bounded for Observed<A> {
     const STATE_BYTES: usize = A::STATE_BYTES;
 }
 
+// A board has no allocator, and so lacks the methods of the feature `alloc`. A narrow build never has them.
+#[cfg_attr(quorate_narrow, deny(clippy::missing_trait_methods))]
 impl<A: Bounded> Application for Observed<A> {
     const CHECKS_SNAPSHOTS: bool = A::CHECKS_SNAPSHOTS;
     const CHECKS_COMMANDS: bool = A::CHECKS_COMMANDS;
     const NOTIFIES_CLIENTS: bool = A::NOTIFIES_CLIENTS;
+    const MAX_DEFERRAL: Duration = A::MAX_DEFERRAL;
     const VERSION: u8 = A::VERSION;
 
     type Command = A::Command;
@@ -79,5 +83,25 @@ impl<A: Bounded> Application for Observed<A> {
 
     fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
         self.state.load_snapshot(bytes)
+    }
+
+    fn restore(bytes: &[u8]) -> Result<Self, Malformed> {
+        Ok(Self { state: A::restore(bytes)?, last_tick: EntryMeta::default(), calls: RefCell::default() })
+    }
+
+    fn digest(&self, version: u8) -> Option<u64> {
+        self.state.digest(version)
+    }
+
+    fn can_wait(&self, command: &Self::Command) -> bool {
+        self.state.can_wait(command)
+    }
+
+    fn batch_len(command: &Self::Command) -> usize {
+        A::batch_len(command)
+    }
+
+    fn wall_deadline(&self) -> Option<WallTime> {
+        self.state.wall_deadline()
     }
 }

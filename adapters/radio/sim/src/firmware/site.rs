@@ -4,6 +4,7 @@ use super::outputs::{self, Outputs};
 use super::tasks::{Boot, Probe, Seen};
 use super::{Firmware, Violation};
 use crate::{Antenna, Chip, Conditions, Nor, NorError, World};
+use embassy_futures::select::{Either, select};
 use quorate::Instant;
 use quorate_embassy::radio::RadioError;
 use quorate_embassy::{Config, Error, FlashError, Phy, Radio};
@@ -286,6 +287,7 @@ fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, String> {
 /// A radio that records frames, and loses the [long ones](Boot::long_frames) of a distant board.
 struct ProbedRadio(Antenna, Probe);
 
+#[deny(clippy::missing_trait_methods)]
 impl Radio for ProbedRadio {
     const MTU: usize = Antenna::MTU;
 
@@ -319,5 +321,14 @@ impl Radio for ProbedRadio {
 
     async fn sleep(&mut self, until: embassy_time::Instant) {
         self.0.sleep(until).await;
+    }
+
+    /// Frames have to pass the filter of `receive`, which an antenna allows to cancel.
+    async fn receive_until<S: Future>(
+        &mut self,
+        frame: &mut [u8],
+        stop: S,
+    ) -> Either<Result<usize, RadioError>, S::Output> {
+        select(self.receive(frame), stop).await
     }
 }
