@@ -6,11 +6,15 @@
 //! ```
 
 use quorate::codec::{self, FrameHeader};
-use quorate::{ClusterId, DurableMachine, NodeId};
-use quorate_sim::{At, Check, Faults, Workload, WorkloadContext, World};
+use quorate::{ClusterId, DurableMachine, Instant, NodeId, SnapshotRequest};
+use quorate_sim::{
+    At, BrokenInvariant, Check, Coverage, Disk, Faults, Health, NodeView, TraceItem, Workload,
+    WorkloadContext, World,
+};
 use quorate_workloads::{lock_service as lock, raft};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 use std::{env, fs};
 
 /// Inputs by target and name.
@@ -25,6 +29,7 @@ struct RecordingWorkload<S> {
     records: BTreeMap<NodeId, Vec<Vec<u8>>>,
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl<M: DurableMachine, S: Workload<M>> Workload<M> for RecordingWorkload<S> {
     fn settings(&self, node: NodeId, nodes: &[NodeId]) -> M::Settings {
         self.inner.settings(node, nodes)
@@ -38,7 +43,7 @@ impl<M: DurableMachine, S: Workload<M>> Workload<M> for RecordingWorkload<S> {
         self.inner.on_clients_start(context);
     }
 
-    fn on_timer(&mut self, now: quorate::Instant, timer: u64, desk: &mut WorkloadContext<M>) -> Check {
+    fn on_timer(&mut self, now: Instant, timer: u64, desk: &mut WorkloadContext<M>) -> Check {
         self.inner.on_timer(now, timer, desk)
     }
 
@@ -86,6 +91,91 @@ impl<M: DurableMachine, S: Workload<M>> Workload<M> for RecordingWorkload<S> {
 
     fn on_crash(&mut self, at: At, desk: &mut WorkloadContext<M>) -> Check {
         self.inner.on_crash(at, desk)
+    }
+
+    fn on_delivered(&mut self, at: At, from: NodeId, message: &M::Message<'_>) -> Check {
+        self.inner.on_delivered(at, from, message)
+    }
+
+    fn report_storage(machine: &mut M, is_almost_full: bool) {
+        S::report_storage(machine, is_almost_full);
+    }
+
+    fn on_snapshot_request(&mut self, at: At, request: SnapshotRequest, machine: &M) -> Check {
+        self.inner.on_snapshot_request(at, request, machine)
+    }
+
+    fn prepare_start(&mut self, at: At, settings: &mut M::Settings, disk: &mut Disk) -> bool {
+        self.inner.prepare_start(at, settings, disk)
+    }
+
+    fn on_disk_copied(&mut self, node: NodeId, copy: Disk) {
+        self.inner.on_disk_copied(node, copy);
+    }
+
+    fn recipient(&self, from: NodeId, address_id: NodeId) -> Option<NodeId> {
+        self.inner.recipient(from, address_id)
+    }
+
+    fn address_id(&self, node: NodeId) -> NodeId {
+        self.inner.address_id(node)
+    }
+
+    fn on_health(&mut self, health: &Health) {
+        self.inner.on_health(health);
+    }
+
+    fn preferred_victim(&self) -> Option<NodeId> {
+        self.inner.preferred_victim()
+    }
+
+    fn take_critical_node(&mut self) -> Option<NodeId> {
+        self.inner.take_critical_node()
+    }
+
+    fn on_heal(&mut self, now: Instant, healthy: &[NodeId], context: &mut WorkloadContext<M>) {
+        self.inner.on_heal(now, healthy, context);
+    }
+
+    fn check_liveness(
+        &mut self,
+        now: Instant,
+        machines: &[(NodeId, &M)],
+        context: &mut WorkloadContext<M>,
+    ) -> Result<Option<String>, BrokenInvariant> {
+        self.inner.check_liveness(now, machines, context)
+    }
+
+    fn liveness_timeout(&self) -> Duration {
+        self.inner.liveness_timeout()
+    }
+
+    fn history(&self) -> Option<&[String]> {
+        self.inner.history()
+    }
+
+    fn coverage(&self) -> Coverage {
+        self.inner.coverage()
+    }
+
+    fn describe(&self, item: TraceItem<'_, '_, M>) -> String {
+        self.inner.describe(item)
+    }
+
+    fn view(&self, node: NodeId, machine: &M) -> NodeView {
+        self.inner.view(node, machine)
+    }
+
+    fn actors(&self) -> Vec<(String, String)> {
+        self.inner.actors()
+    }
+
+    fn requests(&self) -> &'static [&'static str] {
+        self.inner.requests()
+    }
+
+    fn ask(&mut self, node: NodeId, request: &str, context: &mut WorkloadContext<M>) {
+        self.inner.ask(node, request, context);
     }
 }
 

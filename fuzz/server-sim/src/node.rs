@@ -365,6 +365,7 @@ impl Machine for Server {
     }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl DurableMachine for Server {
     type Settings = Settings;
 
@@ -443,6 +444,21 @@ impl DurableMachine for Server {
         result: SnapshotResult<'_>,
     ) -> Result<(), RestoreError> {
         self.on_input(now).handle_snapshot_result(now, result)
+    }
+
+    fn free_storage(&mut self, now: Instant) {
+        self.on_input(now).free_storage(now);
+    }
+
+    fn restore(
+        settings: &Settings,
+        seed: u64,
+        now: Instant,
+        stored: StoredState<'_, impl Records>,
+    ) -> Result<Self, RestoreError> {
+        let mut server = Self::unrestored(settings, now);
+        server.restore_in_place(seed, stored)?;
+        Ok(server)
     }
 }
 

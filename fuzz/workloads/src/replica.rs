@@ -3,8 +3,10 @@
 mod succession;
 
 use quorate::codec::{BufferFull, Malformed, Sink};
-use quorate::{EntryMeta, Index, Rng, State, Timestamp, WallTime, codec};
-use quorate_driver::replica::{StateError, StateMachine, StateWriter};
+use quorate::{EntryMeta, Event, FrozenDigest, Index, Rng, State, Timestamp, WallTime, codec};
+use quorate_driver::replica::{
+    DamagedState, EncodingCheck, SnapshotCost, StateError, StateMachine, StateWriter,
+};
 use quorate_sim::{Fault, Outcome, Simulation, check};
 use serde::{Deserialize, Serialize};
 use std::fs;
@@ -138,6 +140,7 @@ struct DigestOnDisk {
     committed: (Index, Digest),
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl StateMachine for DigestOnDisk {
     const IS_DURABLE: bool = true;
     const VERSION: u8 = <Digest as State>::VERSION;
@@ -203,6 +206,38 @@ impl StateMachine for DigestOnDisk {
         let mut bytes = Vec::new();
         from.read_to_end(&mut bytes)?;
         Ok(Self { working: codec::decode_exact(&bytes)?, ..Self::open(directory)? })
+    }
+
+    fn default_name() -> String {
+        "DigestOnDisk".into()
+    }
+
+    fn take_events(&mut self) -> Vec<Event> {
+        State::take_events(&mut self.working)
+    }
+
+    fn snapshot_cost(&self, _: u8) -> SnapshotCost {
+        SnapshotCost::Low
+    }
+
+    fn freeze_digest(&self, _: u8) -> Option<FrozenDigest> {
+        None
+    }
+
+    fn encoding_check(&self, _: u8) -> Option<EncodingCheck> {
+        None
+    }
+
+    fn damage(&self) -> Option<DamagedState> {
+        None
+    }
+
+    fn shrink(&mut self) -> Result<(), StateError> {
+        Ok(())
+    }
+
+    fn size_bytes(&self, _: u8) -> Option<u64> {
+        None
     }
 }
 

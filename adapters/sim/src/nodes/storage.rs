@@ -1,7 +1,7 @@
 //! Stands between a node and its storage: it refuses records for a while, and sees what is left unsynced.
 
 use super::{Disk, Site};
-use quorate::cluster::{DiskSpace, IdentityFile};
+use quorate::cluster::{DiskSpace, Identity, IdentityFile};
 use quorate::{ClusterId, GroupId, Index, NodeId, Position, Retained, SnapshotId};
 use quorate_disk::Options;
 use quorate_driver::{
@@ -99,6 +99,7 @@ impl WatchedStorage {
     }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl Storage for WatchedStorage {
     fn append(&mut self, group: GroupId, record: &[u8]) -> Result<(), StorageError> {
         self.write(|disk| disk.append(group, record))
@@ -185,5 +186,19 @@ impl Storage for WatchedStorage {
     fn reset(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
         self.fail_once("reset")?;
         self.0.reset(file)
+    }
+
+    fn read_snapshot(
+        &mut self,
+        snapshot: SnapshotId,
+        offset: u64,
+        len: usize,
+    ) -> Result<Option<Vec<u8>>, StorageError> {
+        self.0.read_snapshot(snapshot, offset, len)
+    }
+
+    fn init(&mut self, identity: Identity) -> Result<(), StorageError> {
+        self.fail_once("reset")?;
+        self.0.init(identity)
     }
 }

@@ -141,6 +141,7 @@ impl<S: Checkable> Probe<S> {
     }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl<S: Checkable> StateMachine for Probe<S> {
     const IS_DURABLE: bool = S::IS_DURABLE;
     const VERSION: u8 = S::VERSION;
@@ -388,6 +389,14 @@ impl<S: Checkable> StateMachine for Probe<S> {
 
     fn wall_deadline(&self) -> Option<WallTime> {
         self.state.wall_deadline()
+    }
+
+    fn default_name() -> String {
+        "Probe".into()
+    }
+
+    fn damage(&self) -> Option<DamagedState> {
+        self.state.damage()
     }
 }
 
