@@ -233,6 +233,7 @@ pub trait StateMachine: Sized + Send + 'static {
 
 /// Any application that [`Replicated`](quorate::Replicated) can run is a state in memory. Its notifications
 /// are dropped.
+#[deny(clippy::missing_trait_methods)]
 impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachine for A {
     const IS_DURABLE: bool = false;
     const VERSION: u8 = <A as Application>::VERSION;
@@ -321,6 +322,18 @@ impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachi
     fn tick(&mut self, entry: EntryMeta) -> Result<(), StateError> {
         Application::tick(self, entry);
         while self.next_notification().is_some() {}
+        Ok(())
+    }
+
+    fn default_name() -> String {
+        crate::internals::short_name::<A>().into()
+    }
+
+    fn damage(&self) -> Option<DamagedState> {
+        None
+    }
+
+    fn shrink(&mut self) -> Result<(), StateError> {
         Ok(())
     }
 }

@@ -40,7 +40,7 @@ use crate::codec::{BufferFull, Malformed, Sink, decode, encode};
 use crate::lock_service::lease_holder::{Action, Input};
 use crate::lock_service::{self, Command, LockOptions, LockTable, SessionId, Token, Wait};
 use crate::space::Heap;
-use crate::{Application, EntryMeta, Index, Timestamp};
+use crate::{Application, EntryMeta, Event, FrozenDigest, FrozenSnapshot, Index, Timestamp, WallTime};
 use commands::Unpacked;
 
 /// Maximum number of lock sessions of all nodes and clients together. Each lock guard and each waiting
@@ -243,6 +243,7 @@ impl Feed {
     }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl Application for Feed {
     const CHECKS_SNAPSHOTS: bool = false;
     /// The host has checked the command of the application when it encoded it.
@@ -335,6 +336,52 @@ impl Application for Feed {
         self.last = EntryMeta { index, time, wall_time, version };
         self.next = Some(Delivery::Snapshot(self.last));
         Ok(())
+    }
+
+    fn write_snapshot_for(&self, _: u8, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        self.write_snapshot(sink)
+    }
+
+    fn restore(bytes: &[u8]) -> Result<Self, Malformed> {
+        let mut feed = Self::default();
+        feed.load_snapshot(bytes)?;
+        Ok(feed)
+    }
+
+    fn passes_dry_run(_: &[u8]) -> bool {
+        false
+    }
+
+    fn can_wait(&self, _: &Operation) -> bool {
+        false
+    }
+
+    // The host calls the following methods on the user's application. The lock table has no use for them.
+
+    fn version_of(_: &Operation) -> u8 {
+        1
+    }
+
+    fn migrate(&mut self, _: EntryMeta) {}
+
+    fn wall_deadline(&self) -> Option<WallTime> {
+        None
+    }
+
+    fn take_events(&mut self) -> Vec<Event> {
+        Vec::new()
+    }
+
+    fn digest(&self, _: u8) -> Option<u64> {
+        None
+    }
+
+    fn freeze(&self, _: u8) -> Option<FrozenSnapshot> {
+        None
+    }
+
+    fn freeze_digest(&self, _: u8) -> Option<FrozenDigest> {
+        None
     }
 }
 

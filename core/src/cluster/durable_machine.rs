@@ -250,6 +250,7 @@ impl<M: HostedMachine> Cluster<M> {
     }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl<M: HostedMachine> DurableMachine for Cluster<M> {
     type Settings = Settings<M>;
 
@@ -436,8 +437,20 @@ impl<M: HostedMachine> DurableMachine for Cluster<M> {
         }
         Ok(())
     }
+
+    fn restore(
+        settings: &Self::Settings,
+        seed: u64,
+        now: Instant,
+        stored: StoredState<'_, impl Records>,
+    ) -> Result<Self, RestoreError> {
+        let mut machine = Self::unrestored(settings, now);
+        machine.restore_in_place(seed, stored)?;
+        Ok(machine)
+    }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl<M: HostedMachine> HostedMachine for Cluster<M> {
     type Outcome = Outcome<M::Outcome>;
 
@@ -493,5 +506,13 @@ impl<M: HostedMachine> HostedMachine for Cluster<M> {
     fn pace(&mut self) -> bool {
         let Some((_, machine)) = self.running(self.now) else { return false };
         machine.pace()
+    }
+
+    /// The cluster itself decides whether its store may be an old copy, and then tells its machine.
+    fn distrust_store(&mut self) {}
+
+    /// Only the cluster steers the log of its machine.
+    fn as_group(&mut self) -> Option<&mut dyn crate::group::Group> {
+        None
     }
 }

@@ -144,6 +144,7 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
 }
 
 /// A query only waits until the node has applied all earlier commands. Read the state after it.
+#[deny(clippy::missing_trait_methods)]
 impl<S: State> Application for S {
     const VERSION: u8 = <S as State>::VERSION;
 
@@ -238,6 +239,24 @@ impl<S: State> Application for S {
 
         *self = S::decode(version, state)?;
         Ok(())
+    }
+
+    fn restore(bytes: &[u8]) -> Result<Self, Malformed> {
+        let mut state = Self::default();
+        state.load_snapshot(bytes)?;
+        Ok(state)
+    }
+
+    fn can_wait(&self, _: &S::Command) -> bool {
+        false
+    }
+
+    fn batch_len(_: &S::Command) -> usize {
+        1
+    }
+
+    fn next_notification(&mut self) -> Option<Self::Notification> {
+        None
     }
 }
 

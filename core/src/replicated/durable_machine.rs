@@ -142,6 +142,7 @@ impl Limits {
 /// The Raft node under a replicated application.
 type Log<A, S> = Raft<StampedOperation<<A as Application>::Command, <S as Space>::Profile>, S>;
 
+#[deny(clippy::missing_trait_methods)]
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> DurableMachine
     for Replicated<A, S, SESSIONS, REPLIES>
 {
@@ -351,8 +352,28 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         self.assert_invariants();
         Ok(())
     }
+
+    fn restore(
+        settings: &Self::Settings,
+        seed: u64,
+        now: Instant,
+        stored: StoredState<'_, impl Records>,
+    ) -> Result<Self, RestoreError> {
+        let mut machine = Self::unrestored(settings, now);
+        machine.restore_in_place(seed, stored)?;
+        Ok(machine)
+    }
+
+    fn record_group(record: &Self::Record<'_>) -> GroupId {
+        Log::<A, S>::record_group(record)
+    }
+
+    fn checkpoint_group(&mut self, now: Instant, _: GroupId) {
+        self.checkpoint(now);
+    }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> HostedMachine
     for Replicated<A, S, SESSIONS, REPLIES>
 {
@@ -406,6 +427,21 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Host
         // A group's host forwards commands, sets the time of day and moves leaders. The compact profile has
         // none of these features.
         if S::FORWARDING { Some(self) } else { None }
+    }
+
+    fn for_each_named_node(message: &Self::Message<'_>, visit: impl FnMut(NodeId)) {
+        if let Message::Raft(message) = message {
+            Log::<A, S>::for_each_named_node(message, visit);
+        }
+    }
+
+    /// Each request ends with an event.
+    fn immediate_outcome(_: &Ticket) -> Option<Outcome<A>> {
+        None
+    }
+
+    fn distrust_store(&mut self) {
+        self.raft.distrust_store();
     }
 }
 

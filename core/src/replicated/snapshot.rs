@@ -53,10 +53,20 @@ struct PartlyEncoded {
 }
 
 #[cfg(feature = "alloc")]
+#[deny(clippy::missing_trait_methods)]
 impl Snapshot for PartlyEncoded {
     fn write(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         sink.put(&self.encoded)?;
         self.rest.write(sink)
+    }
+
+    fn needs_state(&self) -> bool {
+        self.rest.needs_state()
+    }
+
+    /// This is a frozen copy already.
+    fn freeze(&self) -> Option<crate::FrozenSnapshot> {
+        None
     }
 }
 
@@ -99,6 +109,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 }
 
 /// The same as [`Replicated::snapshot`], in a form that a driver can borrow.
+#[deny(clippy::missing_trait_methods)]
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Snapshot
     for Replicated<A, S, SESSIONS, REPLIES>
 {

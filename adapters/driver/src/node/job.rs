@@ -76,6 +76,7 @@ impl<S: Service> Job<S> {
     }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl<S: Service> Work for Job<S> {
     type Done = Done<S>;
 

@@ -60,7 +60,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use quorate::codec::{decode_exact, encode};
-use quorate::{EntryMeta, Event, Index, Timestamp, WallTime};
+use quorate::{EntryMeta, Event, FrozenDigest, Index, Timestamp, WallTime};
+use quorate_state::{EncodingCheck, SnapshotCost};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -321,6 +322,7 @@ impl<T: RedbState> Redb<T> {
     }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl<T: RedbState> StateMachine for Redb<T> {
     const IS_DURABLE: bool = true;
     const VERSION: u8 = T::VERSION;
@@ -438,6 +440,25 @@ impl<T: RedbState> StateMachine for Redb<T> {
 
     fn tick(&mut self, entry: EntryMeta) -> Result<()> {
         self.change(entry, |write| T::tick(write, entry))
+    }
+
+    fn snapshot_cost(&self, _version: u8) -> SnapshotCost {
+        SnapshotCost::Low
+    }
+
+    /// Each commit updates the digest, so nothing is left to compute.
+    fn freeze_digest(&self, _version: u8) -> Option<FrozenDigest> {
+        None
+    }
+
+    /// A snapshot copies the stored bytes of the rows, and a restore does not decode them.
+    fn encoding_check(&self, _version: u8) -> Option<EncodingCheck> {
+        None
+    }
+
+    /// The node takes the size of the file.
+    fn size_bytes(&self, _version: u8) -> Option<u64> {
+        None
     }
 }
 

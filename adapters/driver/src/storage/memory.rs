@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
-use quorate::cluster::{DiskSpace, IdentityFile};
+use quorate::cluster::{DiskSpace, Identity, IdentityFile};
 use quorate::{ClusterId, GroupId, Index, NodeId, Position, Retained, SnapshotId};
 use quorate_disk::Options;
 use quorate_disk::memory::MemoryDisk as Files;
@@ -240,6 +240,7 @@ impl MemoryStorage {
     }
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl Storage for MemoryStorage {
     fn store_identity(&mut self, file: &IdentityFile) -> Result<(), StorageError> {
         self.access.persist(|| self.storage.store_identity(file))
@@ -325,6 +326,19 @@ impl Storage for MemoryStorage {
     ) -> Result<Box<dyn SnapshotWriter>, StorageError> {
         let writer = self.log_with_space()?.begin_snapshot(group, last_included, min_bytes)?;
         Ok(Box::new(MemoryWriter { access: self.access.clone(), writer }))
+    }
+
+    fn read_snapshot(
+        &mut self,
+        snapshot: SnapshotId,
+        offset: u64,
+        len: usize,
+    ) -> Result<Option<Vec<u8>>, StorageError> {
+        self.open_snapshot(snapshot)?.map(|reader| reader.read(offset, len)).transpose()
+    }
+
+    fn init(&mut self, identity: Identity) -> Result<(), StorageError> {
+        self.access.persist(|| self.storage.init(identity))
     }
 }
 

@@ -18,10 +18,12 @@ use crate::keyspace::{self, Blob, Keyspace, OperationReply};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use core::time::Duration;
-use quorate::codec::{BufferFull, Malformed, Sink, decode, encode};
+use quorate::codec::{BufferFull, EncodingError, Malformed, Sink, decode, encode};
 use quorate::lock_service::{LockOptions, Name, Totals, Wait};
 use quorate::space::Heap;
-use quorate::{Application, EntryMeta, FrozenSnapshot, Snapshot, Timestamp, lock_service, saga};
+use quorate::{
+    Application, EntryMeta, FrozenDigest, FrozenSnapshot, Snapshot, Timestamp, WallTime, lock_service, saga,
+};
 use serde::{Deserialize, Serialize};
 use shares::Owners;
 
@@ -261,6 +263,7 @@ fn is_reserved(name: &[u8]) -> bool {
 /// average cost of a digest.
 const DIGEST_ROWS: u64 = 256;
 
+#[deny(clippy::missing_trait_methods)]
 impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize> Application
     for Service<BYTES, SESSIONS, LOCKS, WAITERS>
 {
@@ -406,6 +409,46 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 
         if self.all_billed_entries_exist() { Ok(()) } else { Err(Malformed::Content) }
     }
+
+    fn restore(bytes: &[u8]) -> Result<Self, Malformed> {
+        let mut service = Self::default();
+        service.load_snapshot(bytes)?;
+        Ok(service)
+    }
+
+    /// All versions have one layout.
+    fn write_snapshot_for(&self, _: u8, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        self.write_snapshot(sink)
+    }
+
+    /// Hashing the whole state would take too long. A [`StateDigest`] covers one part at a time.
+    fn digest(&self, _: u8) -> Option<u64> {
+        None
+    }
+
+    fn freeze_digest(&self, _: u8) -> Option<FrozenDigest> {
+        None
+    }
+
+    // Neither the keyspace nor the tables of locks and sagas use the following methods.
+
+    fn migrate(&mut self, _: EntryMeta) {}
+
+    fn take_events(&mut self) -> Vec<quorate::Event> {
+        Vec::new()
+    }
+
+    fn batch_len(_: &Command) -> usize {
+        1
+    }
+
+    fn wall_deadline(&self) -> Option<WallTime> {
+        None
+    }
+
+    fn passes_dry_run(_: &[u8]) -> bool {
+        false
+    }
 }
 
 /// A copy of the service, for another thread.
@@ -415,11 +458,21 @@ struct FrozenService {
     tables: Vec<u8>,
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl Snapshot for FrozenService {
     fn write(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         let length = count_bytes(sink, |sink| self.keyspace.write(sink))?;
         sink.put(&self.tables)?;
         sink.put(&length.to_le_bytes())
+    }
+
+    fn needs_state(&self) -> bool {
+        self.keyspace.needs_state()
+    }
+
+    /// This is a frozen copy already.
+    fn freeze(&self) -> Option<FrozenSnapshot> {
+        None
     }
 }
 
@@ -447,10 +500,15 @@ struct CountingSink<'s> {
     written_bytes: u64,
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl Sink for CountingSink<'_> {
     fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull> {
         self.written_bytes += bytes.len() as u64;
         self.sink.put(bytes)
+    }
+
+    fn first_error(&mut self) -> Option<&mut Option<EncodingError>> {
+        self.sink.first_error()
     }
 }
 

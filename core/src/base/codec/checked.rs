@@ -335,6 +335,7 @@ struct ProbingSink<K> {
     error: Option<EncodingError>,
 }
 
+#[deny(clippy::missing_trait_methods)]
 impl<K: Sink> Sink for ProbingSink<K> {
     fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull> {
         self.bytes.put(bytes)
