@@ -11,7 +11,7 @@ use core::time::Duration;
 use quorate::lock_service::{Name, Ttl};
 use quorate::saga::{Answer, Command, Operation, Reply, SagaStatus, SagaTable, Step, Task, Work};
 use quorate::space::Fixed;
-use quorate::{Application, EntryMeta, Index, Rng, Timestamp};
+use quorate::{Application, CommandIndex, EntryMeta, Rng, Timestamp};
 use std::collections::BTreeSet;
 
 const TRIPS: usize = 20;
@@ -74,8 +74,8 @@ fn main() {
     let mut apply = |command| {
         entry += 1;
         let time = Timestamp::default().after(Duration::from_millis(10 * entry));
-        table.tick(EntryMeta::new(Index::new(entry), time));
-        table.apply(EntryMeta::new(Index::new(entry), time), &command)
+        table.tick(EntryMeta::new(CommandIndex::new(entry), time));
+        table.apply(EntryMeta::new(CommandIndex::new(entry), time), &command)
     };
     for number in 0..TRIPS {
         let steps = SERVICES.map(|queue| Step { queue: text(queue), payload: text("for two") });

@@ -19,13 +19,13 @@
 //! entry of each command that a client may repeat. A [`Feed`](feed::Feed) consults `Executions` for each
 //! entry.
 //!
-//! A session is never opened or closed. Instead, each command carries a [position](feed) that was committed
-//! before the command's first attempt. When `Executions` evicts a session, it remembers the position of that
-//! session's last use. A command that carries a later position cannot be among the evicted commands, so it is
-//! safe to execute. An idle client can therefore continue after its session was evicted.
+//! A session is never opened or closed. Instead, each command carries a [command index](crate::CommandIndex)
+//! that was committed before the command's first attempt. When `Executions` evicts a session, it remembers
+//! the index of that session's last use. A command that carries a later index cannot be among the evicted
+//! commands, so it is safe to execute. An idle client can therefore continue after its session was evicted.
 //!
 //! **Leaves out** the order of commands that are in flight together, and the replies: the node that runs the
-//! application stores them by the positions of their commands.
+//! application stores them by the indexes of their commands.
 
 mod addresses;
 mod affiliation;

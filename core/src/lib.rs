@@ -184,7 +184,7 @@ pub use cluster_config::ClusterConfig;
 pub use command::Command;
 pub use durable::{Pending, Receipt, Write};
 pub use durable_machine::{DurableMachine, Unrestored};
-pub use id::{ClusterId, GroupId, Index, NodeId, Position, Term, TxId, TxTimestamp};
+pub use id::{ClusterId, CommandIndex, GroupId, Index, NodeId, Position, Term, TxId, TxTimestamp};
 #[cfg(feature = "alloc")]
 pub use machine::event::{Event, EventError};
 pub use machine::hosted_machine::{HostedMachine, Lane, Membership};

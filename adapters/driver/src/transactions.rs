@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use quorate::xa::{self, Coordinator, Decision, MAX_BRANCHES, Participant};
-use quorate::{Index, TxId};
+use quorate::{CommandIndex, TxId};
 
 use crate::error::Error;
 use crate::replica::{self, Replica, ReplicaKind, ReplicaLaunch, ReplicaRuntime, ReplicaSettings, Status};
@@ -128,7 +128,7 @@ impl<T: Resource, R: Spawn> NodeKind for Transactions<T, R> {
 impl<T: Resource, R: Spawn> ReplicaKind for Transactions<T, R> {
     type State = Coordinator;
 
-    fn on_recovery(coordinator: &mut Coordinator, committed: Index) {
+    fn on_recovery(coordinator: &mut Coordinator, committed: CommandIndex) {
         coordinator.doubt_decisions_after(committed);
     }
 }

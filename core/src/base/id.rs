@@ -64,6 +64,13 @@ name! {
     /// The index of a log entry, from 1. Index 0 precedes the first entry.
     Index, "i", Word
 }
+/// The number of a command in the order in which an application executes them. Ticks have one too.
+/// Command indexes rise, with gaps, and are never reused.
+///
+/// The commands of a `Replica` share log entries, so their indexes run ahead of the log's [`Index`].
+/// [`Replicated`](crate::Replicated) has one command in each entry, and gives it the number of that
+/// entry.
+pub type CommandIndex = Index;
 name! {
     /// A cluster. Nodes reject frames of other clusters.
     ClusterId, "c"
@@ -134,6 +141,19 @@ impl Index {
     /// The index `count` entries later.
     pub(crate) const fn forward(self, count: u64) -> Self {
         Self(self.0.saturating_add(Self::new(count).0))
+    }
+}
+
+impl CommandIndex {
+    /// The command index with the number of a log index. No command of that entry has a lower one.
+    pub const fn from_log(index: Index) -> Self {
+        Self(index.0)
+    }
+
+    /// The log index with the same number. It is the entry of this command only if commands do not share
+    /// entries. Otherwise it is an upper bound.
+    pub const fn to_log(self) -> Index {
+        Index(self.0)
     }
 }
 

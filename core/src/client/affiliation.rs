@@ -7,7 +7,7 @@
 //! its addresses, for longer than an election takes.
 
 use super::Heartbeat;
-use crate::{ClusterId, Index, Instant};
+use crate::{ClusterId, CommandIndex, Index, Instant};
 use core::time::Duration;
 
 /// How long a client keeps looking for its cluster after it has connected to a restored copy of that cluster.
@@ -60,7 +60,7 @@ impl Affiliation {
 
     /// Determines the client's cluster, unless a node has served the client. Without the `committed` index,
     /// an earlier restore would pass for a successor.
-    pub(super) const fn expect(&mut self, cluster: ClusterId, committed: Index) {
+    pub(super) const fn expect(&mut self, cluster: ClusterId, committed: CommandIndex) {
         if self.own.is_none() || self.is_only_expected {
             self.own = Some(Heartbeat { cluster, version: 0, index: committed });
             self.is_only_expected = true;
@@ -124,6 +124,6 @@ impl Affiliation {
 /// Returns true if the cluster of `candidate` is a later restore of the same original cluster as `current`. A
 /// restored cluster starts above all log indexes of its predecessors, so the indexes show which is later.
 fn is_successor(candidate: Heartbeat, current: Heartbeat) -> bool {
-    let is_restored = candidate.cluster.first_index(candidate.index) > Index::default();
+    let is_restored = candidate.cluster.first_index(candidate.index.to_log()) > Index::default();
     is_restored && candidate.cluster.family() == current.cluster.family() && candidate.index > current.index
 }

@@ -1,7 +1,7 @@
 //! The commands that were executed, and that a client may repeat. Part of the replicated state.
 
 use super::{CommandId, CommandName};
-use crate::Index;
+use crate::CommandIndex;
 use crate::codec::digest;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::string::String;
@@ -13,37 +13,37 @@ pub const MAX_KEYS: usize = 1 << 16;
 /// The longest idempotency key.
 pub const MAX_KEY_BYTES: usize = 128;
 
-/// A table for detecting repeated commands. The table remembers the position of the latest `KEYS` commands
+/// A table for detecting repeated commands. The table remembers the index of the latest `KEYS` commands
 /// with an idempotency key, and of the commands that sessions have not acknowledged. It holds at most `ROWS`
 /// sessions and session commands in total.
 ///
 /// ```
-/// use quorate::Index;
+/// use quorate::CommandIndex;
 /// use quorate::client::{CommandId, CommandName, Executions, Precedent};
 ///
 /// let mut executions = <Executions>::default();
-/// let id = CommandId { since: Index::new(3), name: CommandName::Key("order-17".into()) };
+/// let id = CommandId { since: CommandIndex::new(3), name: CommandName::Key("order-17".into()) };
 /// assert_eq!(executions.find(&id, b"pay"), Precedent::None);
-/// executions.record(&id, b"pay", Index::new(5));
-/// assert_eq!(executions.find(&id, b"pay"), Precedent::Executed(Index::new(5)));
+/// executions.record(&id, b"pay", CommandIndex::new(5));
+/// assert_eq!(executions.find(&id, b"pay"), Precedent::Executed(CommandIndex::new(5)));
 /// assert_eq!(executions.find(&id, b"refund"), Precedent::Conflict);
 /// ```
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Executions<const ROWS: usize = { 1 << 17 }, const KEYS: usize = MAX_KEYS> {
     sessions: BTreeMap<u64, Row>,
-    /// Maps the position of each session's last use to the session's client, for evicting the least recently
+    /// Maps the index of each session's last use to the session's client, for evicting the least recently
     /// used session.
-    by_use: BTreeMap<Index, u64>,
+    by_use: BTreeMap<CommandIndex, u64>,
     /// The index and the hash of each command, by client and sequence number.
-    commands: BTreeMap<(u64, u64), (Index, u64)>,
-    /// The latest position at which an evicted session was used.
-    sessions_floor: Index,
+    commands: BTreeMap<(u64, u64), (CommandIndex, u64)>,
+    /// The latest index at which an evicted session was used.
+    sessions_floor: CommandIndex,
     /// The index and the hash of each command with a key.
-    keys: BTreeMap<String, (Index, u64)>,
+    keys: BTreeMap<String, (CommandIndex, u64)>,
     /// The keys, oldest first.
     key_order: VecDeque<String>,
-    /// The latest position at which an evicted key was used.
-    keys_floor: Index,
+    /// The latest index at which an evicted key was used.
+    keys_floor: CommandIndex,
 }
 
 /// What the table remembers of one client's session.
@@ -51,8 +51,8 @@ pub struct Executions<const ROWS: usize = { 1 << 17 }, const KEYS: usize = MAX_K
 struct Row {
     /// The value of `sessions_floor` when this session was created. An evicted session of the same client may
     /// have executed commands up to this index.
-    floor: Index,
-    last_used: Index,
+    floor: CommandIndex,
+    last_used: CommandIndex,
     acknowledged: u64,
 }
 
@@ -62,7 +62,7 @@ pub enum Precedent {
     /// The command was not executed before, so it may be executed now.
     None,
     /// The command was executed in this entry.
-    Executed(Index),
+    Executed(CommandIndex),
     /// A different command was executed with the same key or sequence number.
     Conflict,
     /// The command is too old: the table would have forgotten its execution by now.
@@ -97,7 +97,7 @@ impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
 
     /// Records that a new command was executed in the entry at `index`. Returns the entries whose replies no
     /// client can ask for any more.
-    pub fn record(&mut self, id: &CommandId, command: &[u8], index: Index) -> Vec<Index> {
+    pub fn record(&mut self, id: &CommandId, command: &[u8], index: CommandIndex) -> Vec<CommandIndex> {
         let mut forgotten = Vec::new();
         match id.name {
             CommandName::Key(ref key) => {
@@ -116,7 +116,7 @@ impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
     }
 
     /// Records that the entry at `index` has used the session of a client. Creates the session if necessary.
-    fn record_use(&mut self, client: u64, index: Index) {
+    fn record_use(&mut self, client: u64, index: CommandIndex) {
         let new_row = Row { floor: self.sessions_floor, last_used: index, acknowledged: 0 };
         let row = self.sessions.entry(client).or_insert(new_row);
 
@@ -127,7 +127,7 @@ impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
 
     /// Forgets the commands that a client has finished with. The commands of one batch mostly repeat the same
     /// number, so only the first of them searches the table.
-    fn acknowledge(&mut self, client: u64, through: u64, forgotten: &mut Vec<Index>) {
+    fn acknowledge(&mut self, client: u64, through: u64, forgotten: &mut Vec<CommandIndex>) {
         if let Some(row) = self.sessions.get_mut(&client)
             && row.acknowledged < through
         {
@@ -137,7 +137,7 @@ impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
     }
 
     /// Forgets the oldest key if there are too many.
-    fn evict_key(&mut self, forgotten: &mut Vec<Index>) {
+    fn evict_key(&mut self, forgotten: &mut Vec<CommandIndex>) {
         if self.key_order.len() <= KEYS {
             return;
         }
@@ -149,7 +149,7 @@ impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
     }
 
     /// Forgets the least recently used sessions while there are too many rows.
-    fn evict_sessions(&mut self, forgotten: &mut Vec<Index>) {
+    fn evict_sessions(&mut self, forgotten: &mut Vec<CommandIndex>) {
         while self.sessions.len() + self.commands.len() > ROWS {
             let Some((last_used, client)) = self.by_use.pop_first() else { return };
             self.sessions.remove(&client);
@@ -159,7 +159,7 @@ impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
     }
 
     /// Forgets the commands of a client up to the number `through`.
-    fn forget(&mut self, client: u64, through: u64, forgotten: &mut Vec<Index>) {
+    fn forget(&mut self, client: u64, through: u64, forgotten: &mut Vec<CommandIndex>) {
         let removed = self.commands.extract_if((client, 0)..=(client, through), |_, _| true);
         forgotten.extend(removed.map(|(_, (index, _))| index));
     }

@@ -13,11 +13,11 @@
 //!                       +--Reply--> the node that has proposed the operation
 //! ```
 //!
-//! **Positions.** Commands share log entries, so the log index cannot identify a command. The feed numbers
-//! commands and other entries with a replicated counter, and the application sees this *position* as
-//! [`EntryMeta::index`]. Fencing tokens, session IDs and deduplication use it too. A position is never below
-//! its log index, so a restore that lifts the index lifts the positions as well. They keep rising across
-//! restores if a cluster uses fewer than 2^20 positions a second, on average over its life.
+//! **Command indexes.** Commands share log entries, so the log's [`Index`] cannot identify a command. The
+//! feed numbers commands and other entries with a replicated counter, and the application sees this
+//! [`CommandIndex`] in its [`EntryMeta`]. Fencing tokens, session IDs and deduplication use it too. It is
+//! never below the log index, so a restore that lifts one lifts both. Command indexes keep rising across
+//! restores if a cluster uses fewer than 2^20 of them a second, on average over its life.
 //!
 //! **Leaves out** the meaning of the commands, which pass as bytes. So one compiled log serves all
 //! applications.
@@ -40,7 +40,9 @@ use crate::codec::{BufferFull, Malformed, Sink, decode, encode};
 use crate::lock_service::lease_holder::{Action, Input};
 use crate::lock_service::{self, Command, LockOptions, LockTable, SessionId, Token, Wait};
 use crate::space::Heap;
-use crate::{Application, EntryMeta, Event, FrozenDigest, FrozenSnapshot, Index, Timestamp, WallTime};
+use crate::{
+    Application, CommandIndex, EntryMeta, Event, FrozenDigest, FrozenSnapshot, Index, Timestamp, WallTime,
+};
 use commands::Unpacked;
 
 /// Maximum number of lock sessions of all nodes and clients together. Each lock guard and each waiting
@@ -49,7 +51,7 @@ const MAX_LOCK_SESSIONS: usize = 4096;
 
 /// The sessions that all clients together may have. The remaining sessions are reserved for the nodes.
 const MAX_CLIENT_SESSIONS: usize = MAX_LOCK_SESSIONS / 4 * 3;
-/// At least one entry in this many is delivered to the application. A longer gap between the positions of
+/// At least one entry in this many is delivered to the application. A longer gap between the indexes of
 /// delivered entries therefore always means that the cluster was restored.
 const MAX_WITHHELD_ENTRIES: u64 = 4096;
 
@@ -66,8 +68,8 @@ type Locks = LockTable<
 /// are the entries that the host has to apply.
 #[derive(Debug, Default)]
 pub struct Feed {
-    /// The last position that was assigned.
-    position: Index,
+    /// The last index that was assigned.
+    last_assigned: CommandIndex,
     /// The last step that was passed on.
     last: EntryMeta,
     /// The value of `last` before the present entry.
@@ -93,10 +95,10 @@ pub enum Delivery {
 }
 
 impl Feed {
-    /// The last position that was assigned. Each later command gets a greater one.
+    /// The last index that was assigned. Each later command gets a greater one.
     #[must_use]
-    pub const fn position(&self) -> Index {
-        self.position
+    pub const fn last_assigned(&self) -> CommandIndex {
+        self.last_assigned
     }
 
     /// The last step that was passed on to the application.
@@ -129,8 +131,8 @@ impl Feed {
         entry.commands.reserve_exact(batch.count());
 
         for command in batch.unpack() {
-            let position = entry.meta_at(entry.commands.len()).index;
-            let verdict = self.admit(&command, position, &mut entry.forgotten);
+            let index = entry.meta_at(entry.commands.len()).index;
+            let verdict = self.admit(&command, index, &mut entry.forgotten);
             if let Verdict::Accepted(_) = verdict {
                 entry
                     .commands
@@ -140,14 +142,19 @@ impl Feed {
         }
 
         self.last = entry.last();
-        // Rule feed.position.unique: The next entry continues after the last command of a batch.
-        self.position = self.last.index;
+        // Rule feed.index.unique: The next entry continues after the last command of a batch.
+        self.last_assigned = self.last.index;
         verdicts
     }
 
-    /// Accepts a command at `position`, unless the command is a duplicate, is too old, or has lost the lock
+    /// Accepts a command at `index`, unless the command is a duplicate, is too old, or has lost the lock
     /// that fences it.
-    fn admit(&mut self, command: &Unpacked<'_>, position: Index, forgotten: &mut Vec<Index>) -> Verdict {
+    fn admit(
+        &mut self,
+        command: &Unpacked<'_>,
+        index: CommandIndex,
+        forgotten: &mut Vec<CommandIndex>,
+    ) -> Verdict {
         // Rule replica.command.once: A command that a client repeats is not applied again.
         match command.id.as_ref().map_or(Precedent::None, |id| self.executions.find(id, command.bytes)) {
             Precedent::None => {}
@@ -162,9 +169,9 @@ impl Feed {
         }
 
         if let Some(id) = &command.id {
-            forgotten.extend(self.executions.record(id, command.bytes, position));
+            forgotten.extend(self.executions.record(id, command.bytes, index));
         }
-        Verdict::Accepted(position)
+        Verdict::Accepted(index)
     }
 
     /// Returns true if `holder` holds the lock `name` with this fencing token.
@@ -261,17 +268,17 @@ impl Application for Feed {
 
     /// Begins the delivery of an entry. If the entry has an operation, `apply` completes or withholds it.
     fn tick(&mut self, logged: EntryMeta) {
-        // Rule feed.position.restore: Positions follow the log index when a restore lifts it.
-        self.position = self.position.next().max(logged.index);
+        // Rule feed.index.restore: Command indexes follow the log index when a restore lifts it.
+        self.last_assigned = self.last_assigned.next().max(logged.index);
         self.previous = self.last;
-        self.last = EntryMeta { index: self.position, ..logged };
+        self.last = EntryMeta { index: self.last_assigned, ..logged };
 
         Application::tick(&mut self.locks, self.last);
-        self.next = Some(Delivery::Entry(self.bare_entry(logged.index)));
+        self.next = Some(Delivery::Entry(self.bare_entry(logged.index.to_log())));
     }
 
     fn apply(&mut self, logged: EntryMeta, operation: &Operation) -> Reply {
-        let mut entry = self.bare_entry(logged.index);
+        let mut entry = self.bare_entry(logged.index.to_log());
         let reply = match operation {
             Operation::Compare { spared } => {
                 entry.comparison = Some(spared.map_or(Comparison::All, Comparison::Sparing));
@@ -324,13 +331,13 @@ impl Application for Feed {
 
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         let EntryMeta { index, time, wall_time, version } = self.last;
-        encode(&(index, time, wall_time, version, self.position, &self.executions), sink)?;
+        encode(&(index, time, wall_time, version, self.last_assigned, &self.executions), sink)?;
         self.locks.write_snapshot(sink)
     }
 
     fn load_snapshot(&mut self, mut bytes: &[u8]) -> Result<(), Malformed> {
         let (index, time, wall_time, version) = decode(&mut bytes)?;
-        self.position = decode(&mut bytes)?;
+        self.last_assigned = decode(&mut bytes)?;
         self.executions = decode(&mut bytes)?;
         self.locks.load_snapshot(bytes)?;
         self.last = EntryMeta { index, time, wall_time, version };

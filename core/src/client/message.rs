@@ -1,6 +1,6 @@
 //! The messages between a client and a node. `C` is a call, `A` its answer, and `E` an error.
 
-use crate::{ClusterId, Index};
+use crate::{ClusterId, CommandIndex};
 use alloc::string::String;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize};
@@ -20,7 +20,7 @@ pub struct Request<C> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandId {
     /// An index that was committed before the first attempt. No entry up to this index contains the command.
-    pub since: Index,
+    pub since: CommandIndex,
     /// The name that all attempts share.
     pub name: CommandName,
 }
@@ -80,7 +80,7 @@ pub struct Heartbeat {
     /// The active version of the application.
     pub version: u8,
     /// An entry that is committed.
-    pub index: Index,
+    pub index: CommandIndex,
 }
 
 /// A node's report that an attempt has failed.

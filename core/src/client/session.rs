@@ -3,7 +3,7 @@
 use super::addresses::{Addresses, Need};
 use super::affiliation::{Affiliation, Verdict};
 use super::{CommandId, CommandName, Heartbeat, Refusal, Remedy, Request, Response};
-use crate::{ClusterId, Index, Instant, Rng};
+use crate::{ClusterId, CommandIndex, Instant, Rng};
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
@@ -43,14 +43,14 @@ const MIN_PAUSE_MICROS: u64 = 16_000;
 /// ```
 /// use core::time::Duration;
 /// use quorate::client::{Action, Heartbeat, Input, Kind, Response, Session};
-/// use quorate::{ClusterId, Index, Instant};
+/// use quorate::{ClusterId, CommandIndex, Instant};
 ///
 /// let now = Instant::default();
 /// let nodes = vec![String::from("10.0.0.1:7501")];
 /// let mut session = Session::<&str, u32, ()>::new(now, 7, 1, nodes.clone(), Duration::from_secs(30));
 /// let number = session.request(now, "add 5", 5, Kind::Command).expect("the session is not full");
 /// assert_eq!(session.poll(now), Some(Action::Connect(nodes[0].clone())));
-/// let heartbeat = Heartbeat { cluster: ClusterId::new(9), version: 1, index: Index::new(1) };
+/// let heartbeat = Heartbeat { cluster: ClusterId::new(9), version: 1, index: CommandIndex::new(1) };
 /// session.handle(now, Input::Response(Response::Ready(heartbeat, nodes)));
 /// assert!(matches!(session.poll(now), Some(Action::Send(request)) if request.call == "add 5"));
 /// session.handle(now, Input::Response(Response::Reply { number, version: 1, result: Ok(5) }));
@@ -102,7 +102,7 @@ enum Link {
     /// Nothing is sent before `send_at`.
     Open {
         until: Instant,
-        index: Option<Index>,
+        index: Option<CommandIndex>,
         send_at: Option<Instant>,
     },
     /// The node serves only urgent requests.
@@ -140,7 +140,7 @@ struct Pending<C, E> {
     expires_at: Instant,
     name: Option<CommandName>,
     /// The log index for the command's [`CommandId`]. The first attempt sets this index.
-    since: Option<Index>,
+    since: Option<CommandIndex>,
     /// The number of refusals with [`Remedy::AnyOther`].
     refusals: usize,
     /// The last refusal.
@@ -321,7 +321,13 @@ impl<C: Clone, A, E> Session<C, A, E> {
     /// Replaces the nodes that the session began with. A session that no node has served yet belongs to
     /// `cluster` from now on, which has committed the index `committed`. Requests and the present connection
     /// continue.
-    pub fn redirect(&mut self, now: Instant, cluster: ClusterId, committed: Index, nodes: Vec<String>) {
+    pub fn redirect(
+        &mut self,
+        now: Instant,
+        cluster: ClusterId,
+        committed: CommandIndex,
+        nodes: Vec<String>,
+    ) {
         if self.addresses.count() == 0 {
             self.link = Link::Paused { until: now };
         }
@@ -477,7 +483,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
 
     /// Opens the link to a node that has reported that it is ready, and replaces the learned addresses with
     /// `members`. `index` is a committed log index.
-    fn on_ready(&mut self, now: Instant, index: Index, members: Vec<String>) {
+    fn on_ready(&mut self, now: Instant, index: CommandIndex, members: Vec<String>) {
         let send_at = if let Link::Open { send_at, .. } = self.link { send_at } else { None };
         self.link = Link::Open { until: now.after(SILENCE_TIMEOUT), index: Some(index), send_at };
         self.addresses.on_members(members);
@@ -606,7 +612,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
 
     /// Marks the next unsent request as sent, and returns it. `index` is the committed index that the node
     /// has reported. Only urgent requests are sent if `index` is `None` or the send window is full.
-    fn poll_request(&mut self, index: Option<Index>) -> Option<Request<C>> {
+    fn poll_request(&mut self, index: Option<CommandIndex>) -> Option<Request<C>> {
         let &(priority, number) = self.unsent.first()?;
         let has_capacity = index.is_some() && self.sent_bytes < WINDOW_BYTES;
         if priority == Priority::Normal && !has_capacity {

@@ -15,7 +15,9 @@ use super::steering::Steering;
 use super::table::{Command, MAX_MEMBERS, MAX_REMOVED, Proposal, Rejection, Removal, Role, Row, Table};
 use crate::group::{Group, GroupStatus};
 use crate::space::Heap;
-use crate::{Application, EntryMeta, Instant, Machine, NodeId, Replicated, Timestamp, raft, replicated};
+use crate::{
+    Application, CommandIndex, EntryMeta, Instant, Machine, NodeId, Replicated, Timestamp, raft, replicated,
+};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -187,7 +189,8 @@ impl Controller {
         let mut table = self.table().clone();
         for (index, proposal) in self.table.unapplied_commits()? {
             // A rejected proposal changes nothing.
-            let _ = table.apply(EntryMeta::new(index, Timestamp::default()), proposal);
+            let _ =
+                table.apply(EntryMeta::new(CommandIndex::from_log(index), Timestamp::default()), proposal);
         }
         (!table.rows.is_empty()).then_some(table)
     }

@@ -523,7 +523,7 @@ impl Application for Table {
         // entry, so the late proposals of a deposed leader are always skipped.
         // Rule cluster.table.assumed: A correction takes effect only directly after the entry that it
         // assumes.
-        if after.is_none_or(|after| after.next() == entry.index) {
+        if after.is_none_or(|after| after.next() == entry.index.to_log()) {
             *self = self.after(command)?;
         }
         Ok(())

@@ -5,7 +5,7 @@ use super::options::{LockOptions, OptionsStorage, has_options, max_holders};
 use super::{Attempt, Name, NoOptions, SessionId, Token, Ttl};
 use crate::codec::{BufferFull, Malformed, Sink, decode, decode_numbers, encode, encode_numbers};
 use crate::space::{List, retain};
-use crate::{EntryMeta, Index, Space, Timestamp};
+use crate::{CommandIndex, EntryMeta, Space, Timestamp};
 use core::borrow::Borrow;
 
 /// Session that holds a lock.
@@ -25,7 +25,7 @@ pub struct Holder<const NAME: usize = 64, T = NoOptions> {
     pub options: Option<T>,
     /// Index of an entry that changed the holders of the lock. The maximum of this field over all holders of
     /// a lock is the index of the lock's latest change.
-    pub(super) changed_by: Index,
+    pub(super) changed_by: CommandIndex,
 }
 
 impl<const NAME: usize, T: OptionsStorage> Holder<NAME, T> {

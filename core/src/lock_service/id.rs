@@ -1,6 +1,6 @@
 //! Session IDs, fencing tokens and lease durations.
 
-use crate::Index;
+use crate::CommandIndex;
 use core::fmt;
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// ID of a session: the index of the log entry that opened it, so it is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct SessionId(Index);
+pub struct SessionId(CommandIndex);
 
 impl SessionId {
     /// The ID that no session has.
@@ -16,7 +16,7 @@ impl SessionId {
 
     /// Creates an ID from a number that a client sent.
     pub const fn new(number: u64) -> Self {
-        Self(Index::new(number))
+        Self(CommandIndex::new(number))
     }
 
     /// The number, for encoding and display.
@@ -24,12 +24,12 @@ impl SessionId {
         self.0.get()
     }
 
-    pub(super) const fn opened_by(entry: Index) -> Self {
+    pub(super) const fn opened_by(entry: CommandIndex) -> Self {
         Self(entry)
     }
 
     /// The entry that opened the session.
-    pub(super) const fn entry(self) -> Index {
+    pub(super) const fn entry(self) -> CommandIndex {
         self.0
     }
 }
@@ -54,12 +54,12 @@ impl SessionId {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Token(Index);
+pub struct Token(CommandIndex);
 
 impl Token {
     /// Creates a token from a number that a client sent.
     pub const fn new(number: u64) -> Self {
-        Self(Index::new(number))
+        Self(CommandIndex::new(number))
     }
 
     /// The number, which a client sends along with each request to the protected resource.
@@ -67,12 +67,12 @@ impl Token {
         self.0.get()
     }
 
-    pub(super) const fn granted_by(entry: Index) -> Self {
+    pub(super) const fn granted_by(entry: CommandIndex) -> Self {
         Self(entry)
     }
 
     /// The entry that granted the lock.
-    pub(super) const fn entry(self) -> Index {
+    pub(super) const fn entry(self) -> CommandIndex {
         self.0
     }
 }

@@ -48,7 +48,7 @@ const MAX_RETRY_MICROS: u64 = 1_000_000;
 /// use core::time::Duration;
 /// use quorate::lock_service::lease_holder::{Input, LeaseHolder, Reason, Status};
 /// use quorate::lock_service::{LockTable, Name, Ttl, Wait};
-/// use quorate::{Application, EntryMeta, Index, Instant, Timestamp};
+/// use quorate::{Application, CommandIndex, EntryMeta, Instant, Timestamp};
 ///
 /// let mut table = <LockTable>::default();
 /// let mut entries = 1..;
@@ -56,7 +56,7 @@ const MAX_RETRY_MICROS: u64 = 1_000_000;
 /// let name = Name::new("printer").expect("short enough");
 /// let mut drive = |holder: &mut LeaseHolder| {
 ///     while let Some(call) = holder.poll(now) {
-///         let index = Index::new(entries.next().expect("they do not end"));
+///         let index = CommandIndex::new(entries.next().expect("they do not end"));
 ///         let entry = EntryMeta::new(index, Timestamp::default());
 ///         let reply = table.apply(entry, &call.command(&name, Wait::Unlimited));
 ///         holder.handle(now, Input::Replied(call, reply));

@@ -3,7 +3,7 @@
 use super::options::has_options;
 use super::{Name, Notification, SessionId, Token};
 use crate::space::List;
-use crate::{Index, Space};
+use crate::{CommandIndex, Space};
 use core::fmt::Debug;
 
 /// Notifications of one entry. Unread notifications of earlier entries are dropped.
@@ -11,7 +11,7 @@ use core::fmt::Debug;
 /// The number of notifications is bounded, because each session and each wait ends only once.
 #[derive(Debug)]
 pub(super) struct Notifications<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize> {
-    entry: Index,
+    entry: CommandIndex,
     session_ends: NotificationQueue<S, SessionEnd, SESSIONS>,
     wait_ends: NotificationQueue<S, Notification<NAME>, WAITERS>,
     changes: Changes<NAME>,
@@ -36,12 +36,12 @@ pub(super) enum SessionEnd {
 impl<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize>
     Notifications<S, SESSIONS, WAITERS, NAME>
 {
-    pub(super) fn on_session_ended(&mut self, entry: Index, ended: SessionEnd) {
+    pub(super) fn on_session_ended(&mut self, entry: CommandIndex, ended: SessionEnd) {
         self.begin_entry(entry);
         self.session_ends.push(ended);
     }
 
-    pub(super) fn on_wait_ended(&mut self, entry: Index, notification: Notification<NAME>) {
+    pub(super) fn on_wait_ended(&mut self, entry: CommandIndex, notification: Notification<NAME>) {
         self.begin_entry(entry);
         self.wait_ends.push(notification);
     }
@@ -49,7 +49,7 @@ impl<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize>
     /// Reports that a waiting session got the lock.
     pub(super) fn on_granted<T>(
         &mut self,
-        entry: Index,
+        entry: CommandIndex,
         name: Name<NAME>,
         session: SessionId,
         token: Option<Token>,
@@ -63,7 +63,7 @@ impl<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize>
 
     /// Reports that the holders of a lock or their options changed. Tables without options have no observers,
     /// and skip this.
-    pub(super) fn on_changed<T>(&mut self, entry: Index, name: &Name<NAME>) {
+    pub(super) fn on_changed<T>(&mut self, entry: CommandIndex, name: &Name<NAME>) {
         if !has_options::<T>() {
             return;
         }
@@ -98,11 +98,11 @@ impl<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize>
 
     /// Drops all notifications, when a snapshot replaces the state.
     pub(super) fn clear(&mut self) {
-        self.begin_entry(Index::default());
+        self.begin_entry(CommandIndex::default());
     }
 
     /// Drops the unread notifications if they belong to an entry other than `entry`.
-    fn begin_entry(&mut self, entry: Index) {
+    fn begin_entry(&mut self, entry: CommandIndex) {
         if self.entry != entry {
             self.entry = entry;
             self.session_ends.clear();
@@ -117,7 +117,7 @@ impl<S: Space, const SESSIONS: usize, const WAITERS: usize, const NAME: usize> D
 {
     fn default() -> Self {
         Self {
-            entry: Index::default(),
+            entry: CommandIndex::default(),
             session_ends: NotificationQueue::default(),
             wait_ends: NotificationQueue::default(),
             changes: Changes::None,

@@ -1,7 +1,7 @@
 //! Queries of the lock table.
 
 use super::{Name, SessionId, Token};
-use crate::Index;
+use crate::CommandIndex;
 use core::time::Duration;
 
 /// Locks in one page of [`Query::Locks`].
@@ -73,7 +73,7 @@ impl Revision {
 
     /// The revision of a held lock whose holders last changed in the entry `changed_by`. Held locks have even
     /// revisions, and free locks odd ones.
-    pub(super) const fn held(changed_by: Index) -> Self {
+    pub(super) const fn held(changed_by: CommandIndex) -> Self {
         Self(changed_by.get().saturating_mul(2))
     }
 

@@ -9,7 +9,7 @@ use super::snapshot::SnapshotRow;
 use super::{Grant, Limit, Name, NoOptions, Notification, Reply, SessionId, Token, Wait};
 use crate::codec::{BufferFull, Malformed, Sink, decode, decode_numbers, encode, encode_numbers};
 use crate::space::{List, retain};
-use crate::{EntryMeta, Index, Space, Timestamp};
+use crate::{CommandIndex, EntryMeta, Space, Timestamp};
 use core::borrow::Borrow;
 
 /// Session that waits for a lock.
@@ -24,17 +24,17 @@ pub struct Waiter<const NAME: usize = 64, T = NoOptions> {
     /// Options of the request; `None` for a plain exclusive lock.
     pub options: Option<T>,
     /// The entry that queued the request, or [`UPGRADE`].
-    pub(super) queued_by: Index,
+    pub(super) queued_by: CommandIndex,
     deadline: Option<Timestamp>,
 }
 
 /// Queue position of an upgrade: a holder that waits to exclude other holders. An upgrade goes ahead of all
 /// other waiters, which have to wait until that holder releases the lock anyway.
-const UPGRADE: Index = Index::new(0);
+const UPGRADE: CommandIndex = CommandIndex::new(0);
 
 impl<const NAME: usize, T: OptionsStorage> Waiter<NAME, T> {
     /// Sort key: by lock, then in the order of the requests.
-    pub(super) fn queue_position(&self) -> (&Name<NAME>, Index) {
+    pub(super) fn queue_position(&self) -> (&Name<NAME>, CommandIndex) {
         (&self.name, self.queued_by)
     }
 
@@ -62,7 +62,7 @@ impl<const NAME: usize, T: OptionsStorage> SnapshotRow for Waiter<NAME, T> {
     fn decode(input: &mut &[u8]) -> Result<Self, Malformed> {
         let name = decode(input)?;
         let [queued_by, session] = decode_numbers(input)?;
-        let queued_by = Index::new(queued_by);
+        let queued_by = CommandIndex::new(queued_by);
         let session = SessionId::new(session);
         let deadline = decode(input)?;
         Ok(Self { name, session, since: Timestamp::default(), options: None, queued_by, deadline })
@@ -340,7 +340,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
     }
 
     /// Returns whether this entry granted a lock to the session.
-    pub(super) fn was_granted(&self, session: SessionId, entry: Index) -> bool {
+    pub(super) fn was_granted(&self, session: SessionId, entry: CommandIndex) -> bool {
         let mut holders = self.holders.holders.iter();
         holders.any(|holder| holder.session == session && holder.token.entry() == entry)
     }

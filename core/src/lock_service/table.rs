@@ -23,13 +23,13 @@ use crate::{Application, EntryMeta, Space, Timestamp};
 /// ```
 /// use core::time::Duration;
 /// use quorate::lock_service::{Command, Name, Notification, Reply, LockTable, Token, Ttl, Wait};
-/// use quorate::{Application, Index, EntryMeta, Timestamp};
+/// use quorate::{Application, CommandIndex, EntryMeta, Timestamp};
 ///
 /// let mut table = <LockTable>::default();
 /// let mut entry = 0;
 /// let mut apply = |seconds: u64, command| {
 ///     entry += 1;
-///     let now = EntryMeta::new(Index::new(entry), Timestamp::from_micros(seconds * 1_000_000));
+///     let now = EntryMeta::new(CommandIndex::new(entry), Timestamp::from_micros(seconds * 1_000_000));
 ///     table.tick(now);
 ///     (table.apply(now, &command), table.next_notification())
 /// };

@@ -1,7 +1,7 @@
 //! The interface for the state that [`Replicated`](crate::Replicated) replicates.
 
 use crate::codec::{BufferFull, Malformed, Sink};
-use crate::{Index, WallTime};
+use crate::{CommandIndex, WallTime};
 use core::fmt::Debug;
 use core::time::Duration;
 use serde::{Serialize, de::DeserializeOwned};
@@ -42,10 +42,9 @@ impl Timestamp {
 /// The metadata of a log entry. It is identical on all nodes, and in each replay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EntryMeta {
-    /// Index of the entry in the log. Strictly increasing and never reused, so applications can derive IDs
-    /// and fencing tokens from it. The commands of a `Replica` share log entries, and each of them has an
-    /// index of its own.
-    pub index: Index,
+    /// The index of the command or the tick. Strictly increasing and never reused, so applications can derive
+    /// IDs and fencing tokens from it.
+    pub index: CommandIndex,
     /// Cluster time at which the entry is applied. Use it for leases and timeouts.
     pub time: Timestamp,
     /// The leader's time of day when it appended the entry. Use it for dates, and for work that is scheduled
@@ -58,14 +57,14 @@ pub struct EntryMeta {
 
 impl EntryMeta {
     /// An entry of version 1, without a time of day.
-    pub const fn new(index: Index, time: Timestamp) -> Self {
+    pub const fn new(index: CommandIndex, time: Timestamp) -> Self {
         Self { index, time, wall_time: WallTime::UNIX_EPOCH, version: 1 }
     }
 }
 
 impl Default for EntryMeta {
     fn default() -> Self {
-        Self::new(Index::default(), Timestamp::default())
+        Self::new(CommandIndex::default(), Timestamp::default())
     }
 }
 

@@ -6,7 +6,7 @@ use super::{Failure, LogOperation, OwnSession, Pace, Replicated, Sequence, Sessi
 use crate::application::{Application, EntryMeta};
 use crate::raft::Content;
 use crate::space::Profile;
-use crate::{Index, Position, Space};
+use crate::{CommandIndex, Index, Position, Space};
 
 type Stamped<A, S> = StampedOperation<<A as Application>::Command, <S as Space>::Profile>;
 
@@ -40,7 +40,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
         if let Some(StampedOperation { wall_time, operation, .. }) = &stamped_operation {
             let wall_time = S::Profile::from_logged(*wall_time);
-            let mut meta = EntryMeta { wall_time, ..EntryMeta::new(position.index, time) };
+            let mut meta =
+                EntryMeta { wall_time, ..EntryMeta::new(CommandIndex::from_log(position.index), time) };
             self.migrate(meta, new_version);
             meta.version = self.version();
 
@@ -83,18 +84,18 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     fn apply(&mut self, entry: EntryMeta, operation: &LogOperation<A::Command>) {
         match operation {
             LogOperation::OpenSession { client_id } if S::FORWARDING => {
-                let session = self.sessions.open(*client_id, entry.index);
+                let session = self.sessions.open(*client_id, entry.index.to_log());
                 self.on_session_opened(*client_id, session);
                 self.forget_evicted_session();
             }
             LogOperation::Apply { session, sequence, acknowledged, command } if S::FORWARDING => {
                 let mut dedup = self.sessions.deduplicate(operation);
-                self.sessions.record_use(*session, *acknowledged, entry.index);
+                self.sessions.record_use(*session, *acknowledged, entry.index.to_log());
 
                 // Rule session.once: A command takes effect once, even if its node sends it again.
                 if let Dedup::New = dedup {
                     let reply = command.as_ref().map(|command| self.application.apply(entry, command));
-                    let cached = CachedReply { reply, index: entry.index, time: entry.time };
+                    let cached = CachedReply { reply, index: entry.index.to_log(), time: entry.time };
                     self.sessions.cache_reply(*session, cached.clone());
                     dedup = Dedup::Executed(cached);
                 }

@@ -20,7 +20,7 @@ use super::{Replicated, StampedOperation};
 use crate::application::{Application, EntryMeta};
 use crate::raft::{Entry, Member, MemberRole, Record};
 use crate::space::List;
-use crate::{Batch, ClusterId, Index, NodeId, Position, SnapshotId, Space};
+use crate::{Batch, ClusterId, CommandIndex, Index, NodeId, Position, SnapshotId, Space};
 use core::fmt;
 use core::time::Duration;
 
@@ -241,8 +241,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     pub fn apply(&mut self, command: &A::Command) -> A::Reply {
         let node = &mut self.0;
         node.applied.index = node.applied.index.next();
-        let entry =
-            EntryMeta { version: node.version(), ..EntryMeta::new(node.applied.index, node.clock.applied()) };
+        let entry = EntryMeta {
+            version: node.version(),
+            ..EntryMeta::new(CommandIndex::from_log(node.applied.index), node.clock.applied())
+        };
 
         node.application.tick(entry);
         let reply = node.application.apply(entry, command);

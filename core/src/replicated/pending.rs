@@ -15,7 +15,7 @@ use crate::batch::{Batch, WindowSlot};
 use crate::durable::Epoch;
 use crate::raft::ReadTicket;
 use crate::space::Window;
-use crate::{Index, Instant, Position, Space, Timestamp};
+use crate::{CommandIndex, Index, Instant, Position, Space, Timestamp};
 
 /// A query that waits for its read index.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl<A: Application> From<CommandOutcome<A::Reply>> for Outcome<A> {
     fn from(outcome: CommandOutcome<A::Reply>) -> Self {
         match outcome {
             CommandOutcome::Applied { reply, index, time } => {
-                Self::Applied { reply, entry: EntryMeta::new(index, time) }
+                Self::Applied { reply, entry: EntryMeta::new(CommandIndex::from_log(index), time) }
             }
             CommandOutcome::Failed(failure) => Self::Failed(failure),
         }

@@ -230,11 +230,11 @@ where
         let mut session = Session::<R, S, REPLIES> {
             id: SessionId(call.since.get()),
             client_id: call.client,
-            last_used: entry.index,
+            last_used: entry.index.to_log(),
             acknowledged: Sequence(call.number - 1),
             replies: Default::default(),
         };
-        let cached = CachedReply { reply, index: entry.index, time: Timestamp::default() };
+        let cached = CachedReply { reply, index: entry.index.to_log(), time: Timestamp::default() };
         let fits = session.replies.push_back(cached).is_ok() && self.list.push(session).is_ok();
         assert!(fits, "a session was removed");
     }

@@ -5,7 +5,7 @@ use crate::codec::{self, BufferFull, Malformed, Sink};
 use crate::lock_service::snapshot::SnapshotRow;
 use crate::lock_service::{Token, Ttl};
 use crate::space::List;
-use crate::{EntryMeta, Index, Space, Timestamp};
+use crate::{CommandIndex, EntryMeta, Space, Timestamp};
 use core::time::Duration;
 use serde::{Deserialize, Serialize};
 
@@ -47,7 +47,7 @@ enum Deadline {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum State<T> {
     /// The current step has been waiting for a worker since the entry `since`.
-    Ready { queue: T, since: Index },
+    Ready { queue: T, since: CommandIndex },
     /// A worker holds the current step until it answers or its lease expires. An abort does not change the
     /// `operation` of this attempt.
     Running { operation: Operation, worker: T, token: Token, expires_at: Timestamp },

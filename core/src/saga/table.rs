@@ -6,7 +6,7 @@ use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode, encode};
 use crate::lock_service::Name;
 use crate::lock_service::snapshot::{decode_rows, encode_rows};
 use crate::space::{Fixed, List};
-use crate::{Application, EntryMeta, Index, Space, Timestamp};
+use crate::{Application, CommandIndex, EntryMeta, Space, Timestamp};
 use heapless::Vec;
 
 /// Replicated state of a saga service: sagas with their steps, and the leases of workers.
@@ -19,13 +19,13 @@ use heapless::Vec;
 /// use core::time::Duration;
 /// use quorate::lock_service::{Name, Ttl};
 /// use quorate::saga::{Answer, Command, Operation, Reply, SagaTable, Step, Task, Work};
-/// use quorate::{Application, EntryMeta, Index, Timestamp};
+/// use quorate::{Application, CommandIndex, EntryMeta, Timestamp};
 ///
 /// let mut table = <SagaTable>::default();
 /// let mut entry = 0;
 /// let mut apply = |command| {
 ///     entry += 1;
-///     let now = EntryMeta::new(Index::new(entry), Timestamp::default());
+///     let now = EntryMeta::new(CommandIndex::new(entry), Timestamp::default());
 ///     table.tick(now);
 ///     table.apply(now, &command)
 /// };
@@ -73,7 +73,7 @@ pub struct SagaTable<
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum AgendaItem<T> {
     Due { at: Timestamp, saga: T },
-    Ready { queue: T, since: Index, saga: T },
+    Ready { queue: T, since: CommandIndex, saga: T },
 }
 
 impl<T: Text> AgendaItem<T> {

@@ -8,7 +8,7 @@
 //! ```
 
 use super::{Decision, Failure, Report};
-use crate::{Index, Instant};
+use crate::{CommandIndex, Instant};
 use bytes::Bytes;
 
 #[derive(Debug)]
@@ -39,7 +39,7 @@ pub(super) enum Demand {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// The write waits for its prepare. The index is that of the log entry which requested it.
-    Queued(Index, Bytes),
+    Queued(CommandIndex, Bytes),
     /// The call to prepare is in progress.
     Preparing,
     /// The transaction is aborted, and the prepare in progress was told to stop.

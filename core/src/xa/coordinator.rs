@@ -4,7 +4,7 @@ use super::{
     Abort, Begin, Command, Decision, Incarnation, Limits, MAX_BRANCHES, Outcome, Rejection, Reply, Report,
     Status,
 };
-use crate::{EntryMeta, Index, Position, SnapshotId, State, TxId, WallTime, codec};
+use crate::{CommandIndex, EntryMeta, Position, SnapshotId, State, TxId, WallTime, codec};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -73,7 +73,7 @@ pub(super) enum Access {
 pub(super) enum BranchState {
     /// The transaction is undecided, and the registered incarnation has to prepare this write in its turn.
     /// The index is that of the log entry which began the transaction.
-    Requested(Index, Bytes),
+    Requested(CommandIndex, Bytes),
     /// The resource may have prepared the transaction, and has to apply its decision.
     Pending,
     /// The resource has lost the transaction or contradicted its decision, and waits for an operator.
@@ -88,12 +88,12 @@ struct Record {
     /// The index of the entry that decided the transaction, or zero if there is none. Snapshots omit the
     /// index: it serves to find uncommitted decisions, and a snapshot covers only committed entries.
     #[serde(skip)]
-    decided_in: Index,
+    decided_in: CommandIndex,
 }
 
 impl Record {
     fn new(outcome: Outcome, key: Option<String>, entry: EntryMeta) -> Self {
-        Self { outcome, key, began_at: entry.wall_time, decided_in: Index::default() }
+        Self { outcome, key, began_at: entry.wall_time, decided_in: CommandIndex::default() }
     }
 
     fn decide(&mut self, entry: EntryMeta, outcome: Outcome) {
@@ -137,7 +137,7 @@ impl Coordinator {
     ///
     /// The survivor may be a deposed leader. A last vote or timeout may then decide a transaction in the
     /// survivor's log, although the lost majority has told some resources the opposite.
-    pub fn doubt_decisions_after(&mut self, committed: Index) {
+    pub fn doubt_decisions_after(&mut self, committed: CommandIndex) {
         for record in self.records.values_mut() {
             // Rule xa.recovered.tail: Only an entry that is known to be committed decides for a new cluster.
             if record.decided_in > committed {

@@ -6,7 +6,7 @@ use super::{
     Command, Coordinator, Decision, Failure, Incarnation, Limits, MAX_BRANCHES, Outcome, Rejection, Report,
     Status,
 };
-use crate::{ClusterId, Index, Instant, NodeId, TxId, WallTime};
+use crate::{ClusterId, CommandIndex, Instant, NodeId, TxId, WallTime};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -72,7 +72,7 @@ pub struct Participant {
     access: Option<(Access, Instant)>,
     is_closing: bool,
     /// The last log entry whose write this incarnation has queued for a prepare.
-    requested_through: Index,
+    requested_through: CommandIndex,
     /// The transactions at this resource. The coordinator's limits bound the sizes of this map, `unfinished`
     /// and `overdue`.
     branches: BTreeMap<TxId, Branch>,
@@ -115,7 +115,7 @@ impl Participant {
             incarnation: None,
             access: None,
             is_closing: false,
-            requested_through: Index::default(),
+            requested_through: CommandIndex::default(),
             branches: BTreeMap::new(),
             unfinished: BTreeMap::new(),
             overdue: Vec::new(),
@@ -185,7 +185,7 @@ impl Participant {
         let incarnation = member.map(|(cluster, node)| Incarnation { cluster, node, process: self.process });
         if incarnation.is_some() && incarnation != self.incarnation {
             self.incarnation = incarnation;
-            self.requested_through = Index::default();
+            self.requested_through = CommandIndex::default();
         }
 
         // Rule xa.session.current: A copy without this incarnation is from the past, or is meant for another

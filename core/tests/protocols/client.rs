@@ -4,36 +4,36 @@ use quorate::client::{
     Action, Cause, CommandId, CommandName, Executions, Failure, Heartbeat, Input, Kind, MAX_REQUESTS,
     Precedent, Refusal, Remedy, Request, Response, Session, WINDOW_BYTES,
 };
-use quorate::{ClusterId, Index, Instant, Rng, codec};
+use quorate::{ClusterId, CommandIndex, Instant, Rng, codec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-type Client = Session<u64, Index, ()>;
+type Client = Session<u64, CommandIndex, ()>;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 const CLUSTER: ClusterId = ClusterId::new(9);
 /// The first index of a cluster that was restored in 2027.
-const RESTORED_AT: Index = Index::new(1_800_000_000 << 20);
+const RESTORED_AT: CommandIndex = CommandIndex::new(1_800_000_000 << 20);
 
 const fn heartbeat(index: u64) -> Heartbeat {
-    Heartbeat { cluster: CLUSTER, version: 1, index: Index::new(index) }
+    Heartbeat { cluster: CLUSTER, version: 1, index: CommandIndex::new(index) }
 }
 
 const fn successor() -> Heartbeat {
-    Heartbeat { cluster: CLUSTER.successor(RESTORED_AT), version: 1, index: RESTORED_AT }
+    Heartbeat { cluster: CLUSTER.successor(RESTORED_AT.to_log()), version: 1, index: RESTORED_AT }
 }
 
-fn failure(cause: Cause, is_in_doubt: bool) -> Result<Index, Failure<()>> {
+fn failure(cause: Cause, is_in_doubt: bool) -> Result<CommandIndex, Failure<()>> {
     Err(Failure { error: None, cause, is_in_doubt })
 }
 
-fn ready(index: u64, nodes: &[&str]) -> Input<Index, ()> {
+fn ready(index: u64, nodes: &[&str]) -> Input<CommandIndex, ()> {
     let nodes = nodes.iter().map(ToString::to_string).collect();
     Input::Response(Response::Ready(heartbeat(index), nodes))
 }
 
-fn refusal(number: u64, remedy: Remedy) -> Input<Index, ()> {
+fn refusal(number: u64, remedy: Remedy) -> Input<CommandIndex, ()> {
     Input::Response(Response::Reply {
         number,
         version: 1,
@@ -57,7 +57,7 @@ impl Script {
         self.0.request(self.1, 7, 1, kind).expect("there is capacity")
     }
 
-    fn respond(&mut self, response: Response<Index, ()>) {
+    fn respond(&mut self, response: Response<CommandIndex, ()>) {
         self.0.handle(self.1, Input::Response(response));
     }
 
@@ -70,12 +70,15 @@ impl Script {
     }
 
     /// Waits for the next request or outcome.
-    fn next(&mut self) -> Action<u64, Index, ()> {
+    fn next(&mut self) -> Action<u64, CommandIndex, ()> {
         self.next_with(|_, index| ready(index, &["a", "b"]))
     }
 
     /// The same, among nodes that greet the session as this function says, given their address and an index.
-    fn next_with(&mut self, greet: impl Fn(&str, u64) -> Input<Index, ()>) -> Action<u64, Index, ()> {
+    fn next_with(
+        &mut self,
+        greet: impl Fn(&str, u64) -> Input<CommandIndex, ()>,
+    ) -> Action<u64, CommandIndex, ()> {
         loop {
             match self.0.poll(self.1) {
                 Some(Action::Connect(address)) => {
@@ -110,9 +113,9 @@ fn request_for_another_node_lets_the_others_finish() {
     assert_eq!(script.0.poll(script.1), None);
     script.0.handle(
         script.1,
-        Input::Response(Response::Reply { number: good, version: 1, result: Ok(Index::new(7)) }),
+        Input::Response(Response::Reply { number: good, version: 1, result: Ok(CommandIndex::new(7)) }),
     );
-    assert_eq!(script.next(), Action::Complete(good, Ok(Index::new(7))));
+    assert_eq!(script.next(), Action::Complete(good, Ok(CommandIndex::new(7))));
     assert!(matches!(script.next(), Action::Send(Request { call: 1, .. })) && script.2.len() == 2);
 }
 
@@ -151,14 +154,16 @@ fn session_limits_its_requests_and_the_bytes_in_flight() {
     assert!(matches!(script.0.poll(now), Some(Action::Send(Request { call: 9999, .. }))));
 }
 
-fn greeting(heartbeat: Heartbeat) -> Input<Index, ()> {
+fn greeting(heartbeat: Heartbeat) -> Input<CommandIndex, ()> {
     Input::Response(Response::Ready(heartbeat, Vec::new()))
 }
 
 #[test]
 fn session_sends_nothing_to_an_unrelated_cluster() {
     let other = ClusterId::new(u64::MAX);
-    for (cluster, index) in [(other, Index::new(5)), (other.successor(RESTORED_AT), RESTORED_AT)] {
+    for (cluster, index) in
+        [(other, CommandIndex::new(5)), (other.successor(RESTORED_AT.to_log()), RESTORED_AT)]
+    {
         let mut script = Script::with_command();
         let outcome = script.next_with(|_, _| greeting(Heartbeat { cluster, version: 1, index }));
         assert_eq!(outcome, Action::Complete(1, failure(Cause::OtherCluster, true)));
@@ -213,7 +218,7 @@ fn idle_session_reports_a_restore_once() {
 #[test]
 fn session_of_an_earlier_release_gets_no_answer_of_a_later_version() {
     let mut script = Script::with_command();
-    script.respond(Response::Reply { number: 1, version: 2, result: Ok(Index::new(7)) });
+    script.respond(Response::Reply { number: 1, version: 2, result: Ok(CommandIndex::new(7)) });
     assert_eq!(script.next(), Action::Complete(1, failure(Cause::Outdated(2), true)));
 
     let number = script.request(Kind::Command);
@@ -239,8 +244,8 @@ fn stalled_node_gets_only_urgent_requests() {
     let renewal = script.request(Kind::Urgent);
     assert!(matches!(script.next_with(stalled), Action::Send(request) if request.number == renewal));
 
-    script.respond(Response::Reply { number: renewal, version: 1, result: Ok(Index::new(7)) });
-    assert_eq!(script.next_with(stalled), Action::Complete(renewal, Ok(Index::new(7))));
+    script.respond(Response::Reply { number: renewal, version: 1, result: Ok(CommandIndex::new(7)) });
+    assert_eq!(script.next_with(stalled), Action::Complete(renewal, Ok(CommandIndex::new(7))));
     assert_eq!(script.next_with(stalled), Action::Complete(command, failure(Cause::TimedOut, false)));
 }
 
@@ -259,9 +264,9 @@ fn busy_node_is_left_soon_despite_an_urgent_request() {
 #[test]
 fn other_command_under_the_same_number_is_a_conflict() {
     let name = CommandName::Numbered { client: 9, sequence: 1, acknowledged: 0 };
-    let id = CommandId { since: Index::new(2), name };
+    let id = CommandId { since: CommandIndex::new(2), name };
     let mut table = <Executions>::default();
-    table.record(&id, b"add 1", Index::new(6));
+    table.record(&id, b"add 1", CommandIndex::new(6));
     assert_eq!(table.find(&id, b"add 100"), Precedent::Conflict);
 }
 
@@ -272,7 +277,7 @@ fn messages_and_table_have_their_golden_bytes() {
         codec::encode(value, &mut bytes).map(|()| bytes).expect("a vector is never full")
     }
     let name = CommandName::Numbered { client: 9, sequence: 4, acknowledged: 3 };
-    let id = CommandId { since: Index::new(2), name };
+    let id = CommandId { since: CommandIndex::new(2), name };
     assert_eq!(bytes(&Request { number: 5, id: Some(id.clone()), call: 7_u8 }), [5, 1, 2, 0, 9, 4, 3, 7]);
     let responses = [ready(2, &["a"]), refusal(5, Remedy::NewId)].map(|input| match input {
         Input::Response(response) => bytes(&response),
@@ -283,7 +288,7 @@ fn messages_and_table_have_their_golden_bytes() {
     assert_eq!(bytes(&others), [3, 9, 1, 2, 4, 5]);
     assert_eq!(bytes(&Response::<(), ()>::Busy(heartbeat(2), ())), [5, 9, 1, 2]);
     let mut table = <Executions>::default();
-    table.record(&id, b"", Index::new(6));
+    table.record(&id, b"", CommandIndex::new(6));
     let hash = bytes(&codec::digest(""));
     assert_eq!(bytes(&table), [&[1, 9, 0, 6, 3, 1, 6, 9, 1, 9, 4, 6], &*hash, &[0, 0, 0, 0]].concat());
 }
@@ -292,17 +297,17 @@ fn messages_and_table_have_their_golden_bytes() {
 #[derive(Default)]
 struct World {
     table: Executions<6, 2>,
-    last: Index,
+    last: CommandIndex,
     /// With their client, and the number of their connection.
     in_flight: Vec<(usize, u64, Request<u64>)>,
-    executed: BTreeMap<u64, Index>,
+    executed: BTreeMap<u64, CommandIndex>,
     /// The entries whose replies a node would still have.
-    replies: BTreeSet<Index>,
+    replies: BTreeSet<CommandIndex>,
     without_effect: BTreeSet<u64>,
 }
 
 impl World {
-    fn execute(&mut self, request: &Request<u64>) -> Result<Index, Refusal<()>> {
+    fn execute(&mut self, request: &Request<u64>) -> Result<CommandIndex, Refusal<()>> {
         let (id, command) = (request.id.as_ref().expect("it is a command"), request.call.to_le_bytes());
         self.last = self.last.next();
         match self.table.find(id, &command) {
@@ -391,8 +396,8 @@ fn redirected_client_uses_only_the_named_cluster() {
     client.request(now, 7, 1, Kind::Command).expect("there is capacity");
     assert_eq!(client.poll(now), None);
 
-    client.redirect(now, ClusterId::new(u64::MAX), Index::new(1), vec!["a".into()]);
-    client.redirect(now, CLUSTER, Index::new(1), vec!["a".into(), "b".into()]);
+    client.redirect(now, ClusterId::new(u64::MAX), CommandIndex::new(1), vec!["a".into()]);
+    client.redirect(now, CLUSTER, CommandIndex::new(1), vec!["a".into(), "b".into()]);
     assert_eq!(client.poll(now), Some(Action::Connect("a".into())));
     let unrelated = Heartbeat { cluster: ClusterId::new(u64::MAX), ..heartbeat(1) };
     client.handle(now, Input::Response(Response::Ready(unrelated, Vec::new())));
@@ -406,9 +411,9 @@ fn redirected_client_uses_only_the_named_cluster() {
 
 #[test]
 fn redirected_client_does_not_follow_an_earlier_restore() {
-    let later = Index::new(RESTORED_AT.get() + (1 << 20));
+    let later = CommandIndex::new(RESTORED_AT.get() + (1 << 20));
     let mut script = Script::new();
-    script.0.redirect(script.1, CLUSTER.successor(later), later, vec!["seed".into()]);
+    script.0.redirect(script.1, CLUSTER.successor(later.to_log()), later, vec!["seed".into()]);
     script.request(Kind::Command);
 
     let outcome = script.next_with(|_, _| Input::Response(Response::Ready(successor(), Vec::new())));

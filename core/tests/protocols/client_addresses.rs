@@ -1,11 +1,12 @@
 //! A client's session on networks that hide some addresses.
 
 use quorate::client::{Action, Heartbeat, Input, Kind, Refusal, Remedy, Response, Session};
-use quorate::{ClusterId, Index, Instant, Rng};
+use quorate::{ClusterId, CommandIndex, Instant, Rng};
 use std::time::Duration;
 
 const MEMBERS: [&str; 5] = ["a", "b", "c", "d", "e"];
-const HEARTBEAT: Heartbeat = Heartbeat { cluster: ClusterId::new(9), version: 1, index: Index::new(1) };
+const HEARTBEAT: Heartbeat =
+    Heartbeat { cluster: ClusterId::new(9), version: 1, index: CommandIndex::new(1) };
 const NOT_READY: Input<(), ()> = Input::Response(Response::NotReady(()));
 const BUSY: Input<(), ()> = Input::Response(Response::Busy(HEARTBEAT, ()));
 const STALLED: Input<(), ()> = Input::Response(Response::Stalled(HEARTBEAT, ()));
@@ -140,8 +141,8 @@ fn distant_members_take_over_from_the_only_proven_address() {
 
 #[test]
 fn restored_copy_does_not_hurry_the_search_for_the_original() {
-    let index = Index::new(1_800_000_000 << 20);
-    let copy = Heartbeat { cluster: HEARTBEAT.cluster.successor(index), version: 1, index };
+    let index = CommandIndex::new(1_800_000_000 << 20);
+    let copy = Heartbeat { cluster: HEARTBEAT.cluster.successor(index.to_log()), version: 1, index };
 
     let mut client = Client::served_at("balancer", 1);
     client.command_after(Input::Disconnected, |address, _| match address {

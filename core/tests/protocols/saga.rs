@@ -9,7 +9,7 @@ use quorate::saga::{
     StepStatus, Task, Work,
 };
 use quorate::space::{Fixed, Heap};
-use quorate::{Application, Command as _, EntryMeta, Index, Timestamp};
+use quorate::{Application, Command as _, CommandIndex, EntryMeta, Timestamp};
 use quorate_support::quickcheck;
 
 type Table = SagaTable<Heap<4, 64>, Name, 6, 3>;
@@ -65,7 +65,7 @@ impl Script {
 
     fn apply(&mut self, command: SagaCommand) -> Reply {
         self.entry += 1;
-        let now = EntryMeta::new(Index::new(self.entry), self.time);
+        let now = EntryMeta::new(CommandIndex::new(self.entry), self.time);
         self.table.tick(now);
         let reply = self.table.apply(now, &command);
         assert_eq!(self.table.check_invariants(), Ok(()));
@@ -513,7 +513,7 @@ quickcheck! {
             (Table::default(), Box::new(InlineTable::default()), Timestamp::default());
         entries.iter().zip(1..).all(|(Entry(command, pause), index)| {
             time = time.after(*pause);
-            let now = EntryMeta::new(Index::new(index), time);
+            let now = EntryMeta::new(CommandIndex::new(index), time);
             // Its notifications are no part of the state.
             heap = Table::restore(&snapshot(&heap)).expect("its own state");
             heap.tick(now);

@@ -3,7 +3,7 @@
 use quorate::shards::{
     Assignment, Command, Condition, Member, Observation, Refusal, Roster, Stage, Step, plan,
 };
-use quorate::{ClusterId, EntryMeta, Index, NodeId, Rng, State, Timestamp, codec};
+use quorate::{ClusterId, CommandIndex, EntryMeta, Index, NodeId, Rng, State, Timestamp, codec};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -51,7 +51,7 @@ impl Site {
     }
 
     fn apply(&mut self, command: Command) -> Result<(), Refusal> {
-        self.assignment.apply(EntryMeta::new(Index::new(1), self.now), &command)
+        self.assignment.apply(EntryMeta::new(CommandIndex::new(1), self.now), &command)
     }
 
     fn add(&mut self, machines: impl IntoIterator<Item = usize>) {

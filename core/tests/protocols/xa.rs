@@ -5,7 +5,7 @@ use quorate::xa::{
     Abort, Begin, Call, Command, Coordinator, Decision, Failure, Incarnation, Limits, Outcome, Participant,
     Rejection, Reply, Report,
 };
-use quorate::{ClusterId, EntryMeta, Index, Instant, NodeId, State, Timestamp, TxId, WallTime, codec};
+use quorate::{ClusterId, CommandIndex, EntryMeta, Instant, NodeId, State, Timestamp, TxId, WallTime, codec};
 use std::time::Duration;
 
 const LIMITS: Limits = Limits { branches: 2, outcomes: 1 };
@@ -46,7 +46,7 @@ impl World {
 
     fn apply(&mut self, command: Command) -> Reply {
         self.index += 1;
-        self.coordinator.apply(EntryMeta::new(Index::new(self.index), Timestamp::default()), &command)
+        self.coordinator.apply(EntryMeta::new(CommandIndex::new(self.index), Timestamp::default()), &command)
     }
 
     fn register(&mut self, incarnation: Incarnation, address: &str) {
@@ -109,17 +109,17 @@ fn new_cluster_doubts_each_decision_that_is_not_known_to_be_committed() {
         let mut world = World::new();
         world.report(&[A], 1, Report::Prepared);
         decide(&mut world);
-        world.coordinator.doubt_decisions_after(Index::new(world.index));
+        world.coordinator.doubt_decisions_after(CommandIndex::new(world.index));
         assert!(world.coordinator.outcome(tx(1)).and_then(Outcome::decision).is_some());
 
-        world.coordinator.doubt_decisions_after(Index::new(world.index - 1));
+        world.coordinator.doubt_decisions_after(CommandIndex::new(world.index - 1));
         assert_eq!(world.coordinator.outcome(tx(1)), Some(&Outcome::InDoubt));
         assert_eq!(world.turn(), []);
         assert_eq!(world.apply(begin(2, "k", Some(1))), Ok(Some(tx(1))));
 
         // The decision of an operator may be lost with the next cluster.
         world.resolve(1, Decision::Commit);
-        world.coordinator.doubt_decisions_after(Index::new(world.index - 1));
+        world.coordinator.doubt_decisions_after(CommandIndex::new(world.index - 1));
         assert_eq!(world.coordinator.outcome(tx(1)), Some(&Outcome::InDoubt));
     }
 }

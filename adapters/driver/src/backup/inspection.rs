@@ -8,8 +8,8 @@ use quorate::raft::{self, Content};
 use quorate::replicated::{DetachedState, LogOperation, Replayed, Settings, StampedOperation};
 use quorate::space::Profile;
 use quorate::{
-    Application, DurableMachine, GroupId, Index, Instant, Position, Replicated, SnapshotId, Space,
-    StoredState,
+    Application, CommandIndex, DurableMachine, GroupId, Index, Instant, Position, Replicated, SnapshotId,
+    Space, StoredState,
 };
 
 use super::Layout;
@@ -63,7 +63,7 @@ pub struct LoggedEntry {
 #[non_exhaustive]
 pub struct LoggedCommand {
     /// The index that the application sees in `EntryMeta`.
-    pub position: Index,
+    pub position: CommandIndex,
     /// The [position and hash](crate::replica::CommandRef) by which a recovery can skip the command.
     pub name: String,
     /// The command in postcard's encoding.
@@ -78,7 +78,7 @@ pub enum Selection {
     /// This many entries from an index on.
     From(Index, u64),
     /// The entry with the command at this position, without its other commands.
-    Command(Index),
+    Command(CommandIndex),
 }
 
 impl Inspection {
@@ -194,7 +194,7 @@ impl Selection {
             Self::From(first, count) => {
                 index.get().checked_sub(first.get()).is_some_and(|offset| offset < count)
             }
-            Self::Command(position) => index <= position,
+            Self::Command(position) => index <= position.to_log(),
         }
     }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate::client::feed::{Encoded, Feed, Operation};
 use quorate::replicated::{Request, Settings};
-use quorate::{Index, NodeId, Replicated, raft, space::Heap};
+use quorate::{CommandIndex, NodeId, Replicated, raft, space::Heap};
 
 use super::{MAX_COMMAND_BYTES, StateMachine};
 use crate::backup::Layout;
@@ -38,7 +38,7 @@ pub(super) const LAYOUT: Layout<CommandLog> = Layout {
     // All sessions, keys and locks together take less.
     max_head_bytes: 64 << 20,
     has_body: true,
-    highest_token: |log| log.application().position(),
+    highest_token: |log| log.application().last_assigned().to_log(),
 };
 
 /// Encodes a command of the application for the log.
@@ -64,11 +64,12 @@ pub(super) const fn version_of(request: &Request<Feed>) -> u8 {
     if let Request::Command(Operation::Commands(batch)) = request { batch.version() } else { 0 }
 }
 
-/// A position that each command exceeds if it is not committed yet.
-pub(super) fn committed_position(log: &CommandLog) -> Index {
-    // Rule replica.since.position: Clients count in positions, as the table of executed commands does.
-    let position = log.application().position();
-    position.max(log.status().commit)
+/// An index that each command exceeds if it is not committed yet.
+pub(super) fn last_committed_command(log: &CommandLog) -> CommandIndex {
+    // Rule replica.since.commands: Clients count commands and not entries, as the table of executed commands
+    // does.
+    let assigned = log.application().last_assigned();
+    assigned.max(CommandIndex::from_log(log.status().commit))
 }
 
 /// The settings of a node without an ID.

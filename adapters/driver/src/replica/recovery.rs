@@ -16,7 +16,7 @@ use std::{fmt, io};
 
 use quorate::client::feed::{Delivery, Entry, Step};
 use quorate::replicated::Replayed;
-use quorate::{EntryMeta, Index, SnapshotId, WallTime};
+use quorate::{CommandIndex, EntryMeta, SnapshotId, WallTime};
 use serde::{Deserialize, Serialize};
 
 use super::apply::state_directory::OpenState;
@@ -46,7 +46,7 @@ const ENTRIES_PER_COMMIT: u64 = 64;
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandRef {
-    position: Index,
+    position: CommandIndex,
     hash: u32,
 }
 
@@ -69,7 +69,7 @@ impl FromStr for CommandRef {
         let parse = || {
             let (position, hash) = text.split_once(':')?;
             Some(Self {
-                position: Index::new(position.parse().ok()?),
+                position: CommandIndex::new(position.parse().ok()?),
                 hash: u32::from_str_radix(hash, 16).ok()?,
             })
         };
@@ -201,16 +201,16 @@ impl Recovery<'_> {
             .into());
         }
 
-        let mut committed_position = log.application().position();
+        let mut last_committed_command = log.application().last_assigned();
         replay_log(&survivor, &mut log, self.skipped, &mut |entry| {
             if entry.log_index <= known_commit {
-                committed_position = entry.last().index;
+                last_committed_command = entry.last().index;
             }
             self.replay_entry(&mut *state, entry)
         })?;
         check_log_reaches_state(log.application().last_delivered(), state.progress())?;
 
-        first_node.write(&log::LAYOUT, log, Some(state.finish(committed_position)?))?;
+        first_node.write(&log::LAYOUT, log, Some(state.finish(last_committed_command)?))?;
         Ok(())
     }
 
@@ -273,7 +273,10 @@ pub(super) fn replay_log(
 
 /// A snapshot holds the state from the time of its turn, so a survivor that has just received one may lack
 /// the last entries of that state. `last` is the end of its log.
-fn check_log_reaches_state(last: EntryMeta, (applied, version): (Index, u8)) -> Result<(), StateError> {
+fn check_log_reaches_state(
+    last: EntryMeta,
+    (applied, version): (CommandIndex, u8),
+) -> Result<(), StateError> {
     if applied <= last.index {
         return Ok(());
     }
@@ -303,7 +306,7 @@ pub(super) fn read_survivors(
 /// The state of any application during a recovery. A program compiles only this part for its own type.
 pub(crate) trait RecoveredState {
     /// The last position that the state has applied, and its version.
-    fn progress(&self) -> (Index, u8);
+    fn progress(&self) -> (CommandIndex, u8);
 
     fn replay(&mut self, step: Step<'_>, is_skipped: bool) -> Result<(), StateError>;
 
@@ -311,13 +314,13 @@ pub(crate) trait RecoveredState {
 
     /// Makes the state durable, and returns the body of its snapshot. Positions up to `committed` are known
     /// to be committed.
-    fn finish(&mut self, committed: Index) -> Result<Body<'static>, StateError>;
+    fn finish(&mut self, committed: CommandIndex) -> Result<Body<'static>, StateError>;
 }
 
 struct StateOf<N: ReplicaKind>(OpenState<N::State>);
 
 impl<N: ReplicaKind> RecoveredState for StateOf<N> {
-    fn progress(&self) -> (Index, u8) {
+    fn progress(&self) -> (CommandIndex, u8) {
         (self.0.applied, self.0.journal.version())
     }
 
@@ -335,7 +338,7 @@ impl<N: ReplicaKind> RecoveredState for StateOf<N> {
         self.0.commit().map(drop)
     }
 
-    fn finish(&mut self, committed: Index) -> Result<Body<'static>, StateError> {
+    fn finish(&mut self, committed: CommandIndex) -> Result<Body<'static>, StateError> {
         // Rule replica.recover.tail: A recovered state learns which of its entries may not be committed.
         self.0.amend(|state| N::on_recovery(state, committed));
         self.0.sync()?;
@@ -345,12 +348,12 @@ impl<N: ReplicaKind> RecoveredState for StateOf<N> {
 
 /// [`copy_state`] for some type of node.
 pub(super) type CopyState =
-    fn(&Survivor, Option<SnapshotId>, Index, &Path) -> Result<Box<dyn RecoveredState>, StateError>;
+    fn(&Survivor, Option<SnapshotId>, CommandIndex, &Path) -> Result<Box<dyn RecoveredState>, StateError>;
 
 pub(super) fn copy_state<N: ReplicaKind>(
     node: &Survivor,
     snapshot: Option<SnapshotId>,
-    last: Index,
+    last: CommandIndex,
     directory: &Path,
 ) -> Result<Box<dyn RecoveredState>, StateError> {
     Ok(Box::new(StateOf::<N>(copy_survivor_state(node, snapshot, last, directory)?)))
@@ -361,7 +364,7 @@ pub(super) fn copy_state<N: ReplicaKind>(
 fn copy_survivor_state<S: StateMachine>(
     node: &Survivor,
     snapshot: Option<SnapshotId>,
-    last: Index,
+    last: CommandIndex,
     directory: &Path,
 ) -> Result<OpenState<S>, StateError> {
     let Some(snapshot) = snapshot else { return OpenState::open(directory) };
@@ -395,8 +398,9 @@ mod tests {
 
     #[test]
     fn state_that_is_an_upgrade_ahead_of_its_log_is_refused() {
-        let last = EntryMeta { version: 1, ..EntryMeta::new(Index::new(10), quorate::Timestamp::default()) };
-        assert!(check_log_reaches_state(last, (Index::new(12), 1)).is_ok());
-        assert!(check_log_reaches_state(last, (Index::new(12), 2)).is_err());
+        let last =
+            EntryMeta { version: 1, ..EntryMeta::new(CommandIndex::new(10), quorate::Timestamp::default()) };
+        assert!(check_log_reaches_state(last, (CommandIndex::new(12), 1)).is_ok());
+        assert!(check_log_reaches_state(last, (CommandIndex::new(12), 2)).is_err());
     }
 }

@@ -60,7 +60,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use quorate::codec::{decode_exact, encode};
-use quorate::{EntryMeta, Event, FrozenDigest, Index, Timestamp, WallTime};
+use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime};
 use quorate_state::{EncodingCheck, SnapshotCost};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::de::DeserializeOwned;
@@ -181,7 +181,7 @@ pub struct Redb<T> {
 /// What each commit stores beside the rows.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Header {
-    applied: Index,
+    applied: CommandIndex,
     version: u8,
     digest: u64,
 }
@@ -208,7 +208,7 @@ impl<T: RedbState> Redb<T> {
             let temporary_file = directory.join("new.redb");
             File::create(&temporary_file)?;
             let database = Database::create(&temporary_file).map_err(failed)?;
-            let header = Header { applied: Index::default(), version: 1, digest: 0 };
+            let header = Header { applied: CommandIndex::default(), version: 1, digest: 0 };
             let is_durable = false;
             write_commit(database.begin_write().map_err(failed)?, header, is_durable)?;
             database.close().map_err(failed)?;
@@ -340,7 +340,7 @@ impl<T: RedbState> StateMachine for Redb<T> {
         Ok(state)
     }
 
-    fn applied(&self) -> Index {
+    fn applied(&self) -> CommandIndex {
         self.header.applied
     }
 
@@ -348,7 +348,7 @@ impl<T: RedbState> StateMachine for Redb<T> {
         self.change(entry, |write| T::apply(write, entry, command))
     }
 
-    fn commit(&mut self, applied: Index) -> Result<()> {
+    fn commit(&mut self, applied: CommandIndex) -> Result<()> {
         let mut write = self.begin()?;
         write.view.index = applied;
         let is_sync = false;
@@ -484,7 +484,7 @@ impl<T: RedbState> ReplicaHandle<Redb<T>> {
     ///
     /// # Errors
     /// This node has not reached the index in time, or has stopped.
-    pub async fn view_at_least(&self, index: Index) -> Result<View, Error> {
+    pub async fn view_at_least(&self, index: CommandIndex) -> Result<View, Error> {
         self.read_at_least(index, Redb::view).await
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use quorate::client::{self, Cause, CommandName, Failure, Input, Kind, Session};
-use quorate::{ClusterId, Index, Instant, WallTime, codec};
+use quorate::{ClusterId, CommandIndex, Instant, WallTime, codec};
 use tracing::debug;
 
 use super::MAX_COMMAND_BYTES;
@@ -72,7 +72,7 @@ pub struct RemoteRequest(pub(super) Call, pub(super) Reply<Result<Answer, Error>
 #[derive(Debug)]
 pub enum RemoteControl {
     /// See [`Client::redirect`](super::Client::redirect).
-    Redirect(ClusterId, Index, Vec<String>),
+    Redirect(ClusterId, CommandIndex, Vec<String>),
     /// Fails all requests, and ends the driver.
     Stop,
 }

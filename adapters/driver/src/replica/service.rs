@@ -30,7 +30,7 @@ use quorate::client::feed::{Delivery, Entry};
 use quorate::cluster::{self, Cluster, DiskSpace, Fact};
 use quorate::codec::Malformed;
 use quorate::replicated;
-use quorate::{ClusterId, EntryMeta, Index, Instant, Machine, NodeId, Timestamp, WallTime};
+use quorate::{ClusterId, CommandIndex, EntryMeta, Index, Instant, Machine, NodeId, Timestamp, WallTime};
 use tracing::warn;
 
 use super::api::query::Handler;
@@ -38,7 +38,7 @@ use super::api::updates::Publisher;
 use super::apply::applier::{Done, Job, Outcome, Purpose, Task, downcast};
 use super::apply::backlog::Backlog;
 use super::apply::state_type::StateType;
-use super::log::{CommandLog, committed_position};
+use super::log::{CommandLog, last_committed_command};
 use crate::error::{Error, ErrorKind};
 use crate::limits::Limits;
 use crate::network::{ClientConnections, ConnectionId};
@@ -134,8 +134,8 @@ struct LogView {
     /// The cluster of `member`. While `member` is `None`, the cluster to which the node has belonged last.
     cluster: Option<ClusterId>,
     leader: Option<NodeId>,
-    /// A [position](quorate::client::feed) up to which this node knows all commands to be committed.
-    committed: Index,
+    /// An index up to which this node knows all commands to be committed.
+    committed: CommandIndex,
     /// The last entry that the log has passed on to the application.
     delivered: EntryMeta,
     /// The log index of the last delivered entry that has a command.
@@ -404,7 +404,7 @@ impl Service for StateService {
         let leader = raft.and_then(|raft| raft.leader);
         let has_new_leader = leader != self.log.leader;
         self.log.leader = leader;
-        self.log.committed = machine.machine().map(committed_position).unwrap_or_default();
+        self.log.committed = machine.machine().map(last_committed_command).unwrap_or_default();
         self.log.is_stopping = machine.is_stopping();
 
         self.health.publisher.on_progress(raft, self.log.delivered.index);

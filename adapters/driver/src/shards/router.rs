@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::future::{join_all, try_join_all};
 use quorate::placement::Partition;
 use quorate::shards::{Assignment, MAX_SHARDS, Refusal, Shard};
-use quorate::{ClusterId, Index};
+use quorate::{ClusterId, CommandIndex, Index};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -96,7 +96,7 @@ impl<S: StateMachine, R: Runtime> Router<S, R> {
     pub(super) fn follow(&self, routes: &Routes) {
         for (client, route) in self.clients.iter().zip(&routes.shards) {
             if let Some(Route { cluster, committed, replicas }) = route {
-                client.redirect(*cluster, *committed, replicas);
+                client.redirect(*cluster, CommandIndex::from_log(*committed), replicas);
             }
         }
     }

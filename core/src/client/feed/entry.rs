@@ -4,7 +4,7 @@ use alloc::vec::Vec;
 
 use bytes::Bytes;
 
-use crate::{EntryMeta, Index, NodeId};
+use crate::{CommandIndex, EntryMeta, Index, NodeId};
 
 /// A log entry for the application. The host applies all its [steps](Self::steps) before it commits the state
 /// or copies it.
@@ -12,14 +12,14 @@ use crate::{EntryMeta, Index, NodeId};
 pub struct Entry {
     /// The index of the entry in Raft's log. The application never sees it.
     pub log_index: Index,
-    /// The position of the first step, and the time and the active version of all steps.
+    /// The index of the first step, and the time and the active version of all steps.
     pub meta: EntryMeta,
     /// The version that was active before.
     pub previous_version: u8,
-    /// The commands that take effect, at consecutive positions.
+    /// The commands that take effect, at consecutive indexes.
     pub commands: Vec<Accepted>,
-    /// The positions of the commands whose replies need not be kept after this entry.
-    pub forgotten: Vec<Index>,
+    /// The indexes of the commands whose replies need not be kept after this entry.
+    pub forgotten: Vec<CommandIndex>,
     /// The digests that the host computes after the entry.
     pub comparison: Option<Comparison>,
 }
@@ -33,18 +33,18 @@ pub struct Accepted {
     pub keeps_reply: bool,
 }
 
-/// The work at one position. The host runs any migrations, advances the time, and then applies the command,
+/// The work at one index. The host runs any migrations, advances the time, and then applies the command,
 /// if there is one.
 #[derive(Clone, Copy, Debug)]
 pub struct Step<'e> {
-    /// The position, the time and the active version.
+    /// The index, the time and the active version.
     pub meta: EntryMeta,
-    /// The version that was active at the previous position.
+    /// The version that was active at the previous index.
     pub previous_version: u8,
     /// `None` if the entry has no command that takes effect.
     pub command: Option<&'e Accepted>,
-    /// The positions of the commands whose replies need not be kept any more.
-    pub forgotten: &'e [Index],
+    /// The indexes of the commands whose replies need not be kept any more.
+    pub forgotten: &'e [CommandIndex],
 }
 
 /// What a replica computes digests of, after an entry.
@@ -77,6 +77,7 @@ impl Entry {
     }
 
     pub(super) const fn meta_at(&self, offset: usize) -> EntryMeta {
-        EntryMeta { index: self.meta.index.forward(offset as u64), ..self.meta }
+        let index = CommandIndex::new(self.meta.index.get().saturating_add(offset as u64));
+        EntryMeta { index, ..self.meta }
     }
 }

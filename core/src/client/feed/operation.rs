@@ -12,7 +12,7 @@ use super::Commands;
 use crate::client::CommandId;
 use crate::lock_service::lease_holder::Action;
 use crate::lock_service::{self, Name, Token};
-use crate::{ClusterId, Index, NodeId};
+use crate::{ClusterId, CommandIndex, NodeId};
 
 /// The longest name of a lock, in bytes.
 pub const MAX_NAME_BYTES: usize = 128;
@@ -67,10 +67,10 @@ pub enum Reply {
 /// What the log has done with a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Verdict {
-    /// The command is passed on to the application, at this position.
-    Accepted(Index),
-    /// The command was executed at this earlier position.
-    Repeated(Index),
+    /// The command is passed on to the application, at this index.
+    Accepted(CommandIndex),
+    /// The command was executed at this earlier index.
+    Repeated(CommandIndex),
     /// The key of the command belongs to another command.
     Conflict,
     /// The command is so old that the log cannot tell whether it was executed before, so it is not executed

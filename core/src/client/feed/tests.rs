@@ -1,4 +1,4 @@
-//! Positions, verdicts and locks of a feed.
+//! Command indexes, verdicts and locks of a feed.
 
 use core::time::Duration;
 
@@ -19,7 +19,8 @@ fn command_and_head_have_their_golden_bytes() {
     assert_eq!(bytes, b"\x01\x02\x01\x06\x03abc\x00\x00");
 
     let wall_time = WallTime::from_unix(Duration::from_micros(9));
-    let entry = EntryMeta { index: Index::new(300), time: Timestamp::from_micros(5), wall_time, version: 3 };
+    let entry =
+        EntryMeta { index: CommandIndex::new(300), time: Timestamp::from_micros(5), wall_time, version: 3 };
     Application::tick(&mut feed, entry);
     Application::apply(&mut feed, entry, &operation);
     bytes.clear();
@@ -43,7 +44,7 @@ fn call(feed: &mut Feed, at: u64, holder: u64, action: Action, token: Option<Tok
     };
     let operation = Operation::Lock(Box::new(call));
 
-    let entry = EntryMeta::new(Index::new(at), Timestamp::from_micros(at));
+    let entry = EntryMeta::new(CommandIndex::new(at), Timestamp::from_micros(at));
     Application::tick(feed, entry);
     let super::Reply::Lock(reply) = Application::apply(feed, entry, &operation) else {
         panic!("it is a lock call")
@@ -79,7 +80,7 @@ fn plain(bytes: impl Into<Bytes>) -> Encoded {
 }
 
 fn keyed(key: &str, bytes: &'static str) -> Encoded {
-    let id = CommandId { since: Index::default(), name: CommandName::Key(key.into()) };
+    let id = CommandId { since: CommandIndex::default(), name: CommandName::Key(key.into()) };
     Encoded { id: Some(Box::new(id)), ..plain(bytes) }
 }
 
@@ -92,7 +93,7 @@ fn fenced(holder: u64, token: u64) -> Encoded {
 
 /// Applies a batch as the entry with this index and time.
 fn submit(feed: &mut Feed, at: u64, batch: &Operation) -> Vec<Verdict> {
-    let entry = EntryMeta::new(Index::new(at), Timestamp::from_micros(at));
+    let entry = EntryMeta::new(CommandIndex::new(at), Timestamp::from_micros(at));
     Application::tick(feed, entry);
     let super::Reply::Commands(verdicts) = Application::apply(feed, entry, batch) else {
         panic!("it is a batch")
@@ -100,8 +101,8 @@ fn submit(feed: &mut Feed, at: u64, batch: &Operation) -> Vec<Verdict> {
     verdicts
 }
 
-const fn accepted(position: u64) -> Verdict {
-    Verdict::Accepted(Index::new(position))
+const fn accepted(index: u64) -> Verdict {
+    Verdict::Accepted(CommandIndex::new(index))
 }
 
 #[test]
@@ -123,7 +124,7 @@ fn duplicate_within_a_batch_leaves_the_others_alone() {
     let batch = batch_of(&[plain("a"), keyed("k", "b"), keyed("k", "b"), keyed("k", "c"), plain("d")]);
     assert_eq!(
         submit(&mut feed, 1, &batch),
-        [accepted(1), accepted(2), Verdict::Repeated(Index::new(2)), Verdict::Conflict, accepted(3)]
+        [accepted(1), accepted(2), Verdict::Repeated(CommandIndex::new(2)), Verdict::Conflict, accepted(3)]
     );
 
     let Some(Delivery::Entry(entry)) = feed.next_notification() else { panic!("it is delivered") };
@@ -132,7 +133,7 @@ fn duplicate_within_a_batch_leaves_the_others_alone() {
 }
 
 #[test]
-fn positions_rise_across_locks_snapshots_and_restores() {
+fn indexes_rise_across_locks_snapshots_and_restores() {
     let mut feed = Feed::default();
     let pair = batch_of(&[plain("a"), plain("b")]);
     assert_eq!(submit(&mut feed, 1, &pair), [accepted(1), accepted(2)]);

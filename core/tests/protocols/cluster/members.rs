@@ -5,7 +5,7 @@ use crate::sum::SumCommand;
 use quorate::cluster::{Command, Fact, Identity, IdentityFile, Problem, Proposal, Start, Table};
 use quorate::cluster::{Config, Leadership, NodeState, Operation, Reason, Rejection, Request, Role, Stop};
 use quorate::raft::{Member, MemberRole};
-use quorate::{Application, ClusterId, EntryMeta, Index, Timestamp, replicated};
+use quorate::{Application, ClusterId, CommandIndex, EntryMeta, Index, Timestamp, replicated};
 use std::time::Duration;
 
 fn release(mut config: Config, version: u8) -> Config {
@@ -345,7 +345,7 @@ fn correction_has_no_effect_after_another_entry_than_it_assumes() {
     let found = Proposal { command: Command::Found(founders, 1), after: Some(Index::new(1)) };
     let prefer = Proposal { command: Command::SetLeadership(id(1), Leadership::Preferred), after: None };
     for (index, proposal) in (2..).zip([&found, &prefer, &found]) {
-        let entry = EntryMeta::new(Index::new(index), Timestamp::default());
+        let entry = EntryMeta::new(CommandIndex::new(index), Timestamp::default());
         assert_eq!(table.apply(entry, proposal), Ok(()));
     }
     assert_eq!(table.rows()[0].leadership, Leadership::Preferred);

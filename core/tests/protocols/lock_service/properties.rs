@@ -10,7 +10,7 @@ use quorate::lock_service::{
     Command, LockOptions, LockTable, Name, Notification, Reply, SessionId, Token, Ttl, Value, Wait,
 };
 use quorate::space::{Fixed, Heap};
-use quorate::{Application, EntryMeta, Index, Space, Timestamp};
+use quorate::{Application, CommandIndex, EntryMeta, Space, Timestamp};
 use quorate_support::lock_table_model::Model;
 use quorate_support::properties::runner_with_size;
 use std::collections::BTreeMap;
@@ -81,7 +81,7 @@ impl ModelLog {
     fn next(&mut self, step: RandomCommand) -> (EntryMeta, Option<Command<64, LockOptions>>) {
         self.entry += 1 + u64::from(step.variant == 3);
         self.time = self.time.after(Duration::from_secs(step.seconds.into()));
-        let index = Index::new(self.entry);
+        let index = CommandIndex::new(self.entry);
         let session = self.opened[usize::from(step.client)];
         let name = Name::new([b'a' + step.lock]).expect("short enough");
         let holder = self.model.holders(&name).last().cloned();

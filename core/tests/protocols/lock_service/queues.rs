@@ -7,7 +7,7 @@ use quorate::lock_service::{
     Wait,
 };
 use quorate::space::Heap;
-use quorate::{Application, EntryMeta, Index, Timestamp};
+use quorate::{Application, CommandIndex, EntryMeta, Timestamp};
 
 /// Ann holds "a". Bob and Cid wait for it, in this order.
 fn one_holder_two_waiters() -> (Script, [SessionId; 3]) {
@@ -214,7 +214,7 @@ fn locks_are_listed_in_pages() {
     type Table = quorate::lock_service::LockTable<Heap<4, 64>, 1, 20, 1>;
     let mut table = Table::default();
     let mut apply = |entry, command: Command| {
-        table.apply(EntryMeta::new(Index::new(entry), Timestamp::default()), &command)
+        table.apply(EntryMeta::new(CommandIndex::new(entry), Timestamp::default()), &command)
     };
     apply(1, super::script::open_command(7));
     let session = SessionId::new(1);
@@ -240,7 +240,7 @@ fn locks_are_listed_in_pages() {
 fn unread_notifications_are_dropped_at_the_next_entry() {
     let (mut script, [ann, bob, cid]) = one_holder_two_waiters();
     let mut close = |entry, session| {
-        let now = EntryMeta::new(Index::new(entry), Timestamp::default());
+        let now = EntryMeta::new(CommandIndex::new(entry), Timestamp::default());
         script.table.apply(now, &Command::Close { session })
     };
     close(100, ann);

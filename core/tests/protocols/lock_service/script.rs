@@ -5,7 +5,7 @@ use quorate::lock_service::{
     Command, LockOptions, LockTable, Name, Notification, Owner, Reply, SessionId, Token, Ttl, Wait,
 };
 use quorate::space::Heap;
-use quorate::{Application, EntryMeta, Index, Timestamp};
+use quorate::{Application, CommandIndex, EntryMeta, Timestamp};
 
 pub(crate) type SmallTable = LockTable<Heap<4, 64>, 3, 3, 4, 64, LockOptions>;
 
@@ -121,7 +121,7 @@ impl Script {
 
     fn next_entry(&mut self) -> EntryMeta {
         self.entry += 1;
-        EntryMeta::new(Index::new(self.entry), self.time)
+        EntryMeta::new(CommandIndex::new(self.entry), self.time)
     }
 
     fn notifications(&mut self) -> Vec<Notification> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate::cluster::Role;
-use quorate::{ClusterId, Index};
+use quorate::{ClusterId, CommandIndex};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -27,7 +27,7 @@ pub trait ReplicaKind: NodeKind<Settings: BorrowMut<ReplicaSettings>> {
 
     /// Tells a recovered state up to which index its log is known to be committed.
     #[doc(hidden)]
-    fn on_recovery(_state: &mut Self::State, _committed: Index) {}
+    fn on_recovery(_state: &mut Self::State, _committed: CommandIndex) {}
 }
 
 /// The settings of replicas, and of the services that run on them.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate::client::feed::{Encoded, owner_of};
 use quorate::client::{CommandId, CommandName, MAX_KEY_BYTES};
-use quorate::{Index, Rng};
+use quorate::{CommandIndex, Rng};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -78,7 +78,7 @@ impl<S: StateMachine> ClientHandle<S> {
     ///
     /// # Errors
     /// As [`command`](Self::command).
-    pub async fn command_with_index(&self, command: S::Command) -> Result<(S::Reply, Index), Error> {
+    pub async fn command_with_index(&self, command: S::Command) -> Result<(S::Reply, CommandIndex), Error> {
         self.execute(encode_command::<S>(&command)?).await
     }
 
@@ -97,7 +97,7 @@ impl<S: StateMachine> ClientHandle<S> {
         check_key(&key, MAX_KEY_BYTES)?;
         // `since` is only a placeholder here, because it matters only when a command is retransmitted. A node
         // submits the command once, and the session of a remote client replaces this ID.
-        let id = CommandId { since: Index::new(u64::MAX), name: CommandName::Key(key) };
+        let id = CommandId { since: CommandIndex::new(u64::MAX), name: CommandName::Key(key) };
         let command = Encoded { id: Some(Box::new(id)), ..encode_command::<S>(&command)? };
         let (reply, _) = self.execute(command).await?;
 
@@ -142,7 +142,7 @@ impl<S: StateMachine> ClientHandle<S> {
     >(
         &self,
         query: Q,
-    ) -> Result<(Q::Reply, Index), Error> {
+    ) -> Result<(Q::Reply, CommandIndex), Error> {
         match &self.access.port {
             Port::Node(node) => {
                 node.read(Request::Read, |seen| Ok((query::run::<S, Q>(query, &seen)?, seen.index))).await?
@@ -159,13 +159,13 @@ impl<S: StateMachine> ClientHandle<S> {
     ///
     /// # Errors
     /// No majority has answered in time.
-    pub async fn index(&self) -> Result<Index, Error> {
+    pub async fn index(&self) -> Result<CommandIndex, Error> {
         self.access.port.index().await
     }
 
     /// Sends an encoded command to the local node or over the network. Returns the reply, and the index of
     /// the command's entry.
-    async fn execute(&self, command: Encoded) -> Result<(S::Reply, Index), Error> {
+    async fn execute(&self, command: Encoded) -> Result<(S::Reply, CommandIndex), Error> {
         match &self.access.port {
             Port::Node(node) => {
                 let (reply, index) = node.command(command).await?;
@@ -214,7 +214,7 @@ impl Access {
     }
 }
 
-fn value_of(answer: Answer) -> Result<(Index, Parcel), Error> {
+fn value_of(answer: Answer) -> Result<(CommandIndex, Parcel), Error> {
     let Answer::Value(index, parcel) = answer else { return Err(unexpected_answer()) };
     Ok((index, parcel))
 }

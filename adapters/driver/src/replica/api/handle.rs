@@ -5,7 +5,7 @@ use std::ops::Deref;
 use std::sync::{Arc, Mutex};
 
 use quorate::cluster::{Leadership, NodeState, Operation, Role};
-use quorate::{Index, NodeId};
+use quorate::{CommandIndex, NodeId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -54,7 +54,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
     pub async fn read_with_index<T: Send + 'static>(
         &self,
         read: impl FnOnce(&S) -> T + Send + 'static,
-    ) -> Result<(T, Index), Error> {
+    ) -> Result<(T, CommandIndex), Error> {
         self.port.read(Request::Read, |seen| (read(seen.state()), seen.index)).await
     }
 
@@ -66,7 +66,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// This node has not reached the index in time or has stopped, or the function has panicked.
     pub async fn read_at_least<T: Send + 'static>(
         &self,
-        index: Index,
+        index: CommandIndex,
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<T, Error> {
         let read = move |seen: Seen<'_>| {
@@ -76,7 +76,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         };
         let applied = &self.port.published.applied;
         // `None` means that the node has stopped. The wait then ends, and the read fails.
-        let is_reached = |applied: &Option<Index>| applied.is_none_or(|applied| applied >= index);
+        let is_reached = |applied: &Option<CommandIndex>| applied.is_none_or(|applied| applied >= index);
         let wait_and_read = async {
             applied.until(|applied| is_reached(applied).then_some(())).await;
             self.port.read(Request::LocalRead, read).await?.ok_or_else(|| self.port.unavailable())

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use quorate::client::feed::LockCall;
-use quorate::{ClusterId, Index};
+use quorate::{ClusterId, CommandIndex};
 
 use super::client::unexpected_answer;
 use super::node_port::NodePort;
@@ -41,14 +41,19 @@ impl Port {
     }
 
     /// Waits up to `timeout` for events under a key, after an entry.
-    pub(crate) async fn events(&self, key: String, after: Index, timeout: Duration) -> Result<Answer, Error> {
+    pub(crate) async fn events(
+        &self,
+        key: String,
+        after: CommandIndex,
+        timeout: Duration,
+    ) -> Result<Answer, Error> {
         match self {
             Self::Node(node) => node.ask(|reply| Request::Watch { key, after, timeout, reply }).await,
             Self::Remote(remote) => remote.call(Call::Events { key, after, timeout }).await,
         }
     }
 
-    pub(crate) async fn index(&self) -> Result<Index, Error> {
+    pub(crate) async fn index(&self) -> Result<CommandIndex, Error> {
         match self {
             Self::Node(node) => node.read(Request::Read, |seen| seen.index).await,
             Self::Remote(remote) => match remote.call(Call::Index).await? {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
-use quorate::{EntryMeta, Index, raft};
+use quorate::{CommandIndex, EntryMeta, raft};
 
 use crate::monitoring::Histogram;
 use crate::replica::parcel::Parcel;
@@ -55,7 +55,7 @@ pub(crate) enum AnyChange {
 pub(crate) struct Published {
     pub(crate) latest: Monitor<Latest>,
     /// The last entry that was applied to the state, or `None` once the node has stopped.
-    pub(crate) applied: Monitor<Option<Index>>,
+    pub(crate) applied: Monitor<Option<CommandIndex>>,
     /// The subscribers to changes. `None` once the node has stopped.
     receivers: Mutex<Option<Vec<Weak<Monitor<Changes>>>>>,
     pub(crate) progress: Mutex<Progress>,
@@ -79,7 +79,7 @@ pub(crate) struct Latest {
 pub(crate) struct Progress {
     pub(crate) raft: Option<raft::Status>,
     /// The last entry that was passed to the application.
-    pub(crate) delivered: Index,
+    pub(crate) delivered: CommandIndex,
     pub(crate) leader_changes: u64,
 }
 
@@ -100,7 +100,7 @@ impl Published {
     pub(crate) fn new() -> Self {
         Self {
             latest: Monitor::default(),
-            applied: Monitor::new(Some(Index::default())),
+            applied: Monitor::new(Some(CommandIndex::default())),
             receivers: Mutex::new(Some(Vec::new())),
             progress: Mutex::default(),
             commits: Histogram::default(),
@@ -218,7 +218,7 @@ impl Publisher {
     }
 
     /// Publishes that the entries up to `index` are applied. Wakes the waiters only if the index has changed.
-    pub(crate) fn on_applied(&self, index: Index) {
+    pub(crate) fn on_applied(&self, index: CommandIndex) {
         if self.0.applied.read(|applied| *applied != Some(index)) {
             self.0.applied.update(|applied| *applied = Some(index));
         }
@@ -234,7 +234,7 @@ impl Publisher {
     }
 
     /// Publishes the state of the log, and the last entry that the log has passed on.
-    pub(crate) fn on_progress(&self, raft: Option<raft::Status>, delivered: Index) {
+    pub(crate) fn on_progress(&self, raft: Option<raft::Status>, delivered: CommandIndex) {
         let mut progress = lock(&self.0.progress);
         let leader = raft.and_then(|raft| raft.leader);
         if leader.is_some() && leader != progress.raft.and_then(|raft| raft.leader) {

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use quorate::{Event, Index};
+use quorate::{CommandIndex, Event};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -27,8 +27,8 @@ pub struct Watch<T> {
     key: String,
     /// The next request asks for the events after this entry. Earlier events were returned already, or wait
     /// in `received`.
-    after: Index,
-    received: VecDeque<(Index, Event)>,
+    after: CommandIndex,
+    received: VecDeque<(CommandIndex, Event)>,
     /// The release of the node that has encoded the events in `received`.
     release: u8,
     /// The request for further events. The mutex only makes the watch `Sync`.
@@ -40,7 +40,7 @@ pub struct Watch<T> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Watched<T> {
     /// The entry that has caused the event. One entry may cause several events.
-    pub index: Index,
+    pub index: CommandIndex,
     /// The full key of the event.
     pub key: String,
     /// The value that the application has emitted, decoded as a `T`.
@@ -51,7 +51,11 @@ impl<S> ClientHandle<S> {
     /// Follows the events of all entries after `after`. A `key` that is empty or ends with a slash covers all
     /// keys that begin with it. Pass the index that your last read or command has returned, or the result of
     /// [`index`](Self::index). A watch from an index that the node has not reached waits for it.
-    pub fn watch<T: Serialize + DeserializeOwned>(&self, key: impl Into<String>, after: Index) -> Watch<T> {
+    pub fn watch<T: Serialize + DeserializeOwned>(
+        &self,
+        key: impl Into<String>,
+        after: CommandIndex,
+    ) -> Watch<T> {
         Watch {
             access: Arc::clone(&self.access),
             key: key.into(),
@@ -104,7 +108,7 @@ impl<T: Serialize + DeserializeOwned> Watch<T> {
 
     /// Decodes the value of an event. A value from another release is accepted only if its fingerprint
     /// matches.
-    fn decode(&self, index: Index, event: &Event) -> Result<Watched<T>, Error> {
+    fn decode(&self, index: CommandIndex, event: &Event) -> Result<Watched<T>, Error> {
         let label = Label { release: self.release, fingerprint: event.fingerprint() };
         let release = self.access.release;
         let role = || format!("the event {:?} of entry {}", event.key(), index.get());
@@ -123,15 +127,15 @@ impl<T: Serialize + DeserializeOwned> Watch<T> {
 
     /// The last entry whose events were all returned. A new watch after it misses nothing.
     #[must_use]
-    pub fn index(&self) -> Index {
-        self.received.front().map_or(self.after, |(next, _)| Index::new(next.get().saturating_sub(1)))
+    pub fn index(&self) -> CommandIndex {
+        self.received.front().map_or(self.after, |(next, _)| CommandIndex::new(next.get().saturating_sub(1)))
     }
 }
 
 impl Access {
     /// Asks for the events under `key` after the entry `after`. While the cluster is unavailable, retries
     /// until the timeout.
-    async fn events(self: Arc<Self>, key: String, after: Index) -> Result<Answer, Error> {
+    async fn events(self: Arc<Self>, key: String, after: CommandIndex) -> Result<Answer, Error> {
         let deadline = self.tasks.now().after(self.timeout);
 
         loop {

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate::client::feed::{Comparison, Entry, Step};
 use quorate::cluster::Digest;
-use quorate::{EntryMeta, Event, FrozenDigest, Index, Position, Timestamp, WallTime, codec};
+use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Index, Position, Timestamp, WallTime, codec};
 use tracing::info;
 
 use super::journal::Journal;
@@ -67,7 +67,7 @@ pub(crate) struct Seen<'s> {
     pub(crate) state: &'s dyn Any,
     pub(crate) journal: &'s Journal,
     /// The last entry that was applied to the state.
-    pub(crate) index: Index,
+    pub(crate) index: CommandIndex,
     /// An estimate of the time of the cluster.
     pub(crate) time: Timestamp,
 }
@@ -98,9 +98,9 @@ pub(crate) enum Task {
     /// Closes the open state. If a directory is given, then opens the state in that directory.
     Open(Option<PathBuf>),
     /// Loads the body of a snapshot, unless the entry with this index is applied already.
-    Restore(Index, StoredBody),
+    Restore(CommandIndex, StoredBody),
     /// Loads the body of a leader's snapshot, because this node's state differs from the state of a majority.
-    Repair(Index, StoredBody),
+    Repair(CommandIndex, StoredBody),
     /// Makes the state durable, and copies it as [`OpenState::body`] does. A costly copy needs a turn.
     Copy { needs_state: bool, purpose: Purpose, turn: Option<Turn> },
     /// Copies a costly state for the check of its encoding.
@@ -156,15 +156,15 @@ pub struct Done {
 pub(crate) struct Effects {
     /// The number of commands that were applied. The applier buffers the commands and their replies.
     pub(crate) commands: usize,
-    pub(crate) last_command: Index,
-    pub(crate) events: Vec<(Index, Event)>,
+    pub(crate) last_command: CommandIndex,
+    pub(crate) events: Vec<(CommandIndex, Event)>,
     pub(crate) digests: Vec<Digest>,
     /// Set if the job was to compare the state, and not only the replies.
     pub(crate) hashing: Option<Hashing>,
     /// The check of the state's encoding, which another thread has to run.
     pub(crate) encoding_check: Option<EncodingCheck>,
     /// The events up to this entry are unknown, because the state was opened or restored.
-    pub(crate) gap: Option<Index>,
+    pub(crate) gap: Option<CommandIndex>,
     /// Set if the job could not use the state, because the state is damaged.
     pub(crate) damage: Option<DamagedState>,
 }
@@ -221,7 +221,7 @@ pub(crate) trait Applier: Send {
     fn run_job(&mut self, task: Task, effects: &mut Effects, signals: &Signals) -> Result<Outcome, Error>;
 
     /// The last entry that was applied to the state.
-    fn applied(&self) -> Index;
+    fn applied(&self) -> CommandIndex;
 
     fn is_committed(&self) -> bool;
 
@@ -240,7 +240,7 @@ pub(crate) trait Applier: Send {
 
     /// Returns the reply to the command at `index`, if the last job has applied that command. Discards the
     /// buffered commands up to `index`.
-    fn take_reply(&mut self, index: Index) -> Option<Result<Value, Error>>;
+    fn take_reply(&mut self, index: CommandIndex) -> Option<Result<Value, Error>>;
 
     fn forget_commands(&mut self);
 }
@@ -268,7 +268,7 @@ pub(crate) struct StateApplier<S: StateMachine> {
 
 #[derive(Clone, Copy)]
 struct Applying {
-    index: Index,
+    index: CommandIndex,
     runs_migration: bool,
 }
 
@@ -300,7 +300,7 @@ impl<S: StateMachine> Applier for StateApplier<S> {
         outcome
     }
 
-    fn applied(&self) -> Index {
+    fn applied(&self) -> CommandIndex {
         self.open.as_ref().map(|open| open.applied).unwrap_or_default()
     }
 
@@ -334,7 +334,7 @@ impl<S: StateMachine> Applier for StateApplier<S> {
         changes
     }
 
-    fn take_reply(&mut self, index: Index) -> Option<Result<Value, Error>> {
+    fn take_reply(&mut self, index: CommandIndex) -> Option<Result<Value, Error>> {
         while self.commands.front()?.entry.index < index {
             self.commands.pop_front();
         }
@@ -454,7 +454,7 @@ impl<S: StateMachine> StateApplier<S> {
         let opened = OpenState::open(directory);
         self.open = self.unless_damaged(opened)?;
         // The hash is comparable only if it covers all replies, so it starts here only for an empty state.
-        self.replies_hash = (self.applied() == Index::default()).then_some(0);
+        self.replies_hash = (self.applied() == CommandIndex::default()).then_some(0);
 
         let outcome = if self.has_opened { Outcome::Replaced } else { Outcome::Unchanged };
         self.has_opened = true;
@@ -527,7 +527,7 @@ impl<S: StateMachine> StateApplier<S> {
         // A cluster that is restored from a backup continues at a much higher index. The events of the
         // skipped indexes are unknown, so a watch from an earlier index has to fail.
         if index.get().saturating_sub(open.applied.get()) > MAX_SKIPPED {
-            effects.gap = Some(Index::new(index.get() - 1));
+            effects.gap = Some(CommandIndex::new(index.get() - 1));
             effects.events.clear();
         }
 

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate::client::feed::{Comparison, Entry};
-use quorate::{Index, Instant, Timestamp};
+use quorate::{CommandIndex, Instant, Timestamp};
 
 use super::applier::{Applier, Done, Job, Outcome, Reader, Signals, Task, Value};
 use super::state_type::StateType;
@@ -52,7 +52,7 @@ pub(crate) struct Backlog {
     /// The number of steps that jobs have taken.
     taken_steps: u64,
     /// The callers of commands, in the order of their entries.
-    commands: VecDeque<(Index, Waiter<Executed>)>,
+    commands: VecDeque<(CommandIndex, Waiter<Executed>)>,
     reads: VecDeque<WaitingRead>,
     /// The number of commands that the application applies in a `period`, as measured by the last job.
     pace: usize,
@@ -60,7 +60,7 @@ pub(crate) struct Backlog {
     /// The number of jobs since the last one that took more than `SHORT_TIME`.
     short_streak: u32,
     retry_at: Option<Instant>,
-    last_comparison: Index,
+    last_comparison: CommandIndex,
     /// Callers get this error while the state is not trusted.
     refusal: Option<Error>,
 }
@@ -91,7 +91,7 @@ pub(crate) struct RunningJob {
     size_bytes: usize,
     command_count: usize,
     /// The last entry that the job applies, or skips by loading a snapshot.
-    through: Index,
+    through: CommandIndex,
     /// One caller for each read. `None` for a caller that has got an error meanwhile.
     readers: Vec<Option<Waiter<Value>>>,
     pub(crate) signals: Arc<Signals>,
@@ -120,7 +120,7 @@ impl Backlog {
             period,
             short_streak: 0,
             retry_at: None,
-            last_comparison: Index::default(),
+            last_comparison: CommandIndex::default(),
             refusal: None,
         }
     }
@@ -143,7 +143,7 @@ impl Backlog {
     }
 
     /// Adds a caller that waits for the reply to the command with this index.
-    pub(crate) fn add_command(&mut self, index: Index, waiter: Waiter<Executed>) {
+    pub(crate) fn add_command(&mut self, index: CommandIndex, waiter: Waiter<Executed>) {
         match &self.refusal {
             Some(error) => waiter.fail(error.clone().in_doubt()),
             None => self.commands.push_back((index, waiter)),
@@ -187,7 +187,7 @@ impl Backlog {
             due_since: self.steps.front().map_or(now, |(since, _)| *since),
             size_bytes: 0,
             command_count: 0,
-            through: Index::default(),
+            through: CommandIndex::default(),
             readers: Vec::new(),
             signals: Arc::default(),
         };
@@ -386,7 +386,7 @@ impl Backlog {
 
     /// Answers the callers of all commands up to the index `through`. If the node has skipped a command, for
     /// example by loading a snapshot, its caller gets the error that the reply is lost.
-    fn answer_commands(&mut self, through: Index) {
+    fn answer_commands(&mut self, through: CommandIndex) {
         while self.commands.front().is_some_and(|(index, _)| *index <= through) {
             let Some((index, waiter)) = self.commands.pop_front() else { break };
             let reply = self.applier().take_reply(index).unwrap_or_else(|| Err(Error::reply_lost()));
@@ -423,7 +423,7 @@ impl Backlog {
         }
         self.unapplied_commands = 0;
         self.retry_at = None;
-        self.last_comparison = Index::default();
+        self.last_comparison = CommandIndex::default();
 
         if let Activity::Running(job) = &self.activity {
             job.signals.is_cancelled.store(true, Ordering::Relaxed);

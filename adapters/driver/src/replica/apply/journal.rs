@@ -11,7 +11,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-use quorate::{Index, Position, SnapshotId, codec};
+use quorate::{CommandIndex, Position, SnapshotId, codec};
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
@@ -31,9 +31,9 @@ pub(crate) type CachedReply = Result<Parcel, Error>;
 
 #[derive(Default)]
 pub(crate) struct Journal {
-    replies: BTreeMap<Index, CachedReply>,
+    replies: BTreeMap<CommandIndex, CachedReply>,
     size_bytes: usize,
-    versions: BTreeMap<Index, u8>,
+    versions: BTreeMap<CommandIndex, u8>,
     file: Option<JournalFile>,
 }
 
@@ -49,14 +49,14 @@ struct JournalFile {
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) enum Record {
-    Reply(Index, CachedReply),
-    Forgotten(Index),
-    Version(Index, u8),
+    Reply(CommandIndex, CachedReply),
+    Forgotten(CommandIndex),
+    Version(CommandIndex, u8),
 }
 
 impl Journal {
     /// Reads the records for the entries up to `applied`. Stops at the first damaged record.
-    pub(super) fn read(from: impl Read, applied: Index) -> io::Result<Self> {
+    pub(super) fn read(from: impl Read, applied: CommandIndex) -> io::Result<Self> {
         let mut bytes = Vec::new();
         from.take(8 * MAX_BYTES as u64).read_to_end(&mut bytes)?;
         let mut unread = bytes
@@ -97,7 +97,7 @@ impl Journal {
         self.sync()
     }
 
-    pub(crate) fn reply(&self, index: Index) -> Option<&CachedReply> {
+    pub(crate) fn reply(&self, index: CommandIndex) -> Option<&CachedReply> {
         self.replies.get(&index)
     }
 
@@ -176,7 +176,7 @@ impl Journal {
         || [vec![FORMAT], encode(records)].concat()
     }
 
-    fn remove_reply(&mut self, index: Index) {
+    fn remove_reply(&mut self, index: CommandIndex) {
         if let Some(reply) = self.replies.remove(&index) {
             self.size_bytes -= size_of_row(&reply);
         }
@@ -216,7 +216,7 @@ mod tests {
 
     fn reply(index: u64, bytes: usize) -> Record {
         let label = Label { release: 2, fingerprint: 9 };
-        Record::Reply(Index::new(index), Ok(Parcel { label, bytes: vec![7; bytes].into() }))
+        Record::Reply(CommandIndex::new(index), Ok(Parcel { label, bytes: vec![7; bytes].into() }))
     }
 
     fn indexes(journal: &Journal) -> Vec<u64> {
@@ -230,15 +230,16 @@ mod tests {
             (&bytes[..8], codec::decode_exact(&bytes[8..])),
             (&[7, 0, 5, 0, 2, 9, 1, 7][..], Ok(checksum_of(&bytes[1..8])))
         );
-        assert_eq!(encode(vec![Record::Forgotten(Index::new(5))])[..3], [2, 1, 5]);
-        assert_eq!(encode(vec![Record::Version(Index::new(5), 3)])[..4], [3, 2, 5, 3]);
+        assert_eq!(encode(vec![Record::Forgotten(CommandIndex::new(5))])[..3], [2, 1, 5]);
+        assert_eq!(encode(vec![Record::Version(CommandIndex::new(5), 3)])[..4], [3, 2, 5, 3]);
     }
 
     #[test]
     fn journal_ends_at_its_damage_and_at_its_state() {
-        let bytes = encode(vec![reply(1, 3), reply(2, 3), Record::Version(Index::new(3), 2), reply(3, 3)]);
+        let bytes =
+            encode(vec![reply(1, 3), reply(2, 3), Record::Version(CommandIndex::new(3), 2), reply(3, 3)]);
         let read = |bytes: &[u8], applied| {
-            Journal::read([FORMAT].chain(bytes), Index::new(applied)).expect("it is in memory")
+            Journal::read([FORMAT].chain(bytes), CommandIndex::new(applied)).expect("it is in memory")
         };
         assert_eq!(
             [2, 3].map(|at| (indexes(&read(&bytes, at)), read(&bytes, at).version())),
@@ -264,7 +265,8 @@ mod tests {
             journal.flush().expect("there is space");
         }
         assert!(fs::metadata(&path).expect("it exists").len() <= (2 * MAX_BYTES + SLACK_BYTES) as u64);
-        let read = Journal::read(File::open(path).expect("it exists"), Index::new(9)).expect("it is whole");
+        let read =
+            Journal::read(File::open(path).expect("it exists"), CommandIndex::new(9)).expect("it is whole");
         assert_eq!((indexes(&journal), indexes(&read)), (vec![8, 9], vec![8, 9]));
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate::client::feed::{Accepted, Step};
 use quorate::codec::decode_exact;
-use quorate::{EntryMeta, Event, FrozenDigest, Index, Timestamp, WallTime};
+use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime};
 use quorate_disk::sync_directory;
 use tracing::info;
 
@@ -50,8 +50,8 @@ pub(crate) fn set_aside_others(current: &Path) -> io::Result<()> {
 pub(crate) struct OpenState<S> {
     /// Readers see the state through [`commit`](Self::commit) only.
     state: S,
-    pub(crate) applied: Index,
-    committed: Index,
+    pub(crate) applied: CommandIndex,
+    committed: CommandIndex,
     pub(crate) journal: Journal,
     /// The events that were taken from the state, and that no refusal can undo any more.
     events: Vec<Event>,
@@ -60,7 +60,7 @@ pub(crate) struct OpenState<S> {
 }
 
 impl<S: StateMachine> OpenState<S> {
-    const fn new(state: S, applied: Index, committed: Index, journal: Journal) -> Self {
+    const fn new(state: S, applied: CommandIndex, committed: CommandIndex, journal: Journal) -> Self {
         Self { state, applied, committed, journal, events: Vec::new(), refused_tick: None }
     }
 
@@ -84,7 +84,7 @@ impl<S: StateMachine> OpenState<S> {
         let mut journal = Journal::default();
         if S::IS_DURABLE {
             // An empty state ignores the journal, which an earlier state may have left.
-            if applied > Index::default() && journal_path.exists() {
+            if applied > CommandIndex::default() && journal_path.exists() {
                 journal = Journal::read(File::open(&journal_path)?, applied)?;
             }
             journal.store(&journal_path)?;
@@ -111,7 +111,7 @@ impl<S: StateMachine> OpenState<S> {
         let mut numbers = [[0; 8]; 2];
         body.read_exact(numbers.as_flattened_mut())?;
         let [applied, journal_bytes] = numbers.map(u64::from_le_bytes);
-        let applied = Index::new(applied);
+        let applied = CommandIndex::new(applied);
         let mut journal = Journal::read((&mut body).take(journal_bytes), applied)?;
 
         let state = S::restore(directory, version, &mut body);
@@ -122,7 +122,7 @@ impl<S: StateMachine> OpenState<S> {
             journal.store(&directory.with_file_name(JOURNAL_FILE))?;
         }
 
-        let mut restored = Self::new(state, applied, Index::default(), journal);
+        let mut restored = Self::new(state, applied, CommandIndex::default(), journal);
         restored.sync()?;
         if S::IS_DURABLE {
             mark_complete(directory)?;
@@ -409,7 +409,7 @@ mod tests {
     fn reply_is_in_the_file_once_its_entry_is_committed() {
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join(JOURNAL_FILE);
-        let index = Index::new(1);
+        let index = CommandIndex::new(1);
         let mut open = OpenState::<Locks>::open(directory.path()).expect("it is empty");
         // As for a state on disk.
         open.journal.store(&file).expect("there is space");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::{Index, Timestamp, WallTime};
+use quorate::{CommandIndex, Timestamp, WallTime};
 
 /// The key of a [`Table`](super::Table): an integer, a `String`, a `Vec<u8>`, a `[u8; N]`, a time, an index,
 /// or a tuple of up to four of them. A table with the key `()` has a single value.
@@ -108,7 +108,7 @@ macro_rules! tuples {
 integers!(u8, u16, u32, u64, u128, i8, i16, i32, i64, i128);
 tuples!(() (A 0, B 1) (A 0, B 1, C 2) (A 0, B 1, C 2, D 3));
 converted! {
-    Index: Self::get, Self::new;
+    CommandIndex: Self::get, Self::new;
     Timestamp: Self::as_micros, Self::from_micros;
     WallTime: |at: Self| at.as_unix().as_micros() as u64,
         |micros| Self::from_unix(Duration::from_micros(micros));
@@ -141,7 +141,8 @@ mod tests {
     #[test]
     fn keys_have_their_golden_bytes() {
         assert_eq!(bytes(&(258_u16, -1_i8, vec![7, 0], [9; 2])), [1, 2, 127, 7, 0, 255, 0, 0, 9, 9]);
-        let times = (Index::new(1), Timestamp::from_micros(2), WallTime::from_unix(Duration::from_micros(3)));
+        let times =
+            (CommandIndex::new(1), Timestamp::from_micros(2), WallTime::from_unix(Duration::from_micros(3)));
         assert_eq!(bytes(&times), bytes(&(1_u64, 2_u64, 3_u64, ())));
         assert_eq!(Key::read(&mut &*bytes(&times)), Some(times));
     }

@@ -7,7 +7,7 @@ use std::marker::PhantomData;
 use std::ops::{Bound, Deref, RangeBounds};
 
 use quorate::codec::{self, digest};
-use quorate::{Event, Index};
+use quorate::{CommandIndex, Event};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -116,7 +116,7 @@ impl<K, V> fmt::Debug for Table<K, V> {
 /// written gives a [`DamagedState`](crate::replica::DamagedState).
 pub struct View {
     pub(super) store: Store,
-    pub(super) index: Index,
+    pub(super) index: CommandIndex,
     pub(super) version: u8,
 }
 
@@ -124,7 +124,7 @@ pub struct View {
 impl View {
     /// The last entry that the view includes.
     #[must_use]
-    pub const fn index(&self) -> Index {
+    pub const fn index(&self) -> CommandIndex {
         self.index
     }
 

@@ -75,7 +75,7 @@ fn ranges_are_those_of_a_map_and_stay_in_their_table() -> Result<()> {
         model.iter().try_for_each(|(key, value)| write.insert(NUMBERS, key, value))?;
         check(write)
     })?;
-    assert_eq!((empty.first(NUMBERS)?, empty.index()), (None, Index::default()));
+    assert_eq!((empty.first(NUMBERS)?, empty.index()), (None, CommandIndex::default()));
     check(&state.view())
 }
 
@@ -161,7 +161,7 @@ fn kill_leaves_the_last_sync_and_needs_no_repair() -> Result<()> {
 fn kill_during_the_first_open_leaves_an_empty_state() -> Result<()> {
     let directory = TempDir::new()?;
     fs::write(directory.path().join("new.redb"), [0; 5000])?;
-    assert_eq!(Redb::<Plain>::open(directory.path())?.applied(), Index::default());
+    assert_eq!(Redb::<Plain>::open(directory.path())?.applied(), CommandIndex::default());
     Ok(())
 }
 
@@ -326,7 +326,7 @@ fn refusal_undoes_its_own_call_and_no_other_of_its_batch() -> Result<()> {
         let (mut state, _directory) = open();
         state.change(EntryMeta::default(), accepted)?;
         assert!(state.change(EntryMeta::default(), refused).is_err());
-        state.commit(Index::new(1))?;
+        state.commit(CommandIndex::new(1))?;
 
         assert!(snapshot(&mut state)? == snapshot(&mut expected)?);
         assert_eq!(state.take_events(), expected.take_events());

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate::client::feed::{Encoded, LockCall};
-use quorate::{ClusterId, Event, Index, codec, lock_service};
+use quorate::{ClusterId, CommandIndex, Event, codec, lock_service};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -26,7 +26,7 @@ pub(crate) enum Call {
     /// `timeout`.
     Events {
         key: String,
-        after: Index,
+        after: CommandIndex,
         timeout: Duration,
     },
 }
@@ -42,17 +42,17 @@ impl Call {
 pub(crate) enum Answer {
     /// The reply to a command with the index of the command, or the reply to a query with the index that the
     /// query has seen.
-    Value(Index, Parcel),
+    Value(CommandIndex, Parcel),
     /// The reply of the lock table of a cluster.
     Lock(ClusterId, lock_service::Reply),
     /// The requested events up to the entry `through`. `release` is the release of the node that has encoded
     /// them.
     Events {
         release: u8,
-        through: Index,
-        events: Vec<(Index, Event)>,
+        through: CommandIndex,
+        events: Vec<(CommandIndex, Event)>,
     },
-    Index(Index),
+    Index(CommandIndex),
     Announcement(Parcel),
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::client::MAX_REQUESTS;
-use quorate::{ClusterId, Index, Rng};
+use quorate::{ClusterId, CommandIndex, Rng};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -80,7 +80,7 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
     pub fn redirect(
         &self,
         cluster: ClusterId,
-        committed: Index,
+        committed: CommandIndex,
         nodes: impl IntoIterator<Item = impl Into<String>>,
     ) {
         let nodes = nodes.into_iter().map(Into::into).collect();

@@ -13,7 +13,7 @@ use std::time::Duration;
 use quorate::client::feed::{Commands, Feed, Operation, Reply};
 use quorate::cluster::{self, Cluster};
 use quorate::replicated::{self, Failure, Ticket};
-use quorate::{Index, Instant, Machine};
+use quorate::{CommandIndex, Instant, Machine};
 
 use super::turns::has_difference;
 use super::{Difference, PERIODS_PER_TIMEOUT, StateService};
@@ -378,10 +378,11 @@ impl StateService {
     /// start from the old index.
     pub(super) fn awaits_first_entry(&self) -> bool {
         let log = &self.log;
-        let first_index = log.cluster.map(|cluster| cluster.first_index(log.committed)).unwrap_or_default();
-        let awaits_migrations = log.delivered.index == Index::default() && log.cluster_version > 1;
+        let first_index =
+            log.cluster.map(|cluster| cluster.first_index(log.committed.to_log())).unwrap_or_default();
+        let awaits_migrations = log.delivered.index == CommandIndex::default() && log.cluster_version > 1;
         // Rule replica.restore.index: A restored cluster serves no read before its own first entry.
-        let awaits_restore = log.delivered.index < first_index;
+        let awaits_restore = log.delivered.index < CommandIndex::from_log(first_index);
         awaits_migrations || awaits_restore
     }
 

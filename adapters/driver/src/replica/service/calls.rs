@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use quorate::client::feed::{Encoded, LockCall, Verdict};
 use quorate::client::{CommandName, MAX_KEY_BYTES};
 use quorate::lock_service::{self, lease_holder::Action};
-use quorate::{Index, Instant};
+use quorate::{CommandIndex, Instant};
 
 use super::StateService;
 use super::clients::Tracker;
@@ -127,7 +127,13 @@ impl StateService {
         self.admission.push(self.now, Request::Read(read, reply));
     }
 
-    pub(super) fn add_watcher(&mut self, key: String, after: Index, until: Instant, reply: AnswerReply) {
+    pub(super) fn add_watcher(
+        &mut self,
+        key: String,
+        after: CommandIndex,
+        until: Instant,
+        reply: AnswerReply,
+    ) {
         if let Err(error) = check_key(&key, MAX_WATCHED_BYTES) {
             reply.answer(Err(error));
         } else if self.difference.is_some() {
@@ -156,7 +162,7 @@ impl StateService {
     }
 
     /// Answers a repeated command with the cached reply of its first execution, at the index `first`.
-    fn answer_from_journal(&mut self, first: Index, waiter: Waiter<Executed>) {
+    fn answer_from_journal(&mut self, first: CommandIndex, waiter: Waiter<Executed>) {
         let budget = self.reply_budget.clone();
         let unpack_reply = self.config.state_type.unpack_reply;
         let (read, reply) = read_for(waiter.reply, move |seen| {

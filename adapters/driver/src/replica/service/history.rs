@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate::{Event, Index, Instant};
+use quorate::{CommandIndex, Event, Instant};
 
 use crate::error::{Error, ErrorKind};
 use crate::node::Reply;
@@ -21,9 +21,9 @@ const MAX_WATCHERS: usize = 1 << 16;
 
 pub(super) struct History {
     /// The events of all entries after `floor`, up to `applied`.
-    events: VecDeque<(Index, Event)>,
-    floor: Index,
-    applied: Index,
+    events: VecDeque<(CommandIndex, Event)>,
+    floor: CommandIndex,
+    applied: CommandIndex,
     size_bytes: usize,
     max_bytes: usize,
     /// The waiting watchers, by key. None of them has an undelivered event up to `applied`.
@@ -36,7 +36,7 @@ pub(super) struct History {
 }
 
 struct Watcher {
-    after: Index,
+    after: CommandIndex,
     /// The time at which the watcher gets an answer even without events.
     until: Instant,
     reply: Reply<Result<Answer, Error>>,
@@ -46,8 +46,8 @@ impl History {
     pub(super) fn new(max_bytes: usize, release: u8) -> Self {
         Self {
             events: VecDeque::new(),
-            floor: Index::default(),
-            applied: Index::default(),
+            floor: CommandIndex::default(),
+            applied: CommandIndex::default(),
             size_bytes: 0,
             max_bytes,
             watchers: BTreeMap::new(),
@@ -66,7 +66,7 @@ impl History {
     pub(super) fn watch(
         &mut self,
         key: String,
-        after: Index,
+        after: CommandIndex,
         until: Instant,
         reply: Reply<Result<Answer, Error>>,
     ) {
@@ -98,7 +98,12 @@ impl History {
     /// Records the `events` of the entries up to `applied`, answers their watchers, and evicts the oldest
     /// events beyond the size limit. If `gap` is set, the events up to that index are unknown, and the
     /// history starts again there.
-    pub(super) fn on_applied(&mut self, applied: Index, events: Vec<(Index, Event)>, gap: Option<Index>) {
+    pub(super) fn on_applied(
+        &mut self,
+        applied: CommandIndex,
+        events: Vec<(CommandIndex, Event)>,
+        gap: Option<CommandIndex>,
+    ) {
         let previously_applied = self.applied;
         self.applied = applied;
 
@@ -148,7 +153,7 @@ impl History {
 
     /// Collects the events under `key` after the entry `after`, up to the limits of one answer. Returns the
     /// index up to which the result is complete, and the events.
-    fn collect(&mut self, key: &str, after: Index) -> (Index, Vec<(Index, Event)>) {
+    fn collect(&mut self, key: &str, after: CommandIndex) -> (CommandIndex, Vec<(CommandIndex, Event)>) {
         let mut found = Vec::new();
         let mut size_bytes = 0;
         let mut through = after;

@@ -2,7 +2,7 @@
 //! that may be wrong serves no caller. If a majority agrees on another state, a copy from the leader replaces
 //! this node's state.
 
-use quorate::Index;
+use quorate::CommandIndex;
 use quorate::cluster::{Cluster, Problem};
 
 use super::{END_OF_TIME, StateService};
@@ -71,7 +71,7 @@ impl StateService {
     }
 
     /// Hands the body of a snapshot to the application. The snapshot ends with the entry `last`.
-    pub(super) fn load_body(&mut self, last: Index, body: StoredBody) {
+    pub(super) fn load_body(&mut self, last: CommandIndex, body: StoredBody) {
         // Rule replica.differs.replaced: A copy replaces a wrong state, even if that has the same entries.
         let is_repair = self.difference.as_ref().is_some_and(|difference| difference.has_copy);
         let task = if is_repair { Task::Repair(last, body) } else { Task::Restore(last, body) };

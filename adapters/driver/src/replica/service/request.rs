@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate::client::feed::{Encoded, LockCall, LockName, Operation};
-use quorate::{ClusterId, Index, Instant};
+use quorate::{ClusterId, CommandIndex, Instant};
 
 use crate::error::Error;
 use crate::node::Reply;
@@ -11,7 +11,7 @@ use crate::replica::apply::applier::{Frozen, Reader, Value};
 use crate::replica::remote::call::Answer;
 
 /// The reply of the application to a command, and the index of the command's entry.
-pub(crate) type Executed = (Value, Index);
+pub(crate) type Executed = (Value, CommandIndex);
 
 /// A request to a replica, with the caller that waits for its result. The handles of the node make requests
 /// directly. The node makes one from each [`Call`](crate::replica::remote::call::Call) of a client.
@@ -28,7 +28,7 @@ pub enum Request {
     /// Reads the state as this node has it.
     LocalRead(Reader, Reply<Result<Value, Error>>),
     /// Waits up to `timeout` for events under a key, after an entry.
-    Watch { key: String, after: Index, timeout: Duration, reply: Reply<Result<Answer, Error>> },
+    Watch { key: String, after: CommandIndex, timeout: Duration, reply: Reply<Result<Answer, Error>> },
     /// Copies the state for a backup.
     Freeze(Reply<Result<Frozen, Error>>),
 }

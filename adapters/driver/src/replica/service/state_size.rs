@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate::client::feed::Entry;
 use quorate::cluster::DiskSpace;
-use quorate::{Index, Instant};
+use quorate::{CommandIndex, Instant};
 
 use super::StateService;
 use crate::replica::apply::applier::Task;
@@ -20,7 +20,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(600);
 pub(super) struct StateSize {
     bytes: Option<u64>,
     /// The last entry that the measurement includes.
-    index: Index,
+    index: CommandIndex,
     /// The size of the commands after that entry.
     added_bytes: u64,
     paused_until: Instant,

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use futures_channel::oneshot::Receiver;
 use quorate::client::feed::{Accepted, Entry};
-use quorate::{EntryMeta, Index, Instant, Timestamp};
+use quorate::{CommandIndex, EntryMeta, Index, Instant, Timestamp};
 
 use super::{List, POISON, TIMEOUT};
 use crate::error::Error;
@@ -31,7 +31,7 @@ fn entry(index: u64, number: Option<u32>) -> Entry {
     let bytes = number.and_then(|number| encode("a number", &number).ok());
     Entry {
         log_index: Index::new(index),
-        meta: EntryMeta::new(Index::new(index), Timestamp::default()),
+        meta: EntryMeta::new(CommandIndex::new(index), Timestamp::default()),
         previous_version: 1,
         commands: Vec::from_iter(bytes.map(|bytes| Accepted { bytes, keeps_reply: false })),
         forgotten: Vec::new(),
@@ -43,12 +43,12 @@ fn add_entry(backlog: &mut Backlog, index: u64, number: u32) {
     backlog.add_entry(NOW, entry(index, Some(number)));
 }
 
-fn add_caller(backlog: &mut Backlog, index: u64) -> Receiver<Result<(u32, Index), Error>> {
+fn add_caller(backlog: &mut Backlog, index: u64) -> Receiver<Result<(u32, CommandIndex), Error>> {
     let (reply, result) = reply();
     let reply = map(reply, |executed: Result<Executed, Error>| {
         executed.map(|(reply, index)| (downcast(reply), index))
     });
-    backlog.add_command(Index::new(index), Waiter { arrived_at: NOW, reply });
+    backlog.add_command(CommandIndex::new(index), Waiter { arrived_at: NOW, reply });
     result
 }
 
@@ -105,7 +105,7 @@ fn caller_of_a_skipped_entry_does_not_get_the_next_reply() {
     add_entry(&mut backlog, 2, 7);
     run_all(&mut backlog);
     assert_eq!(skipped.try_recv(), Ok(Some(Err(Error::reply_lost()))));
-    assert_eq!(next.try_recv(), Ok(Some(Ok((7, Index::new(2))))));
+    assert_eq!(next.try_recv(), Ok(Some(Ok((7, CommandIndex::new(2))))));
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn job_for_an_earlier_machine_answers_no_caller_of_a_later_one() {
     let mut caller = add_caller(&mut backlog, 1);
     assert!(backlog.on_done(NOW, outdated).is_ok());
     run_all(&mut backlog);
-    assert_eq!(caller.try_recv(), Ok(Some(Ok((8, Index::new(1))))));
+    assert_eq!(caller.try_recv(), Ok(Some(Ok((8, CommandIndex::new(1))))));
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn ticks_share_a_job_after_a_slow_command() {
         backlog.add_entry(NOW, entry(index, None));
     }
     let ticks = run_next(&mut backlog).expect("entries wait");
-    assert_eq!(ticks.applier.applied(), Index::new(99));
+    assert_eq!(ticks.applier.applied(), CommandIndex::new(99));
 }
 
 /// Finds damage in its first command, and then panics as a database may.
@@ -157,8 +157,8 @@ impl StateMachine for Brittle {
         Ok(Self(None))
     }
 
-    fn applied(&self) -> Index {
-        Index::default()
+    fn applied(&self) -> CommandIndex {
+        CommandIndex::default()
     }
 
     fn apply(&mut self, _: EntryMeta, _: &u32) -> Result<(), StateError> {
@@ -170,7 +170,7 @@ impl StateMachine for Brittle {
         self.0.clone()
     }
 
-    fn commit(&mut self, _: Index) -> Result<(), StateError> {
+    fn commit(&mut self, _: CommandIndex) -> Result<(), StateError> {
         Ok(())
     }
 

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use super::append;
 use super::nodes::{Nodes, SNAPSHOT_ENTRIES, TIMEOUT};
 use crate::node::Control;
-use crate::replica::log::{CommandLog, committed_position};
+use crate::replica::log::{CommandLog, last_committed_command};
 
 fn commit_index(nodes: &Nodes) -> u64 {
     nodes.progress(0).raft.expect("the node is a member").commit.get()
@@ -58,11 +58,11 @@ fn each_command_of_a_batch_counts_towards_a_snapshot() {
 
 /// With the log index instead, each new client would look older than the sessions that were evicted.
 #[test]
-fn clients_learn_the_position_of_the_last_command() {
+fn clients_learn_the_index_of_the_last_command() {
     let (mut nodes, [leader, ..]) = Nodes::start();
     nodes.complete(append(&leader, 50));
     let last = nodes.complete(leader.index()).ok();
 
-    let check = move |log: Option<&CommandLog>| assert_eq!(log.map(committed_position), last);
+    let check = move |log: Option<&CommandLog>| assert_eq!(log.map(last_committed_command), last);
     nodes.control(0, Control::Inspect(Box::new(check)));
 }
