@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::path::Path;
 
 use quorate::codec::InvalidValue;
-use quorate::{Application, EntryMeta, Event, FrozenDigest, Index, Timestamp, WallTime};
+use quorate::{Application, CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -50,7 +50,7 @@ pub enum SnapshotCost {
 /// upgrades work.
 ///
 /// ```
-/// use quorate::{EntryMeta, Index};
+/// use quorate::{CommandIndex, EntryMeta};
 /// # use quorate_state::{StateError, StateMachine, StateWriter};
 /// use std::fs::{self, File};
 /// use std::io::{Read, Write};
@@ -74,14 +74,14 @@ pub enum SnapshotCost {
 ///             if file.exists() { serde_json::from_slice(&fs::read(file)?)? } else { (0, 0) };
 ///         Ok(Self { directory: directory.into(), applied, sum })
 ///     }
-///     fn applied(&self) -> Index {
-///         Index::new(self.applied)
+///     fn applied(&self) -> CommandIndex {
+///         CommandIndex::new(self.applied)
 ///     }
 ///     fn apply(&mut self, _: EntryMeta, number: &u64) -> Result<u64, StateError> {
 ///         self.sum = self.sum.wrapping_add(*number);
 ///         Ok(self.sum)
 ///     }
-///     fn commit(&mut self, applied: Index) -> Result<(), StateError> {
+///     fn commit(&mut self, applied: CommandIndex) -> Result<(), StateError> {
 ///         self.applied = applied.get();
 ///         let mut new = File::create(self.directory.join("new"))?;
 ///         new.write_all(&serde_json::to_vec(&(self.applied, self.sum))?)?;
@@ -125,7 +125,7 @@ pub trait StateMachine: Sized + Send + 'static {
     fn open(directory: &Path) -> Result<Self, StateError>;
 
     /// The index of the last [`commit`](Self::commit) that the opened state includes, or zero.
-    fn applied(&self) -> Index;
+    fn applied(&self) -> CommandIndex;
 
     /// Executes a command. `entry` has its index, which only rises, and the time of the cluster.
     ///
@@ -135,7 +135,7 @@ pub trait StateMachine: Sized + Send + 'static {
 
     /// Stores all changes since the last call together with `applied`, in one transaction. A crash may undo
     /// the latest commits, but only as a whole: the log has their commands.
-    fn commit(&mut self, applied: Index) -> Result<(), StateError>;
+    fn commit(&mut self, applied: CommandIndex) -> Result<(), StateError>;
 
     /// Makes all commits durable. The log is shortened after that.
     fn sync(&mut self) -> Result<(), StateError>;
@@ -245,8 +245,8 @@ impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachi
         Ok(A::default())
     }
 
-    fn applied(&self) -> Index {
-        Index::default()
+    fn applied(&self) -> CommandIndex {
+        CommandIndex::default()
     }
 
     fn apply(&mut self, entry: EntryMeta, command: &Self::Command) -> Result<Self::Reply, StateError> {
@@ -255,7 +255,7 @@ impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachi
         Ok(reply)
     }
 
-    fn commit(&mut self, _: Index) -> Result<(), StateError> {
+    fn commit(&mut self, _: CommandIndex) -> Result<(), StateError> {
         Ok(())
     }
 

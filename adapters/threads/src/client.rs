@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Deref;
 
 use pollster::block_on;
-use quorate::Index;
+use quorate::CommandIndex;
 use quorate_driver::Start;
 use quorate_driver::replica::{self, ClientBuilder, Error, Query, StateMachine, Watched};
 use serde::Serialize;
@@ -84,7 +84,7 @@ impl<S: StateMachine> ClientHandle<S> {
     }
 
     /// As [`command`](Self::command), and also returns the index of its entry.
-    pub fn command_with_index(&self, command: S::Command) -> Result<(S::Reply, Index), Error> {
+    pub fn command_with_index(&self, command: S::Command) -> Result<(S::Reply, CommandIndex), Error> {
         block_on(self.0.command_with_index(command))
     }
 
@@ -113,12 +113,12 @@ impl<S: StateMachine> ClientHandle<S> {
     >(
         &self,
         query: Q,
-    ) -> Result<(Q::Reply, Index), Error> {
+    ) -> Result<(Q::Reply, CommandIndex), Error> {
         block_on(self.0.query_with_index(query))
     }
 
     /// Returns a log index that covers all commands that any node has answered before this call.
-    pub fn index(&self) -> Result<Index, Error> {
+    pub fn index(&self) -> Result<CommandIndex, Error> {
         block_on(self.0.index())
     }
 
@@ -126,7 +126,7 @@ impl<S: StateMachine> ClientHandle<S> {
     pub fn watch<T: Serialize + DeserializeOwned>(
         &self,
         key: &str,
-        after: Index,
+        after: CommandIndex,
     ) -> impl Iterator<Item = Result<Watched<T>, Error>> + use<S, T> {
         let mut watch = self.0.watch(key, after);
         std::iter::repeat_with(move || block_on(watch.next()))

@@ -5,7 +5,7 @@ use std::ops::Deref;
 use std::path::PathBuf;
 
 use pollster::block_on;
-use quorate::Index;
+use quorate::CommandIndex;
 use quorate::cluster::{Leadership, Role};
 use quorate_driver::Start;
 use quorate_driver::replica::{
@@ -142,7 +142,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
     pub fn read_with_index<T: Send + 'static>(
         &self,
         read: impl FnOnce(&S) -> T + Send + 'static,
-    ) -> Result<(T, Index), Error> {
+    ) -> Result<(T, CommandIndex), Error> {
         block_on(self.handle.read_with_index(read))
     }
 
@@ -150,7 +150,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// `index`](replica::ReplicaHandle::read_at_least).
     pub fn read_at_least<T: Send + 'static>(
         &self,
-        index: Index,
+        index: CommandIndex,
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<T, Error> {
         block_on(self.handle.read_at_least(index, read))
@@ -246,7 +246,7 @@ impl<T: crate::redb::RedbState> ReplicaHandle<crate::redb::Redb<T>> {
     }
 
     /// Returns a view [once this node has applied `index`](replica::ReplicaHandle::view_at_least).
-    pub fn view_at_least(&self, index: Index) -> Result<crate::redb::View, Error> {
+    pub fn view_at_least(&self, index: CommandIndex) -> Result<crate::redb::View, Error> {
         block_on(self.handle.view_at_least(index))
     }
 }

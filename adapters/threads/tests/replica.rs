@@ -155,7 +155,7 @@ fn views_of_a_state_in_redb_block() -> redb::Result<()> {
 
     impl redb::RedbState for Register {
         type Command = u8;
-        type Reply = quorate::Index;
+        type Reply = quorate::CommandIndex;
 
         fn apply(write: &redb::Transaction, entry: EntryMeta, value: &u8) -> redb::Result<Self::Reply> {
             write.insert(LAST, &(), value).map(|()| entry.index)

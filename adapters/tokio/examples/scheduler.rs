@@ -10,7 +10,7 @@
 use axum::extract::{Json, Path, State};
 use axum::routing::{get, post};
 use axum::{Router, http::StatusCode, response::IntoResponse, response::Response};
-use quorate::{EntryMeta, Index, Timestamp};
+use quorate::{CommandIndex, EntryMeta, Timestamp};
 use quorate_tokio::redb::{Redb, RedbState, Result, Table, Transaction, View};
 use quorate_tokio::{Error, ErrorKind, LockGuard, Replica, StateError};
 use serde::{Deserialize, Serialize};
@@ -19,9 +19,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
-const JOBS: Table<Index, Job> = Table::new("jobs");
-const TIMERS: Table<(Timestamp, Index), String> = Table::new("timers");
-const OUTBOX: Table<Index, String> = Table::new("outbox");
+const JOBS: Table<CommandIndex, Job> = Table::new("jobs");
+const TIMERS: Table<(Timestamp, CommandIndex), String> = Table::new("timers");
+const OUTBOX: Table<CommandIndex, String> = Table::new("outbox");
 
 #[derive(Serialize, Deserialize)]
 enum Job {
@@ -33,7 +33,7 @@ enum Job {
 #[derive(Clone, Serialize, Deserialize)]
 enum Command {
     Submit { delay: Duration, payload: String },
-    MarkDelivered(Index),
+    MarkDelivered(CommandIndex),
 }
 
 struct Scheduler;
@@ -41,9 +41,9 @@ type Node = Replica<Redb<Scheduler>>;
 
 impl RedbState for Scheduler {
     type Command = Command;
-    type Reply = Index;
+    type Reply = CommandIndex;
 
-    fn apply(write: &Transaction, entry: EntryMeta, command: &Command) -> Result<Index> {
+    fn apply(write: &Transaction, entry: EntryMeta, command: &Command) -> Result<CommandIndex> {
         match command {
             Command::Submit { delay, payload } => {
                 write.insert(JOBS, &entry.index, &Job::Scheduled)?;
@@ -83,7 +83,7 @@ async fn deliver_next(node: &Node, guard: &LockGuard, hook: &str) -> Result<()> 
     Ok(())
 }
 
-async fn call_hook(hook: &str, id: Index, token: u64, payload: &str) -> Result<()> {
+async fn call_hook(hook: &str, id: CommandIndex, token: u64, payload: &str) -> Result<()> {
     let (id, length) = (id.get(), payload.len());
     let headers = format!("Job-Id: {id}\r\nFencing-Token: {token}\r\nContent-Length: {length}");
     let mut stream = TcpStream::connect(hook).await?;
@@ -103,20 +103,20 @@ struct NewJob {
     payload: String,
 }
 
-async fn submit(State(node): State<Node>, Json(job): Json<NewJob>) -> Result<Json<Index>, Failure> {
+async fn submit(State(node): State<Node>, Json(job): Json<NewJob>) -> Result<Json<CommandIndex>, Failure> {
     let command = Command::Submit { delay: Duration::from_millis(job.delay_ms), payload: job.payload };
     Ok(Json(node.command_with_key(&job.key, command).await?))
 }
 
-async fn look_up(State(node): State<Node>, Path(id): Path<Index>) -> Result<Response, Failure> {
+async fn look_up(State(node): State<Node>, Path(id): Path<CommandIndex>) -> Result<Response, Failure> {
     let job = node.view().await?.get(JOBS, &id)?;
     Ok(job.map(Json).ok_or(StatusCode::NOT_FOUND).into_response())
 }
 
-async fn wait(State(node): State<Node>, Path(id): Path<Index>) -> Result<Response, Failure> {
+async fn wait(State(node): State<Node>, Path(id): Path<CommandIndex>) -> Result<Response, Failure> {
     let (job, index) = node.read_with_index(move |state| state.view().get(JOBS, &id)).await?;
     if let Some(Job::Scheduled | Job::Due) = job? {
-        let mut delivery = node.watch::<Index>(format!("delivered/{}", id.get()), index);
+        let mut delivery = node.watch::<CommandIndex>(format!("delivered/{}", id.get()), index);
         let _ = timeout(Duration::from_secs(30), delivery.next()).await; // the job has the outcome
     }
     look_up(State(node), Path(id)).await

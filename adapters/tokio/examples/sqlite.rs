@@ -19,7 +19,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
-use quorate::{EntryMeta, Index};
+use quorate::{CommandIndex, EntryMeta};
 use quorate_tokio::{Replica, StateError, StateMachine, StateWriter};
 use rusqlite::{Connection, ErrorCode};
 use sandbox::{Effect, Limit, Sandbox};
@@ -38,7 +38,7 @@ struct Database {
     connection: Mutex<Connection>,
     sandbox: Sandbox,
     file: PathBuf,
-    applied: Index,
+    applied: CommandIndex,
 }
 
 impl StateMachine for Database {
@@ -56,11 +56,11 @@ impl StateMachine for Database {
         connection.execute_batch(
             "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; PRAGMA journal_size_limit = 64000000;",
         )?;
-        let applied = Index::new(read_applied(&connection)?);
+        let applied = CommandIndex::new(read_applied(&connection)?);
         Ok(Self { sandbox: Sandbox::new(&connection)?, connection: Mutex::new(connection), file, applied })
     }
 
-    fn applied(&self) -> Index {
+    fn applied(&self) -> CommandIndex {
         self.applied
     }
 
@@ -76,7 +76,7 @@ impl StateMachine for Database {
         })
     }
 
-    fn commit(&mut self, applied: Index) -> Result<(), StateError> {
+    fn commit(&mut self, applied: CommandIndex) -> Result<(), StateError> {
         if read_applied(&self.connection())? != applied.get() {
             self.transaction(|connection| commit_at(connection, applied))??;
         }
@@ -153,7 +153,7 @@ impl Database {
     }
 }
 
-fn commit_at(connection: &Connection, applied: Index) -> rusqlite::Result<()> {
+fn commit_at(connection: &Connection, applied: CommandIndex) -> rusqlite::Result<()> {
     connection.pragma_update(None, "application_id", applied.get() / HALF)?;
     connection.pragma_update(None, "user_version", applied.get() % HALF)?;
     connection.execute_batch("COMMIT")

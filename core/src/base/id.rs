@@ -64,13 +64,15 @@ name! {
     /// The index of a log entry, from 1. Index 0 precedes the first entry.
     Index, "i", Word
 }
-/// The number of a command in the order in which an application executes them. Ticks have one too.
-/// Command indexes rise, with gaps, and are never reused.
-///
-/// The commands of a `Replica` share log entries, so their indexes run ahead of the log's [`Index`].
-/// [`Replicated`](crate::Replicated) has one command in each entry, and gives it the number of that
-/// entry.
-pub type CommandIndex = Index;
+name! {
+    /// The number of a command in the order in which an application executes them. Ticks have one too.
+    /// Command indexes rise, with gaps, and are never reused.
+    ///
+    /// The commands of a `Replica` share log entries, so their indexes run ahead of the log's [`Index`].
+    /// [`Replicated`](crate::Replicated) has one command in each entry, and gives it the number of that
+    /// entry.
+    CommandIndex, "i", Word
+}
 name! {
     /// A cluster. Nodes reject frames of other clusters.
     ClusterId, "c"

@@ -178,7 +178,7 @@ impl<const BYTES: u64> FuzzApplication for keyspace::Keyspace<BYTES> {
             return keyspace::Command::Write(change(tape));
         }
         let watched = (0..tape.below(3))
-            .map(|_| (blob(tape), tape.flag().then(|| quorate::Index::new(index(tape)))))
+            .map(|_| (blob(tape), tape.flag().then(|| quorate::CommandIndex::new(index(tape)))))
             .collect();
         let step = |tape: &mut Tape<'_>| match tape.flag() {
             true => Operation::Write(change(tape)),

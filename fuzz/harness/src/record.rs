@@ -9,7 +9,7 @@ use crate::harness::{FuzzMachine, RaftDriver};
 use crate::records::{self, ConsistentLog};
 use crate::tape::Tape;
 use quorate::space::Heap;
-use quorate::{EntryMeta, Index, RestoreError, Timestamp, lock_service};
+use quorate::{CommandIndex, EntryMeta, RestoreError, Timestamp, lock_service};
 use quorate_kv::keyspace::Keyspace;
 use quorate_kv::service::Service;
 
@@ -101,7 +101,7 @@ fn application_state<A: FuzzApplication>(mut tape: Tape<'_>) {
     while !tape.is_empty() {
         index += 1;
         time = time.after(std::time::Duration::from_millis(tape.number()));
-        let now = EntryMeta::new(Index::new(index), time);
+        let now = EntryMeta::new(CommandIndex::new(index), time);
         restored.tick(now);
         let _ = restored.apply(now, &A::generate_command(&mut tape));
         let _ = restored.query(time, &A::generate_query(&mut tape));

@@ -3,7 +3,7 @@
 mod succession;
 
 use quorate::codec::{BufferFull, Malformed, Sink};
-use quorate::{EntryMeta, Event, FrozenDigest, Index, Rng, State, Timestamp, WallTime, codec};
+use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Rng, State, Timestamp, WallTime, codec};
 use quorate_driver::replica::{
     DamagedState, EncodingCheck, SnapshotCost, StateError, StateMachine, StateWriter,
 };
@@ -137,7 +137,7 @@ impl State for Digest {
 struct DigestOnDisk {
     file: PathBuf,
     working: Digest,
-    committed: (Index, Digest),
+    committed: (CommandIndex, Digest),
 }
 
 #[deny(clippy::missing_trait_methods)]
@@ -149,12 +149,12 @@ impl StateMachine for DigestOnDisk {
 
     fn open(directory: &Path) -> Result<Self, StateError> {
         let file = directory.join("digest");
-        let committed: (Index, Digest) =
+        let committed: (CommandIndex, Digest) =
             if file.exists() { codec::decode_exact(&fs::read(&file)?)? } else { Default::default() };
         Ok(Self { file, working: committed.1, committed })
     }
 
-    fn applied(&self) -> Index {
+    fn applied(&self) -> CommandIndex {
         self.committed.0
     }
 
@@ -188,7 +188,7 @@ impl StateMachine for DigestOnDisk {
         Ok(State::digest(&self.committed.1))
     }
 
-    fn commit(&mut self, applied: Index) -> Result<(), StateError> {
+    fn commit(&mut self, applied: CommandIndex) -> Result<(), StateError> {
         self.committed = (applied, self.working);
         Ok(fs::write(&self.file, encoded(&self.committed)?)?)
     }

@@ -8,7 +8,7 @@
 //! time of that entry. A value is a string of bytes or a collection ([`ValueKind`]).
 //!
 //! ```
-//! use quorate::{Application, EntryMeta, Index, Timestamp};
+//! use quorate::{Application, CommandIndex, EntryMeta, Timestamp};
 //! use quorate_kv::keyspace::{
 //!     Command, Condition, Expiry, Keyspace, OperationReply, Query, Reply, WriteOperation,
 //! };
@@ -21,7 +21,7 @@
 //!     return_previous: false,
 //! });
 //! let at = |index, millis: u64| {
-//!     EntryMeta::new(Index::new(index), Timestamp::from_micros(millis * 1_000))
+//!     EntryMeta::new(CommandIndex::new(index), Timestamp::from_micros(millis * 1_000))
 //! };
 //! let mut keyspace: Keyspace = Keyspace::default();
 //! assert_eq!(keyspace.apply(at(5, 0), &acquire("one")), Reply::Operation(OperationReply::Done));
@@ -31,7 +31,7 @@
 //! keyspace.tick(at(7, 1_000));
 //! assert_eq!(keyspace.apply(at(7, 1_000), &acquire("two")), Reply::Operation(OperationReply::Done));
 //! let fence = keyspace.query(Timestamp::default(), &Query::FencingToken { key: "lock".into() });
-//! assert_eq!(fence, OperationReply::FencingToken(Some(Index::new(7))));
+//! assert_eq!(fence, OperationReply::FencingToken(Some(CommandIndex::new(7))));
 //! ```
 
 mod blob;
@@ -186,7 +186,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
 
     /// Lists the keys that serve as locks with a lease: keys that have both a fencing token and a deadline.
     /// Examines only the first `max_keys` keys, and yields each lock as its key, token and deadline.
-    pub fn leases(&self, max_keys: usize) -> impl Iterator<Item = (&Blob, quorate::Index, Timestamp)> {
+    pub fn leases(&self, max_keys: usize) -> impl Iterator<Item = (&Blob, quorate::CommandIndex, Timestamp)> {
         let first_keys = self.store.values().iter().take(max_keys);
         let locks = first_keys.filter(|(key, stored)| stored.is_fenced() && self.store.get(key).is_some());
         locks.filter_map(|(key, stored)| Some((key, stored.created, stored.deadline?.time)))

@@ -73,12 +73,12 @@ pub struct UserRecord {
 ///
 /// ```
 /// use quorate::lock_service::{self, Ttl};
-/// use quorate::{Application, EntryMeta, Index, Timestamp};
+/// use quorate::{Application, CommandIndex, EntryMeta, Timestamp};
 /// use quorate_kv::keyspace::{self, OperationReply};
 /// use quorate_kv::service::{Command, LockCommand, Query, QueryReply, Reply, Service};
 ///
 /// let mut service: Service = Service::default();
-/// let now = EntryMeta::new(Index::new(1), Timestamp::default());
+/// let now = EntryMeta::new(CommandIndex::new(1), Timestamp::default());
 /// let open = LockCommand::Open { client: 7, ttl: Ttl::MAX };
 /// let opened = service.apply(now, &Command::Lock(open, quorate_kv::Account::ADMIN));
 /// assert!(matches!(opened, Reply::Lock(lock_service::Reply::Opened { .. })));
@@ -290,7 +290,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 
         if now.index.get().is_multiple_of(INTERVAL) {
             let digest = self.digest(now.index.get() / INTERVAL);
-            self.digest = Some(StateDigest { version: VERSION, index: now.index, digest });
+            self.digest = Some(StateDigest { version: VERSION, index: now.index.to_log(), digest });
         }
     }
 

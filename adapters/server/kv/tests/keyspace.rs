@@ -1,6 +1,6 @@
 //! Allocations of the most frequent commands.
 
-use quorate::{Application, EntryMeta, Index, Timestamp};
+use quorate::{Application, CommandIndex, EntryMeta, Timestamp};
 use quorate_kv::keyspace::{Command, Condition, Expiry, Keyspace, Query, WriteOperation};
 
 const ROUNDS: u64 = 100;
@@ -26,7 +26,7 @@ fn overwrite_and_get_do_not_allocate() {
     let (set, get) = (set("key"), get("key"));
     let mut run = |rounds| {
         for index in rounds {
-            let now = EntryMeta::new(Index::new(index), Timestamp::default());
+            let now = EntryMeta::new(CommandIndex::new(index), Timestamp::default());
             keyspace.tick(now);
             keyspace.apply(now, &set);
             keyspace.query(now.time, &get);

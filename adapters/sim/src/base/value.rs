@@ -143,6 +143,7 @@ impl<'t> Value<'t> {
             ("NodeId", "n"),
             ("Term", "t"),
             ("Index", "i"),
+            ("CommandIndex", "i"),
             ("GroupId", "g"),
             ("Some", ""),
             ("BoundedVec", ""),

@@ -27,7 +27,7 @@ use path::Path;
 use probe::{History, Numbered};
 use process::Node;
 use programs::Handle;
-use quorate::Index;
+use quorate::CommandIndex;
 use quorate::codec::encoded_bytes;
 use quorate_driver::replica::SnapshotCost;
 use std::cell::{Cell, RefCell};
@@ -41,7 +41,7 @@ struct Cluster<S: Checkable> {
     /// The clients of the programs outside the cluster, while they are connected.
     clients: Vec<RefCell<Option<Handle<S>>>>,
     /// The commands with a key, each with the latest entry that was known before it.
-    keyed: RefCell<Vec<(Numbered<S>, Index)>>,
+    keyed: RefCell<Vec<(Numbered<S>, CommandIndex)>>,
     commands: Rc<[S::Command]>,
     inspect: Inspect<S>,
     history: RefCell<History>,

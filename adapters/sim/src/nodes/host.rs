@@ -4,7 +4,7 @@ use super::network::Listener;
 use super::storage::Watch;
 use super::{Disk, Fault, Site};
 use crate::base::directory::Image;
-use quorate::{ClusterId, Index, NodeId};
+use quorate::{ClusterId, CommandIndex, NodeId};
 use quorate_disk::memory::MemoryDisk;
 use quorate_driver::{Clock, Queue};
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,7 +75,7 @@ pub struct Delay {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Loss {
     /// The state on disk is deleted or damaged. It has healed once it has synced this entry.
-    State(Index),
+    State(CommandIndex),
     /// The node may give up this identity.
     Identity(Option<(ClusterId, NodeId)>),
 }
@@ -86,7 +86,7 @@ pub(crate) struct StateFiles {
     /// The directory that was last opened.
     pub(crate) directory: Option<PathBuf>,
     /// Its files at the last sync, and the last entry in them.
-    pub(crate) synced: (Image, Index),
+    pub(crate) synced: (Image, CommandIndex),
     /// A restore has begun, and has not reached its sync.
     pub(crate) is_partial: bool,
     /// The next entry finds damage in them, also after a restart.
@@ -130,7 +130,7 @@ pub struct Process {
     /// The time that slow requests add to the present job of the application.
     pub(crate) busy_micros: u64,
     /// The last entry that the application has seen.
-    pub(crate) applied: Index,
+    pub(crate) applied: CommandIndex,
 }
 
 /// A command that is not deterministic, and what it does on one host.

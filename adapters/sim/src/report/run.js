@@ -30,7 +30,7 @@ function formatTime(micros) {
 /** A text with the short names that events have. */
 function plain(text) {
   const ids = text.replace(
-    /\b(NodeId|Term|Index)\((\d+)\)/g,
+    /\b(?:Command)?(NodeId|Term|Index)\((\d+)\)/g,
     (_, type, number) => type[0].toLowerCase() + number,
   );
   return ids.replace(/\bSome\((\w+)\)/g, '$1').replace(/\b(t\d+)\.(i\d+)\b/g, '$2/$1');

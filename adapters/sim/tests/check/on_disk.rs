@@ -1,6 +1,6 @@
 //! Mistakes that are planted in a state on disk, and what `check` says about them.
 
-use quorate::{EntryMeta, Index};
+use quorate::{CommandIndex, EntryMeta};
 use quorate_driver::replica::{StateError, StateMachine, StateWriter};
 use quorate_sim::{Checker, Simulation, check};
 use std::fs;
@@ -44,8 +44,8 @@ impl<const MISTAKE: u8> StateMachine for Sum<MISTAKE> {
         Ok(Self { file, numbers })
     }
 
-    fn applied(&self) -> Index {
-        Index::new(self.numbers[0])
+    fn applied(&self) -> CommandIndex {
+        CommandIndex::new(self.numbers[0])
     }
 
     fn apply(&mut self, _: EntryMeta, number: &u8) -> Result<(u64, u64), StateError> {
@@ -57,7 +57,7 @@ impl<const MISTAKE: u8> StateMachine for Sum<MISTAKE> {
         Ok((self.numbers[1], self.numbers[2]))
     }
 
-    fn commit(&mut self, applied: Index) -> Result<(), StateError> {
+    fn commit(&mut self, applied: CommandIndex) -> Result<(), StateError> {
         self.numbers[0] = applied.get();
         if MISTAKE == BUFFERED { Ok(()) } else { self.store() }
     }

@@ -1,13 +1,13 @@
 //! The state in redb, under seeds.
 
-use quorate::{EntryMeta, Index, Timestamp};
+use quorate::{CommandIndex, EntryMeta, Timestamp};
 use quorate_driver::replica::StateMachine;
 use quorate_driver::replica::redb::{Redb, RedbState, Result, Table, Transaction, View};
 use std::collections::HashSet;
 use std::time::Duration;
 
 /// The commands that have joined a lease.
-const LEASES: Table<u8, HashSet<Index>> = Table::new("leases");
+const LEASES: Table<u8, HashSet<CommandIndex>> = Table::new("leases");
 const ENDS: Table<(Timestamp, u8), ()> = Table::new("ends");
 /// The number of leases, from version 2 on.
 const COUNT: Table<(), usize> = Table::new("count");

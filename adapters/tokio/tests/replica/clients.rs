@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate::{EntryMeta, Event, Index, State, Timestamp};
+use quorate::{CommandIndex, EntryMeta, Event, State, Timestamp};
 use quorate_tokio::tls::Authority;
 use quorate_tokio::{Client, ErrorKind, Query, Replica, StateError, StateMachine};
 use serde::de::DeserializeOwned;
@@ -232,14 +232,14 @@ async fn watch_from_an_index_that_is_gone_says_so() {
     let small = machines.unlisted(0).alone().serve_clients().limits(|it| it.event_bytes = 1000);
     let (node, client): (Replica<Alarms>, Client<Alarms>) =
         (ready(small).await, client(&machines.addresses[..1]).await);
-    let mut last = Index::default();
+    let mut last = CommandIndex::default();
     for _ in 0..20 {
         last = node.command_with_index(("key".into(), 3_600_000)).await.expect("it runs").1;
     }
     for handle in [&**node, &*client] {
-        let error = handle.watch::<String>("", Index::default()).next().await.expect_err("it is gone");
+        let error = handle.watch::<String>("", CommandIndex::default()).next().await.expect_err("it is gone");
         assert_eq!(error.kind(), ErrorKind::TooOld, "{error}");
-        let recent = handle.watch::<String>("key", Index::new(last.get() - 1)).next().await;
+        let recent = handle.watch::<String>("key", CommandIndex::new(last.get() - 1)).next().await;
         assert_eq!(recent.map(|event| event.index), Ok(last));
     }
 }
@@ -355,7 +355,7 @@ async fn announcement_of_another_cluster_is_ignored() {
     let client =
         Client::<List>::of(None::<String>).lazy().timeout(TIMEOUT).connect().await.expect("it starts");
     let (cluster, _) = own.node().joined().await.expect("it runs");
-    client.connection().redirect(cluster, Index::new(1), &machines.addresses[..2]);
+    client.connection().redirect(cluster, CommandIndex::new(1), &machines.addresses[..2]);
     client.command(7).await.expect("the second address serves");
 
     assert_eq!(numbers(&own).await, [7]);

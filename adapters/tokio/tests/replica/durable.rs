@@ -5,7 +5,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use quorate::codec::{decode_exact, encode};
-use quorate::{EntryMeta, Index};
+use quorate::{CommandIndex, EntryMeta};
 use quorate_tokio::{Replica, StateError, StateMachine, StateWriter};
 
 use crate::nodes::{Machines, kill, ready, within};
@@ -14,7 +14,7 @@ use crate::nodes::{Machines, kill, ready, within};
 #[derive(Default)]
 pub struct Sum {
     file: PathBuf,
-    applied: Index,
+    applied: CommandIndex,
     pub sum: u64,
     /// The sum at the last commit.
     committed: u64,
@@ -37,7 +37,7 @@ impl StateMachine for Sum {
         Ok(Self { file, applied, sum, ..Self::default() })
     }
 
-    fn applied(&self) -> Index {
+    fn applied(&self) -> CommandIndex {
         self.applied
     }
 
@@ -46,7 +46,7 @@ impl StateMachine for Sum {
         Ok(self.sum)
     }
 
-    fn commit(&mut self, applied: Index) -> Result<(), StateError> {
+    fn commit(&mut self, applied: CommandIndex) -> Result<(), StateError> {
         (self.applied, self.committed) = (applied, self.sum);
         Ok(())
     }

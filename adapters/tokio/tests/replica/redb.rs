@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::{EntryMeta, Index, Timestamp};
+use quorate::{CommandIndex, EntryMeta, Timestamp};
 use quorate_tokio::redb::{Redb, RedbState, Result, Table, Transaction, View};
 use quorate_tokio::{Change, Replica, ReplicaBuilder, Tokio};
 
@@ -19,9 +19,9 @@ impl<const VERSION: u8> RedbState for Bank<VERSION> {
     const VERSION: u8 = VERSION;
 
     type Command = (u8, u8);
-    type Reply = Index;
+    type Reply = CommandIndex;
 
-    fn apply(write: &Transaction, entry: EntryMeta, &(from, to): &(u8, u8)) -> Result<Index> {
+    fn apply(write: &Transaction, entry: EntryMeta, &(from, to): &(u8, u8)) -> Result<CommandIndex> {
         for (account, amount) in [(from, -1), (to, 1)] {
             let balance = balance(write, account)? + amount;
             if entry.version < 2 {
@@ -55,8 +55,8 @@ fn bank<const VERSION: u8>(machines: &Machines, at: usize) -> ReplicaBuilder<Red
 }
 
 /// Pays into account 1, and returns the last index.
-async fn pay<const VERSION: u8>(node: &Replica<Redb<Bank<VERSION>>>, times: u8) -> Result<Index> {
-    let mut index = Index::default();
+async fn pay<const VERSION: u8>(node: &Replica<Redb<Bank<VERSION>>>, times: u8) -> Result<CommandIndex> {
+    let mut index = CommandIndex::default();
     for from in 0..times {
         index = node.command((2 + from, 1)).await?;
     }

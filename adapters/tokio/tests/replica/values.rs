@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate::cluster::Leadership;
-use quorate::{EntryMeta, Event, Index, State, Timestamp};
+use quorate::{CommandIndex, EntryMeta, Event, State, Timestamp};
 use quorate_tokio::redb::{MAX_ROW_BYTES, Redb, RedbState, Result, Table, Transaction, View};
 use quorate_tokio::replica::DamagedState;
 use quorate_tokio::{Change, Client, Error, ErrorKind, Json, Query, Refusal, Replica, StateMachine};
@@ -241,7 +241,7 @@ async fn refused_command_keeps_the_events_of_its_tick() -> Result<()> {
     let index: u64 =
         node.command(Edit::RefuseWithIndex).await.expect_err("it is refused").to_string().parse()?;
 
-    let mut ticks = node.watch::<()>("tick", Index::new(index - 1));
+    let mut ticks = node.watch::<()>("tick", CommandIndex::new(index - 1));
     assert_eq!(within(ticks.next()).await?.index.get(), index);
     Ok(())
 }

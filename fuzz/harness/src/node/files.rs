@@ -4,7 +4,7 @@ use super::{Run, SumNode};
 use crate::alter::{alter, repair_checksum, u32_at};
 use crate::tape::Tape;
 use quorate::codec::encode;
-use quorate::{EntryMeta, Index, Position, SnapshotId};
+use quorate::{CommandIndex, EntryMeta, Position, SnapshotId};
 use quorate_driver::IDENTITY_FILE;
 use quorate_driver::backup::{BackupWriter, open_blocks};
 use quorate_driver::replica::redb::{Redb, RedbState, Table, Transaction};
@@ -111,7 +111,9 @@ pub fn restore_redb(directory: &Path, mut tape: Tape<'_>) {
 
     fs::create_dir_all(directory).expect(WORKS);
     match Redb::<Rows>::restore(directory, 1, &mut &snapshot[..]) {
-        Ok(mut state) => _ = state.apply(EntryMeta { index: Index::new(1), ..EntryMeta::default() }, &()),
+        Ok(mut state) => {
+            _ = state.apply(EntryMeta { index: CommandIndex::new(1), ..EntryMeta::default() }, &())
+        }
         Err(error) => assert!(!is_empty, "an empty snapshot is valid: {error}"),
     }
 }

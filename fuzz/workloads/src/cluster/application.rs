@@ -46,7 +46,7 @@ impl Application for Chain {
 
     fn apply(&mut self, entry: EntryMeta, (number, seen): &Self::Command) -> Self::Reply {
         let hash = Rng::new(self.last.hash ^ number).next();
-        self.last = Link { count: self.last.count + 1, index: entry.index, hash };
+        self.last = Link { count: self.last.count + 1, index: entry.index.to_log(), hash };
         self.unreported.push_back((*number, self.last));
         (*seen, self.last)
     }

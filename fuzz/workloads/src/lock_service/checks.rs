@@ -46,7 +46,9 @@ impl Clients {
     fn check_closed(&self) -> Check {
         let table = &self.replicas.reference.model;
         // The reference learns of an entry only when a node completes its step.
-        let Some(last) = table.last.filter(|last| last.index >= self.reported) else { return Ok(()) };
+        let Some(last) = table.last.filter(|last| last.index.to_log() >= self.reported) else {
+            return Ok(());
+        };
         // A `Close` in the entry of a grant leaves the removal of the session to the next entry.
         let mut open = table.model.sessions.values().filter(|session| session.expires_at > last.time);
         let left = open.find(|session| self.closed.contains(&session.client));
@@ -127,7 +129,7 @@ impl Clients {
         entry: EntryMeta,
     ) -> Check {
         let Pending { command, call, .. } = pending;
-        self.reported = self.reported.max(entry.index);
+        self.reported = self.reported.max(entry.index.to_log());
         self.record_history(client, now, pending, &reply);
         let owner = &mut self.clients[client];
         owner.inputs.push_back(Input::Replied(*call, reply.clone()));
@@ -136,7 +138,7 @@ impl Clients {
                 self.grants.on_granted(owner.lock, session, token, owner.is_exclusive())?;
             }
             (Some((session, _)), Reply::Queued { .. }) if owner.acquire_count == 1 => {
-                self.grants.on_queued(owner.lock, session, entry.index);
+                self.grants.on_queued(owner.lock, session, entry.index.to_log());
             }
             (_, Reply::Held) => self.hit(Path::Held),
             (_, Reply::Full(_)) => self.hit(Path::Full),

@@ -7,7 +7,7 @@ mod operations;
 
 use quorate::cluster::Rejection;
 use quorate::replicated::WallClock;
-use quorate::{EntryMeta, Event, Index, State};
+use quorate::{CommandIndex, EntryMeta, Event, State};
 use quorate_driver::StopReason;
 use quorate_driver::replica::{Client, ClientHandle, Error, ErrorKind, LockGuard, Replica, ReplicaBuilder};
 use quorate_sim::nodes::{
@@ -35,7 +35,7 @@ type Handle = ClientHandle<Counter>;
 struct Counter {
     count: u64,
     /// The positions of the last ticks.
-    ticks: VecDeque<Index>,
+    ticks: VecDeque<CommandIndex>,
     #[serde(skip)]
     events: Vec<Event>,
 }
@@ -84,7 +84,7 @@ struct Succession {
     /// The time at which the successor has started.
     restored_at: Cell<Option<u64>>,
     /// The entry of the last command that was acknowledged.
-    acknowledged: Cell<Index>,
+    acknowledged: Cell<CommandIndex>,
     has_watch_failed: Cell<bool>,
     /// All grants in their order.
     grants: RefCell<Vec<Grant>>,

@@ -7,7 +7,7 @@ use quorate::saga::{
     Answer, Command, Notification, Operation, PAGE_LEN, Query, QueryReply, Reply, SagaStatus, SagaSummary,
     StepState, StepStatus, Task, Work,
 };
-use quorate::{Application, EntryMeta, Index, Timestamp};
+use quorate::{Application, CommandIndex, EntryMeta, Timestamp};
 use quorate_sim::{BrokenInvariant, Check};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use std::time::Duration;
 /// What a saga waits for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Phase {
-    Ready { since: Index },
+    Ready { since: CommandIndex },
     Running { operation: Operation, worker: Name, token: Token, until: Timestamp },
     Paused { until: Timestamp },
     Ended { until: Timestamp },

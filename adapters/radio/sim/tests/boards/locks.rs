@@ -2,6 +2,7 @@
 
 use super::*;
 use embassy_futures::select::{Either3, select3};
+use quorate::CommandIndex;
 use quorate_embassy::{Client, Handle, NoWatchdog, Region, StateOrLock, Voter, WithLocks};
 use quorate_radio_sim::{Firmware, Hardware, Outputs, Pins};
 
@@ -72,8 +73,8 @@ fn full_lock_table_stays_within_its_bounds() {
     let mut apply = |command: Command<16>| {
         index += 1;
         assert!(codec::encoded_bytes(&command) <= Locks::COMMAND_BYTES);
-        let reply =
-            table.apply(EntryMeta::new(Index::new(index), Timestamp::from_micros(u64::MAX / 2)), &command);
+        let reply = table
+            .apply(EntryMeta::new(CommandIndex::new(index), Timestamp::from_micros(u64::MAX / 2)), &command);
         while table.next_notification().is_some() {}
         assert!(codec::encoded_bytes(&reply) <= Locks::REPLY_BYTES);
         SessionId::new(index)

@@ -14,7 +14,7 @@ use crate::sync::Permit;
 use crate::{acl::Permissions, admin};
 use futures_util::future::{BoxFuture, FutureExt};
 use quorate::lock_service::{Attempt, Grant, Name, SessionId, Wait};
-use quorate::{Index, Instant};
+use quorate::{CommandIndex, Instant};
 use quorate_kv::keyspace::{Blob, Command, OperationReply, Query};
 use quorate_kv::service::LockCommand;
 use std::future::ready;
@@ -89,7 +89,7 @@ pub(super) enum Done {
     /// A reply, and the permit to send it.
     RepliedLarge(Value, Permit, RequestInfo),
     LoggedIn(String, Arc<User>, Option<Hello>, RequestInfo),
-    Watched(Vec<(Blob, Option<Index>)>, RequestInfo),
+    Watched(Vec<(Blob, Option<CommandIndex>)>, RequestInfo),
     /// The next block of a backup, and the rest of the stream.
     Block(Value, Option<BackupStream>, RequestInfo),
     /// The attempt at a lock was abandoned after an interrupted wait.
@@ -505,7 +505,7 @@ fn submitted<T>(
 }
 
 /// Queries the current revision of each key, for `WATCH`.
-async fn revisions(node: &Node, keys: Vec<Blob>) -> Result<Vec<(Blob, Option<Index>)>, Value> {
+async fn revisions(node: &Node, keys: Vec<Blob>) -> Result<Vec<(Blob, Option<CommandIndex>)>, Value> {
     let mut revisions = Vec::new();
     for key in keys {
         match node.query(Query::Revision { key: key.clone() }).await? {

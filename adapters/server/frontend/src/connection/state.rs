@@ -13,7 +13,7 @@ use crate::node::pubsub::{ChannelKind, Channels, Start, Subscriber};
 use crate::node::{Database, Node};
 use crate::resp::{ErrorCode, Protocol, Request, Value};
 use crate::script::ScriptTransaction;
-use quorate::Index;
+use quorate::CommandIndex;
 use quorate_kv::keyspace::limits::KEYS;
 use quorate_kv::keyspace::{Blob, Command, OperationError, Transaction};
 use quorate_kv::service::LockCommand;
@@ -27,7 +27,7 @@ const MULTI_REFUSED: &str =
     "ERR MULTI was refused, so the commands of its transaction are not executed; end it with DISCARD";
 
 /// Keys, and their revisions when they were watched.
-type WatchedKeys = Vec<(Blob, Option<Index>)>;
+type WatchedKeys = Vec<(Blob, Option<CommandIndex>)>;
 
 /// The state that requests change.
 #[derive(Debug)]
@@ -224,7 +224,7 @@ impl ConnectionState {
     }
 
     /// Adds a key with its current revision to the watched keys.
-    pub(crate) fn watch(&mut self, key: Blob, revision: Option<Index>) {
+    pub(crate) fn watch(&mut self, key: Blob, revision: Option<CommandIndex>) {
         self.unmet_preconditions.remove(&Precondition::watch(&key));
         self.watched.push((key, revision));
     }

@@ -12,7 +12,7 @@ use crate::operation::keyspace::commit;
 use crate::resp::Value;
 use crate::sync::{Permit, Semaphore};
 use futures_util::future::try_join_all;
-use quorate::{Index, Instant};
+use quorate::{CommandIndex, Instant};
 use quorate_kv::keyspace::{Blob, Command, Item, OperationReply, Query, Reply, Transaction};
 use quorate_kv::service::{Service, is_held};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ const INTERPRETER_FAILED: &str = "ERR the interpreter failed; nothing was change
 
 /// The keys that a script has read, each with the index of its last change at that time. `None` for an absent
 /// key.
-type Revisions = Vec<(Blob, Option<Index>)>;
+type Revisions = Vec<(Blob, Option<CommandIndex>)>;
 
 /// The scripts of a node.
 #[derive(Debug)]

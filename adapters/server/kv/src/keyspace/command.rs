@@ -4,7 +4,7 @@ use super::limits::OperationError;
 use super::store::Deadline;
 use super::{Blob, CollectionCommand, ListEnd, Value, ValueKind};
 use alloc::vec::Vec;
-use quorate::Index;
+use quorate::CommandIndex;
 use serde::{Deserialize, Serialize};
 
 /// Command in the log: a single write or a transaction.
@@ -27,7 +27,7 @@ pub enum Command {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
     /// Keys, each with the revision at which it was last modified, or `None` if it was absent.
-    pub watched: Vec<(Blob, Option<Index>)>,
+    pub watched: Vec<(Blob, Option<CommandIndex>)>,
     /// Operations that are applied only if each key in `watched` still has the listed revision.
     pub operations: Vec<Operation>,
 }
@@ -418,7 +418,7 @@ pub enum OperationReply {
     Revision(Option<Revision>),
     /// Fencing token, or `None` if the current value was not created by [`Condition::IfAbsent`],
     /// [`WriteOperation::CreateAll`] or [`WriteOperation::CompareOrCreate`].
-    FencingToken(Option<Index>),
+    FencingToken(Option<CommandIndex>),
     /// Size of the keyspace.
     Stats(Stats),
     /// The operation failed.
@@ -442,7 +442,7 @@ pub struct Item {
     /// The value, which shares its memory with the keyspace.
     pub value: Value,
     /// Entry that last changed the value or the deadline.
-    pub modified: Index,
+    pub modified: CommandIndex,
     /// Remaining time to live.
     pub remaining: Remaining,
 }
@@ -464,9 +464,9 @@ pub enum Remaining {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revision {
     /// Entry that created the key.
-    pub created: Index,
+    pub created: CommandIndex,
     /// Entry that last changed the value or the deadline.
-    pub modified: Index,
+    pub modified: CommandIndex,
 }
 
 /// Size of a keyspace.

@@ -11,7 +11,7 @@ use super::{
 use alloc::collections::BTreeMap;
 use alloc::string::ToString;
 use core::slice;
-use quorate::{EntryMeta, Index, Timestamp};
+use quorate::{CommandIndex, EntryMeta, Timestamp};
 
 /// The placeholder that `SET NX GET` returns as the previous value while a session holds a lock with the name
 /// of the key.
@@ -37,7 +37,7 @@ pub(super) fn parse_canonical_integer(value: &[u8]) -> Option<i64> {
 #[derive(Clone, Copy)]
 struct PreviousValue {
     bytes: u64,
-    created: Index,
+    created: CommandIndex,
     deadline: Option<Deadline>,
     /// True if the key has a fencing token that the write keeps, because the value stays the same.
     is_fenced: bool,

@@ -12,7 +12,7 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::ToString;
 use alloc::vec;
 use alloc::vec::Vec;
-use quorate::{Command as _, EntryMeta, Index, Timestamp};
+use quorate::{Command as _, CommandIndex, EntryMeta, Timestamp};
 
 /// All keys of a keyspace at one moment.
 #[derive(Clone, Debug, Default)]
@@ -47,7 +47,7 @@ impl KeyspaceCopy {
 /// let get = || Query::Get { key: "hits".into() }.into();
 /// assert_eq!(transaction.execute(get()), Err(vec!["hits".into()]));
 ///
-/// let modified = quorate::Index::new(7);
+/// let modified = quorate::CommandIndex::new(7);
 /// transaction.load("hits".into(), Some(Item {
 ///     value: "41".into(), modified, remaining: Remaining::Unlimited,
 /// }));
@@ -63,7 +63,7 @@ impl KeyspaceCopy {
 pub struct OptimisticTransaction {
     copies: ValueStore,
     /// The loaded keys, each with the entry that last changed it.
-    watched: BTreeMap<Blob, Option<Index>>,
+    watched: BTreeMap<Blob, Option<CommandIndex>>,
     /// Names of the locks that sessions hold. No key with such a name can be created.
     held: BTreeSet<Blob>,
     writes: Vec<Operation>,
@@ -95,7 +95,7 @@ impl OptimisticTransaction {
 
     /// The entry that last changed a key before it was loaded. `None` if the key was absent or is not loaded.
     #[must_use]
-    pub fn revision(&self, key: &[u8]) -> Option<Index> {
+    pub fn revision(&self, key: &[u8]) -> Option<CommandIndex> {
         *self.watched.get(key)?
     }
 
@@ -125,7 +125,7 @@ impl OptimisticTransaction {
             return Err(missing);
         }
 
-        let now = EntryMeta::new(Index::default(), Timestamp::default());
+        let now = EntryMeta::new(CommandIndex::default(), Timestamp::default());
         let write = match operation {
             Operation::Write(write) => write,
             Operation::Query(query) => return Ok(query_within_limits(&self.copies, now.time, &query)),

@@ -9,7 +9,7 @@ use alloc::sync::Arc;
 use alloc::vec;
 use alloc::vec::Vec;
 use core::time::Duration;
-use quorate::{Index, Timestamp};
+use quorate::{CommandIndex, Timestamp};
 use serde::{Deserialize, Serialize};
 
 /// Value of a key with its metadata.
@@ -18,9 +18,9 @@ use serde::{Deserialize, Serialize};
 pub(super) struct StoredValue {
     pub(super) value: Value,
     /// Entry that created the key.
-    pub(super) created: Index,
+    pub(super) created: CommandIndex,
     /// Entry that last changed the value or the deadline.
-    pub(super) modified: Index,
+    pub(super) modified: CommandIndex,
     pub(super) deadline: Option<Deadline>,
     /// The account that is [billed](super::shares) for the key.
     pub(super) account: Account,
@@ -66,8 +66,8 @@ impl Deadline {
 #[derive(Serialize, Deserialize)]
 struct EncodedValue {
     value: Blob,
-    created: Index,
-    modified: Index,
+    created: CommandIndex,
+    modified: CommandIndex,
     deadline: EncodedDeadline,
     kind: ValueKind,
     account: Account,
@@ -110,8 +110,8 @@ impl StoredValue {
     /// A value that no tenant is billed for yet.
     pub(super) const fn new(
         value: Value,
-        created: Index,
-        modified: Index,
+        created: CommandIndex,
+        modified: CommandIndex,
         deadline: Option<Deadline>,
     ) -> Self {
         Self { value, created, modified, deadline, account: Account::ADMIN }
@@ -475,7 +475,7 @@ mod tests {
     use super::*;
 
     fn value() -> StoredValue {
-        let index = Index::new(1);
+        let index = CommandIndex::new(1);
         StoredValue::new("v".into(), index, index, None)
     }
 

@@ -7,13 +7,13 @@ mod transactions;
 use self::model::Model;
 use super::limits::{COMMAND_BYTES, ITEM_BYTES, KEY_BYTES, KEYS, OPERATIONS, VALUE_BYTES};
 use super::*;
-use quorate::{Command as _, Index, codec};
+use quorate::{Command as _, CommandIndex, codec};
 use quorate_support::quickcheck;
 use std::vec;
 use std::vec::Vec;
 
 fn at(index: u64, millis: u64) -> EntryMeta {
-    EntryMeta::new(Index::new(index), Timestamp::from_micros(millis * 1_000))
+    EntryMeta::new(CommandIndex::new(index), Timestamp::from_micros(millis * 1_000))
 }
 
 /// Applies an entry: a tick, then the operation.
@@ -52,7 +52,7 @@ fn get(keyspace: &Keyspace, key: &str) -> Option<Vec<u8>> {
 
 fn fencing_token(keyspace: &Keyspace, key: &str) -> Option<u64> {
     match keyspace.query(Timestamp::default(), &Query::FencingToken { key: key.into() }) {
-        OperationReply::FencingToken(index) => index.map(Index::get),
+        OperationReply::FencingToken(index) => index.map(CommandIndex::get),
         reply => panic!("{reply:?}"),
     }
 }
@@ -98,7 +98,7 @@ fn transaction_reads_its_writes_and_fails_on_changed_watch() {
     apply_write(&mut keyspace, at(3, 0), set("k", "1"));
     let transaction = |revision| {
         Command::Transaction(Transaction {
-            watched: vec![("k".into(), Some(Index::new(revision)))],
+            watched: vec![("k".into(), Some(CommandIndex::new(revision)))],
             operations: vec![
                 Operation::Write(WriteOperation::Add { key: "k".into(), delta: 1 }),
                 Operation::Query(Query::Get { key: "k".into() }),
@@ -116,7 +116,7 @@ fn transaction_reads_its_writes_and_fails_on_changed_watch() {
 fn expired_watched_key_is_a_conflict() {
     let mut keyspace: Keyspace = Keyspace::default();
     apply_write(&mut keyspace, at(1, 0), create_lock("k", "one", 10));
-    let watched = vec![("k".into(), Some(Index::new(1)))];
+    let watched = vec![("k".into(), Some(CommandIndex::new(1)))];
     keyspace.tick(at(2, 10));
     let command = Command::Transaction(Transaction { watched, operations: vec![] });
     assert_eq!(keyspace.apply(at(2, 10), &command), Reply::Conflict);
@@ -371,7 +371,7 @@ quickcheck! {
         let mut micros = 0;
         entries.into_iter().zip(1..).all(|((passed, command, query, restart), index)| {
             micros += u64::from(passed) * 50;
-            let now = EntryMeta::new(Index::new(index), Timestamp::from_micros(micros));
+            let now = EntryMeta::new(CommandIndex::new(index), Timestamp::from_micros(micros));
             keyspace.tick(now);
             model.tick(now);
 
@@ -441,7 +441,7 @@ fn many_keys_expire_at_once_and_are_removed_in_batches() {
     assert_eq!((restored.copy(now).item(&last), restored.copy(now).keys().count()), (None, 1));
 
     for index in 3..18 {
-        restored.tick(EntryMeta::new(Index::new(index), restored.deadline().expect("keys are left")));
+        restored.tick(EntryMeta::new(CommandIndex::new(index), restored.deadline().expect("keys are left")));
     }
     assert_eq!((restored.store.stats().keys, restored.deadline()), (1, None));
 }

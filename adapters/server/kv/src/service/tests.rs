@@ -7,10 +7,10 @@ use crate::keyspace::{Condition, Expiry, WriteOperation};
 use alloc::format;
 use core::time::Duration;
 use quorate::lock_service::{Name, SessionId, Token, Ttl, Wait};
-use quorate::{Index, codec};
+use quorate::{CommandIndex, codec};
 
 fn meta(index: u64, seconds: u64) -> EntryMeta {
-    EntryMeta::new(Index::new(index), Timestamp::from_micros(seconds * 1_000_000))
+    EntryMeta::new(CommandIndex::new(index), Timestamp::from_micros(seconds * 1_000_000))
 }
 
 fn open(client: u64, seconds: u64) -> Command {

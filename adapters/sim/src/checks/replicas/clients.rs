@@ -7,7 +7,7 @@ use super::programs::Handle;
 use super::{Cluster, Path, SECOND};
 use crate::checks::application::Checkable;
 use crate::{BrokenInvariant, Check, Happening, ensure};
-use quorate::Index;
+use quorate::CommandIndex;
 use quorate_driver::replica::{Change, Error, ErrorKind};
 use std::fmt::Debug;
 use std::rc::Rc;
@@ -117,8 +117,8 @@ impl<S: Checkable> Cluster<S> {
     pub(super) fn check_answer(
         &self,
         (number, command): &(u64, S::Command),
-        seen: Index,
-        result: Result<(Index, S::Reply, Option<usize>, Seal), Error>,
+        seen: CommandIndex,
+        result: Result<(CommandIndex, S::Reply, Option<usize>, Seal), Error>,
     ) -> Answer {
         let mut history = self.history.borrow_mut();
         let applied = history.indexes.get(number).copied();
@@ -173,7 +173,7 @@ impl<S: Checkable> Cluster<S> {
     }
 
     /// Waits until a node has an entry.
-    pub(super) async fn wait_for(&self, node: &Node<S>, last: Index) -> Answer {
+    pub(super) async fn wait_for(&self, node: &Node<S>, last: CommandIndex) -> Answer {
         let has_all = move |probe: &Probe<S>| {
             Some(look(probe)).filter(|seen| !seen.as_ref().is_ok_and(|seen| *seen < last))
         };
@@ -237,7 +237,7 @@ impl<S: Checkable> Cluster<S> {
 }
 
 /// The last entry that a read sees.
-pub(super) fn look<S>(probe: &Probe<S>) -> Result<Index, BrokenInvariant> {
+pub(super) fn look<S>(probe: &Probe<S>) -> Result<CommandIndex, BrokenInvariant> {
     let Probe { applied, committed, .. } = *probe;
     ensure(applied == Some(committed), "a read sees a committed state", || {
         format!("{applied:?} after {committed}")

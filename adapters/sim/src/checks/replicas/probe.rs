@@ -11,7 +11,7 @@ use crate::nodes::current;
 use crate::nodes::host::{Fuse, Loss, StateFiles};
 use crate::trace::Value;
 use crate::{BrokenInvariant, Check, ProcessFault, ensure};
-use quorate::{EntryMeta, Event, FrozenDigest, Index, Timestamp, WallTime};
+use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime};
 use quorate_disk::memory::out_of_descriptors;
 use quorate_driver::replica::{
     DamagedState, EncodingCheck, Refusal, SnapshotCost, StateError, StateMachine, StateWriter,
@@ -28,11 +28,11 @@ const DAY_MICROS: u64 = 86_400_000_000;
 /// What the applications of all nodes have seen, and what their clients were told.
 #[derive(Default)]
 pub(super) struct History {
-    pub(super) entries: BTreeMap<Index, Entry>,
+    pub(super) entries: BTreeMap<CommandIndex, Entry>,
     /// What the applications have written for snapshots, each with the alteration of that state.
     snapshots: Vec<(Vec<u8>, u64)>,
     /// The entry of each command, by its number.
-    pub(super) indexes: BTreeMap<u64, Index>,
+    pub(super) indexes: BTreeMap<u64, CommandIndex>,
     /// The time at which each command was sent. Its number is its position, from 1 on.
     pub(super) sent_at: Vec<u64>,
     /// The latest version that somebody has asked for.
@@ -49,7 +49,7 @@ pub(super) struct History {
     pub(super) grants: Vec<Grant>,
     pub(super) tokens: BTreeSet<u64>,
     /// The latest entry that a reply or a read has shown.
-    pub(super) acknowledged: Index,
+    pub(super) acknowledged: CommandIndex,
     /// The number of a command that takes long on each node, and that time in microseconds.
     pub(super) slow_command: Option<(u64, u64)>,
     /// The runs of slow queries, on all nodes together.
@@ -74,8 +74,8 @@ pub(super) type Numbered<S> = (u64, <S as StateMachine>::Command);
 pub(super) struct Probe<S> {
     state: S,
     /// The last entry that it has. Unknown between a restore and its commit.
-    pub(super) applied: Option<Index>,
-    pub(super) committed: Index,
+    pub(super) applied: Option<CommandIndex>,
+    pub(super) committed: CommandIndex,
     /// A change has failed, and may have been made in part.
     is_broken: bool,
     /// The versions of the migrations since the last entry.
@@ -148,7 +148,7 @@ impl<S: Checkable> StateMachine for Probe<S> {
     /// With a number that no other command has.
     type Command = (u64, S::Command);
     /// With the index of its entry, and the host on which it is made to differ.
-    type Reply = (Index, S::Reply, Option<usize>, Seal);
+    type Reply = (CommandIndex, S::Reply, Option<usize>, Seal);
 
     fn open(directory: &std::path::Path) -> Result<Self, StateError> {
         check_descriptors::<S>()?;
@@ -164,7 +164,7 @@ impl<S: Checkable> StateMachine for Probe<S> {
                 format!("n{} has synced {synced}, and opens with {applied}", at + 1)
             })?;
             cluster.check_state(at, applied, &state)?;
-            if applied == Index::default() {
+            if applied == CommandIndex::default() {
                 cluster.host(at).alteration = 0;
             }
             Ok(Self {
@@ -179,7 +179,7 @@ impl<S: Checkable> StateMachine for Probe<S> {
         })
     }
 
-    fn applied(&self) -> Index {
+    fn applied(&self) -> CommandIndex {
         self.state.applied()
     }
 
@@ -290,7 +290,7 @@ impl<S: Checkable> StateMachine for Probe<S> {
         Ok(answer?)
     }
 
-    fn commit(&mut self, applied: Index) -> Result<(), StateError> {
+    fn commit(&mut self, applied: CommandIndex) -> Result<(), StateError> {
         self.change(|this, cluster, at| {
             let known = *this.applied.get_or_insert(applied);
             ensure(known == applied, "a commit names the last entry", || format!("{applied} after {known}"))?;
@@ -361,7 +361,7 @@ impl<S: Checkable> StateMachine for Probe<S> {
             Ok(Self {
                 state,
                 applied: None,
-                committed: Index::default(),
+                committed: CommandIndex::default(),
                 is_broken: false,
                 migrations: Vec::new(),
                 events: Vec::new(),
@@ -421,7 +421,7 @@ impl<S: Checkable> Cluster<S> {
     }
 
     /// Returns the last entry that was synced in the directory.
-    fn note_directory(&self, at: usize, directory: &std::path::Path) -> Index {
+    fn note_directory(&self, at: usize, directory: &std::path::Path) -> CommandIndex {
         let state = &mut self.host(at).state;
         if state.directory.as_deref() != Some(directory) || Image::of(directory) == Image::default() {
             *state =
@@ -451,10 +451,10 @@ impl<S: Checkable> Cluster<S> {
         })
     }
 
-    fn check_state(&self, at: usize, applied: Index, state: &S) -> Check {
+    fn check_state(&self, at: usize, applied: CommandIndex, state: &S) -> Check {
         let (found, mut history) = ((self.inspect)(state)?, self.history.borrow_mut());
         let Some(entry) = history.entries.get_mut(&applied) else {
-            return ensure(applied == Index::default(), "a state has applied entries", || {
+            return ensure(applied == CommandIndex::default(), "a state has applied entries", || {
                 format!("it names {applied}")
             });
         };
@@ -472,23 +472,23 @@ impl<S: Checkable> Cluster<S> {
 
 impl History {
     /// The last entry that any node has applied.
-    pub(super) fn last(&self) -> Index {
+    pub(super) fn last(&self) -> CommandIndex {
         self.entries.last_key_value().map(|(index, _)| *index).unwrap_or_default()
     }
 
-    pub(super) fn version_at(&self, index: Index) -> u8 {
+    pub(super) fn version_at(&self, index: CommandIndex) -> u8 {
         self.entries.range(..=index).next_back().map_or(1, |(_, entry)| entry.meta.version)
     }
 
     fn check_version(&self, entry: EntryMeta, migrations: &[u8]) -> Check {
-        let before = self.version_at(Index::new(entry.index.get() - 1));
+        let before = self.version_at(CommandIndex::new(entry.index.get() - 1));
         let detail = || format!("{entry:?} follows version {before} and the migrations {migrations:?}");
         let is_allowed = (before..=self.allowed_version).contains(&entry.version);
         ensure(is_allowed, "the version rises only when an upgrade is finished", detail)?;
         ensure(migrations.iter().copied().eq(before + 1..=entry.version), "each migration runs once", detail)
     }
 
-    fn on_entry(&mut self, at: usize, after: Option<Index>, meta: EntryMeta) -> Check {
+    fn on_entry(&mut self, at: usize, after: Option<CommandIndex>, meta: EntryMeta) -> Check {
         let index = meta.index;
         let before = self.entries.range(..index).next_back().map(|(index, _)| *index).unwrap_or_default();
         let is_in_order = after == Some(before) && (self.entries.contains_key(&index) || self.last() < index);
@@ -507,7 +507,7 @@ impl History {
         })
     }
 
-    fn on_command(&mut self, at: usize, index: Index, number: u64, reply: String) -> Check {
+    fn on_command(&mut self, at: usize, index: CommandIndex, number: u64, reply: String) -> Check {
         let detail = || format!("n{} applies command {number} at {index}", at + 1);
         ensure(!self.refused.contains(&number), "a refused command has no effect", detail)?;
         ensure(*self.indexes.entry(number).or_insert(index) == index, "no command is applied twice", detail)?;

@@ -8,7 +8,7 @@ use crate::nodes::runtime::{self, Simulated, SimulatedIo};
 use crate::nodes::{Harness, address_of};
 use crate::{BrokenInvariant, Check, ensure};
 use futures_util::future::{Either, select};
-use quorate::{Index, Instant, Timestamp};
+use quorate::{CommandIndex, Instant, Timestamp};
 use quorate_driver::Clock;
 use quorate_driver::replica::{Client, ClientHandle, ErrorKind, Query, StateError};
 use serde::{Deserialize, Serialize};
@@ -25,9 +25,9 @@ pub(super) type Handle<S> = ClientHandle<Probe<S>>;
 pub(super) struct Look;
 
 impl<S: Checkable> Query<Probe<S>> for Look {
-    type Reply = Index;
+    type Reply = CommandIndex;
 
-    fn run(self, probe: &Probe<S>, _: Timestamp) -> Result<Index, StateError> {
+    fn run(self, probe: &Probe<S>, _: Timestamp) -> Result<CommandIndex, StateError> {
         look(probe).map_err(|broken| broken.detail.into())
     }
 }
@@ -127,7 +127,7 @@ impl<S: Checkable> Cluster<S> {
     }
 
     /// No simulated fault loses a journal, so each node has the reply to a command that was answered.
-    async fn repeat(&self, handle: &Handle<S>, command: &(u64, S::Command), seen: Index) -> Check {
+    async fn repeat(&self, handle: &Handle<S>, command: &(u64, S::Command), seen: CommandIndex) -> Check {
         let was_answered = {
             let history = self.history.borrow();
             history.indexes.get(&command.0).is_some_and(|index| *index <= history.acknowledged)
@@ -216,7 +216,9 @@ impl<S: Checkable> Cluster<S> {
         let mut earliest = None;
         for at in 0..self.hosts.len() {
             let (node, last) = (self.running(at)?, self.history.borrow().last().get());
-            for after in (last.saturating_sub(200)..last.saturating_sub(20)).step_by(10).map(Index::new) {
+            for after in
+                (last.saturating_sub(200)..last.saturating_sub(20)).step_by(10).map(CommandIndex::new)
+            {
                 if let Some(Ok(_)) = self.tasks.within(SECOND, node.watch::<u64>("", after).next()).await {
                     earliest = Some(after.min(earliest.unwrap_or(after)));
                     break;
@@ -253,9 +255,9 @@ impl<S: Checkable> Cluster<S> {
     }
 
     /// Follows the events under some key. With an index, it begins there and ends with the first event.
-    pub(super) async fn follow(&self, handle: &Handle<S>, after: Option<Index>) -> Check {
+    pub(super) async fn follow(&self, handle: &Handle<S>, after: Option<CommandIndex>) -> Check {
         let key = if after.is_some() { "" } else { self.choose(&["", "a/", "a/1", "a", "b"]) };
-        let recent = Index::new(self.history.borrow().last().get().saturating_sub(self.below(40)));
+        let recent = CommandIndex::new(self.history.borrow().last().get().saturating_sub(self.below(40)));
         let (start, mut count) = (after.unwrap_or(recent), 0);
         let mut watch = handle.watch::<u64>(key, start);
         // Bounded by the caller.

@@ -6,7 +6,7 @@ use super::{Cluster, Path, SECOND};
 use crate::checks::application::Checkable;
 use crate::{BrokenInvariant, Check, ensure};
 use futures_util::future::{join, join3};
-use quorate::{Index, Timestamp};
+use quorate::{CommandIndex, Timestamp};
 use quorate_driver::Queue;
 use quorate_driver::replica::{ErrorKind, LockGuard, Query, StateError};
 use serde::{Deserialize, Serialize};
@@ -106,7 +106,7 @@ impl<S: Checkable> Cluster<S> {
     }
 
     /// Waits for an event or an error, as a `select!` loop does whose timer is faster than the network.
-    async fn poll_beside_timer(&self, client: &Handle<S>, after: Index) {
+    async fn poll_beside_timer(&self, client: &Handle<S>, after: CommandIndex) {
         let mut watch = client.watch::<u64>("", after);
         // Bounded by the caller.
         while self.tasks.within(1, watch.next()).await.is_none() {

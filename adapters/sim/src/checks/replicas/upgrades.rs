@@ -4,7 +4,7 @@ use super::{Cluster, Path, SECOND};
 use crate::checks::application::Checkable;
 use crate::nodes::Program;
 use crate::{Check, ensure};
-use quorate::Index;
+use quorate::CommandIndex;
 use std::rc::Rc;
 
 impl<S: Checkable> Cluster<S> {
@@ -92,7 +92,7 @@ impl<S: Checkable> Cluster<S> {
     fn restart_with(&self, at: usize, release: u8) {
         self.host(at).release = release.min(S::VERSION);
         // A cluster bootstraps with the latest version that all its founders can run.
-        if self.history.borrow().last() == Index::default() {
+        if self.history.borrow().last() == CommandIndex::default() {
             let releases = (0..self.hosts.len()).map(|at| self.host(at).release);
             self.allow_version(releases.min().expect("there are hosts"));
         }

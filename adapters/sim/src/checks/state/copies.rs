@@ -11,7 +11,7 @@ use crate::base::laws;
 use crate::base::value::Value;
 use crate::base::{panics, watchdog};
 use crate::{BrokenInvariant, ensure};
-use quorate::{EntryMeta, Index, Timestamp, WallTime};
+use quorate::{CommandIndex, EntryMeta, Timestamp, WallTime};
 use quorate_state::StateError;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
@@ -414,7 +414,7 @@ impl Copies {
 pub(super) struct Instance {
     pub(super) application: &'static Application,
     pub(super) state: Box<dyn AnyState>,
-    pub(super) committed: Index,
+    pub(super) committed: CommandIndex,
     /// Only a state on disk has one.
     pub(super) directory: Option<Scratch>,
 }
@@ -438,7 +438,7 @@ impl Instance {
     ) -> Result<Self, StateError> {
         let directory = application.is_durable.then(Scratch::new);
         let state = make(directory.as_ref().map_or(Path::new(""), Scratch::path))?;
-        Ok(Self { application, state, committed: Index::default(), directory })
+        Ok(Self { application, state, committed: CommandIndex::default(), directory })
     }
 
     pub(super) fn migrate(&mut self, previous_version: u8, entry: EntryMeta) -> crate::Check {
@@ -471,7 +471,7 @@ impl Instance {
         Ok((Some(reply), text))
     }
 
-    pub(super) fn commit(&mut self, applied: Index) -> crate::Check {
+    pub(super) fn commit(&mut self, applied: CommandIndex) -> crate::Check {
         if std::mem::replace(&mut self.committed, applied) < applied {
             self.state.commit(applied).map_err(failed("commit"))?;
         }
@@ -524,7 +524,7 @@ pub(super) fn next_deadline(state: &dyn AnyState) -> Option<Timestamp> {
 /// The entry of a step.
 pub(super) fn entry_of(step: usize, time: Timestamp, version: u8) -> EntryMeta {
     let wall_time = FIRST_DAY.after(time.since(Timestamp::default()));
-    EntryMeta { index: Index::new(step as u64), time, wall_time, version }
+    EntryMeta { index: CommandIndex::new(step as u64), time, wall_time, version }
 }
 
 /// The position of the first observation in which two copies differ, and the difference.

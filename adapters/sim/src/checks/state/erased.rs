@@ -6,7 +6,7 @@
 use super::Checkable;
 use super::fields::{self, Field};
 use quorate::codec::{self, BufferFull};
-use quorate::{EntryMeta, Event, Index, Timestamp, WallTime};
+use quorate::{CommandIndex, EntryMeta, Event, Timestamp, WallTime};
 use quorate_state::{StateError, StateMachine, StateWriter};
 use serde::Serialize;
 use std::any::{Any, type_name};
@@ -100,11 +100,11 @@ impl dyn Data {
 
 /// The methods of a [`StateMachine`] that the laws call.
 pub(super) trait AnyState: Any + Debug {
-    fn applied(&self) -> Index;
+    fn applied(&self) -> CommandIndex;
     fn apply(&mut self, entry: EntryMeta, command: &Command) -> Result<Reply, StateError>;
     fn tick(&mut self, entry: EntryMeta) -> Result<(), StateError>;
     fn migrate(&mut self, entry: EntryMeta) -> Result<(), StateError>;
-    fn commit(&mut self, applied: Index) -> Result<(), StateError>;
+    fn commit(&mut self, applied: CommandIndex) -> Result<(), StateError>;
     fn sync(&mut self) -> Result<(), StateError>;
     fn snapshot(&mut self, version: u8) -> Result<StateWriter, StateError>;
     fn take_events(&mut self) -> Vec<Event>;
@@ -114,7 +114,7 @@ pub(super) trait AnyState: Any + Debug {
 }
 
 impl<A: Checkable> AnyState for A {
-    fn applied(&self) -> Index {
+    fn applied(&self) -> CommandIndex {
         StateMachine::applied(self)
     }
 
@@ -130,7 +130,7 @@ impl<A: Checkable> AnyState for A {
         StateMachine::migrate(self, entry)
     }
 
-    fn commit(&mut self, applied: Index) -> Result<(), StateError> {
+    fn commit(&mut self, applied: CommandIndex) -> Result<(), StateError> {
         StateMachine::commit(self, applied)
     }
 

@@ -15,7 +15,7 @@ use crate::base::panics;
 use crate::base::text::paragraph;
 use crate::base::watchdog::Watchdog;
 use crate::{BrokenInvariant, Check};
-use quorate::{Index, Timestamp, codec};
+use quorate::{CommandIndex, Timestamp, codec};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::cell::{Cell, RefCell};
 use std::io::{self, Write};
@@ -349,7 +349,7 @@ impl Copies {
                     Mode::Original,
                 )?;
             }
-            copy.commit(Index::new(at as u64))?;
+            copy.commit(CommandIndex::new(at as u64))?;
             let state = sampling.includes(at, steps.len()).then(|| (self.describe)(&*copy.state));
             seen.push(Observation { reply: reply.clone(), state, time });
             if Some(at) == *split && snapshot.is_none() {

@@ -12,7 +12,9 @@ use quorate::raft::{Content, Record, Role, Status};
 use quorate::replicated::{
     Event, Failure, LogOperation, Outcome, Request, Settings, StampedOperation, Ticket,
 };
-use quorate::{Application, EntryMeta, Index, Machine, NodeId, Replicated, Space, Term, Timestamp};
+use quorate::{
+    Application, CommandIndex, EntryMeta, Index, Machine, NodeId, Replicated, Space, Term, Timestamp,
+};
 use quorate::{raft, replicated};
 use quorate_sim::internals::{Trace, Value, hash_snapshot};
 use quorate_sim::{At, BrokenInvariant, Check, ensure, node_index};
@@ -287,7 +289,7 @@ where
             let command = self.command_to_execute(index, operation);
             self.model.check_stamp(index, &stamped)?;
             self.time.on_applied(entry.time, stamped)?;
-            let now = EntryMeta::new(index, entry.time);
+            let now = EntryMeta::new(CommandIndex::from_log(index), entry.time);
             self.application.tick(now);
             entry.executed = command.map(|command| {
                 let reply = self.application.apply(now, &command);
@@ -346,8 +348,8 @@ where
             (_, Outcome::Failed(Failure::TimedOut))
             | (Expectation::Command(..), Outcome::Failed(Failure::SessionExpired)) => true,
             (Expectation::Command(command, after), Outcome::Applied { reply, entry }) => {
-                let before = std::mem::replace(&mut replica.last_own_command, entry.index);
-                executed(entry, reply) == Some(command) && entry.index > before.max(*after)
+                let before = std::mem::replace(&mut replica.last_own_command, entry.index.to_log());
+                executed(entry, reply) == Some(command) && entry.index.to_log() > before.max(*after)
             }
             (Expectation::Query(_, replies), Outcome::Queried(reply)) => replies.contains(reply),
             _ => false,

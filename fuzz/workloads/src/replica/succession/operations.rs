@@ -2,7 +2,7 @@
 
 use super::{Command, LOCK, Succession};
 use futures_util::future::{join, join3};
-use quorate::Index;
+use quorate::CommandIndex;
 use quorate::cluster::{Operation, Problem, Role};
 use quorate_driver::Queue;
 use quorate_driver::admin::{Answer, ClusterReport, Request};
@@ -200,7 +200,7 @@ impl Succession {
 }
 
 /// Looks for the command that panics, as an operator does with `quorate inspect`.
-fn find_poison(directories: &[PathBuf]) -> Result<(Index, CommandRef), BrokenInvariant> {
+fn find_poison(directories: &[PathBuf]) -> Result<(CommandIndex, CommandRef), BrokenInvariant> {
     const INVARIANT: &str = "an inspection shows each command";
 
     let mut found = None;

@@ -9,7 +9,7 @@ use crate::node::{Node, Unavailable};
 use futures_util::FutureExt;
 use quorate::lock_service::{Attempt, LockStatus, Name, Query, QueryReply, Reply, SessionId, Wait};
 use quorate::replicated::{Outcome, Request};
-use quorate::{Index, Instant};
+use quorate::{CommandIndex, Instant};
 use quorate_kv::service::{self, LockCommand};
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ pub(super) async fn execute(node: &Node, command: LockCommand) -> Result<Reply, 
 
 /// Executes a lock command. Returns the reply of the lock table and the index of the log entry. Returns
 /// `None` if a key with the lock's name blocks the command.
-async fn apply(node: &Node, command: LockCommand) -> Result<Option<(Reply, Index)>, Unavailable> {
+async fn apply(node: &Node, command: LockCommand) -> Result<Option<(Reply, CommandIndex)>, Unavailable> {
     let command = service::Command::Lock(command, node.account);
     match node.submit(Request::Command(command)).await?.await? {
         Outcome::Applied { reply: service::Reply::Lock(reply), entry } => Ok(Some((reply, entry.index))),
@@ -91,7 +91,7 @@ impl Acquire<'_> {
     async fn wait_in_queue(
         &self,
         events: &Subscription,
-        requested_at: Index,
+        requested_at: CommandIndex,
     ) -> Result<Option<Reply>, Unavailable> {
         let timers = &self.node.timers;
         let report_deadline = self.ends_at.map(|end| end.after(REPORT_TIME));
@@ -142,7 +142,7 @@ impl Acquire<'_> {
 
     /// Queries the result of the session's wait for the lock. Returns `None` if the session is still queued,
     /// and `Reply::Held` if the wait has ended without a grant.
-    async fn result(&self, requested_at: Index) -> Result<Option<Reply>, Unavailable> {
+    async fn result(&self, requested_at: CommandIndex) -> Result<Option<Reply>, Unavailable> {
         let session = self.session;
         let query = |query| self.node.lock_query(query);
 

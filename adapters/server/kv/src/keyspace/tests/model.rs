@@ -4,7 +4,7 @@
 use crate::keyspace::value::Content;
 use crate::keyspace::*;
 use quickcheck::{Arbitrary, Gen};
-use quorate::Index;
+use quorate::CommandIndex;
 use std::string::{String, ToString};
 use std::vec;
 use std::vec::Vec;
@@ -15,11 +15,11 @@ const WRONG_TYPE: OperationReply = OperationReply::Error(OperationError::WrongTy
 struct ModelEntry {
     key: Blob,
     value: Value,
-    created: Index,
-    modified: Index,
+    created: CommandIndex,
+    modified: CommandIndex,
     /// In microseconds.
     deadline: Option<u64>,
-    fencing_token: Option<Index>,
+    fencing_token: Option<CommandIndex>,
 }
 
 impl ModelEntry {
@@ -554,7 +554,7 @@ impl Arbitrary for Operation {
 impl Arbitrary for Transaction {
     fn arbitrary(g: &mut Gen) -> Self {
         let watched = match bool::arbitrary(g) {
-            true => vec![(key(g), choose(g, &[None, Some(1), Some(2), Some(3)]).map(Index::new))],
+            true => vec![(key(g), choose(g, &[None, Some(1), Some(2), Some(3)]).map(CommandIndex::new))],
             false => vec![],
         };
         Self { watched, operations: (0..u8::arbitrary(g) % 5).map(|_| Operation::arbitrary(g)).collect() }

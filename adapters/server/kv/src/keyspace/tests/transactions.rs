@@ -40,7 +40,7 @@ fn repeated_transaction_reports_what_has_changed_and_its_commit() {
     let mut keyspace: Keyspace = Keyspace::default();
     apply_write(&mut keyspace, at(1, 0), set("a", ""));
     let watching = |revision| {
-        let watched = vec![("a".into(), Some(Index::new(revision))), ("b".into(), None)];
+        let watched = vec![("a".into(), Some(CommandIndex::new(revision))), ("b".into(), None)];
         let operations = vec![set("c", "").into()];
         Command::Optimistic(Transaction { watched, operations })
     };

@@ -3,8 +3,8 @@
 use crate::cli::arguments::{InspectArgs, Output};
 use crate::cli::error::BoxError;
 use crate::cli::terminal::{spinner, table, wrap};
-use quorate::Index;
 use quorate::cluster::{Role, Row};
+use quorate::{CommandIndex, Index};
 use quorate_driver::backup::{InspectedLog, Inspection, LoggedCommand, LoggedEntry, Selection};
 use quorate_driver::replica::offline;
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ const DUMP_WIDTH: usize = 16;
 pub(crate) fn run(arguments: &InspectArgs) -> Result<ExitCode, BoxError> {
     let InspectArgs { directory, entries, first, command, output } = arguments;
     let selection = match (command, first) {
-        (Some(position), _) => Selection::Command(Index::new(*position)),
+        (Some(position), _) => Selection::Command(CommandIndex::new(*position)),
         (None, Some(first)) => Selection::From(Index::new(*first), *entries),
         (None, None) => Selection::Last(*entries),
     };
