@@ -226,10 +226,10 @@ def panic(service):
     service.reserve()
     service.nodes["client"] = service.program("user-web", "reserve 0 Mallory", stderr=subprocess.DEVNULL)
     port = until(lambda: next((port for port in FIRST_NODES if service.nodes[port].poll()), None))
-    position = re.search(r"--command (\d+)", service.log(port))[1]
+    index = re.search(r"--command (\d+)", service.log(port))[1]
     service.set_aside()
 
-    shown = service.quorate(f"inspect old-{port} --command {position}")
+    shown = service.quorate(f"inspect old-{port} --command {index}")
     says(shown, "Mallory")
     name = re.search(r"--skip (\S+)", shown)[1]
     recover = "recover --from old-7501,old-7502,old-7503 --data data-7501 --accept-data-loss"
@@ -241,7 +241,7 @@ def panic(service):
     equal(service.files("data-7501"), planned)
     shutil.rmtree(service.directory / "data-7501")
 
-    says(service.quorate(f"{recover} --skip {position}:0", 1), "has no command")
+    says(service.quorate(f"{recover} --skip {index}:0", 1), "has no command")
     service.quorate(f"{recover} --skip {name}")
     service.start(7501)
     service.start(7502, 7503)

@@ -63,8 +63,8 @@ pub struct LoggedEntry {
 #[non_exhaustive]
 pub struct LoggedCommand {
     /// The index that the application sees in `EntryMeta`.
-    pub position: CommandIndex,
-    /// The [position and hash](crate::replica::CommandRef) by which a recovery can skip the command.
+    pub index: CommandIndex,
+    /// The [index and hash](crate::replica::CommandRef) by which a recovery can skip the command.
     pub name: String,
     /// The command in postcard's encoding.
     pub bytes: Vec<u8>,
@@ -77,7 +77,7 @@ pub enum Selection {
     Last(u64),
     /// This many entries from an index on.
     From(Index, u64),
-    /// The entry with the command at this position, without its other commands.
+    /// The entry with the command at this index, without its other commands.
     Command(CommandIndex),
 }
 
@@ -152,7 +152,7 @@ impl Inspection {
 }
 
 impl InspectedLog {
-    /// Replays the log from its snapshot, because only a replay gives the commands their positions.
+    /// Replays the log from its snapshot, because only a replay gives the commands their indexes.
     fn read_entries<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>(
         &mut self,
         node: &Survivor,
@@ -194,14 +194,14 @@ impl Selection {
             Self::From(first, count) => {
                 index.get().checked_sub(first.get()).is_some_and(|offset| offset < count)
             }
-            Self::Command(position) => index <= position.to_log(),
+            Self::Command(command) => index <= command.to_log(),
         }
     }
 
     /// Reduces an entry to the selected command, if a command is selected.
     fn narrow(self, mut entry: LoggedEntry) -> Option<LoggedEntry> {
-        let Self::Command(position) = self else { return Some(entry) };
-        entry.commands.retain(|command| command.position == position);
+        let Self::Command(index) = self else { return Some(entry) };
+        entry.commands.retain(|command| command.index == index);
         (!entry.commands.is_empty()).then_some(entry)
     }
 }

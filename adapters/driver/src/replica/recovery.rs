@@ -34,8 +34,8 @@ use crate::storage::body;
 /// for one transaction.
 const ENTRIES_PER_COMMIT: u64 = 64;
 
-/// Names one command of a log by its position and the CRC-32 of its bytes, as `quorate inspect` prints it.
-/// The hash keeps a mistyped position from naming another command.
+/// Names one command of a log by its index and the CRC-32 of its bytes, as `quorate inspect` prints it.
+/// The hash keeps a mistyped index from naming another command.
 ///
 /// ```
 /// use quorate_driver::replica::CommandRef;
@@ -46,19 +46,20 @@ const ENTRIES_PER_COMMIT: u64 = 64;
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandRef {
-    position: CommandIndex,
+    #[serde(rename = "position")]
+    index: CommandIndex,
     hash: u32,
 }
 
 impl CommandRef {
     pub(super) fn of(step: &Step<'_>) -> Option<Self> {
-        Some(Self { position: step.meta.index, hash: crc32fast::hash(&step.command?.bytes) })
+        Some(Self { index: step.meta.index, hash: crc32fast::hash(&step.command?.bytes) })
     }
 }
 
 impl fmt::Display for CommandRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{:08x}", self.position.get(), self.hash)
+        write!(f, "{}:{:08x}", self.index.get(), self.hash)
     }
 }
 
@@ -67,14 +68,14 @@ impl FromStr for CommandRef {
 
     fn from_str(text: &str) -> Result<Self, Error> {
         let parse = || {
-            let (position, hash) = text.split_once(':')?;
+            let (index, hash) = text.split_once(':')?;
             Some(Self {
-                position: CommandIndex::new(position.parse().ok()?),
+                index: CommandIndex::new(index.parse().ok()?),
                 hash: u32::from_str_radix(hash, 16).ok()?,
             })
         };
         parse().ok_or_else(|| {
-            Error::setup(format!("'{text}' is not a POSITION:HASH, as `quorate inspect` prints it"))
+            Error::setup(format!("'{text}' is not an INDEX:HASH, as `quorate inspect` prints it"))
         })
     }
 }
@@ -193,7 +194,7 @@ impl Recovery<'_> {
 
         let (applied, _) = state.progress();
         // Rule recover.skip.before: A command is skipped only on a state from before it.
-        if let Some(command) = self.skipped.iter().find(|command| command.position <= applied) {
+        if let Some(command) = self.skipped.iter().find(|command| command.index <= applied) {
             return Err(format!(
                 "the state of node {} has already applied the command {command}",
                 survivor.identity.id.get()
@@ -260,7 +261,7 @@ pub(super) fn replay_log(
         }
     })?;
 
-    // Rule recover.skip.hash: Both the position and the hash of a skipped command match the log.
+    // Rule recover.skip.hash: Both the index and the hash of a skipped command match the log.
     if let Some(command) = missing.first() {
         let directory = survivor.directory.display();
         return Err(format!(
@@ -305,14 +306,14 @@ pub(super) fn read_survivors(
 
 /// The state of any application during a recovery. A program compiles only this part for its own type.
 pub(crate) trait RecoveredState {
-    /// The last position that the state has applied, and its version.
+    /// The last index that the state has applied, and its version.
     fn progress(&self) -> (CommandIndex, u8);
 
     fn replay(&mut self, step: Step<'_>, is_skipped: bool) -> Result<(), StateError>;
 
     fn commit(&mut self) -> Result<(), StateError>;
 
-    /// Makes the state durable, and returns the body of its snapshot. Positions up to `committed` are known
+    /// Makes the state durable, and returns the body of its snapshot. Commands up to `committed` are known
     /// to be committed.
     fn finish(&mut self, committed: CommandIndex) -> Result<Body<'static>, StateError>;
 }

@@ -62,7 +62,7 @@ impl Reader {
     }
 }
 
-/// The view that a read gets: the state, its journal, and the position in the log.
+/// The view that a read gets: the state, its journal, and the index of its last command.
 pub(crate) struct Seen<'s> {
     pub(crate) state: &'s dyn Any,
     pub(crate) journal: &'s Journal,

@@ -75,12 +75,12 @@ fn describe(operation: &Operation) -> String {
     }
 }
 
-/// The commands of an entry that take effect. Duplicates and fenced commands have no position.
+/// The commands of an entry that take effect. Duplicates and fenced commands have no index.
 fn commands_of(delivery: Delivery) -> Vec<LoggedCommand> {
     let Delivery::Entry(entry) = delivery else { return Vec::new() };
     let commands = entry.steps().filter_map(|step| {
         let name = CommandRef::of(&step)?.to_string();
-        Some(LoggedCommand { position: step.meta.index, name, bytes: step.command?.bytes.to_vec() })
+        Some(LoggedCommand { index: step.meta.index, name, bytes: step.command?.bytes.to_vec() })
     });
     commands.collect()
 }

@@ -232,7 +232,7 @@ pub(crate) struct RecoverArgs {
     #[arg(long)]
     pub(crate) accept_data_loss: bool,
     /// Leave out commands at which a service on the library panics. `quorate inspect` prints their names.
-    #[arg(long, value_name = "POSITION:HASH,...", value_delimiter = ',')]
+    #[arg(long, value_name = "INDEX:HASH,...", value_delimiter = ',')]
     pub(crate) skip: Vec<CommandRef>,
     /// Address at which the new node of a lock server accepts its peers [default: that of the first node in
     /// --from].

@@ -218,7 +218,7 @@ fn find_poison(directories: &[PathBuf]) -> Result<(CommandIndex, CommandRef), Br
     }
 
     let command = succeeds(found.ok_or("no log has the command"), INVARIANT)?;
-    Ok((command.position, succeeds(command.name.parse(), INVARIANT)?))
+    Ok((command.index, succeeds(command.name.parse(), INVARIANT)?))
 }
 
 fn succeeds<T>(result: Result<T, impl Debug>, invariant: &'static str) -> Result<T, BrokenInvariant> {

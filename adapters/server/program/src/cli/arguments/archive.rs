@@ -78,8 +78,8 @@ pub(crate) struct InspectArgs {
     /// List the entries from this one on [default: the last ones].
     #[arg(long, value_name = "INDEX")]
     pub(crate) first: Option<u64>,
-    /// Show all bytes of the command at this position, which the panic of a replica names.
-    #[arg(long, value_name = "POSITION", conflicts_with_all = ["entries", "first"])]
+    /// Show all bytes of the command at this index, which the panic of a replica names.
+    #[arg(long, value_name = "INDEX", conflicts_with_all = ["entries", "first"])]
     pub(crate) command: Option<u64>,
     /// Output format [default: tables].
     #[arg(short, long, value_name = "FORMAT")]

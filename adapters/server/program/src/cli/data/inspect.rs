@@ -17,7 +17,7 @@ const DUMP_WIDTH: usize = 16;
 pub(crate) fn run(arguments: &InspectArgs) -> Result<ExitCode, BoxError> {
     let InspectArgs { directory, entries, first, command, output } = arguments;
     let selection = match (command, first) {
-        (Some(position), _) => Selection::Command(CommandIndex::new(*position)),
+        (Some(index), _) => Selection::Command(CommandIndex::new(*index)),
         (None, Some(first)) => Selection::From(Index::new(*first), *entries),
         (None, None) => Selection::Last(*entries),
     };
@@ -36,10 +36,10 @@ pub(crate) fn run(arguments: &InspectArgs) -> Result<ExitCode, BoxError> {
 
     let first_entry = inspection.log.iter().flat_map(|log| &log.entries).next();
     match (output, command, first_entry) {
-        (_, Some(position), None) if inspection.damage.is_empty() => {
+        (_, Some(index), None) if inspection.damage.is_empty() => {
             return Err(format!(
-                "this log has no command at position {position}: it ends earlier, or its snapshot covers the \
-                 position, so try another node. If this very node has panicked there, it did so in a tick or \
+                "this log has no command with index {index}: it ends earlier, or its snapshot covers the \
+                 index, so try another node. If this very node has panicked there, it did so in a tick or \
                  a migration, which only a corrected program can pass"
             )
             .into());
@@ -134,9 +134,9 @@ fn print_commands(entry: &LoggedEntry) {
 }
 
 fn to_json(application: Option<&str>, inspection: &Inspection) -> Value {
-    let command = |LoggedCommand { name, position, bytes, .. }: &LoggedCommand| {
+    let command = |LoggedCommand { name, index, bytes, .. }: &LoggedCommand| {
         let bytes = hexadecimal(bytes, "");
-        json!({ "name": name, "position": position, "bytes": bytes })
+        json!({ "name": name, "index": index, "bytes": bytes })
     };
     let entry = |LoggedEntry { position, content, commands, .. }: &LoggedEntry| {
         let commands = Value::from_iter(commands.iter().map(command));
