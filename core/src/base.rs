@@ -4,7 +4,6 @@ pub(crate) mod batch;
 pub mod codec;
 pub(crate) mod command;
 pub(crate) mod id;
-pub mod quorum;
 pub(crate) mod rng;
 pub mod space;
 pub(crate) mod time;

@@ -42,7 +42,7 @@
 //!
 //! - [`Output::Save`]: write a record to disk, then return the [`Receipt`] that its [`Write`] turns into.
 //!   Messages that depend on the record do not exist until then, so no driver can send them too early
-//!   ([`durable`]).
+//!   ([`machine::durable`]).
 //! - [`Output::Send`]: send a message to a peer. The network may lose it.
 //! - [`Output::Snapshot`]: write or read a snapshot, and return the result ([`DurableMachine`]).
 //! - [`Output::Event`]: inform the application.
@@ -112,7 +112,7 @@
 //! - `xa` (feature `alloc`): two-phase commit between databases, with a replicated coordinator.
 //! - [`three_phase`] and [`election`]: textbook protocols that fail in a partition, for study.
 //! - [`mutex`]: mutual exclusion between nodes without a server.
-//! - [`lock_manager`]: locks on keys for transactions, with wound-wait instead of deadlock detection.
+//! - [`key_locks`]: locks on keys for transactions, with wound-wait instead of deadlock detection.
 //! - `client` (feature `alloc`): a client outside a cluster, whose commands take effect once.
 //! - [`failure_detector`]: how suspicious the silence of a peer is.
 //! - [`swim`]: the running members of a fleet.
@@ -148,31 +148,24 @@ pub mod cluster;
 pub mod crdt;
 #[cfg(feature = "alloc")]
 pub mod driver;
-pub mod lock_manager;
 pub mod lock_service;
-mod machine;
+pub mod machine;
 pub mod mutex;
 pub mod paxos;
 pub mod placement;
 pub mod raft;
 pub mod replicated;
 pub mod saga;
-#[cfg(feature = "alloc")]
-pub mod shards;
 pub mod swim;
 mod textbook;
 pub mod two_phase;
-#[cfg(feature = "alloc")]
-pub mod xa;
 
 use base::{batch, command, id, rng, time};
 use machine::{application, bounded, cluster_config, durable_machine, state};
 
 #[doc(inline)]
 pub use {
-    base::{codec, quorum, space},
-    machine::{durable, group},
-    swim::failure_detector,
+    base::{codec, space},
     textbook::{election, three_phase},
 };
 
@@ -182,9 +175,9 @@ pub use batch::Batch;
 pub use bounded::Bounded;
 pub use cluster_config::ClusterConfig;
 pub use command::Command;
-pub use durable::{Pending, Receipt, Write};
 pub use durable_machine::{DurableMachine, Unrestored};
 pub use id::{ClusterId, CommandIndex, GroupId, Index, NodeId, Position, Term, TxId, TxTimestamp};
+pub use machine::durable::{Pending, Receipt, Write};
 #[cfg(feature = "alloc")]
 pub use machine::event::{Event, EventError};
 pub use machine::hosted_machine::{HostedMachine, Lane, Membership};
@@ -192,6 +185,7 @@ pub use machine::hosted_machine::{HostedMachine, Lane, Membership};
 pub use machine::snapshot::{Frozen, FrozenDigest, FrozenSnapshot};
 pub use machine::snapshot::{Snapshot, SnapshotId, SnapshotRequest, SnapshotResult};
 pub use machine::store::{RecordKind, Records, RestoreError, Retained, StoredState};
+#[doc(inline)]
 pub use machine::{Input, Machine, Output, OutputOf, Refusal, SplitPoll};
 pub use raft::Raft;
 pub use replicated::Replicated;

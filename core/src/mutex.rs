@@ -34,8 +34,8 @@
 //! use [`lock_service`](crate::lock_service).
 
 use crate::codec::{self, BufferFull, Malformed, Sink, VERSION};
-use crate::durable::Ledger;
-use crate::quorum::NodeSet;
+use crate::machine::durable::Ledger;
+use crate::machine::quorum::NodeSet;
 use crate::space::List;
 use crate::{
     ClusterConfig, DurableMachine, HostedMachine, Input, Instant, Machine, NodeId, Output, RecordKind,

@@ -29,6 +29,8 @@ mod moves;
 mod partition;
 mod rendezvous;
 mod ring;
+#[cfg(feature = "alloc")]
+pub mod shards;
 
 pub use balancer::{Balancer, Policy};
 pub use bounded::BoundedRing;

@@ -85,7 +85,7 @@ mod timing;
 mod transfer;
 mod width;
 
-pub use crate::group::{Member, MemberRole, Stall, WantedMember, WantedRole};
+pub use crate::machine::group::{Member, MemberRole, Stall, WantedMember, WantedRole};
 pub use config::{CommitPropagation, Config};
 pub use lease::MAX_CLOCK_ERROR;
 pub(crate) use member::TooManyMembers;
@@ -101,8 +101,8 @@ pub use role::{Role, Status};
 pub use state::{NoState, SnapshotState};
 pub(crate) use state::{decode_members, encode_members};
 
-use crate::durable::{Epoch, Gated, Ledger};
-use crate::quorum::{NodeSet, Quorum};
+use crate::machine::durable::{Epoch, Gated, Ledger};
+use crate::machine::quorum::{NodeSet, Quorum};
 use crate::{
     Command, Index, Input, Instant, Machine, NodeId, Output, Position, Rng, SnapshotId, Space, SplitPoll,
     Term,

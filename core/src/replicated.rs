@@ -57,7 +57,7 @@ pub use snapshot_check::RefusedSnapshot;
 pub use upgrade::UpgradeError;
 
 use crate::application::{Application, Timestamp};
-use crate::group::Trust;
+use crate::machine::group::Trust;
 use crate::raft::{self, Member, Raft, ReadTicket, Status};
 use crate::space::{HeapOnly, Profile, Window};
 use crate::{

@@ -47,7 +47,7 @@ pub use config::{Config, Counters};
 pub use member::{Incarnation, Member, Status};
 pub use message::{Message, MessageKind, Probe, Update};
 
-use crate::durable::Ledger;
+use crate::machine::durable::Ledger;
 use crate::rng::mix;
 use crate::space::{List, Window};
 use crate::time::duration_to_micros;

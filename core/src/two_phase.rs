@@ -7,7 +7,7 @@
 //!
 //! A [`Coordinator`] drives the transactions that begin at its node. A [`Participant`] votes and applies
 //! decisions. [`TwoPhase`] combines the two. The application locks its keys itself, with a
-//! [`LockManager`](crate::lock_manager::LockManager) for example. `xa` is for databases that prepare
+//! [`LockManager`](crate::two_phase::key_locks::LockManager) for example. `xa` is for databases that prepare
 //! transactions themselves.
 //!
 //! # Guarantees
@@ -63,6 +63,7 @@
 mod config;
 pub mod coordinator;
 mod durable_machine;
+pub mod key_locks;
 mod machine;
 mod message;
 pub mod participant;
@@ -70,6 +71,8 @@ mod queue;
 mod record;
 mod transaction;
 mod transaction_table;
+#[cfg(feature = "alloc")]
+pub mod xa;
 
 pub use config::{Config, Counters};
 pub use coordinator::Coordinator;

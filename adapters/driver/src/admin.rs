@@ -23,7 +23,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use quorate::cluster::Operation;
-use quorate::xa::Decision;
+use quorate::two_phase::xa::Decision;
 use quorate::{NodeId, TxId, codec};
 use serde::{Deserialize, Serialize};
 

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use quorate::cluster::{Reason, Rejection};
-use quorate::xa::Abort;
+use quorate::two_phase::xa::Abort;
 use quorate::{TxId, codec};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -1,8 +1,8 @@
 //! A state that is partitioned by key, so that more machines give more capacity.
 //!
 //! Each shard is an ordinary cluster of three [`Replica`](crate::replica::Replica)s. One further cluster, of
-//! all machines, replicates the [`Assignment`](quorate::shards::Assignment). A machine with the address
-//! `host:7500` has these parts:
+//! all machines, replicates the [`Assignment`](quorate::placement::shards::Assignment). A machine with the
+//! address `host:7500` has these parts:
 //!
 //! ```text
 //!  port 7500         a replica of the assignment <--- the controller reads, reports and plans

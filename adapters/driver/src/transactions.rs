@@ -6,7 +6,7 @@
 //!        +------- outcomes -------+-------- each change ---------+
 //! ```
 //!
-//! [`quorate::xa`] makes all decisions. This module passes on commands, calls and results.
+//! [`quorate::two_phase::xa`] makes all decisions. This module passes on commands, calls and results.
 
 mod admin;
 mod check;
@@ -27,7 +27,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use quorate::xa::{self, Coordinator, Decision, MAX_BRANCHES, Participant};
+use quorate::two_phase::xa::{self, Coordinator, Decision, MAX_BRANCHES, Participant};
 use quorate::{CommandIndex, TxId};
 
 use crate::error::Error;
@@ -48,7 +48,8 @@ pub trait Spawn: ReplicaRuntime {
 ///
 /// The nodes are [replicas](Replica) of one coordinator. With three or more nodes, a transaction is decided
 /// even if any one node fails, and a node that loses its disk recovers from its peers. **With two nodes, a
-/// prepared transaction keeps its locks while either node is down.** [`quorate::xa`] lists the guarantees.
+/// prepared transaction keeps its locks while either node is down.** [`quorate::two_phase::xa`] lists the
+/// guarantees.
 ///
 /// Clones refer to the same node, which stops as in a crash when the last one is dropped.
 ///

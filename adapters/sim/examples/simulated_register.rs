@@ -5,7 +5,7 @@
 //! [`RegisterWorkload`] submits numbers and checks the invariants.
 
 use quorate::codec::{self, BufferFull, Malformed, Sink};
-use quorate::durable::{Gated, Ledger};
+use quorate::machine::durable::{Gated, Ledger};
 use quorate::{
     DurableMachine, Input, Instant, Machine, NodeId, Output, RecordKind, Records, RestoreError, StoredState,
 };

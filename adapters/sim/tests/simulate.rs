@@ -3,7 +3,7 @@
 mod support;
 
 use quorate::codec::{self, BufferFull, Malformed, Sink};
-use quorate::durable::{Gated, Ledger};
+use quorate::machine::durable::{Gated, Ledger};
 use quorate::{DurableMachine, Input, Instant, Machine, NodeId, Output, Records, RestoreError, StoredState};
 use quorate_sim::{
     At, Check, Deviation, Fault, Faults, Simulation, Workload, WorkloadContext, ensure, simulate,

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use pollster::block_on;
 use quorate::TxId;
-use quorate::xa::{self, Coordinator, Decision};
+use quorate::two_phase::xa::{self, Coordinator, Decision};
 use quorate_driver::{Start, transactions};
 
 use crate::runtime::Starting;

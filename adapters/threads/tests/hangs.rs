@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use quorate::cluster::Problem;
-use quorate::group::Stall;
+use quorate::machine::group::Stall;
 use quorate::{EntryMeta, State};
 use quorate_threads::{Error, Status};
 use tempfile::TempDir;

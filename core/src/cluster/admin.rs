@@ -8,7 +8,7 @@ use super::admission::PeerSession;
 use super::health::DiskState;
 use super::member::LocalNode;
 use super::status::{Problem, Status};
-use crate::group::{GroupStatus, Stall};
+use crate::machine::group::{GroupStatus, Stall};
 use crate::{Index, Instant, NodeId, Term};
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;

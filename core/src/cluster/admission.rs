@@ -16,7 +16,7 @@ use super::message::MemberGreeting;
 use super::peers::{LIVE_TIME, Peer, address_id};
 use super::status::Loss;
 use crate::NodeId;
-use crate::group::{Member, MemberRole};
+use crate::machine::group::{Member, MemberRole};
 use crate::rng::mix;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;

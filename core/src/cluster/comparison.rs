@@ -32,7 +32,7 @@
 use super::admission::{PeerSession, Relation};
 use super::member::LocalNode;
 use super::status::Problem;
-use crate::group::{Group, GroupStatus, MemberRole, Trust};
+use crate::machine::group::{Group, GroupStatus, MemberRole, Trust};
 use crate::{Index, Instant, NodeId};
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;

@@ -13,7 +13,7 @@ use super::settings::{Config, Configure, Identity};
 use super::status::NodeState;
 use super::steering::Steering;
 use super::table::{Command, MAX_MEMBERS, MAX_REMOVED, Proposal, Rejection, Removal, Role, Row, Table};
-use crate::group::{Group, GroupStatus};
+use crate::machine::group::{Group, GroupStatus};
 use crate::space::Heap;
 use crate::{
     Application, CommandIndex, EntryMeta, Instant, Machine, NodeId, Replicated, Timestamp, raft, replicated,

@@ -512,7 +512,7 @@ impl<M: HostedMachine> HostedMachine for Cluster<M> {
     fn distrust_store(&mut self) {}
 
     /// Only the cluster steers the log of its machine.
-    fn as_group(&mut self) -> Option<&mut dyn crate::group::Group> {
+    fn as_group(&mut self) -> Option<&mut dyn crate::machine::group::Group> {
         None
     }
 }

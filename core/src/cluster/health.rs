@@ -1,6 +1,6 @@
 //! Replicas that fall behind, and disks that fill up.
 
-use crate::group::GroupStatus;
+use crate::machine::group::GroupStatus;
 use crate::{Index, Instant};
 use core::time::Duration;
 

@@ -12,7 +12,7 @@ use super::request::{Event, Fact, Reason, Record, Refusal, Request, Ticket};
 use super::settings::Settings;
 use super::status::{Loss, Problem, Status, Stop};
 use super::table::{Rejection, Table};
-use crate::group::Trust;
+use crate::machine::group::Trust;
 use crate::replicated::output::ReplicatedPlan;
 use crate::{
     DurableMachine, HostedMachine, Index, Input, Instant, Machine, Membership, NodeId, Output, OutputOf,

@@ -11,7 +11,7 @@ use super::controller::Controller;
 use super::member::LocalNode;
 use super::peers::Peer;
 use crate::NodeId;
-use crate::group::{Group, MemberRole};
+use crate::machine::group::{Group, MemberRole};
 use alloc::vec::Vec;
 
 impl Controller {

@@ -5,7 +5,7 @@ use super::health::DiskState;
 use super::request::Operation;
 use super::settings::IdentityFile;
 use super::table::{Rejection, Role, Row, check_majority};
-use crate::group::Stall;
+use crate::machine::group::Stall;
 use crate::{ClusterId, Index, Instant, NodeId};
 use alloc::collections::BTreeMap;
 use alloc::string::String;

@@ -4,7 +4,7 @@ use super::controller::Controller;
 use super::member::LocalNode;
 use super::status::{NodeState, NodeStatus};
 use super::table::{Role, Row};
-use crate::group::{Group, GroupStatus, MemberRole, WantedMember, WantedRole};
+use crate::machine::group::{Group, GroupStatus, MemberRole, WantedMember, WantedRole};
 use crate::{Machine, NodeId, Term, replicated};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

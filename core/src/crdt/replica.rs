@@ -14,7 +14,7 @@
 //! exchange.
 
 use super::{Actor, Counter, Full};
-use crate::durable::Ledger;
+use crate::machine::durable::Ledger;
 use crate::rng::mix;
 use crate::space::Window;
 use crate::{

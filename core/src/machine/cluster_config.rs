@@ -1,6 +1,6 @@
 //! Settings of the protocols whose nodes never change.
 
-use crate::quorum::NodeSet;
+use crate::machine::quorum::NodeSet;
 use crate::space::List;
 use crate::{NodeId, RestoreError, Space};
 use core::time::Duration;

@@ -57,7 +57,7 @@
 //! and a gated value is private:
 //!
 //! ```compile_fail,E0616
-//! let ledger = quorate::durable::Ledger::new(1);
+//! let ledger = quorate::machine::durable::Ledger::new(1);
 //! let vote = ledger.gate("granted");
 //! let early = vote.value;
 //! ```
@@ -148,7 +148,7 @@ impl Receipt {
 /// A value that is accessible only once all changes it depends on are durable.
 ///
 /// ```
-/// let mut ledger = quorate::durable::Ledger::new(1);
+/// let mut ledger = quorate::machine::durable::Ledger::new(1);
 /// ledger.stage();
 /// let vote = ledger.gate("granted");
 /// assert_eq!(ledger.open(&vote), None);

@@ -39,8 +39,8 @@ use super::synod::{Ballot, Conflict, Proposer};
 use crate::batch::WindowSlot;
 use crate::codec::EncodingError;
 use crate::command::{checked_copy, checked_size_bytes};
-use crate::durable::{Epoch, Gated, Ledger};
-use crate::quorum::{NodeSet, Quorum};
+use crate::machine::durable::{Epoch, Gated, Ledger};
+use crate::machine::quorum::{NodeSet, Quorum};
 use crate::rng::mix;
 use crate::space::{List, Window};
 use crate::{

@@ -42,8 +42,8 @@ pub use request::{Event, Outcome, Reason, Refusal, Request, Ticket};
 
 use super::Change;
 use super::synod::{Acceptor, Proposer, Reader};
-use crate::durable::{Gated, Ledger};
-use crate::quorum::{NodeSet, Quorum};
+use crate::machine::durable::{Gated, Ledger};
+use crate::machine::quorum::{NodeSet, Quorum};
 use crate::rng::mix;
 use crate::space::{List, Window};
 use crate::{Input, Instant, Machine, NodeId, Output, OutputOf, RestoreError, Rng, Space, Write};

@@ -18,7 +18,7 @@
 //!
 //! ```
 //! use quorate::paxos::synod::{Acceptor, Ballot, Proposer};
-//! use quorate::quorum::{NodeSet, Quorum};
+//! use quorate::machine::quorum::{NodeSet, Quorum};
 //!
 //! let mut acceptors = [(); 3].map(|()| Acceptor::<u32>::default());
 //! let mut proposer = Proposer::new(Ballot::ZERO.next(7), Quorum::new(NodeSet::first(3)));
@@ -41,7 +41,7 @@
 //! assert!(proposer.has_quorum(), "the value 1 is chosen, and stays in every later value");
 //! ```
 
-use crate::quorum::{NodeSet, Quorum};
+use crate::machine::quorum::{NodeSet, Quorum};
 use core::fmt;
 use serde::{Deserialize, Serialize};
 

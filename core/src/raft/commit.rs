@@ -7,7 +7,7 @@
 
 use super::role::RoleState;
 use super::{CommitPropagation, Raft, SnapshotState};
-use crate::quorum::NodeSet;
+use crate::machine::quorum::NodeSet;
 use crate::{Command, Index, Instant, NodeId, Space};
 
 /// How long a leader waits for an append that can carry a new commit index, before it sends a commit notice.

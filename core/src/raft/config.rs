@@ -1,7 +1,7 @@
 //! The configuration of a Raft node, constant while it runs.
 
 use super::width;
-use crate::quorum::NodeSet;
+use crate::machine::quorum::NodeSet;
 use crate::space::List;
 use crate::{NodeId, RestoreError, Space, time};
 use core::time::Duration;

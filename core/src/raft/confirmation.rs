@@ -8,7 +8,7 @@
 use super::message::Round;
 use super::role::RoleState;
 use super::{Content, Member, Raft, SnapshotState};
-use crate::quorum::NodeSet;
+use crate::machine::quorum::NodeSet;
 use crate::{Command, Instant, Space};
 
 /// The rounds with which a leader confirms its leadership.

@@ -7,7 +7,7 @@ use super::output::MessagePlan;
 use super::progress::Progress;
 use super::role::{Candidate, Follower, Leader, Role, RoleState, Transfer};
 use super::{Raft, Round, SnapshotState, width};
-use crate::quorum::NodeSet;
+use crate::machine::quorum::NodeSet;
 use crate::space::List;
 use crate::{Command, Instant, Position, Space, Term};
 

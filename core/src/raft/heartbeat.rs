@@ -10,7 +10,7 @@ use super::output::MessagePlan;
 use super::progress::ProgressState;
 use super::role::RoleState;
 use super::{Raft, SnapshotState, timing};
-use crate::quorum::NodeSet;
+use crate::machine::quorum::NodeSet;
 use crate::space::HeapOnly;
 use crate::{Command, Index, Position, Space};
 

@@ -20,7 +20,7 @@
 use super::message::Round;
 use super::role::RoleState;
 use super::{Raft, SnapshotState};
-use crate::quorum::NodeSet;
+use crate::machine::quorum::NodeSet;
 use crate::space::HeapOnly;
 use crate::{Command, Index, Instant, Space, time};
 use core::time::Duration;

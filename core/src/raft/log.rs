@@ -5,7 +5,7 @@ use super::older::{IfOnDisk, OlderEntries, Span};
 use super::{Config, Content, Entry};
 use crate::batch::{Batch, WindowSlot};
 use crate::codec::Malformed;
-use crate::durable::{Epoch, Ledger};
+use crate::machine::durable::{Epoch, Ledger};
 use crate::space::{List, Window};
 use crate::{Command, Index, Instant, Position, Space, Term};
 

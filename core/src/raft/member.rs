@@ -2,8 +2,8 @@
 //! [`membership`](super::membership) has the rules for when a change is allowed.
 
 use super::Content;
-use crate::group::{Member, MemberRole};
-use crate::quorum::{NodeSet, Quorum};
+use crate::machine::group::{Member, MemberRole};
+use crate::machine::quorum::{NodeSet, Quorum};
 use crate::space::{List, retain};
 use crate::{NodeId, RestoreError};
 use core::fmt;

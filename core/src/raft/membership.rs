@@ -274,7 +274,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// The effect lasts until the next call or the next membership change.
     #[cfg(feature = "alloc")]
     pub(crate) fn set_lost_voters(&mut self, lost: &[NodeId]) {
-        let mut lost_peers = crate::quorum::NodeSet::EMPTY;
+        let mut lost_peers = crate::machine::quorum::NodeSet::EMPTY;
         for peer in lost.iter().filter_map(|id| self.peer_index(*id)) {
             lost_peers.insert(peer);
         }

@@ -7,7 +7,7 @@ use super::log::entry_size_bytes;
 use super::{Content, Entry};
 use crate::batch::{Batch, WindowSlot};
 use crate::codec::Malformed;
-use crate::durable::Epoch;
+use crate::machine::durable::Epoch;
 use crate::space::{HeapOnly, List, Window, retain};
 use crate::{Command, Index, Instant, Position, Space, Term};
 use core::fmt::Debug;

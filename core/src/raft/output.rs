@@ -7,7 +7,7 @@ use super::message::{Campaign, Content, Entry, Message, Round};
 use super::record::Record;
 use super::role::{RoleState, Status};
 use super::{NoState, Raft, SnapshotState, timing};
-use crate::quorum::NodeSet;
+use crate::machine::quorum::NodeSet;
 use crate::{Batch, Command, Index, Output, Position, SnapshotRequest, Space, SplitPoll, Term, Write};
 
 /// The number of a read. Later reads have greater numbers.

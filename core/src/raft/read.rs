@@ -19,7 +19,7 @@ use super::output::{MessagePlan, ReadTicket};
 use super::progress::FollowerRead;
 use super::role::{Follower, Leader, RoleState};
 use super::{Raft, SnapshotState};
-use crate::quorum::NodeSet;
+use crate::machine::quorum::NodeSet;
 use crate::{Command, Index, Instant, Space};
 use core::marker::PhantomData;
 

@@ -17,7 +17,7 @@ use super::progress::{Progress, ProgressState};
 use super::retention::CatchUp;
 use super::role::RoleState;
 use super::{Member, Raft, SnapshotState};
-use crate::durable::{Epoch, Ledger};
+use crate::machine::durable::{Epoch, Ledger};
 use crate::space::List;
 use crate::{Command, Instant, NodeId, Position, RestoreError, SnapshotId, SnapshotRequest, Space, Term};
 

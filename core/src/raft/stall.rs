@@ -15,8 +15,8 @@
 use super::role::{Follower, RoleState};
 use super::timing::is_much_slower;
 use super::{Content, Raft, SnapshotState};
-use crate::group::Stall;
-use crate::quorum::NodeSet;
+use crate::machine::group::Stall;
+use crate::machine::quorum::NodeSet;
 use crate::{Command, Index, Space, time};
 
 /// A leader waits this many minimum election timeouts for an acknowledgement, plus the follower's own

@@ -13,7 +13,7 @@
 
 use super::role::RoleState;
 use super::{Raft, SnapshotState};
-use crate::durable::{Epoch, Ledger};
+use crate::machine::durable::{Epoch, Ledger};
 use crate::{Command, Instant, Space, time};
 use core::cmp::Reverse;
 use core::time::Duration;

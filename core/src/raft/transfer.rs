@@ -21,7 +21,7 @@ use super::progress::ProgressState;
 use super::role::{RoleState, Transfer};
 use super::timing::is_much_slower;
 use super::{MemberRole, Raft, SnapshotState};
-use crate::quorum::NodeSet;
+use crate::machine::quorum::NodeSet;
 use crate::space::HeapOnly;
 use crate::{Command, Index, Instant, NodeId, Position, Space};
 

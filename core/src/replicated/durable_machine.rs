@@ -423,7 +423,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Host
     }
 
     #[cfg(feature = "alloc")]
-    fn as_group(&mut self) -> Option<&mut dyn crate::group::Group> {
+    fn as_group(&mut self) -> Option<&mut dyn crate::machine::group::Group> {
         // A group's host forwards commands, sets the time of day and moves leaders. The compact profile has
         // none of these features.
         if S::FORWARDING { Some(self) } else { None }

@@ -2,7 +2,7 @@
 
 use super::Replicated;
 use super::output::ReplicatedPlan;
-use crate::group::{Group, GroupStatus, Stall, Trust, WantedMember};
+use crate::machine::group::{Group, GroupStatus, Stall, Trust, WantedMember};
 use crate::raft::Content;
 use crate::space::{HeapOnly, Profile, Window};
 use crate::{Application, Index, Instant, NodeId, Space, Timestamp, WallTime};

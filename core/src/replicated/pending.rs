@@ -12,7 +12,7 @@
 use super::{Failure, LogOperation, Outcome, Sequence, SessionId, Ticket};
 use crate::application::{Application, EntryMeta};
 use crate::batch::{Batch, WindowSlot};
-use crate::durable::Epoch;
+use crate::machine::durable::Epoch;
 use crate::raft::ReadTicket;
 use crate::space::Window;
 use crate::{CommandIndex, Index, Instant, Position, Space, Timestamp};

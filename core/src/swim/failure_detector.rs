@@ -17,7 +17,7 @@ use core::time::Duration;
 /// Degree of suspicion: -log10 of the probability that a peer is silent for this long although it is alive.
 ///
 /// ```
-/// use quorate::failure_detector::Phi;
+/// use quorate::swim::failure_detector::Phi;
 ///
 /// assert!(Phi::new(8) > Phi::from_thousandths(7_999));
 /// assert_eq!(Phi::from_thousandths(1_643).to_string(), "1.643");
@@ -82,7 +82,7 @@ impl Config {
 /// ```
 /// use core::time::Duration;
 /// use quorate::Instant;
-/// use quorate::failure_detector::{Config, FailureDetector, Phi};
+/// use quorate::swim::failure_detector::{Config, FailureDetector, Phi};
 ///
 /// let second = |number: u64| Instant::from_micros(number * 1_000_000);
 /// let mut peer = FailureDetector::<16>::new(Config::new(Duration::from_secs(1)), second(0));

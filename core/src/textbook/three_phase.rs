@@ -40,8 +40,8 @@ mod message;
 
 pub use message::{Body, Event, Message, Reason, Refusal, Request};
 
-use crate::durable::{Epoch, Ledger};
-use crate::quorum::NodeSet;
+use crate::machine::durable::{Epoch, Ledger};
+use crate::machine::quorum::NodeSet;
 use crate::{ClusterConfig, Input, Instant, Machine, NodeId, Output, Space, TxId};
 use serde::{Deserialize, Serialize};
 

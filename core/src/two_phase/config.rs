@@ -45,7 +45,7 @@ impl<S: Space> Config<S> {
             "the list of nodes is empty, or longer than the capacity"
         } else if S::REQUESTS == 0 {
             "the capacity for transactions is zero"
-        } else if self.nodes.len() > crate::quorum::NodeSet::MAX_NODES {
+        } else if self.nodes.len() > crate::machine::quorum::NodeSet::MAX_NODES {
             "there are too many nodes"
         } else if self.nodes.iter().enumerate().any(is_duplicate) {
             "a node is listed twice"

@@ -13,8 +13,8 @@ use super::transaction_table::TransactionTable;
 use super::{Config, Counters};
 use crate::codec::EncodingError;
 use crate::command::checked_size_bytes;
-use crate::durable::{Epoch, Ledger};
-use crate::quorum::NodeSet;
+use crate::machine::durable::{Epoch, Ledger};
+use crate::machine::quorum::NodeSet;
 use crate::{
     Command, Input, Instant, Machine, NodeId, OutputOf, RestoreError, Space, SplitPoll, TxId, TxTimestamp,
 };

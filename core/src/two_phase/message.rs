@@ -1,7 +1,7 @@
 //! Messages between coordinators and participants.
 
 use super::transaction::TransactionParticipant;
-use crate::quorum::NodeSet;
+use crate::machine::quorum::NodeSet;
 use crate::{Batch, NodeId, TxId, TxTimestamp};
 use core::fmt;
 use serde::{Deserialize, Serialize};

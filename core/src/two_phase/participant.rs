@@ -11,8 +11,8 @@ use super::queue::SlotQueue;
 use super::record::Record;
 use super::transaction_table::TransactionTable;
 use super::{Config, Counters};
-use crate::durable::{Epoch, Ledger};
-use crate::quorum::NodeSet;
+use crate::machine::durable::{Epoch, Ledger};
+use crate::machine::quorum::NodeSet;
 use crate::{
     Command, Input, Instant, Machine, NodeId, OutputOf, RestoreError, Space, SplitPoll, TxId, TxTimestamp,
 };

@@ -16,7 +16,7 @@ mod crdt;
 mod deferral;
 mod encodings;
 mod golden;
-mod lock_manager;
+mod key_locks;
 mod lock_service;
 mod own_loop;
 mod paxos;

@@ -11,7 +11,7 @@ use crate::driver::assert_outcome;
 use crate::driver::disk::{Checkpoint, Disk, Job, encoded};
 use crate::driver::{App, Driver, Envelope};
 use crate::sum::{Sum, SumCommand};
-use quorate::group::Group;
+use quorate::machine::group::Group;
 use quorate::raft::{self, Role};
 use quorate::replicated::{
     DetachedState, Event, Failure, LogOperation, Message, Outcome, Reason, Request, Sequence, SessionId,

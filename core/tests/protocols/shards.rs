@@ -1,6 +1,6 @@
 //! The assignment and its planner, against shards whose members follow one stage at a time.
 
-use quorate::shards::{
+use quorate::placement::shards::{
     Assignment, Command, Condition, Member, Observation, Refusal, Roster, Stage, Step, plan,
 };
 use quorate::{ClusterId, CommandIndex, EntryMeta, Index, NodeId, Rng, State, Timestamp, codec};

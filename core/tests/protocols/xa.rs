@@ -1,7 +1,7 @@
 //! Schedules of `xa` that whole nodes seldom or never reach, and its bytes. `quorate-sim --machine xa` has
 //! the rest.
 
-use quorate::xa::{
+use quorate::two_phase::xa::{
     Abort, Begin, Call, Command, Coordinator, Decision, Failure, Incarnation, Limits, Outcome, Participant,
     Rejection, Reply, Report,
 };

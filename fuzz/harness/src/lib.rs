@@ -22,7 +22,7 @@ mod generate;
 mod harness;
 #[cfg(feature = "server")]
 pub mod import;
-pub mod lock_manager;
+pub mod key_locks;
 pub mod machines;
 pub mod node;
 pub mod operator;
@@ -88,7 +88,7 @@ const TARGETS: &[Target] = &[
     Target::Function("frame", frame::run),
     #[cfg(feature = "server")]
     Target::Function("import", import::run),
-    Target::Function("lock_manager", lock_manager::run),
+    Target::Function("key_locks", key_locks::run),
     Target::Function("machines", machines::run),
     Target::Function("node", node::run),
     Target::Function("operator", operator::run),

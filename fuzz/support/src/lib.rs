@@ -17,7 +17,7 @@ pub mod callgrind;
 #[cfg(feature = "std")]
 pub mod disk;
 #[cfg(feature = "std")]
-pub mod lock_manager_model;
+pub mod key_locks_model;
 #[cfg(feature = "std")]
 pub mod lock_table_model;
 #[cfg(feature = "properties")]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use quorate::ClusterId;
-use quorate::shards::Phase;
+use quorate::placement::shards::Phase;
 use serde::{Deserialize, Serialize};
 
 /// All machines and shards, as one machine sees them. It displays as tables.

@@ -477,7 +477,7 @@ mod tests {
     use crate::node::snapshots::tests::Empty;
     use crate::node::write_batch::tests::add;
     use crate::storage::MemoryDisk;
-    use quorate::durable::Ledger;
+    use quorate::machine::durable::Ledger;
 
     const NOW: Instant = Instant::from_micros(0);
 

@@ -305,7 +305,7 @@ pub(crate) mod tests {
     use super::*;
     use crate::storage::MemoryDisk;
     use quorate::codec::{Malformed, Sink};
-    use quorate::durable::Ledger;
+    use quorate::machine::durable::Ledger;
     use quorate::{Input, Instant, Machine, NodeId, Output, Records, RestoreError, StoredState};
 
     /// A machine without outputs. The first byte of a record is its group, and a checkpoint ends with `!`.

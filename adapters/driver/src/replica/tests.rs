@@ -13,7 +13,7 @@ use futures_util::FutureExt;
 use futures_util::future::join_all;
 use quorate::cluster::{Fact, Problem};
 use quorate::codec::{self, BufferFull, Sink};
-use quorate::group::Stall;
+use quorate::machine::group::Stall;
 use quorate::{EntryMeta, Frozen, State};
 
 use super::{ReplicaHandle, SnapshotCost};

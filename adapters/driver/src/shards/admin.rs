@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use quorate::NodeId;
 use quorate::cluster::Operation;
-use quorate::shards::{Assignment, Command};
+use quorate::placement::shards::{Assignment, Command};
 
 use super::machine::Machine;
 use crate::admin::{Answer, Request};

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_util::future::select;
-use quorate::shards::Assignment;
+use quorate::placement::shards::Assignment;
 
 use super::layout::assignment_name;
 use super::router::{Router, Routes};

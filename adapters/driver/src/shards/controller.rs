@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use quorate::cluster::{self, NodeState, Operation, Role};
-use quorate::shards::{Assignment, Command, Roster, Shard, Step, plan};
+use quorate::placement::shards::{Assignment, Command, Roster, Shard, Step, plan};
 use quorate::{ClusterId, Instant, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 use tracing::{debug, info};

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate::cluster::{IdentityFile, Role};
-use quorate::shards::Assignment;
+use quorate::placement::shards::Assignment;
 use quorate::{ClusterId, NodeId};
 
 use super::builder::ShardsSettings;

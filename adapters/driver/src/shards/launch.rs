@@ -7,7 +7,7 @@ use futures_channel::oneshot;
 use futures_util::FutureExt;
 use futures_util::future::{Either, join, join_all, select};
 use quorate::cluster::Rejection;
-use quorate::shards::Assignment;
+use quorate::placement::shards::Assignment;
 
 use super::controller::Controller;
 use super::factory::{Factory, MIN_REPLICA_BYTES};

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use quorate::ClusterId;
-use quorate::shards::Assignment;
+use quorate::placement::shards::Assignment;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;

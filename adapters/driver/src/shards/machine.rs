@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use quorate::Timestamp;
 use quorate::cluster::DiskState;
-use quorate::shards::{Assignment, Command, Condition, ReplicaCondition};
+use quorate::placement::shards::{Assignment, Command, Condition, ReplicaCondition};
 
 use super::layout::Layout;
 use crate::error::{Error, ErrorKind};

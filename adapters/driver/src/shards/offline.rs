@@ -6,7 +6,7 @@
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
-use quorate::shards::{Assignment, MAX_SHARDS};
+use quorate::placement::shards::{Assignment, MAX_SHARDS};
 
 use super::layout::{ENGINE, Layout, replica_address, shard_name};
 use crate::backup::{BackupHeader, BlockReader, explain};

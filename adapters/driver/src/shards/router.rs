@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::{join_all, try_join_all};
 use quorate::placement::Partition;
-use quorate::shards::{Assignment, MAX_SHARDS, Refusal, Shard};
+use quorate::placement::shards::{Assignment, MAX_SHARDS, Refusal, Shard};
 use quorate::{ClusterId, CommandIndex, Index};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

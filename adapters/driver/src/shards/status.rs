@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate::shards::{Assignment, REPLICAS, ReplicaCondition, Shard, Stage};
+use quorate::placement::shards::{Assignment, REPLICAS, ReplicaCondition, Shard, Stage};
 use quorate::{Timestamp, cluster};
 
 use super::layout::replica_address;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use quorate::cluster::{Problem, Rejection};
-use quorate::group::Stall;
-use quorate::shards::{ReplicaCondition, Shard};
+use quorate::machine::group::Stall;
+use quorate::placement::shards::{ReplicaCondition, Shard};
 use quorate::{ClusterId, Instant, NodeId};
 use tracing::{debug, error, info};
 

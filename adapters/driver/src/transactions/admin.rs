@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use quorate::TxId;
 use quorate::cluster::Operation;
-use quorate::xa::{Decision, Status};
+use quorate::two_phase::xa::{Decision, Status};
 
 use super::worker::Worker;
 use crate::admin::{Answer, PendingTransaction, Request};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::metrics::MetricType::{Counter, Gauge};
-use quorate::xa::{Counters, Participant};
+use quorate::two_phase::xa::{Counters, Participant};
 
 use super::Transactions;
 use super::worker::Worker;

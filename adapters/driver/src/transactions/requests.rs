@@ -6,7 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use quorate::cluster::{NodeState, Operation, Reason, Role};
-use quorate::xa::{Begin, Command, Coordinator, Decision, Outcome, Participant, Rejection, Status};
+use quorate::two_phase::xa::{
+    Begin, Command, Coordinator, Decision, Outcome, Participant, Rejection, Status,
+};
 use quorate::{Instant, TxId, WallTime};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

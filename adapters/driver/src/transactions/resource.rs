@@ -3,7 +3,7 @@
 use std::error::Error;
 
 use quorate::TxId;
-use quorate::xa::Failure;
+use quorate::two_phase::xa::Failure;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_channel::oneshot;
 use futures_util::future::{AbortHandle, Abortable, BoxFuture, join};
-use quorate::xa::{Call, Coordinator, Decision, Failure, Participant};
+use quorate::two_phase::xa::{Call, Coordinator, Decision, Failure, Participant};
 use quorate::{Instant, TxId, codec};
 use tracing::warn;
 

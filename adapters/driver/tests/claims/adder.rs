@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use quorate::codec::{self, BufferFull, Malformed, Sink};
-use quorate::durable::{Gated, Ledger};
+use quorate::machine::durable::{Gated, Ledger};
 use quorate::{
     DurableMachine, GroupId, HostedMachine, Index, Input, Instant, Machine, NodeId, Output, Position,
     RecordKind, Records, RestoreError, Snapshot, SnapshotId, SnapshotRequest, SnapshotResult, StoredState,

@@ -61,7 +61,7 @@ fn after_value(text: &[u8]) -> &[u8] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate::durable::{Gated, Ledger};
+    use quorate::machine::durable::{Gated, Ledger};
     use quorate::{Instant, Rng};
 
     #[derive(Debug)]

@@ -398,7 +398,7 @@ impl SimDisk {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate::durable::Ledger;
+    use quorate::machine::durable::Ledger;
 
     const FIRST: GroupId = GroupId::new(0);
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use quorate::cluster::Problem;
-use quorate::group::Stall;
+use quorate::machine::group::Stall;
 use quorate::{EntryMeta, State};
 use quorate_tokio::{Change, ErrorKind, Locks, MemoryDisk, Replica, StateMachine};
 

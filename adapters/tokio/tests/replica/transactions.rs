@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate::TxId;
-use quorate::xa::{Decision, Outcome};
+use quorate::two_phase::xa::{Decision, Outcome};
 use quorate_tokio::tls::Authority;
 use quorate_tokio::transactions::Builder;
 use quorate_tokio::{ErrorKind, Refusal, Resource, ResourceError, Transactions};

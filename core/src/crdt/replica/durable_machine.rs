@@ -4,7 +4,7 @@
 use super::{Counters, Document, Message, Origin, Peer, Record, Replica, Respondent};
 use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode_exact, encode};
 use crate::crdt::Actor;
-use crate::durable::Ledger;
+use crate::machine::durable::Ledger;
 use crate::space::List;
 use crate::{
     ClusterConfig, DurableMachine, HostedMachine, Instant, Membership, RecordKind, Records, RestoreError,

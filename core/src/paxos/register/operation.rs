@@ -2,9 +2,9 @@
 
 use super::{AcceptorRequest, Config, Contents, Event, Message, Outcome, Ticket};
 use crate::codec::{self, EncodingError};
+use crate::machine::quorum::NodeSet;
 use crate::paxos::Change;
 use crate::paxos::synod::{Ballot, Proposer, Reader};
-use crate::quorum::NodeSet;
 use crate::{Instant, Space, time};
 
 /// Number of retries after which the retry interval stops doubling.

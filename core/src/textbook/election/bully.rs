@@ -3,7 +3,7 @@
 
 use super::{Algorithm, Context};
 use crate::Space;
-use crate::quorum::NodeSet;
+use crate::machine::quorum::NodeSet;
 use serde::{Deserialize, Serialize};
 
 /// A node asks all nodes with greater IDs to take over the election. If none answers in time, it announces

@@ -2,7 +2,7 @@
 //! Circular Configurations of Processes*, CACM 22(5), 1979).
 
 use super::{Algorithm, Context};
-use crate::quorum::NodeSet;
+use crate::machine::quorum::NodeSet;
 use crate::{NodeId, Space};
 use serde::{Deserialize, Serialize};
 

@@ -2,7 +2,7 @@
 
 use super::{Message, Phase, Record, State, ThreePhase, Transaction};
 use crate::codec::{self, BufferFull, Malformed, Sink, VERSION};
-use crate::durable::Ledger;
+use crate::machine::durable::Ledger;
 use crate::space::List;
 use crate::{
     ClusterConfig, DurableMachine, HostedMachine, Instant, RecordKind, Records, RestoreError, Space,

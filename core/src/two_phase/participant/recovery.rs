@@ -6,7 +6,7 @@ use super::super::record::{Record, WriteCheckpoint};
 use super::super::transaction_table::TransactionTable;
 use super::{Participant, ParticipantState, ParticipantTransaction};
 use crate::codec::Malformed;
-use crate::durable::Ledger;
+use crate::machine::durable::Ledger;
 use crate::space::List;
 use crate::{Command, Instant, RestoreError, Space, TxId, TxTimestamp};
 

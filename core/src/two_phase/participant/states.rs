@@ -2,8 +2,8 @@
 
 use super::super::message::{Message, PrepareId, Vote};
 use super::{CoordinatorProgress, Participant, ParticipantState, ParticipantTransaction};
-use crate::durable::Epoch;
-use crate::quorum::NodeSet;
+use crate::machine::durable::Epoch;
+use crate::machine::quorum::NodeSet;
 use crate::space::Window;
 use crate::{Command, NodeId, Space, TxId, TxTimestamp};
 

@@ -7,7 +7,7 @@
 
 use super::membership::{admit, voters};
 use super::*;
-use quorate::quorum::{NodeSet, Quorum};
+use quorate::machine::quorum::{NodeSet, Quorum};
 use quorate::raft::{ChangeRefusal, MemberRole, MembershipChange, Reason};
 
 /// The voters, the old voters of a joint configuration, and cases: the last entry that each voter has stored,

@@ -2,7 +2,7 @@
 
 use crate::driver::{Driver, assert_outcome};
 use quorate::codec::{BufferFull, Malformed, Sink};
-use quorate::group::Group;
+use quorate::machine::group::Group;
 use quorate::raft::Role;
 use quorate::replicated::{Outcome, Reason, Request, Settings, UpgradeError};
 use quorate::space::Heap;

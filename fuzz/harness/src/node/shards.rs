@@ -5,7 +5,7 @@ use super::files::{encode_backup, read_backup};
 use crate::alter::alter;
 use crate::tape::Tape;
 use quorate::Index;
-use quorate::shards::{Assignment, Command, Member, Observation, Stage, Step};
+use quorate::placement::shards::{Assignment, Command, Member, Observation, Stage, Step};
 use quorate_driver::backup::open_blocks;
 use quorate_driver::replica::{Error, Replica};
 use quorate_driver::shards::offline::check_backup;

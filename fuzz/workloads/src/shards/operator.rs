@@ -1,7 +1,7 @@
 //! Adds and drains machines among the faults, and aims crashes at the moves.
 
 use super::{FOUNDERS, Path, World, address, host_of};
-use quorate::shards::Phase;
+use quorate::placement::shards::Phase;
 use quorate_driver::admin::{Answer, Request};
 use quorate_sim::nodes::{Program, SECOND};
 use quorate_sim::{Check, Fault, ProcessFault};

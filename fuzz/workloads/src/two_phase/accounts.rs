@@ -1,10 +1,10 @@
 //! The application of a node: accounts, which survive a crash, and locks, which do not.
 
-use quorate::lock_manager::{Mode, RequestStatus};
 use quorate::space::Heap;
+use quorate::two_phase::key_locks::{Mode, RequestStatus};
 use quorate::two_phase::participant::Request;
 use quorate::{Command, TxId, TxTimestamp};
-use quorate_support::lock_manager_model::CheckedLocks;
+use quorate_support::key_locks_model::CheckedLocks;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

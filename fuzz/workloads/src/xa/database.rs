@@ -2,7 +2,7 @@
 
 use super::{Bank, Path};
 use quorate::TxId;
-use quorate::xa::Decision;
+use quorate::two_phase::xa::Decision;
 use quorate_driver::sync::Monitor;
 use quorate_driver::transactions::{Refusal, Resource, ResourceError};
 use quorate_sim::nodes::current;

@@ -5,7 +5,7 @@ use super::database::{END, PREPARE};
 use super::{Bank, Path, SECOND};
 use futures_util::future::{join, join_all};
 use quorate::TxId;
-use quorate::xa::{Command, Decision, Outcome};
+use quorate::two_phase::xa::{Command, Decision, Outcome};
 use quorate_driver::admin::{Answer, Request};
 use quorate_sim::nodes::{Harness, Origin, Program};
 use quorate_sim::{Check, ensure};

@@ -5,7 +5,7 @@ use super::{Bank, FEW_OUTCOMES, Node, Path, SECOND};
 use futures_util::future::{join, try_join, try_join_all};
 use quorate::TxId;
 use quorate::cluster::Operation;
-use quorate::xa::{Decision, Outcome, Status};
+use quorate::two_phase::xa::{Decision, Outcome, Status};
 use quorate_driver::admin::Request;
 use quorate_driver::replica::{Change, Error, ErrorKind};
 use quorate_sim::nodes::{Disk, Harness};

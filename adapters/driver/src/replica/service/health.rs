@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate::cluster::{self, Cluster, DiskState, Problem};
-use quorate::group::Stall;
+use quorate::machine::group::Stall;
 use quorate::replicated::{self, Failure};
 use quorate::{Index, Instant, Machine};
 use tracing::{info, warn};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate::cluster::Problem;
-use quorate::group::Stall;
+use quorate::machine::group::Stall;
 
 use super::nodes::{BACKLOG_ENTRIES, Nodes, SNAPSHOT_ENTRIES, TIMEOUT};
 use super::{COST, ERROR, List, Walk, append};

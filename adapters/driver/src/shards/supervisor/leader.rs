@@ -2,7 +2,7 @@
 
 use quorate::Index;
 use quorate::cluster::{self, Leadership, NodeState, NodeStatus, Operation, Role};
-use quorate::shards::{Command, Member, Observation, Shard, Stage};
+use quorate::placement::shards::{Command, Member, Observation, Shard, Stage};
 
 use crate::error::Error;
 use crate::event_loop::Handle;

@@ -9,7 +9,7 @@ use crate::nodes::{Delay, Harness, Program, SHUTDOWN_MICROS};
 use crate::{BrokenInvariant, Check, ensure};
 use futures_util::future::{Either, select};
 use quorate::cluster::Problem;
-use quorate::group::Stall;
+use quorate::machine::group::Stall;
 use quorate_driver::Queue;
 use quorate_driver::replica::{Error, ErrorKind};
 use std::cell::RefCell;

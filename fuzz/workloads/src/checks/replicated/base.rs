@@ -2,7 +2,7 @@
 //! and knows the pending requests. The clients bring the rest.
 
 use crate::checks::raft::{History, TimingChecker};
-use quorate::group::Group;
+use quorate::machine::group::Group;
 use quorate::replicated::{Event, Message, Settings, Ticket};
 use quorate::{Application, DurableMachine, Instant, Machine, NodeId, Replicated, SnapshotRequest, Space};
 use quorate_sim::{

@@ -5,7 +5,7 @@ use crate::cli::arguments::PlanArgs;
 use serde::Serialize;
 use std::time::Duration;
 
-const REPLICAS: u32 = quorate::shards::REPLICAS as u32;
+const REPLICAS: u32 = quorate::placement::shards::REPLICAS as u32;
 const MAX_MACHINES: u32 = 15;
 /// Each machine then has six replicas, so the loads stay even while the machines double.
 const SHARDS_PER_MACHINE: u32 = 2;

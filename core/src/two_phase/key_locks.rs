@@ -46,7 +46,7 @@
 //!   whose key is contended.
 //!
 //! ```
-//! use quorate::lock_manager::{RequestStatus, LockManager, Mode};
+//! use quorate::two_phase::key_locks::{RequestStatus, LockManager, Mode};
 //! use quorate::space::Fixed;
 //! use quorate::{TxTimestamp, NodeId, TxId};
 //!

@@ -2,10 +2,10 @@
 
 use quickcheck::{Arbitrary, Gen, TestResult};
 use quorate::codec::Malformed;
-use quorate::lock_manager::{CapacityExceeded, LockManager, Mode, RequestStatus};
 use quorate::space::{Fixed, Heap};
+use quorate::two_phase::key_locks::{CapacityExceeded, LockManager, Mode, RequestStatus};
 use quorate::{NodeId, Space, TxId, TxTimestamp};
-use quorate_support::lock_manager_model::{CheckedLocks, KEY_RANGE};
+use quorate_support::key_locks_model::{CheckedLocks, KEY_RANGE};
 use quorate_support::quickcheck;
 
 use Mode::{Exclusive, Shared};

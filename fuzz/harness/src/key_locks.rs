@@ -1,8 +1,8 @@
 //! Fuzzes the lock manager with arbitrary calls, and with arbitrary bytes as its encoded state.
 
 use crate::tape::Tape;
-use quorate::lock_manager::{LockManager, Mode, RequestStatus};
 use quorate::space::{Fixed, Heap};
+use quorate::two_phase::key_locks::{LockManager, Mode, RequestStatus};
 use quorate::{NodeId, TxId, TxTimestamp};
 use std::collections::BTreeMap;
 

@@ -14,7 +14,7 @@ const EMPTY_REPLICA_BYTES: u64 = 64 << 20;
 /// The machines and their shards. Each machine is a member of the cluster that replicates this state.
 ///
 /// ```
-/// use quorate::shards::{Assignment, Command, Condition, Refusal};
+/// use quorate::placement::shards::{Assignment, Command, Condition, Refusal};
 /// use quorate::{EntryMeta, State};
 ///
 /// let mut assignment = Assignment::default();

@@ -3,7 +3,7 @@
 //! Timeouts hide most defects of a lock manager from the transactions. So each call panics if the two differ.
 
 use crate::disk::encoded;
-use quorate::lock_manager::{CapacityExceeded, LockManager, Mode, RequestStatus};
+use quorate::two_phase::key_locks::{CapacityExceeded, LockManager, Mode, RequestStatus};
 use quorate::{Space, TxId, TxTimestamp};
 
 /// All keys are below this number.

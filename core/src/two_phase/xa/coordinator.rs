@@ -17,7 +17,7 @@ const MAX_RESOURCES: usize = 32;
 /// Collects the votes on transactions, and keeps each decision until all its resources have applied it.
 ///
 /// ```
-/// use quorate::xa::{Begin, Command, Coordinator, Limits, Outcome, Report, Incarnation};
+/// use quorate::two_phase::xa::{Begin, Command, Coordinator, Limits, Outcome, Report, Incarnation};
 /// use quorate::{ClusterId, EntryMeta, NodeId, State, TxId, WallTime};
 ///
 /// let incarnation = Incarnation { cluster: ClusterId::new(1), node: NodeId::new(1), process: 7 };
