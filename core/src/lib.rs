@@ -150,24 +150,20 @@ pub mod crdt;
 pub mod driver;
 pub mod lock_service;
 pub mod machine;
-pub mod mutex;
 pub mod paxos;
 pub mod placement;
 pub mod raft;
 pub mod replicated;
 pub mod saga;
 pub mod swim;
-mod textbook;
+pub mod textbook;
 pub mod two_phase;
 
 use base::{batch, command, id, rng, time};
 use machine::{application, bounded, cluster_config, durable_machine, state};
 
 #[doc(inline)]
-pub use {
-    base::{codec, space},
-    textbook::{election, three_phase},
-};
+pub use base::{codec, space};
 
 pub use application::{Application, EntryMeta, Timestamp};
 pub use base::wall_time::WallTime;

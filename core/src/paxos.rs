@@ -3,16 +3,13 @@
 //! - [`synod`]: the rules of acceptors and proposers, without messages, time or storage.
 //! - [`register`]: many small values, each replaced as a whole, as a [`Machine`](crate::Machine).
 //! - [`lock`]: a lock with fencing tokens as a plain value.
-//! - [`commit`]: atomic commit as a plain value.
-//! - [`multi_paxos`]: a replicated log, for comparison with [`Raft`](crate::Raft).
+//!
+//! Multi-Paxos and Paxos Commit are in [`textbook`](crate::textbook).
 
-pub mod commit;
 pub mod lock;
-pub mod multi_paxos;
 pub mod register;
 pub mod synod;
 
-pub use multi_paxos::MultiPaxos;
 pub use register::Registers;
 
 use core::fmt::Debug;

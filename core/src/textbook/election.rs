@@ -29,7 +29,7 @@ use serde::{Serialize, de::DeserializeOwned};
 ///
 /// ```
 /// use core::time::Duration;
-/// use quorate::election::{Bully, Election};
+/// use quorate::textbook::election::{Bully, Election};
 /// use quorate::{ClusterConfig, DurableMachine, Instant, Machine, NodeId, Output, StoredState, space::Fixed};
 ///
 /// let ids = [1, 2, 3].map(NodeId::new);

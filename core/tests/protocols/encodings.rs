@@ -2,9 +2,10 @@
 
 use crate::driver::{App, Driver};
 use quorate::codec::{self, BufferFull, EncodingError, Malformed, Sink, round_trip};
-use quorate::paxos::{MultiPaxos, multi_paxos};
 use quorate::replicated::{self, Event, Failure, Outcome, RefusedSnapshot, Request, Settings};
 use quorate::space::Heap;
+use quorate::textbook::multi_paxos;
+use quorate::textbook::multi_paxos::MultiPaxos;
 use quorate::two_phase::{self, Coordinator, Transaction, coordinator};
 use quorate::{
     Application, ClusterConfig, Command, DurableMachine, EntryMeta, HostedMachine, Instant, Machine, NodeId,

@@ -10,7 +10,7 @@ use crate::tape::Tape;
 use protocols::Protocol;
 use quorate::cluster::Cluster;
 use quorate::driver::Error;
-use quorate::election::{Bully, Ring};
+use quorate::textbook::election::{Bully, Ring};
 use quorate::{NodeId, RestoreError};
 use quorate_workloads::{cluster, counters, election, mutex, swim, three_phase};
 use std::collections::VecDeque;

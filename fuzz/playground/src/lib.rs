@@ -19,7 +19,7 @@ pub use services::{Jobs, Locks, Record, Scenario, Service, ServiceMachine, Trips
 pub use stories::stories;
 pub use story::{Caption, Story};
 
-use quorate::election::{Bully, Ring};
+use quorate::textbook::election::{Bully, Ring};
 use quorate_sim::explore::ExploredWorkload;
 use quorate_sim::internals::Trace;
 use quorate_workloads::*;

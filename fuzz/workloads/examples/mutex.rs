@@ -6,7 +6,7 @@
 //! ```
 
 use quorate::NodeId;
-use quorate::mutex::Request;
+use quorate::textbook::ricart_agrawala::Request;
 use quorate_sim::Script;
 use quorate_workloads::mutex::{Clients, Machine};
 use std::time::Duration;

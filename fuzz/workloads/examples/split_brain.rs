@@ -5,8 +5,8 @@
 //! ```
 
 use quorate::NodeId;
-use quorate::election::{Algorithm, Bully, Elect, Ring};
-use quorate::three_phase::{Body, Request, State};
+use quorate::textbook::election::{Algorithm, Bully, Elect, Ring};
+use quorate::textbook::three_phase::{Body, Request, State};
 use quorate_sim::Script;
 use quorate_workloads::election::{self, Observers};
 use quorate_workloads::three_phase::{self, Transactions};

@@ -1,7 +1,7 @@
 //! Simulation of elections: two leaders at a time, and a single one after the faults.
 
-use quorate::election::{Algorithm, Elect, Election};
 use quorate::space::Heap;
+use quorate::textbook::election::{Algorithm, Elect, Election};
 use quorate::{ClusterConfig, Instant, NodeId};
 use quorate_sim::{
     At, BrokenInvariant, Check, Coverage, NodeView, SimRng, TraceItem, Workload, WorkloadContext, ensure,

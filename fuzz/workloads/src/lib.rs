@@ -32,7 +32,7 @@ pub use machine::SimulatedMachine;
 
 use quorate_sim::{Fault, Simulation, explore};
 
-use quorate::election::{Bully, Ring};
+use quorate::textbook::election::{Bully, Ring};
 
 /// The protocols of this repository. `quorate-sim`, the fuzz targets, the tests and the checks
 /// run each of them. A new protocol needs its module above and one line here.
@@ -93,7 +93,9 @@ pub const MACHINES: &[SimulatedMachine] = &[
     })
     .explored(explore::search::<paxos::register::ExploredMachine, paxos::register::Changes>),
     SimulatedMachine::new("multi-paxos", "Multi-Paxos: a replicated log", |run| {
-        run.workload::<quorate::paxos::MultiPaxos<u64, paxos::log::Space>, _>(paxos::log::Clients::new)
+        run.workload::<quorate::textbook::multi_paxos::MultiPaxos<u64, paxos::log::Space>, _>(
+            paxos::log::Clients::new,
+        )
     }),
     SimulatedMachine::new("swim", "Members of a fleet that watch each other", |run| {
         run.workload(swim::Observer::new)

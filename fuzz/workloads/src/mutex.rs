@@ -1,8 +1,10 @@
 //! Simulation of mutual exclusion: one resource, which each node wants again and again.
 
 use crate::checks::timeouts::check_deadline;
-use quorate::mutex::{Acquired, Message, Reason, Refusal, Request, RicartAgrawala, SilentPeer, Ticket};
 use quorate::space::Heap;
+use quorate::textbook::ricart_agrawala::{
+    Acquired, Message, Reason, Refusal, Request, RicartAgrawala, SilentPeer, Ticket,
+};
 use quorate::{ClusterConfig, Instant, NodeId};
 use quorate_sim::{
     At, BrokenInvariant, Check, Coverage, NodeView, SimRng, SubmitResult, Workload, WorkloadContext, ensure,

@@ -1,7 +1,7 @@
 //! Simulation of three-phase commit: transactions that some nodes commit while others abort.
 
 use quorate::space::Heap;
-use quorate::three_phase::{Body, Event, Message, Record, Request, State, ThreePhase};
+use quorate::textbook::three_phase::{Body, Event, Message, Record, Request, State, ThreePhase};
 use quorate::{ClusterConfig, Instant, NodeId, TxId};
 use quorate_sim::explore::{ExploredWorkload, RequestKind};
 use quorate_sim::{

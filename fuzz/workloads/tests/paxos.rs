@@ -1,9 +1,10 @@
 //! Registers and Multi-Paxos beside Raft.
 
+use quorate::paxos::Update;
 use quorate::paxos::register::{self, Registers};
-use quorate::paxos::{MultiPaxos, Update};
 use quorate::raft::{self, Raft};
 use quorate::space::Heap;
+use quorate::textbook::multi_paxos::MultiPaxos;
 use quorate::{DurableMachine, NodeId};
 use quorate_sim::{At, Check, Script, Workload, WorkloadContext, World};
 use quorate_workloads::paxos::log::{self, ReplicatedLog};

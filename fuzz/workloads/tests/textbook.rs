@@ -3,15 +3,16 @@
 #[path = "../examples/split_brain.rs"]
 mod split_brain;
 
-use quorate::election::{Algorithm, Bully, BullyMessage, Elect, Election, Ring, RingMessage};
-use quorate::mutex::{Reason, RicartAgrawala, SilentPeer};
-use quorate::paxos::commit::Vote;
 use quorate::paxos::register::{self, Registers};
 use quorate::space::Heap;
-use quorate::three_phase::{self, Body, State, ThreePhase};
+use quorate::textbook::election::{Algorithm, Bully, BullyMessage, Elect, Election, Ring, RingMessage};
+use quorate::textbook::paxos_commit::Vote;
+use quorate::textbook::ricart_agrawala;
+use quorate::textbook::ricart_agrawala::{Reason, RicartAgrawala, SilentPeer};
+use quorate::textbook::three_phase::{self, Body, State, ThreePhase};
 use quorate::two_phase::{self, ByRole, Transaction, coordinator, participant};
 use quorate::{
-    ClusterConfig, DurableMachine, Input, Instant, Machine, NodeId, Output, Rng, StoredState, TxId, mutex,
+    ClusterConfig, DurableMachine, Input, Instant, Machine, NodeId, Output, Rng, StoredState, TxId,
 };
 use quorate_sim::{At, Check, Faults, MicrosRange, ProcessFault, Script, Workload, WorkloadContext, World};
 use quorate_workloads::election::Observers;
@@ -124,15 +125,15 @@ fn silent_node_blocks_the_others_until_it_is_reported_gone() {
     let mut script = Script::<RicartAgrawala<Space>, _>::new(3, Meter::new(settings, |_| None));
     script.run_for(SECOND);
     // The others know the first start of C.
-    script.request(C, 0, mutex::Request::Acquire);
+    script.request(C, 0, ricart_agrawala::Request::Acquire);
     script.run_for(SECOND);
     script.crash(C);
-    script.request(A, 0, mutex::Request::Acquire);
+    script.request(A, 0, ricart_agrawala::Request::Acquire);
     script.run_for(100 * SECOND);
     assert_eq!(script.workload().events, [C]);
     let silent: Vec<_> = script.machine(A).silent_peers().collect();
     assert_eq!(silent, [SilentPeer { node: C, incarnation: 1, observer_incarnation: 1 }]);
-    script.request(A, 0, mutex::Request::Gone(silent[0]));
+    script.request(A, 0, ricart_agrawala::Request::Gone(silent[0]));
     script.run_for(SECOND);
     assert_eq!(script.workload().events, [C, A]);
 }
@@ -144,18 +145,18 @@ fn node_does_not_overtake_a_request_that_it_has_agreed_to() {
     for restarts in [false, true] {
         let mut script = Script::<quorate_workloads::mutex::Machine, _>::new(3, Clients::new(0));
         for _ in 0..3 {
-            script.request(A, 0, mutex::Request::Acquire);
+            script.request(A, 0, ricart_agrawala::Request::Acquire);
             script.run_for(SECOND);
-            script.request(A, Clients::RELEASE, mutex::Request::Release);
+            script.request(A, Clients::RELEASE, ricart_agrawala::Request::Release);
         }
         script.hold(|from, to, _| (from, to) == (C, A));
-        script.request(A, 0, mutex::Request::Acquire);
+        script.request(A, 0, ricart_agrawala::Request::Acquire);
         script.run_for(SECOND);
         if restarts {
             script.crash(B);
             script.restart(B);
         }
-        script.request(B, 0, mutex::Request::Acquire);
+        script.request(B, 0, ricart_agrawala::Request::Acquire);
         script.run_for(SECOND);
         assert_eq!(script.workload().holder(), restarts.then_some(B));
         script.stop_holding();
@@ -173,16 +174,16 @@ fn late_reply_is_no_agreement_to_the_next_request() {
     let mut script = Script::<quorate_workloads::mutex::Machine, _>::new(3, Clients::new(0));
     script.run_for(SECOND);
     script.hold(|from, to, _| (from, to) == (C, A));
-    script.request(A, 0, mutex::Request::Acquire);
+    script.request(A, 0, ricart_agrawala::Request::Acquire);
     script.run_for(SECOND);
     script.stop_holding();
     let is_first = Cell::new(true);
     assert_eq!(script.release(|_, _, _| is_first.replace(false)), 1);
     script.run_for(SECOND);
-    script.request(A, Clients::RELEASE, mutex::Request::Release);
-    script.request(C, 0, mutex::Request::Acquire);
+    script.request(A, Clients::RELEASE, ricart_agrawala::Request::Release);
+    script.request(C, 0, ricart_agrawala::Request::Acquire);
     script.run_for(SECOND);
-    script.request(A, 0, mutex::Request::Acquire);
+    script.request(A, 0, ricart_agrawala::Request::Acquire);
     assert!(script.release(|_, _, _| true) > 0);
     // The workload checks that there is one holder.
     script.run_for(SECOND);
@@ -198,7 +199,7 @@ fn start_is_hidden_until_it_is_durable() {
     script.crash(B);
     script.hold_syncs(A);
     script.restart(A);
-    script.request(A, 0, mutex::Request::Acquire);
+    script.request(A, 0, ricart_agrawala::Request::Acquire);
     script.run_for(SECOND);
     assert_eq!(script.machine(A).silent_peers().count(), 0);
     script.release_syncs(A);
@@ -212,22 +213,22 @@ fn start_is_hidden_until_it_is_durable() {
 fn late_report_does_not_exclude_a_restarted_node() {
     let mut script = Script::<RicartAgrawala<Space>, _>::new(3, Meter::new(settings, |_| None));
     script.crash(C);
-    script.request(A, 0, mutex::Request::Acquire);
+    script.request(A, 0, ricart_agrawala::Request::Acquire);
     script.run_for(SECOND);
     let silent = script.machine(A).silent_peers().next().expect("A waits for C");
     script.crash(A);
     script.restart(A);
     script.restart(C);
-    script.request(C, 0, mutex::Request::Acquire);
+    script.request(C, 0, ricart_agrawala::Request::Acquire);
     script.run_for(SECOND);
     script.crash(A);
     script.restart(A);
-    script.request(A, 0, mutex::Request::Acquire);
-    script.request(A, 0, mutex::Request::Gone(silent));
+    script.request(A, 0, ricart_agrawala::Request::Acquire);
+    script.request(A, 0, ricart_agrawala::Request::Gone(silent));
     script.run_for(SECOND);
     assert_eq!(script.workload().events, [C]);
     let refusals = &script.workload().refusals;
-    assert!(matches!(refusals.as_slice(), [mutex::Refusal { reason: Reason::Outdated, .. }]));
+    assert!(matches!(refusals.as_slice(), [ricart_agrawala::Refusal { reason: Reason::Outdated, .. }]));
 }
 
 /// Checks both directions of the encoding.
@@ -263,12 +264,12 @@ fn messages_and_records_have_golden_bytes() {
     assert_bytes::<Election<Ring, Space>>(&RingMessage::Election(id), &[1, 0xAC, 2]);
     assert_bytes::<Election<Ring, Space>>(&RingMessage::Leader(id), &[2, 0xAC, 2]);
     for (body, golden) in [
-        (mutex::Body::Request { clock: 7 }, &[0xAC, 2, 0, 7][..]),
-        (mutex::Body::Reply { incarnation: 3, clock: 7 }, &[0xAC, 2, 1, 3, 7]),
+        (ricart_agrawala::Body::Request { clock: 7 }, &[0xAC, 2, 0, 7][..]),
+        (ricart_agrawala::Body::Reply { incarnation: 3, clock: 7 }, &[0xAC, 2, 1, 3, 7]),
     ] {
-        assert_bytes::<RicartAgrawala<Space>>(&mutex::Message { incarnation: 300, body }, golden);
+        assert_bytes::<RicartAgrawala<Space>>(&ricart_agrawala::Message { incarnation: 300, body }, golden);
     }
-    assert_eq!(first_record::<RicartAgrawala<Space>>(mutex::Request::Acquire), [1, 1]);
+    assert_eq!(first_record::<RicartAgrawala<Space>>(ricart_agrawala::Request::Acquire), [1, 1]);
     assert_eq!(first_record::<ThreePhase<Space>>(three_phase::Request::Begin), [1, 1, 1, 0, 5, 0, 5]);
 }
 
@@ -316,9 +317,10 @@ fn forged_messages_cause_no_panic() {
     run::<RicartAgrawala<Space>>();
 
     let mut node = new_node::<RicartAgrawala<Space>>();
-    let message = mutex::Message { incarnation: 1, body: mutex::Body::Request { clock: u64::MAX } };
+    let message =
+        ricart_agrawala::Message { incarnation: 1, body: ricart_agrawala::Body::Request { clock: u64::MAX } };
     node.handle(Instant::default(), Input::Message { from: B, message });
-    assert!(node.request(Instant::default(), mutex::Request::Acquire).is_ok());
+    assert!(node.request(Instant::default(), ricart_agrawala::Request::Acquire).is_ok());
 }
 
 /// Answers each event at once, and counts. It has no invariants.
@@ -459,10 +461,11 @@ fn elections_and_mutual_exclusion_cost() {
     fn election<A: Algorithm>() -> usize {
         measure::<Election<A, Space>>(5, Meter::new(settings, |_| None), || Elect).0
     }
-    let mutex =
-        measure::<RicartAgrawala<Space>>(5, Meter::new(settings, |_| Some(mutex::Request::Release)), || {
-            mutex::Request::Acquire
-        });
+    let mutex = measure::<RicartAgrawala<Space>>(
+        5,
+        Meter::new(settings, |_| Some(ricart_agrawala::Request::Release)),
+        || ricart_agrawala::Request::Acquire,
+    );
     println!("5 nodes: bully {}, ring {}, mutex {mutex:?}", election::<Bully>(), election::<Ring>());
     assert_eq!((election::<Bully>(), election::<Ring>()), (36, 28));
     assert_eq!(mutex, (8, 0, 2_000));

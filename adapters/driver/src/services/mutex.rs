@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate::cluster::{self, Cluster};
-use quorate::mutex::{Request, RicartAgrawala, SilentPeer};
 use quorate::space::Heap;
+use quorate::textbook::ricart_agrawala::{Request, RicartAgrawala, SilentPeer};
 use quorate::{ClusterConfig, Instant, Machine as _};
 
 use super::launch::{MAX_NODES, launch};

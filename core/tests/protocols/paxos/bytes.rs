@@ -4,9 +4,10 @@ use super::log::config;
 use crate::driver::disk::{Disk, encoded};
 use crate::driver::{Driver, Envelope};
 use quorate::codec::Malformed;
+use quorate::paxos::Update;
 use quorate::paxos::register::{AcceptorRequest, Answer, Config, Message, Registers, Request};
-use quorate::paxos::{MultiPaxos, Update};
 use quorate::space::{Fixed, Heap};
+use quorate::textbook::multi_paxos::MultiPaxos;
 use quorate::{DurableMachine, HostedMachine, Instant, NodeId, Rng};
 use std::time::Duration;
 

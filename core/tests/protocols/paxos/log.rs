@@ -1,10 +1,10 @@
 //! The Multi-Paxos log on three nodes.
 
 use crate::driver::{App, Driver};
-use quorate::paxos::MultiPaxos;
-use quorate::paxos::multi_paxos::{Message, Reason};
 use quorate::paxos::synod::Ballot;
 use quorate::space::Heap;
+use quorate::textbook::multi_paxos::MultiPaxos;
+use quorate::textbook::multi_paxos::{Message, Reason};
 use quorate::{Batch, ClusterConfig, HostedMachine, Index, Input, Machine, NodeId, Space};
 use std::time::Duration;
 

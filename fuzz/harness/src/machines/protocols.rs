@@ -4,9 +4,13 @@ use super::NODES;
 use crate::tape::Tape;
 use quorate::cluster::{self, Cluster, Start};
 use quorate::codec::decode;
-use quorate::paxos::{Change, MultiPaxos, Registers, register};
+use quorate::paxos::{Change, Registers, register};
 use quorate::space::Heap;
-use quorate::{ClusterConfig, DurableMachine, NodeId, TxId, election, mutex, replicated, swim, three_phase};
+use quorate::textbook::election;
+use quorate::textbook::multi_paxos::MultiPaxos;
+use quorate::textbook::ricart_agrawala;
+use quorate::textbook::three_phase;
+use quorate::{ClusterConfig, DurableMachine, NodeId, TxId, replicated, swim};
 use quorate_workloads::cluster::{Link, ReplicatedChain};
 use quorate_workloads::{self as workloads, counters};
 use std::time::Duration;
@@ -119,7 +123,7 @@ impl Protocol for workloads::mutex::Machine {
     }
 
     fn generate_request(tape: &mut Tape<'_>) -> Self::Request {
-        if tape.flag() { mutex::Request::Release } else { mutex::Request::Acquire }
+        if tape.flag() { ricart_agrawala::Request::Release } else { ricart_agrawala::Request::Acquire }
     }
 }
 

@@ -14,12 +14,11 @@ const ENGINES: &[(&str, &[&str])] = &[
     ("lock_service", &[]),
     ("saga", &["lock_service"]),
     ("two_phase", &[]),
-    ("paxos", &["raft"]),
+    ("paxos", &[]),
     ("crdt", &[]),
-    ("mutex", &[]),
     ("swim", &[]),
     ("placement", &[]),
-    ("textbook", &[]),
+    ("textbook", &["paxos", "raft"]),
     ("driver", &[]),
 ];
 

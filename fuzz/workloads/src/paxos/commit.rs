@@ -4,9 +4,9 @@
 //! The application is part of the workload: it sends the operations, and remembers durably what it has
 //! prepared.
 
-use quorate::paxos::commit::{Transactions, Vote};
 use quorate::paxos::register::{Config, Event, Outcome, Registers, Request, Ticket};
 use quorate::space::Heap;
+use quorate::textbook::paxos_commit::{Transactions, Vote};
 use quorate::{Instant, NodeId};
 use quorate_sim::{
     At, BrokenInvariant, Check, Coverage, SimRng, SubmitResult, Workload, WorkloadContext, ensure,

@@ -1,9 +1,9 @@
 //! Simulation of replicated logs: the same clients and the same checker for [`MultiPaxos`] and [`Raft`].
 
-use quorate::paxos::MultiPaxos;
-use quorate::paxos::multi_paxos;
 use quorate::raft::{self, Content, Raft};
 use quorate::space::Heap;
+use quorate::textbook::multi_paxos;
+use quorate::textbook::multi_paxos::MultiPaxos;
 use quorate::{ClusterConfig, DurableMachine, Index, Instant, NodeId, Position, Term};
 use quorate_sim::{
     At, BrokenInvariant, Check, Coverage, NodeView, SimRng, SubmitResult, Workload, WorkloadContext, ensure,

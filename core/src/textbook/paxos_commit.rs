@@ -31,7 +31,8 @@
 //! transaction votes yes, or the coordinator uses a separate register for each set of participants.
 //!
 //! ```
-//! use quorate::paxos::{Change, commit::{Transactions, Vote}};
+//! use quorate::textbook::paxos_commit::{Transactions, Vote};
+//! use quorate::paxos::Change;
 //!
 //! let yes = |participant: u32| Vote::Yes { transaction: 1, participants: 1 << participant, all: 0b11 };
 //! let one = yes(0).apply(&Transactions::default()).expect("it is undecided");
@@ -41,7 +42,7 @@
 //! assert_eq!(Vote::No { transaction: 1 }.apply(&both), None, "a decision is final");
 //! ```
 
-use super::Change;
+use crate::paxos::Change;
 use serde::{Deserialize, Serialize};
 
 /// The state of one coordinator's transactions. Only the latest transaction is undecided.

@@ -49,7 +49,7 @@ use serde::{Deserialize, Serialize};
 ///
 /// ```
 /// use core::time::Duration;
-/// use quorate::mutex::{Acquired, Request, RicartAgrawala};
+/// use quorate::textbook::ricart_agrawala::{Acquired, Request, RicartAgrawala};
 /// use quorate::{ClusterConfig, DurableMachine, Input, Instant, Machine, NodeId, Output};
 /// use quorate::{StoredState, space::Fixed};
 ///

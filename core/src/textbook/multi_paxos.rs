@@ -1,5 +1,5 @@
-//! Multi-Paxos: a replicated log, where each entry is chosen as in [`synod`](super::synod), and one phase 1
-//! covers all of them (L. Lamport, *Paxos Made Simple*, 2001, section 3).
+//! Multi-Paxos: a replicated log, where each entry is chosen as in [`synod`](crate::paxos::synod), and one
+//! phase 1 covers all of them (L. Lamport, *Paxos Made Simple*, 2001, section 3).
 //!
 //! The form is that of H. Howard and R. Mortier, *Paxos vs Raft: Have we reached consensus on distributed
 //! consensus?*, PaPoC 2020: entries are accepted in order, so the log has no holes. It differs from
@@ -14,7 +14,7 @@
 //!
 //! # Assumptions
 //!
-//! As for [`register`](super::register).
+//! As for [`register`](crate::paxos::register).
 //!
 //! # States
 //!
@@ -35,12 +35,12 @@ mod message;
 
 pub use message::{Entry, Message, Record};
 
-use super::synod::{Ballot, Conflict, Proposer};
 use crate::batch::WindowSlot;
 use crate::codec::EncodingError;
 use crate::command::{checked_copy, checked_size_bytes};
 use crate::machine::durable::{Epoch, Gated, Ledger};
 use crate::machine::quorum::{NodeSet, Quorum};
+use crate::paxos::synod::{Ballot, Conflict, Proposer};
 use crate::rng::mix;
 use crate::space::{List, Window};
 use crate::{
