@@ -11,7 +11,7 @@
 //!   coordination.
 //! - [`OrSet`] is a set without tombstones. If one node adds an element and another removes it, the addition
 //!   wins.
-//! - [`Replica`] stores a [`Document`] made of these, and exchanges changes with its peers.
+//! - [`Peer`] stores a [`Document`] made of these, and exchanges changes with its peers.
 //!
 //! # Guarantees
 //!
@@ -22,7 +22,7 @@
 //! # Actors
 //!
 //! Each change belongs to an [`Actor`], which numbers its changes. After a restart, an actor may continue
-//! only if its store still contains every change that it has sent to other nodes. So [`Replica`] stores a
+//! only if its store still contains every change that it has sent to other nodes. So [`Peer`] stores a
 //! change before it sends it, and starts as a new actor if its store is empty. The replica then
 //! [retires](Totals::retire) the earlier actors of its node in the counters that the document
 //! [lists](Document::for_each_counter).
@@ -32,14 +32,14 @@
 
 mod counters;
 mod documents;
-mod replica;
+mod peer;
 mod set;
 mod totals;
 mod versions;
 
 pub use counters::{BoundedCounter, Direction, Permissions, PnCounter, SpendError};
 pub use documents::{Quota, QuotaCommand};
-pub use replica::{Busy, Counters, Document, Event, Message, Record, Replica, Standing};
+pub use peer::{Busy, Counters, Document, Event, Message, Peer, Record, Standing};
 use serde::{Deserialize, Serialize};
 pub use set::OrSet;
 pub use totals::{Counter, Totals};

@@ -142,12 +142,12 @@ extern crate alloc;
 extern crate std;
 
 mod base;
-#[cfg(feature = "alloc")]
-pub mod client;
 pub mod cluster;
 pub mod crdt;
 #[cfg(feature = "alloc")]
 pub mod driver;
+#[cfg(feature = "alloc")]
+pub mod exactly_once;
 pub mod lock_service;
 pub mod machine;
 pub mod paxos;

@@ -149,7 +149,7 @@ impl<K: Key, S: Space, const TOTALS: usize> Totals<K, S, TOTALS> {
     ///
     /// No change ever counts twice. No change is lost either, provided that some state had all changes of
     /// these actors when it retired them. So retire an actor only after an exchange with all nodes, and give
-    /// the later actors of its node higher incarnations. A [`Replica`](super::Replica) does both
+    /// the later actors of its node higher incarnations. A [`Peer`](super::Peer) does both
     /// automatically.
     ///
     /// ```

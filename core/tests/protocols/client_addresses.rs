@@ -1,6 +1,6 @@
 //! A client's session on networks that hide some addresses.
 
-use quorate::client::{Action, Heartbeat, Input, Kind, Refusal, Remedy, Response, Session};
+use quorate::exactly_once::{Action, Heartbeat, Input, Kind, Refusal, Remedy, Response, Session};
 use quorate::{ClusterId, CommandIndex, Instant, Rng};
 use std::time::Duration;
 

@@ -4,8 +4,7 @@ use crate::driver::disk::{Disk, encoded};
 use crate::driver::{Driver, node};
 use quickcheck::{Arbitrary, Gen};
 use quorate::crdt::{
-    Actor, BoundedCounter, Busy, Document, Event, Full, Message, OrSet, PnCounter, Record, Replica,
-    SpendError,
+    Actor, BoundedCounter, Busy, Document, Event, Full, Message, OrSet, Peer, PnCounter, Record, SpendError,
 };
 use quorate::space::{Fixed, Heap};
 use quorate::{
@@ -18,7 +17,7 @@ use std::time::Duration;
 
 type Inline = Fixed<4, 1, 1, 4>;
 type OnHeap = Heap<4, 1, 1, 4>;
-type Node = Replica<Stock<Inline>, Inline>;
+type Node = Peer<Stock<Inline>, Inline>;
 
 const fn actor(node: u64) -> Actor {
     Actor { node: NodeId::new(node), incarnation: 1 }

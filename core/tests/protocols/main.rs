@@ -9,12 +9,12 @@ mod driver;
 mod sum;
 
 mod balancer;
-mod client;
 mod client_addresses;
 mod cluster;
 mod crdt;
 mod deferral;
 mod encodings;
+mod exactly_once;
 mod golden;
 mod key_locks;
 mod lock_service;

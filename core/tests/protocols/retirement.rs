@@ -2,7 +2,7 @@
 
 use crate::driver::Driver;
 use crate::driver::disk::Disk;
-use quorate::crdt::{Actor, BoundedCounter, Message, PnCounter, QuotaCommand, Replica, Standing};
+use quorate::crdt::{Actor, BoundedCounter, Message, Peer, PnCounter, QuotaCommand, Standing};
 use quorate::space::Fixed;
 use quorate::{ClusterConfig, HostedMachine, NodeId};
 use quorate_support::quickcheck;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 type Space = Fixed<6, 1, 1, 4>;
 type Quota = BoundedCounter<Space, 12>;
-type Node = Replica<PnCounter<Space, 12>, Space>;
+type Node = Peer<PnCounter<Space, 12>, Space>;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 const ALL: &[u64] = &[0, 1, 2];
@@ -53,7 +53,7 @@ fn permissions_of_retired_actors_wait_for_their_heir() {
 
 #[test]
 fn new_store_of_a_quota_waits_for_all_peers() {
-    type Node = Replica<quorate::crdt::Quota<Space, 12>, Space>;
+    type Node = Peer<quorate::crdt::Quota<Space, 12>, Space>;
     let mut cluster = Driver::<Node>::of(3, |id, ids| ClusterConfig::new(id, ids, INTERVAL));
     // The test answers for the peers.
     (2..=3).for_each(|id| cluster.crash(id));

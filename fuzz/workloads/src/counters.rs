@@ -4,7 +4,7 @@
 pub use quorate_support::stock::Command;
 
 use crate::checks::timeouts::check_deadline;
-use quorate::crdt::{Actor, Document, Event, Message, Record, Replica, SpendError};
+use quorate::crdt::{Actor, Document, Event, Message, Peer, Record, SpendError};
 use quorate::space::Heap;
 use quorate::{ClusterConfig, Instant, NodeId};
 use quorate_sim::{
@@ -19,7 +19,7 @@ pub type Space = Heap<9, 1, 1, 8>;
 /// The simulated document.
 pub type Stock = stock::Stock<Space>;
 /// The simulated machine.
-pub type Machine = Replica<Stock, Space>;
+pub type Machine = Peer<Stock, Space>;
 
 /// Elements of the set that belong to no node.
 const SHARED: [NodeId; 2] = [NodeId::new(100), NodeId::new(101)];

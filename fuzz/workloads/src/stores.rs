@@ -1,7 +1,7 @@
 //! Simulation of a counter and a quota whose nodes lose their stores, and sometimes find them again.
 
 use quorate::crdt::{
-    Actor, BoundedCounter, Counter, Document, Event, Full, Message, PnCounter, Record, Replica, Standing,
+    Actor, BoundedCounter, Counter, Document, Event, Full, Message, Peer, PnCounter, Record, Standing,
     Versions,
 };
 use quorate::space::Heap;
@@ -17,7 +17,7 @@ use std::time::Duration;
 /// Limits of the simulated machine.
 pub type Space = Heap<64, 1, 1, 8>;
 /// The simulated machine.
-pub type Machine<const QUOTA: bool> = Replica<Tally<QUOTA>, Space>;
+pub type Machine<const QUOTA: bool> = Peer<Tally<QUOTA>, Space>;
 
 /// Stores that are replaced in a run. All fit into the tables, since a node may stay away.
 const MAX_REPLACEMENTS: usize = 24;

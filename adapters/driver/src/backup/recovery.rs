@@ -273,13 +273,13 @@ fn poll_load_request<M: DurableMachine>(machine: &mut M) -> Option<SnapshotId> {
 #[cfg(test)]
 mod tests {
     use quorate::ClusterId;
-    use quorate::client::feed::Feed;
+    use quorate::exactly_once::sequencer::Sequencer;
     use quorate::replicated::Settings;
     use quorate::space::Heap;
 
     use super::*;
 
-    type Log = Replicated<Feed, Heap<3, 1024, 1024, 16>, 4, 4>;
+    type Log = Replicated<Sequencer, Heap<3, 1024, 1024, 16>, 4, 4>;
 
     const LAYOUT: Layout<Log> = Layout {
         settings: || Settings::new(NodeId::new(1), &[NodeId::new(1)]),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::client::feed::{Encoded, Feed, Operation};
+use quorate::exactly_once::sequencer::{Encoded, Operation, Sequencer};
 use quorate::replicated::{Request, Settings};
 use quorate::{CommandIndex, NodeId, Replicated, raft, space::Heap};
 
@@ -28,7 +28,7 @@ const IN_FLIGHT: usize = 4096;
 pub(super) type Space = Heap<{ 2 * MAX_MEMBERS + 1 }, LOG_ENTRIES, CHUNK_BYTES, { 2 * IN_FLIGHT }>;
 
 /// The machine that a driver runs for a replica.
-pub type CommandLog = Replicated<Feed, Space, SESSIONS, IN_FLIGHT>;
+pub type CommandLog = Replicated<Sequencer, Space, SESSIONS, IN_FLIGHT>;
 
 /// An arbitrary election timeout, for machines that only load stored data and never run.
 const ANY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ pub(super) fn encode_command<S: StateMachine>(command: &S::Command) -> Result<En
     Ok(Encoded { version, bytes, id: None, fence: None })
 }
 
-pub(super) const fn version_of(request: &Request<Feed>) -> u8 {
+pub(super) const fn version_of(request: &Request<Sequencer>) -> u8 {
     if let Request::Command(Operation::Commands(batch)) = request { batch.version() } else { 0 }
 }
 

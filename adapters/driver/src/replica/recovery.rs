@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::{fmt, io};
 
-use quorate::client::feed::{Delivery, Entry, Step};
+use quorate::exactly_once::sequencer::{Delivery, Entry, Step};
 use quorate::replicated::Replayed;
 use quorate::{CommandIndex, EntryMeta, SnapshotId, WallTime};
 use serde::{Deserialize, Serialize};

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-use quorate::client::{self, Cause, CommandName, Failure, Input, Kind, Session};
+use quorate::exactly_once::{self, Cause, CommandName, Failure, Input, Kind, Session};
 use quorate::{ClusterId, CommandIndex, Instant, WallTime, codec};
 use tracing::debug;
 
@@ -434,17 +434,17 @@ impl Drivable for Remote {
 
         while let Some(action) = self.session.poll(self.now) {
             match action {
-                client::Action::Connect(node) => self.look_up(node),
-                client::Action::Disconnect => {
+                exactly_once::Action::Connect(node) => self.look_up(node),
+                exactly_once::Action::Disconnect => {
                     self.addresses.clear();
                     self.close();
                 }
-                client::Action::Send(request) => {
+                exactly_once::Action::Send(request) => {
                     if let Some(connection) = &mut self.connection {
                         connection.send(&request);
                     }
                 }
-                client::Action::Complete(number, result) => self.complete(number, result),
+                exactly_once::Action::Complete(number, result) => self.complete(number, result),
             }
         }
         false

@@ -26,9 +26,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use quorate::client::feed::{Delivery, Entry};
 use quorate::cluster::{self, Cluster, DiskSpace, Fact};
 use quorate::codec::Malformed;
+use quorate::exactly_once::sequencer::{Delivery, Entry};
 use quorate::replicated;
 use quorate::{ClusterId, CommandIndex, EntryMeta, Index, Instant, Machine, NodeId, Timestamp, WallTime};
 use tracing::warn;

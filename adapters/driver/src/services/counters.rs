@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate::cluster::address_id;
-use quorate::crdt::{self, Full, PnCounter, QuotaCommand as Command, Replica};
+use quorate::crdt::{self, Full, Peer, PnCounter, QuotaCommand as Command};
 use quorate::{ClusterConfig, NodeId};
 
 use super::launch::{MAX_REQUESTS, launch};
@@ -24,9 +24,9 @@ const REMEDY: &str = "empty its directory and start it again, and it gets the co
 /// The capacities of the machine. A counter tracks up to 64 *actors* (incarnations of nodes) that are not
 /// retired.
 type Space = quorate::space::Heap<64, 1, 1, MAX_REQUESTS>;
-type Counts = Replica<PnCounter<Space, 256>, Space>;
+type Counts = Peer<PnCounter<Space, 256>, Space>;
 type Parts = crdt::Quota<Space, 8192>;
-type Machine = Replica<Parts, Space>;
+type Machine = Peer<Parts, Space>;
 
 /// One node of a replicated counter. Each node changes the counter without asking the other nodes, and all
 /// nodes agree on the value once they have exchanged their changes. A node that has lost data keeps running.

@@ -11,7 +11,7 @@
 use embassy_futures::select::{Either3, select3};
 use embassy_sync::{blocking_mutex::raw::NoopRawMutex, channel::Channel};
 use embassy_time::Timer;
-use quorate::crdt::{Actor, BoundedCounter, Document, Full, OrSet, Replica, Versions};
+use quorate::crdt::{Actor, BoundedCounter, Document, Full, OrSet, Peer, Versions};
 use quorate::fixed_space;
 use quorate::{
     ClusterConfig, ClusterId, DurableMachine, HostedMachine, Input, Instant, Machine, NodeId, Rng, Unrestored,
@@ -29,7 +29,7 @@ const PLACES: u32 = 500;
 const CLUSTER: ClusterId = ClusterId::new(7);
 
 type Space = fixed_space! { nodes: GATES, log_entries: 1, chunk_bytes: 1, requests: 8 };
-type Board = Replica<Hall, Space>;
+type Board = Peer<Hall, Space>;
 
 /// The shared state of the gates.
 #[derive(Debug, Default, Serialize, Deserialize)]

@@ -5,8 +5,8 @@ use super::heap_limit;
 use crate::alter::alter;
 use crate::driver::{encoded, within_heap_limit};
 use crate::tape::Tape;
-use quorate::client::feed::Feed;
 use quorate::codec::decode;
+use quorate::exactly_once::sequencer::Sequencer;
 use quorate::{Application, EntryMeta, cluster};
 use quorate_kv::service::Service;
 use quorate_workloads::saga;
@@ -16,7 +16,7 @@ const MAX_COMMANDS: usize = 32;
 
 pub fn run(what: u8, tape: Tape<'_>) {
     match what % 6 {
-        0 => run_application::<Feed>(tape),
+        0 => run_application::<Sequencer>(tape),
         1 => run_application::<cluster::Table>(tape),
         2 => run_application::<saga::Table>(tape),
         #[cfg(feature = "radio")]

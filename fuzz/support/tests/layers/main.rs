@@ -10,7 +10,7 @@ const ENGINES: &[(&str, &[&str])] = &[
     ("raft", &[]),
     ("replicated", &["raft"]),
     ("cluster", &["raft", "replicated"]),
-    ("client", &["lock_service"]),
+    ("exactly_once", &["lock_service"]),
     ("lock_service", &[]),
     ("saga", &["lock_service"]),
     ("two_phase", &[]),

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use quorate::client::feed::{Encoded, owner_of};
-use quorate::client::{CommandId, CommandName, MAX_KEY_BYTES};
+use quorate::exactly_once::sequencer::{Encoded, owner_of};
+use quorate::exactly_once::{CommandId, CommandName, MAX_KEY_BYTES};
 use quorate::{CommandIndex, Rng};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

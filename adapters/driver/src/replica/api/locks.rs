@@ -12,7 +12,7 @@ use futures_channel::oneshot;
 use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use quorate::client::feed::{Fence, LockCall};
+use quorate::exactly_once::sequencer::{Fence, LockCall};
 use quorate::lock_service::lease_holder::{self, Action, Input, LeaseHolder, Reason, Status};
 use quorate::lock_service::{Name, Reply, Ttl};
 use quorate::{ClusterId, EntryMeta, State};

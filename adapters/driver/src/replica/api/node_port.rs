@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use quorate::client::feed::Encoded;
 use quorate::cluster::Operation;
+use quorate::exactly_once::sequencer::Encoded;
 
 use super::updates::{Latest, Published};
 use crate::error::{Error, ErrorKind};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use quorate::client::feed::LockCall;
+use quorate::exactly_once::sequencer::LockCall;
 use quorate::{ClusterId, CommandIndex};
 
 use super::client::unexpected_answer;

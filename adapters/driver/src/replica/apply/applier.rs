@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate::client::feed::{Comparison, Entry, Step};
 use quorate::cluster::Digest;
+use quorate::exactly_once::sequencer::{Comparison, Entry, Step};
 use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Index, Position, Timestamp, WallTime, codec};
 use tracing::info;
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate::client::feed::{Comparison, Entry};
+use quorate::exactly_once::sequencer::{Comparison, Entry};
 use quorate::{CommandIndex, Instant, Timestamp};
 
 use super::applier::{Applier, Done, Job, Outcome, Reader, Signals, Task, Value};

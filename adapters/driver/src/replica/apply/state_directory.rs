@@ -5,8 +5,8 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate::client::feed::{Accepted, Step};
 use quorate::codec::decode_exact;
+use quorate::exactly_once::sequencer::{Accepted, Step};
 use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime};
 use quorate_disk::sync_directory;
 use tracing::info;

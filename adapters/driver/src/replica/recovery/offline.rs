@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use quorate::State;
-use quorate::client::feed::{Delivery, Operation, TurnRequest};
+use quorate::exactly_once::sequencer::{Delivery, Operation, TurnRequest};
 use quorate::lock_service::lease_holder::Action;
 
 use super::plan;

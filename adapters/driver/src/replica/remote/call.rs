@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate::client::feed::{Encoded, LockCall};
+use quorate::exactly_once::sequencer::{Encoded, LockCall};
 use quorate::{ClusterId, CommandIndex, Event, codec, lock_service};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::error::{Error, ErrorKind};
 use crate::replica::parcel::Parcel;
 
-pub(crate) type Response = quorate::client::Response<Answer, Error>;
+pub(crate) type Response = quorate::exactly_once::Response<Answer, Error>;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Call {

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::client::MAX_REQUESTS;
+use quorate::exactly_once::MAX_REQUESTS;
 use quorate::{ClusterId, CommandIndex, Rng};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use quorate::client::feed::{Commands, Feed, Operation, Reply};
 use quorate::cluster::{self, Cluster};
+use quorate::exactly_once::sequencer::{Commands, Operation, Reply, Sequencer};
 use quorate::replicated::{self, Failure, Ticket};
 use quorate::{CommandIndex, Instant, Machine};
 
@@ -287,7 +287,7 @@ impl StateService {
 
     /// The request to the log for the front of a queue, and the number of queued requests that share it.
     /// `None` if the queue has to wait.
-    fn next_batch(&self, lane: Lane, load: Load) -> Option<(replicated::Request<Feed>, usize)> {
+    fn next_batch(&self, lane: Lane, load: Load) -> Option<(replicated::Request<Sequencer>, usize)> {
         let queue = &self.admission.queues[lane as usize];
         match lane {
             // Rule replica.locks.stall: Locks do not wait for the application.
@@ -328,7 +328,7 @@ impl StateService {
     }
 
     /// Handles the log's outcome for a pending batch.
-    pub(super) fn on_outcome(&mut self, ticket: Ticket, outcome: replicated::Outcome<Feed>) {
+    pub(super) fn on_outcome(&mut self, ticket: Ticket, outcome: replicated::Outcome<Sequencer>) {
         use replicated::Outcome::{Applied, Failed, MembersChanged, Queried};
 
         let Some(batch) = self.admission.remove_pending(ticket) else { return };
@@ -348,7 +348,7 @@ impl StateService {
     }
 
     /// Passes on the request at `offset` in a batch that has succeeded.
-    fn complete(&mut self, admitted: Admitted, offset: usize, outcome: &replicated::Outcome<Feed>) {
+    fn complete(&mut self, admitted: Admitted, offset: usize, outcome: &replicated::Outcome<Sequencer>) {
         use replicated::Outcome::{Applied, Queried};
 
         let Admitted { arrived_at, request } = admitted;
@@ -430,7 +430,7 @@ pub(super) fn propose(machine: &mut Cluster<CommandLog>, now: Instant, operation
     submit(machine, now, replicated::Request::Command(operation))
 }
 
-fn submit(machine: &mut Cluster<CommandLog>, now: Instant, request: replicated::Request<Feed>) -> Offer {
+fn submit(machine: &mut Cluster<CommandLog>, now: Instant, request: replicated::Request<Sequencer>) -> Offer {
     match machine.request(now, cluster::Request::Machine(request)) {
         Ok(cluster::Ticket::Machine(ticket)) => Offer::Accepted(ticket),
         Ok(_) => unreachable!("the request was for the machine"),

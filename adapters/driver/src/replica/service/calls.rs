@@ -6,8 +6,8 @@ use std::panic::catch_unwind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use quorate::client::feed::{Encoded, LockCall, Verdict};
-use quorate::client::{CommandName, MAX_KEY_BYTES};
+use quorate::exactly_once::sequencer::{Encoded, LockCall, Verdict};
+use quorate::exactly_once::{CommandName, MAX_KEY_BYTES};
 use quorate::lock_service::{self, lease_holder::Action};
 use quorate::{CommandIndex, Instant};
 

@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use quorate::Instant;
-use quorate::client::feed::owner_of;
-use quorate::client::{self, Heartbeat, MAX_REQUESTS, Refusal, Remedy, WINDOW_BYTES};
 use quorate::cluster::NodeState;
 use quorate::codec::{self, Malformed};
+use quorate::exactly_once::sequencer::owner_of;
+use quorate::exactly_once::{self, Heartbeat, MAX_REQUESTS, Refusal, Remedy, WINDOW_BYTES};
 
 use super::health::BUSY;
 use super::{ClientAccess, Phase, StateService};
@@ -112,7 +112,7 @@ impl StateService {
     /// Decodes and serves one request of a client. Fails if the client violates the protocol or exceeds its
     /// limits.
     pub(super) fn read_from_client(&mut self, id: ConnectionId, message: &[u8]) -> Result<(), Malformed> {
-        let client::Request { number, id: command_id, mut call } = codec::decode_exact(message)?;
+        let exactly_once::Request { number, id: command_id, mut call } = codec::decode_exact(message)?;
         let client = self.clients.connected.get_mut(&id).ok_or(Malformed::Content)?;
 
         // These limits are higher than the client's own, because the node may still work on requests that the

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::client::feed::Comparison;
+use quorate::exactly_once::sequencer::Comparison;
 use quorate::{Index, Instant, NodeId};
 
 use crate::replica::SnapshotCost;

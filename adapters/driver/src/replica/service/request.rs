@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::client::feed::{Encoded, LockCall, LockName, Operation};
+use quorate::exactly_once::sequencer::{Encoded, LockCall, LockName, Operation};
 use quorate::{ClusterId, CommandIndex, Instant};
 
 use crate::error::Error;

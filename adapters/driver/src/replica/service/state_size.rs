@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate::client::feed::Entry;
 use quorate::cluster::DiskSpace;
+use quorate::exactly_once::sequencer::Entry;
 use quorate::{CommandIndex, Instant};
 
 use super::StateService;

@@ -17,8 +17,8 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use quorate::client::feed::{Comparison, Operation, TurnRequest};
 use quorate::cluster::{self, Cluster, NodeStatus, Problem};
+use quorate::exactly_once::sequencer::{Comparison, Operation, TurnRequest};
 use quorate::{Index, Instant, Machine, NodeId};
 
 use super::StateService;

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::path::Path;
 
 use futures_channel::oneshot::Receiver;
-use quorate::client::feed::{Accepted, Entry};
+use quorate::exactly_once::sequencer::{Accepted, Entry};
 use quorate::{CommandIndex, EntryMeta, Index, Instant, Timestamp};
 
 use super::{List, POISON, TIMEOUT};

@@ -1,5 +1,4 @@
-//! A client outside a cluster: the client finds a node, and retries its requests on other nodes until a node
-//! answers.
+//! Commands that take effect once, although a client outside the cluster retries them on other nodes.
 //!
 //! **Guarantees.** A command takes effect at most once, however often it is repeated. Each request has one
 //! outcome within the timeout. A failure says whether the request may have had an effect. All
@@ -16,8 +15,8 @@
 //!
 //! **How it works.** [`Session`] numbers its commands, and acknowledges those that have completed, as in RIFL
 //! (Lee et al., SOSP 2015, section 4). [`Executions`] is part of the replicated state, and remembers the
-//! entry of each command that a client may repeat. A [`Feed`](feed::Feed) consults `Executions` for each
-//! entry.
+//! entry of each command that a client may repeat. A [`Sequencer`](sequencer::Sequencer) consults
+//! `Executions` for each entry.
 //!
 //! A session is never opened or closed. Instead, each command carries a [command index](crate::CommandIndex)
 //! that was committed before the command's first attempt. When `Executions` evicts a session, it remembers
@@ -30,8 +29,8 @@
 mod addresses;
 mod affiliation;
 mod executions;
-pub mod feed;
 mod message;
+pub mod sequencer;
 mod session;
 
 pub use executions::{Executions, MAX_KEY_BYTES, MAX_KEYS, Precedent};

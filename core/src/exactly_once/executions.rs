@@ -19,7 +19,7 @@ pub const MAX_KEY_BYTES: usize = 128;
 ///
 /// ```
 /// use quorate::CommandIndex;
-/// use quorate::client::{CommandId, CommandName, Executions, Precedent};
+/// use quorate::exactly_once::{CommandId, CommandName, Executions, Precedent};
 ///
 /// let mut executions = <Executions>::default();
 /// let id = CommandId { since: CommandIndex::new(3), name: CommandName::Key("order-17".into()) };

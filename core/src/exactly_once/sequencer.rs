@@ -8,13 +8,13 @@
 //! for.
 //!
 //! ```text
-//!  log --Operation--> Feed: Executions, lock table --Delivery--> the application
+//!  log --Operation--> Sequencer: Executions, lock table --Delivery--> the application
 //!                       |
 //!                       +--Reply--> the node that has proposed the operation
 //! ```
 //!
 //! **Command indexes.** Commands share log entries, so the log's [`Index`] cannot identify a command. The
-//! feed numbers commands and other entries with a replicated counter, and the application sees this
+//! sequencer numbers commands and other entries with a replicated counter, and the application sees this
 //! [`CommandIndex`] in its [`EntryMeta`]. Fencing tokens, session IDs and deduplication use it too. It is
 //! never below the log index, so a restore that lifts one lifts both. Command indexes keep rising across
 //! restores if a cluster uses fewer than 2^20 of them a second, on average over its life.
@@ -67,7 +67,7 @@ type Locks = LockTable<
 /// The [`Application`] in the log of a host that runs the user's application elsewhere. Its notifications
 /// are the entries that the host has to apply.
 #[derive(Debug, Default)]
-pub struct Feed {
+pub struct Sequencer {
     /// The last index that was assigned.
     last_assigned: CommandIndex,
     /// The last step that was passed on.
@@ -94,7 +94,7 @@ pub enum Delivery {
     Turn(TurnRequest),
 }
 
-impl Feed {
+impl Sequencer {
     /// The last index that was assigned. Each later command gets a greater one.
     #[must_use]
     pub const fn last_assigned(&self) -> CommandIndex {
@@ -142,7 +142,7 @@ impl Feed {
         }
 
         self.last = entry.last();
-        // Rule feed.index.unique: The next entry continues after the last command of a batch.
+        // Rule sequencer.index.unique: The next entry continues after the last command of a batch.
         self.last_assigned = self.last.index;
         verdicts
     }
@@ -251,13 +251,13 @@ impl Feed {
 }
 
 #[deny(clippy::missing_trait_methods)]
-impl Application for Feed {
+impl Application for Sequencer {
     const CHECKS_SNAPSHOTS: bool = false;
     /// The host has checked the command of the application when it encoded it.
     const CHECKS_COMMANDS: bool = false;
     const NOTIFIES_CLIENTS: bool = false;
-    /// The feed passes commands on as bytes, so it supports every version. The host rejects a version that
-    /// its release does not support.
+    /// The sequencer passes commands on as bytes, so it supports every version. The host rejects a version
+    /// that its release does not support.
     const VERSION: u8 = u8::MAX;
 
     type Command = Operation;
@@ -268,7 +268,7 @@ impl Application for Feed {
 
     /// Begins the delivery of an entry. If the entry has an operation, `apply` completes or withholds it.
     fn tick(&mut self, logged: EntryMeta) {
-        // Rule feed.index.restore: Command indexes follow the log index when a restore lifts it.
+        // Rule sequencer.index.restore: Command indexes follow the log index when a restore lifts it.
         self.last_assigned = self.last_assigned.next().max(logged.index);
         self.previous = self.last;
         self.last = EntryMeta { index: self.last_assigned, ..logged };
@@ -350,9 +350,9 @@ impl Application for Feed {
     }
 
     fn restore(bytes: &[u8]) -> Result<Self, Malformed> {
-        let mut feed = Self::default();
-        feed.load_snapshot(bytes)?;
-        Ok(feed)
+        let mut sequencer = Self::default();
+        sequencer.load_snapshot(bytes)?;
+        Ok(sequencer)
     }
 
     fn passes_dry_run(_: &[u8]) -> bool {

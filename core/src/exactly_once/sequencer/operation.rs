@@ -1,4 +1,4 @@
-//! The commands that a [`Feed`](super::Feed) finds in the log, and its replies.
+//! The commands that a [`Sequencer`](super::Sequencer) finds in the log, and its replies.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::Commands;
-use crate::client::CommandId;
+use crate::exactly_once::CommandId;
 use crate::lock_service::lease_holder::Action;
 use crate::lock_service::{self, Name, Token};
 use crate::{ClusterId, CommandIndex, NodeId};
@@ -17,7 +17,7 @@ use crate::{ClusterId, CommandIndex, NodeId};
 /// The longest name of a lock, in bytes.
 pub const MAX_NAME_BYTES: usize = 128;
 
-/// The name of a lock in the lock table of a [`Feed`](super::Feed).
+/// The name of a lock in the lock table of a [`Sequencer`](super::Sequencer).
 pub type LockName = Name<MAX_NAME_BYTES>;
 
 /// A command of the log.

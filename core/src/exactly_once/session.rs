@@ -42,7 +42,7 @@ const MIN_PAUSE_MICROS: u64 = 16_000;
 ///
 /// ```
 /// use core::time::Duration;
-/// use quorate::client::{Action, Heartbeat, Input, Kind, Response, Session};
+/// use quorate::exactly_once::{Action, Heartbeat, Input, Kind, Response, Session};
 /// use quorate::{ClusterId, CommandIndex, Instant};
 ///
 /// let now = Instant::default();

@@ -1,4 +1,4 @@
-//! The entries that a [`Feed`](super::Feed) passes on to the application.
+//! The entries that a [`Sequencer`](super::Sequencer) passes on to the application.
 
 use alloc::vec::Vec;
 

@@ -90,12 +90,12 @@ pub trait Document: Default + Debug + 'static {
     /// Some changes did not fit.
     fn merge(&mut self, delta: &Self) -> Result<(), Full>;
 
-    /// Visits the counters and quotas in which a [`Replica`] retires the actors of lost stores. List either
+    /// Visits the counters and quotas in which a [`Peer`] retires the actors of lost stores. List either
     /// all of them or none, in the same order on all nodes. The default lists none, so the actor of a lost
     /// store occupies its entries for ever.
     ///
     /// If a counter is listed, the replica also stores the changes that it receives, and its actor changes
-    /// with its [`Standing`]. If a quota is listed, a new or distrusted store [waits](Replica::is_waiting)
+    /// with its [`Standing`]. If a quota is listed, a new or distrusted store [waits](Peer::is_waiting)
     /// for all peers.
     fn for_each_counter(&mut self, visit: impl FnMut(&mut dyn Counter)) {
         let _ = visit;
@@ -180,7 +180,7 @@ struct Pending<D: Document> {
 }
 
 #[derive(Debug)]
-struct Peer<V> {
+struct Remote<V> {
     id: NodeId,
     /// Changes that this node has yet to send to the peer.
     owed_changes: Option<OwedChanges<V>>,
@@ -204,7 +204,7 @@ struct OwedChanges<V> {
 /// After each [timeout](ClusterConfig::timeout), a node exchanges changes with its next peer. `S::PEERS`
 /// limits the nodes and actors, and `S::REQUESTS` the commands that wait for the disk.
 #[derive(Debug)]
-pub struct Replica<D: Document, S: Space> {
+pub struct Peer<D: Document, S: Space> {
     config: ClusterConfig<S>,
     now: Instant,
     ledger: Ledger,
@@ -216,7 +216,7 @@ pub struct Replica<D: Document, S: Space> {
     is_checkpoint_due: bool,
     pending: S::Requests<Pending<D>>,
     last_ticket: u64,
-    peers: S::PeerList<Peer<D::Versions>>,
+    peers: S::PeerList<Remote<D::Versions>>,
     /// Position in the round-robin order of exchanges. It advances just before each exchange.
     next_peer: usize,
     exchange_at: Instant,
@@ -228,7 +228,7 @@ pub struct Replica<D: Document, S: Space> {
     counters: Counters,
 }
 
-impl<D: Document, S: Space> Replica<D, S> {
+impl<D: Document, S: Space> Peer<D, S> {
     /// Adds the changes of a record.
     fn replay(&mut self, record: &Record<D>) -> Result<(), RestoreError> {
         self.actor.incarnation = record.incarnation;
@@ -389,7 +389,7 @@ impl<D: Document, S: Space> Replica<D, S> {
     }
 }
 
-impl<D: Document, S: Space> Machine for Replica<D, S> {
+impl<D: Document, S: Space> Machine for Peer<D, S> {
     type Request = D::Command;
     type Ticket = u64;
     type Refusal = Busy<D::Command>;

@@ -24,7 +24,7 @@
 //! A document with a quota allows no shortcuts: a store joins and resumes only after a complete survey, and
 //! commands wait until then.
 
-use super::{Actor, Document, Message, Replica};
+use super::{Actor, Document, Message, Peer};
 use crate::rng::mix;
 use crate::space::Window;
 use crate::{NodeId, Space};
@@ -43,7 +43,7 @@ const JOIN_TIMEOUTS: u8 = 10;
 /// Number of timeouts after a start for which commands wait while a distrusted store recovers from its peers.
 const RESUME_TIMEOUTS: u8 = 10;
 
-/// The kind of actor that a [`Replica`] has. A replica gets another actor whenever its standing changes.
+/// The kind of actor that a [`Peer`] has. A replica gets another actor whenever its standing changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     /// The store is new. The actor counts locally, but sends no changes. Give no permissions to this actor.
@@ -56,7 +56,7 @@ pub enum Standing {
 }
 
 impl Standing {
-    /// The standing of an actor of a [`Replica`].
+    /// The standing of an actor of a [`Peer`].
     pub const fn of(actor: Actor) -> Self {
         if actor.incarnation < ORDERED.end {
             Self::Ordered
@@ -139,7 +139,7 @@ fn hash_through(last: Actor, document: &mut impl Document) -> u64 {
     hash
 }
 
-impl<D: Document, S: Space> Replica<D, S> {
+impl<D: Document, S: Space> Peer<D, S> {
     /// Returns true if the document lists a counter.
     pub(super) fn retires_actors(&mut self) -> bool {
         let mut has_counter = false;

@@ -1,6 +1,6 @@
 //! A client's session against the table of executions, over connections that fail at any point.
 
-use quorate::client::{
+use quorate::exactly_once::{
     Action, Cause, CommandId, CommandName, Executions, Failure, Heartbeat, Input, Kind, MAX_REQUESTS,
     Precedent, Refusal, Remedy, Request, Response, Session, WINDOW_BYTES,
 };

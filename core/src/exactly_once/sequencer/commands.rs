@@ -7,14 +7,14 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{Encoded, Fence};
-use crate::client::CommandId;
 use crate::codec::{decode, encode, encoded_bytes};
+use crate::exactly_once::CommandId;
 
 /// A batch of commands of one version. The commands are packed into one byte array, so the log copies, checks
 /// and measures them as it does a single command.
 ///
 /// ```
-/// use quorate::client::feed::{Commands, Encoded};
+/// use quorate::exactly_once::sequencer::{Commands, Encoded};
 ///
 /// let command = |version| Encoded { version, bytes: "add 5".into(), id: None, fence: None };
 /// let queue = [command(1), command(1), command(2)];
@@ -51,10 +51,10 @@ impl Commands {
         let mut size_bytes = 0;
         for command in queue.clone().take(Self::MAX_COUNT.into()) {
             let command_bytes = encoded_bytes(&fields(command));
-            // Rule feed.batch.size: A large command does not make its neighbours too large for the log.
+            // Rule sequencer.batch.size: A large command does not make its neighbours too large for the log.
             let fits = count == 0 || size_bytes + command_bytes <= Self::MAX_BYTES;
-            // Rule feed.batch.version: The commands of a batch need the same version, so that the log accepts
-            // or refuses each of them as it would alone.
+            // Rule sequencer.batch.version: The commands of a batch need the same version, so that the log
+            // accepts or refuses each of them as it would alone.
             let has_version = command.version == version;
             if !fits || !has_version {
                 break;

@@ -1,4 +1,4 @@
-//! Command indexes, verdicts and locks of a feed.
+//! Command indexes, verdicts and locks of a sequencer.
 
 use core::time::Duration;
 
@@ -6,12 +6,12 @@ use bytes::Bytes;
 
 use super::*;
 use crate::WallTime;
-use crate::client::{CommandId, CommandName};
+use crate::exactly_once::{CommandId, CommandName};
 use crate::lock_service::{Reply, Ttl};
 
 #[test]
 fn command_and_head_have_their_golden_bytes() {
-    let mut feed = Feed::default();
+    let mut sequencer = Sequencer::default();
     let mut bytes = Vec::new();
     let command = Encoded { version: 2, bytes: Bytes::from_static(b"abc"), id: None, fence: None };
     let operation = batch_of(&[command]);
@@ -21,15 +21,15 @@ fn command_and_head_have_their_golden_bytes() {
     let wall_time = WallTime::from_unix(Duration::from_micros(9));
     let entry =
         EntryMeta { index: CommandIndex::new(300), time: Timestamp::from_micros(5), wall_time, version: 3 };
-    Application::tick(&mut feed, entry);
-    Application::apply(&mut feed, entry, &operation);
+    Application::tick(&mut sequencer, entry);
+    Application::apply(&mut sequencer, entry, &operation);
     bytes.clear();
-    feed.write_snapshot(&mut bytes).expect("a vector is never full");
+    sequencer.write_snapshot(&mut bytes).expect("a vector is never full");
     assert_eq!(bytes, [0xac, 0x02, 5, 9, 3, 0xac, 0x02, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0]);
 }
 
 /// Applies a call of a client for the lock "a", as the entry with this index and time.
-fn call(feed: &mut Feed, at: u64, holder: u64, action: Action, token: Option<Token>) -> Reply {
+fn call(sequencer: &mut Sequencer, at: u64, holder: u64, action: Action, token: Option<Token>) -> Reply {
     let name = LockName::new("a").expect("it is short");
     let max_holders = core::num::NonZeroU32::MIN;
     let call = LockCall {
@@ -45,16 +45,16 @@ fn call(feed: &mut Feed, at: u64, holder: u64, action: Action, token: Option<Tok
     let operation = Operation::Lock(Box::new(call));
 
     let entry = EntryMeta::new(CommandIndex::new(at), Timestamp::from_micros(at));
-    Application::tick(feed, entry);
-    let super::Reply::Lock(reply) = Application::apply(feed, entry, &operation) else {
+    Application::tick(sequencer, entry);
+    let super::Reply::Lock(reply) = Application::apply(sequencer, entry, &operation) else {
         panic!("it is a lock call")
     };
     reply
 }
 
-fn open(feed: &mut Feed, at: u64, holder: u64) -> Option<SessionId> {
+fn open(sequencer: &mut Sequencer, at: u64, holder: u64) -> Option<SessionId> {
     let ttl = Ttl::new(Duration::from_secs(10)).expect("it is valid");
-    match call(feed, at, holder, Action::Open(holder, ttl), None) {
+    match call(sequencer, at, holder, Action::Open(holder, ttl), None) {
         Reply::Opened { session } => Some(session),
         _ => None,
     }
@@ -62,13 +62,13 @@ fn open(feed: &mut Feed, at: u64, holder: u64) -> Option<SessionId> {
 
 #[test]
 fn session_without_its_grant_is_not_renewed() {
-    let mut feed = Feed::default();
-    let session = open(&mut feed, 1, 9).expect("there is capacity");
+    let mut sequencer = Sequencer::default();
+    let session = open(&mut sequencer, 1, 9).expect("there is capacity");
     let token = Some(Token::new(3));
-    assert_eq!(call(&mut feed, 2, 9, Action::Renew(session), token), Reply::SessionExpired);
+    assert_eq!(call(&mut sequencer, 2, 9, Action::Renew(session), token), Reply::SessionExpired);
 
-    call(&mut feed, 3, 9, Action::Acquire(session), None);
-    assert_eq!(call(&mut feed, 4, 9, Action::Renew(session), token), Reply::Renewed);
+    call(&mut sequencer, 3, 9, Action::Acquire(session), None);
+    assert_eq!(call(&mut sequencer, 4, 9, Action::Renew(session), token), Reply::Renewed);
 }
 
 fn batch_of(commands: &[Encoded]) -> Operation {
@@ -92,10 +92,10 @@ fn fenced(holder: u64, token: u64) -> Encoded {
 }
 
 /// Applies a batch as the entry with this index and time.
-fn submit(feed: &mut Feed, at: u64, batch: &Operation) -> Vec<Verdict> {
+fn submit(sequencer: &mut Sequencer, at: u64, batch: &Operation) -> Vec<Verdict> {
     let entry = EntryMeta::new(CommandIndex::new(at), Timestamp::from_micros(at));
-    Application::tick(feed, entry);
-    let super::Reply::Commands(verdicts) = Application::apply(feed, entry, batch) else {
+    Application::tick(sequencer, entry);
+    let super::Reply::Commands(verdicts) = Application::apply(sequencer, entry, batch) else {
         panic!("it is a batch")
     };
     verdicts
@@ -107,46 +107,46 @@ const fn accepted(index: u64) -> Verdict {
 
 #[test]
 fn fenced_command_needs_its_holder_and_its_token() {
-    let mut feed = Feed::default();
-    let session = open(&mut feed, 1, 9).expect("there is capacity");
-    call(&mut feed, 2, 9, Action::Acquire(session), None);
+    let mut sequencer = Sequencer::default();
+    let session = open(&mut sequencer, 1, 9).expect("there is capacity");
+    call(&mut sequencer, 2, 9, Action::Acquire(session), None);
 
-    let verdicts = submit(&mut feed, 3, &batch_of(&[fenced(8, 2), fenced(9, 2), fenced(9, 1)]));
+    let verdicts = submit(&mut sequencer, 3, &batch_of(&[fenced(8, 2), fenced(9, 2), fenced(9, 1)]));
     assert_eq!(verdicts, [Verdict::LockLost, accepted(3), Verdict::LockLost]);
 
-    call(&mut feed, 4, 9, Action::Close(session), None);
-    assert_eq!(submit(&mut feed, 5, &batch_of(&[fenced(9, 2)])), [Verdict::LockLost]);
+    call(&mut sequencer, 4, 9, Action::Close(session), None);
+    assert_eq!(submit(&mut sequencer, 5, &batch_of(&[fenced(9, 2)])), [Verdict::LockLost]);
 }
 
 #[test]
 fn duplicate_within_a_batch_leaves_the_others_alone() {
-    let mut feed = Feed::default();
+    let mut sequencer = Sequencer::default();
     let batch = batch_of(&[plain("a"), keyed("k", "b"), keyed("k", "b"), keyed("k", "c"), plain("d")]);
     assert_eq!(
-        submit(&mut feed, 1, &batch),
+        submit(&mut sequencer, 1, &batch),
         [accepted(1), accepted(2), Verdict::Repeated(CommandIndex::new(2)), Verdict::Conflict, accepted(3)]
     );
 
-    let Some(Delivery::Entry(entry)) = feed.next_notification() else { panic!("it is delivered") };
+    let Some(Delivery::Entry(entry)) = sequencer.next_notification() else { panic!("it is delivered") };
     let steps = entry.steps().filter_map(|step| Some((step.meta.index.get(), step.command?.bytes[0])));
     assert_eq!(Vec::from_iter(steps), [(1, b'a'), (2, b'b'), (3, b'd')]);
 }
 
 #[test]
 fn indexes_rise_across_locks_snapshots_and_restores() {
-    let mut feed = Feed::default();
+    let mut sequencer = Sequencer::default();
     let pair = batch_of(&[plain("a"), plain("b")]);
-    assert_eq!(submit(&mut feed, 1, &pair), [accepted(1), accepted(2)]);
-    let session = open(&mut feed, 2, 9).expect("there is capacity");
-    call(&mut feed, 3, 9, Action::Acquire(session), None);
+    assert_eq!(submit(&mut sequencer, 1, &pair), [accepted(1), accepted(2)]);
+    let session = open(&mut sequencer, 2, 9).expect("there is capacity");
+    call(&mut sequencer, 3, 9, Action::Acquire(session), None);
 
     let mut snapshot = Vec::new();
-    feed.write_snapshot(&mut snapshot).expect("a vector is never full");
-    let mut feed = Feed::restore(&snapshot).expect("it is whole");
-    assert_eq!(submit(&mut feed, 4, &batch_of(&[fenced(9, 4)])), [accepted(5)]);
+    sequencer.write_snapshot(&mut snapshot).expect("a vector is never full");
+    let mut sequencer = Sequencer::restore(&snapshot).expect("it is whole");
+    assert_eq!(submit(&mut sequencer, 4, &batch_of(&[fenced(9, 4)])), [accepted(5)]);
 
     let restored = 1 << 50;
-    assert_eq!(submit(&mut feed, restored, &pair), [accepted(restored), accepted(restored + 1)]);
+    assert_eq!(submit(&mut sequencer, restored, &pair), [accepted(restored), accepted(restored + 1)]);
 }
 
 #[test]
@@ -163,23 +163,23 @@ fn batch_ends_at_its_limits_and_at_another_version() {
 #[test]
 fn malformed_batch_ends_at_its_damage() {
     let claims_nine = decode(&mut &b"\x01\x01\x09\x06\x01a\x00\x00\x7fb"[..]).expect("the envelope is valid");
-    assert_eq!(submit(&mut Feed::default(), 1, &claims_nine), [accepted(1)]);
+    assert_eq!(submit(&mut Sequencer::default(), 1, &claims_nine), [accepted(1)]);
 }
 
 #[test]
 fn client_leaves_half_of_the_sessions_to_the_others() {
-    let mut feed = Feed::default();
-    let opened = (1..).take_while(|holder| open(&mut feed, *holder, *holder).is_some()).count();
+    let mut sequencer = Sequencer::default();
+    let opened = (1..).take_while(|holder| open(&mut sequencer, *holder, *holder).is_some()).count();
     assert_eq!(opened, MAX_CLIENT_SESSIONS / 2);
-    assert!(open(&mut feed, 9999, 1 << 32).is_some());
+    assert!(open(&mut sequencer, 9999, 1 << 32).is_some());
 }
 
 #[test]
 fn application_gets_a_lock_call_only_after_a_long_gap() {
-    let mut feed = Feed::default();
+    let mut sequencer = Sequencer::default();
     let is_delivered = [1, MAX_WITHHELD_ENTRIES, MAX_WITHHELD_ENTRIES + 1].map(|at| {
-        open(&mut feed, at, at);
-        feed.next_notification().is_some()
+        open(&mut sequencer, at, at);
+        sequencer.next_notification().is_some()
     });
     assert_eq!(is_delivered, [false, true, false]);
 }

@@ -1,7 +1,7 @@
 //! Interface to drivers, and the encoding of messages and records. `docs/internals/reference/wire-format.md`
 //! and `docs/internals/reference/record-formats.md` describe both.
 
-use super::{Counters, Document, Message, Origin, Peer, Record, Replica, Respondent};
+use super::{Counters, Document, Message, Origin, Peer, Record, Remote, Respondent};
 use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode_exact, encode};
 use crate::crdt::Actor;
 use crate::machine::durable::Ledger;
@@ -12,7 +12,7 @@ use crate::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 
-impl<D, S> DurableMachine for Replica<D, S>
+impl<D, S> DurableMachine for Peer<D, S>
 where
     D: Document<Versions: Serialize + DeserializeOwned> + Serialize + DeserializeOwned,
     S: Space,
@@ -31,7 +31,7 @@ where
             is_checkpoint_due: false,
             pending: S::Requests::default(),
             last_ticket: 0,
-            peers: S::PeerList::from_items(peers.map(|&id| Peer {
+            peers: S::PeerList::from_items(peers.map(|&id| Remote {
                 id,
                 owed_changes: None,
                 owed_report: None,
@@ -84,7 +84,7 @@ where
     }
 }
 
-impl<D, S> HostedMachine for Replica<D, S>
+impl<D, S> HostedMachine for Peer<D, S>
 where
     D: Document<Versions: Serialize + DeserializeOwned> + Serialize + DeserializeOwned,
     S: Space,
