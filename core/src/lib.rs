@@ -34,6 +34,41 @@
 //! snapshots and restarts for any machine, and leaves you the clock, the network and the files.
 //! `docs/core/tutorial.md` leads from one thread to UDP sockets.
 //!
+//! # Modules
+//!
+//! ## Consensus
+//!
+//! - [`raft`]: consensus on a log of commands.
+//! - [`replicated`]: a deterministic [`Application`] on that log, with sessions and linearizable reads.
+//! - [`cluster`]: how a cluster bootstraps, grows, heals and is upgraded, and which node has lost data.
+//! - `exactly_once` (feature `alloc`): clients outside a cluster, and the sequencer that deduplicates and
+//!   numbers their commands.
+//!
+//! ## Locks and commit
+//!
+//! - [`lock_service`]: an application with leases, locks, wait queues and fencing tokens.
+//! - [`two_phase`]: two-phase commit across nodes, with [locks on keys](two_phase::key_locks). Its module
+//!   `xa` (feature `alloc`) commits across databases, with a replicated coordinator.
+//!
+//! ## Other protocols
+//!
+//! - [`paxos`]: registers and locks without a leader.
+//! - [`saga`]: an application that completes or undoes work in several steps, and work queues.
+//! - [`placement`]: consistent hashing and load balancing. Its module `shards` (feature `alloc`) assigns the
+//!   clusters of a partitioned state to machines.
+//! - [`swim`]: the running members of a fleet, and a [failure detector](swim::failure_detector).
+//! - [`crdt`]: counters, quotas and sets that nodes change without agreement.
+//! - [`textbook`]: Ricart-Agrawala, Multi-Paxos, Paxos Commit, three-phase commit and elections, for study.
+//!
+//! ## Running a machine
+//!
+//! - [`machine`]: [the contract](#the-contract) between a protocol and its driver. `quorate-tokio` and
+//!   `quorate-threads` run a [`DurableMachine`] on servers, `quorate-radio` on microcontrollers, and
+//!   `quorate-sim` in a simulation.
+//! - `driver` (feature `alloc`): runs any machine in your own loop, with a store in memory or yours.
+//! - [`codec`]: the encoding of frames, messages and records.
+//! - [`space`]: collections with a fixed capacity, inline or on the heap.
+//!
 //! # The contract
 //!
 //! The application calls [`request`](Machine::request), which may refuse. The driver reports messages,
@@ -97,32 +132,6 @@
 //! }
 //! assert_eq!(sums, [42; 3]);
 //! ```
-//!
-//! # Modules
-//!
-//! - `driver` (feature `alloc`): runs any machine in your own loop, with a store in memory or yours.
-//! - [`raft`]: consensus on a log of commands.
-//! - [`replicated`]: a deterministic `Application` on every node, with exactly-once commands
-//!   and linearizable reads.
-//! - [`cluster`]: how a cluster bootstraps, grows, heals and is upgraded, and which node has lost data.
-//! - [`lock_service`]: an application with leases, locks, wait queues and fencing tokens.
-//! - [`saga`]: an application that completes or undoes work in several steps, and work queues.
-//! - [`paxos`]: registers and locks without a leader.
-//! - [`two_phase`]: atomic commitment across nodes.
-//! - `xa` (feature `alloc`): two-phase commit between databases, with a replicated coordinator.
-//! - [`three_phase`] and [`election`]: textbook protocols that fail in a partition, for study.
-//! - [`mutex`]: mutual exclusion between nodes without a server.
-//! - [`key_locks`]: locks on keys for transactions, with wound-wait instead of deadlock detection.
-//! - `client` (feature `alloc`): a client outside a cluster, whose commands take effect once.
-//! - [`failure_detector`]: how suspicious the silence of a peer is.
-//! - [`swim`]: the running members of a fleet.
-//! - [`crdt`]: counters, quotas and sets that nodes change without agreement.
-//! - [`placement`]: consistent hashing of keys to nodes, and load balancing.
-//! - [`space`]: collections with a fixed capacity, inline or on the heap.
-//! - [`codec`]: the encoding of frames, messages and records.
-//! - [`DurableMachine`]: the interface for drivers that do not depend on a protocol. `quorate-tokio` and
-//!   `quorate-threads` run such machines on servers, `quorate-radio` on microcontrollers, `quorate-sim` in a
-//!   simulation. `quorate-disk` stores their records in files.
 //!
 //! # Features
 //!
