@@ -37,7 +37,7 @@ fn core_has_layers() {
 #[test]
 fn node_has_layers() {
     assert_layers(
-        "adapters/driver/src/lib.rs",
+        "adapters/node/node/src/lib.rs",
         &[
             "error limits sync",
             "monitoring storage",
