@@ -13,7 +13,7 @@
 //!   receive ---+                +<--> Store
 //! ```
 //!
-//! **Limits.** The store blocks, and the log stays in memory: leave `log_bytes` at 0. `quorate-driver` has
+//! **Limits.** The store blocks, and the log stays in memory: leave `log_bytes` at 0. `quorate-node` has
 //! neither limit, and `quorate-radio` needs no allocator.
 
 mod log;

@@ -1,4 +1,4 @@
-//! Tests of the channels of `quorate-driver` with loom, which runs a test in every interleaving of its
+//! Tests of the channels of `quorate-node` with loom, which runs a test in every interleaving of its
 //! threads. Run them in this directory with `cargo test --release`.
 //!
 //! The tests run the production code. Under `cfg(loom)`, which `.cargo/config.toml` sets, the channels use

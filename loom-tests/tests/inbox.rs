@@ -8,7 +8,7 @@ use std::task::{Poll, Waker};
 use loom::future::block_on;
 use quorate_loom_tests::{Task, explore, explore_preemptions, spawn};
 
-type Inbox = quorate_driver::sync::Inbox<u8, u8>;
+type Inbox = quorate_node::sync::Inbox<u8, u8>;
 
 /// An inbox that is full of the request 0.
 fn full(capacity: usize) -> Arc<Inbox> {

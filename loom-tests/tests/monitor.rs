@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use loom::future::block_on;
-use quorate_driver::sync::Monitor;
 use quorate_loom_tests::{Task, explore, explore_preemptions, spawn};
+use quorate_node::sync::Monitor;
 
 fn increment(monitor: &Monitor<u8>) {
     monitor.update(|count| *count += 1);

@@ -53,7 +53,7 @@ use crate::{
 };
 use quorate::Instant;
 use quorate_disk::memory::MemoryDisk;
-use quorate_driver::Limits;
+use quorate_node::Limits;
 use std::cell::{Cell, RefCell, RefMut};
 use std::ops::Range;
 use std::path::Path;

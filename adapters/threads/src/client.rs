@@ -5,8 +5,8 @@ use std::ops::Deref;
 
 use pollster::block_on;
 use quorate::CommandIndex;
-use quorate_driver::Start;
-use quorate_driver::replica::{self, ClientBuilder, Error, Query, StateMachine, Watched};
+use quorate_node::Start;
+use quorate_node::replica::{self, ClientBuilder, Error, Query, StateMachine, Watched};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -59,18 +59,18 @@ pub mod shards;
 pub mod transactions;
 
 pub use client::{Client, ClientHandle, LockGuard};
-pub use quorate_driver::MemoryDisk;
+pub use quorate_node::MemoryDisk;
 #[cfg(feature = "backup")]
-pub use quorate_driver::backup;
+pub use quorate_node::backup;
 #[cfg(feature = "redb")]
-pub use quorate_driver::replica::redb;
-pub use quorate_driver::replica::{
+pub use quorate_node::replica::redb;
+pub use quorate_node::replica::{
     Change, EncodingCheck, Error, ErrorKind, Json, Locks, Query, Refusal, ReplicaBuilder, SnapshotCost,
     StateError, StateMachine, StateWriter, Status, Watched,
 };
 #[cfg(feature = "tls")]
-pub use quorate_driver::tls;
-pub use quorate_driver::transactions::{Resource, ResourceError};
+pub use quorate_node::tls;
+pub use quorate_node::transactions::{Resource, ResourceError};
 #[doc(inline)]
 pub use replica::{Replica, ReplicaHandle};
 pub use runtime::Threads;
@@ -85,5 +85,5 @@ pub use transactions::Transactions;
 
 /// The storage of a node's log: files, or one of your own. Tests can use a [`MemoryDisk`].
 pub mod storage {
-    pub use quorate_driver::{Contents, DiskStorage, SnapshotReader, SnapshotWriter, Storage, StorageError};
+    pub use quorate_node::{Contents, DiskStorage, SnapshotReader, SnapshotWriter, Storage, StorageError};
 }

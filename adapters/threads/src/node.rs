@@ -35,8 +35,8 @@ use std::{fmt, thread};
 use pollster::block_on;
 use quorate::cluster::{Config, Configure, Operation, Reason, Status};
 use quorate::{ClusterId, NodeId};
-use quorate_driver::{Bare, RequestResult, Service, Start};
-pub use quorate_driver::{Counters, Driven, Limits, RequestError, Security, StartError, StopReason};
+use quorate_node::{Bare, RequestResult, Service, Start};
+pub use quorate_node::{Counters, Driven, Limits, RequestError, Security, StartError, StopReason};
 
 use crate::Threads;
 use crate::runtime::Starting;
@@ -67,28 +67,28 @@ use crate::runtime::Starting;
 /// ```
 #[must_use = "dropping a node stops it as a crash would"]
 pub struct Node<M: Driven> {
-    node: quorate_driver::Node<Bare<M>, Threads>,
+    node: quorate_node::Node<Bare<M>, Threads>,
     handle: Handle<M>,
 }
 
-/// The settings of a [`Node`]. [`quorate_driver::Builder`] lists them.
-pub type Builder<M> = quorate_driver::Builder<Bare<M>, Threads>;
+/// The settings of a [`Node`]. [`quorate_node::Builder`] lists them.
+pub type Builder<M> = quorate_node::Builder<Bare<M>, Threads>;
 
 /// The requests to a [`Node`]. [`NodeHandle`] lists them.
 pub type Handle<M> = NodeHandle<Bare<M>>;
 
 impl<M: Driven> Node<M> {
-    /// Configures a node with a [fixed ID](quorate_driver::Node::builder).
+    /// Configures a node with a [fixed ID](quorate_node::Node::builder).
     pub fn builder(cluster: ClusterId, id: NodeId, settings: M::Settings) -> Builder<M> {
-        quorate_driver::Node::builder(cluster, id, settings)
+        quorate_node::Node::builder(cluster, id, settings)
     }
 
-    /// Configures a node of a cluster that [manages its members](quorate_driver::Node::managed).
+    /// Configures a node of a cluster that [manages its members](quorate_node::Node::managed).
     pub fn managed(config: Config, settings: M::Settings) -> Builder<M>
     where
         M::Settings: Configure,
     {
-        quorate_driver::Node::managed(config, settings)
+        quorate_node::Node::managed(config, settings)
     }
 
     /// The handle of the node, which can be cloned.
@@ -97,7 +97,7 @@ impl<M: Driven> Node<M> {
         &self.handle
     }
 
-    /// [Shuts the node down](quorate_driver::Handle::shutdown), and waits until it has stopped.
+    /// [Shuts the node down](quorate_node::Handle::shutdown), and waits until it has stopped.
     pub fn shutdown(self) -> StopReason {
         block_on(self.node.shutdown())
     }
@@ -108,10 +108,10 @@ impl<M: Driven> Node<M> {
     }
 }
 
-impl<M: Driven> Start<quorate_driver::Node<Bare<M>, Threads>, StartError> for Threads {
+impl<M: Driven> Start<quorate_node::Node<Bare<M>, Threads>, StartError> for Threads {
     type Output = Result<Node<M>, StartError>;
 
-    fn start(launch: Starting<quorate_driver::Node<Bare<M>, Threads>, StartError>) -> Self::Output {
+    fn start(launch: Starting<quorate_node::Node<Bare<M>, Threads>, StartError>) -> Self::Output {
         let node = block_on(launch)?;
         Ok(Node { handle: NodeHandle(node.handle().clone()), node })
     }
@@ -123,10 +123,10 @@ impl<M: Driven> fmt::Debug for Node<M> {
     }
 }
 
-/// A handle to a node. Each method is the blocking form of the same method of [`quorate_driver::Handle`],
+/// A handle to a node. Each method is the blocking form of the same method of [`quorate_node::Handle`],
 /// which documents the method and its errors. The observer callback of the node must not call these methods,
 /// because it runs on the node's own thread.
-pub struct NodeHandle<S: Service>(pub(crate) quorate_driver::Handle<S>);
+pub struct NodeHandle<S: Service>(pub(crate) quorate_node::Handle<S>);
 
 #[allow(clippy::missing_errors_doc, reason = "the handle of the driver has them")]
 impl<S: Service> NodeHandle<S> {
@@ -200,7 +200,7 @@ impl<S: Service> NodeHandle<S> {
     /// The asynchronous handle. Its requests return futures, and it has some rarely used methods that this
     /// type lacks.
     #[must_use]
-    pub const fn handle(&self) -> &quorate_driver::Handle<S> {
+    pub const fn handle(&self) -> &quorate_node::Handle<S> {
         &self.0
     }
 }
@@ -223,10 +223,10 @@ impl<M: Driven> NodeHandle<Bare<M>> {
     }
 }
 
-/// The [outcome of a request in flight](quorate_driver::PendingOutcome).
+/// The [outcome of a request in flight](quorate_node::PendingOutcome).
 #[derive(Debug)]
 #[must_use = "dropping it discards the outcome, and may cancel the request"]
-pub struct PendingOutcome<M: Driven>(quorate_driver::PendingOutcome<M>);
+pub struct PendingOutcome<M: Driven>(quorate_node::PendingOutcome<M>);
 
 impl<M: Driven> PendingOutcome<M> {
     /// Waits for the outcome.

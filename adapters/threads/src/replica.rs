@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use pollster::block_on;
 use quorate::CommandIndex;
 use quorate::cluster::{Leadership, Role};
-use quorate_driver::Start;
-use quorate_driver::replica::{
+use quorate_node::Start;
+use quorate_node::replica::{
     self, Change, Error, ReplicaBuilder, StateMachine, StateService, Status, Updates,
 };
-pub use quorate_driver::replica::{ClientBuilder, DamagedState, Member};
-pub use quorate_driver::start::Builder;
+pub use quorate_node::replica::{ClientBuilder, DamagedState, Member};
+pub use quorate_node::start::Builder;
 
 use crate::node::NodeHandle;
 use crate::runtime::Starting;

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Token};
-use quorate_driver::replica::{Error, ReplicaLaunch, ReplicaRuntime, RunningReplica};
-use quorate_driver::system::{self, Watchdog, WatchedTask, Workers};
-use quorate_driver::transactions::Spawn;
-use quorate_driver::{Clock, Drivable, EventLoop, Io, Launch, Limits, Runtime, Task};
+use quorate_node::replica::{Error, ReplicaLaunch, ReplicaRuntime, RunningReplica};
+use quorate_node::system::{self, Watchdog, WatchedTask, Workers};
+use quorate_node::transactions::Spawn;
+use quorate_node::{Clock, Drivable, EventLoop, Io, Launch, Limits, Runtime, Task};
 
 /// The future that starts a node or a client.
 pub(crate) type Starting<N, E = Error> = Pin<Box<dyn Future<Output = Result<N, E>> + Send>>;

@@ -4,10 +4,10 @@ use std::ops::Deref;
 use std::path::PathBuf;
 
 use pollster::block_on;
-use quorate_driver::Start;
-use quorate_driver::services::sagas;
-pub use quorate_driver::services::sagas::{Failure, Progress, Queue, Saga, SagaStatus, Table, Task, Value};
-use quorate_driver::start::Builder;
+use quorate_node::Start;
+use quorate_node::services::sagas;
+pub use quorate_node::services::sagas::{Failure, Progress, Queue, Saga, SagaStatus, Table, Task, Value};
+use quorate_node::start::Builder;
 
 use crate::runtime::Starting;
 use crate::{Error, Replica, Threads};

@@ -1,13 +1,13 @@
 //! The engines beside [`Replica`](crate::Replica), with methods that block. Each type wraps the one with its
-//! name in [`quorate_driver::services`], which describes the methods and their errors.
+//! name in [`quorate_node::services`], which describes the methods and their errors.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use pollster::block_on;
-pub use quorate_driver::services::{Builder, FleetMember, RegisterValue, SilentNode};
-pub use quorate_driver::start::NodeKind;
-use quorate_driver::{Start, services};
+pub use quorate_node::services::{Builder, FleetMember, RegisterValue, SilentNode};
+pub use quorate_node::start::NodeKind;
+use quorate_node::{Start, services};
 
 use crate::runtime::Starting;
 use crate::{Error, Threads};

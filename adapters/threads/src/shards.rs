@@ -1,4 +1,4 @@
-//! A state that is partitioned by key, with methods that block. [`quorate_driver::shards`] documents each
+//! A state that is partitioned by key, with methods that block. [`quorate_node::shards`] documents each
 //! method and its errors.
 #![allow(clippy::missing_errors_doc, reason = "the driver has them")]
 
@@ -7,11 +7,11 @@ use std::ops::Deref;
 use std::path::PathBuf;
 
 use pollster::block_on;
-use quorate_driver::replica::{Error, Query, StateMachine};
-pub use quorate_driver::shards::{
+use quorate_node::replica::{Error, Query, StateMachine};
+pub use quorate_node::shards::{
     MachineStatus, MoveStatus, ShardStatus, ShardsBuilder, ShardsClientBuilder, ShardsStatus,
 };
-use quorate_driver::{Start, shards};
+use quorate_node::{Start, shards};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

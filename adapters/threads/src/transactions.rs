@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use pollster::block_on;
 use quorate::TxId;
 use quorate::two_phase::xa::{self, Coordinator, Decision};
-use quorate_driver::{Start, transactions};
+use quorate_node::{Start, transactions};
 
 use crate::runtime::Starting;
 use crate::{Error, Replica, Resource, ResourceError, Status, Threads};
@@ -167,7 +167,7 @@ impl<T> fmt::Debug for Transactions<T> {
     }
 }
 
-/// [Checks a resource](quorate_driver::transactions::check_resource) in a test, and blocks meanwhile.
+/// [Checks a resource](quorate_node::transactions::check_resource) in a test, and blocks meanwhile.
 ///
 /// # Errors
 /// The first requirement that the resource does not meet.

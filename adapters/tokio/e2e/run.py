@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Runs the examples of the library as processes, and kills them.
 
-    cargo build -p quorate-tokio -p quorate-driver -p quorate-server --examples --bins
+    cargo build -p quorate-tokio -p quorate-node -p quorate-server --examples --bins
     adapters/tokio/e2e/run.py target/debug
 
 `postgres`, `transfers` and `rate` need PostgreSQL, and run only if --only names them.

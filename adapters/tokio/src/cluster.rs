@@ -7,7 +7,7 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use quorate::{ClusterId, NodeId};
-use quorate_driver::{Limits, MemoryDisk, StartError, StopReason};
+use quorate_node::{Limits, MemoryDisk, StartError, StopReason};
 
 use crate::node::{Driven, Handle, Node};
 

@@ -63,41 +63,41 @@ pub mod replica;
 mod runtime;
 mod wall_clock;
 
-pub use quorate_driver::MemoryDisk;
+pub use quorate_node::MemoryDisk;
 #[cfg(feature = "backup")]
-pub use quorate_driver::backup;
+pub use quorate_node::backup;
 #[cfg(feature = "redb")]
-pub use quorate_driver::replica::redb;
-pub use quorate_driver::replica::{
+pub use quorate_node::replica::redb;
+pub use quorate_node::replica::{
     Change, ClientHandle, CommandRef, EncodingCheck, Error, ErrorKind, Json, LockGuard, Locks, Query,
     Refusal, ReplicaBuilder, ReplicaHandle, SnapshotCost, StateError, StateMachine, StateWriter, Status,
     Watch, Watched,
 };
-pub use quorate_driver::services::{self, sagas};
-pub use quorate_driver::shards;
+pub use quorate_node::services::{self, sagas};
+pub use quorate_node::shards;
 #[cfg(feature = "tls")]
-pub use quorate_driver::tls;
-pub use quorate_driver::transactions::{Resource, ResourceError};
+pub use quorate_node::tls;
+pub use quorate_node::transactions::{Resource, ResourceError};
 #[doc(inline)]
 pub use replica::{Client, Replica};
 pub use runtime::Tokio;
 
 /// The storage of a node's log: files, or one of your own. Tests can use a [`MemoryDisk`].
 pub mod storage {
-    pub use quorate_driver::{Contents, DiskStorage, SnapshotReader, SnapshotWriter, Storage, StorageError};
+    pub use quorate_node::{Contents, DiskStorage, SnapshotReader, SnapshotWriter, Storage, StorageError};
 }
 
 /// The settings of [`Transactions`], and the test for a [`Resource`].
 pub mod transactions {
-    pub use quorate_driver::transactions::check_resource;
+    pub use quorate_node::transactions::check_resource;
 
     /// The settings of a node of [`Transactions`](crate::Transactions).
-    pub type Builder<T> = quorate_driver::transactions::Builder<T, crate::Tokio>;
+    pub type Builder<T> = quorate_node::transactions::Builder<T, crate::Tokio>;
 }
 
 /// One of several nodes that change their [`Resource`]s together or not at all. Create it with `at`.
-/// [`quorate_driver::transactions::Transactions`] has its requests.
-pub type Transactions<T> = quorate_driver::transactions::Transactions<T, Tokio>;
+/// [`quorate_node::transactions::Transactions`] has its requests.
+pub type Transactions<T> = quorate_node::transactions::Transactions<T, Tokio>;
 
 /// One of the machines that host the shards of a state. Create it with `at`. [`shards::Shards`] has its
 /// requests.

@@ -20,14 +20,14 @@
 //! 5. All files and connections of a node are closed when `Handle::stopped` returns, unless its reason says
 //!    that the disk hangs.
 
-pub use quorate_driver::{
+pub use quorate_node::{
     Counters, Driven, Limits, PendingOutcome, RequestError, Security, StartError, StopReason,
 };
 
 use crate::Tokio;
 pub use crate::cluster::TestCluster;
 
-/// A node that runs any machine `M`. [`quorate_driver::Node`] has its methods.
+/// A node that runs any machine `M`. [`quorate_node::Node`] has its methods.
 ///
 /// ```
 /// use quorate::lock_service::{Command, LockTable, Reply, Ttl};
@@ -53,10 +53,10 @@ pub use crate::cluster::TestCluster;
 /// # Ok(())
 /// # }
 /// ```
-pub type Node<M> = quorate_driver::Node<quorate_driver::Bare<M>, Tokio>;
+pub type Node<M> = quorate_node::Node<quorate_node::Bare<M>, Tokio>;
 
-/// The settings of a [`Node`]. [`quorate_driver::Builder`] lists them.
-pub type Builder<M> = quorate_driver::Builder<quorate_driver::Bare<M>, Tokio>;
+/// The settings of a [`Node`]. [`quorate_node::Builder`] lists them.
+pub type Builder<M> = quorate_node::Builder<quorate_node::Bare<M>, Tokio>;
 
-/// The requests to a [`Node`]. [`quorate_driver::Handle`] lists them.
-pub type Handle<M> = quorate_driver::Handle<quorate_driver::Bare<M>>;
+/// The requests to a [`Node`]. [`quorate_node::Handle`] lists them.
+pub type Handle<M> = quorate_node::Handle<quorate_node::Bare<M>>;

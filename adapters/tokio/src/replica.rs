@@ -5,10 +5,10 @@ use std::ops::Deref;
 use std::path::PathBuf;
 
 use futures_util::future::BoxFuture;
-use quorate_driver::replica::{self, StateService};
-pub use quorate_driver::replica::{ClientBuilder, DamagedState, Member, Updates};
-pub use quorate_driver::start::Builder;
-use quorate_driver::{Handle, Start};
+use quorate_node::replica::{self, StateService};
+pub use quorate_node::replica::{ClientBuilder, DamagedState, Member, Updates};
+pub use quorate_node::start::Builder;
+use quorate_node::{Handle, Start};
 
 use crate::{ClientHandle, Error, ReplicaBuilder, ReplicaHandle, StateMachine, Tokio};
 

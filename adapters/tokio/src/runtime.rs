@@ -13,11 +13,11 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate_driver::replica::{Error, ReplicaLaunch, ReplicaRuntime, RunningReplica, StateMachine};
-use quorate_driver::services::RegisterValue;
-use quorate_driver::system::{self, Workers};
-use quorate_driver::transactions::Spawn;
-use quorate_driver::{Clock, Drivable, Io, Launch, Limits, Node, Runtime, Service, Start, Task};
+use quorate_node::replica::{Error, ReplicaLaunch, ReplicaRuntime, RunningReplica, StateMachine};
+use quorate_node::services::RegisterValue;
+use quorate_node::system::{self, Workers};
+use quorate_node::transactions::Spawn;
+use quorate_node::{Clock, Drivable, Io, Launch, Limits, Node, Runtime, Service, Start, Task};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{spawn_blocking, yield_now};

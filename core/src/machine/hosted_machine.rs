@@ -3,7 +3,7 @@
 use crate::{DurableMachine, NodeId};
 use core::fmt;
 
-/// A machine that runs in a [`cluster`](crate::cluster), and so in the nodes of `quorate-driver`.
+/// A machine that runs in a [`cluster`](crate::cluster), and so in the nodes of `quorate-node`.
 ///
 /// Such a node matches outcomes to callers, explains problems to an operator, and manages its peers. A loop
 /// of your own needs none of these methods, and neither does the simulator.

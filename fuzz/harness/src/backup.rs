@@ -3,7 +3,7 @@
 
 use crate::alter::alter;
 use crate::tape::Tape;
-use quorate_driver::backup::{BackupKey, BackupWriter, BlockReader, open_blocks};
+use quorate_node::backup::{BackupKey, BackupWriter, BlockReader, open_blocks};
 use quorate_server::check_backup;
 use std::io::{self, Read};
 use std::sync::LazyLock;

@@ -7,9 +7,9 @@ mod shards;
 
 use crate::tape::Tape;
 use quorate::{EntryMeta, Event, State, Timestamp};
-use quorate_driver::replica::{Client, Error, Query, Replica, StateError};
-use quorate_driver::services::Fleet;
-use quorate_driver::start::Builder;
+use quorate_node::replica::{Client, Error, Query, Replica, StateError};
+use quorate_node::services::Fleet;
+use quorate_node::start::Builder;
 use quorate_sim::nodes::{self, Nodes, Program, SECOND, Setup, Simulated, Site, address_of};
 use quorate_sim::{Check, Faults, Simulation, ensure};
 use serde::{Deserialize, Serialize};

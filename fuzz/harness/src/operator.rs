@@ -2,8 +2,8 @@
 //! node answers each request, and continues to serve.
 
 use quorate::codec::decode;
-use quorate_driver::admin::{Answer, Request};
-use quorate_driver::replica::{Error, Locks, Replica};
+use quorate_node::admin::{Answer, Request};
+use quorate_node::replica::{Error, Locks, Replica};
 use quorate_sim::nodes::{self, LOOPBACK, Nodes, Program, SECOND, Setup, Simulated, address_of};
 use quorate_sim::{Check, Faults, Simulation, ensure};
 use std::io::ErrorKind;

@@ -4,7 +4,7 @@ mod succession;
 
 use quorate::codec::{BufferFull, Malformed, Sink};
 use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Rng, State, Timestamp, WallTime, codec};
-use quorate_driver::replica::{
+use quorate_node::replica::{
     DamagedState, EncodingCheck, SnapshotCost, StateError, StateMachine, StateWriter,
 };
 use quorate_sim::{Fault, Outcome, Simulation, check};

@@ -1,4 +1,4 @@
-//! Simulates the [services](quorate_driver::services) without a log of commands, on the harness for whole
+//! Simulates the [services](quorate_node::services) without a log of commands, on the harness for whole
 //! nodes. The seed chooses the engine. Clients use it among faults, and then its scenarios check progress and
 //! its rules for lost data.
 
@@ -7,8 +7,8 @@ mod fleet;
 mod mutex;
 mod registers;
 
-use quorate_driver::replica::Error;
-use quorate_driver::start::{Builder, NodeKind};
+use quorate_node::replica::Error;
+use quorate_node::start::{Builder, NodeKind};
 use quorate_sim::nodes::{self, Disk, Harness, Nodes, Program, SECOND, Setup, Simulated, address_of};
 use quorate_sim::{BrokenInvariant, Check, Outcome, ProcessFault, Simulation, ensure};
 use std::ops::Deref;

@@ -14,9 +14,9 @@ pub use capacity::commits_per_second;
 
 use clients::{Counter, History, Total};
 use members::Members;
-use quorate_driver::replica::Error;
-use quorate_driver::shards::{Shards, ShardsStatus};
-use quorate_driver::{Storage, StorageError};
+use quorate_node::replica::Error;
+use quorate_node::shards::{Shards, ShardsStatus};
+use quorate_node::{Storage, StorageError};
 use quorate_sim::nodes::{self, Harness, Nodes, Program, SECOND, Setup, Simulated, Site, address_of};
 use quorate_sim::{BrokenInvariant, Check, Outcome, ProcessFault, Simulation, ensure};
 use std::cell::{Cell, RefCell};

@@ -7,9 +7,9 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use quorate_driver::replica::{Error, Replica, ReplicaLaunch, ReplicaRuntime, RunningReplica};
-use quorate_driver::system::{self, Workers};
-use quorate_driver::{Clock, Drivable, Io, Launch, Limits, Runtime, Start, Task};
+use quorate_node::replica::{Error, Replica, ReplicaLaunch, ReplicaRuntime, RunningReplica};
+use quorate_node::system::{self, Workers};
+use quorate_node::{Clock, Drivable, Io, Launch, Limits, Runtime, Start, Task};
 use smol::future::{Boxed, poll_fn};
 use smol::{Async, Timer, prelude::*};
 

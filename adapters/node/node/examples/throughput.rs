@@ -1,5 +1,5 @@
 //! Benchmark of the driver on tokio, with a machine that does little work itself.
-//! `cargo run --release -p quorate-driver --example throughput [DIRECTORY]`
+//! `cargo run --release -p quorate-node --example throughput [DIRECTORY]`
 //!
 //! With a directory, each node stores and syncs its records there. Otherwise storage is in memory. Each
 //! client has one request in flight.

@@ -19,7 +19,7 @@ type Cause = dyn std::error::Error + Send + Sync;
 /// occurred. Comparisons ignore the source.
 ///
 /// ```
-/// use quorate_driver::replica::{Error, ErrorKind};
+/// use quorate_node::replica::{Error, ErrorKind};
 ///
 /// fn is_worth_repeating(error: &Error) -> bool {
 ///     error.kind().is_transient() && !error.may_have_taken_effect()

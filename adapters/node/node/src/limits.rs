@@ -8,7 +8,7 @@ pub const MAX_COMMAND_BYTES: usize = 1 << 20;
 /// Sizes of all queues and buffers of a driver, and its timeouts.
 ///
 /// ```
-/// use quorate_driver::Limits;
+/// use quorate_node::Limits;
 ///
 /// let limits = Limits { queued_requests: 16, ..Limits::default() };
 /// assert!(limits.outgoing_bytes >= limits.frame_bytes);

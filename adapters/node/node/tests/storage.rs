@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate::cluster::IdentityFile;
 use quorate::{GroupId, Index, Position, Retained, SnapshotId};
-use quorate_driver::{
+use quorate_node::{
     Contents, DiskStorage, MemoryDisk, SnapshotReader, SnapshotWriter, Storage, StorageError, check_storage,
 };
 

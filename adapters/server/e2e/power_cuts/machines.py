@@ -19,7 +19,7 @@ IMAGE_BYTES = 512 << 20
 # The options of each file system. Without `noauto_da_alloc`, ext4 makes up for a missing sync before a
 # rename.
 FILE_SYSTEMS = {"ext4": "loop,noauto_da_alloc,noinit_itable", "xfs": "loop"}
-LOG = "info,quorate_driver::network=warn"
+LOG = "info,quorate_node::network=warn"
 # Set by Ctrl-C. Each wait then fails, and so each thread unmounts its own disks.
 INTERRUPTED = threading.Event()
 

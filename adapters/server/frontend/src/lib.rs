@@ -3,7 +3,7 @@
 //! A [`Frontend`] serves the [`Machine`] of one node to clients of the Redis protocol, and has a
 //! [`Connection`] for each client. Both accept the [`Time`] and bytes, and return bytes and a deadline.
 //! Scripts and password hashes run as [jobs](Job) on the [`Host`]. A [`FrontendService`] runs the frontends
-//! on a node of [`quorate_driver`]. The program `quorate` and the simulator drive the same code.
+//! on a node of [`quorate_node`]. The program `quorate` and the simulator drive the same code.
 //!
 //! Keys, locks and sagas share one replicated log. A write, a `MULTI` transaction or the commit of a script
 //! is one entry of that log, and so is atomic.

@@ -6,7 +6,7 @@ use crate::node::machine::Machine;
 use crate::sync::{Mutex, Time};
 use quorate::Instant;
 use quorate::cluster::{self, Cluster, DiskSpace};
-use quorate_driver::{Builder, Conditions, Event, Handle, Limits, Runtime, Service, Setup, StopReason};
+use quorate_node::{Builder, Conditions, Event, Handle, Limits, Runtime, Service, Setup, StopReason};
 use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;

@@ -53,7 +53,7 @@ fn init_logging(command: &Command, screen: Option<LiveText>) {
         // The screen of `dev` already shows killed nodes and a lost majority, so the warnings about them are
         // suppressed.
         Command::Dev(_) => {
-            "warn,quorate_driver::network=error,quorate_driver::node::reason=off,\
+            "warn,quorate_node::network=error,quorate_node::node::reason=off,\
              quorate_frontend::admin::maintenance=error"
         }
         _ => "warn",

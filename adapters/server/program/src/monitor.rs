@@ -1,4 +1,4 @@
-//! What the server adds to the library's [HTTP port](quorate_driver::http): its clients and its keys.
+//! What the server adds to the library's [HTTP port](quorate_node::http): its clients and its keys.
 
 pub(crate) mod metrics;
 
@@ -6,11 +6,11 @@ use metrics::{ClientMetrics, SERVER_METRICS, ServerFigures};
 use prometheus_client::collector::Collector;
 use quorate::cluster::Problem;
 use quorate::raft::{FollowerStatus, Status};
-use quorate_driver::Durations;
-use quorate_driver::http::{Check, MAX_LOCKS, Monitored, ObservedLocks, READ_TIMEOUT, ShownLock};
-use quorate_driver::prometheus::{NodeFigures, collector};
 use quorate_frontend::{Frontend, FrontendService, Machine, NodeHandle};
 use quorate_kv::numbering::Numbering;
+use quorate_node::Durations;
+use quorate_node::http::{Check, MAX_LOCKS, Monitored, ObservedLocks, READ_TIMEOUT, ShownLock};
+use quorate_node::prometheus::{NodeFigures, collector};
 use quorate_tokio::tls::Tls;
 use serde_json::{Value, json};
 use std::sync::Arc;

@@ -122,7 +122,7 @@ fn each_warning_of_a_node_has_a_code_that_is_explained() {
     let problems = table("explain");
     let codes: BTreeSet<_> = problems.iter().map(|problem| problem["code"].as_str().expect("text")).collect();
     let mut logged = 0;
-    for crate_name in ["server/program", "server/frontend", "tokio", "driver"] {
+    for crate_name in ["server/program", "server/frontend", "tokio", "node/node"] {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(crate_name).join("src");
         for file in sources(&folder) {
             let text = fs::read_to_string(&file).expect("text");

@@ -1,4 +1,4 @@
-//! Simulates the [`Replica`](quorate_driver::replica::Replica) that programs run.
+//! Simulates the [`Replica`](quorate_node::replica::Replica) that programs run.
 //!
 //! It runs on the [harness for whole nodes](crate::nodes). A probe around the application tells the history
 //! about each call, and clients and scenarios compare their answers with that history.
@@ -29,7 +29,7 @@ use process::Node;
 use programs::Handle;
 use quorate::CommandIndex;
 use quorate::codec::encoded_bytes;
-use quorate_driver::replica::SnapshotCost;
+use quorate_node::replica::SnapshotCost;
 use std::cell::{Cell, RefCell};
 use std::ops::Deref;
 use std::rc::Rc;

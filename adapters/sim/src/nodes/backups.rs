@@ -6,9 +6,9 @@
 use super::{Nodes, Simulated};
 use quorate::GroupId;
 use quorate::cluster::IdentityFile;
-use quorate_driver::replica::{CommandRef, Error, ReplicaKind};
-use quorate_driver::start::Builder;
-use quorate_driver::{Contents, DiskStorage, Storage, StorageError};
+use quorate_node::replica::{CommandRef, Error, ReplicaKind};
+use quorate_node::start::Builder;
+use quorate_node::{Contents, DiskStorage, Storage, StorageError};
 use std::fs;
 use std::path::PathBuf;
 

@@ -2,8 +2,8 @@
 
 use super::{Simulated, Site, runtime};
 use quorate::Instant;
-use quorate_driver::Clock;
-use quorate_driver::replica::{ClientBuilder, ClientHandle, Error, StateMachine};
+use quorate_node::Clock;
+use quorate_node::replica::{ClientBuilder, ClientHandle, Error, StateMachine};
 use std::rc::Rc;
 
 impl Site {

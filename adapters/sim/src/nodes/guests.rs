@@ -9,7 +9,7 @@ use super::network::Listener;
 use super::runtime::{Launched, SimulatedIo};
 use super::{Disk, Nodes, Site};
 use crate::base::directory::Image;
-use quorate_driver::{Storage, StorageError};
+use quorate_node::{Storage, StorageError};
 use std::collections::BTreeMap;
 use std::fs;
 use std::future::poll_fn;

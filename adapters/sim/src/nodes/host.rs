@@ -6,7 +6,7 @@ use super::{Disk, Fault, Site};
 use crate::base::directory::Image;
 use quorate::{ClusterId, CommandIndex, NodeId};
 use quorate_disk::memory::MemoryDisk;
-use quorate_driver::{Clock, Queue};
+use quorate_node::{Clock, Queue};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};

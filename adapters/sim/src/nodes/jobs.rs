@@ -3,7 +3,7 @@
 use super::{Disk, Fault, HostPath, SECOND, Site};
 use crate::{MicrosRange, ensure};
 use quorate_disk::memory::InjectedFault;
-use quorate_driver::{Queue, Task};
+use quorate_node::{Queue, Task};
 use std::io::ErrorKind;
 use std::rc::Rc;
 use std::sync::Arc;

@@ -4,7 +4,7 @@ use super::host::{Delay, Fuse};
 use super::{Fault, Program, SECOND, Site};
 use crate::world::nemesis::partition;
 use crate::{BrokenInvariant, Check, ProcessFault, ensure};
-use quorate_driver::Queue;
+use quorate_node::Queue;
 use std::rc::Rc;
 
 /// A shutdown waits for releases, for answers, and four times for the disk.

@@ -2,7 +2,7 @@
 
 use super::network::Socket;
 use super::{Site, address_of};
-use quorate_driver::admin::{Answer, HELLO, Request, WELCOME};
+use quorate_node::admin::{Answer, HELLO, Request, WELCOME};
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::rc::Rc;

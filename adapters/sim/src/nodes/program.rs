@@ -4,7 +4,7 @@ use super::{Nodes, Site, nemesis, process};
 use crate::base::panics;
 use crate::{BrokenInvariant, Check, Outcome, ProcessFault};
 use quorate::WallTime;
-use quorate_driver::replica::Error;
+use quorate_node::replica::Error;
 use std::any::Any;
 use std::cell::RefCell;
 use std::ops::Deref;

@@ -6,9 +6,9 @@ use super::{Disk, Fault, HostPath, Site};
 use crate::ensure;
 use futures_util::future::BoxFuture;
 use quorate_disk::memory::out_of_descriptors;
-use quorate_driver::replica::{Error, ReplicaLaunch, ReplicaRuntime, RunningReplica};
-use quorate_driver::transactions::Spawn;
-use quorate_driver::{Clock, Drivable, EventLoop, Io, Launch, Runtime, Task};
+use quorate_node::replica::{Error, ReplicaLaunch, ReplicaRuntime, RunningReplica};
+use quorate_node::transactions::Spawn;
+use quorate_node::{Clock, Drivable, EventLoop, Io, Launch, Runtime, Task};
 use std::cell::{Cell, RefCell};
 use std::fmt::Debug;
 use std::future::poll_fn;
@@ -125,7 +125,7 @@ impl ReplicaRuntime for Simulated {
     }
 }
 
-impl<N, E> quorate_driver::Start<N, E> for Simulated {
+impl<N, E> quorate_node::Start<N, E> for Simulated {
     type Output = BoxFuture<'static, Result<N, E>>;
 
     fn start(launch: BoxFuture<'static, Result<N, E>>) -> Self::Output {

@@ -4,7 +4,7 @@ use super::{Disk, Site};
 use quorate::cluster::{DiskSpace, Identity, IdentityFile};
 use quorate::{ClusterId, GroupId, Index, NodeId, Position, Retained, SnapshotId};
 use quorate_disk::Options;
-use quorate_driver::{
+use quorate_node::{
     Contents, DiskStorage, ShrinkStep, SnapshotReader, SnapshotWriter, Storage, StorageError,
 };
 use std::collections::HashSet;

@@ -1,7 +1,7 @@
 //! Mistakes that are planted in a state on disk, and what `check` says about them.
 
 use quorate::{CommandIndex, EntryMeta};
-use quorate_driver::replica::{StateError, StateMachine, StateWriter};
+use quorate_node::replica::{StateError, StateMachine, StateWriter};
 use quorate_sim::{Checker, Simulation, check};
 use std::fs;
 use std::io::Read;

@@ -1,8 +1,8 @@
 //! The state in redb, under seeds.
 
 use quorate::{CommandIndex, EntryMeta, Timestamp};
-use quorate_driver::replica::StateMachine;
-use quorate_driver::replica::redb::{Redb, RedbState, Result, Table, Transaction, View};
+use quorate_node::replica::StateMachine;
+use quorate_node::replica::redb::{Redb, RedbState, Result, Table, Transaction, View};
 use std::collections::HashSet;
 use std::time::Duration;
 

@@ -6,8 +6,8 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use quorate_driver::system::{Watchdog, WatchedTask};
-use quorate_driver::{Drivable, Task};
+use quorate_node::system::{Watchdog, WatchedTask};
+use quorate_node::{Drivable, Task};
 use tokio::runtime::Handle;
 
 use super::turns::{self, TokioEventLoop};

@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use quorate_driver::{Drivable, EventLoop, Io};
+use quorate_node::{Drivable, EventLoop, Io};
 use tokio::task::{JoinSet, coop, yield_now};
 use tokio::time::Instant;
 

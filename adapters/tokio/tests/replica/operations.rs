@@ -6,9 +6,9 @@ use std::net::TcpStream;
 use std::path::Path;
 
 use quorate::EntryMeta;
-use quorate_driver::admin::{Answer, HELLO, WELCOME};
-use quorate_driver::backup::Selection;
-use quorate_driver::replica::offline;
+use quorate_node::admin::{Answer, HELLO, WELCOME};
+use quorate_node::backup::Selection;
+use quorate_node::replica::offline;
 use quorate_tokio::redb::{Redb, RedbState, Result, Table, Transaction};
 use quorate_tokio::tls::{self, Authority, Role};
 use quorate_tokio::{CommandRef, Error};

@@ -2,9 +2,9 @@
 
 use super::{Path, World, name};
 use quorate::NodeId;
-use quorate_driver::replica::Error;
-use quorate_driver::{Node, StopReason};
 use quorate_frontend::{Config, Frontend, FrontendService, Frontends, Host, Job, NodeHandle, Time, Worker};
+use quorate_node::replica::Error;
+use quorate_node::{Node, StopReason};
 use quorate_sim::nodes::{self, Program, SECOND, Simulated};
 use quorate_sim::{Check, ensure};
 use std::cell::{Cell, RefCell};

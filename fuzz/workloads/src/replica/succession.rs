@@ -8,8 +8,8 @@ mod operations;
 use quorate::cluster::Rejection;
 use quorate::replicated::WallClock;
 use quorate::{CommandIndex, EntryMeta, Event, State};
-use quorate_driver::StopReason;
-use quorate_driver::replica::{Client, ClientHandle, Error, ErrorKind, LockGuard, Replica, ReplicaBuilder};
+use quorate_node::StopReason;
+use quorate_node::replica::{Client, ClientHandle, Error, ErrorKind, LockGuard, Replica, ReplicaBuilder};
 use quorate_sim::nodes::{
     self, Harness, LOOPBACK, Nodes, Origin, Program, SECOND, Setup, Simulated, address_of,
 };

@@ -1,8 +1,8 @@
 //! A counter and a quota through crashes, and then through empty disks and old copies.
 
 use super::{Call, Engine, SECOND, Simulated, World, address_of, succeeds};
-use quorate_driver::replica::Error;
-use quorate_driver::services::{Quota, SharedCounter};
+use quorate_node::replica::Error;
+use quorate_node::services::{Quota, SharedCounter};
 use quorate_sim::nodes::{Disk, Harness};
 use quorate_sim::{BrokenInvariant, Check, ensure};
 use std::cell::Cell;

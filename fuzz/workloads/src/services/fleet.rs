@@ -2,8 +2,8 @@
 
 use super::{Call, Engine, SECOND, Simulated, World, address_of, succeeds};
 use quorate::swim::Status;
-use quorate_driver::replica::Error;
-use quorate_driver::services::{Builder, Fleet, FleetMember};
+use quorate_node::replica::Error;
+use quorate_node::services::{Builder, Fleet, FleetMember};
 use quorate_sim::nodes::Harness;
 use quorate_sim::{Check, ensure};
 use std::cell::{Cell, RefCell};

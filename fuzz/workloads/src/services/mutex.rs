@@ -2,8 +2,8 @@
 
 use super::{Call, Engine, Path, SECOND, Simulated, World, succeeds};
 use futures_util::future::try_join_all;
-use quorate_driver::replica::Error;
-use quorate_driver::services::Mutex;
+use quorate_node::replica::Error;
+use quorate_node::services::Mutex;
 use quorate_sim::nodes::Harness;
 use quorate_sim::{Check, ensure};
 use std::cell::Cell;

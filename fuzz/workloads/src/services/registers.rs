@@ -1,8 +1,8 @@
 //! Clients that count in a register, and compete for its lock.
 
 use super::{Call, Engine, Path, SECOND, Simulated, World, succeeds};
-use quorate_driver::replica::Error;
-use quorate_driver::services::{RegisterGuard, Registers};
+use quorate_node::replica::Error;
+use quorate_node::services::{RegisterGuard, Registers};
 use quorate_sim::nodes::{Delay, Harness};
 use quorate_sim::{Check, ensure};
 use std::cell::{Cell, RefCell};

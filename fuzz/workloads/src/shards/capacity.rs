@@ -2,8 +2,8 @@
 
 use super::{address, open_storage, succeeds};
 use quorate::{EntryMeta, State};
-use quorate_driver::replica::{ClientHandle, Error};
-use quorate_driver::shards::{Shards, ShardsClient};
+use quorate_node::replica::{ClientHandle, Error};
+use quorate_node::shards::{Shards, ShardsClient};
 use quorate_sim::nodes::{self, Nodes, Program, SECOND, Setup, Simulated};
 use quorate_sim::{Check, Faults, Simulation, ensure};
 use serde::{Deserialize, Serialize};

@@ -3,8 +3,8 @@
 use super::{World, address, succeeds};
 use futures_util::future::try_join_all;
 use quorate::{EntryMeta, Event, State, Timestamp};
-use quorate_driver::replica::{ClientHandle, Error, ErrorKind, Query, StateError};
-use quorate_driver::shards::{Router, ShardsClient};
+use quorate_node::replica::{ClientHandle, Error, ErrorKind, Query, StateError};
+use quorate_node::shards::{Router, ShardsClient};
 use quorate_sim::nodes::{self, SECOND, Simulated};
 use quorate_sim::{BrokenInvariant, Check, ensure};
 use serde::{Deserialize, Serialize};

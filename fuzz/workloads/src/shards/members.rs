@@ -3,7 +3,7 @@
 use super::{Machine, Path, World, address, host_of};
 use quorate::NodeId;
 use quorate::cluster::NodeState;
-use quorate_driver::replica::{Member, Status};
+use quorate_node::replica::{Member, Status};
 use quorate_sim::nodes::Site;
 use quorate_sim::{Check, ensure};
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,7 +2,7 @@
 
 use super::{FOUNDERS, Path, World, address, host_of};
 use quorate::placement::shards::Phase;
-use quorate_driver::admin::{Answer, Request};
+use quorate_node::admin::{Answer, Request};
 use quorate_sim::nodes::{Program, SECOND};
 use quorate_sim::{Check, Fault, ProcessFault};
 use std::collections::BTreeMap;

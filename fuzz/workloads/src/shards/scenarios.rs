@@ -3,10 +3,10 @@
 
 use super::{FOUNDERS, HOSTS, Machine, World, address, host_of, succeeds};
 use futures_util::future::try_join_all;
-use quorate_driver::admin::{Answer, Request};
-use quorate_driver::backup::BlockReader;
-use quorate_driver::replica::ErrorKind;
-use quorate_driver::shards::{ShardsStatus, offline};
+use quorate_node::admin::{Answer, Request};
+use quorate_node::backup::BlockReader;
+use quorate_node::replica::ErrorKind;
+use quorate_node::shards::{ShardsStatus, offline};
 use quorate_sim::nodes::{Delay, Disk, Harness, SECOND};
 use quorate_sim::{BrokenInvariant, Check, ensure};
 use std::rc::Rc;

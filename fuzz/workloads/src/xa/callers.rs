@@ -4,7 +4,7 @@ use super::database::Write;
 use super::{Bank, FEW_OUTCOMES, Node, Path};
 use quorate::TxId;
 use quorate::two_phase::xa::{Decision, Outcome, Status};
-use quorate_driver::replica::{Error, ErrorKind};
+use quorate_node::replica::{Error, ErrorKind};
 use quorate_sim::{BrokenInvariant, Check, ensure};
 use std::collections::BTreeSet;
 use std::rc::Rc;

@@ -3,8 +3,8 @@
 use super::{Bank, Path};
 use quorate::TxId;
 use quorate::two_phase::xa::Decision;
-use quorate_driver::sync::Monitor;
-use quorate_driver::transactions::{Refusal, Resource, ResourceError};
+use quorate_node::sync::Monitor;
+use quorate_node::transactions::{Refusal, Resource, ResourceError};
 use quorate_sim::nodes::current;
 use quorate_sim::{Check, MicrosRange, ensure};
 use std::cell::RefMut;

@@ -6,7 +6,7 @@ use super::{Bank, Path, SECOND};
 use futures_util::future::{join, join_all};
 use quorate::TxId;
 use quorate::two_phase::xa::{Command, Decision, Outcome};
-use quorate_driver::admin::{Answer, Request};
+use quorate_node::admin::{Answer, Request};
 use quorate_sim::nodes::{Harness, Origin, Program};
 use quorate_sim::{Check, ensure};
 use std::collections::BTreeSet;

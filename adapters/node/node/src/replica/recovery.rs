@@ -38,11 +38,11 @@ const ENTRIES_PER_COMMIT: u64 = 64;
 /// The hash keeps a mistyped index from naming another command.
 ///
 /// ```
-/// use quorate_driver::replica::CommandRef;
+/// use quorate_node::replica::CommandRef;
 ///
 /// assert_eq!("17:09f3a61c".parse::<CommandRef>()?.to_string(), "17:09f3a61c");
 /// assert!("17".parse::<CommandRef>().is_err());
-/// # Ok::<(), quorate_driver::replica::Error>(())
+/// # Ok::<(), quorate_node::replica::Error>(())
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandRef {

@@ -10,8 +10,8 @@
 //!
 //! ```
 //! use quorate::EntryMeta;
-//! use quorate_driver::replica::redb::{Redb, RedbState, Result, Table, Transaction};
-//! use quorate_driver::replica::StateMachine;
+//! use quorate_node::replica::redb::{Redb, RedbState, Result, Table, Transaction};
+//! use quorate_node::replica::StateMachine;
 //!
 //! const GUESTS: Table<u32, String> = Table::new("guests");
 //!
@@ -37,7 +37,7 @@
 //! assert!(seats.apply(entry, &(7, "Ann".into()))?);
 //! seats.commit(entry.index)?;
 //! assert_eq!(seats.view().first(GUESTS)?, Some((7, "Ann".into())));
-//! # Ok::<(), quorate_driver::replica::StateError>(())
+//! # Ok::<(), quorate_node::replica::StateError>(())
 //! ```
 
 mod compaction;
@@ -136,7 +136,7 @@ pub trait RedbState: 'static {
     /// the node, also a [`Refusal`].
     ///
     /// ```
-    /// # use quorate_driver::replica::redb::{Result, Table, Transaction, View};
+    /// # use quorate_node::replica::redb::{Result, Table, Transaction, View};
     /// const OLD_PRICES: Table<String, u64> = Table::new("prices");
     /// const PRICES: Table<String, (u64, String)> = Table::new("prices");
     ///

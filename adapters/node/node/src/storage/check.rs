@@ -25,7 +25,7 @@ type Check<S> = fn(&mut Checker<'_, S>) -> Result<(), StorageError>;
 /// The first requirement that is not met, and how.
 ///
 /// ```
-/// use quorate_driver::{MemoryDisk, check_storage};
+/// use quorate_node::{MemoryDisk, check_storage};
 ///
 /// let mut disks = std::collections::BTreeMap::<usize, MemoryDisk>::new();
 /// assert_eq!(check_storage(|place| Ok(disks.entry(place).or_default().open())), Ok(()));

@@ -21,7 +21,7 @@ const WINDOW_BYTES: u64 = 64 << 20;
 ///
 /// ```
 /// use quorate::GroupId;
-/// use quorate_driver::{MemoryDisk, Storage};
+/// use quorate_node::{MemoryDisk, Storage};
 ///
 /// let group = GroupId::default();
 /// let disk = MemoryDisk::default();
@@ -30,7 +30,7 @@ const WINDOW_BYTES: u64 = 64 << 20;
 /// storage.sync()?;
 /// storage.append(group, b"lost")?;
 /// assert_eq!(disk.open().load()?.records, [b"synced"]);
-/// # Ok::<(), quorate_driver::StorageError>(())
+/// # Ok::<(), quorate_node::StorageError>(())
 /// ```
 #[derive(Clone, Default)]
 pub struct MemoryDisk(Arc<SharedDisk>);
@@ -94,7 +94,7 @@ impl MemoryDisk {
     ///
     /// ```
     /// use quorate::GroupId;
-    /// use quorate_driver::{MemoryDisk, Storage};
+    /// use quorate_node::{MemoryDisk, Storage};
     ///
     /// let disk = MemoryDisk::default();
     /// let mut storage = disk.open();
@@ -110,7 +110,7 @@ impl MemoryDisk {
     /// disk.set_paused(false);
     /// node.join().expect("no panic")?;
     /// assert_eq!(disk.contents().records, [b"record"]);
-    /// # Ok::<(), quorate_driver::StorageError>(())
+    /// # Ok::<(), quorate_node::StorageError>(())
     /// ```
     pub fn set_paused(&self, paused: bool) {
         let mut state = lock(&self.0.state);

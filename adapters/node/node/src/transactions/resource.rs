@@ -27,7 +27,7 @@ pub type ResourceError = Box<dyn Error + Send + Sync>;
 ///
 /// ```
 /// use quorate::TxId;
-/// use quorate_driver::transactions::{Refusal, Resource, ResourceError};
+/// use quorate_node::transactions::{Refusal, Resource, ResourceError};
 /// use std::collections::BTreeMap;
 /// use std::sync::Mutex;
 ///

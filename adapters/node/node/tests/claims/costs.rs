@@ -12,7 +12,7 @@ use quorate::cluster::{self, Cluster};
 use quorate::replicated::{self, Outcome};
 use quorate::space::Heap;
 use quorate::{HostedMachine, Instant, Machine, NodeId, Replicated, WallTime};
-use quorate_driver::{
+use quorate_node::{
     Action, ConnectionId, Control, Event, MemoryDisk, Metrics, RawNode, Service, Setup, StopReason, Storage,
     Work,
 };

@@ -1,7 +1,7 @@
 //! Claims about fixed members that lose their data.
 
 use quorate::cluster::Loss;
-use quorate_driver::{MemoryDisk, StartError, StopReason};
+use quorate_node::{MemoryDisk, StartError, StopReason};
 
 use super::{ONE, TWO, add_one, bind, node, run_with_timeout, total};
 

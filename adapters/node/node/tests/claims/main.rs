@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 use adder::{Adder, Request, Settings};
 use quorate::cluster::StoredRecord;
 use quorate::{ClusterId, NodeId};
-use quorate_driver::{Driven, Limits, MemoryDisk, RequestResult};
+use quorate_node::{Driven, Limits, MemoryDisk, RequestResult};
 use quorate_threads::node::{Builder, Handle, Node, PendingOutcome};
 
 const CLUSTER: ClusterId = ClusterId::new(7);

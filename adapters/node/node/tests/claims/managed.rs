@@ -9,7 +9,7 @@ use quorate::codec::{self, FrameHeader};
 use quorate::replicated::Settings;
 use quorate::space::Heap;
 use quorate::{ClusterId, NodeId, Replicated};
-use quorate_driver::{MemoryDisk, RequestError, StopReason, Storage};
+use quorate_node::{MemoryDisk, RequestError, StopReason, Storage};
 use quorate_threads::node::{Builder, Handle, Node};
 
 use super::counter::Counter;
@@ -272,7 +272,7 @@ fn old_copy_heals_without_a_restart() {
 
 #[test]
 fn lost_file_of_identity_is_written_again_and_damaged_log_is_replaced() {
-    use quorate_driver::{IDENTITY_FILE, read_identity};
+    use quorate_node::{IDENTITY_FILE, read_identity};
 
     let data = tempfile::tempdir().expect("a temporary directory");
     let options = super::on_disk::small_options();

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_disk::{Error, Options};
-use quorate_driver::{StartError, StopReason, StorageError};
+use quorate_node::{StartError, StopReason, StorageError};
 use quorate_threads::node::Node;
 
 use super::adder::{Adder, Outcome, Request, Settings};
@@ -65,7 +65,7 @@ fn full_disk_loses_no_acknowledged_write() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let options = Options { max_bytes: 4 << 16, ..small_options() };
     let limited = node(ONE, &[])
-        .limits(quorate_driver::Limits::default())
+        .limits(quorate_node::Limits::default())
         .start_in(directory.path(), options)
         .expect("the node starts");
     let (mut sum, mut waiting) = (0, None);

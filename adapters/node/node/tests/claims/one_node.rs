@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate::cluster::IdentityFile;
 use quorate::{GroupId, Index, Retained, SnapshotId};
-use quorate_driver::{
+use quorate_node::{
     Contents, Limits, MemoryDisk, RequestError, SnapshotReader, SnapshotWriter, StartError, StopReason,
     Storage, StorageError,
 };

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::time::Duration;
 
 use quorate::ClusterId;
-use quorate_driver::{Counters, Limits, MemoryDisk};
+use quorate_node::{Counters, Limits, MemoryDisk};
 
 use super::adder::{Adder, Message, Outcome, Request};
 use super::cluster::TestCluster;

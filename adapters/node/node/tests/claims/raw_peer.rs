@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use quorate::cluster::{self, Cluster, Settings};
 use quorate::codec::{self, FrameHeader};
 use quorate::{DurableMachine, Input, Instant, Machine, NodeId, Output, StoredState};
-use quorate_driver::Limits;
+use quorate_node::Limits;
 
 use super::adder::{Adder, Message, Request};
 use super::handshake::{DATA, HELLO_BYTES, REPLY_BYTES, URGENT, VERSION, head, hello};

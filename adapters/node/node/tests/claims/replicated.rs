@@ -7,7 +7,7 @@ use quorate::raft::Role;
 use quorate::replicated::{Outcome, Request, Settings};
 use quorate::space::Heap;
 use quorate::{Index, NodeId, Replicated};
-use quorate_driver::{MemoryDisk, StopReason};
+use quorate_node::{MemoryDisk, StopReason};
 use quorate_threads::node::{Handle, Node};
 
 use super::cluster::TestCluster;

@@ -4,7 +4,7 @@ use std::net::TcpListener;
 
 use pollster::block_on;
 use quorate::NodeId;
-use quorate_driver::{Bare, Builder, Counters, Handle, Limits, MemoryDisk, Node, PendingOutcome};
+use quorate_node::{Bare, Builder, Counters, Handle, Limits, MemoryDisk, Node, PendingOutcome};
 use quorate_threads::Threads;
 use quorate_tokio::Tokio;
 
@@ -42,7 +42,7 @@ impl Setup {
         }
     }
 
-    fn builder<R: quorate_driver::Runtime>(self) -> Builder<Bare<Adder>, R> {
+    fn builder<R: quorate_node::Runtime>(self) -> Builder<Bare<Adder>, R> {
         Node::builder(CLUSTER, ONE, settings(ONE, &self.awaited))
             .peers([(TWO, self.peer_address)])
             .listener(self.listener)

@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use quorate_driver::{Limits, MemoryDisk};
+use quorate_node::{Limits, MemoryDisk};
 
 use super::adder::Outcome;
 use super::handshake::{DATA, REPLY_BYTES, hello};

@@ -5,7 +5,7 @@ use crate::resp::Value;
 use quorate::cluster::{NodeState, NodeStatus, Operation, Reason, Rejection, Status};
 use quorate::raft::Member;
 use quorate::{ClusterId, NodeId};
-use quorate_driver::admin::{ClusterReport, NodeMembership, client_address, not_member};
+use quorate_node::admin::{ClusterReport, NodeMembership, client_address, not_member};
 use serde::{Deserialize, Serialize};
 
 /// What a new node has to know before it asks a cluster for an ID.

@@ -9,9 +9,9 @@ use crate::node::Database;
 use crate::resp::{Parts, Request, Value};
 use quorate::NodeId;
 use quorate::cluster::{Leadership, Operation, Role};
-use quorate_driver::admin::leadership_name;
 use quorate_kv::keyspace::Blob;
 use quorate_kv::keyspace::limits::KEY_BYTES;
+use quorate_node::admin::leadership_name;
 
 pub(super) fn watch(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     Ok(ParsedCommand::Connection(ConnectionCommand::Watch(request.blobs(1))))

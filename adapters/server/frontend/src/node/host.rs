@@ -3,7 +3,7 @@
 use crate::resp::Value;
 use futures_util::stream::{self, StreamExt};
 use quorate::NodeId;
-use quorate_driver::backup::{Backup, BlockStream};
+use quorate_node::backup::{Backup, BlockStream};
 use std::any::Any;
 use std::fmt;
 use std::time::Duration;

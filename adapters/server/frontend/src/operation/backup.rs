@@ -4,7 +4,7 @@ use crate::node::machine::Machine;
 use crate::node::{Node, Unavailable};
 use quorate::cluster::Problem;
 use quorate::{Position, Snapshot};
-use quorate_driver::backup::{Backup, BackupHeader};
+use quorate_node::backup::{Backup, BackupHeader};
 
 /// The name of the application in the backups of the server.
 pub const APPLICATION: &str = "quorate lock server";

@@ -9,8 +9,8 @@ pub(crate) use redis::lock_request;
 use crate::cli::client::{Client, Protocol, reply_code, with_timeout};
 use crate::cli::endpoint::Endpoint;
 use bytes::Bytes;
-use quorate_driver::admin::{Answer, ClusterReport, MemberReport, NodeMembership, Request};
-use quorate_driver::shards::ShardsStatus;
+use quorate_node::admin::{Answer, ClusterReport, MemberReport, NodeMembership, Request};
+use quorate_node::shards::ShardsStatus;
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
 

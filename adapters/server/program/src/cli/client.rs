@@ -1,7 +1,7 @@
 //! A client of one node, for the subcommands that send requests.
 
 use crate::cli::endpoint::Endpoint;
-use quorate_driver::admin::{self, Answer};
+use quorate_node::admin::{self, Answer};
 use quorate_tokio::tls::{explain_tls_error, server_name};
 use redis_protocol::resp2::decode::decode;
 use redis_protocol::resp2::types::OwnedFrame;

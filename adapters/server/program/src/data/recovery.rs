@@ -1,15 +1,15 @@
-//! Binds the library's [backups and recovery](quorate_driver::backup) to the machine of the server.
+//! Binds the library's [backups and recovery](quorate_node::backup) to the machine of the server.
 
 use quorate::NodeId;
 use quorate::cluster::{Config, Start};
-use quorate_driver::backup::{
-    BackupHeader, BlockReader, Inspection, Layout, Selection, Survivors, Target, explain,
-};
-use quorate_driver::replica::Error;
 use quorate_frontend::{APPLICATION, LOG_BYTES, Machine, Release, cluster_settings};
 use quorate_kv::VERSION;
 use quorate_kv::keyspace::Stats;
 use quorate_kv::keyspace::limits::STATE_BYTES;
+use quorate_node::backup::{
+    BackupHeader, BlockReader, Inspection, Layout, Selection, Survivors, Target, explain,
+};
+use quorate_node::replica::Error;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
@@ -78,9 +78,9 @@ pub fn check_backup(header: &BackupHeader, blocks: &mut BlockReader<impl Read>) 
 mod tests {
     use super::*;
     use quorate::replicated::{DetachedState, WallClock};
-    use quorate_driver::backup::open_blocks;
     use quorate_kv::keyspace::{self, WriteOperation};
     use quorate_kv::{Account, service};
+    use quorate_node::backup::open_blocks;
     use std::time::Duration;
 
     /// A backup of a cluster with keys, locks, sessions and sagas.

@@ -1,11 +1,11 @@
 //! The metrics that only the server has.
 
 use prometheus_client::metrics::MetricType::{Counter as Total, Gauge, Histogram as Times};
-use quorate_driver::prometheus::{Metric, Sample, one, optional};
-use quorate_driver::{Counter, Durations, Histogram};
 use quorate_frontend::{Counters, RequestKind, Value};
 use quorate_kv::keyspace::Stats;
 use quorate_kv::keyspace::limits::STATE_BYTES;
+use quorate_node::prometheus::{Metric, Sample, one, optional};
+use quorate_node::{Counter, Durations, Histogram};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

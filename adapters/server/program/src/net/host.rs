@@ -2,8 +2,8 @@
 
 use crate::monitor::metrics::ClientMetrics;
 use quorate::NodeId;
-use quorate_driver::backup::{Backup, BlockStream};
 use quorate_frontend::{Host, Job, NodeHandle, RequestKind, Time, Value, Worker};
+use quorate_node::backup::{Backup, BlockStream};
 use rustix::time::{ClockId, clock_gettime};
 use std::cell::RefCell;
 use std::sync::{Arc, LazyLock, OnceLock};

@@ -2,10 +2,10 @@
 
 use super::host::{Program, time_of_day};
 use quorate::cluster;
-use quorate_driver::Node;
 use quorate_frontend::{
     Config, Frontend, FrontendService, Frontends, LOG_BYTES, NodeHandle, Release, cluster_settings,
 };
+use quorate_node::Node;
 use quorate_tokio::Tokio;
 use quorate_tokio::node::{StartError, StopReason};
 use quorate_tokio::storage::DiskStorage;

@@ -6,7 +6,7 @@ use crate::checks::application::Checkable;
 use crate::nodes::{Delay, Program};
 use crate::{Check, ensure};
 use futures_util::future::{join, join_all};
-use quorate_driver::replica::ErrorKind;
+use quorate_node::replica::ErrorKind;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,7 +4,7 @@ use super::probe::History;
 use super::{Cluster, Path};
 use crate::checks::application::Checkable;
 use crate::{Check, ensure};
-use quorate_driver::replica::{Error, ErrorKind};
+use quorate_node::replica::{Error, ErrorKind};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use super::{Cluster, Path, SECOND};
 use crate::checks::application::Checkable;
 use crate::{BrokenInvariant, Check, Happening, ensure};
 use quorate::CommandIndex;
-use quorate_driver::replica::{Change, Error, ErrorKind};
+use quorate_node::replica::{Change, Error, ErrorKind};
 use std::fmt::Debug;
 use std::rc::Rc;
 

@@ -5,7 +5,7 @@ use super::slow_requests::take_lock;
 use super::{Cluster, Path, SECOND};
 use crate::checks::application::Checkable;
 use crate::{Check, ensure};
-use quorate_driver::replica::SnapshotCost;
+use quorate_node::replica::SnapshotCost;
 
 impl<S: Checkable> Cluster<S> {
     /// Makes snapshots costly among the faults of some runs.

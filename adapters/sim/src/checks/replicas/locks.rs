@@ -5,7 +5,7 @@ use super::programs::Handle;
 use super::{Cluster, Path, SECOND};
 use crate::checks::application::Checkable;
 use crate::{Check, ensure};
-use quorate_driver::replica::{ErrorKind, LockGuard};
+use quorate_node::replica::{ErrorKind, LockGuard};
 use std::future::poll_fn;
 use std::sync::{Arc, Weak};
 use std::task::Poll;

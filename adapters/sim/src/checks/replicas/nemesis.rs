@@ -7,7 +7,7 @@ use crate::nodes::{Harness, Program, address_of};
 use crate::{Check, ProcessFault};
 use quorate::cluster::{Fact, NodeState};
 use quorate_disk::memory::MemoryDisk;
-use quorate_driver::Queue;
+use quorate_node::Queue;
 use std::rc::Rc;
 
 impl<S: Checkable> Cluster<S> {

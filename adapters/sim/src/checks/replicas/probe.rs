@@ -13,7 +13,7 @@ use crate::trace::Value;
 use crate::{BrokenInvariant, Check, ProcessFault, ensure};
 use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime};
 use quorate_disk::memory::out_of_descriptors;
-use quorate_driver::replica::{
+use quorate_node::replica::{
     DamagedState, EncodingCheck, Refusal, SnapshotCost, StateError, StateMachine, StateWriter,
 };
 use std::collections::{BTreeMap, BTreeSet};

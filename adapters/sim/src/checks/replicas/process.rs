@@ -10,8 +10,8 @@ use crate::nodes::{Program, Simulated, address_of};
 use crate::{Check, NodeView, ProcessFault, ensure};
 use quorate::WallTime;
 use quorate::cluster::{Problem, Rejection};
-use quorate_driver::StopReason;
-use quorate_driver::replica::{Error, Replica, ReplicaBuilder};
+use quorate_node::StopReason;
+use quorate_node::replica::{Error, Replica, ReplicaBuilder};
 use std::rc::Rc;
 use std::time::Duration;
 

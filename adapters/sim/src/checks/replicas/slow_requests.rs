@@ -7,8 +7,8 @@ use crate::checks::application::Checkable;
 use crate::{BrokenInvariant, Check, ensure};
 use futures_util::future::{join, join3};
 use quorate::{CommandIndex, Timestamp};
-use quorate_driver::Queue;
-use quorate_driver::replica::{ErrorKind, LockGuard, Query, StateError};
+use quorate_node::Queue;
+use quorate_node::replica::{ErrorKind, LockGuard, Query, StateError};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 

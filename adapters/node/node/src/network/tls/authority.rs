@@ -31,7 +31,7 @@ type BoxError = Box<dyn Error + Send + Sync>;
 /// its own directory. Copy that subdirectory to the node.
 ///
 /// ```
-/// use quorate_driver::tls::{Authority, Tls};
+/// use quorate_node::tls::{Authority, Tls};
 ///
 /// let directory = tempfile::tempdir()?;
 /// let authority = Authority::open(directory.path(), "seats")?;

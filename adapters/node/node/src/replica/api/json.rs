@@ -17,7 +17,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 ///
 /// ```
 /// use quorate::codec::round_trip;
-/// use quorate_driver::replica::Json;
+/// use quorate_node::replica::Json;
 ///
 /// let document = serde_json::json!({ "size": 3 });
 /// assert!(round_trip(&document).is_err());

@@ -14,7 +14,7 @@ use crate::replica::{DamagedState, StateError, StateMachine, find_cause, short_n
 ///
 /// ```
 /// use quorate::Timestamp;
-/// use quorate_driver::replica::{Query, StateError};
+/// use quorate_node::replica::{Query, StateError};
 /// # struct Seats(std::collections::HashMap<u32, String>);
 ///
 /// #[derive(serde::Serialize, serde::Deserialize)]

@@ -5,7 +5,7 @@ use crate::cli::client::Client;
 use crate::cli::endpoint::Endpoint;
 use quorate::NodeId;
 use quorate::cluster::{Operation, Role};
-use quorate_driver::admin::{Answer, HeldLock, LockRequest, NOT_SHARDED, Request, leadership_name};
+use quorate_node::admin::{Answer, HeldLock, LockRequest, NOT_SHARDED, Request, leadership_name};
 use quorate_server_client::Participant;
 use redis_protocol::resp2::types::OwnedFrame;
 use std::io::{Error, Result};

@@ -1,8 +1,8 @@
 //! `quorate metrics`: lists the metrics of a node.
 
 use crate::cli::arguments::{MetricsArgs, Output};
-use quorate_driver::http::PORT_METRICS;
-use quorate_driver::prometheus::{Metric, NODE_METRICS};
+use quorate_node::http::PORT_METRICS;
+use quorate_node::prometheus::{Metric, NODE_METRICS};
 use quorate_server::SERVER_METRICS;
 use serde_json::{Value, json};
 

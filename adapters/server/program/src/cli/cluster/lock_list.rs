@@ -3,7 +3,7 @@
 use crate::cli::admin::{Admin, UNEXPECTED, lock_request};
 use crate::cli::arguments::{LocksArgs, LocksCommand, Output, WatchArgs};
 use crate::cli::error::BoxError;
-use quorate_driver::admin::{Answer, HeldLock, LockRequest, MAX_LISTED_LOCKS, Request};
+use quorate_node::admin::{Answer, HeldLock, LockRequest, MAX_LISTED_LOCKS, Request};
 use quorate_server_client::{Client, Participant};
 use serde_json::json;
 use std::io::{self, Write};

@@ -8,7 +8,7 @@ use crate::cli::terminal::spinner;
 use futures_util::future::join_all;
 use quorate::NodeId;
 use quorate::cluster::{Operation, Role};
-use quorate_driver::admin::{ClusterReport, Request, leadership_name};
+use quorate_node::admin::{ClusterReport, Request, leadership_name};
 use std::time::{Duration, Instant};
 
 /// Time that a command waits for the cluster to apply a change.

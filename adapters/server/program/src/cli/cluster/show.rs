@@ -3,7 +3,7 @@
 use quorate::NodeId;
 use quorate::cluster::{DiskReport, LogReport, Role};
 use quorate::raft::Status;
-use quorate_driver::admin::{LogStatus, MemberReport};
+use quorate_node::admin::{LogStatus, MemberReport};
 use serde::Serialize;
 
 /// A node, as `status` and `dev` show it.

@@ -7,7 +7,7 @@ use crate::cli::error::BoxError;
 use crate::cli::terminal::table;
 use quorate::TxId;
 use quorate::two_phase::xa;
-use quorate_driver::admin::{Answer, PendingTransaction, Request};
+use quorate_node::admin::{Answer, PendingTransaction, Request};
 use serde::Serialize;
 use std::process::ExitCode;
 use std::time::Duration;

@@ -5,8 +5,8 @@ use crate::cli::error::BoxError;
 use crate::cli::terminal::{spinner, table, wrap};
 use quorate::cluster::{Role, Row};
 use quorate::{CommandIndex, Index};
-use quorate_driver::backup::{InspectedLog, Inspection, LoggedCommand, LoggedEntry, Selection};
-use quorate_driver::replica::offline;
+use quorate_node::backup::{InspectedLog, Inspection, LoggedCommand, LoggedEntry, Selection};
+use quorate_node::replica::offline;
 use serde_json::{Value, json};
 use std::process::ExitCode;
 

@@ -8,7 +8,7 @@ use crate::cli::node::settings::NodeSettings;
 use crate::cli::terminal::{spinner, wrap};
 use quorate::{Application, NodeId, Position, Replicated, Space};
 use quorate_disk::Error;
-use quorate_driver::replica::offline;
+use quorate_node::replica::offline;
 use quorate_server::{read_survivors, recover};
 use quorate_tokio::backup::{Survivors, all_or_nothing};
 use std::path::{Path, PathBuf};

@@ -12,7 +12,7 @@ const OTHERS: u64 = 32;
 
 /// Maximum number of files that a node opens besides client connections.
 fn reserved(nodes: usize, serves_http: bool) -> u64 {
-    let http = if serves_http { quorate_driver::http::MAX_HTTP_CONNECTIONS } else { 0 };
+    let http = if serves_http { quorate_node::http::MAX_HTTP_CONNECTIONS } else { 0 };
     // Two connections from each peer and two to it, and incoming connections during their handshake.
     let peers = 4 * nodes.saturating_sub(1) + Limits::default().handshakes;
     // A node may write one snapshot and receive another at the same time.

@@ -8,8 +8,8 @@ use crate::cli::error::BoxError;
 use crate::cli::node::settings::{JoinSettings, NodeSettings, SETTINGS_FILE};
 use quorate::cluster::{Identity, IdentityFile};
 use quorate::{ClusterId, NodeId};
-use quorate_driver::{IDENTITY_FILE, read_identity};
 use quorate_frontend::SeedNodes;
+use quorate_node::{IDENTITY_FILE, read_identity};
 use quorate_server::create_node;
 use serde::de::DeserializeOwned;
 use std::io::{self, ErrorKind};
@@ -137,7 +137,7 @@ pub(crate) fn check_unused(data: &Path) -> Result<(), BoxError> {
 /// Refuses a directory in which a node would overwrite a file of another program, or miss restored data.
 pub(crate) fn check_no_foreign_file(data: &Path) -> Result<(), BoxError> {
     if data.is_dir()
-        && let Some(application) = quorate_driver::replica::offline::application_of(data)?
+        && let Some(application) = quorate_node::replica::offline::application_of(data)?
     {
         let data = data.display();
         return Err(
