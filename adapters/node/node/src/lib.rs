@@ -1,4 +1,4 @@
-//! A node of [`quorate`] without I/O, and the driver that runs it on any runtime.
+//! A node of [`quorate`] without I/O, and the event loop that runs it on any runtime.
 //!
 //! Most programs use `quorate-tokio` or `quorate-threads`, which add only sockets and a timer to this crate.
 //! `docs/library/reference/drivers-and-storage.md` describes how to add another runtime.
