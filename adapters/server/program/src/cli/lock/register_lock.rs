@@ -180,7 +180,7 @@ mod tests {
     use quorate::paxos::lock::Lease;
     use quorate::paxos::synod::Ballot;
     use quorate::{ClusterId, NodeId};
-    use quorate_server::{Replica, ReplicaConfig, Server, create_node, open_disk};
+    use quorate_server::{NodeConfig, Server, ServerNode, create_node, open_disk};
     use std::cell::Cell;
     use std::sync::Arc;
     use tempfile::TempDir;
@@ -201,15 +201,15 @@ mod tests {
         create_node(data.path(), Identity::first(cluster, NodeId::new(1), &nodes, quorate_kv::VERSION))
             .expect("it is empty");
 
-        let config = ReplicaConfig::new(
+        let config = NodeConfig::new(
             Config::new(address, Start::Wait),
             peers,
             open_disk(data.path()).expect("it is free"),
         );
-        let replica = Replica::start(config).await.expect("a new node");
+        let server_node = ServerNode::start(config).await.expect("a new node");
         let (stop, stopped) = watch::channel(false);
-        replica.frontend().confirm_read().await.expect("it elects itself");
-        Server::new(Arc::new(replica)).spawn(listener, stopped).expect("a socket");
+        server_node.frontend().confirm_read().await.expect("it elects itself");
+        Server::new(Arc::new(server_node)).spawn(listener, stopped).expect("a socket");
         ((stop, data), Endpoint::parse(&format!("redis://{url}")).expect("a URL"))
     }
 
