@@ -1,7 +1,7 @@
 //! Operations on a data directory whose log is not open: finding its owner, and setting the log aside.
 
 use std::fs::{self, File};
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use crate::error::Error;
@@ -224,12 +224,19 @@ fn is_left_by_log(file: &Path) -> io::Result<bool> {
         return Ok(false);
     }
 
-    let mut content = BufReader::new(File::open(file)?);
-    let mut prefix = Vec::new();
-    content.by_ref().take(MARK_MAGIC.len() as u64).read_to_end(&mut prefix)?;
+    let zeros = [0; 8192];
+    let mut content = BufReader::with_capacity(zeros.len(), File::open(file)?);
+    if content.fill_buf()?.starts_with(&MARK_MAGIC[..]) {
+        return Ok(true);
+    }
 
-    let first_nonzero = prefix.chain(content).bytes().find(|byte| !matches!(byte, Ok(0))).transpose()?;
-    Ok(first_nonzero.is_none() || prefix == MARK_MAGIC)
+    while !content.fill_buf()?.is_empty() {
+        if !zeros.starts_with(content.buffer()) {
+            return Ok(false);
+        }
+        content.consume(content.buffer().len());
+    }
+    Ok(true)
 }
 
 fn log_files(directory: &Path) -> io::Result<Vec<(String, FileName)>> {
