@@ -122,7 +122,7 @@ impl<A: Application + 'static, S: Space, const SESSIONS: usize, const REPLIES: u
         for directory in directories {
             let node = DiskReader::open(directory).and_then(|reader| read_node(directory, reader, layout));
             nodes.push(node.map_err(|error| {
-                Error::setup_from(error).context(format!("cannot read {}", directory.display()))
+                Error::setup_from(error).context(format!("cannot recover from {}", directory.display()))
             })?);
         }
         nodes.sort_by_key(|(node, log)| Reverse((log.last_entry(), node.is_trusted)));

@@ -81,7 +81,12 @@ pub(crate) fn move_files(from: &Path, to: &Path) -> io::Result<()> {
 pub(crate) fn files_in(directory: &Path) -> io::Result<Vec<OsString>> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(io::Error::other(format!("cannot read {}: {error}", directory.display()))),
+        Err(error) => {
+            return Err(io::Error::new(
+                error.kind(),
+                format!("cannot read {}: {error}", directory.display()),
+            ));
+        }
         Ok(entries) => entries,
     };
 
