@@ -4,7 +4,7 @@ use crate::stage::{Client, Played, Reply, Scenario};
 use std::collections::BTreeMap;
 
 /// The shares of a tenant.
-const LOCKS: usize = 1024;
+const LOCKS: usize = 2048;
 const STEPS: u64 = 4096;
 
 /// The part of the tenant in a table.
@@ -87,9 +87,9 @@ pub(super) async fn locks(scenario: Scenario) -> Played {
     let acquire = |lock: &str| format!("LOCK.ACQUIRE {session} {lock} 0 DELAY 3600000");
     let mut locks = BTreeMap::from([(name(8), tenant.call(acquire(&name(8)), "#").await?.number())]);
     if scenario.one_in(6) {
-        let clients = [(); 60].map(|()| scenario.connect_to(tenant.node));
-        for round in 0..17 {
-            let names = (9 + 60 * round..).map(name);
+        let clients = [(); 73].map(|()| scenario.connect_to(tenant.node));
+        for round in 0..28 {
+            let names = (9 + 73 * round..).map(name);
             for (client, lock) in clients.iter().zip(names.clone()) {
                 client.send(if round == 0 { "AUTH $u any; " } else { "PING; " }.to_owned() + &acquire(&lock));
             }

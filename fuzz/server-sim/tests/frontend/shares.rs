@@ -35,15 +35,15 @@ fn delayed_locks_of_a_deleted_tenant_are_listed_and_broken() {
     let (server, [mut admin, mut ann, mut bob]) = serve();
     let session = ann.request("LOCK.OPEN 1 60000");
     let acquire = |lock: u32| format!("LOCK.ACQUIRE {session} a{lock:04} 0 DELAY 3600000");
-    let tokens: Vec<_> = (0..1024).map(|lock| ann.request(&acquire(lock))).collect();
-    assert_refused(&mut ann, &acquire(1024), "1024");
-    assert_refused(&mut ann, &format!("LOCK.ACQUIREALL {session} 0 x y"), "1024");
+    let tokens: Vec<_> = (0..2048).map(|lock| ann.request(&acquire(lock))).collect();
+    assert_refused(&mut ann, &acquire(2048), "2048");
+    assert_refused(&mut ann, &format!("LOCK.ACQUIREALL {session} 0 x y"), "2048");
     assert_eq!(ann.request(&acquire(7)), tokens[7]);
     admin.request("ACL DELUSER ann");
     server.advance(Duration::from_secs(61));
-    assert_eq!(admin.request("QUORATE.USAGE"), r#"[["deleted user 476364" "locks" 1024]]"#);
+    assert_eq!(admin.request("QUORATE.USAGE"), r#"[["deleted user 476364" "locks" 2048]]"#);
     for (list, count) in
-        [("LOCK.LIST", 1000), ("LOCK.LIST AFTER a0999", 24), ("LOCK.LIST a00 AFTER a0089", 10)]
+        [("LOCK.LIST", 1000), ("LOCK.LIST AFTER a1999", 48), ("LOCK.LIST a00 AFTER a0089", 10)]
     {
         assert_eq!(admin.request(list).matches("\"a").count(), count, "list");
     }
