@@ -98,7 +98,7 @@ fn assess<A: Application + 'static, S: Space, const SESSIONS: usize, const REPLI
         .into());
     }
 
-    println!("The data in {} end with entry {} of term {}.", join(from), last.index.get(), last.term.get());
+    println!("The surviving data end with entry {} of term {}.", last.index.get(), last.term.get());
     println!("\n{}", wrap(if survivors.are_majority() { MAJORITY } else { risk }));
     for command in skip {
         println!("The command {command} is to be left out, if the log has it.");
