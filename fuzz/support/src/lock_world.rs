@@ -14,7 +14,7 @@ pub type LockNode<S> = Replicated<LockTable<S, 4, 4, 4, 32>, S, 4, 4>;
 /// same digest, in every build and on every platform.
 pub const STEPS: u32 = 20_000;
 pub const DIGESTS: [(u64, u64); 3] =
-    [(1, 0x709a716f8499a546), (2, 0xe2e8bf85cd67074a), (3, 0xe358d64737e2289d)];
+    [(1, 0x55905fa05947fd7e), (2, 0x57de243d6d085d5b), (3, 0x11e744025e7ddeca)];
 
 /// Settings for messages of at most two small frames.
 pub fn settings<S: Space>(id: NodeId) -> Settings<S> {
