@@ -189,11 +189,8 @@ fn greeting_from_an_address_with_a_zero_byte_does_not_stop_the_node() {
     hello.resize(HELLO_BYTES, 0);
     // The tag, the node, its stamp, no echo, no question, no list, and a joiner that waits.
     let mut greeting = Vec::new();
-    codec::encode(
-        &(0_u8, (address, "", 1_u8), [1_u8, 1, 0, 0, 0], [0_u8, 0, 1, 0, 0, 0, 0, 0]),
-        &mut greeting,
-    )
-    .expect("it fits");
+    codec::encode(&(0_u8, (address, "", 1_u8), [1_u8, 1, 0, 0, 0], [0_u8; 7]), &mut greeting)
+        .expect("it fits");
     let header = FrameHeader { cluster: ClusterId::new(0), from: address_id(address), to: NodeId::default() };
     let mut stream = connect(&host.config.node.address);
     stream.write_all(&[hello, framed_with(header, &greeting)].concat()).expect("the connection is open");
