@@ -66,7 +66,8 @@ pub fn put_entries<M: FuzzMachine>(tape: &mut Tape<'_>, status: &Status, out: &m
 
 /// Writes a Raft message of any kind for a machine.
 pub fn put_raft<M: FuzzMachine>(machine: &M, tape: &mut Tape<'_>, out: &mut Vec<u8>) {
-    let (tag, status) = (tape.choose(&TAGS), &machine.status());
+    let tag = tape.choose(&TAGS);
+    let status = &machine.status();
     M::put_envelope(out);
     encode(&(tag, term(tape, status)), out).expect("a vector is never full");
     let done = match tag {

@@ -114,7 +114,8 @@ fn element_is_not_announced_to_who_waits_for_another_type() {
 
 #[test]
 fn scan_goes_through_a_collection_that_no_reply_could_hold() {
-    let (mut client, value) = (TestClient::connect(&Standalone::start()), "v".repeat(10_000));
+    let mut client = TestClient::connect(&Standalone::start());
+    let value = "v".repeat(10_000);
     (0..1_000).for_each(|field| client.assert_replies(&[(&format!("HSET h {field} {value}"), "1")]));
     let (mut cursor, mut fields) = ("0".to_owned(), 0);
     for _ in 0..1_000 {

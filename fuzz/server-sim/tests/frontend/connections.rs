@@ -156,7 +156,8 @@ fn client_that_does_not_read_costs_bounded_memory_and_time() {
 
 /// A server with a list of 500 kB, and clients that send these requests and do not read.
 fn clients_that_do_not_read(count: usize, requests: &str) -> (Standalone, Vec<Socket>) {
-    let (server, element) = (Standalone::start(), "x".repeat(500_000));
+    let server = Standalone::start();
+    let element = "x".repeat(500_000);
     let mut writer = TestClient::connect(&server);
     writer.send_parts(&["RPUSH", "l", &element]);
     assert_eq!(writer.next_reply(), "1");

@@ -164,7 +164,8 @@ const CREATIONS: [&[&str]; 12] = [
 fn name_is_never_a_key_and_the_lock_of_a_session() {
     let server = Standalone::start();
     let (mut ann, session) = open_session(&server, 1, 60_000);
-    let (mut bob, acquire) = (TestClient::connect(&server), format!("LOCK.ACQUIRE {session} backup 0"));
+    let mut bob = TestClient::connect(&server);
+    let acquire = format!("LOCK.ACQUIRE {session} backup 0");
     for requests in CREATIONS {
         bob.pipeline(&["DEL backup list other", "RPUSH list bob"]);
         let token = parse_token(&ann.request(&acquire));

@@ -35,7 +35,8 @@ fn commands_accept_repeated_and_absent_keys() {
 #[test]
 fn transaction_returns_tokens_of_held_locks() {
     let (_server, mut client) = start();
-    let (keys, mut expected) = (four_names("k"), Vec::new());
+    let keys = four_names("k");
+    let mut expected = Vec::new();
     for key in &keys {
         client.assert_replies(&[(&format!("SET {key} mine NX"), "OK")]);
         expected.extend([client.request(&format!("FENCE {key} mine")), "nil".to_owned()]);

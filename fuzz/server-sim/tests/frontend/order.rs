@@ -77,7 +77,8 @@ fn each_request_wakes_the_node_unless_its_batch_waits() {
 
 #[test]
 fn reads_keep_their_order_if_their_batch_ends_early() {
-    let (mut client, large) = (TestClient::connect(&Standalone::start()), "x".repeat(400_000));
+    let mut client = TestClient::connect(&Standalone::start());
+    let large = "x".repeat(400_000);
     client.send_parts(&["RPUSH", "l", &large, &large, "a", "b"]);
     assert_eq!(client.next_reply(), "4");
     let requests = ["LPOS l a", "LPOS l b", "LINDEX l 0", "LLEN l", "LPOS l c", "RPOP l", "LPOS l b", "PING"];

@@ -8,7 +8,8 @@ fn assert_slow_leader_hands_over(slow_down: impl Fn(&mut Cluster, NodeId)) {
     slow_down(&mut cluster, leader);
     load(&mut cluster, &followers, 4);
     assert!(has_leader(&cluster, &followers));
-    let (term_before, succeeded_before) = (term(&cluster, followers[0]), cluster.workload().succeeded);
+    let term_before = term(&cluster, followers[0]);
+    let succeeded_before = cluster.workload().succeeded;
     let written = load(&mut cluster, &followers, 25);
     assert_eq!(
         (term(&cluster, followers[0]), cluster.workload().succeeded - succeeded_before),
