@@ -85,7 +85,7 @@ impl Status {
 pub struct NodeStatus {
     /// The row, with the addresses of the node's latest greeting.
     pub row: Row,
-    /// How far the cluster has followed the row.
+    /// The node's progress towards the membership that its row specifies.
     pub state: NodeState,
     /// True if the node replicates the application's log, and no later entry in the reporting node's log
     /// removes it.
@@ -188,7 +188,7 @@ pub enum Problem {
     },
     /// This node has not been able to commit for two seconds.
     Stalled {
-        /// What the node waits for.
+        /// The cause of the stall.
         stall: Stall,
     },
     /// The application of this node has lost its state. The node votes, and waits for a copy.

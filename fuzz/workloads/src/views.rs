@@ -1,4 +1,4 @@
-//! What a report shows of Raft.
+//! Views of Raft's state for reports.
 
 use quorate::raft::Status;
 use quorate_sim::NodeView;

@@ -41,7 +41,7 @@ use crate::error::Error;
 /// Maximum length of a block.
 pub const BLOCK_BYTES: usize = 256 << 10;
 
-/// How a kind of node stores the state of its machine `M`.
+/// The format in which a kind of node stores the state of its machine `M`.
 #[derive(Debug)]
 pub struct Layout<M: DurableMachine> {
     /// The settings of a node without an ID. The machine that is restored with them never runs.

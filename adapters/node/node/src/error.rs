@@ -39,7 +39,7 @@ pub struct Error {
     source: Option<Arc<Cause>>,
 }
 
-/// What a failed request has done.
+/// The effect of a failed request on the state.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Effect {
     None,

@@ -51,7 +51,7 @@ pub struct NodeFigures {
     pub certificate_expires_at: Option<SystemTime>,
     pub(crate) cluster: Status,
     pub(crate) raft: Option<raft::Status>,
-    /// What the log has delivered, and a state outside the machine has not applied yet.
+    /// Committed work that a state outside the machine has not applied yet.
     pub(crate) backlog: u64,
     pub(crate) counters: Counters,
     pub(crate) syncs: Durations,

@@ -1,4 +1,4 @@
-//! What the server adds to the library's [HTTP port](quorate_node::http): its clients and its keys.
+//! The server's additions to the library's [HTTP port](quorate_node::http): its clients and its keys.
 
 pub(crate) mod metrics;
 

@@ -17,7 +17,7 @@ pub(super) const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// A status may be this much later than the look at the peers that it shows.
 const STATUS_DELAY: Duration = Duration::from_millis(600);
 
-/// What the operator has asked for, and what the tables and the replicas have shown so far.
+/// The operator's requests, and the observations of tables and replicas so far.
 #[derive(Debug, Default)]
 pub(super) struct Roster {
     /// IDs that the operator wants removed, and those that it wants without a vote.

@@ -26,7 +26,7 @@ pub struct ShardsStatus {
     pub moves_left: usize,
     /// The number of moves that have begun since the bootstrap or the last restore.
     pub move_count: u64,
-    /// What needs the attention of a person.
+    /// Problems that an operator has to resolve.
     pub problems: Vec<String>,
 }
 
@@ -67,9 +67,9 @@ pub struct MoveStatus {
     pub from: Option<String>,
     /// The machine that gets the replica.
     pub to: String,
-    /// How far the members have followed.
+    /// The current phase of the move.
     pub phase: Phase,
-    /// What the target has received since it started, rounded down to whole MiB and by up to an eighth.
+    /// Bytes that the target has received since it started, rounded down to whole MiB and by up to an eighth.
     pub copied_bytes: u64,
     /// The time since the move began.
     pub seconds: u64,

@@ -65,7 +65,7 @@ pub trait Runtime: Sized + 'static {
     }
 }
 
-/// How a runtime hands a new node or client of the type `N` to its program.
+/// The way in which a runtime hands a new node or client of the type `N` to its program.
 ///
 /// A runtime with futures may return the future as it is. A runtime whose calls block waits for the future,
 /// and wraps the node in a type with blocking methods.

@@ -37,7 +37,7 @@ pub type Check = (&'static str, Option<String>);
 
 type MachineOf<N> = <<N as Monitored>::Service as Service>::Machine;
 
-/// What a kind of node contributes to its HTTP port.
+/// A node that supplies metrics and health checks to its HTTP port.
 pub trait Monitored: Send + Sync + 'static {
     /// The service that the node runs.
     type Service: Service;

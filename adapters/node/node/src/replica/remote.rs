@@ -31,7 +31,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// kept.
 const MAX_ADDRESSES: usize = 16;
 
-/// What an [`EventLoop`](crate::EventLoop) runs for a client.
+/// The state machine that an [`EventLoop`](crate::EventLoop) runs for a client.
 pub struct Remote {
     session: Session<Call, Answer, Error>,
     /// The cluster that serves the session. Lock guards watch it to notice a restore.
