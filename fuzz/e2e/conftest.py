@@ -1,0 +1,82 @@
+"""Options, fixtures and reports of the tests that run real processes."""
+
+import random
+import signal
+from pathlib import Path
+
+import pytest
+
+pytest.register_assert_rewrite("cluster", "faults", "library", "power_cuts", "server")
+
+from cluster import ROOT, Cluster
+
+REPORTED_LOG_LINES = 30
+
+
+def pytest_addoption(parser):
+    parser.addoption("--programs", type=Path, default=ROOT / "target/debug", help="default: target/debug")
+    parser.addoption("--seed", type=int, default=random.randrange(10**6), help="default: random")
+
+
+def pytest_configure_node(node):
+    node.workerinput["seed"] = node.config.option.seed
+
+
+def pytest_configure(config):
+    # Otherwise each worker of pytest-xdist would draw a seed of its own.
+    if hasattr(config, "workerinput"):
+        config.option.seed = config.workerinput["seed"]
+
+    # An interrupt tears the fixtures down, so no process or mount stays behind.
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)
+
+
+def pytest_report_header(config):
+    return f"options: --programs={config.option.programs} --seed={config.option.seed}"
+
+
+@pytest.fixture(scope="session")
+def programs(pytestconfig):
+    return pytestconfig.option.programs.resolve()
+
+
+@pytest.fixture(scope="session")
+def seed(pytestconfig):
+    return pytestconfig.option.seed
+
+
+@pytest.fixture
+def cluster(programs, tmp_path):
+    """A cluster without nodes."""
+    with Cluster(programs, tmp_path) as cluster:
+        yield cluster
+
+
+def fail_if_skipped(report):
+    if report.skipped:
+        report.outcome = "failed"
+        report.longrepr = f"a test may not be skipped: {report.longrepr}"
+    return report
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report():
+    return fail_if_skipped((yield))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    report = fail_if_skipped((yield))
+    if report.failed and "tmp_path" in item.funcargs:
+        for log in sorted(item.funcargs["tmp_path"].glob("*.log")):
+            lines = log.read_text(errors="replace").splitlines()
+            report.sections.append((str(log), "\n".join(lines[-REPORTED_LOG_LINES:])))
+    return report
+
+
+def pytest_terminal_summary(terminalreporter):
+    """Prints the figures that tests have passed to `record_property`."""
+    for report in terminalreporter.getreports("passed") + terminalreporter.getreports("failed"):
+        for name, value in getattr(report, "user_properties", []):
+            terminalreporter.write_line(f"{report.head_line}: {name}: {value}")
