@@ -36,6 +36,9 @@ pub enum AdminMessage {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// `None` if the machine has no replicated log.
+    // By default, serde reads a missing field as `None`. The report of a release with other fields would
+    // then describe a cluster without a leader.
+    #[serde(deserialize_with = "Option::deserialize")]
     pub log: Option<LogReport>,
     /// `None` until the disk has been measured.
     pub disk: Option<DiskReport>,
