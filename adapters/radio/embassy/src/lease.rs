@@ -18,7 +18,7 @@ pub struct LeaseTooShort {
 
 impl LeaseTooShort {
     pub(crate) fn check(lease: Duration, shortest: Duration) -> Result<(), Self> {
-        // Rule radio.lease.shortest: A lease that would expire in each change of leader is refused.
+        // A lease that would expire in each change of leader is refused.
         if lease < shortest {
             return Err(Self { shortest_seconds: shortest.as_secs() + 1 });
         }
@@ -52,7 +52,7 @@ pub fn handover(
 
 /// Waits after a grant until the previous holder's output is safe, or until the grant is `lost`.
 pub(crate) async fn wait_for_handover(handover: Duration, lost: impl Future<Output = ()>) {
-    // Rule radio.lease.handover: A new holder waits for the watchdog and the actuator of its predecessor.
+    // A new holder waits for the watchdog and the actuator of its predecessor.
     if !handover.is_zero() {
         select(Timer::at(on_clock(Some(now().after(handover)))), lost).await;
     }

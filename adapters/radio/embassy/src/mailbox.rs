@@ -83,7 +83,7 @@ impl<Q, R> Mailbox<Q, R> {
     pub(crate) fn start(&self) -> Running<'_, Q, R> {
         self.with(|shared| {
             shared.has_stopped = false;
-            // Rule radio.expiry.unsent: A request that was given up before the board ran is never sent.
+            // A request that was given up before the board ran is never sent.
             if self.turns.is_free() {
                 shared.slot = Slot::Empty;
             }
@@ -93,7 +93,7 @@ impl<Q, R> Mailbox<Q, R> {
 
     /// Seeds [`unique`](Self::unique), and sets the limit for the locks of this board.
     pub(crate) fn on_started(&self, id: NodeId, random: u64, shortest_lease: Duration) {
-        // Rule radio.lock.id: Two boards do not share a session, even if their generators are faulty.
+        // Two boards do not share a session, even if their generators are faulty.
         let seed = Rng::new(random).next() ^ id.get();
         self.with(|shared| {
             shared.rng = Some(Rng::new(seed));

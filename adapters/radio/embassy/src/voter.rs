@@ -141,7 +141,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
                 Ok(true) => continue,
                 Ok(false) => self.publish(&mut member),
                 Err(error) => {
-                    // Rule radio.contact.stop: A voter that stops leaves its outputs in their safe position.
+                    // A voter that stops leaves its outputs in their safe position.
                     on_change(None);
                     return error;
                 }

@@ -42,7 +42,7 @@ const MAX_DOUBLINGS: u32 = 11;
 /// survives a reset. The first failure has no pause. The second has 2 s, which double up to 2,048 s. In the
 /// long run, a board therefore boots at most once in 2,048 s, whenever it fails.
 pub async fn back_off(failures: u32, watchdog: &mut impl Watchdog) {
-    // Rule radio.watchdog.backoff: Each boot erases a page, so a loop of resets has to slow down.
+    // Each boot erases a page, so a loop of resets has to slow down.
     let seconds: u32 = if failures < 2 { 0 } else { 1 << (failures - 1).min(MAX_DOUBLINGS) };
 
     // The timeout of a watchdog exceeds a second.

@@ -101,15 +101,14 @@ impl<const NODES: usize> Admission<NODES> {
         }
         self.random = random;
 
-        // Rule radio.lineage.new: All boots of a new board share one incarnation. Otherwise an erased board
-        // could boot until it seems merely to be far ahead of what its peers remember.
+        // All boots of a new board share one incarnation. Otherwise an erased board could boot until it seems
+        // merely to be far ahead of what its peers remember.
         if !self.lineage.is_new() || self.lineage.incarnation() == Default::default() {
             self.next_incarnation = Some(random);
         }
 
-        // Rule radio.lineage.alone: Only a new board begins its incarnation at once. Any other board waits
-        // for the claim of a peer. Otherwise a board with an old copy of its flash could get far ahead by
-        // booting alone.
+        // Only a new board begins its incarnation at once. Any other board waits for the claim of a peer.
+        // Otherwise a board with an old copy of its flash could get far ahead by booting alone.
         if self.lineage.is_new() {
             self.begin_incarnation();
         }
@@ -137,7 +136,7 @@ impl<const NODES: usize> Admission<NODES> {
             let mut note = MessageBuffer::new(buffer);
             note.put(&[self.version])?;
             codec::encode(&self.lineage, &mut note)?;
-            // Rule radio.lineage.stored: The lineage is stored before any claim or message relies on it.
+            // The lineage is stored before any claim or message relies on it.
             flash.write_note(note.filled())?;
             self.is_unsaved = false;
         }
@@ -187,7 +186,7 @@ impl<const NODES: usize> Admission<NODES> {
         if let Some(peer) = self.peers.iter_mut().find(|peer| peer.id == from && !peer.is_challenged)
             && peer.latest.as_ref().is_some_and(|claim| !self.is_unsaved && self.lineage.admits(from, claim))
         {
-            // Rule radio.replay.boot: A frame from another boot of a peer is dropped.
+            // A frame from another boot of a peer is dropped.
             if incarnation != peer.incarnation {
                 return if kind.is_of_client() {
                     Ok(Sender::Guest)
@@ -195,7 +194,7 @@ impl<const NODES: usize> Admission<NODES> {
                     Err(DropReason::StaleIncarnation)
                 };
             }
-            // Rule radio.replay.counter: A peer's frame counters increase, so a replayed frame is dropped.
+            // A peer's frame counters increase, so a replayed frame is dropped.
             if counter <= peer.counter {
                 return Err(DropReason::Replayed);
             }
@@ -229,7 +228,7 @@ impl<const NODES: usize> Admission<NODES> {
         let has_higher_counter = header.counter > peer.counter;
         // Accepting an older claim would lower the peer's counter, and the frames since then could be
         // replayed.
-        // Rule radio.replay.late: A delayed claim does not lower the counter of its sender.
+        // A delayed claim does not lower the counter of its sender.
         if !has_higher_counter
             && accepted_claim.is_some_and(|accepted| accepted.incarnation() == claim.incarnation())
         {
@@ -241,7 +240,7 @@ impl<const NODES: usize> Admission<NODES> {
         // challenge yet, so a later claim of the same boot may still echo the previous challenge.
         let follows_accepted_claim =
             accepted_claim.is_some() && has_higher_counter && greeting.echo == peer.challenge.wrapping_sub(1);
-        // Rule radio.replay.claim: A claim counts only if it echoes the challenge, or follows one that did.
+        // A claim counts only if it echoes the challenge, or follows one that did.
         if !is_echo && !follows_accepted_claim {
             // A disputed claim names an incarnation that this board does not list, so its sender may remember
             // another board with this ID. Such a sender's challenge is not echoed. With the echo, the sender
@@ -249,15 +248,15 @@ impl<const NODES: usize> Admission<NODES> {
             if !is_disputed {
                 peer.echo = greeting.challenge;
             }
-            // Rule radio.lineage.disputed: A peer that has rejected this board gets the challenge, so that it
-            // can prove that the rejection is no replay.
+            // A peer that has rejected this board gets the challenge, so that it can prove that the rejection
+            // is no replay.
             if !is_disputed || greeting.asks {
                 peer.due.get_or_insert(DueClaim::Answer);
             }
             return Err(DropReason::NotAdmitted);
         }
 
-        // Rule radio.replay.challenge: A challenge is used once.
+        // A challenge is used once.
         peer.challenge = greeting.echo.wrapping_add(1);
         peer.incarnation = header.incarnation;
         peer.counter = header.counter;
@@ -354,7 +353,7 @@ impl<const NODES: usize> Admission<NODES> {
     /// Returns the entry of a peer, and adds one for an unknown peer. Returns `None` if the table is full.
     fn peer(&mut self, id: NodeId) -> Option<&mut Peer> {
         if !self.knows(id) {
-            // Rule radio.replay.random: No challenge of an earlier boot is used again.
+            // No challenge of an earlier boot is used again.
             self.random = Rng::new(self.random.into()).next() as u32;
             let new_peer = Peer {
                 id,

@@ -61,7 +61,7 @@ impl<A: Application> Caller<A> {
         let mut rng = Rng::new(seed);
         // A board stores no call numbers. Each boot starts at 48 random bits, so it does not repeat the
         // number of the last call, whose reply the cluster has cached.
-        // Rule radio.client.erased: A board does not get the replies to the calls of its earlier boots.
+        // A board does not get the replies to the calls of its earlier boots.
         let number = rng.next() >> 16;
         Self {
             head: Head {
@@ -95,10 +95,10 @@ impl<A: Application> Caller<A> {
         self.request = Some(request);
 
         // The leader drops a call with a stale index, and the command would then time out in doubt.
-        // Rule radio.client.recent: A command reuses the index of a response only right after that response.
+        // A command reuses the index of a response only right after that response.
         let is_index_recent = now < self.retry_at;
         let may_skip_hello = match self.request {
-            // Rule radio.read.hello: A read needs an invitation that was made after its start.
+            // A read needs an invitation that was made after its start.
             Some(Request::Read { number, .. }) => number > 0,
             _ => is_index_recent,
         };
@@ -115,7 +115,7 @@ impl<A: Application> Caller<A> {
 
         // A request to finish an upgrade delays its first attempt. By then, the leader has forgotten the
         // firmware version of each member that is silent.
-        // Rule radio.upgrade.delay: A member that was off when the call began prevents the upgrade.
+        // A member that was off when the call began prevents the upgrade.
         if A::VERSION > 1 && matches!(self.request, Some(Request::FinishUpgrade)) {
             self.is_invited = false;
             self.retry_at = now + self.timeout / 2;
@@ -128,7 +128,7 @@ impl<A: Application> Caller<A> {
         let Some(request) = &self.request else { return false };
         let now = now.as_micros();
         if self.expires_at <= now {
-            // Rule radio.client.busy: Only a command that was never sent is known to have had no effect.
+            // Only a command that was never sent is known to have had no effect.
             let was_never_sent = !self.is_invited;
             let is_refused = was_never_sent && self.is_passed_over;
             self.fail(if is_refused { CommandError::Busy } else { CommandError::TimedOut });
@@ -169,7 +169,7 @@ impl<A: Application> Caller<A> {
         Head { call, stamp }: &Head,
         payload: &[u8],
     ) -> Result<bool, Malformed> {
-        // Rule radio.client.number: A response to an earlier request does not answer this one.
+        // A response to an earlier request does not answer this one.
         let is_for_other_call = call.number != self.head.call.number;
         if is_for_other_call || self.request.is_none() {
             return Ok(false);
@@ -191,20 +191,20 @@ impl<A: Application> Caller<A> {
             }
 
             let is_write = self.needs_leader();
-            // Rule radio.client.turns: A board that shares the log with others waits for its next turn.
+            // A board that shares the log with others waits for its next turn.
             self.is_invited &= is_write && call.since == self.head.call.since.next();
             self.retry_at = if is_write { now.as_micros() + 2 * self.round_trip } else { 0 };
             self.request = None;
         } else if !self.is_invited {
             // An invitation restarts the timeout, and may have waited in a buffer while this board slept.
-            // Rule radio.client.suspended: A late invitation does not revive a request that has timed out.
+            // A late invitation does not revive a request that has timed out.
             if self.expires_at <= now.as_micros() {
                 return Ok(false);
             }
 
             // The command gets another number than its hello. Otherwise a late invitation could move the
             // index past an entry that has applied the command, and the command could be applied twice.
-            // Rule radio.client.hello: A late answer to a hello does not renew the index of a sent command.
+            // A late answer to a hello does not renew the index of a sent command.
             self.head.call.number += 1;
             self.is_invited = true;
             self.attempts = 0;
@@ -230,8 +230,8 @@ impl<A: Application> Caller<A> {
         }
 
         let awaits_invitation = self.request.is_some() && !self.is_invited;
-        // Rule radio.client.crowd: Each request postpones the waiting clients by about a round trip, so that
-        // all of them together send about one request per round trip.
+        // Each request postpones the waiting clients by about a round trip, so that all of them together send
+        // about one request per round trip.
         if header.kind == MessageKind::Request && awaits_invitation && self.overheard < MAX_OVERHEARD {
             self.overheard += 1;
             // The bound is two round trips, doubled for each `ROUND_TRIP_BYTES` of the overheard frame.

@@ -106,7 +106,7 @@ impl Config {
         let mut link = self.link_without_nonce(phy);
         link.incarnation = incarnation;
         if link.is_sealed() {
-            // Rule radio.auth.erased: A board whose flash was erased or restored does not repeat a nonce.
+            // A board whose flash was erased or restored does not repeat a nonce.
             link.first_counter = rng.next_u64() >> 16;
         }
         link

@@ -189,7 +189,7 @@ impl FrameHeader {
     /// Decodes the header and advances `frame` past it.
     pub fn take(frame: &mut &[u8]) -> Result<Self, FrameError> {
         let flags = take_byte(frame)?;
-        // Rule radio.frame.version: A frame of another version is dropped.
+        // A frame of another version is dropped.
         if flags & VERSION_MASK != VERSION & VERSION_MASK {
             return Err(FrameError::Version);
         }
@@ -212,7 +212,7 @@ impl FrameHeader {
 fn take_fragment(frame: &mut &[u8], counter: u64) -> Result<Fragment, FrameError> {
     let frames_since_first = codec::decode::<u64>(frame).map_err(|_| FrameError::Damaged)?;
     let index_byte = take_byte(frame)?;
-    // Rule radio.fragment.range: A fragment cannot refer to a frame before its sender's first.
+    // A fragment cannot refer to a frame before its sender's first.
     if frames_since_first > counter {
         return Err(FrameError::Damaged);
     }
@@ -282,7 +282,7 @@ pub(crate) fn append_checksum<F: Sink + AsRef<[u8]>>(frame: &mut F) -> Result<()
 /// Returns the bytes before the checksum, if it matches them.
 pub(crate) fn verify_checksum(frame: &[u8]) -> Option<&[u8]> {
     let (content, sum) = frame.split_last_chunk::<CHECKSUM_BYTES>()?;
-    // Rule radio.frame.checksum: A frame with a wrong checksum is dropped.
+    // A frame with a wrong checksum is dropped.
     (crc32(0, content) == u32::from_le_bytes(*sum)).then_some(content)
 }
 

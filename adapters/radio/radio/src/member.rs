@@ -241,7 +241,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
 
         // A higher version would stop the founders that run older firmware.
-        // Rule radio.upgrade.founders: The version of a new cluster is the lowest among its founders.
+        // The version of a new cluster is the lowest among its founders.
         if A::VERSION > 1 && is_new {
             self.admission.version = self.admission.version.min(version);
         }
@@ -286,8 +286,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             // An attacker can record heartbeats while jamming this board. This board has never seen those
             // frame counters, so it would accept a replay, and delay the election. A new challenge prevents
             // that.
-            // Rule radio.replay.leader: Heartbeats that were jammed and recorded do not revive a silent
-            // leader.
+            // Heartbeats that were jammed and recorded do not revive a silent leader.
             self.admission.challenge(silent_leader);
         }
     }

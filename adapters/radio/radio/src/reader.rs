@@ -129,7 +129,7 @@ impl<'b> Reader<'b> {
         part.copy_from_slice(bytes);
         self.responses += 1;
 
-        // Rule radio.read.digest: A read does not mix the chunks of different states.
+        // A read does not mix the chunks of different states.
         if digest(whole) == expected {
             self.complete_bytes = Some(total_bytes);
         } else if self.responses as usize >= MAX_PASSES * chunk_count(total_bytes) {

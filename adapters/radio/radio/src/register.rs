@@ -93,8 +93,7 @@ impl<C: Change<Value: MaxSize>, const NODES: usize> RegisterMemory<C, NODES> {
         let timing = config.timing(&mut link, NODES);
 
         let mut nodes = node_ids::<NODES>(boards);
-        // Rule radio.register.first: A board asks itself first, so its requests carry the promise that it has
-        // made.
+        // A board asks itself first, so its requests carry the promise that it has made.
         if let Some(own_position) = nodes.iter().position(|&id| id == config.id) {
             nodes.swap(0, own_position);
         }
@@ -221,7 +220,7 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
             self.repeat_claim(now);
         }
         let has_request = self.stored.machine.deadline().is_some();
-        // Rule radio.register.claims.needed: A request does not wait for the backoff of the claims.
+        // A request does not wait for the backoff of the claims.
         if has_request && self.claims_at.is_some() {
             self.claim_within(now, 1);
         }
@@ -255,7 +254,7 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
     fn on_frame(&mut self, now: Instant, header: &FrameHeader, payload: &[u8]) -> Result<(), Refusal> {
         let board_index = self.stored.machine.config().nodes.iter().position(|&id| id == header.from);
         // Requests and replies of clients bypass the admission, so they could be replays.
-        // Rule radio.register.guest: A frame of a client is never handled as a message of a board.
+        // A frame of a client is never handled as a message of a board.
         let is_for_register = matches!(header.kind, MessageKind::Peer | MessageKind::Claim);
         let board_index = if is_for_register { board_index } else { None };
         let highest_promise = board_index
@@ -270,7 +269,7 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
             let has_booted = finding == Finding::Recorded;
             // A board whose restored promise is lower than a promise that it has reported runs on an old copy
             // of its flash. It could accept a ballot that it has promised to refuse.
-            // Rule radio.register.copy: A board that boots with a lower promise than it has made is rejected.
+            // A board that boots with a lower promise than it has made is rejected.
             if has_booted && restored_promise < *highest_promise {
                 self.admission.reject(header.from);
             }
@@ -296,7 +295,7 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
                 if self.last_claim_index + 1 < NODES { self.last_claim_index + 1 } else { 1 };
             let Some(&peer) = self.stored.machine.config().nodes.get(self.last_claim_index) else { continue };
 
-            // Rule radio.register.claims: A board repeats its claim until each other one has admitted it.
+            // A board repeats its claim until each other one has admitted it.
             let is_settled = self.admission.may_send(peer);
             if !is_settled {
                 let doublings = self.repeated_claims / (2 * NODES);
@@ -329,8 +328,7 @@ impl<C: Change, F: NorFlash, const NODES: usize> RegisterMember<'_, C, F, NODES>
         let is_busy = self.stored.poll(now, |output| match output {
             MachineOutput::Send { to, message } => outgoing = Some((to, message)),
             MachineOutput::Event(event) => {
-                // Rule radio.register.response: The outcome of an earlier request does not answer a later
-                // one.
+                // The outcome of an earlier request does not answer a later one.
                 if self.waiting.is_none() {
                     self.response = Some(event.outcome);
                 }

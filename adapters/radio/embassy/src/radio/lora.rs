@@ -91,7 +91,7 @@ impl<K: RadioKind> Lora<K> {
         buffer: &mut [u8],
         stop: S,
     ) -> Result<Either<usize, S::Output>, ChipError> {
-        // Rule embassy.lora.continue: A wake of the board does not restart a reception in progress.
+        // A wake of the board does not restart a reception in progress.
         if self.mode != RECEIVING {
             self.prepare(RECEIVING, MTU).await?;
             self.chip.do_rx(RxMode::Continuous).await?;

@@ -65,8 +65,7 @@ impl ChannelAccess {
         }
 
         let after_backoff = self.after_backoff(self.end_of_replies(now, 0).max(self.reserved_until));
-        // Rule radio.channel.random: A node waits for a random time before it sends, so that two nodes rarely
-        // collide.
+        // A node waits for a random time before it sends, so that two nodes rarely collide.
         self.next_attempt = self.next_attempt.max(after_backoff);
     }
 
@@ -79,26 +78,26 @@ impl ChannelAccess {
     /// Schedules this node's reply slot after a message for several nodes. `rank` of its `replies` come
     /// before that of this node.
     pub fn on_shared_message(&mut self, now: u64, rank: u32, replies: u32) {
-        // Rule radio.channel.slots: Each receiver of a frame replies in a slot of its own. The first slot
-        // stays empty, which gives the receivers time to write to flash.
+        // Each receiver of a frame replies in a slot of its own. The first slot stays empty, which gives the
+        // receivers time to write to flash.
         self.next_attempt = after(now, self.reply_micros.saturating_mul(rank + 1));
         self.own_slot_until = after(self.next_attempt, self.reply_micros / 4);
 
         // The channel is clear between two slots, but a frame that begins there collides with the next reply.
-        // Rule radio.channel.turns: A member does not send in the reply slots of other members.
+        // A member does not send in the reply slots of other members.
         self.reserved_until = self.end_of_replies(now, replies);
     }
 
     /// Defers sending until the replies to an overheard frame have ended. `replies` is the number of nodes
     /// with a reply slot, and `has_queued` is true if this node has a frame waiting.
     pub fn on_overheard(&mut self, now: u64, replies: u32, has_queued: bool) {
-        // Rule radio.channel.deferrals: Forged headers do not keep a client off the channel.
+        // Forged headers do not keep a client off the channel.
         if self.deferrals == MAX_DEFERRALS {
             return;
         }
 
         let end = self.end_of_replies(now, replies.min(MAX_OVERHEARD_REPLIES));
-        // Rule radio.channel.reserved: A client does not send in the reply slots of members.
+        // A client does not send in the reply slots of members.
         if self.next_attempt < end {
             if has_queued && replies > 0 {
                 self.deferrals += 1;
@@ -116,7 +115,7 @@ impl ChannelAccess {
     /// frames. The refill slows from 8/9 to 4/5 of the average rate.
     pub fn enlarge_burst(&mut self) {
         self.budget.capacity_micros *= 2;
-        // Rule radio.channel.burst: A slower refill makes up for a larger burst.
+        // A slower refill makes up for a larger burst.
         self.budget.refill_cost += self.budget.refill_cost.div_ceil(9);
     }
 
@@ -127,7 +126,7 @@ impl ChannelAccess {
         if earliest > now {
             self.next_attempt = earliest;
         }
-        // Rule radio.channel.duty-cycle: A node keeps to its duty cycle.
+        // A node keeps to its duty cycle.
         earliest <= now
     }
 
@@ -138,7 +137,7 @@ impl ChannelAccess {
         self.exponent = self.min_exponent;
         self.deferrals = 0;
 
-        // Rule radio.channel.gap: The next frame waits for the end of this one, and for its replies.
+        // The next frame waits for the end of this one, and for its replies.
         let clear_at = self.end_of_replies(end, replies);
         self.reserved_until = self.reserved_until.max(clear_at);
         self.next_attempt =
@@ -147,7 +146,7 @@ impl ChannelAccess {
 
     /// Backs off exponentially, because another node is sending or the radio has failed.
     pub fn on_busy(&mut self, now: u64) {
-        // Rule radio.channel.backoff: Waits grow while the channel is busy.
+        // Waits grow while the channel is busy.
         self.exponent = self.exponent.saturating_add(1).min(self.max_exponent);
         self.next_attempt = self.after_backoff(after(now, self.slot_micros.max(1)));
     }
@@ -214,7 +213,7 @@ impl Budget {
 fn refill_cost(duty: DutyCycle) -> u32 {
     match duty.permille {
         // The constant is 256 x 1000 x 9/8. The factor 9/8 slows the refill to make up for a full bucket.
-        // Rule radio.channel.budget: The duty cycle includes the budget that a node starts with.
+        // The duty cycle includes the budget that a node starts with.
         share @ 1..1000 => 288_000_u32.div_ceil(share.into()),
         _ => 0,
     }

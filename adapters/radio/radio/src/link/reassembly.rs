@@ -59,7 +59,7 @@ impl<const MESSAGE: usize> Reassembler<MESSAGE> {
         let Some(Fragment { frames_since_first, index, is_last }) = fragment else {
             return Ok(Some(payload));
         };
-        // Rule radio.fragment.first: Only the first fragment of a message refers to its own frame.
+        // Only the first fragment of a message refers to its own frame.
         if (index == 0) != (frames_since_first == 0) {
             return Err(DropReason::Damaged);
         }
@@ -68,7 +68,7 @@ impl<const MESSAGE: usize> Reassembler<MESSAGE> {
         let expires_at = after(now, self.timeout);
         let slot = self.slot(now, header, sender, incomplete).ok_or(DropReason::ReassemblyFull)?;
         if let Some(partial) = &slot.reassembly {
-            // Rule radio.fragment.late: A late fragment does not disturb the message after it.
+            // A late fragment does not disturb the message after it.
             if partial.sender == Sender::Peer && first_counter < partial.first_counter {
                 return Err(DropReason::OrphanedFragment);
             }
@@ -92,7 +92,7 @@ impl<const MESSAGE: usize> Reassembler<MESSAGE> {
         let partial = partial.ok_or(DropReason::OrphanedFragment)?;
         // The frames are checked one by one, so nothing else would detect a message with a missing fragment,
         // or with fragments of two messages.
-        // Rule radio.fragment.order: The fragments of a message have one kind and arrive in order.
+        // The fragments of a message have one kind and arrive in order.
         if (first_counter, kind, index) != (partial.first_counter, partial.kind, partial.next_index) {
             slot.discard(incomplete);
             return Err(DropReason::OrphanedFragment);
@@ -124,20 +124,20 @@ impl<const MESSAGE: usize> Reassembler<MESSAGE> {
     ) -> Option<&mut Slot<MESSAGE>> {
         let mut found = None;
         for slot in &mut self.slots {
-            // Rule radio.fragment.timeout: An incomplete message is discarded after a timeout.
+            // An incomplete message is discarded after a timeout.
             if slot.reassembly.as_ref().is_some_and(|partial| partial.expires_at < now) {
                 slot.discard(incomplete);
             }
 
             match &slot.reassembly {
                 Some(partial) if partial.is_from(header.from, sender) => {
-                    // Rule radio.fragment.incarnation: The fragments of two incarnations never mix.
+                    // The fragments of two incarnations never mix.
                     if partial.incarnation != header.incarnation {
                         slot.discard(incomplete);
                     }
                     return Some(slot);
                 }
-                // Rule radio.fragment.guest: Only a guest loses its slot to another sender.
+                // Only a guest loses its slot to another sender.
                 Some(partial) if partial.sender == Sender::Peer || found.is_some() => {}
                 Some(_) | None => found = Some(slot),
             }

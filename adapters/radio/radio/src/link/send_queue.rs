@@ -156,7 +156,7 @@ impl<const BYTES: usize> SendQueue<BYTES> {
                 carrier = Some((earlier.offset, earlier.to));
                 break;
             } else if has_same_receiver {
-                // Rule radio.queue.order: A message does not overtake an earlier one for its receiver.
+                // A message does not overtake an earlier one for its receiver.
                 carrier = None;
             } else if has_same_content {
                 carrier = earlier.to.union(new.to).map(|to| (earlier.offset, to));

@@ -121,7 +121,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
 
         // The counter is part of the nonce. It advances even if the radio then reports a failure, because the
         // frame may have been sent all the same.
-        // Rule radio.auth.counter: A frame counter is used once.
+        // A frame counter is used once.
         self.next_counter = self.next_counter.wrapping_add(1);
         Some(Transmission { link: self, message, progress, frame, started_at: now })
     }
@@ -129,7 +129,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     pub(super) fn drop_expired(&mut self, now: u64) {
         // Messages are queued oldest first, so they expire in the order of the queue.
         while let Some(oldest) = self.queue.get(0) {
-            // Rule radio.message.timeout: A message that waits too long is dropped.
+            // A message that waits too long is dropped.
             if now <= oldest.expires_at {
                 return;
             }
@@ -143,7 +143,7 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
     /// with rank 6 or 7. It comes first, with rank 0 or 1, once enough small messages were sent since the
     /// last fragment.
     fn next_message(&self, mtu: usize) -> Option<QueuedMessage> {
-        // Rule radio.fragment.delay: Small messages delay a large one only a few times.
+        // Small messages delay a large one only a few times.
         let may_delay_large = self.fragment_progress.messages_between < MAX_MESSAGES_BETWEEN_FRAGMENTS;
         let large_rank = if may_delay_large { 6 } else { 0 };
 
@@ -151,12 +151,11 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         let mut best_rank = u8::MAX;
         for queued in self.queue.iter() {
             let rank = match queued.kind {
-                // Rule radio.fragment.finish: A message that is partly sent is finished before another large
-                // one begins.
+                // A message that is partly sent is finished before another large one begins.
                 _ if !self.fits_one_frame(&queued, mtu) => large_rank + u8::from(!queued.is_started),
                 MessageKind::Beacon => 2,
                 MessageKind::Heartbeat | MessageKind::Contact => 3,
-                // Rule radio.queue.replies: Replies to replayed requests do not take all airtime.
+                // Replies to replayed requests do not take all airtime.
                 MessageKind::Reply if self.overtaking_replies < MAX_OVERTAKING_REPLIES => 4,
                 MessageKind::Peer | MessageKind::Claim | MessageKind::Request | MessageKind::Reply => 5,
             };
@@ -230,6 +229,6 @@ fn expected_replies(message: &QueuedMessage) -> u32 {
         }
         MessageKind::Claim | MessageKind::Request | MessageKind::Reply => false,
     };
-    // Rule radio.channel.answer: A member leaves time for the answer of a single receiver too.
+    // A member leaves time for the answer of a single receiver too.
     message.to.slots().max(is_answered.into())
 }

@@ -89,7 +89,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// caught up after its boot, and while it has [lost contact](crate::Timeouts::contact). The outputs then
     /// belong in their safe position.
     pub fn state(&self) -> Option<&A> {
-        // Rule radio.contact.shown: A member without contact shows no state.
+        // A member without contact shows no state.
         let has_contact = self.contact.expires_at.is_some();
         has_contact.then(|| self.stored.machine.application())
     }
@@ -125,12 +125,12 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             }
             ContactMessage::Answer { nonce, index, age_micros } => {
                 let contact = &mut self.contact;
-                // Rule radio.contact.nonce: A delayed answer does not count for a later question.
+                // A delayed answer does not count for a later question.
                 if contact.is_answered || nonce != u64::from(contact.nonce) {
                     return;
                 }
 
-                // Rule radio.contact.age: A lease counts from a time at which the leader's state was current.
+                // A lease counts from a time at which the leader's state was current.
                 let expires_at = (contact.asked_at + self.timing.contact_timeout).saturating_sub(age_micros);
                 contact.offer = Offer { index, expires_at };
                 contact.is_answered = true;
@@ -150,11 +150,11 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
 
         let Offer { index, expires_at } = contact.offer;
-        // Rule radio.contact.applied: A member shows no state before it has caught up.
+        // A member shows no state before it has caught up.
         if applied >= index {
             contact.expires_at = Some(Instant::from_micros(expires_at));
         }
-        // Rule radio.contact.expiry: A member learns within the contact timeout that it has lost contact.
+        // A member learns within the contact timeout that it has lost contact.
         if contact.expires_at.is_some_and(|expires_at| expires_at <= now) {
             contact.expires_at = None;
         }

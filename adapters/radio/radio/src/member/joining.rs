@@ -139,7 +139,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         let members =
             self.stored.machine.members().iter().filter(|member| member.role != MemberRole::Stranger);
         // An erased board has forgotten its votes and entries, so it must not return under its old ID.
-        // Rule radio.join.new: A board with blank flash joins only under an ID that no member has had.
+        // A board with blank flash joins only under an ID that no member has had.
         match members.map(|member| member.id).filter(|&id| id >= board).min() {
             Some(id) if id == board => Err(JoinRefusal::IdUsed),
             Some(_) => Err(JoinRefusal::IdTooSmall),
@@ -150,15 +150,14 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// On a leader, handles a request to join: refuses the request, or proposes the next membership change
     /// towards it. The board repeats its request until it has joined.
     pub(super) fn on_join(&mut self, now: Instant, origin: &Origin, replaces: Option<NodeId>, firmware: u8) {
-        // Rule radio.join.recent: A request to join counts only if it was made after the last change of
-        // members.
+        // A request to join counts only if it was made after the last change of members.
         if origin.head.call.since < self.members_changed {
             self.link.count_drop(DropReason::Replayed);
             self.respond(now, origin, None);
             return;
         }
 
-        // Rule radio.expiry.join: A recorded request does not add a board long after it has given up.
+        // A recorded request does not add a board long after it has given up.
         if self.is_expired(now, origin) {
             self.refuse_expired(now, origin);
             return;
@@ -169,8 +168,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         let members = self.stored.machine.members().iter().filter(|member| member.role.is_member());
         let is_member = members.clone().any(|member| member.id == board);
         let is_full = members.filter(|member| Some(member.id) != replaces).count() + 1 >= NODES;
-        // Rule radio.join.version: A board with outdated firmware does not join, because it would stop at
-        // once.
+        // A board with outdated firmware does not join, because it would stop at once.
         let is_outdated = firmware < self.stored.machine.version();
         let refusal = match self.check_id(board) {
             Err(refusal) => Some(refusal),

@@ -112,8 +112,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                 self.respond(now, origin, Some(Response::LastNotification(self.notified)))
             }
             _ if !self.stored.machine.accepts_calls() => {
-                // Rule radio.serve.relay: A member relays a request to its leader, unless the request has
-                // been relayed already.
+                // A member relays a request to its leader, unless the request has been relayed already.
                 if let Some(leader) = self.leader
                     && is_direct
                 {
@@ -125,7 +124,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                     }
                 }
             }
-            // Rule radio.upgrade.command: A command enters the log only under a version that knows it.
+            // A command enters the log only under a version that knows it.
             request if needs_later_version => {
                 self.on_request_for_later_version(now, origin, matches!(request, Ok(Request::FinishUpgrade)))
             }
@@ -189,7 +188,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             .in_progress
             .iter()
             .any(|other| (other.head.call.client, other.head.call.number) == (client, number));
-        // Rule radio.serve.once: A retransmitted or replayed request causes no write.
+        // A retransmitted or replayed request causes no write.
         if is_in_progress {
             return;
         }
@@ -198,7 +197,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             return;
         }
 
-        // Rule radio.expiry.command: A command that was jammed and recorded has no effect later.
+        // A command that was jammed and recorded has no effect later.
         if self.is_expired(now, origin) {
             self.refuse_expired(now, origin);
             return;
@@ -230,9 +229,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// not do, because it stops during an outage.
     pub(super) fn is_expired(&self, now: Instant, origin: &Origin) -> bool {
         // Each restart of the leader begins a new term, and so voids its stamps.
-        // Rule radio.expiry.term: A stamp counts only on the leader that has issued it.
+        // A stamp counts only on the leader that has issued it.
         let is_own_stamp = self.stored.machine.has_led_at(origin.head.call.since);
-        // Rule radio.expiry.age: A stamp counts only for the timeout of a request.
+        // A stamp counts only for the timeout of a request.
         let is_recent = origin.age_micros(now) <= self.timing.request_timeout;
         !(is_own_stamp && is_recent)
     }
@@ -247,7 +246,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// get through while entries do not. The call would then take effect whenever they do again.
     pub(super) fn withdraw_overdue(&mut self, now: Instant) {
         let is_overdue = |origin: &Origin| origin.age_micros(now) > self.timing.commit_timeout();
-        // Rule radio.expiry.overdue: A leader commits a command within its lifetime, or steps down.
+        // A leader commits a command within its lifetime, or steps down.
         if self.in_progress.iter().any(is_overdue) {
             self.stored.machine.step_down(now);
         }

@@ -134,7 +134,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         if self.admission.lineage.is_new() {
             self.admission.version = if let Membership::Founder(_) = membership { A::VERSION } else { 1 };
         }
-        // Rule radio.upgrade.boot: Firmware reads no records of a later version.
+        // Firmware reads no records of a later version.
         if self.admission.version > A::VERSION {
             return Err(Error::Outdated);
         }

@@ -74,7 +74,7 @@ impl<const NODES: usize> Roster<NODES> {
     ) -> Result<(), Malformed> {
         let (&prefix, bytes) = bytes.split_first().ok_or(Malformed::Content)?;
         if prefix < FIRMWARE_FLAG {
-            // Rule radio.upgrade.heard: A member learns the active version before any data of that version.
+            // A member learns the active version before any data of that version.
             admission.raise_version(prefix);
         } else if A::VERSION > 1 {
             self.on_firmware(now, from, prefix - FIRMWARE_FLAG);
@@ -111,7 +111,7 @@ impl<const NODES: usize> Roster<NODES> {
 
     fn forget_silent(&mut self, now: Instant) {
         let now = ticks(now.as_micros());
-        // Rule radio.upgrade.silent: A silent member may have been rolled back, so it prevents an upgrade.
+        // A silent member may have been rolled back, so it prevents an upgrade.
         self.followers.retain(|firmware| now.wrapping_sub(firmware.heard_at) <= self.max_age);
     }
 }
@@ -158,7 +158,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
     /// Returns true if `version` is that of this leader's firmware, and no follower reports a later one.
     fn is_latest(&self, version: u8) -> bool {
-        // Rule radio.upgrade.latest: A board with older firmware neither finishes an upgrade, nor is told so.
+        // A board with older firmware neither finishes an upgrade, nor is told so.
         A::VERSION > 1
             && version == A::VERSION
             && self.roster.followers.iter().all(|firmware| firmware.version <= version)
@@ -174,11 +174,11 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         };
         let mut members = self.stored.machine.members().iter().filter(|member| member.role.is_member());
         self.is_latest(origin.version)
-            // Rule radio.expiry.upgrade: A request that has expired does not finish the upgrade.
+            // A request that has expired does not finish the upgrade.
             && !self.is_expired(now, origin)
-            // Rule radio.upgrade.all: An upgrade needs the new firmware on all members.
+            // An upgrade needs the new firmware on all members.
             && members.all(|member| member.id == self.id || is_updated(member.id))
-            // Rule radio.upgrade.once: A request that was refused does not finish the upgrade later.
+            // A request that was refused does not finish the upgrade later.
             && matches!(self.stored.machine.call_status(&origin.head.call), CallStatus::New)
             && self.in_progress.iter().all(|other| other.head.call.client != origin.head.call.client)
     }
@@ -186,7 +186,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// Fails if the active version is later than this firmware. Otherwise raises the version in flash and the
     /// version of the log to the higher of the two.
     pub(super) fn poll_version(&mut self, now: Instant) -> Result<(), Error<F::Error>> {
-        // Rule radio.upgrade.stop: Firmware stops when it learns that a later version is active.
+        // Firmware stops when it learns that a later version is active.
         if self.admission.version > A::VERSION || self.stored.machine.is_outdated() {
             return Err(Error::Outdated);
         }
@@ -195,9 +195,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             if !self.stored.machine.accepts_calls() {
                 self.roster.followed_at = ticks(now.as_micros());
             }
-            // Rule radio.upgrade.applied: A member stores the version of an upgrade that it has applied.
+            // A member stores the version of an upgrade that it has applied.
             self.admission.raise_version(self.stored.machine.version());
-            // Rule radio.upgrade.first: A new cluster bootstraps with the version of its founders.
+            // A new cluster bootstraps with the version of its founders.
             let _ = self.stored.machine.upgrade(now, self.admission.version);
         }
         Ok(())
