@@ -271,7 +271,7 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
 
         // The process may have been paused since the turn started, and a lease may have expired meanwhile.
         // With the old time, the node would serve a stale read to a request that has arrived after the pause.
-        // Rule driver.clock.request: A lease is compared with a time after the read was requested.
+        // A lease is compared with a time after the read was requested.
         if !self.requests.is_empty() {
             *now = self.end.shared.clock.set_time_of(&mut self.node);
         }
@@ -524,7 +524,7 @@ impl<N: Drivable> Drop for End<N> {
 
         // The requests in the inbox are refused here. The handles keep the inbox alive, so nothing else would
         // drop these requests, and their callers would wait forever.
-        // Rule driver.stop.requests: No request is left without an answer.
+        // No request is left without an answer.
         let (inputs, requests) = self.shared.inbox.close();
         for request in requests {
             N::refuse(request, &reason);

@@ -256,7 +256,7 @@ impl Network {
             }
             Role::Operator(_) => Ok(handshake_bytes + self.read_operator(id, &bytes[handshake_bytes..])?),
             // Behind an alias is another node than `peer`, which could otherwise vote in the name of `peer`.
-            // Rule network.reply.alias: Only the node that was dialled may reply on a connection.
+            // Only the node that was dialled may reply on a connection.
             Role::Sending(peer, Reached::Peer) => {
                 Ok(handshake_bytes + self.read_frames(peer, &bytes[handshake_bytes..], deliver)?)
             }
@@ -284,7 +284,7 @@ impl Network {
 
             // The handshake has authenticated only `peer`. If a frame could name another sender, `peer`
             // could vote in the name of any node.
-            // Rule network.sender: A connection carries only the frames of the node at its other end.
+            // A connection carries only the frames of the node at its other end.
             if from != peer {
                 return Err(Malformed::Recipient(from).into());
             }
@@ -341,7 +341,7 @@ impl Network {
         // A link has reached an *alias* if the node that answered advertises another address than the dialled
         // one. That may be the wrong node, behind an outdated DNS name, so it must not receive ordinary
         // messages.
-        // Rule network.alias: A node that may be the wrong one gets only greetings.
+        // A node that may be the wrong one gets only greetings.
         let link = peer.link.as_ref().filter(|link| link.reached == Reached::Peer || may_reach_alias);
 
         // A reply needs a link too. A follower that cannot dial its leader would otherwise appear healthy,

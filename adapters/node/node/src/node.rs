@@ -480,7 +480,7 @@ impl<S: Service> RawNode<S> {
             }
 
             // Without this limit, the entries that wait for the application would fill the memory.
-            // Rule node.apply.capacity: The machine applies no entry while the application is behind.
+            // The machine applies no entry while the application is behind.
             if !self.outputs.service.has_capacity() {
                 return Ok(false);
             }
@@ -493,7 +493,7 @@ impl<S: Service> RawNode<S> {
 
             // Messages are sent only between steps. A leader that applied a long series of slow commands in
             // one step would send no heartbeat meanwhile, and its followers would start an election.
-            // Rule node.apply.pace: A slow machine does not hold back the messages of its node.
+            // A slow machine does not hold back the messages of its node.
             if applied_entries > 0 && !S::HAS_STATE && read_clock() >= apply_deadline {
                 break;
             }

@@ -51,7 +51,7 @@ impl StateCopy {
             Self::Encoded(bytes) => bytes,
         };
 
-        // Rule replica.snapshot.decodes: A state that cannot be read back does not replace the log.
+        // A state that cannot be read back does not replace the log.
         if A::CHECKS_SNAPSHOTS && !is_restorable::<A>(&bytes) {
             return Err(InvalidValue::of::<A>(EncodingError::Undecodable));
         }

@@ -143,7 +143,7 @@ impl Users {
         // If a restarted node ignored the list on its disk, it would begin with the default user, who needs
         // no password. Anybody could then log in until a majority has confirmed the list.
         //
-        // Rule users.restart: A node without a majority requires the passwords that are on its disk.
+        // A node without a majority requires the passwords that are on its disk.
         source.record = latest.cloned().unwrap_or_default();
         // A machine that has committed entries but has applied none is still waiting for its snapshot.
         source.is_loading = machine.applied().get() == 0 && machine.status().commit.get() > 0;

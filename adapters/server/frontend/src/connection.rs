@@ -283,7 +283,7 @@ impl Connection {
             return Err(End::Overloaded);
         }
 
-        // Rule meter.connection: A connection accepts requests and messages only within its user's share.
+        // A connection accepts requests and messages only within its user's share.
         let has_turn = self.has_turn(has_waiting_replies, context);
         if has_turn && self.can_take_messages() {
             self.take_messages();

@@ -85,7 +85,7 @@ impl Service for FrontendService {
     fn before_poll(&mut self, now: Instant, cluster: &mut Cluster<Machine>) {
         let time = Time { now, unix: (self.time_of_day)() };
 
-        // Rule frontend.replace: A node that continues under a new ID gets a new frontend.
+        // A node that continues under a new ID gets a new frontend.
         if self.frontend.has_ended() {
             self.replace_frontend(time, cluster);
         } else {
@@ -119,7 +119,7 @@ impl Service for FrontendService {
     /// already ended the frontend.
     fn on_stop(&mut self, _: &StopReason, is_final: bool) {
         // No further step runs, so the requests of the frontend would wait forever.
-        // Rule frontend.stop: The frontend ends when its node stops.
+        // The frontend ends when its node stops.
         if is_final {
             self.frontend.end();
         }
@@ -164,7 +164,7 @@ impl Frontends {
     pub async fn resign(&self, node: &NodeHandle) {
         // Leadership moves first, so that clients that reconnect to another node do not then have to wait for
         // an election.
-        // Rule frontend.resign: A node hands over its leadership before it disconnects its clients.
+        // A node hands over its leadership before it disconnects its clients.
         node.hand_over().await;
         self.current().close();
     }

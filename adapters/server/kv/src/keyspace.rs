@@ -202,7 +202,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         is_held: IsHeld<'_>,
     ) -> Reply {
         assert!(self.store.deadline().is_none_or(|deadline| now.time < deadline), "tick comes before apply");
-        // Rule keyspace.limits: A command is applied only within the limits on its size.
+        // A command is applied only within the limits on its size.
         if let Err(error) = command.check_limits() {
             return Reply::Operation(OperationReply::Error(error));
         }
@@ -266,7 +266,7 @@ impl<const BYTES: u64> Keyspace<BYTES> {
         account: Account,
         is_held: IsHeld<'_>,
     ) -> Reply {
-        // Rule keyspace.watch: A transaction takes effect only if its watched keys are unchanged.
+        // A transaction takes effect only if its watched keys are unchanged.
         if self.changed_keys(transaction).next().is_some() {
             return Reply::Conflict;
         }
@@ -398,7 +398,7 @@ impl<I: StoreView> Executor<'_, I> {
 
             // The reply is the only copy of a removed value. If an error replaced that reply while the write
             // took effect, the value would be lost.
-            // Rule keyspace.reply: A write that takes effect returns the values that it has removed.
+            // A write that takes effect returns the values that it has removed.
             let is_exempt = on_failure == OnFailure::Continue
                 && matches!(operation, Operation::Write(write) if returns_removed(write, &reply));
             if is_exempt {
@@ -449,11 +449,11 @@ fn searched_bytes(store: &impl StoreView, query: &Query) -> usize {
 
 /// Returns the reply to the whole transaction, if the `reply` to one of its operations aborts it.
 fn abort_reply(operation: &Operation, reply: &OperationReply, on_failure: OnFailure) -> Option<Reply> {
-    // Rule keyspace.whole: A transaction changes nothing if one of its writes exceeds a limit.
+    // A transaction changes nothing if one of its writes exceeds a limit.
     if let Some(error) = exceeded_limit(operation, reply) {
         return Some(Reply::Operation(OperationReply::Error(error)));
     }
-    // Rule keyspace.condition: A failed operation aborts an optimistic transaction.
+    // A failed operation aborts an optimistic transaction.
     if on_failure == OnFailure::Continue {
         return None;
     }

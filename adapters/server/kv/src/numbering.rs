@@ -79,7 +79,7 @@ impl Numbering {
     }
 
     fn offset(self) -> u64 {
-        // Rule numbering.offset: The same index has another number in another cluster.
+        // The same index has another number in another cluster.
         self.0.family() * SPACING
     }
 }

@@ -79,7 +79,7 @@ impl Job {
 impl Permit {
     fn acquire(max_permits: usize) -> Option<Self> {
         let add_one = |permits| {
-            // Rule tokio.in-place.workers: Jobs that hang leave a worker for the nodes.
+            // Jobs that hang leave a worker for the nodes.
             let is_available = permits < max_permits;
             is_available.then_some(permits + 1)
         };

@@ -58,7 +58,7 @@ impl ClusterReport {
         let mut status = Status::default();
         for _ in 0..REPORT_ATTEMPTS {
             status = ask(Fact::ReportsWanted, REPORT_INTERVAL).await;
-            // Rule operator.status.fresh: A status has no report from before its request.
+            // A status has no report from before its request.
             status.reports.retain(|_, (asked_at, _)| *asked_at >= now);
 
             let mut live_nodes = status.nodes.iter().filter(|node| node.is_live);

@@ -53,8 +53,7 @@ impl Survivor {
 
         let directory = self.directory.display();
         // The state may be corrupt, and every node of the new cluster would inherit it.
-        // Rule recover.differs: A new cluster does not start from a state that has differed, if there is
-        // another.
+        // A new cluster does not start from a state that has differed, if there is another.
         if others.iter().any(|other| other.is_trusted) {
             return Err(StorageError::new(format!(
                 "{directory} has the latest entries, but its state has differed from that of other nodes: \

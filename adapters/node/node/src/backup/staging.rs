@@ -41,7 +41,7 @@ pub fn all_or_nothing<T, E: From<io::Error>>(
     fs::remove_dir_all(&staging)?;
     sync_directory(directory)?;
 
-    // Rule recover.failure: A recovery that fails leaves no file behind.
+    // A recovery that fails leaves no file behind.
     if result.is_err() {
         fs::remove_file(directory.join(DirectoryLock::FILE))?;
         // On Windows, a deleted file may stay in its directory until it is closed.
@@ -58,7 +58,7 @@ pub fn all_or_nothing<T, E: From<io::Error>>(
 /// # Errors
 /// One still runs, or its process has ended.
 pub fn check_not_interrupted(directory: &Path) -> io::Result<()> {
-    // Rule recover.interrupted: No node starts from the directory of an interrupted restore or recovery.
+    // No node starts from the directory of an interrupted restore or recovery.
     if directory.join(STAGING).exists() {
         return Err(io::Error::other(format!(
             "{} has a restore or recovery that has not finished: if it no longer runs, empty the directory \

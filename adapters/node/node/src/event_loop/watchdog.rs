@@ -76,7 +76,7 @@ impl WatchedTask {
                 resume(driver);
             }
         };
-        // Rule driver.watchdog: A job that hangs in place does not stop its node.
+        // A job that hangs in place does not stop its node.
         self.watchdog.send(Order::TakeOver(Box::new(take_over)));
 
         self.task.run();

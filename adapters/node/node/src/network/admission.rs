@@ -109,13 +109,13 @@ impl Handshakes {
         let mut sorted = Vec::from_iter(self.current.iter().map(suspicion));
         sorted.sort_unstable();
         // If age alone decided, a flood would displace every peer whose handshake takes a little longer.
-        // Rule handshake.suspect: Strangers displace each other, and not a slow peer.
+        // Strangers displace each other, and not a slow peer.
         let median = sorted[sorted.len() / 2];
         let oldest = self.current.iter().find(|handshake| suspicion(handshake) >= median)?;
 
         // The minimum age protects a peer even from connections that look exactly like a peer's. Without it,
         // the peer's handshake could be displaced before its round trips are complete.
-        // Rule handshake.time: Connections that follow each other quickly do not displace a handshake.
+        // Connections that follow each other quickly do not displace a handshake.
         Some((oldest.id, oldest.began_at.after(MIN_AGE)))
     }
 }

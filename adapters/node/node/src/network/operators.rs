@@ -68,11 +68,11 @@ impl Operators {
     fn admit(&self, id: ConnectionId, connection: &Connection) -> Result<Operator, &'static str> {
         let encryption = connection.stream.encryption();
         let verified_name = encryption.and_then(|encryption| encryption.operator()).map(String::from);
-        // Rule operator.certificate: With TLS, only the certificate of an operator gives access.
+        // With TLS, only the certificate of an operator gives access.
         if encryption.is_some() && verified_name.is_none() {
             return Err(NO_CERTIFICATE);
         }
-        // Rule operator.loopback: Without TLS, only a listener on a loopback address serves operators.
+        // Without TLS, only a listener on a loopback address serves operators.
         if encryption.is_none() && !self.listens_on_loopback {
             return Err(NOT_LOOPBACK);
         }
@@ -120,7 +120,7 @@ impl Network {
         };
 
         read_frames(bytes, MAX_REQUEST_BYTES, |message| {
-            // Rule operator.flood: An operator reads each answer before it sends another request.
+            // An operator reads each answer before it sends another request.
             if operator.awaits_answer || stream.unsent_bytes() > 0 {
                 return Err(Malformed::Content);
             }

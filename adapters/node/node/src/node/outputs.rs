@@ -180,7 +180,7 @@ impl<S: Service> Outputs<S> {
                 has_begun.then_some(Task::ReadEntries(group, first))
             }
             // The request is dropped, and the machine repeats it later.
-            // Rule node.load.capacity: Loaded snapshots do not pile up behind a slow application.
+            // Loaded snapshots do not pile up behind a slow application.
             SnapshotRequest::Load { .. } if is_for_service && !self.service.has_capacity() => None,
             SnapshotRequest::Load { snapshot } => {
                 let has_begun = snapshots.begin_read(ChunkRead::load(snapshot));
@@ -207,7 +207,7 @@ impl<S: Service> Outputs<S> {
         // The *body* is the application's state outside the machine. It is not copied while another
         // snapshot is being written, because this request then has to wait. The copy would end up in
         // a later snapshot, which would lack the entries applied in between.
-        // Rule node.snapshot.body: Only a snapshot that starts now gets a body.
+        // Only a snapshot that starts now gets a body.
         if has_body && !snapshots.is_writing() {
             self.service.copy_body(snapshot.needs_state());
         }

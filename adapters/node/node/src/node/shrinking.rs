@@ -93,7 +93,7 @@ impl Shrinking {
     /// `log_bytes` of the log, and the present snapshots.
     fn plan_snapshots(&mut self, state_bytes: u64, snapshot_bytes: u64, log_bytes: u64) -> bool {
         // A snapshot holds more than the state, such as cached replies, and may always be much larger.
-        // Rule node.shrink.once: A snapshot is expected to shrink only after its state has.
+        // A snapshot is expected to shrink only after its state has.
         let has_state_shrunk = state_bytes < self.peak_state_bytes / 2;
         let new_bytes = if has_state_shrunk { state_bytes } else { state_bytes.max(snapshot_bytes) };
         let freed_bytes = log_bytes.saturating_add(snapshot_bytes).saturating_sub(new_bytes);

@@ -312,7 +312,7 @@ impl Snapshots {
     pub(super) fn poll_abandoned(&mut self, now: Instant) -> Option<GroupId> {
         match self.writing {
             None => {
-                // Rule node.snapshot.problem: A failure is no longer reported once no group wants a snapshot.
+                // A failure is no longer reported once no group wants a snapshot.
                 // Otherwise only a successful snapshot would clear the error, and the node could report it
                 // forever.
                 if self.waiting_groups.is_empty() {

@@ -67,7 +67,7 @@ impl<S: Service> RawNode<S> {
         let Phase::Draining { until } = self.phase else { return };
 
         let is_handing_over = self.outputs.is_handing_over() && self.has_connected_peer();
-        // Rule node.shutdown.answers: A node that shuts down answers the requests that it has accepted.
+        // A node that shuts down answers the requests that it has accepted.
         // Otherwise a planned restart would leave callers in doubt whether their requests took effect.
         let has_answered = !self.outputs.has_operation() && self.outputs.service.is_idle();
         let is_drained = !is_handing_over && has_answered && !self.outputs.network.is_flushing();
@@ -91,7 +91,7 @@ impl<S: Service> RawNode<S> {
             reason.log(&self.name());
         }
 
-        // Rule node.shutdown: Queued writes become durable in a shutdown, but not after a failure or a kill.
+        // Queued writes become durable in a shutdown, but not after a failure or a kill.
         if !is_shutdown {
             self.outputs.store.discard_writes();
         }
@@ -123,12 +123,12 @@ impl<S: Service> RawNode<S> {
 
         let is_storage_closed = self.outputs.store.is_closed();
         // A caller may restart the node as soon as it has stopped, and would find the directory locked.
-        // Rule node.stop.storage: Storage is closed before the node reports that it has stopped.
+        // Storage is closed before the node reports that it has stopped.
         let is_closed = is_storage_closed && self.outputs.service.is_idle();
         let is_shutdown = matches!(reason, StopReason::Shutdown);
         // A check has a copy of the state, which may share its files. The check of a large state can outlast
         // the timeout, and that is no failure.
-        // Rule node.stop.check: A shutdown waits for the check that is running.
+        // A shutdown waits for the check that is running.
         let awaits_check = is_shutdown && self.is_checking;
         if (!is_closed || awaits_check) && Some(self.now) < self.phase_deadline() {
             return None;

@@ -211,10 +211,10 @@ impl Store {
 
         // The machine that requested this job has stopped. The next machine must not receive the result,
         // because it could mistake an old receipt for proof that its own records are durable.
-        // Rule store.outdated: A machine gets no result of the work for an earlier machine.
+        // A machine gets no result of the work for an earlier machine.
         if !is_result_wanted {
             // The unwritten records are dropped here, so the queued records would follow a gap in the log.
-            // Rule store.order.closing: No record is written after an earlier one was dropped.
+            // No record is written after an earlier one was dropped.
             if matches!(&stored, Stored::Written { unwritten, .. } if !unwritten.is_empty()) {
                 self.discard_writes();
             }
@@ -269,7 +269,7 @@ impl Store {
 
         if !batch.is_empty() {
             // A machine is restored from its records in the order in which they were written.
-            // Rule store.order: Records that have to wait stay ahead of later ones.
+            // Records that have to wait stay ahead of later ones.
             batch.extend_from(&mut self.writes);
             mem::swap(&mut batch, &mut self.writes);
             self.retry_at = Some(now.after(RETRY_DELAY));
@@ -314,7 +314,7 @@ impl Store {
         // new record may belong to another group, or may be a checkpoint that frees space.
         let may_write = !self.writes.is_empty() && (self.retry_at.is_none() || self.writes.has_new_records());
         let is_turn_of_task = self.was_writing && self.ready_tasks > 0;
-        // Rule store.task.order: A task follows the records that were saved before it.
+        // A task follows the records that were saved before it.
         // Otherwise a shutdown, for example, would close the storage before the last records are written.
         if may_write && !is_turn_of_task {
             self.ready_tasks = self.tasks.len();
@@ -326,7 +326,7 @@ impl Store {
         let must_wait = match self.tasks.front()? {
             // A snapshot job writes into the data directory without holding the storage. The job has to end
             // before the directory passes to another node ID or to another process.
-            // Rule store.snapshot.ended: The storage is reset or closed only after the snapshot job.
+            // The storage is reset or closed only after the snapshot job.
             Task::Reload(_) => self.snapshots.has_job() || self.retry_at.is_some(),
             Task::Close => self.snapshots.has_job(),
             Task::Read(_)

@@ -49,7 +49,7 @@ pub(super) fn encode_command<S: StateMachine>(command: &S::Command) -> Result<En
         return Err(Error::new(ErrorKind::Refused, reason));
     }
 
-    // Rule replica.command.decodes: A command that no node could decode does not enter the log.
+    // A command that no node could decode does not enter the log.
     let bytes = super::encode("the command", command)?;
     if bytes.len() > MAX_COMMAND_BYTES {
         let size = bytes.len();
@@ -66,8 +66,7 @@ pub(super) const fn version_of(request: &Request<Sequencer>) -> u8 {
 
 /// An index that each command exceeds if it is not committed yet.
 pub(super) fn last_committed_command(log: &CommandLog) -> CommandIndex {
-    // Rule replica.since.commands: Clients count commands and not entries, as the table of executed commands
-    // does.
+    // Clients count commands and not entries, as the table of executed commands does.
     let assigned = log.application().last_assigned();
     assigned.max(CommandIndex::from_log(log.status().commit))
 }

@@ -41,7 +41,7 @@ impl Parcel {
 
     /// Encodes the reply to a command that was applied.
     pub(super) fn of_reply<S: StateMachine>(reply: &S::Reply) -> Result<Self, Error> {
-        // Rule replica.reply.effect: The error for a reply that cannot be encoded does not deny the effect.
+        // The error for a reply that cannot be encoded does not deny the effect.
         Self::pack::<S, _>("its reply", reply).map_err(Error::after_effect)
     }
 
@@ -65,7 +65,7 @@ impl Label {
     /// Returns true if `decoded` is the value that was written: either the reader's `release` is the
     /// writer's, or the fingerprints are equal.
     pub(super) fn matches(self, release: u8, decoded: &impl Serialize) -> bool {
-        // Rule replica.release.value: A value of another release arrives as it was sent, or not at all.
+        // A value of another release arrives as it was sent, or not at all.
         self.release == release || self.fingerprint == codec::fingerprint(decoded)
     }
 

@@ -193,7 +193,7 @@ impl Recovery<'_> {
         )?;
 
         let (applied, _) = state.progress();
-        // Rule recover.skip.before: A command is skipped only on a state from before it.
+        // A command is skipped only on a state from before it.
         if let Some(command) = self.skipped.iter().find(|command| command.index <= applied) {
             return Err(format!(
                 "the state of node {} has already applied the command {command}",
@@ -261,7 +261,7 @@ pub(super) fn replay_log(
         }
     })?;
 
-    // Rule recover.skip.hash: Both the index and the hash of a skipped command match the log.
+    // Both the index and the hash of a skipped command match the log.
     if let Some(command) = missing.first() {
         let directory = survivor.directory.display();
         return Err(format!(
@@ -340,7 +340,7 @@ impl<N: ReplicaKind> RecoveredState for StateOf<N> {
     }
 
     fn finish(&mut self, committed: CommandIndex) -> Result<Body<'static>, StateError> {
-        // Rule replica.recover.tail: A recovered state learns which of its entries may not be committed.
+        // A recovered state learns which of its entries may not be committed.
         self.0.amend(|state| N::on_recovery(state, committed));
         self.0.sync()?;
         Ok(self.0.body(true)?)

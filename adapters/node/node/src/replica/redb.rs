@@ -266,13 +266,13 @@ impl<T: RedbState> Redb<T> {
         write.store.begin_call();
         let result = change(&write);
 
-        // Rule redb.refusal.local: A local database failure is returned as an error, even if the application
-        // has turned it into a reply or a refusal.
+        // A local database failure is returned as an error, even if the application has turned it into a
+        // reply or a refusal.
         write.store.check()?;
         match &result {
             Ok(_) => write.store.end_call()?,
             Err(error) if Refusal::find(&**error).is_some() => {
-                // Rule redb.refusal.undo: A refused call leaves no rows.
+                // A refused call leaves no rows.
                 write.store.roll_back()?;
                 write.events.take();
             }
@@ -299,7 +299,7 @@ impl<T: RedbState> Redb<T> {
         let header = Header { applied, version, digest: batch.digest.get() };
         let unsynced_bytes = batch.unsynced_bytes.get();
 
-        // Rule redb.commit.reuse: The file does not grow without a limit between two syncs.
+        // The file does not grow without a limit between two syncs.
         let is_sync_due = unsynced_bytes >= MAX_UNSYNCED_BYTES;
         let is_durable = is_sync || is_sync_due;
         self.committed = self.guard.run(|| {
@@ -511,7 +511,7 @@ fn write_commit(mut write: redb::WriteTransaction, header: Header, is_durable: b
     write.open_table(ROWS).map_err(failed)?;
 
     write.set_durability(if is_durable { Durability::Immediate } else { Durability::None })?;
-    // Rule redb.commit.repair: A start after a crash does not scan the file.
+    // A start after a crash does not scan the file.
     write.set_quick_repair(is_durable);
     write.commit().map_err(failed)
 }
@@ -529,7 +529,7 @@ fn write_snapshot(rows: &Committed, header: Header, to: &mut dyn Write) -> Resul
         write_block(to, stored.value())?;
     }
 
-    // Rule redb.snapshot.digest: A state that has lost a row, or has an old one, is not copied.
+    // A state that has lost a row, or has an old one, is not copied.
     if digest != header.digest {
         return Err(DamagedState::new("its rows do not match its digest").into());
     }

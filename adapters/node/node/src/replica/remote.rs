@@ -369,7 +369,7 @@ impl Drivable for Remote {
         let received = connection.receive(bytes, |message| {
             let response = codec::decode_exact(message)?;
             if let Response::Announcement(cluster, Answer::Announcement(parcel)) = &response
-                // Rule replica.announcement.cluster: A client ignores the announcements of other clusters.
+                // A client ignores the announcements of other clusters.
                 && session.cluster().is_none_or(|own| own == *cluster)
             {
                 announcement.update(|latest| *latest = Some(parcel.clone()));

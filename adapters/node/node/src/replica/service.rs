@@ -467,7 +467,7 @@ impl Service for StateService {
             self.log.state_size.on_measured(now, took, bytes);
         }
 
-        // Rule replica.damage.copy: A node whose state is damaged asks for a copy.
+        // A node whose state is damaged asks for a copy.
         if is_damaged && !self.log.lacks_state {
             self.on_state_lost();
         }

@@ -91,8 +91,7 @@ fn members(settings: &Settings, membership: Membership) -> Result<Members, Error
     let id_of = |address: &String| if are_voters { position(address) } else { address_id(address) };
 
     let mut cluster_name = format!("{} {name}", settings.engine.unwrap_or_default());
-    // Rule services.list: Voters with different lists have different majorities, and share no message or
-    // directory.
+    // Voters with different lists have different majorities, and share no message or directory.
     if are_voters {
         cluster_name.extend(all_addresses.iter().flat_map(|address| [" ", address]));
     }

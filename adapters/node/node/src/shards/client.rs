@@ -136,7 +136,7 @@ async fn follow<S: StateMachine, R: Runtime>(
     loop {
         let announced = source.announcement::<Routes>().await;
         if let Some(routes) = announced.ok().filter(|routes| routes.are_newer_than(&known)) {
-            // Rule shards.client.routes: A client finds a shard that has left all machines that it knew.
+            // A client finds a shard that has left all machines that it knew.
             router.follow(&routes);
             known = routes;
         }

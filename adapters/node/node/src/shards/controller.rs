@@ -54,8 +54,7 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
         let controller = Self { machine, router, former_cluster, stored: None, heard_at: BTreeMap::new() };
 
         if let Some(Stored { cluster, assignment, .. }) = stored {
-            // Rule shards.start.stored: A restarted machine finds the shards without the assignment's
-            // majority.
+            // A restarted machine finds the shards without the assignment's majority.
             controller.publish(cluster, View { assignment: Arc::new(assignment), is_confirmed: false })?;
         }
         Ok(controller)

@@ -64,7 +64,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
         let mut machines = listed.clone();
         // A machine that is not listed never bootstraps.
         if let Some(stored) = stored
-            // Rule shards.assignment.once: A machine that knows an assignment bootstraps no second one.
+            // A machine that knows an assignment bootstraps no second one.
             && self.read_member(&directory)?.is_none()
         {
             machines

@@ -81,7 +81,7 @@ fn prepare<S: StateMachine, R: ReplicaRuntime>(
         let failed = |error| {
             Error::setup_from(error).context(format!("cannot delete {}.deleted", directory.display()))
         };
-        // Rule shards.delete.resumed: A deletion that a crash has interrupted ends at the next start.
+        // A deletion that a crash has interrupted ends at the next start.
         layout::finish_deletion(&directory).map_err(failed)?;
     }
     Ok((factory.assignment(stored.as_ref())?, stored))

@@ -179,8 +179,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         let machines = shard.hosts().into_iter().map(String::from).collect();
 
         if let Some((cluster, id)) = member {
-            // Rule shards.delete.removed: The files of a member stay until its shard has reported the
-            // removal.
+            // The files of a member stay until its shard has reported the removal.
             let is_removed = shard.has_removed(cluster, id);
             if is_removed {
                 return Verdict::Delete;
@@ -198,8 +197,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         if !view.is_confirmed {
             Verdict::Wait
         } else if shard.needs(address) {
-            // Rule shards.start.join: An empty replica of a bootstrapped shard only joins, with its cluster
-            // ID.
+            // An empty replica of a bootstrapped shard only joins, with its cluster ID.
             let cluster = shard.cluster;
             Verdict::Run(Entrance { cluster, machines })
         } else if shard.cluster.is_some() && !shard.hosts().contains(address) {

@@ -67,7 +67,7 @@ impl<I, R> Inbox<I, R> {
     /// # Errors
     /// The inbox is full or closed.
     pub fn try_request(&self, request: R) -> Result<(), R> {
-        // Rule inbox.full: A full inbox returns the request.
+        // A full inbox returns the request.
         let has_space = |queues: &Queues<I, R>| queues.requests.len() < self.capacity;
         self.add(request, has_space, |queues, request| {
             queues.requests.push_back(request);
@@ -108,7 +108,7 @@ impl<I, R> Inbox<I, R> {
     ) -> Result<(), T> {
         let mut queues = enter(&self.queues);
         // After the inbox is closed, no driver would take the item, so its sender would wait forever.
-        // Rule inbox.closed: A closed inbox returns each item to its sender.
+        // A closed inbox returns each item to its sender.
         if queues.is_closed || !has_space(&queues) {
             return Err(item);
         }
@@ -117,7 +117,7 @@ impl<I, R> Inbox<I, R> {
         let driver = queues.driver.take();
         drop(queues);
 
-        // Rule inbox.wake: An input wakes the driver.
+        // An input wakes the driver.
         if let Some(driver) = driver {
             driver.wake();
         }
@@ -139,7 +139,7 @@ impl<I, R> Inbox<I, R> {
         }
         drop(queues);
 
-        // Rule inbox.space: Taking requests from a full inbox wakes the senders.
+        // Taking requests from a full inbox wakes the senders.
         if queued_requests >= self.capacity && limit > 0 {
             self.space.update(|()| ());
         }
@@ -151,7 +151,7 @@ impl<I, R> Inbox<I, R> {
         let closed = Queues { is_closed: true, ..Queues::empty() };
         let Queues { inputs, requests, .. } = std::mem::replace(&mut *enter(&self.queues), closed);
 
-        // Rule inbox.close.wake: Closing the inbox wakes the senders.
+        // Closing the inbox wakes the senders.
         self.space.update(|()| ());
         (inputs, requests)
     }

@@ -42,7 +42,7 @@ impl<T> Monitor<T> {
         let waiters = std::mem::take(&mut state.waiters);
         drop(state);
 
-        // Rule monitor.wake: A change wakes all waiters.
+        // A change wakes all waiters.
         for waker in waiters.into_values() {
             waker.wake();
         }
@@ -75,7 +75,7 @@ impl<T> Drop for Waiter<'_, T> {
     fn drop(&mut self) {
         let Some(key) = self.key else { return };
 
-        // Rule monitor.dropped: A future that is dropped removes its waker.
+        // A future that is dropped removes its waker.
         // Otherwise the wakers of cancelled futures would pile up until the next update. The binding keeps
         // the waker alive until the lock is released.
         let _waker = enter(&self.monitor.0).waiters.remove(&key);

@@ -438,7 +438,7 @@ impl Connection {
         // A write that failed with `CLUSTERDOWN` may still be applied. If the next request started now, the
         // failed write could take effect after that request, although the client sent the write first.
         //
-        // Rule connection.unknown: No request begins while an earlier one may still take effect.
+        // No request begins while an earlier one may still take effect.
         if value.error_code() == Some(ErrorCode::ClusterDown) {
             self.has_unknown_outcome = true;
         }

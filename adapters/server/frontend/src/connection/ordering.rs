@@ -105,7 +105,7 @@ impl InFlight {
             // A query and a command have no common order. If such requests ran concurrently, the later
             // request could overtake the earlier request.
             //
-            // Rule connection.order: Requests of different classes are not in flight together.
+            // Requests of different classes are not in flight together.
             (Some(class), Some(next)) if class != next => return None,
             (_, next) => next,
         };

@@ -41,7 +41,7 @@ impl Meter {
         let now = self.timers.now();
         let mut debt = self.debt.lock();
 
-        // Rule meter.share: Work counts `SHARES` times, so a user gets only that fraction of a thread.
+        // Work counts `SHARES` times, so a user gets only that fraction of a thread.
         debt.paid_at = now.max(debt.paid_at).after(work * SHARES);
         if let Some(excess) = debt.paid_at.since(now).checked_sub(BURST) {
             debt.resumes_at = now.after(excess + PAUSE);

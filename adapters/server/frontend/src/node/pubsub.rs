@@ -85,7 +85,7 @@ impl Start {
 
     /// Returns true if a message is newer than the subscription. The first such message ends the filtering.
     fn admits(&self, message: &Message) -> bool {
-        // Rule pubsub.earlier: A client gets no message that was published before it subscribed.
+        // A client gets no message that was published before it subscribed.
         let is_new = message.unix_micros >= self.0.load(Ordering::Relaxed);
         if is_new {
             self.admit_all();

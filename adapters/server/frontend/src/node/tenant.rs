@@ -100,7 +100,7 @@ impl Node {
             return Err(Unavailable::TooManyItems);
         }
 
-        // Rule meter.machine: A tenant's request reaches the machine only within its share.
+        // A tenant's request reaches the machine only within its share.
         self.timers.timeout(REQUEST_TIMEOUT, tenant.meter.turn()).await.ok_or(Unavailable::Busy)?;
         tenant.meter.charge(cost.time(largest_bytes) * nodes);
         let new_unpaid =

@@ -125,8 +125,7 @@ impl Scripts {
                     // The copy comes from this node, which may lag. Without this check, the client could miss
                     // a write that was already acknowledged.
                     //
-                    // Rule script.read: The reply of a read-only script is valid only if its keys have not
-                    // changed.
+                    // The reply of a read-only script is valid only if its keys have not changed.
                     if are_unchanged(&self.node, &revisions).await? {
                         return Ok(value);
                     }

@@ -323,7 +323,7 @@ impl<I: StoreView> Executor<'_, I> {
     /// Fails if a session holds the lock with this name. Redis clients take a lock by creating a key with any
     /// command, so a write that created this key would give the lock a second holder.
     fn check_not_held_by_session(&self, key: &Blob) -> Result<(), OperationError> {
-        // Rule service.name.key: No key is created while a session holds its name.
+        // No key is created while a session holds its name.
         if (self.is_held)(key) {
             return Err(OperationError::HeldBySession);
         }
@@ -394,7 +394,7 @@ impl<I: StoreView> Executor<'_, I> {
             let pop = CollectionCommand::List(source.pop());
             // The push can fail, for example because `to` is not a list. If the pop came first, that error
             // would lose the element.
-            // Rule keyspace.move: An element is added to the target before it is removed from the source.
+            // An element is added to the target before it is removed from the source.
             self.change_collection(now, to, push, slice::from_ref(element))?;
             self.change_collection(now, from, pop, &[])?;
         }

@@ -420,7 +420,7 @@ fn first_expired<T: Ord>(index: &BTreeSet<(T, Blob)>, now: T) -> Option<Blob> {
 
 impl StoreView for ValueStore {
     fn get(&self, key: &[u8]) -> Option<&StoredValue> {
-        // Rule keyspace.overdue: A key that has expired does not exist, even before it is removed.
+        // A key that has expired does not exist, even before it is removed.
         self.by_key.get(key).filter(|item| !self.by_key.is_overdue(item))
     }
 

@@ -103,7 +103,7 @@ impl Certificate {
                 return expires_at.min(authority.expires_at);
             }
             let Some(intermediate) = latest_named(intermediates, &issuer) else { break };
-            // Rule tls.expiry.chain: A certificate is of no use after an intermediate one has expired.
+            // A certificate is of no use after an intermediate one has expired.
             expires_at = expires_at.min(intermediate.expires_at);
             issuer = intermediate.issuer;
         }

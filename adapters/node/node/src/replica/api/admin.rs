@@ -197,7 +197,7 @@ fn transfer(port: &NodePort, to: NodeId) -> Answer {
 }
 
 async fn locks(port: &NodePort, prefix: String) -> Result<Vec<HeldLock>, Error> {
-    // Rule operator.locks.current: The list has each lock that was granted before the request.
+    // The list has each lock that was granted before the request.
     port.catch_up().await?;
     Ok(port.node.inspect(move |log| held_locks(log, &prefix)).await?)
 }

@@ -70,7 +70,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
         read: impl FnOnce(&S) -> T + Send + 'static,
     ) -> Result<T, Error> {
         let read = move |seen: Seen<'_>| {
-            // Rule replica.read.index: A node may have lost its state since it has reached the index.
+            // A node may have lost its state since it has reached the index.
             let has_index = seen.index >= index;
             has_index.then(|| read(seen.state()))
         };
@@ -122,8 +122,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
             let check = Arc::downgrade(&check);
             match self.read_stale(move |state| check.upgrade().and_then(|check| lock(&check)(state))).await {
                 Ok(Some(value)) => return Ok(value),
-                // Rule replica.wait.missed: The check runs again if any entry was applied since before the
-                // last check.
+                // The check runs again if any entry was applied since before the last check.
                 Ok(None) => {
                     applied.until(|latest| (*latest != seen || latest.is_none()).then_some(())).await;
                 }

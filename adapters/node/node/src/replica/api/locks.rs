@@ -411,8 +411,7 @@ impl LockGuard {
         let mut task = pin!(task);
         let mut lost = pin!(self.lost());
         poll_fn(|context| {
-            // Rule replica.singleton: A process that was paused checks its lease before it polls the task
-            // again.
+            // A process that was paused checks its lease before it polls the task again.
             if self.remaining().is_zero() || lost.as_mut().poll(context).is_ready() {
                 return Poll::Ready(None);
             }

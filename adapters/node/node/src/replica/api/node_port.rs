@@ -160,7 +160,7 @@ impl NodePort {
                 "other members run a later release: upgrade this node first",
             ));
         } else if status.version < version {
-            // Rule replica.upgrade.delay: A member that was down when the call began prevents the upgrade.
+            // A member that was down when the call began prevents the upgrade.
             self.node.tasks().sleep(UPGRADE_DELAY).await;
             self.operate(Operation::Upgrade(version)).await?;
         }

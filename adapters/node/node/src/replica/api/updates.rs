@@ -175,7 +175,7 @@ impl Changes {
     }
 
     fn is_overfull(&self) -> bool {
-        // Rule replica.changes.bounded: A receiver that is not polled keeps a limited number of bytes.
+        // A receiver that is not polled keeps a limited number of bytes.
         let is_too_large = self.size_bytes > MAX_CHANGE_BYTES && self.waiting.len() > 1;
         is_too_large || self.waiting.len() > MAX_CHANGES
     }

@@ -92,7 +92,7 @@ impl<T: Serialize + DeserializeOwned> Watch<T> {
 
     /// Waits for the next batch of events, and buffers it in `received`.
     async fn receive(&mut self) -> Result<(), Error> {
-        // Rule replica.watch.dropped: A request outlives the future that has made it.
+        // A request outlives the future that has made it.
         let request = self.request.get_or_insert_with(|| {
             Mutex::new(Arc::clone(&self.access).events(self.key.clone(), self.after).boxed())
         });

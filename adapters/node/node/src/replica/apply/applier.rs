@@ -294,7 +294,7 @@ impl<S: StateMachine> Applier for StateApplier<S> {
         });
 
         if outcome.is_err() {
-            // Rule replica.failed.closed: A state that has failed is not committed or called again.
+            // A state that has failed is not committed or called again.
             let _ = catch_unwind(AssertUnwindSafe(|| self.open = None));
         }
         outcome
@@ -339,7 +339,7 @@ impl<S: StateMachine> Applier for StateApplier<S> {
             self.commands.pop_front();
         }
 
-        // Rule replica.reply.own: A caller gets the reply to its own command, or none.
+        // A caller gets the reply to its own command, or none.
         let is_own = self.commands.front()?.entry.index == index;
         if !is_own {
             return None;
@@ -395,7 +395,7 @@ impl<S: StateMachine> StateApplier<S> {
                     signals.pause.expect(turn.cost);
                 } else if needs_state && let Some(open) = &self.open {
                     let cost = open.snapshot_cost();
-                    // Rule replica.turn.needed: A node makes a costly copy only in its turn.
+                    // A node makes a costly copy only in its turn.
                     if cost != SnapshotCost::Low {
                         return Ok(Outcome::NeedsTurn(purpose, cost));
                     }
@@ -480,7 +480,7 @@ impl<S: StateMachine> StateApplier<S> {
             Err(error) => return Ok(Outcome::Unreadable(error)),
         }
 
-        // Rule replica.state.lost: A state that lacks entries which the log has dropped is not used.
+        // A state that lacks entries which the log has dropped is not used.
         let Some(open) = &self.open else { return Ok(Outcome::Lost) };
         info!(index = open.applied.get(), "restored the state from a snapshot");
         self.damage = None;
@@ -493,7 +493,7 @@ impl<S: StateMachine> StateApplier<S> {
         let Some(open) = &mut self.open else { return Ok(Err(io::Error::other(self.no_state_error()))) };
         open.commit()?;
 
-        // Rule replica.snapshot.sync: The state is durable before a snapshot replaces its log.
+        // The state is durable before a snapshot replaces its log.
         match open.sync() {
             Err(error) if lacks_descriptors(&error) => return Ok(Err(io::Error::other(error))),
             synced => synced?,
@@ -589,7 +589,7 @@ impl<S: StateMachine> StateApplier<S> {
         }
 
         let cost = open.snapshot_cost();
-        // Rule replica.compare.spared: One node serves while the others pause for a comparison.
+        // One node serves while the others pause for a comparison.
         if cost == SnapshotCost::LongPause && matches!(comparison, Comparison::Sparing(_)) {
             effects.hashing = Some(Hashing::Spared);
         } else {
@@ -602,7 +602,7 @@ impl<S: StateMachine> StateApplier<S> {
         }
         effects.digests.push(digest);
 
-        // Rule replica.state.encoding: A state that cannot be stored is reported before its first snapshot.
+        // A state that cannot be stored is reported before its first snapshot.
         if cost == SnapshotCost::Low {
             effects.encoding_check = open.encoding_check();
         }
@@ -617,8 +617,8 @@ impl<S: StateMachine> StateApplier<S> {
         let mut values = Vec::from_iter(reads.into_iter().map(run));
 
         self.close_if_damaged();
-        // Rule replica.damage.read: If a read has found damage, all reads of the job fail, even if the
-        // application has ignored the error.
+        // If a read has found damage, all reads of the job fail, even if the application has ignored the
+        // error.
         if self.damage.is_some() {
             values.fill_with(|| Err(self.no_state_error()));
         }
@@ -659,7 +659,7 @@ impl<S: StateMachine> StateApplier<S> {
             Ok(value) => return Ok(Some(value)),
             Err(error) => error,
         };
-        // Rule replica.damage.continues: A node with a damaged state keeps its log, and still votes.
+        // A node with a damaged state keeps its log, and still votes.
         let damage = find_cause::<DamagedState>(&*error).cloned();
         self.close_damaged(damage.ok_or(error)?);
         Ok(None)

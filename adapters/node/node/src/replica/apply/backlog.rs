@@ -157,7 +157,7 @@ impl Backlog {
             return;
         }
 
-        // Rule replica.read.order: A read follows all entries that the machine has applied.
+        // A read follows all entries that the machine has applied.
         let after_steps = self.taken_steps + self.steps.len() as u64;
         self.reads.push_back(WaitingRead { after_steps, read, waiter });
     }
@@ -275,7 +275,7 @@ impl Backlog {
             }
 
             count += 1;
-            // Rule replica.batch.commands: Entries without a command share a job, however low the pace is.
+            // Entries without a command share a job, however low the pace is.
             commands_left = commands_left.saturating_sub(entry.commands.len());
             if commands_left == 0 {
                 break;
@@ -324,7 +324,7 @@ impl Backlog {
         };
         self.size_bytes -= job.size_bytes;
 
-        // Rule replica.outdated: The job for an earlier machine answers no caller of a later one.
+        // The job for an earlier machine answers no caller of a later one.
         if job.is_cancelled() {
             self.applier().forget_commands();
             return outcome.map(|_| Outcome::Unchanged);
@@ -455,7 +455,7 @@ impl Backlog {
     }
 
     pub(crate) fn has_capacity(&self) -> bool {
-        // Rule replica.pause.locks: A node renews its locks during a long pause.
+        // A node renews its locks during a long pause.
         let factor = if self.is_in_long_pause() { PAUSE_FACTOR } else { 1 };
         self.size_bytes < self.max_bytes.saturating_mul(factor)
     }

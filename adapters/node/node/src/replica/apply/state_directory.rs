@@ -67,7 +67,7 @@ impl<S: StateMachine> OpenState<S> {
     /// Opens the state in `directory`. For a state on disk, also loads the journal, and starts with an empty
     /// directory after an interrupted restore.
     pub(crate) fn open(directory: &Path) -> Result<Self, StateError> {
-        // Rule replica.restore.partial: A state that was restored in part is never opened.
+        // A state that was restored in part is never opened.
         if S::IS_DURABLE && (incomplete_marker(directory).exists() || !directory.exists()) {
             clear(directory)?;
             mark_complete(directory)?;
@@ -146,7 +146,7 @@ impl<S: StateMachine> OpenState<S> {
             self.journal.sync()?;
         }
 
-        // Rule replica.apply.once: After a restart, entries that are applied already are skipped.
+        // After a restart, entries that are applied already are skipped.
         if meta.index <= self.applied {
             return Ok(None);
         }
@@ -157,7 +157,7 @@ impl<S: StateMachine> OpenState<S> {
         let decode = |command: &Accepted| decode_exact(&command.bytes).map_err(undecodable);
         let command = command.map(decode).transpose()?;
 
-        // Rule replica.migrate: The entry that raises the version runs each migration up to it.
+        // The entry that raises the version runs each migration up to it.
         for version in (previous_version..version).map(|before| before + 1) {
             const ADVICE: &str = "if other nodes have passed it, empty the directory of this one";
             let failed = Failure::of(format!("its migration to version {version} has failed ({ADVICE})"));
@@ -175,7 +175,7 @@ impl<S: StateMachine> OpenState<S> {
             self.journal.add(Record::Forgotten(*forgotten_index));
         }
         if keeps_reply && let Some(reply) = &reply {
-            // Rule replica.refusal.kept: A repeated command gets the error of the first one.
+            // A repeated command gets the error of the first one.
             let reply = reply.as_ref().map_err(Error::clone).and_then(Parcel::of_reply::<S>);
             self.journal.add(Record::Reply(meta.index, reply));
         }
@@ -185,10 +185,10 @@ impl<S: StateMachine> OpenState<S> {
 
     /// Applies a step as if the state had refused its command, without showing the command to the state.
     pub(crate) fn skip(&mut self, step: Step<'_>) -> Result<(), StateError> {
-        // Rule recover.skip.time: The time and the version of a skipped command still apply.
+        // The time and the version of a skipped command still apply.
         self.apply(Step { command: None, ..step })?;
 
-        // Rule recover.skip.retry: The retry of a skipped command is refused.
+        // The retry of a skipped command is refused.
         if step.command.is_some_and(|command| command.keeps_reply) {
             let refusal = Error::new(ErrorKind::Refused, "an operator has skipped the command in a recovery");
             self.journal.add(Record::Reply(step.meta.index, Err(refusal)));
@@ -209,20 +209,20 @@ impl<S: StateMachine> OpenState<S> {
         entry: EntryMeta,
         call: impl FnOnce(&mut S) -> Result<T, StateError>,
     ) -> Result<Result<T, Error>, StateError> {
-        // Rule replica.refusal.earlier: A refusal keeps the events that came before its call.
+        // A refusal keeps the events that came before its call.
         self.events.append(&mut self.state.take_events());
         let error = match call(&mut self.state) {
             Ok(value) => return Ok(Ok(value)),
             Err(error) => error,
         };
 
-        // Rule replica.refusal: A refusal fails one call, and stops no node.
+        // A refusal fails one call, and stops no node.
         let refusal = Refusal::find(&*error).map(super::refusal::error_of);
         let Some(refusal) = refusal else {
             return Err(Failure::of(format!("entry {} cannot be applied", entry.index.get()))(error));
         };
 
-        // Rule replica.refusal.events: A refused call has no events.
+        // A refused call has no events.
         drop(self.state.take_events());
         Ok(Err(refusal))
     }
@@ -230,9 +230,9 @@ impl<S: StateMachine> OpenState<S> {
     /// Commits all applied entries, and returns the state. Before the commit, a read may miss those entries,
     /// like a read outside the open write transaction of a database.
     pub(crate) fn commit(&mut self) -> Result<&S, StateError> {
-        // Rule replica.read.committed: A read sees the state only after all applied entries are committed.
+        // A read sees the state only after all applied entries are committed.
         if self.committed < self.applied {
-            // Rule replica.journal.commit: The replies of an entry are stored before a restart can skip it.
+            // The replies of an entry are stored before a restart can skip it.
             self.journal.flush().map_err(|error| format!("its replies cannot be stored: {error}"))?;
             self.state.commit(self.applied).map_err(Failure::of("its state cannot be stored"))?;
             self.committed = self.applied;

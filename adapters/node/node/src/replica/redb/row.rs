@@ -33,7 +33,7 @@ impl<'r> Row<'r> {
     pub(super) fn verify(path: &[u8], stored: &'r [u8]) -> Result<Self, DamagedState> {
         Self::verify_path(path, stored)?;
         let (checked, expected) = stored.split_last_chunk().ok_or_else(|| damaged(path))?;
-        // Rule redb.row.checksum: A row that is not as it was written is neither served nor copied.
+        // A row that is not as it was written is neither served nor copied.
         if checksum(checked) != *expected {
             return Err(damaged(path));
         }

@@ -175,7 +175,7 @@ impl Batch {
         let old = old.as_ref().map(|old| old.value());
         let old_hash = hash_of(old)?;
 
-        // Rule redb.digest.rows: The digest depends on the rows, and not on their history.
+        // The digest depends on the rows, and not on their history.
         self.digest.update(|sum| sum.wrapping_sub(old_hash));
         self.digest.update(|sum| sum.wrapping_add(new_hash));
         let bytes = path.len() + old.map_or(0, <[u8]>::len) + new.map_or(0, <[u8]>::len);
@@ -260,7 +260,7 @@ fn find(
     let nearest = seek(start, is_backward)?;
 
     let is_exact = nearest.as_ref().is_some_and(|(path, _)| start == Bound::Included(path.value()));
-    // Rule redb.row.neighbour: A damaged key does not make a row look absent.
+    // A damaged key does not make a row look absent.
     if !is_exact {
         // Seek in the opposite direction, only to verify the neighbour on the other side of `start`.
         match start {

@@ -61,13 +61,13 @@ impl<K: Key, V: DeserializeOwned> Table<K, V> {
         V: Serialize,
     {
         let path = self.path(Some(key));
-        // Rule redb.key.decodes: A key that would be read back as another one is not stored.
+        // A key that would be read back as another one is not stored.
         if Self::key_of(&path).is_none_or(|copy| self.path(Some(&copy)) != path) {
             let cause = "its `Key::read` does not undo its `Key::write`: correct one of them";
             return Err(Error::encoding(&format!("a key of {self:?}"), cause));
         }
 
-        // Rule redb.row.decodes: A value that could not be read back is not stored.
+        // A value that could not be read back is not stored.
         let bytes = codec::encode_checked(value);
         let bytes =
             bytes.map_err(|invalid| Error::encoding(&format!("a row of {:?}", self.name), invalid))?;

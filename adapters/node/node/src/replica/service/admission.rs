@@ -216,7 +216,7 @@ impl StateService {
 
         let Some(granting_cluster) = request.granting_cluster() else { return Ok(()) };
         let cluster = self.log.cluster.ok_or_else(|| self.unavailable())?;
-        // Rule replica.grant.cluster: A lock is valid only in the cluster that has granted it.
+        // A lock is valid only in the cluster that has granted it.
         if granting_cluster != cluster {
             return Err(Error::lock_lost(
                 "another cluster or shard has granted it, or this one before its restore",
@@ -271,7 +271,7 @@ impl StateService {
         let commands_in_log = overflowing_log.map_or(0, CommandLog::committed_backlog);
         let unapplied = commands_in_log.saturating_add(self.backlog.unapplied_commands() as u64);
 
-        // Rule replica.overload.others: The entries of other nodes take the time of the application too.
+        // The entries of other nodes take the time of the application too.
         let is_behind = unapplied / u64::from(PERIODS_PER_TIMEOUT) >= self.backlog.pace() as u64;
         Load { can_submit: self.can_submit(), is_behind }
     }
@@ -290,7 +290,7 @@ impl StateService {
     fn next_batch(&self, lane: Lane, load: Load) -> Option<(replicated::Request<Sequencer>, usize)> {
         let queue = &self.admission.queues[lane as usize];
         match lane {
-            // Rule replica.locks.stall: Locks do not wait for the application.
+            // Locks do not wait for the application.
             Lane::Locks if self.applies_log() => {
                 let operation = queue.front()?.request.lock_operation()?;
                 Some((replicated::Request::Command(operation), 1))
@@ -314,7 +314,7 @@ impl StateService {
         let in_progress =
             self.admission.pending_counts[Lane::Commands as usize] + self.backlog.waiting_commands();
         let capacity = if load.is_behind { 0 } else { self.backlog.pace().saturating_sub(in_progress) };
-        // Rule replica.overload: The log gets no more commands than the application applies in time.
+        // The log gets no more commands than the application applies in time.
         if capacity == 0 {
             return None;
         }
@@ -381,7 +381,7 @@ impl StateService {
         let first_index =
             log.cluster.map(|cluster| cluster.first_index(log.committed.to_log())).unwrap_or_default();
         let awaits_migrations = log.delivered.index == CommandIndex::default() && log.cluster_version > 1;
-        // Rule replica.restore.index: A restored cluster serves no read before its own first entry.
+        // A restored cluster serves no read before its own first entry.
         let awaits_restore = log.delivered.index < CommandIndex::from_log(first_index);
         awaits_migrations || awaits_restore
     }
@@ -408,10 +408,10 @@ impl StateService {
         // While one node pauses for its turn, a comparison could pause all the others.
         let is_scheduled = self.comparisons.is_due(self.now, is_leader || is_disputed)
             && (is_disputed || !self.turns.is_taken());
-        // Rule replica.compare.decides: If the nodes that have hashed differ, the spared one decides at once.
+        // If the nodes that have hashed differ, the spared one decides at once.
         let is_undecided = self.comparisons.is_partial && has_difference(machine.status());
         let is_due = is_scheduled || is_undecided || self.needs_confirmation(machine);
-        // Rule replica.compare: Replicas compare their digests now and then.
+        // Replicas compare their digests now and then.
         if can_submit && is_due {
             self.propose_comparison(machine);
         }

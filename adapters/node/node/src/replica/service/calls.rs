@@ -101,7 +101,7 @@ impl StateService {
 
         let version_of = self.config.state_type.version_of;
         let bytes = &*command.bytes;
-        // Rule replica.call.decodes: No client can put a command in the log that stops the nodes.
+        // No client can put a command in the log that stops the nodes.
         let version = catch_unwind(|| version_of(bytes)).ok().flatten();
         version.ok_or_else(|| {
             let message = "the node cannot decode the command: run the same release on client and nodes";
@@ -171,7 +171,7 @@ impl StateService {
             Ok((unpack_reply(&cached)?, first))
         });
 
-        // Rule replica.repeated.doubt: A command that was executed has had its effect, whatever fails now.
+        // A command that was executed has had its effect, whatever fails now.
         let reply = map(reply, |result: Result<_, Error>| result.map_err(Error::in_doubt));
         self.backlog.add_read(read, Waiter { arrived_at: waiter.arrived_at, reply });
     }

@@ -117,7 +117,7 @@ impl StateService {
 
         // These limits are higher than the client's own, because the node may still work on requests that the
         // client has abandoned.
-        // Rule replica.client.flood: A client has a limited number of requests, and of bytes.
+        // A client has a limited number of requests, and of bytes.
         if client.requests >= 2 * MAX_REQUESTS || client.request_bytes >= 4 * WINDOW_BYTES {
             return Err(Malformed::Content);
         }
@@ -126,8 +126,8 @@ impl StateService {
             Call::Command(command) => command.id = command_id.map(Box::new),
             Call::Lock(call) => {
                 let owner = *client.owner.get_or_insert(owner_of(call.holder));
-                // Rule replica.locks.owner: All lock holders of a connection have the same owner, so a client
-                // cannot exceed its share of the lock table.
+                // All lock holders of a connection have the same owner, so a client cannot exceed its share
+                // of the lock table.
                 if owner != owner_of(call.holder) {
                     return Err(Malformed::Content);
                 }
@@ -161,7 +161,7 @@ impl StateService {
         // A lease would expire if its renewals were refused, so lock calls pass during overload.
         let is_lock_call = matches!(call, Call::Lock(_));
         let lacks_space = total_bytes >= self.config.client_bytes && !is_lock_call;
-        // Rule replica.client.read-only: A client that may only read changes neither state nor locks.
+        // A client that may only read changes neither state nor locks.
         let is_forbidden = self.config.clients == ClientAccess::ReadOnly && call.is_write();
         if self.phase != Phase::Running {
             reply.answer(Err(StopReason::Shutdown.into()));
@@ -278,7 +278,7 @@ impl StateService {
         let Some(cluster) = self.log.cluster else { return Response::NotReady(self.obstacle()) };
         let heartbeat = Heartbeat { cluster, version: self.log.delivered.version, index: self.log.committed };
 
-        // Rule replica.pause.clients: Clients leave a node at the start of a long pause.
+        // Clients leave a node at the start of a long pause.
         let is_busy = self.sends_clients_away() && self.can_serve_locks();
         if is_busy {
             Response::Busy(heartbeat, Error::new(ErrorKind::Unavailable, BUSY))
@@ -307,7 +307,7 @@ impl Clients {
     /// heartbeat.
     fn report_slow_query(&mut self, connections: &mut ClientConnections<'_>) {
         let running = *lock(&self.running);
-        // Rule replica.query.slow: A client learns which of its queries keeps the node busy.
+        // A client learns which of its queries keeps the node busy.
         if let Some(ticket) = running.filter(|ticket| self.running_at_heartbeat == Some(*ticket)) {
             connections.send(ticket.client, &Response::Slow(ticket.number));
         }
@@ -321,8 +321,7 @@ impl Clients {
         let total_bytes: usize = sizes.clone().map(|(bytes, _)| bytes).sum();
         let Some((largest_bytes, id)) = sizes.max() else { return };
 
-        // Rule replica.client.unread: The node buffers a limited number of bytes for clients that do not
-        // read.
+        // The node buffers a limited number of bytes for clients that do not read.
         if total_bytes > MAX_TOTAL_UNSENT_BYTES || largest_bytes > 3 * MAX_UNSENT_BYTES {
             connections.close(id);
             self.limit_unsent(connections);

@@ -79,7 +79,7 @@ impl Comparisons {
     /// Notes that this node has skipped its state. If that state has changed, the node later proposes a
     /// comparison that spares another node.
     pub(super) fn on_spared(&mut self, now: Instant, last_command: Index) {
-        // Rule replica.compare.later: A node that was spared is compared later.
+        // A node that was spared is compared later.
         if last_command > self.hashed {
             self.spared_at.get_or_insert(now);
         }

@@ -175,10 +175,10 @@ impl StateService {
         self.health.is_stalled = is_stalled;
         self.health.set_hung(self.is_hung());
 
-        // Rule replica.stall.refuse: A follower declines the leadership at half the lag at which a leader
-        // hands over, so an application that is slow on all nodes causes no election.
+        // A follower declines the leadership at half the lag at which a leader hands over, so an application
+        // that is slow on all nodes causes no election.
         let declines_leadership = !self.health.is_leader() && lag >= self.config.timeout / 2;
-        // Rule replica.stall.leader: A leader whose application hangs hands over.
+        // A leader whose application hangs hands over.
         if is_stalled || declines_leadership {
             // The machine refuses this request while an earlier handover continues.
             let _ = machine.request(self.now, cluster::Request::HandOver);
@@ -202,20 +202,20 @@ impl StateService {
         } else {
             self.health.writing_since
         };
-        // Rule replica.pause.endless: An encoder that never returns is reported.
+        // An encoder that never returns is reported.
         let is_endless = exceeds(paused_since, pause_timeouts)
             || exceeds(self.checks.running_since(), LONG_PAUSE_TIMEOUTS)
             || exceeds(writing_since, LONG_PAUSE_TIMEOUTS);
 
         let Some(due_since) = self.due_since() else { return is_endless };
-        // Rule replica.pause.no-hang: A snapshot is not reported as a hang.
+        // A snapshot is not reported as a hang.
         let waited = paused_since.unwrap_or(self.now).since(due_since);
         is_endless || waited.saturating_sub(self.health.pauses.time_since(due_since)) >= timeout
     }
 
     /// Times out the waits for locks, the watches, and the callers that wait for the application.
     fn fail_late_requests(&mut self) {
-        // Rule replica.stopping.timeout: Requests time out although the last write of their machine hangs.
+        // Requests time out although the last write of their machine hangs.
         if self.log.is_stopping {
             for ticket in self.admission.late_tickets(self.now, self.config.timeout) {
                 self.on_outcome(ticket, replicated::Outcome::Failed(Failure::TimedOut));
@@ -235,7 +235,7 @@ impl StateService {
 
     /// Answers the watchers whose wait ends by the time `due`. They get an error if this node cannot serve.
     pub(super) fn expire_watches(&mut self, due: Instant) {
-        // Rule replica.watch.progress: A node that makes no progress does not report progress to a watch.
+        // A node that makes no progress does not report progress to a watch.
         let is_stuck = !self.can_serve();
         let error = is_stuck.then(|| self.obstacle());
         self.history.expire(due, error.as_ref());
@@ -260,7 +260,7 @@ impl StateService {
     /// backlog alone would therefore understate the lag of the application.
     fn note_overflow(&mut self, log: &CommandLog) {
         let is_unapplied = |overflow: &Overflow| overflow.index > log.applied() && !self.log.lacks_state;
-        // Rule replica.overflow: An entry also waits for the application while the backlog is full.
+        // An entry also waits for the application while the backlog is full.
         let is_full = !self.backlog.has_capacity();
         let new_overflow = is_full.then(|| Overflow { index: log.status().commit, since: self.now });
         // An earlier overflow stays, with its start time, until its entry has left the log.
@@ -340,7 +340,7 @@ impl StateService {
     /// application.
     pub(super) fn can_serve_locks(&self) -> bool {
         let is_running = self.log.leader.is_some() && !self.log.lacks_state && self.phase == Phase::Running;
-        // Rule replica.serve.current: A node that is behind its cluster serves no client and no watch.
+        // A node that is behind its cluster serves no client and no watch.
         let is_current = self.health.is_current;
         is_running
             && match &self.difference {
@@ -391,7 +391,7 @@ fn own_problem(
     }
 
     let is_of_peer = |problem: &Problem| cluster.member.is_some_and(|(_, id)| problem.concerns_peer(id));
-    // Rule replica.health.peer: The problem of a peer does not fail the health of this node.
+    // The problem of a peer does not fail the health of this node.
     let local_problem = problems.iter().find(|problem| !is_of_peer(problem));
     local_problem.map(ToString::to_string)
 }

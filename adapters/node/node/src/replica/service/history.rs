@@ -70,7 +70,7 @@ impl History {
         until: Instant,
         reply: Reply<Result<Answer, Error>>,
     ) {
-        // Rule replica.watch.gap: A watch fails rather than skip an event.
+        // A watch fails rather than skip an event.
         if after < self.floor {
             let after = after.get();
             let floor = self.floor.get();

@@ -57,7 +57,7 @@ impl StateService {
     /// node trust its state again.
     pub(super) fn set_difference(&mut self, problem: Option<Problem>) {
         self.difference = problem.map(|problem| Difference { problem, has_copy: false });
-        // Rule replica.differs.serves: A state that may be wrong answers no read and no command.
+        // A state that may be wrong answers no read and no command.
         self.backlog.set_refusal(self.difference.as_ref().map(Difference::error));
         self.admission.retry();
         if self.difference.is_some() {
@@ -72,7 +72,7 @@ impl StateService {
 
     /// Hands the body of a snapshot to the application. The snapshot ends with the entry `last`.
     pub(super) fn load_body(&mut self, last: CommandIndex, body: StoredBody) {
-        // Rule replica.differs.replaced: A copy replaces a wrong state, even if that has the same entries.
+        // A copy replaces a wrong state, even if that has the same entries.
         let is_repair = self.difference.as_ref().is_some_and(|difference| difference.has_copy);
         let task = if is_repair { Task::Repair(last, body) } else { Task::Restore(last, body) };
         self.backlog.add_task(self.now, task);

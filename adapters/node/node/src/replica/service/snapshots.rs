@@ -89,7 +89,7 @@ impl StateService {
     /// Queues the copy for a snapshot, which is then held back until a comparison confirms the state. The
     /// snapshot of a state on disk does not wait, because no replay rebuilds such a state.
     pub(super) fn copy_for_snapshot(&mut self, needs_state: bool, turn: Option<Turn>) {
-        // Rule replica.snapshot.confirmed: A snapshot replaces the log only once a quorum confirms its state.
+        // A snapshot replaces the log only once a quorum confirms its state.
         if !self.config.state_type.is_durable {
             self.snapshots.held = Some(HeldSnapshot {
                 index: self.log.last_command,

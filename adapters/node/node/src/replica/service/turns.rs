@@ -210,7 +210,7 @@ impl StateService {
     pub(super) fn take_turn(&mut self, machine: &mut Cluster<CommandLog>) {
         let now = self.now;
         let own_id = self.log.own_id();
-        // Rule replica.turn.lease: A node that has stopped loses its turn.
+        // A node that has stopped loses its turn.
         self.turns.queue.retain(|place| now < place.expires_at);
 
         // A node enters the queue while it still hashes, so that the spared node waits behind it.
@@ -252,7 +252,7 @@ impl StateService {
     }
 
     fn has_wait_ended(&self, machine: &Cluster<CommandLog>, since: Instant, has_place: bool) -> bool {
-        // Rule replica.turn.order: A node waits for the nodes that have asked before it.
+        // A node waits for the nodes that have asked before it.
         let is_first = self.turns.queue.first().is_none_or(|first| first.node == self.log.own_id());
         let timeout = if has_place { TURN_TIMEOUT } else { LEASE };
         let is_hopeless = self.now.since(since) >= timeout || lacks_majority(machine.status());
@@ -267,10 +267,10 @@ impl StateService {
 
         let is_long = matches!(self.turns.wanted.front(), Some((_, SnapshotCost::LongPause)));
         let has_successor = self.serving_voters(machine.status()).next().is_some();
-        // Rule replica.turn.transfer: A leader stays for a follower that needs its snapshot.
+        // A leader stays for a follower that needs its snapshot.
         let must_lead = !has_successor || machine.machine().is_some_and(CommandLog::owes_snapshot);
 
-        // Rule replica.turn.leader: A leader hands over before a long pause.
+        // A leader hands over before a long pause.
         if is_long && self.health.is_leader() && !must_lead {
             // The machine refuses this request while an earlier handover continues.
             let _ = machine.request(self.now, cluster::Request::HandOver);

@@ -165,8 +165,7 @@ impl Store {
             Some(old) => {
                 // An unconditional write could overwrite a promise or an acceptance that another client has
                 // just stored. Two clients could then both get a majority for the lock.
-                // Rule stores.unchanged: The state of an acceptor is replaced only if no other client has
-                // changed it.
+                // The state of an acceptor is replaced only if no other client has changed it.
                 let request = &["SET", key, new, "IFEQ", old];
                 match client.request(request).await {
                     // A store that lacks `IFEQ` reports a syntax error.
