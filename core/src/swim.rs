@@ -175,7 +175,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
 
         // If a start reused an incarnation, an old claim that this member is dead would outrank the new claim
         // that it is alive.
-        // Rule swim.start: Each start has an incarnation that was never used before.
+        // Each start has an incarnation that was never used before.
         self.own_mut().incarnation.starts = stored_starts.saturating_add(1);
         self.ledger.stage();
         Ok(())
@@ -251,7 +251,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             let lateness = now.since(due_at);
             // A timer that fires this late shows that this node was paused. The answers of healthy members
             // may be waiting unread, although their timeouts appear to have expired.
-            // Rule swim.pause: After a pause, a node first reads its messages, and accuses nobody meanwhile.
+            // After a pause, a node first reads its messages, and accuses nobody meanwhile.
             if lateness > timeout {
                 // The timers also go back by up to one probe timeout, which leaves time to read the waiting
                 // messages.
@@ -289,7 +289,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
     }
 
     fn on_message(&mut self, from: NodeId, message: &Message<'_>) {
-        // Rule swim.fleet: A message of another fleet has no effect, and gets no answer.
+        // A message of another fleet has no effect, and gets no answer.
         if message.fleet != self.config.fleet {
             self.counters.foreign_messages += 1;
             self.counters.last_foreign_sender = Some((from, message.fleet));
@@ -332,7 +332,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
                 self.relay(probe.prober, MessageKind::Ack(probe));
             }
             MessageKind::Ack(probe) => {
-                // Rule swim.ack: A late answer to an earlier probe says nothing about the current target.
+                // A late answer to an earlier probe says nothing about the current target.
                 let is_current = probe.number == self.probe.number;
                 if is_current && self.probe.stage != ProbeStage::Done {
                     self.probe.stage = ProbeStage::Done;
@@ -354,7 +354,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
 
     /// Adopts a claim about a member if it is greater than the known one.
     fn on_update(&mut self, from: NodeId, update: &Update) {
-        // Rule swim.claim.limit: A claim is dropped if no incarnation is left to refute it.
+        // A claim is dropped if no incarnation is left to refute it.
         if update.incarnation.refutations == u32::MAX {
             self.counters.invalid_messages += 1;
             return;
@@ -372,7 +372,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         }
 
         let is_new_death = update.rank() > member.rank() && update.status == Status::Dead;
-        // Rule swim.claim.order: The greater claim wins, so that all members agree in the end.
+        // The greater claim wins, so that all members agree in the end.
         match update.rank().cmp(&member.rank()) {
             Ordering::Less => return,
             Ordering::Equal => {}
@@ -381,7 +381,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         if update.status == Status::Suspect {
             member.accuse(update.accuser.unwrap_or(from));
         }
-        // Rule swim.leave: A departure is remembered, for the members that its gossip misses.
+        // A departure is remembered, for the members that its gossip misses.
         if update.is_departure() {
             member.has_left = true;
         }
@@ -397,8 +397,8 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         if update.status != Status::Alive {
             return;
         }
-        // Rule swim.forget.gossip: Gossip may be older than a death that this node has forgotten. So a node
-        // that has forgotten a member adds only members from which it hears directly.
+        // Gossip may be older than a death that this node has forgotten. So a node that has forgotten a
+        // member adds only members from which it hears directly.
         if self.has_forgotten && from != update.member {
             return;
         }
@@ -428,12 +428,12 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
 
         let Incarnation { starts, refutations } = update.incarnation;
         let incarnation = if starts > own_rank.0.starts {
-            // Rule swim.start.forgotten: A member that has lost its record continues from the number of
-            // starts that others remember, and stores the new number.
+            // A member that has lost its record continues from the number of starts that others remember, and
+            // stores the new number.
             self.ledger.stage();
             Incarnation { starts: starts.saturating_add(1), refutations: 0 }
         } else {
-            // Rule swim.refute: Only a higher incarnation refutes a claim.
+            // Only a higher incarnation refutes a claim.
             Incarnation { starts, refutations: refutations + 1 }
         };
 
@@ -523,8 +523,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
                 // If none of the members that were asked has confirmed, the likely cause is that this node is
                 // cut off. In that case this node accuses the target only if its own health score has already
                 // reached the maximum.
-                // Rule swim.accuse: A node that gets no answer from anybody first raises its own health
-                // score.
+                // A node that gets no answer from anybody first raises its own health score.
                 if asked == 0 || silent < asked || self.health_score == MAX_HEALTH_SCORE {
                     self.accuse(target);
                 }
@@ -601,13 +600,13 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
             let Some(member) = next else { return };
 
             let mut update = member.to_update();
-            // Rule swim.dispute: An old death is passed on only as a suspicion, since the recipient may still
-            // be in contact with that member. That is impossible if the member has left.
+            // An old death is passed on only as a suspicion, since the recipient may still be in contact with
+            // that member. That is impossible if the member has left.
             if member.is_long_dead() && !member.has_left && member.id != to {
                 update.status = Status::Suspect;
             }
 
-            // Rule swim.message: A message does not exceed its limit.
+            // A message does not exceed its limit.
             let Some(remaining_bytes) = free_bytes.checked_sub(update.encoded_bytes()) else { return };
             let added = self.updates.push(update);
             if added.is_err() {
@@ -662,7 +661,7 @@ impl<S: Space, const MEMBERS: usize> Machine for Swim<S, MEMBERS> {
 
         // If a crash lost the record of a start that other members know, this node would reuse that
         // incarnation.
-        // Rule swim.start.durable: Other members learn of a start only after it is durable.
+        // Other members learn of a start only after it is durable.
         if !self.ledger.is_durable(self.ledger.epoch()) {
             return None;
         }

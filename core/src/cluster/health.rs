@@ -26,7 +26,7 @@ impl Freshness {
     pub(super) fn update(&mut self, now: Instant, group: &GroupStatus) -> bool {
         self.check_target(group);
 
-        // Rule cluster.serve.stalled: A node that cannot commit does not know how far behind it is.
+        // A node that cannot commit does not know how far behind it is.
         if group.stall.is_none() {
             self.target.get_or_insert((now, group.commit));
             self.check_target(group);
@@ -39,8 +39,7 @@ impl Freshness {
     /// committed at that time.
     fn check_target(&mut self, group: &GroupStatus) {
         let Some((sampled_at, commit)) = self.target else { return };
-        // Rule cluster.serve.behind: A node cannot serve before it has applied what its leader has
-        // committed.
+        // A node cannot serve before it has applied what its leader has committed.
         if group.applied >= commit {
             self.current_at = Some(sampled_at);
             self.target = None;

@@ -332,7 +332,7 @@ impl Member {
                 Relation::Forked | Relation::Accuser => Some(Problem::OtherHistory { address }),
                 Relation::TooNew => Some(Problem::TooOld { address, version: greeting.version }),
                 Relation::Accepted if greeting.condition.has_diverged => Some(Problem::Diverged(greeting.id)),
-                // Rule cluster.status.disk: Each member names a peer whose disk hangs.
+                // Each member names a peer whose disk hangs.
                 Relation::Accepted if greeting.condition.is_disk_hung => Some(Problem::HungDisk(greeting.id)),
                 Relation::Accepted | Relation::Suspended | Relation::Departed => None,
                 Relation::Duplicate | Relation::Moved | Relation::TooOld => None,
@@ -371,7 +371,7 @@ impl Member {
             problems.push(Problem::AwaitsNodes(silent.map(|peer| peer.address_id).collect()));
         }
 
-        // Rule cluster.status.stalled: The status has a problem while writes fail.
+        // The status has a problem while writes fail.
         if node.stalled >= STALL_TIME {
             let stall = node.group.as_ref().and_then(|group| group.stall);
             problems.extend(stall.map(|stall| Problem::Stalled { stall }));
@@ -436,7 +436,7 @@ impl LocalNode {
             && self.condition.is_ready
             && self.condition.standing != Standing::Suspended
             && self.group.as_ref().is_none_or(|group| !group.lacks_state)
-            // Rule cluster.serve.differs: A node whose state is not trusted cannot serve.
+            // A node whose state is not trusted cannot serve.
             && !self.condition.differs;
     }
 

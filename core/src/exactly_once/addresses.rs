@@ -148,7 +148,7 @@ impl Addresses {
         let may_be_balancer =
             self.queue.front().is_some_and(|present| present.is_proven && !present.is_advertised);
 
-        // Rule client.address.closed: A closed connection does not drive a client away from its balancer.
+        // A closed connection does not drive a client away from its balancer.
         if may_be_balancer {
             return self.advance_to_proven();
         }
@@ -157,7 +157,7 @@ impl Addresses {
 
     /// Moves on from an address that was silent.
     pub(super) fn advance_after_timeout(&mut self) {
-        // Rule client.address.proven: A client returns to a proven address after each silent probe.
+        // A client returns to a proven address after each silent probe.
         if self.is_probe() {
             return self.advance_to_proven();
         }
@@ -178,7 +178,7 @@ impl Addresses {
     /// Moves to the next proven address. The addresses before it keep their turns.
     fn advance_to_proven(&mut self) {
         self.advance();
-        // Rule client.address.search: The search for the original cluster skips no address.
+        // The search for the original cluster skips no address.
         if self.need == Need::Original {
             return;
         }

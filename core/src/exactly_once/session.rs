@@ -378,7 +378,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
             Link::Stalled { until } if until <= now || !self.needs_stalled_node() => {
                 Some(self.become_paused(now, Departure::Declined))
             }
-            // Rule client.stalled: A node whose application is stalled still gets the urgent requests.
+            // A node whose application is stalled still gets the urgent requests.
             Link::Stalled { .. } => self.poll_request(None).map(Action::Send),
             // Rule client.held: The session does not leave a node at once for a request that only this node
             // refuses, because other requests still use the connection.
@@ -566,7 +566,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
     /// Leaves the present node, and schedules all requests for the next one.
     fn become_paused(&mut self, now: Instant, departure: Departure) -> Action<C, A, E> {
         let slow = self.requests.iter().filter(|(_, request)| request.stage == Stage::Slow);
-        // Rule client.slow: A request that has kept one node busy is not carried to the next.
+        // A request that has kept one node busy is not carried to the next.
         for number in Vec::from_iter(slow.map(|(number, _)| *number)) {
             self.fail(number, Cause::Slow);
         }

@@ -86,7 +86,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         let RoleState::Leader(leader) = &mut self.state else { return };
 
         let delay_micros = if leader.is_busy { BUSY_NOTICE_DELAY_MICROS } else { NOTICE_DELAY_MICROS };
-        // Rule raft.notice.delay: Later commits do not postpone the notice of an earlier one.
+        // Later commits do not postpone the notice of an earlier one.
         leader.commit_notice_at = leader.commit_notice_at.min(self.now.after_micros(delay_micros));
 
         for (peer, progress) in leader.progress.iter().enumerate() {

@@ -84,7 +84,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     pub(super) fn on_window_freed(&mut self) {
         // Followers can compact only entries that they know to be committed. Without the commit index, their
         // logs would stay full, and they would reject the leader's next entries.
-        // Rule raft.notice.compact: A leader that frees its log announces its commit index.
+        // A leader that frees its log announces its commit index.
         self.announce_commit_to_all();
         self.follow_placeholder();
         self.stage_checkpoint();
@@ -122,8 +122,8 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         let is_member = |peer: usize| self.members.get(peer).is_some_and(|member| member.role.is_member());
         let needs_next_snapshot = |peer: usize| {
             let Some(progress) = leader.progress.get(peer) else { return false };
-            // Rule raft.catch-up.copy: A log on the disk retains the snapshot that a follower is receiving,
-            // so that follower needs no other.
+            // A log on the disk retains the snapshot that a follower is receiving, so that follower needs no
+            // other.
             let is_receiving_snapshot = self.is_log_on_disk() && progress.snapshot_transfer::<S>().is_some();
             !progress.has_lost_entries
                 && !is_receiving_snapshot
@@ -200,7 +200,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             let bytes_per_entry = snapshot.size_bytes as usize / S::WINDOW.div_ceil(2) + 1;
             let allowed_len = S::WINDOW * 3 / 16 + received_bytes as usize / bytes_per_entry;
 
-            // Rule raft.pace.active: No command waits for a follower that is silent, or has stored nothing.
+            // No command waits for a follower that is silent, or has stored nothing.
             let is_receiving = received_bytes > 0 && leader.active_peers().contains(peer);
             // Commands wait only while the log exceeds the allowed length by less than a quarter of the
             // window. Beyond that, the log has overtaken the transfer, and commands continue.

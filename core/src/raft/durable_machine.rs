@@ -55,8 +55,7 @@ impl<C: Command, S: Space, A: SnapshotState> DurableMachine for Raft<C, S, A> {
     }
 
     fn is_urgent(message: &Message<'_, C>) -> bool {
-        // Rule raft.urgent: Appends and snapshot chunks keep their order. All other messages may overtake
-        // them.
+        // Appends and snapshot chunks keep their order. All other messages may overtake them.
         !matches!(message, Message::AppendEntries { .. } | Message::InstallSnapshot { .. })
     }
 

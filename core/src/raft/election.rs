@@ -182,8 +182,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
         // A pre-candidate receives a real vote of the current term only if its last election timed out too
         // early. The next election needs a longer timeout.
-        // Rule raft.timeout.late-vote: A vote that arrives after its election has ended measures the round
-        // trip.
+        // A vote that arrives after its election has ended measures the round trip.
         if S::ADAPTIVE_TIMING && is_pre_candidate && !pre_vote && term == self.term {
             self.timing.on_vote(self.now);
             self.adapt_election_timer();
@@ -469,7 +468,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             return;
         }
 
-        // Rule raft.timeout.back-off: A failed election doubles the timeout.
+        // A failed election doubles the timeout.
         // A failed pre-vote does not count, so a partition does not lengthen the timeout of an isolated node.
         if self.role() == Role::Candidate {
             self.timing.back_off();

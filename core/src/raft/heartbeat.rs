@@ -25,7 +25,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         }
 
         let RoleState::Leader(leader) = &mut self.state else { return };
-        // Rule raft.read.fastest: Reads do not stay with a quorum that is no longer the fastest.
+        // Reads do not stay with a quorum that is no longer the fastest.
         leader.read_quorum = NodeSet::EMPTY;
 
         let responsive_peers = leader.active_peers();
@@ -34,8 +34,8 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             progress.heartbeat_due = true;
             let is_caught_up =
                 progress.matched == last_index && matches!(progress.state, ProgressState::Replicate);
-            // Rule raft.append.lost: An empty append follows the messages that a follower has not
-            // acknowledged. The follower rejects it if they were lost.
+            // An empty append follows the messages that a follower has not acknowledged. The follower rejects
+            // it if they were lost.
             progress.append_due |= !is_caught_up && responsive_peers.contains(peer);
             if S::PACING && progress.append_due {
                 progress.assume_loss(self.log.base().index);
@@ -71,8 +71,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
         let round = leader.round;
         let follower_round_trip_micros = progress.round_trip_micros;
-        // Rule raft.timeout.far: A follower that is too far away for the shortest timeout gets its own round
-        // trip.
+        // A follower that is too far away for the shortest timeout gets its own round trip.
         let is_far = self.timeout_micros_for(follower_round_trip_micros, 0) > self.timeout_micros_for(0, 0);
         // All followers that are not far are sent the quorum's round trip, so that their heartbeats stay
         // identical.
@@ -98,7 +97,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             return;
         }
 
-        // Rule raft.timeout.follower: A follower takes the round trip from the heartbeats of its leader.
+        // A follower takes the round trip from the heartbeats of its leader.
         self.timing.round_trip_micros = round_trip_micros;
         self.reset_election_timer();
 

@@ -133,8 +133,7 @@ impl Progress {
         let advanced = matched > self.matched;
         if advanced {
             self.matched_round = round;
-            // Rule raft.stall.progress: A follower that acknowledges new entries counts as working, however
-            // far it is behind.
+            // A follower that acknowledges new entries counts as working, however far it is behind.
             self.backlog.heartbeats = 0;
             // The follower has acknowledged everything that was sent, so no large message is in flight.
             if matched.next() >= self.next {

@@ -179,7 +179,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         } else {
             leader.round_due = true;
         }
-        // Rule raft.notice.read: A follower that reads learns at once that its read index is committed.
+        // A follower that reads learns at once that its read index is committed.
         progress.awaited = progress.awaited.max(index);
     }
 
@@ -258,7 +258,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             && let RoleState::Leader(leader) = &mut self.state
             && self.now >= leader.ask_all_at
         {
-            // Rule raft.read.others: A read waits only a few round trips for a follower that has failed.
+            // A read waits only a few round trips for a follower that has failed.
             leader.ask_all();
         }
     }

@@ -138,7 +138,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// state. The node then needs the snapshot even if its log has all entries that the snapshot covers.
     pub(super) fn is_refilled_by(&self, snapshot: SnapshotId) -> bool {
         self.lacks_state()
-            // Rule raft.refill.applied: A refill undoes no entry that the node has applied.
+            // A refill undoes no entry that the node has applied.
             && snapshot.last_included.index >= self.last_applied
             && !self.contradicts_commit(snapshot.last_included)
     }
@@ -162,7 +162,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         let RoleState::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(from) else { return };
 
-        // Rule raft.refill.commit: An entry that a follower has applied is committed.
+        // An entry that a follower has applied is committed.
         // If the logs of all followers are full, the leader has no other way to learn of that commit.
         if self.log.contains(applied) {
             self.commit_index = self.commit_index.max(applied.index);
@@ -187,7 +187,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             return;
         }
 
-        // Rule raft.refill.repeat: A chunk was lost if the follower has received an append that followed it.
+        // A chunk was lost if the follower has received an append that followed it.
         let is_chunk_lost = round >= refill.chunk_round;
         if refill.transfer.is_none() || is_chunk_lost {
             refill.transfer.get_or_insert((snapshot, 0));
@@ -203,8 +203,8 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     pub(super) fn check_refills(&mut self) {
         let RoleState::Leader(leader) = &mut self.state else { return };
         for progress in leader.progress.iter_mut() {
-            // Rule raft.refill.silent: During a catch-up, silence does not end a refill. Only a heartbeat
-            // reply without a request does.
+            // During a catch-up, silence does not end a refill. Only a heartbeat reply without a request
+            // does.
             let may_expire = !progress.catch_up.is_active();
             if may_expire {
                 progress.expire_refill(self.now);
@@ -219,7 +219,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// Gives up the leadership, because this leader has lost the state of its application. The leader tries a
     /// transfer, and steps down if its log is too full for one and a successor has the whole log.
     fn hand_over_without_state(&mut self) {
-        // Rule raft.refill.resign: A leader without the state hands over.
+        // A leader without the state hands over.
         self.resign(self.now);
 
         let RoleState::Leader(leader) = &self.state else { return };
@@ -229,7 +229,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         let has_ready_successor = self.successors().iter().any(has_whole_log);
         // A leadership transfer needs space for an empty entry. A leader that applies nothing cannot compact
         // its log, and would never get that space.
-        // Rule raft.refill.full: A leader without the state steps down if its log is full.
+        // A leader without the state steps down if its log is full.
         if has_ready_successor && !self.has_space_for_noop() {
             self.become_follower(self.term, None);
         }

@@ -74,7 +74,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         // Rule raft.read.members: A read stops waiting for a former voter if the other replies form a quorum
         // now.
         self.confirm_reads();
-        // Rule raft.notice.members: All followers learn at once that a membership change is committed.
+        // All followers learn at once that a membership change is committed.
         self.announce_commit(self.other_peers(), self.log.last().index);
     }
 
@@ -392,7 +392,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
         // After one lost append, the follower rejects every append that is still in flight. The first
         // rejection starts a new round, so the leader can recognise the others as stale.
-        // Rule raft.append.once: One loss causes one retransmission, however many appends are rejected.
+        // One loss causes one retransmission, however many appends are rejected.
         let is_current = round >= progress.probe_round;
         let rejects_acknowledged_entry =
             prev_index <= progress.matched && progress.matched > Index::default();

@@ -110,8 +110,7 @@ impl CatchUp {
     }
 
     pub(super) fn on_timeout(&mut self) {
-        // Rule raft.catch-up.timeout: A catch-up without progress ends, even if the follower answers
-        // heartbeats.
+        // A catch-up without progress ends, even if the follower answers heartbeats.
         if self.is_active() {
             self.0 -= 1;
         }
@@ -290,8 +289,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         }
 
         let mut transfers = self.followers().filter_map(|follower| follower.snapshot);
-        // Rule raft.catch-up.checkpoint: No full checkpoint replaces entries or a snapshot that a follower
-        // needs.
+        // No full checkpoint replaces entries or a snapshot that a follower needs.
         let has_nothing_to_retain =
             self.log.spans().len() <= 1 && transfers.all(|(snapshot, _)| Some(snapshot) == self.snapshot);
         has_nothing_to_retain && self.log.size_bytes() <= self.config.record_bytes as u64
@@ -333,10 +331,9 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
                 && follower_needs_after >= self.log.start()
                 && member.role.is_member();
             // One slow follower must not fill the leader's disk.
-            // Rule raft.catch-up.limit: A leader retains no more than the limit for a follower, and nothing
-            // on a full disk.
+            // A leader retains no more than the limit for a follower, and nothing on a full disk.
             let is_within_limit = missing_bytes <= limit_bytes && !retention.lacks_space;
-            // Rule raft.catch-up.kept: A leader retains the snapshot and the entries for a catch-up.
+            // A leader retains the snapshot and the entries for a catch-up.
             // A transfer that takes longer than the interval between snapshots would otherwise never end.
             if is_catching_up && is_within_limit {
                 needed_after = needed_after.min(follower_needs_after);
@@ -349,7 +346,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
                 let _ = retention.abandoned.push(report);
                 progress.catch_up.give_up();
             }
-            // Rule raft.catch-up.ended: No transfer continues with a snapshot that the store deletes.
+            // No transfer continues with a snapshot that the store deletes.
             if progress.snapshot_transfer::<S>().is_some_and(|(snapshot, _)| Some(snapshot) != self.snapshot)
             {
                 progress.end_snapshot_transfer();
@@ -363,7 +360,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// it still sends to a follower.
     pub(super) fn oldest_snapshot(&self) -> Index {
         let transfers = self.followers().filter_map(|follower| follower.snapshot);
-        // Rule raft.catch-up.snapshot: A checkpoint retains the snapshots that are being sent.
+        // A checkpoint retains the snapshots that are being sent.
         transfers
             .fold(self.compacted().index, |oldest, (snapshot, _)| oldest.min(snapshot.last_included.index))
     }

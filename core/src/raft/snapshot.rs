@@ -264,7 +264,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         self.snapshot = Some(snapshot);
         self.withholds_snapshot = false;
 
-        // Rule raft.refill.kept: A refill does not move the commit index back to the end of its snapshot.
+        // A refill does not move the commit index back to the end of its snapshot.
         if !self.lacks_state() || snapshot.last_included.index > self.commit_index {
             self.commit_index = snapshot.last_included.index;
         }

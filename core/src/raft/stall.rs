@@ -135,7 +135,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             self.stalls.on_disk_recovered();
         } else if self.timing.is_writing() {
             // The followers' measurements may be old, and their disks may be just as slow by now.
-            // Rule raft.stall.compare: A leader with a slow disk gives its followers an entry to write.
+            // A leader with a slow disk gives its followers an entry to write.
             if self.stalls.disk_lag_micros == 0
                 && self.log.durable() == last_index
                 && self.has_space_for_noop()
@@ -146,7 +146,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         }
 
         // With a voter missing, the next commit may need the leader's own disk.
-        // Rule raft.stall.probe: An idle leader that misses a voter tests its disk.
+        // An idle leader that misses a voter tests its disk.
         if has_silent_voter && self.config.saves_idle_commit && self.timing.is_disk_idle(self.now) {
             self.probe_disk();
         }
@@ -165,7 +165,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     pub(super) fn step_down_if_stalled(&mut self) {
         let RoleState::Leader(leader) = &self.state else { return };
         let timeout_micros = self.timeout_micros_for(self.timing.round_trip_micros, 0);
-        // Rule raft.disk.leader: A leader does not continue with a disk that hangs or is very slow.
+        // A leader does not continue with a disk that hangs or is very slow.
         let is_disk_working =
             !S::ADAPTIVE_TIMING || self.stalls.disk_lag_micros < timeout_micros.saturating_mul(DISK_TIMEOUTS);
         // Rule raft.leader.quorum: A leader does not continue without a quorum that stores its entries
@@ -195,7 +195,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         self.abstain_after_stall();
         // The next leader might transfer the leadership back. It can detect a slow disk from the heartbeat
         // replies, but not a link that drops entries.
-        // Rule raft.stall.refuse: A node whose entries did not reach a quorum refuses to take over.
+        // A node whose entries did not reach a quorum refuses to take over.
         if S::LEADERSHIP_TRANSFER && !has_working_quorum {
             self.resigned_until = self.now.after_micros(self.shortest_timeouts_micros(REFUSAL_TIMEOUTS));
         }
@@ -205,7 +205,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// node has the longest log, and would otherwise often win again.
     fn abstain_after_stall(&mut self) {
         let earlier_stalls = self.stalls.count_at(self.commit_index);
-        // Rule raft.stall.abstain: A leader that has stalled does not campaign in the next elections.
+        // A leader that has stalled does not campaign in the next elections.
         self.stalls.abstentions = ABSTENTIONS << earlier_stalls;
         self.stalls.commit = self.commit_index;
         self.stalls.count = MAX_DOUBLINGS.min(earlier_stalls + 1);
@@ -220,8 +220,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         for (peer, progress) in leader.progress.iter().enumerate().filter(|(peer, _)| *peer != self.me) {
             let heartbeats = u64::from(progress.backlog.heartbeats);
             let waited_micros = heartbeats.saturating_mul(self.config.heartbeat_interval_micros());
-            // Rule raft.stall.acknowledged: A follower that answers heartbeats but stores no entries does not
-            // count.
+            // A follower that answers heartbeats but stores no entries does not count.
             if waited_micros >= max_wait_micros(peer) {
                 working.remove(peer);
             }
@@ -236,18 +235,16 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     fn max_wait_micros(&self, peer: usize) -> u64 {
         let RoleState::Leader(leader) = &self.state else { return 0 };
 
-        // Rule raft.stall.narrow: A leader waits longer for a large message.
+        // A leader waits longer for a large message.
         let message_bytes = leader.progress.get(peer).map_or(0, |progress| progress.backlog.largest_bytes);
-        // Rule raft.stall.slow: A leader waits for disks that are as slow as its own, however long that
-        // takes.
+        // A leader waits for disks that are as slow as its own, however long that takes.
         let own_sync_micros = self.sync_micros();
         let micros = self
             .shortest_timeouts_micros(ACKNOWLEDGEMENT_TIMEOUTS)
             .saturating_add(self.timeout_micros_with(peer))
             .saturating_add(u64::from(message_bytes) * MICROS_PER_BYTE + 2 * u64::from(own_sync_micros));
 
-        // Rule raft.stall.back-off: A leader waits twice as long if nothing was committed since its last
-        // stall.
+        // A leader waits twice as long if nothing was committed since its last stall.
         // Otherwise no leader would ever commit on a network for which the limit is too short.
         let doublings = self.stalls.count_at(self.commit_index);
         micros.saturating_mul(1 << doublings)
@@ -260,11 +257,11 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
         let mut faster_voters = self.other_voters();
         for (peer, progress) in leader.progress.iter().enumerate() {
-            // Rule raft.stall.silent: A silent voter counts as having a fast disk.
+            // A silent voter counts as having a fast disk.
             // The voter may seem silent only because the leader's own disk hangs.
             let is_silent = leader.silent_voters().contains(peer);
             let sync_micros = if is_silent { 0 } else { progress.sync_micros };
-            // Rule raft.disk.equal: A leader does not hand over to disks that are as slow as its own.
+            // A leader does not hand over to disks that are as slow as its own.
             if !is_much_slower(own_sync_micros, sync_micros) {
                 faster_voters.remove(peer);
             }

@@ -160,7 +160,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// Derives the election timeout from the latest estimates.
     pub(super) fn update_timeout(&mut self) {
         let Timing { last_sync_micros, previous_sync_micros, synced_at, round_trip_micros, .. } = self.timing;
-        // Rule raft.timeout.old-sync: An old sync does not count.
+        // An old sync does not count.
         let is_recent = S::ADAPTIVE_TIMING && !self.has_aged(synced_at);
         // The faster of the last two syncs counts, so that a single slow one does not lengthen the timeout.
         let sync_micros = if is_recent { last_sync_micros.min(previous_sync_micros) } else { 0 };
@@ -187,7 +187,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             let is_measured = peer == self.me || (micros > 0 && leader.active_peers().contains(peer));
             is_measured.then_some(Reverse(micros))
         };
-        // Rule raft.timeout.quorum: The nearest quorum sets the round trip, and not the farthest voter.
+        // The nearest quorum sets the round trip, and not the farthest voter.
         let measured = self.quorum.highest_agreed(round_trip_of).map(|Reverse(micros)| micros);
 
         // The estimate stays unchanged until a quorum has answered a heartbeat.
@@ -198,7 +198,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             // A greater estimate would not lengthen the timeout, and would take longer to decay.
             let max_estimate = saturate(longest_timeout) / ROUND_TRIPS + 1;
             let micros = measured.max(decayed).min(max_estimate);
-            // Rule raft.timeout.round-trip: The election timeout follows the round trip.
+            // The election timeout follows the round trip.
             self.timing.round_trip_micros = micros;
         }
 

@@ -51,8 +51,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         let Some(target) = leader.progress.get(peer) else { return false };
 
         let has_resigned = self.now < self.resigned_until;
-        // Rule raft.disk.target: Unless it has resigned, a leader does not hand over to a node whose disk is
-        // much slower.
+        // Unless it has resigned, a leader does not hand over to a node whose disk is much slower.
         let is_target_slow =
             !has_resigned && is_much_slower(target.sync_micros, self.timing.sync_micros(self.now));
         let is_ready = matches!(target.state, ProgressState::Replicate)
@@ -72,8 +71,8 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             leader.transfer = Transfer::CatchingUp { to: peer };
             self.restart_transfer_timer(peer);
             self.peers_due.insert(peer);
-            // Rule raft.notice.transfer: A leader that hands over announces its commits at once, instead of
-            // leaving that to its successor.
+            // A leader that hands over announces its commits at once, instead of leaving that to its
+            // successor.
             self.announce_commit(self.other_peers(), self.log.last().index);
         }
 
@@ -151,7 +150,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
     /// Gives the target of a transfer one election timeout for its next step.
     fn restart_transfer_timer(&mut self, to: usize) {
-        // Rule raft.transfer.far: The timeout allows for a target that is farther away than the quorum.
+        // The timeout allows for a target that is farther away than the quorum.
         let micros = self.timing.timeout_micros.max(self.timeout_micros_with(to));
         if let RoleState::Leader(leader) = &mut self.state {
             leader.transfer_expires_at = self.now.after_micros(micros);

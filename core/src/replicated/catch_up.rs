@@ -34,13 +34,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
 
         let pause_micros = self.time().as_micros().saturating_sub(self.last_stamp.as_micros());
-        // Rule replicated.pace.pause: A slow transfer does not stop the commands.
+        // A slow transfer does not stop the commands.
         if pause_micros >= duration_to_micros(self.limits.request_timeout) / 4 {
             return false;
         }
 
-        // Rule replicated.pace.transfer: The log grows no faster than a follower receives the snapshot before
-        // it.
+        // The log grows no faster than a follower receives the snapshot before it.
         self.raft.is_log_just_ahead_of_transfer(reserved_entries)
     }
 }

@@ -82,7 +82,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             if is_accepted { Ok(()) } else { Err(()) }
         });
 
-        // Rule replicated.notice.forward: A follower learns at once that its commands are committed.
+        // A follower learns at once that its commands are committed.
         self.raft.announce_commit_to(from);
     }
 
@@ -136,8 +136,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
 
         let is_lost = match self.delivery {
-            // Rule replicated.forward.slow: A follower sends a command again only if the leader has not
-            // appended it.
+            // A follower sends a command again only if the leader has not appended it.
             Delivery::Flushed { last } => last <= self.applied.index,
             Delivery::Progressing { .. } | Delivery::Flushing { .. } => {
                 self.is_leader() && self.is_delivery_overdue()

@@ -118,7 +118,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Spli
                 return Some(ReplicatedPlan::SnapshotLoaded);
             }
             if let Some(notification) = self.application.next_notification() {
-                // Rule replicated.notice.notification: A client on any node may wait for a notification.
+                // A client on any node may wait for a notification.
                 if A::NOTIFIES_CLIENTS {
                     self.raft.announce_commit_to_all();
                 }

@@ -90,7 +90,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         let last_tick = S::Profile::from_logged(self.last_tick_wall_time);
 
         // A last tick that lies ahead shows that the clock was set back. It says nothing about this deadline.
-        // Rule replicated.tick.time-of-day: A time of day that stays due gets one tick in each interval.
+        // A time of day that stays due gets one tick in each interval.
         let is_served = (deadline..=now).contains(&last_tick);
         let due = if is_served { last_tick.after(self.limits.tick_interval) } else { deadline };
         self.time().after(due.since(now))
@@ -104,9 +104,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return application_tick;
         };
 
-        // Rule replicated.tick.host: Only a tick serves the deadline of the host.
+        // Only a tick serves the deadline of the host.
         let mut host_tick = self.tick_for(deadline_at, last_tick);
-        // Rule replicated.tick.overdue: Other entries do not postpone the ticks for a deadline that remains.
+        // Other entries do not postpone the ticks for a deadline that remains.
         if deadline_at <= last_tick {
             host_tick = host_tick.min(last_tick.after(self.limits.tick_interval));
         }
@@ -122,7 +122,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
         // An entry runs the application's tick before its command. So a deadline that the last command has
         // set needs another entry, even if it is not later than that command.
-        // Rule replicated.tick.due: A command does not serve the deadline that it has set itself.
+        // A command does not serve the deadline that it has set itself.
         let may_be_set_by_last_command =
             self.ends_with_command && self.applied.index == self.raft.last_entry().index;
         let is_covered_by_log = deadline <= logged_until && !may_be_set_by_last_command;
@@ -133,7 +133,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     fn periodic_tick_for(&self, deadline: Timestamp) -> Timestamp {
         let last_logged = self.last_stamp.max(self.clock.applied());
         let distance_micros = deadline.as_micros().saturating_sub(last_logged.as_micros());
-        // Rule replicated.tick.spacing: A restart of all nodes delays even a distant timer by little.
+        // A restart of all nodes delays even a distant timer by little.
         let spacing_micros = (distance_micros / SPACING_DIVISOR).min(MAX_SPACING_MICROS);
 
         let spaced = Timestamp::from_micros(last_logged.as_micros() + spacing_micros);

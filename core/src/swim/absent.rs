@@ -29,8 +29,8 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
 
         let dead_count = self.dead().count() as u64;
         let window_log2 = self.rng.below(u64::from(dead_count.next_power_of_two().ilog2()) + 1);
-        // Rule swim.search.latest: The ping goes to one of the 1, 2, 4, ... members that died last. So a long
-        // list of earlier deaths hardly delays the search for a recent one.
+        // The ping goes to one of the 1, 2, 4, ... members that died last. So a long list of earlier deaths
+        // hardly delays the search for a recent one.
         let deaths_ago = self.rng.below(dead_count.min(1 << window_log2));
         let dead = self.dead().nth_back(deaths_ago as usize).map(|member| member.id);
 
@@ -51,7 +51,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         match (update.status, self.member(update.member)) {
             (Status::Alive, Some(member)) => !member.is_running(),
             (Status::Alive, None) => self.members.len() < MEMBERS || self.dead().next().is_some(),
-            // Rule swim.leave.suspect: A member that suspects one that has left is told of the departure.
+            // A member that suspects one that has left is told of the departure.
             (Status::Suspect, Some(member)) => member.has_left,
             (Status::Suspect, None) | (Status::Dead, _) => false,
         }
@@ -88,7 +88,7 @@ impl<S: Space, const MEMBERS: usize> Swim<S, MEMBERS> {
         self.has_forgotten = true;
 
         // If both sides of a long partition forgot each other completely, they might never meet again.
-        // Rule swim.forget.minority: The smaller side of a partition keeps contacts on the other side.
+        // The smaller side of a partition keeps contacts on the other side.
         if !has_majority && !self.contacts().any(|contact| contact == id) {
             self.spare_contacts.truncate(MAX_SPARE_CONTACTS - 1);
             let inserted = self.spare_contacts.insert(0, id);

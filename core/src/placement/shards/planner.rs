@@ -46,7 +46,7 @@ pub fn plan(assignment: &Assignment, roster: &Roster, now: Timestamp) -> Option<
 
     let needed = planner.replace_replica().or_else(|| planner.release());
     // The silent machine may be restarting, and a move would load the shards that have lost their redundancy.
-    // Rule shards.plan.silent: Balancing pauses while a machine is silent.
+    // Balancing pauses while a machine is silent.
     let is_paused = assignment.staying().any(|machine| planner.is_silent(machine));
     if needed.is_some() || is_paused {
         return needed;
@@ -194,7 +194,7 @@ impl<'p> Planner<'p> {
         let needed_bytes =
             numbers.map(|number| self.assignment.needed_bytes(number)).fold(0, u64::saturating_add);
 
-        // Rule shards.plan.space: No replica moves to a disk that it would fill.
+        // No replica moves to a disk that it would fill.
         let has_space = self.assignment.spare_bytes(machine) >= needed_bytes;
         has_space && !self.is_silent(machine)
     }
@@ -215,7 +215,7 @@ impl<'p> Planner<'p> {
                 Phase::Copying => COPY_TIMEOUT,
                 Phase::Removing => return None,
             };
-            // Rule shards.plan.stuck: A stuck move blocks no other.
+            // A stuck move blocks no other.
             let is_stuck = self.is_silent(&moving.to) || self.now.since(moving.since) >= timeout;
             (!is_stuck).then_some(moving.to.as_str())
         })
