@@ -1,7 +1,7 @@
 //! The scenarios: short stories with random parameters, each on names of its own.
 //!
 //! A scenario is an `async fn(Scenario) -> Played` with a line in [`SCENARIOS`]. See
-//! [`Client`](crate::stage::Client) for its requests. `tests/seeds.rs` plays each scenario by itself.
+//! [`Client`](crate::stage::Client) for its requests. A test plays each scenario by itself.
 //!
 //! A scenario is polled as a whole, without wakers. So `try_join_all` needs a known number of futures, up to
 //! 30.

@@ -1,4 +1,4 @@
-//! The tests of `check`. They are one program, so that the simulator of whole nodes is compiled once.
+//! The tests of the simulator, and of `check` and `simulate`.
 //!
 //! This file has the mistakes that all replicas make alike, and correct states that resemble them. They are
 //! in the root because the tests that reports print name their types by path.
@@ -8,9 +8,14 @@ mod long_lists;
 mod mistakes;
 mod on_disk;
 mod redb;
+#[path = "../../examples/simulated_register.rs"]
+#[allow(dead_code, unreachable_pub, reason = "the example contains the machine for these tests")]
+mod register;
 mod releases;
-#[path = "../support/mod.rs"]
+mod report;
+mod simulate;
 mod support;
+mod world;
 
 use quickcheck::{Arbitrary, Gen};
 use quorate::codec::{self, BufferFull, Malformed, Sink};

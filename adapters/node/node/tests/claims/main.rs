@@ -21,6 +21,7 @@ mod raw_peer;
 mod replicated;
 mod runtime;
 mod sockets;
+mod storage;
 
 use std::net::TcpListener;
 use std::time::{Duration, Instant};

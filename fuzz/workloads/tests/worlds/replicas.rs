@@ -1,10 +1,8 @@
 //! Paths of whole replicas on which a defect was found. Each test searches seeds that reach its path.
 
-mod support;
-
+use crate::support::{assert_passes_path, machine};
 use quorate_sim::{Faults, MicrosRange, Outcome, ProcessFault, Simulation};
 use std::time::Duration;
-use support::{assert_passes_path, machine};
 
 #[test]
 #[ignore = "slow: .ci/deep runs it"]

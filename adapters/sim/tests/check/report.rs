@@ -1,17 +1,10 @@
 //! What a failing test prints, and the steps of a script.
 
-#[path = "../examples/simulated_register.rs"]
-mod register;
-
+use crate::register::{Register, RegisterWorkload};
+use crate::support::panic_of;
 use quorate::NodeId;
 use quorate_sim::{Happening, Script};
-use register::{Register, RegisterWorkload};
 use std::path::Path;
-
-fn panic_of(run: impl FnOnce() + std::panic::UnwindSafe) -> String {
-    let panic = std::panic::catch_unwind(run).expect_err("it panics");
-    panic.downcast_ref::<String>().expect("with a text").clone()
-}
 
 #[test]
 fn failing_test_prints_the_invariant_its_page_and_how_to_repeat_it() {

@@ -1,10 +1,8 @@
 //! The scenarios of shards without other faults, and their capacity.
 
-mod support;
-
+use crate::support::{assert_passes_path, machine};
 use quorate_sim::{Faults, Simulation};
 use quorate_workloads::shards::commits_per_second;
-use support::{assert_passes_path, machine};
 
 /// Runs the scenario with this number. Each round makes other choices.
 fn passes(scenario: u64, rounds: u64) {

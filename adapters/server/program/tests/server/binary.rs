@@ -1,8 +1,6 @@
 //! Tests of the `quorate` binary: nodes, `status`, `transactions`, `dev` and error messages.
 
-#[path = "binary/healing.rs"]
 mod healing;
-#[path = "binary/surroundings.rs"]
 mod surroundings;
 
 use quorate::cluster::Identity;

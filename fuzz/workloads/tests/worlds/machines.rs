@@ -1,11 +1,9 @@
 //! Claims that hold for each machine of the simulator.
 
-mod support;
-
+use crate::support::{assert_passes_corner, assert_passes_path};
 use quorate_sim::{Fault, Faults, Outcome, SimRng, Simulation};
 use quorate_workloads::{Corner, MACHINES, SimulatedMachine};
 use std::thread;
-use support::{assert_passes_corner, assert_passes_path};
 
 fn random_faults(seed: u64) -> Faults {
     Faults::random(&mut SimRng::seeded(seed))
@@ -39,7 +37,7 @@ fn seeds_violate_no_invariant() {
 
 #[test]
 fn reads_that_ask_only_a_quorum_are_linearizable() {
-    let runs = (0..100).map(|seed| run(support::machine("raft"), seed, 5, random_faults(seed)));
+    let runs = (0..100).map(|seed| run(crate::support::machine("raft"), seed, 5, random_faults(seed)));
     assert_passes_path("raft: read confirmed without asking all followers", 5, runs);
 }
 

@@ -1,6 +1,5 @@
 //! Raft with its default settings on long and narrow links and on slow disks.
 
-#[path = "timing/stalls.rs"]
 mod stalls;
 
 use quorate::codec::{self, BufferFull, ByteCounter, Malformed, Sink};

@@ -1,5 +1,4 @@
 //! The ways in which tests read a report.
-#![allow(dead_code, reason = "each test uses a part")]
 
 use std::process::Command;
 

@@ -1,10 +1,8 @@
 //! Seeds of whole nodes with databases. `.ci/mutants` tells if they miss a rule.
 
-mod support;
-
+use crate::support::{assert_passes_corner, assert_passes_path, machine};
 use quorate_sim::{Faults, Simulation};
 use quorate_workloads::{Corner, SimulatedMachine};
-use support::{assert_passes_corner, assert_passes_path, machine};
 
 #[test]
 #[ignore = "slow: .ci/deep runs it"]

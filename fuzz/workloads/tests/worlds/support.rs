@@ -1,5 +1,4 @@
 //! Assertions that keep a test of seeds from passing in vain after a change of the schedule.
-#![allow(dead_code, reason = "each test uses a part")]
 
 use quorate_sim::{Outcome, Simulation};
 use quorate_workloads::{Corner, SimulatedMachine};

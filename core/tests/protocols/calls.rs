@@ -1,9 +1,6 @@
 //! Calls of more clients than there are sessions, which are repeated, given up and delayed at random.
 
-#[path = "support/driver.rs"]
-mod driver;
-
-use driver::Driver;
+use crate::driver::Driver;
 use quorate::fixed_space;
 use quorate::replicated::{Call, CallStatus, Reason, Settings};
 use quorate::space::Compact;

@@ -1,7 +1,6 @@
 //! Mistakes that are planted in a protocol, and what `simulate` says about them.
 
-mod support;
-
+use crate::support::{assert_has_printed_test, output_of, panic_of};
 use quorate::codec::{self, BufferFull, Malformed, Sink};
 use quorate::machine::durable::{Gated, Ledger};
 use quorate::{DurableMachine, Input, Instant, Machine, NodeId, Output, Records, RestoreError, StoredState};
@@ -11,7 +10,6 @@ use quorate_sim::{
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
-use support::{assert_has_printed_test, output_of, panic_of};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mistake {

@@ -1,5 +1,4 @@
 //! A seed gives the same outputs with fixed and heap collections, byte for byte.
-#![cfg(feature = "alloc")]
 
 use quorate::Space;
 use quorate::space::{Fixed, Heap};

@@ -1,12 +1,8 @@
 //! Tests of the simulator: runs repeat, reach all declared faults, and detect defects.
 
-#[path = "../examples/simulated_register.rs"]
-#[allow(dead_code, unreachable_pub, reason = "the example contains the machine for these tests")]
-mod register;
-
+use crate::register::{Path, Register, RegisterWorkload};
 use quorate::NodeId;
 use quorate_sim::{Coverage, Fault, Faults, Report, Script, SimRng, Violation, World};
-use register::{Path, Register, RegisterWorkload};
 use std::time::Duration;
 
 fn run(seed: u64, faults: Faults, hasty: bool) -> Result<Report, Violation> {

@@ -1,5 +1,5 @@
 //! Allocations and allocated bytes for each request, in the frontend and the machine of one node. They do not
-//! depend on the speed of the computer. `cargo test -p quorate-server-sim --test costs -- --nocapture` prints
+//! depend on the speed of the computer. `cargo test -p quorate-server-sim costs:: -- --nocapture` prints
 //! them.
 
 use quorate_server_sim::Standalone;

@@ -1,12 +1,8 @@
-//! The compact profile, with its narrow numbers. `.ci/run` also runs this with
-//! `--cfg quorate_narrow`.
+//! The compact profile, with its narrow numbers. `.ci/release` also runs this with `--cfg quorate_narrow`.
 
-#[path = "support/driver.rs"]
-mod driver;
-
+use crate::driver::disk::{Disk, encoded};
+use crate::driver::{Driver, Envelope};
 use core::time::Duration;
-use driver::disk::{Disk, encoded};
-use driver::{Driver, Envelope};
 use quorate::codec::Malformed;
 use quorate::fixed_space;
 use quorate::raft::{self, CommitPropagation, Config, Role};

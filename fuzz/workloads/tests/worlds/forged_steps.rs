@@ -1,14 +1,12 @@
 //! Seeds are behaviours of their specifications, and are none with one step out of place.
 
-mod support;
-
+use crate::support::assert_passes_corner;
 use quorate_sim::Simulation;
 use quorate_specification::lease::Lease;
 use quorate_specification::raft::Raft;
 use quorate_specification::two_phase::TwoPhase;
 use quorate_specification::{Specification, Trace, TraceError, record};
 use quorate_workloads::{Corner, SimulatedMachine};
-use support::assert_passes_corner;
 
 fn position(trace: &Trace, action: &str) -> Option<usize> {
     trace.steps.iter().position(|step| step == action || step.get(action).is_some())

@@ -1,6 +1,6 @@
 //! Protocols from textbooks: the schedules that split them, what they keep, and what they cost.
 
-#[path = "../examples/split_brain.rs"]
+#[path = "../../examples/split_brain.rs"]
 mod split_brain;
 
 use quorate::paxos::register::{self, Registers};

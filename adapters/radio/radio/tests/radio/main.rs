@@ -1,0 +1,5 @@
+//! Tests of the link and its authentication, through the public interface.
+
+mod auth;
+mod link;
+mod properties;
