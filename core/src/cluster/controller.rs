@@ -368,7 +368,10 @@ impl Controller {
         // Empty nodes may not list a restored node, and would bootstrap a second cluster beside it.
         // Rule cluster.bootstrap.restored: A node dials its list until its cluster has had another member.
         let is_first_node = self.table().rows.len() <= 1;
-        if is_first_node || !self.has_had_leader || self.is_isolated() {
+        // A silent member may have moved to a listed address, and may know none of the current ones.
+        let is_any_member_silent =
+            self.table().members().any(|row| node.heard_addresses(row.id).next().is_none());
+        if is_first_node || is_any_member_silent || !self.has_had_leader || self.is_isolated() {
             dialled.extend(self.config.first_contacts().cloned());
         }
 

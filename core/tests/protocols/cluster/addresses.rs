@@ -14,6 +14,25 @@ fn node_at_a_new_address_keeps_its_id() {
 }
 
 #[test]
+fn silent_member_is_found_at_a_listed_address() {
+    let mut hosts = Hosts::three();
+    hosts.run_seconds(1);
+    let disk = hosts.kill(3);
+    for (from, to) in [(1, 4), (2, 5)] {
+        hosts.relocate(from, to);
+        hosts.launch(to, Config { seeds: vec![address(6)], ..Config::new(address(to), Start::Wait) });
+        hosts.run_seconds(10);
+    }
+    assert_eq!(hosts.add(4, 1), Some(1));
+
+    // The member knows only the former addresses of its peers.
+    hosts.set_disk(6, disk);
+    hosts.launch(6, Config::new(address(6), Start::Wait));
+    hosts.run_seconds(10);
+    assert_eq!(hosts.node(4).status().nodes[2].row.node.address, address(6));
+}
+
+#[test]
 fn nodes_exchange_their_addresses_and_keep_their_ids() {
     let mut hosts = Hosts::three();
     hosts.run_seconds(1);

@@ -118,14 +118,17 @@ impl Site {
         }
     }
 
-    /// Returns true if a member and all its peers with data have moved, and neither side dials the other.
+    /// Returns true if a member and all its peers with data have moved, and neither side can dial the other.
     fn has_lost_all_contacts(&self, node: NodeId) -> bool {
         let host = &self.hosts[node_index(node)];
-        let dials = |from: &Host, to: &Host| from.process.dialled.contains(&to.address_id);
+        let knows = |from: &Host, to: &Host| {
+            from.process.dialled.contains(&to.address_id)
+                || from.config.seeds.contains(&to.config.node.address)
+        };
         let is_peer = |peer: &&Host| {
             peer.is_in_use && peer.address_id != host.address_id && peer.directory.record.is_some()
         };
-        let is_out_of_reach = |peer: &Host| peer.has_moved && !dials(host, peer) && !dials(peer, host);
+        let is_out_of_reach = |peer: &Host| peer.has_moved && !knows(host, peer) && !knows(peer, host);
         host.has_moved && self.hosts.iter().filter(is_peer).all(is_out_of_reach)
     }
 
@@ -171,9 +174,8 @@ impl Site {
             let host = &self.hosts[node_index(node)];
             let is_forgotten =
                 host.has_moved && host.directory.id().is_some_and(|id| self.limit.is_removed(id));
-            // The seeds of its peers do not help a stalled member: a peer with a leader stops dialling them.
-            let is_stalled = machine.status().problems.iter().any(|it| matches!(it, Problem::Stalled { .. }));
-            if !knows_all && (is_forgotten || is_stalled && self.has_lost_all_contacts(node)) {
+            let is_out_of_reach = is_forgotten || self.has_lost_all_contacts(node);
+            if !knows_all && is_out_of_reach {
                 self.host(node).config.seeds.clone_from(&addresses);
                 context.restart(node, Duration::ZERO);
             }
