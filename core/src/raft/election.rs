@@ -210,12 +210,11 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         let is_free_of_promise = campaign == Campaign::Transfer || !self.has_promised();
 
         self.blocks_candidate = false;
-        if is_eligible && is_free_of_promise && self.stalls.abstentions == 0 {
+        if is_eligible && is_free_of_promise {
             self.become_candidate(campaign);
             return;
         }
 
-        self.stalls.abstentions = self.stalls.abstentions.saturating_sub(1);
         // The node forgets its leader. Otherwise the restarted timer would make that leader look alive, and
         // the node would ignore vote requests.
         // Rule raft.vote.silent: A node whose leader is silent votes for others, even if it cannot campaign
@@ -363,7 +362,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             self.reset_election_timer();
             self.blocks_candidate = false;
             self.has_yielded = false;
-            self.stalls.abstentions = 0;
         }
 
         self.state = RoleState::Follower(Follower::new(leader));

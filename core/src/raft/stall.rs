@@ -19,8 +19,8 @@ use crate::machine::group::Stall;
 use crate::machine::quorum::NodeSet;
 use crate::{Command, Index, Space, time};
 
-/// A leader waits this many minimum election timeouts for an acknowledgement, plus the follower's own
-/// timeout.
+/// A leader waits this many minimum election timeouts for an acknowledgement, plus the timeout that suits the
+/// follower's round trip.
 const ACKNOWLEDGEMENT_TIMEOUTS: u64 = 7;
 
 /// The time allowed for each byte on a narrow link. It corresponds to 500 kbit/s.
@@ -29,11 +29,11 @@ const MICROS_PER_BYTE: u64 = 16;
 /// A leader waits this many election timeouts for its disk, if the disks of a quorum are much faster.
 const DISK_TIMEOUTS: u64 = 2;
 
-/// After a stall, a former leader lets this many election timeouts pass before it campaigns again.
-const ABSTENTIONS: u8 = 3;
+/// After a stall, a former leader postpones its next election by at least this many minimum election
+/// timeouts.
+const ABSTENTION_TIMEOUTS: u64 = 5;
 
-/// Each repeated stall doubles both the wait for an acknowledgement and the number of elections that the node
-/// skips, at most this many times.
+/// Each repeated stall doubles the wait for an acknowledgement, at most this many times.
 const MAX_DOUBLINGS: u8 = 6;
 
 /// A node whose entries did not reach a quorum refuses leadership transfers for this many minimum election
@@ -65,14 +65,21 @@ pub(super) struct Stalls {
     /// The commit index at the last stall, and the number of stalls at that index.
     commit: Index,
     count: u8,
-    /// The number of election timeouts that still have to pass before this node campaigns again.
-    pub(super) abstentions: u8,
+    /// The voters that were silent at each of these stalls.
+    absent: NodeSet,
 }
 
 impl Stalls {
     pub(super) const fn on_disk_recovered(&mut self) {
         self.disk_lag_micros = 0;
         self.has_tried_transfer = false;
+    }
+
+    const fn on_stall(&mut self, commit: Index, silent: NodeSet) {
+        let earlier_stalls = self.count_at(commit);
+        self.absent = if earlier_stalls == 0 { silent } else { self.absent.intersection(silent) };
+        self.count = if earlier_stalls < MAX_DOUBLINGS { earlier_stalls + 1 } else { MAX_DOUBLINGS };
+        self.commit = commit;
     }
 
     /// The number of stalls since the commit index last advanced.
@@ -101,11 +108,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         } else {
             None
         }
-    }
-
-    /// Returns true while this node does not campaign, because it has stalled as leader.
-    pub const fn is_abstaining(&self) -> bool {
-        self.stalls.abstentions > 0
     }
 
     /// Counts one more heartbeat for each follower that lacks entries, and resets the count of the other
@@ -175,8 +177,8 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         if is_disk_working && has_working_quorum {
             return;
         }
-        let is_quorum_reachable =
-            self.quorum.is_met(self.quorum.all_voters().difference(leader.silent_voters()));
+        let silent_voters = leader.silent_voters();
+        let is_quorum_reachable = self.quorum.is_met(self.quorum.all_voters().difference(silent_voters));
 
         // If only the disk has failed, a transfer spares the followers their election timeout.
         if S::LEADERSHIP_TRANSFER && has_working_quorum && !self.stalls.has_tried_transfer {
@@ -187,12 +189,14 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             return;
         }
 
+        let voters_timeout_micros = self.longest_voter_timeout_micros();
         self.become_follower(self.term, None);
         if !is_quorum_reachable {
             return;
         }
 
-        self.abstain_after_stall();
+        self.stalls.on_stall(self.commit_index, silent_voters);
+        self.abstain(voters_timeout_micros);
         // The next leader might transfer the leadership back. It can detect a slow disk from the heartbeat
         // replies, but not a link that drops entries.
         // A node whose entries did not reach a quorum refuses to take over.
@@ -201,14 +205,28 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         }
     }
 
-    /// Makes a leader that has stalled skip the next elections, twice as many for each repeated stall. This
-    /// node has the longest log, and would otherwise often win again.
-    fn abstain_after_stall(&mut self) {
-        let earlier_stalls = self.stalls.count_at(self.commit_index);
-        // A leader that has stalled does not campaign in the next elections.
-        self.stalls.abstentions = ABSTENTIONS << earlier_stalls;
-        self.stalls.commit = self.commit_index;
-        self.stalls.count = MAX_DOUBLINGS.min(earlier_stalls + 1);
+    /// Lets the other voters campaign first. A leader that has stalled has the longest log, and would
+    /// otherwise often win again. The others start after one and a half of their timeouts on average.
+    ///
+    /// The delay does not grow with repeated stalls: if only this node can win, the group has no leader for
+    /// that time, even after the fault has ended.
+    fn abstain(&mut self, voters_timeout_micros: u64) {
+        let margin_micros = self.shortest_timeouts_micros(ABSTENTION_TIMEOUTS);
+        self.election_timer.postponed_at =
+            self.now.after_micros(margin_micros.saturating_add(voters_timeout_micros / 2));
+        self.election_timer.timeout_micros = voters_timeout_micros;
+    }
+
+    /// On a leader, the longest election timeout among the voters that answer.
+    fn longest_voter_timeout_micros(&self) -> u64 {
+        let own_micros = self.timing.timeout_micros;
+        let RoleState::Leader(leader) = &self.state else { return own_micros };
+        if !S::ADAPTIVE_TIMING {
+            return own_micros;
+        }
+
+        let answering = self.other_voters().difference(leader.silent_voters());
+        answering.iter().map(|peer| self.timeout_micros_with(peer)).fold(own_micros, u64::max)
     }
 
     /// Returns true if a quorum answers this leader, and acknowledges entries in time. `max_wait_micros`
@@ -228,26 +246,28 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         self.quorum.is_met(working)
     }
 
-    /// The time for which this leader waits for the next acknowledgement of a follower. It adds up a fixed
-    /// number of election timeouts, the follower's own timeout, the time to send the largest message over a
-    /// narrow link, and two of the leader's syncs. The sum doubles with each stall since the last commit, up
-    /// to `MAX_DOUBLINGS` times.
+    /// The time for which this leader waits for the next acknowledgement of a follower.
     fn max_wait_micros(&self, peer: usize) -> u64 {
         let RoleState::Leader(leader) = &self.state else { return 0 };
+        let Some(progress) = leader.progress.get(peer) else { return 0 };
 
-        // A leader waits longer for a large message.
-        let message_bytes = leader.progress.get(peer).map_or(0, |progress| progress.backlog.largest_bytes);
-        // A leader waits for disks that are as slow as its own, however long that takes.
-        let own_sync_micros = self.sync_micros();
+        let transmission_micros = u64::from(progress.backlog.largest_bytes) * MICROS_PER_BYTE;
+        // The leader waits for disks that are as slow as its own, however long that takes. The follower's
+        // syncs do not count: a hung disk would extend its own deadline.
+        let syncs_micros = 2 * u64::from(self.sync_micros());
         let micros = self
             .shortest_timeouts_micros(ACKNOWLEDGEMENT_TIMEOUTS)
-            .saturating_add(self.timeout_micros_with(peer))
-            .saturating_add(u64::from(message_bytes) * MICROS_PER_BYTE + 2 * u64::from(own_sync_micros));
+            .saturating_add(self.timeout_micros_for(progress.round_trip_micros, 0))
+            .saturating_add(transmission_micros + syncs_micros);
 
-        // A leader waits twice as long if nothing was committed since its last stall.
-        // Otherwise no leader would ever commit on a network for which the limit is too short.
-        let doublings = self.stalls.count_at(self.commit_index);
-        micros.saturating_mul(1 << doublings)
+        // A voter that missed the earlier stalls may now complete a majority without this leader.
+        if S::ADAPTIVE_TIMING && !self.stalls.absent.intersection(leader.active_peers()).is_empty() {
+            return micros;
+        }
+
+        // The wait doubles with each stall since the last commit. Otherwise no leader would ever commit on a
+        // network for which the limit is too short.
+        micros.saturating_mul(1 << self.stalls.count_at(self.commit_index))
     }
 
     /// The other voters whose disks are much faster than this leader's.

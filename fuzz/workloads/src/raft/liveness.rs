@@ -23,8 +23,6 @@ pub(super) struct LivenessPhase {
     /// The time of the first check without a leader. A stalled disk can outlast the other faults, and the
     /// checks begin only when it works again.
     leaderless_since: Option<Instant>,
-    /// The time from which [`ELECTION_LIMIT`] runs.
-    electable_since: Instant,
     /// The leader that all nodes follow, and the time since when.
     leader: Option<(NodeId, Term, Instant)>,
     had_leader: bool,
@@ -38,7 +36,6 @@ impl LivenessPhase {
         Self {
             began,
             leaderless_since: None,
-            electable_since: began,
             leader: None,
             had_leader: false,
             command: None,
@@ -110,7 +107,7 @@ impl LivenessPhase {
         });
         let found = agreed.and_then(|status| Some((status.leader?, status.term)));
         if found.is_none() && !self.had_leader {
-            self.check_election(now, machines)?;
+            self.check_election(now)?;
         }
 
         if let Some((leader, term, since)) =
@@ -126,19 +123,9 @@ impl LivenessPhase {
     }
 
     /// The nodes have had no common leader since the faults stopped.
-    fn check_election(&mut self, now: Instant, machines: &[(NodeId, &Machine)]) -> Check {
+    fn check_election(&mut self, now: Instant) -> Check {
         let leaderless_since = *self.leaderless_since.get_or_insert(now);
-        self.electable_since = self.electable_since.max(leaderless_since);
-
-        // A leader that has stalled lets some of its election timeouts pass, and refuses its vote to shorter
-        // logs meanwhile. If the other nodes are no majority without it, they have to wait.
-        let voters = machines.first().map_or(0, |(_, machine)| machine.members().len());
-        let abstaining = machines.iter().filter(|(_, machine)| machine.is_abstaining()).count();
-        if abstaining > 0 && (machines.len() - abstaining) * 2 <= voters {
-            self.electable_since = now;
-        }
-
-        ensure(now.since(self.electable_since) < ELECTION_LIMIT, "a leader is elected", || {
+        ensure(now.since(leaderless_since) < ELECTION_LIMIT, "a leader is elected", || {
             format!("the nodes follow no common leader after {:?}", now.since(self.began))
         })
     }

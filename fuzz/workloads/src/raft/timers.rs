@@ -10,6 +10,8 @@ use std::time::Duration;
 
 /// Time that late wake-ups and pauses may add to the running time of a leader.
 const SLACK: Duration = Duration::from_millis(500);
+/// A leader that has stalled campaigns again within this time, since it may be the only node that can win.
+const LONGEST_ABSTENTION: Duration = Duration::from_secs(10);
 
 /// What a leader knows of a follower, with the times on its own clock.
 #[derive(Clone, Copy, Debug, Default)]
@@ -27,8 +29,8 @@ struct NodeTimers {
     led: Option<(Term, Vec<Follower>)>,
     /// The time of the last reply to a heartbeat from each node, and the term of the reply.
     replies: Vec<(Term, Instant)>,
-    /// It has stepped down although a quorum answered, and lets the others stand until this time.
-    abstains_until: Option<Instant>,
+    /// It has stepped down, and has not heard of another leader since.
+    has_stepped_down: bool,
     /// The shortest election timeout of the node, and its longest one since it last did not lead.
     election_timeout: Duration,
     longest_timeout: Duration,
@@ -66,7 +68,6 @@ impl Timers {
         | Message::Heartbeat { term, .. }
         | Message::InstallSnapshot { term, .. } = *message
         {
-            node.abstains_until = None;
             node.leader_heard = node.leader_heard.max(at.clock.map(|clock| (term, clock)));
         }
     }
@@ -99,7 +100,11 @@ impl Timers {
             format!("{} has {timeout:?}", at.node)
         })?;
         node.longest_timeout = if role == Role::Leader { node.longest_timeout.max(timeout) } else { timeout };
+        node.has_stepped_down &= machine.status().leader.is_none();
         match role {
+            Role::Follower if node.has_stepped_down => {
+                check_deadline(at, machine.deadline(), LONGEST_ABSTENTION, "election after a stall")?;
+            }
             Role::Follower => check_deadline(at, machine.deadline(), 2 * timeout, "election")?,
             Role::PreCandidate | Role::Candidate | Role::Leader => {
                 check_deadline(at, machine.deadline(), config.heartbeat_interval, "next message")?;
@@ -118,14 +123,10 @@ impl Timers {
 }
 
 impl NodeTimers {
-    /// A leader stays while a quorum replies and stores entries, however slowly. After a stall it lets others
-    /// lead.
+    /// A leader stays while a quorum replies and stores entries, however slowly.
     fn check_step_down(&mut self, at: At, machine: &Machine, is_healthy: bool) -> Check {
         let (status, led) = (machine.status(), self.led.take());
         let Some(now) = at.clock else { return Ok(()) };
-        let stands = matches!(status.role, Role::PreCandidate | Role::Candidate);
-        let is_early = stands && self.abstains_until.is_some_and(|until| now < until);
-        ensure(!is_early, "a leader that has stalled lets others lead", || format!("{} stands", at.node))?;
         let followers = led.filter(|(term, _)| *term == status.term).map(|(_, followers)| followers);
         if status.role == Role::Leader {
             let elected = Follower { progressed_at: now, ..Follower::default() };
@@ -144,14 +145,12 @@ impl NodeTimers {
             return Ok(());
         }
         let Some(followers) = followers else { return Ok(()) };
+        self.has_stepped_down = true;
         let replies = |follower: &&Follower| {
             follower.replied_at > Instant::default() && now.since(follower.replied_at) < self.election_timeout
         };
         let works = |follower: &&Follower| now.since(follower.progressed_at) < 7 * self.election_timeout;
         let is_quorum = |count: usize| (count + 1) * 2 > followers.len();
-        if is_quorum(followers.iter().filter(replies).count()) {
-            self.abstains_until = Some(now.after(3 * self.election_timeout));
-        }
         let is_needless = is_healthy && is_quorum(followers.iter().filter(replies).filter(works).count());
         ensure(!is_needless, "a leader that makes progress stays", || {
             format!("{} had {followers:?}", at.node)

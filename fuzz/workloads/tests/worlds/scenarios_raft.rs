@@ -112,7 +112,7 @@ fn leader_that_has_stalled_is_elected_again_if_no_other_node_can_win() {
 
     script.hold(|_, _, message| matches!(message, Message::AppendEntries { .. }));
     let entry = propose(&mut script, A, 1);
-    script.run_until(ELECTION * 100, |play| play.machine(A).is_abstaining());
+    script.run_until(ELECTION * 100, |play| play.machine(A).status().role != Role::Leader);
 
     // B needs the vote of A, whose log is longer.
     script.crash(C);

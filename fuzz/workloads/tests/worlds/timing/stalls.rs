@@ -62,6 +62,80 @@ fn leader_whose_entries_are_lost_is_replaced_once() {
     }
 }
 
+/// One node is down, and the leader's entries have been lost for `duration`, so only its log can win. Returns
+/// the leader, the running follower and the crashed one.
+fn stall_for(duration: Duration, condition: (u64, u64)) -> (Cluster, [NodeId; 3]) {
+    let mut cluster = start(0, faults(condition));
+    let (leader, [follower, crashed]) = roles(&cluster);
+    cluster.crash(crashed);
+    block_entries(&mut cluster, leader);
+    cluster.request(leader, 0, write("lost".into()));
+    cluster.run_for(duration);
+
+    cluster.run_until(1_000 * SECOND, |cluster| has_leader(cluster, &[leader]));
+    (cluster, [leader, follower, crashed])
+}
+
+#[track_caller]
+fn assert_commits_within(limit: Duration, cluster: &mut Cluster, node: NodeId) {
+    let before = cluster.machine(node).status().commit;
+    cluster.run_until(limit, |cluster| cluster.machine(node).status().commit > before);
+}
+
+#[test]
+fn majority_commits_within_ten_seconds_of_a_repair() {
+    for (seconds, condition) in [(5, (1, 1)), (420, (1, 1)), (60, (300, 1)), (60, (1, 350))] {
+        let (mut cluster, [leader, ..]) = stall_for(seconds * SECOND, condition);
+        // The worst moment for the repair is just after the leader has stepped down.
+        cluster.run_until(1_000 * SECOND, |cluster| !has_leader(cluster, &[leader]));
+        cluster.drop_held(|_, _, _| true);
+        cluster.stop_holding();
+        assert_commits_within(10 * SECOND, &mut cluster, leader);
+    }
+}
+
+#[test]
+fn returning_voter_ends_the_long_wait_of_a_stalled_leader() {
+    let (mut cluster, [_, follower, crashed]) = stall_for(200 * SECOND, (1, 1));
+    cluster.restart(crashed);
+    assert_commits_within(10 * SECOND, &mut cluster, follower);
+}
+
+#[test]
+fn hung_follower_does_not_extend_its_own_deadline() {
+    let nodes = [1, 2, 3, 4, 5].map(NodeId::new);
+    let mut cluster = start_with(0, faults((1, 1)), &nodes);
+    let (leader, _) = roles(&cluster);
+    let mut healthy = Vec::from_iter(nodes.into_iter().filter(|node| *node != leader));
+    let hung = healthy.remove(0);
+
+    for &unreachable in &healthy[..2] {
+        cluster.cut(leader, unreachable);
+    }
+    cluster.hold_syncs(hung);
+    cluster.request(leader, 0, write("pending".into()));
+    cluster.run_until(3 * SECOND, |cluster| !has_leader(cluster, &[leader]));
+    assert_commits_within(3 * SECOND, &mut cluster, healthy[0]);
+}
+
+#[test]
+fn writes_continue_if_only_the_leader_has_a_fast_disk() {
+    for sync in [SECOND, 3 * SECOND] {
+        let mut cluster = start(0, faults((1, 1)));
+        let (leader, followers) = roles(&cluster);
+        for follower in followers {
+            cluster.slow_down_syncs(follower, sync);
+        }
+        load(&mut cluster, &NODES, 60);
+
+        let before = cluster.machine(leader).status().commit;
+        without_election(&mut cluster, "slow followers", |cluster| {
+            load(cluster, &NODES, 30);
+        });
+        assert!(cluster.machine(leader).status().commit > before);
+    }
+}
+
 #[test]
 fn idle_leader_that_misses_a_voter_notices_its_hanging_disk() {
     let mut cluster = start(0, faults((1, 1)));
