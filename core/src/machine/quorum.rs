@@ -229,7 +229,6 @@ mod tests {
     }
 
     #[test]
-    #[cfg_attr(miri, ignore = "so many sets take an interpreter too long")]
     fn joint_quorums_intersect_those_of_the_old_and_the_new_voters() {
         for (old, new) in pairs().filter(|(old, new)| !old.is_empty() && !new.is_empty()) {
             assert_intersect(Quorum::joint(new, old), Quorum::new(old));

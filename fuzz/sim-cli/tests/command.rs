@@ -53,7 +53,7 @@ fn search_fails_without_the_known_violation() {
     assert!(!output.status.success() && text.contains("without the known violation"), "{text}");
 }
 
-/// The example of the README. `.ci/causes` checks the causes of removed rules.
+/// The example of the README.
 #[test]
 fn report_names_the_partition_that_loses_pre_commit() {
     let page = format!("{}/split.html", env!("CARGO_TARGET_TMPDIR"));

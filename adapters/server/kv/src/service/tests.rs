@@ -206,7 +206,6 @@ fn releases_with_other_digests_have_another_version() {
 }
 
 #[test]
-#[cfg_attr(miri, ignore = "so large a state takes an interpreter too long")]
 fn only_a_replica_with_another_state_has_other_digests() {
     // A small keyspace, a large one, and a small one that was large.
     for (keys, deleted) in [(9, 0), (4_000, 0), (4_000, 3_990)] {

@@ -188,7 +188,6 @@ fn full_keyspace_rejects_growth_and_accepts_shrinking_writes() {
 }
 
 #[test]
-#[cfg_attr(miri, ignore = "so large a collection takes an interpreter too long")]
 fn transaction_has_limited_work_on_collections() {
     let mut keyspace: Keyspace = Keyspace::default();
     let change = |command, arguments: &[&[u8]]| WriteOperation::Collection {

@@ -17,7 +17,6 @@ fn read(keyspace: &Keyspace, command: CollectionCommand, arguments: &[&str]) -> 
 }
 
 #[test]
-#[cfg_attr(miri, ignore = "so large a collection takes an interpreter too long")]
 fn collection_grows_beyond_a_value_up_to_its_own_limit() {
     let element = "x".repeat(VALUE_BYTES - 4);
     let mut keyspace: Keyspace = Keyspace::default();
@@ -38,7 +37,6 @@ fn collection_grows_beyond_a_value_up_to_its_own_limit() {
 }
 
 #[test]
-#[cfg_attr(miri, ignore = "so large a collection takes an interpreter too long")]
 fn scan_returns_all_members_that_stay() {
     let add = CollectionCommand::Set(SetCommand::Add);
     let mut keyspace = <Keyspace>::default();
@@ -88,7 +86,6 @@ fn scan_returns_all_members_that_stay() {
 }
 
 #[test]
-#[cfg_attr(miri, ignore = "so large a collection takes an interpreter too long")]
 fn transaction_changes_a_large_collection_often_and_searches_it_rarely() {
     let mut keyspace = <Keyspace>::default();
     for index in 2..10 {
@@ -137,7 +134,6 @@ fn stream_whose_ids_do_not_rise_is_not_restored() {
 }
 
 #[test]
-#[cfg_attr(miri, ignore = "so large a collection takes an interpreter too long")]
 fn stream_with_a_maximum_length_keeps_that_many_entries() {
     let mut keyspace = <Keyspace>::default();
     for index in 2..10_002 {
@@ -152,7 +148,6 @@ fn stream_with_a_maximum_length_keeps_that_many_entries() {
 }
 
 #[test]
-#[cfg_attr(miri, ignore = "so large a collection takes an interpreter too long")]
 fn reader_gets_as_many_entries_of_a_large_stream_as_fit_into_a_reply() {
     for (entries, size) in [(10, VALUE_BYTES / 2), (12_000, 100)] {
         let mut keyspace = <Keyspace>::default();

@@ -163,7 +163,6 @@ fn stuck_saga_of_a_tenant_is_reported_and_removed() {
 }
 
 #[test]
-#[cfg_attr(miri, ignore = "so many snapshots take an interpreter too long")]
 fn usage_equals_a_recount_and_stays_within_the_share() {
     let mut tables = Tables::default();
     let mut rng = Rng::new(1);
@@ -208,7 +207,7 @@ fn key_is_billed_to_the_last_user_who_has_made_it_larger() {
     let sum =
         |keys: &[(Account, u64)], of| keys.iter().filter(|key| key.0 == of).map(|key| key.1).sum::<u64>();
 
-    for _ in 0..if cfg!(miri) { 50 } else { 2_000 } {
+    for _ in 0..2_000 {
         let account = Account(rng.below(4) as u32);
         let key = rng.below(8);
         let bytes = 200 + 100 * rng.below(6);
