@@ -74,6 +74,7 @@ pub use {
     world::coverage::{Coverage, Fault},
     world::disk_store::Disk,
     world::driver::{node_id, node_index},
+    world::exceptions::excused,
     world::faults::{DiskFaults, Faults, MicrosRange, NetworkFaults, PartsPerMillion, ProcessFault},
     world::health::Health,
     world::rng::SimRng,

@@ -207,7 +207,7 @@ impl Site {
             digest: trace.digest(),
         };
         let events = trace.recorder.map(|recorder| recorder.events).unwrap_or_default();
-        Outcome { report, violation, known_violation: None, history: None, events }
+        Outcome { events, ..Outcome::new(report, violation) }
     }
 
     /// Runs a task, whose error ends the run.

@@ -5,6 +5,7 @@ pub(crate) mod clock;
 pub(crate) mod coverage;
 pub(crate) mod disk_store;
 pub(crate) mod driver;
+pub(crate) mod exceptions;
 pub(crate) mod faults;
 pub(crate) mod health;
 pub(crate) mod nemesis;

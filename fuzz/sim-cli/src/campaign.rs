@@ -35,12 +35,14 @@ struct Summary {
     digest: u64,
     faults: Coverage,
     paths: Option<Coverage>,
+    /// The number of runs that have needed each exception.
+    exceptions: BTreeMap<&'static str, u64>,
     violations: Vec<Violation>,
     known_violations: Vec<Violation>,
 }
 
 impl Summary {
-    fn add(&mut self, Outcome { report, violation, known_violation, .. }: Outcome) {
+    fn add(&mut self, Outcome { report, violation, known_violation, exceptions, .. }: Outcome) {
         self.worlds += 1;
         self.events += report.events;
         self.simulated += report.simulated;
@@ -49,6 +51,9 @@ impl Summary {
         match &mut self.paths {
             Some(paths) => paths.merge(&report.paths),
             None => self.paths = Some(report.paths),
+        }
+        for exception in exceptions {
+            *self.exceptions.entry(exception).or_default() += 1;
         }
         self.violations.extend(violation);
         self.known_violations.extend(known_violation);
@@ -81,6 +86,7 @@ impl<'o> Campaign<'o> {
             digest: 0,
             faults: Coverage::of(Fault::NAMES),
             paths: None,
+            exceptions: BTreeMap::new(),
             violations: Vec::new(),
             known_violations: Vec::new(),
         };
@@ -201,14 +207,14 @@ impl<'o> Campaign<'o> {
     }
 
     fn print_text(&self, summary: &Summary, elapsed: Duration) {
-        let list = |coverage: &Coverage| {
-            let reached = coverage.iter().map(|(name, count)| format!("\n  {count:>12} {name}"));
-            reached.collect::<String>()
-        };
         // The counts would push the violation of a report off the screen.
         if self.options.report.is_none() {
-            say(format_args!("faults{}", list(&summary.faults)));
-            summary.paths.iter().for_each(|paths| say(format_args!("rare paths{}", list(paths))));
+            print_counts("faults", summary.faults.iter());
+            print_counts("rare paths", summary.paths.iter().flat_map(Coverage::iter));
+            print_counts(
+                "runs with exceptions",
+                summary.exceptions.iter().map(|(name, runs)| (*name, *runs)),
+            );
         }
         let load = summary.simulated.as_secs_f64() / elapsed.as_secs_f64();
         let rate = summary.events as f64 / elapsed.as_secs_f64();
@@ -244,6 +250,7 @@ impl<'o> Campaign<'o> {
             "digest": format!("{:016x}", summary.digest),
             "faults": counts(&summary.faults),
             "paths": summary.paths.as_ref().map(counts),
+            "exceptions": summary.exceptions,
             "known_violations": summary.known_violations.len(),
             "violations": summary.violations.iter().map(|violation| serde_json::json!({
                 "invariant": violation.invariant,
@@ -253,6 +260,13 @@ impl<'o> Campaign<'o> {
                 "again": self.repeat_command(violation.seed),
             })).collect::<Vec<_>>(),
         })
+    }
+}
+
+fn print_counts(title: &str, counts: impl Iterator<Item = (&'static str, u64)>) {
+    let rows = String::from_iter(counts.map(|(name, count)| format!("\n  {count:>12} {name}")));
+    if !rows.is_empty() {
+        say(format_args!("{title}{rows}"));
     }
 }
 

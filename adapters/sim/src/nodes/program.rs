@@ -2,6 +2,7 @@
 
 use super::{Nodes, Site, nemesis, process};
 use crate::base::panics;
+use crate::world::exceptions;
 use crate::{BrokenInvariant, Check, Outcome, ProcessFault};
 use quorate::WallTime;
 use quorate_node::replica::Error;
@@ -154,11 +155,13 @@ pub fn run<P: Program>(program: P) -> Outcome {
     let site = Rc::clone(&program.site);
     CURRENT.set(Some(Current { site: Rc::clone(&site), program: Rc::clone(&program) as _ }));
 
-    let result = panics::catch(|| {
-        spawn_all(&program);
-        site.run()
+    let (result, exceptions) = exceptions::collect(|| {
+        panics::catch(|| {
+            spawn_all(&program);
+            site.run()
+        })
     });
-    let outcome = site.outcome(result);
+    let outcome = Outcome { exceptions, ..site.outcome(result) };
 
     // Tasks and sockets refer to the site, which would never be freed. After a violation, a drop may panic.
     let _ = panics::catch(|| {

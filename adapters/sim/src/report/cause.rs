@@ -400,7 +400,7 @@ mod tests {
             });
             let (faults, paths) = (Coverage::of(&[]), Coverage::of(&[]));
             let report = Report { events: 8, simulated, faults, paths, digest: delays.iter().sum() };
-            Outcome { report, violation, known_violation: None, history: None, events: Vec::new() }
+            Outcome::new(report, violation)
         }
     }
 

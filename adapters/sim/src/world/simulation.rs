@@ -5,8 +5,9 @@ use crate::world::aim::{Aim, Deviation};
 use crate::world::faults::{Faults, ProcessFault};
 use crate::world::rng::SimRng;
 use crate::world::workload::Workload;
-use crate::world::{MAX_STEPS, Report, Violation, World};
+use crate::world::{MAX_STEPS, Report, Violation, World, exceptions};
 use quorate::{DurableMachine, Rng};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The parameters of one run: seed, number of nodes, faults and forks.
@@ -204,11 +205,11 @@ impl Simulation {
         if is_recorded {
             world.record();
         }
-        let violation = world.run().err();
+        let (violation, exceptions) = exceptions::collect(|| world.run().err());
         let history = world.workload().history().map(<[_]>::to_vec);
         let events =
             world.environment.trace.recorder.take().map(|recorder| recorder.events).unwrap_or_default();
-        let outcome = Outcome { report: world.report(), violation, known_violation: None, history, events };
+        let outcome = Outcome { exceptions, history, events, ..Outcome::new(world.report(), violation) };
         (outcome, world.environment.aim)
     }
 }
@@ -237,8 +238,17 @@ pub struct Outcome {
     pub violation: Option<Violation>,
     /// A violation that the protocol is known for. It ends the run too.
     pub known_violation: Option<Violation>,
+    /// The [exceptions](crate::excused) that the checks have made.
+    pub exceptions: BTreeSet<&'static str>,
     /// The history of the clients, if the workload records one ([`Workload::history`]).
     pub history: Option<Vec<String>>,
     /// The events, if the run was [recorded](Simulation::recorded).
     pub events: Vec<TraceEvent>,
+}
+
+impl Outcome {
+    pub(crate) const fn new(report: Report, violation: Option<Violation>) -> Self {
+        let exceptions = BTreeSet::new();
+        Self { report, violation, known_violation: None, exceptions, history: None, events: Vec::new() }
+    }
 }

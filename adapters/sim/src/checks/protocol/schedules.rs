@@ -117,10 +117,7 @@ mod tests {
             let report = Report { events: 1, simulated: Duration::ZERO, faults, paths, digest: 0 };
             let mut aim = Aim::default();
             aim.choices = vec![Choice { step: 1, options: &[Deviation::Lose, Deviation::Delay] }; 4];
-            (
-                Outcome { report, violation: None, known_violation: None, history: None, events: Vec::new() },
-                aim,
-            )
+            (Outcome::new(report, None), aim)
         };
         let searched = search(0, 3, &run).expect("nothing is violated");
         assert_eq!((searched[0].schedules, searched[0].choices), (1 + 4 * 2 + 6 * 2 * 2, [4, 4]));
