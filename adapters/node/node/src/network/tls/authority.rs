@@ -92,7 +92,7 @@ impl Authority {
     /// # Errors
     /// The file cannot be written.
     pub fn replace_key(directory: &Path, cluster: &str) -> Result<Vec<u8>, BoxError> {
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
 
         let mut params = CertificateParams::default();
         // A path length of zero forbids intermediate authorities.
@@ -145,7 +145,7 @@ impl Authority {
         days: u32,
     ) -> Result<PathBuf, BoxError> {
         let mut params = CertificateParams::new(hosts)?;
-        let key = KeyPair::generate()?;
+        let key = generate_key()?;
 
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if role == Role::Node {
@@ -169,6 +169,11 @@ impl std::fmt::Debug for Authority {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Authority({})", self.cluster)
     }
+}
+
+/// Generates a key on the curve P-256. `rcgen` defaults to P-384, for which `ring` is much slower.
+fn generate_key() -> Result<KeyPair, rcgen::Error> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
 }
 
 /// Sets the owner, the subject and the period of validity.
