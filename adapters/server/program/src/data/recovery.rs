@@ -85,7 +85,7 @@ mod tests {
 
     /// A backup of a cluster with keys, locks, sessions and sagas.
     fn golden() -> (BackupHeader, BlockReader<impl Read>) {
-        let file = include_bytes!("../../../e2e/golden/version-1.backup");
+        let file = include_bytes!("../../../golden/version-1.backup");
         let mut blocks = open_blocks(&file[..], None).expect("a valid backup");
         (blocks.read_header().expect("a valid backup"), blocks)
     }

@@ -1,4 +1,4 @@
-//! Client libraries for Rust. `client_libraries.py` describes what the programs of this folder do.
+//! Client libraries for Rust. `test_client_libraries.py` describes what the programs of this folder do.
 
 use fred::prelude::*;
 use fred::types::config::{ClusterDiscoveryPolicy, Server, ServerConfig};

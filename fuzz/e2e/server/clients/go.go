@@ -1,5 +1,5 @@
 // Client libraries for Go, as Debian packages them.
-// client_libraries.py describes what the programs of this folder do.
+// test_client_libraries.py describes what the programs of this folder do.
 package main
 
 import (

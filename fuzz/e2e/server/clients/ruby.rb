@@ -1,5 +1,5 @@
 # Client libraries for Ruby, as Debian packages them.
-# client_libraries.py describes what the programs of this folder do.
+# test_client_libraries.py describes what the programs of this folder do.
 require 'redis'
 require 'sidekiq'
 require 'sidekiq/launcher'

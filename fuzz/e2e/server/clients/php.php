@@ -1,6 +1,6 @@
 <?php
 // Client libraries for PHP, as Debian packages them.
-// client_libraries.py describes what the programs of this folder do.
+// test_client_libraries.py describes what the programs of this folder do.
 $packages = ['Predis', 'Symfony/Component/Lock', 'Illuminate/Redis', 'Illuminate/Queue', 'Illuminate/Cache'];
 foreach ($packages as $package) {
     require "$package/autoload.php";

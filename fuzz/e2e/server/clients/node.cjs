@@ -1,4 +1,4 @@
-// Client libraries for Node.js. client_libraries.py describes what the programs of this folder do.
+// Client libraries for Node.js. test_client_libraries.py describes what the programs of this folder do.
 'use strict'
 
 const assert = require('node:assert/strict')

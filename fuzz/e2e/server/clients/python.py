@@ -1,4 +1,4 @@
-"""Client libraries for Python. `client_libraries.py` describes what the programs of this folder do."""
+"""Client libraries for Python. `test_client_libraries.py` describes what the programs of this folder do."""
 
 import asyncio
 import sys
