@@ -7,6 +7,7 @@ A `Cluster` owns each process and port of a test. A `Node` is a command that can
 import contextlib
 import dataclasses
 import http.client
+import http.server
 import json
 import os
 import random
@@ -15,7 +16,11 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
+import threading
 import time
+import zlib
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -47,6 +52,24 @@ def until(condition, timeout=TIMEOUT, ignore=()):
         pause = min(2 * pause, 0.1)
 
 
+@contextlib.contextmanager
+def repeating(*actions):
+    """Repeats each action in a thread of its own during the `with` block, and then raises their errors."""
+    has_ended = threading.Event()
+
+    def repeat(action):
+        while not has_ended.is_set():
+            action()
+
+    with ThreadPoolExecutor(len(actions)) as threads:
+        results = threads.map(repeat, actions)
+        try:
+            yield
+        finally:
+            has_ended.set()
+        list(results)
+
+
 def require(*tools, root=False):
     """Fails the test if a program or the privilege is missing."""
     if root and os.geteuid() != 0:
@@ -64,6 +87,11 @@ def http_request(address, path, method="GET", body=None, headers=()):
             return response.status, response.read().decode()
         except (OSError, http.client.HTTPException) as error:
             return None, str(error)
+
+
+def files_in(directory):
+    """The paths below a directory, with a checksum of each file."""
+    return {path: path.is_file() and zlib.crc32(path.read_bytes()) for path in directory.rglob("*")}
 
 
 def is_listening(port):
@@ -86,6 +114,8 @@ class Process(subprocess.Popen):
 
     def __init__(self, command, log, **options):
         self.log = log
+        # The next run of a node appends to the same file.
+        self.end_byte = sys.maxsize
         with open(log, "ab") as file:
             self.first_byte = file.tell()
             self.next_byte = file.tell()
@@ -93,8 +123,8 @@ class Process(subprocess.Popen):
             super().__init__([str(word) for word in command], bufsize=0, **defaults | options)
 
     def output(self):
-        """The log since the start of this run."""
-        return self.log.read_bytes()[self.first_byte :].decode(errors="replace")
+        """The part of the log that this run has written."""
+        return self.log.read_bytes()[self.first_byte : self.end_byte].decode(errors="replace")
 
     def line(self, timeout=TIMEOUT):
         """Waits for the next line of the output. Raises `EOFError` if the process ends without one."""
@@ -104,7 +134,7 @@ class Process(subprocess.Popen):
             with open(self.log, "rb") as file:
                 file.seek(self.next_byte)
                 line = file.readline()
-            if line.endswith(b"\n"):
+            if line.endswith(b"\n") and self.next_byte + len(line) <= self.end_byte:
                 return line
             if status is not None:
                 raise EOFError(f"{self.args[0]} has ended with status {status}")
@@ -116,6 +146,10 @@ class Process(subprocess.Popen):
     def ask(self, line):
         self.stdin.write(f"{line}\n".encode())
         return self.line()
+
+    def result(self):
+        """Waits for the end, and returns the exit status and the output."""
+        return self.wait(), self.output()
 
     def memory_mib(self, field="VmRSS"):
         status = Path(f"/proc/{self.pid}/status").read_text()
@@ -133,6 +167,7 @@ class Process(subprocess.Popen):
         """Kills the process with its children, and waits for its end."""
         self.signal_group(signal.SIGKILL)
         self.wait()
+        self.end_byte = min(self.end_byte, self.log.stat().st_size)
         if self.stdin:
             self.stdin.close()
 
@@ -178,6 +213,9 @@ class Node:
 
     def start(self):
         assert not self.is_running()
+        if self.process:
+            self.process.close()
+
         command = [*self.host.prefix, *self.command]
         self.process = self.cluster.spawn(*command, log=self.log, environment=self.host.environment)
         return self.process
@@ -217,6 +255,16 @@ class Server(Node):
         options = defaults | self.cluster.client_options | options
         return redis.Redis(self.host.address, self.port, retry=Retry(NoBackoff(), retries), **options)
 
+    def connect(self):
+        return socket.create_connection((self.host.address, self.port), TIMEOUT)
+
+    def send(self, *command):
+        """Sends a command that blocks, and returns the connection on which its reply arrives."""
+        connection = self.client().connection_pool.make_connection()
+        connection.send_command(*command)
+        self.cluster.callback(connection.disconnect)
+        return connection
+
     def wait_until_serving(self):
         """Returns a client, once the node answers a read."""
         client = self.client()
@@ -250,10 +298,37 @@ class Cluster(contextlib.ExitStack):
         self.client_options = {}
         self.connect_options = []
 
+    @property
+    def addresses(self):
+        return [node.address for node in self.nodes]
+
     def program(self, name):
         """The path of a built program, such as `quorate` or `examples/sqlite`."""
         require(self.programs / name)
         return self.programs / name
+
+    def compile_library(self, source, *flags):
+        """Compiles a C file for `LD_PRELOAD`."""
+        library = self.directory / f"{source.stem}.so"
+        self.run("cc", "-shared", "-fPIC", "-O", *flags, source, "-o", library, "-ldl")
+        return library
+
+    def serve_http(self, respond):
+        """Starts a web server, and returns its address. `respond(request, body)` returns each status."""
+
+        class Handler(http.server.BaseHTTPRequestHandler):
+            def do_POST(self):
+                status = respond(self, self.rfile.read(int(self.headers["Content-Length"])).decode())
+                with contextlib.suppress(ConnectionError):
+                    self.send_response_only(status)
+                    self.end_headers()
+
+            do_PUT = do_POST
+
+        server = self.enter_context(http.server.ThreadingHTTPServer((LOOPBACK, 0), Handler))
+        threading.Thread(target=server.serve_forever).start()
+        self.callback(server.shutdown)
+        return f"{LOOPBACK}:{server.server_port}"
 
     def port(self, count=1):
         """Reserves adjacent ports, and returns the first one.

@@ -1,21 +1,25 @@
 """Options, fixtures and reports of the tests that run real processes."""
 
+import ctypes
 import random
 import signal
+import subprocess
 from pathlib import Path
 
 import pytest
 
-pytest.register_assert_rewrite("cluster", "faults", "library", "power_cuts", "server")
+pytest.register_assert_rewrite("boards", "cluster", "faults", "library", "playground", "power_cuts", "server")
 
-from cluster import ROOT, Cluster
+from cluster import ROOT, Cluster, require
 
 REPORTED_LOG_LINES = 30
+CLONE_NEWNS = 0x20000
 
 
 def pytest_addoption(parser):
     parser.addoption("--programs", type=Path, default=ROOT / "target/debug", help="default: target/debug")
     parser.addoption("--seed", type=int, default=random.randrange(10**6), help="default: random")
+    parser.addoption("--cuts", type=int, default=125, help="power cuts of each program on each file system")
 
 
 def pytest_configure_node(node):
@@ -53,6 +57,23 @@ def cluster(programs, tmp_path):
         yield cluster
 
 
+@pytest.fixture(scope="module")
+def healthy(programs, tmp_path_factory):
+    """Three servers, which the tests of a module share. A test that harms a node takes `cluster`."""
+    with Cluster(programs, tmp_path_factory.mktemp("healthy")) as cluster:
+        cluster.serve()
+        yield cluster
+
+
+@pytest.fixture(scope="session")
+def private_mounts():
+    """Enters a mount namespace, whose mounts end with its last process."""
+    require(root=True)
+    if ctypes.CDLL(None).unshare(CLONE_NEWNS) != 0:
+        pytest.fail("this test needs the right to mount (CAP_SYS_ADMIN)", pytrace=False)
+    subprocess.run(["mount", "--make-rprivate", "/"], check=True)
+
+
 def fail_if_skipped(report):
     if report.skipped:
         report.outcome = "failed"
@@ -68,8 +89,9 @@ def pytest_make_collect_report():
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item):
     report = fail_if_skipped((yield))
-    if report.failed and "tmp_path" in item.funcargs:
-        for log in sorted(item.funcargs["tmp_path"].glob("*.log")):
+    clusters = [value for value in item.funcargs.values() if isinstance(value, Cluster)]
+    if report.failed and clusters:
+        for log in sorted(clusters[0].directory.glob("*.log")):
             lines = log.read_text(errors="replace").splitlines()
             report.sections.append((str(log), "\n".join(lines[-REPORTED_LOG_LINES:])))
     return report

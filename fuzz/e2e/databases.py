@@ -1,0 +1,57 @@
+"""Redis and PostgreSQL servers, which end with their `Cluster`."""
+
+import os
+import shutil
+import signal
+import tempfile
+from pathlib import Path
+
+import psycopg
+import pytest
+
+from cluster import LOOPBACK, Server, until
+
+
+def start_redis(cluster, *options, program="redis-server"):
+    node = cluster.add(Server)
+    node.data.mkdir()
+    node.command = [program, "--bind", LOOPBACK, "--port", node.port, "--dir", node.data, *options]
+    node.start()
+    node.wait_until_serving()
+    return node
+
+
+class Postgres:
+    """A running PostgreSQL server, with `slots` for prepared transactions."""
+
+    def __init__(self, cluster, slots=100):
+        programs = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
+        if not programs:
+            pytest.fail("this test needs PostgreSQL in /usr/lib/postgresql: install it first", pytrace=False)
+
+        # PostgreSQL refuses to run as root, and no other user may enter the directory of a test.
+        self.user = "postgres" if os.geteuid() == 0 else None
+        self.data = Path(cluster.enter_context(tempfile.TemporaryDirectory()))
+        shutil.chown(self.data, self.user or os.geteuid())
+        cluster.run(programs / "initdb", self.data, "-NU", "postgres", "-A", "trust", user=self.user)
+
+        self.cluster = cluster
+        self.port = cluster.port()
+        self.settings = f"host={LOOPBACK} port={self.port} user=postgres"
+        self.command = [programs / "postgres", "-D", self.data, "-h", LOOPBACK, "-p", self.port, "-k", ""]
+        self.command += [f"--max-prepared-transactions={slots}"]
+        self.start()
+
+    def start(self):
+        self.process = self.cluster.spawn(*self.command, user=self.user)
+        # SIGKILL would leave its workers and its shared memory behind.
+        self.cluster.callback(self.stop)
+        until(self.connect, ignore=psycopg.OperationalError).close()
+
+    def stop(self, number=signal.SIGQUIT):
+        """SIGQUIT acts like a crash, and SIGINT writes a checkpoint first."""
+        self.process.send_signal(number)
+        self.process.wait()
+
+    def connect(self):
+        return psycopg.connect(self.settings, autocommit=True)

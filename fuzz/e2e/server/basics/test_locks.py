@@ -1,0 +1,137 @@
+"""Locks on a healthy cluster: redis-py's, those of sessions, and `quorate lock`."""
+
+import asyncio
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import redis.asyncio
+from redis.exceptions import LockNotOwnedError, ResponseError
+
+from cluster import TIMEOUT, until
+from server.actions import LONG_MILLIS, acquire, fence, lock_command, open_session
+
+pytestmark = pytest.mark.smoke
+
+
+def test_lock_excludes_others_until_it_is_released(one, two):
+    lock = one.lock("lock", thread_local=False)
+    assert lock.acquire(blocking=False)
+    assert lock.owned()
+    assert two.lock("lock").locked()
+    assert not two.lock("lock").acquire(blocking_timeout=0.3)
+
+    threading.Timer(0.3, lock.release).start()
+    assert two.lock("lock").acquire(blocking_timeout=TIMEOUT)
+
+
+def test_lock_is_extended_and_keeps_its_token(one, two):
+    with one.lock("lock", timeout=2000) as lock:
+        token = fence(one, lock)
+        lock.extend(3000)
+        assert 5000 - TIMEOUT < two.ttl("lock") <= 5000
+        lock.extend(2500, replace_ttl=True)
+        assert 2500 - TIMEOUT < two.ttl("lock") <= 2500
+        lock.reacquire()
+        assert 2000 - TIMEOUT < two.ttl("lock") <= 2000
+        assert fence(two, lock) == token > 0
+
+
+def test_asyncio_lock_is_extended_and_released(healthy, one):
+    async def hold():
+        client = redis.asyncio.from_url(f"redis://{healthy.nodes[0].address}")
+        async with client, client.lock("lock", timeout=2000) as lock:
+            await lock.extend(3000)
+            assert 5000 - TIMEOUT < one.ttl("lock") <= 5000
+            await lock.reacquire()
+            assert 2000 - TIMEOUT < one.ttl("lock") <= 2000
+
+    asyncio.run(hold())
+    assert one.get("lock") is None
+
+
+def test_key_without_a_lock_has_no_token(one):
+    with one.lock("released"):
+        one.set("plain", "value")
+    assert one.execute_command("FENCE", "released") is None
+    assert one.execute_command("FENCE", "plain") is None
+
+
+def test_expired_holder_gets_no_token_and_cannot_change_the_lock(healthy, one, two):
+    late = one.lock("lock", timeout=0.2)
+    assert late.acquire(blocking=False)
+
+    with two.lock("lock", blocking_timeout=TIMEOUT) as lock:
+        assert fence(one, late) is None
+        for action in (late.reacquire, lambda: late.extend(10), late.release):
+            with pytest.raises(LockNotOwnedError):
+                action()
+
+        # Without a value, `FENCE` returns the token to any client.
+        for node in healthy.nodes:
+            assert fence(node.client(), lock) == one.execute_command("FENCE", "lock") > 0
+
+
+def test_contended_lock_has_one_holder_and_rising_tokens(healthy):
+    tokens = []
+    resource = threading.Lock()
+
+    def hold(client):
+        with client.lock("contended", sleep=0.005, blocking_timeout=TIMEOUT) as lock:
+            assert resource.acquire(blocking=False)
+            tokens.append(fence(client, lock))
+            resource.release()
+
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(hold, [node.client() for node in healthy.nodes] * 10))
+    assert tokens == sorted(set(tokens))
+
+
+@pytest.mark.parametrize("millis", [400, 1500])
+def test_lock_expires_but_not_early(one, two, millis):
+    began = time.monotonic()
+    assert one.set("lock", "first", nx=True, px=millis)
+    until(lambda: two.set("lock", "second", nx=True))
+    assert time.monotonic() - began >= millis / 1000
+
+
+def test_only_the_holding_session_releases_a_lock(one, two):
+    ann = open_session(one)
+    bob = open_session(two)
+    token = acquire(one, ann, "table")
+    assert acquire(two, ann, "table") == token
+    assert acquire(two, bob, "table") is None
+
+    assert one.execute_command("LOCK.RELEASE", bob, "table", token) == 0
+    assert one.execute_command("LOCK.RELEASE", ann, "table", token) == 1
+    assert acquire(two, bob, "table") > token
+
+
+def test_waiter_inherits_the_lock_of_an_expired_session(one, two):
+    def hold():
+        began = time.monotonic()
+        return acquire(one, open_session(one, 1000), "inherited") and began
+
+    # The lease may expire before the lock is granted.
+    began = until(hold, ignore=ResponseError)
+    assert acquire(two, open_session(two), "inherited", LONG_MILLIS)
+    assert time.monotonic() - began >= 1
+
+
+def test_lock_command_passes_name_token_and_exit_status(healthy):
+    options = ["--connect", ",".join(healthy.addresses), "--ttl", "1h"]
+    first = lock_command(healthy, "job", "echo $QUORATE_LOCK $QUORATE_TOKEN; exit 7", *options)
+    name, token = first.line().split()
+    assert (name, first.wait()) == ("job", 7)
+    assert int(lock_command(healthy, "job", "echo $QUORATE_TOKEN", *options).line()) > int(token)
+
+
+def test_lock_command_exits_with_3_if_the_lock_stays_held(healthy):
+    options = ["--connect", ",".join(healthy.addresses), "--ttl", "1h"]
+    holder = lock_command(healthy, "held", "echo held; sleep 600", *options)
+    assert holder.line() == "held"
+    assert lock_command(healthy, "held", "true", *options, "--wait", "300ms").wait() == 3
+
+    holder.terminate()
+    assert lock_command(healthy, "held", "true", *options, "--wait", "1h").wait() == 0
