@@ -1,0 +1,145 @@
+"""Backups that were made under load, and the export of keys."""
+
+import json
+import types
+
+import pytest
+from redis import ResponseError
+
+from server.actions import (
+    LONG_MILLIS,
+    acquire,
+    assert_written,
+    join,
+    next_token,
+    open_session,
+    restore,
+    writing,
+)
+
+pytestmark = pytest.mark.smoke
+
+
+@pytest.fixture(scope="module")
+def backup(healthy):
+    """A plain and an encrypted backup, and facts about their cluster."""
+    files = {name: healthy.directory / name for name in ("plain", "encrypted", "key")}
+    backup = types.SimpleNamespace(**files)
+    backup.key.write_text(f"{'0f' * 32}\n")
+
+    node = healthy.nodes[0]
+    client = node.client()
+    assert client.set("held", "holder", nx=True, px=LONG_MILLIS)
+    backup.session = open_session(client)
+    backup.token = acquire(client, backup.session, "nightly")
+
+    with writing(*healthy.nodes) as keys:
+        backup.keys = keys.copy()
+        assert node.quorate("backup", backup.plain).stderr == ""
+        assert node.quorate("backup", backup.encrypted, "--key", backup.key).stderr == ""
+    backup.later_token = next_token(client)
+    return backup
+
+
+def test_encrypted_backup_hides_its_keys(backup):
+    assert b"written:" in backup.plain.read_bytes()
+    assert b"written:" not in backup.encrypted.read_bytes()
+
+
+def test_inspect_shows_the_contents(cluster, backup):
+    shown = json.loads(cluster.quorate("backup", "inspect", backup.plain, "-o", "json").stdout)
+    assert shown["application"] == "quorate lock server"
+    assert shown["keys"] >= len(backup.keys)
+    assert "after entry" in cluster.quorate("backup", "inspect", backup.encrypted, "--key", backup.key).stdout
+
+
+def test_damaged_backup_and_wrong_key_are_refused(cluster, backup, tmp_path):
+    encrypted = backup.encrypted.read_bytes()
+    altered = bytearray(backup.plain.read_bytes())
+    altered[len(altered) // 2] ^= 1
+    (tmp_path / "other").write_text("ab" * 32)
+
+    for content, options, reason in [
+        (altered, [], "cannot be used: "),
+        (backup.plain.read_bytes()[:-1], [], "truncated"),
+        (encrypted[:-1], ["--key", backup.key], "truncated or altered"),
+        (encrypted, ["--key", "other"], "another key"),
+        (encrypted, [], "name the file with its key in --key"),
+        (b"text", [], "cannot be used: "),
+    ]:
+        (tmp_path / "bad").write_bytes(content)
+        assert reason in cluster.quorate("restore", "bad", "--data", "new", *options, status=1).stderr
+        assert not (tmp_path / "new").exists()
+
+
+def test_restored_cluster_has_the_earlier_writes_and_grows(cluster, backup):
+    joined = join(restore(cluster, backup.plain))
+    assert_written(joined.client(), backup.keys)
+
+
+def test_restored_locks_are_held_but_old_sessions_are_not_renewed(cluster, backup):
+    client = restore(cluster, backup.plain).client()
+    assert not client.set("held", "other", nx=True)
+    assert 0 < client.pttl("held") <= LONG_MILLIS
+    assert acquire(client, backup.session, "nightly") == backup.token
+
+    with pytest.raises(ResponseError, match="^WRONGCLUSTER"):
+        client.execute_command("LOCK.RENEW", backup.session)
+    with pytest.raises(ResponseError, match="^WRONGCLUSTER"):
+        acquire(client, backup.session, "weekly")
+    assert client.execute_command("LOCK.RENEW", open_session(client))
+
+
+def test_tokens_rise_with_each_restore(cluster, backup):
+    first = next_token(restore(cluster, backup.encrypted, "--key", backup.key).client())
+    second = next_token(restore(cluster, backup.encrypted, "--key", backup.key).client())
+    assert backup.later_token < first < second
+
+
+def large_collections(client):
+    return [
+        client.lrange("list", 0, 999) + client.lrange("list", 1000, -1),
+        set(client.sscan_iter("set")),
+        dict(client.hscan_iter("hash")),
+        dict(client.zscan_iter("sorted")),
+        client.xrange("stream", count=1000) + client.xrevrange("stream", count=500),
+    ]
+
+
+def test_exported_keys_are_imported_with_values_and_expiry(healthy, one):
+    node = healthy.nodes[0]
+    one.set(b"\xff\x00", b"\r\n\xfe")
+    one.set("leased", "value", px=LONG_MILLIS)
+    node.client(db=3).set("text", "größer")
+    # These collections do not fit into one reply.
+    for first in range(0, 1500, 500):
+        names = [f"{number}:{'x' * 900}" for number in range(first, first + 500)]
+        one.rpush("list", *names)
+        one.sadd("set", *names)
+        one.hset("hash", mapping=dict.fromkeys(names, "value"))
+        one.zadd("sorted", {name: number / 3 for number, name in enumerate(names)})
+        with one.pipeline() as pipeline:
+            for name in names:
+                pipeline.xadd("stream", {"field": name})
+            pipeline.execute()
+    collections = large_collections(one)
+
+    exported = node.quorate("export").stdout
+    entries = [json.loads(line) for line in exported.splitlines()]
+    assert {"database": 3, "key": "text", "value": "größer"} in entries
+    assert {"key": {"base64": "/wA="}, "value": {"base64": "DQr+"}} in entries
+
+    one.flushdb()
+    node.client(db=3).flushdb()
+    assert node.quorate("import", input=exported).stderr == ""
+    assert one.get(b"\xff\x00") == b"\r\n\xfe"
+    assert one.pttl(b"\xff\x00") == -1
+    assert 0 < one.pttl("leased") <= LONG_MILLIS
+    assert node.client(db=3).get("text") == "größer".encode()
+    assert large_collections(one) == collections
+
+
+def test_import_writes_the_lines_before_an_invalid_one(healthy, one):
+    lines = '{"key":"a","value":"b"}\n\n{"key":"a","valeu":"c"}\n'
+    assert "line 3: unknown field `valeu`" in healthy.nodes[0].quorate("import", input=lines, status=1).stderr
+    assert one.get("a") == b"b"

@@ -1,0 +1,47 @@
+"""The first nodes of a cluster start with empty directories, while later ones have the data."""
+
+from cluster import until
+from server.actions import REMOVED, join, wait_for_state
+
+
+def test_emptied_first_nodes_start_no_second_cluster(cluster):
+    first_nodes = cluster.serve()
+    for _ in range(2):
+        join(first_nodes[0])
+
+    cluster.kill(*first_nodes)
+    for node in first_nodes:
+        node.wipe()
+        node.start()
+        until(lambda: "waiting for a new ID" in node.process.output())
+    assert [node.id for node in first_nodes] == [0, 0, 0]
+
+
+def test_only_listed_node_waits_without_its_volume_and_heals(cluster):
+    [first] = cluster.add_servers(hosts=[None])
+    cluster.quorate("init", *first.location)
+    first.start()
+    first.wait_until_serving().set("kept", "yes")
+    others = [join(first), join(first)]
+
+    cluster.kill(*cluster.nodes)
+    first.wipe()
+    first.start()
+    until(lambda: "waits for its cluster" in first.quorate("status", status=None).stderr)
+
+    cluster.start(*others)
+    wait_for_state(first, first)
+    assert (first.id, first.client().get("kept")) == (4, b"yes")
+
+
+def test_joined_learner_heals_although_its_contact_is_gone(cluster):
+    contact, other, _ = cluster.serve()
+    joined = join(contact)
+    other.quorate("members", "remove", contact.id)
+    assert contact.process.wait() == REMOVED
+    other.quorate("members", "demote", joined.id)
+
+    joined.wipe()
+    joined.start()
+    wait_for_state(joined, other, "learner")
+    assert joined.id == 5
