@@ -1,0 +1,150 @@
+"""Processes with the settings of the manifest for Kubernetes scale as its guide says.
+
+Each pod gets an address of loopback in place of its name, and a directory in place of its volume.
+"""
+
+import json
+import random
+import re
+
+import yaml
+
+from cluster import ROOT, Server, http_request, until
+from server.actions import REMOVED
+
+PACKAGING = ROOT / "adapters/server/packaging"
+
+
+class StatefulSet:
+    """Starts, replaces and deletes up to five pods, in the order of Kubernetes."""
+
+    def __init__(self, cluster):
+        documents = yaml.safe_load_all((PACKAGING / "kubernetes.yaml").read_text())
+        [manifest] = [document for document in documents if document["kind"] == "StatefulSet"]
+        self.name = manifest["metadata"]["name"]
+        self.spec = manifest["spec"]
+        assert (self.spec["podManagementPolicy"], self.spec["ordinals"]) == ("Parallel", {"start": 1})
+        [self.container] = self.spec["template"]["spec"]["containers"]
+        self.ports = {port["name"]: port["containerPort"] for port in self.container["ports"]}
+
+        image = (PACKAGING / "Dockerfile").read_text()
+        self.defaults = dict(pair.split("=") for pair in re.search("^ENV (.*)", image, re.M)[1].split())
+        arguments = self.container.get("args") or json.loads(re.search("^CMD (.*)", image, re.M)[1])
+
+        self.network = f"127.{random.randrange(1, 255)}.{random.randrange(1, 255)}"
+        self.pods = [cluster.add(Server) for _ in range(5)]
+        for pod in self.pods:
+            pod.host.address = f"{self.network}.{pod.number}"
+            pod.port = self.ports["redis"]
+            pod.peer_port = self.ports["peers"]
+            pod.command = [cluster.program("quorate"), *arguments]
+
+    def set_list(self, count):
+        """Lists the pods from 1 to `count`, after the pattern of the first one."""
+        [entry] = [entry for entry in self.container["env"] if entry["name"] == "QUORATE_CLUSTER"]
+        first = entry["value"].split(",")[0]
+        entry["value"] = ",".join(re.sub(r"\b1\b", str(pod.number), first) for pod in self.pods[:count])
+
+    def apply(self, replicas):
+        """Scales at once. Then replaces the outdated pods from the last one, each while all are ready."""
+        wanted = self.pods[:replicas]
+        for pod in self.pods[replicas:]:
+            self.delete(pod)
+        until(lambda: all([self.probe(pod) for pod in wanted]))
+
+        for pod in reversed(wanted):
+            if pod.host.environment != self.environment(pod):
+                self.delete(pod)
+                until(lambda: all(map(self.probe, wanted)))
+
+    def scale(self, count):
+        """Changes the list and the replicas together."""
+        self.set_list(count)
+        self.apply(count)
+        assert_voters(self.pods[:count])
+
+    def delete(self, pod):
+        if pod.is_running():
+            pod.process.terminate()
+            pod.process.wait()
+
+    def probe(self, pod):
+        """Starts a pod that does not run, and returns whether the pod is ready."""
+        if not pod.is_running():
+            pod.host.environment = self.environment(pod)
+            pod.start()
+
+        probe = self.container["readinessProbe"]["httpGet"]
+        return http_request(f"{pod.host.address}:{self.ports[probe['port']]}", probe["path"])[0] == 200
+
+    def environment(self, pod):
+        fields = {
+            "metadata.name": f"{self.name}-{pod.number}",
+            "metadata.labels['apps.kubernetes.io/pod-index']": str(pod.number),
+        }
+        values = dict(self.defaults)
+        for entry in self.container["env"]:
+            value = entry.get("value") or fields[entry["valueFrom"]["fieldRef"]["fieldPath"]]
+            values[entry["name"]] = re.sub(r"\$\((\w+)\)", lambda name: values[name[1]], value)
+        return {name: self.localize(pod, value) for name, value in values.items()}
+
+    def localize(self, pod, value):
+        if value == self.container["volumeMounts"][0]["mountPath"]:
+            return str(pod.data)
+        value = value.replace("0.0.0.0", pod.host.address)
+        return re.sub(rf"{self.name}-(\d+)\.{self.spec['serviceName']}", rf"{self.network}.\1", value)
+
+
+def assert_voters(pods):
+    """Waits until exactly these pods vote, and checks that the last one has the data."""
+
+    def listed():
+        members = pods[0].members().values()
+        return sorted((one["peer_address"], one["state"]) for one in members if one["state"] != "removed")
+
+    until(lambda: listed() == [(pod.peer_address, "member") for pod in pods])
+    assert pods[-1].client().get("kept") == b"yes"
+
+
+def remove(contact, pods):
+    for pod in reversed(pods):
+        contact.quorate("members", "remove", pod.id)
+        assert pod.process.wait() == REMOVED
+
+
+def test_manifest_bootstraps_and_a_pod_without_its_volume_heals(cluster):
+    manifest = StatefulSet(cluster)
+    manifest.apply(manifest.spec["replicas"])
+    assert manifest.pods[0].client().set("kept", "yes")
+
+    manifest.pods[2].wipe()
+    manifest.apply(manifest.spec["replicas"])
+    assert_voters(manifest.pods[:3])
+
+
+def test_pods_grow_and_shrink(cluster):
+    manifest = StatefulSet(cluster)
+    first, _, _, fourth, fifth = manifest.pods
+    cluster.quorate("init", "--data", first.data, "--peer-address", first.peer_address)
+    manifest.set_list(1)
+    manifest.apply(1)
+    assert first.client().set("kept", "yes")
+    manifest.scale(3)
+    manifest.scale(5)
+
+    # Removed pods stay out when they restart, with or without their volumes.
+    remove(first, [fourth, fifth])
+    fifth.wipe()
+    assert [process.wait() for process in cluster.start(fourth, fifth)] == [REMOVED, REMOVED]
+    assert_voters(manifest.pods[:3])
+
+    manifest.scale(3)
+    fourth.wipe()
+    manifest.scale(5)
+
+    # Pods return with their old volumes if the list changes first.
+    remove(first, manifest.pods[1:])
+    manifest.scale(1)
+    manifest.set_list(3)
+    manifest.apply(1)
+    manifest.scale(3)
