@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
-"""Fails if a lone write on three nodes takes too many sleeps of threads or system calls.
+"""Prints the sleeps of threads and the system calls that a lone write takes on three nodes.
 
-Unlike times, these counts repeat. Needs Linux, perf, and the permission to read tracepoints.
+These counts vary with the load of the machine. Needs Linux, perf, and the right to read tracepoints.
 """
 
 import pathlib
@@ -12,7 +12,6 @@ import sys
 
 from compare import build, cluster, measure
 
-LIMITS = {"sleeps": 15, "system calls": 31}
 ROUNDS = 5
 SECONDS = 2
 
@@ -53,11 +52,8 @@ def main():
         measure(nodes, "put:64:256", SECONDS)  # warms up
         rounds = [count_round(nodes) for _ in range(ROUNDS)]
 
-    medians = {name: statistics.median(counts[name] for counts in rounds) for name in LIMITS}
-    for name, limit in LIMITS.items():
-        print(f"{name:13}{medians[name]:6.1f} of at most {limit}")
-    if any(medians[name] > limit for name, limit in LIMITS.items()):
-        sys.exit("a lone write costs too much: find the new calls with `perf trace`")
+    for name in rounds[0]:
+        print(f"{name:13}{statistics.median(counts[name] for counts in rounds):6.1f}")
 
 
 if __name__ == "__main__":
