@@ -1,4 +1,4 @@
-//! Machines of shards, and clients that check or load them. `e2e/shards.py` runs it.
+//! Machines of shards, and clients that check or load them. `fuzz/e2e/library/test_shards.py` runs it.
 //!
 //! The variable `TLS` names a directory with certificates, and `RELEASE=1` runs the first version. A machine
 //! has its status page 99 ports above its own.

@@ -3,7 +3,7 @@
 //!
 //! ```sh
 //! cargo build --release -p quorate-tokio --example transfer_rate
-//! adapters/tokio/e2e/run.py target/release --only rate
+//! pytest fuzz/e2e --programs=target/release -m benchmark -k transfer_rate
 //! ```
 
 use std::time::{Duration, Instant};

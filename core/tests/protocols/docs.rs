@@ -113,7 +113,7 @@ fn index_lists_every_example() {
     assert!(examples.is_empty(), "docs/examples.md lacks {examples:?}");
 }
 
-/// `cargo test` and `adapters/tokio/e2e` run these examples.
+/// `cargo test` and `fuzz/e2e` run these examples.
 #[test]
 fn programs_in_documents_are_examples() {
     let read = |path: &str| fs::read_to_string(root().join(path)).expect("text");

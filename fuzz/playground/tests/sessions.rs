@@ -1,4 +1,4 @@
-//! Replays, stories and pictures. `e2e/run.py` opens the pages in a browser.
+//! Replays, stories and pictures. `fuzz/e2e/playground` opens the pages in a browser.
 
 use quorate::NodeId;
 use quorate_playground::Replay;

@@ -1,4 +1,4 @@
-//! What operators do to a replica. `e2e/operations.py` does more of it with the command line.
+//! What operators do to a replica. `fuzz/e2e/library` does more of it with the command line.
 
 use std::fs;
 use std::io::{Read, Write};

@@ -1,4 +1,4 @@
-//! Two-phase commit beyond the simulator: files, TLS, panics and metrics. `e2e/run.py` kills processes with
+//! Two-phase commit beyond the simulator: files, TLS, panics and metrics. `fuzz/e2e` kills processes with
 //! real databases.
 
 use std::collections::BTreeMap;
