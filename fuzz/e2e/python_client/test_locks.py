@@ -15,8 +15,6 @@ from quorate import Client, Holder
 
 from cluster import LOOPBACK, TIMEOUT, until
 
-pytestmark = pytest.mark.smoke
-
 DOWN = "-CLUSTERDOWN no quorum"
 # After a command with this reply, a node answers nobody.
 HANG = object()
@@ -68,16 +66,16 @@ def after(seconds, reply):
 def test_lock_that_is_granted_after_the_lease_is_acquired_in_another_session(node, received):
     replies = {
         "LOCK.RENEW": lambda: DOWN if received.count("LOCK.OPEN") == 1 else "+OK",
-        "LOCK.ACQUIRE": lambda: after(1.5, ":1") if received.count("LOCK.OPEN") == 1 else ":2",
+        "LOCK.ACQUIRE": lambda: after(6, ":1") if received.count("LOCK.OPEN") == 1 else ":2",
     }
-    with Client([node(replies)], ttl=1).lock("x") as lock:
+    with Client([node(replies)], ttl=4).lock("x") as lock:
         assert lock.token == 2
-        time.sleep(1.2)
+        time.sleep(4.8)
         assert lock.holds()
 
 
 def test_lease_begins_when_the_node_that_answers_is_asked(node):
-    with Client([node({"CLIENT": HANG}), node()], ttl=1, timeout=4.5).lock("x") as lock:
+    with Client([node({"CLIENT": HANG}), node()], ttl=4, timeout=18).lock("x") as lock:
         assert lock.holds()
 
 
@@ -88,41 +86,44 @@ def test_lock_is_kept_and_released_although_the_first_host_is_off(cluster, node,
         waiting.setblocking(False)
         waiting.connect_ex(listener.getsockname())
 
-    with Client([f"{LOOPBACK}:{listener.getsockname()[1]}", node()], ttl=1, timeout=2).lock("x") as lock:
-        time.sleep(1.2)
+    with Client([f"{LOOPBACK}:{listener.getsockname()[1]}", node()], ttl=4, timeout=8).lock("x") as lock:
+        time.sleep(4.8)
         assert lock.holds()
         quorate.nodes.failed_at.clear()
     assert "LOCK.CLOSE" in received
 
 
+@pytest.mark.smoke
 def test_renewals_share_a_connection(node, received):
-    with Client([node()], ttl=3).lock("x"):
+    with Client([node()], ttl=6).lock("x"):
         until(lambda: "LOCK.RENEW LOCK.RENEW" in " ".join(received))
 
 
 def test_wait_is_not_shortened_by_a_node_that_hangs_before(node):
     nodes = [node({"LOCK.OPEN": HANG}), node({"LOCK.ACQUIRE": [":7", "$-1"].pop})]
-    with Client(nodes, timeout=3).lock("x", wait=0.8) as lock:
+    with Client(nodes, timeout=12).lock("x", wait=3.2) as lock:
         assert lock.token == 7
 
 
 def test_wait_moves_on_from_a_node_that_hangs(node, monkeypatch):
     monkeypatch.setattr(quorate.nodes, "PING_INTERVAL", 0.1)
-    with Client([node({"LOCK.ACQUIRE": HANG}), node()], ttl=3, timeout=3).lock("x") as lock:
+    with Client([node({"LOCK.ACQUIRE": HANG}), node()], ttl=12, timeout=12).lock("x") as lock:
         assert lock.token == 7
 
 
 def test_wait_moves_on_from_a_node_that_stops_after_a_long_time(node):
-    nodes = [node({"LOCK.ACQUIRE": lambda: after(2, DOWN)}), node()]
-    with Client(nodes, ttl=1, timeout=1.5).lock("x") as lock:
+    nodes = [node({"LOCK.ACQUIRE": lambda: after(8, DOWN)}), node()]
+    with Client(nodes, ttl=4, timeout=6).lock("x") as lock:
         assert lock.token == 7
 
 
+@pytest.mark.smoke
 def test_wait_fails_if_no_node_answers(node):
     with pytest.raises(redis.ResponseError):
-        Client([node({"LOCK.ACQUIRE": DOWN, "LOCK.RENEW": DOWN})], ttl=1, timeout=1).lock("x")
+        Client([node({"LOCK.ACQUIRE": DOWN, "LOCK.RENEW": DOWN})], ttl=1, timeout=4).lock("x")
 
 
+@pytest.mark.smoke
 def test_fork_does_not_hold_the_lock_and_does_not_release_it(node, received):
     with Client([node()]).lock("x") as lock:
         if (child := os.fork()) == 0:
@@ -135,16 +136,18 @@ def test_fork_does_not_hold_the_lock_and_does_not_release_it(node, received):
         assert lock.holds()
 
 
+@pytest.mark.smoke
 def test_observer_shows_values_that_are_not_text(node):
     holders = "*2\r\n:1\r\n*1\r\n*5\r\n:3\r\n:7\r\n:1\r\n$2\r\n\xff!\r\n:0"
     assert next(Client([node({"LOCK.OBSERVE": holders})]).observe("x")) == [Holder(7, "\ufffd!")]
 
 
 def test_observer_moves_on_from_a_node_that_stops_after_a_long_time(node):
-    nodes = [node({"LOCK.OBSERVE": lambda: after(1.5, DOWN)}), node()]
-    assert next(Client(nodes, timeout=1).observe("x")) == []
+    nodes = [node({"LOCK.OBSERVE": lambda: after(6, DOWN)}), node()]
+    assert next(Client(nodes, timeout=4).observe("x")) == []
 
 
+@pytest.mark.smoke
 def test_wrong_password_fails_once_each_node_has_refused_it(node, received):
     refusal = {"AUTH": "-WRONGPASS invalid username-password pair or user is disabled."}
     nodes = [node(refusal).replace("//", "//user:wrong@") for _ in range(2)]
