@@ -103,7 +103,7 @@ def fill(node, part):
 def anonymous(entry):
     if entry.name.endswith((".spare", ".new", "reserve")):
         return None  # only keeps space
-    return entry.replace(uid=0, gid=0, mtime=0, uname="", gname="")
+    return entry.replace(uid=0, gid=0, mtime=0, uname="", gname="", deep=False)
 
 
 def freeze(cluster, version):
