@@ -1,8 +1,8 @@
-//! Tests of the channels of `quorate-node` with loom, which runs a test in every interleaving of its
-//! threads. Run them in this directory with `cargo test --release`.
+//! Tests of the channels and the watchdog of `quorate-node` with loom, which runs a test in every
+//! interleaving of its threads. Run them in this directory with `cargo test --release`.
 //!
-//! The tests run the production code. Under `cfg(loom)`, which `.cargo/config.toml` sets, the channels use
-//! the mutex of loom. A lost wake-up leaves a thread blocked, which loom reports as a deadlock.
+//! The tests run the production code. Under `cfg(loom)`, which `.cargo/config.toml` sets, it uses the mutex
+//! and the threads of loom. A lost wake-up leaves a thread blocked, which loom reports as a deadlock.
 #![forbid(unsafe_code)]
 
 use std::io::Write;

@@ -99,6 +99,12 @@ pub struct Task {
 }
 
 impl Task {
+    /// A [short](Work::is_short) task without a node, for tests of the watchdog.
+    #[cfg(any(test, loom))]
+    pub fn short(job: impl FnOnce() + Send + 'static) -> Self {
+        Self { queue: Queue::Application, is_short: true, run: Box::new(|| Box::new(job)) }
+    }
+
     /// Runs the job, which may block, and passes its result to the driver.
     pub fn run(self) {
         self.run_and_hold()();

@@ -6,12 +6,12 @@
 //! resumes it on another thread. The node then sees a slow job, as if the job had a thread of its own.
 
 use std::fmt;
-use std::sync::{Arc, Mutex};
-use std::thread::{self, Thread};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::Task;
-use crate::sync::lock;
+use crate::sync::thread::{self, Thread};
+use crate::sync::{Mutex, enter};
 
 /// The watchdog takes the driver from a job that has run for between one and two periods.
 const PERIOD: Duration = Duration::from_millis(10);
@@ -71,7 +71,7 @@ impl WatchedTask {
 
         let watched = Arc::clone(&unattended);
         let take_over = move || {
-            let driver = lock(&watched).take();
+            let driver = enter(&watched).take();
             if let Some(driver) = driver {
                 resume(driver);
             }
@@ -80,14 +80,14 @@ impl WatchedTask {
         self.watchdog.send(Order::TakeOver(Box::new(take_over)));
 
         self.task.run();
-        lock(&unattended).take()
+        enter(&unattended).take()
     }
 }
 
 impl Mailbox {
     /// Needs no system call while the watchdog waits for the end of a period, as it does on a busy node.
     fn send(&self, order: Order) {
-        *lock(&self.order) = Some(order);
+        *enter(&self.order) = Some(order);
         self.thread.unpark();
     }
 }
@@ -103,7 +103,7 @@ fn start_thread() -> Option<Mailbox> {
 fn follow_orders(mailbox: &Mutex<Option<Order>>) {
     // Bounded by the life of the node.
     loop {
-        let order = lock(mailbox).take();
+        let order = enter(mailbox).take();
         match order {
             Some(Order::TakeOver(take_over)) => {
                 thread::sleep(PERIOD);
@@ -140,23 +140,18 @@ mod tests {
     use std::sync::mpsc::channel;
 
     use super::*;
-    use crate::Queue;
 
     const LONG: Duration = Duration::from_secs(30);
-
-    fn short_task(job: impl FnOnce() + Send + 'static) -> Task {
-        Task { queue: Queue::Application, is_short: true, run: Box::new(|| Box::new(job)) }
-    }
 
     #[test]
     fn driver_resumes_elsewhere_while_its_job_hangs() {
         let mut watchdog = Watchdog::default();
         for _ in 0..3 {
-            let quick = watchdog.watch(short_task(|| ())).expect("it is short");
+            let quick = watchdog.watch(Task::short(|| ())).expect("it is short");
             quick.run("driver", drop);
 
             let (resume, resumed) = channel();
-            let hung = short_task(move || assert_eq!(resumed.recv_timeout(LONG), Ok("driver")));
+            let hung = Task::short(move || assert_eq!(resumed.recv_timeout(LONG), Ok("driver")));
             let hung = watchdog.watch(hung).expect("it is short");
             assert_eq!(hung.run("driver", move |driver| resume.send(driver).expect("the job waits")), None);
         }
@@ -164,7 +159,7 @@ mod tests {
 
     #[test]
     fn long_task_is_handed_back() {
-        let long = Task { is_short: false, ..short_task(|| ()) };
+        let long = Task { is_short: false, ..Task::short(|| ()) };
         assert!(Watchdog::default().watch(long).is_err());
     }
 }

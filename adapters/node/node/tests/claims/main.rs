@@ -22,6 +22,7 @@ mod replicated;
 mod runtime;
 mod sockets;
 mod storage;
+mod take_over;
 
 use std::net::TcpListener;
 use std::time::{Duration, Instant};
