@@ -399,6 +399,24 @@ fn interrupted_backup_leaves_no_file() {
     assert_eq!(count_files(), 0);
 }
 
+/// Runs a command against a fake node, which answers one request after a delay. Returns the exit status and
+/// all output.
+fn run_with_answer(arguments: &[&str], delay: Duration, answer: &str) -> (Option<i32>, String) {
+    let node = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let address = node.local_addr().expect("an address").to_string();
+    let command = quorate(arguments).args(["--connect", &address]).spawn().expect("it runs");
+
+    let (mut client, _) = node.accept().expect("it connects");
+    assert!(client.read(&mut [0; 1024]).expect("it greets") > 0);
+    client.write_all(b"+PONG\r\n").expect("it listens");
+    assert!(client.read(&mut [0; 1024]).expect("it asks") > 0);
+    std::thread::sleep(delay);
+    client.write_all(answer.as_bytes()).expect("it listens");
+
+    let Output { status, stdout, stderr } = command.wait_with_output().expect("it ends");
+    (status.code(), String::from_utf8([stdout, stderr].concat()).expect("text"))
+}
+
 #[test]
 fn change_has_its_own_timeout_and_reports_failure() {
     for (answer, code, says) in [
@@ -406,21 +424,23 @@ fn change_has_its_own_timeout_and_reports_failure() {
         (":0\r\n", 4, "no session holds the lock job"),
         ("-CLUSTERDOWN so it is\r\n", 1, "CLUSTERDOWN so it is"),
     ] {
-        let node = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let address = node.local_addr().expect("an address").to_string();
-        let node = std::thread::spawn(move || {
-            let (mut client, _) = node.accept().expect("it connects");
-            assert!(client.read(&mut [0; 1024]).expect("it greets") > 0);
-            client.write_all(b"+PONG\r\n").expect("it listens");
-            assert!(client.read(&mut [0; 1024]).expect("it asks") > 0);
-            // Longer than the timeout of other requests.
-            std::thread::sleep(Duration::from_secs(3));
-            client.write_all(answer.as_bytes()).expect("it listens");
-        });
-        let change = run(&["locks", "break", "job", "--connect", &address]);
-        node.join().expect("it answers");
-        let said = String::from_utf8([change.stdout, change.stderr].concat()).expect("text");
-        assert_eq!(change.status.code(), Some(code), "{said}");
+        // Longer than the timeout of other requests.
+        let (status, said) = run_with_answer(&["locks", "break", "job"], Duration::from_secs(3), answer);
+        assert_eq!(status, Some(code), "{said}");
+        assert!(said.contains(says), "{said}");
+    }
+}
+
+#[test]
+fn status_refuses_a_report_that_lacks_its_log() {
+    for (field, code, says) in [("log", 3, "no leader"), ("groups", 1, "missing field `log`")] {
+        let report = json!({ field: null, "refuses_data": false, "problems": [] });
+        let member = json!({ "id": 1, "peer_address": "a:1", "version": 1, "report": report });
+        let cluster = json!({ "cluster": 7, "node": 1, "version": 1, "members": [member] }).to_string();
+        let answer = format!("${}\r\n{cluster}\r\n", cluster.len());
+
+        let (status, said) = run_with_answer(&["status"], Duration::ZERO, &answer);
+        assert_eq!(status, Some(code), "{said}");
         assert!(said.contains(says), "{said}");
     }
 }

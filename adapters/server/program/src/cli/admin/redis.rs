@@ -8,6 +8,7 @@ use quorate::cluster::{Operation, Role};
 use quorate_node::admin::{Answer, HeldLock, LockRequest, NOT_SHARDED, Request, leadership_name};
 use quorate_server_client::Participant;
 use redis_protocol::resp2::types::OwnedFrame;
+use serde::de::DeserializeOwned;
 use std::io::{Error, Result};
 
 pub(super) async fn call(client: &mut Client, endpoint: &Endpoint, request: &Request) -> Result<Answer> {
@@ -40,15 +41,17 @@ pub(super) async fn call(client: &mut Client, endpoint: &Endpoint, request: &Req
 
     let reply = client.checked_request(&[vec![name.to_owned()], arguments].concat()).await?;
     match (request, reply) {
-        (Request::Status, OwnedFrame::BulkString(json)) => Ok(Answer::Status(serde_json::from_slice(&json)?)),
-        (Request::Members, OwnedFrame::BulkString(json)) => {
-            Ok(Answer::Members(serde_json::from_slice(&json)?))
-        }
+        (Request::Status, OwnedFrame::BulkString(json)) => parse(&json).map(Answer::Status),
+        (Request::Members, OwnedFrame::BulkString(json)) => parse(&json).map(Answer::Members),
         (_, OwnedFrame::BulkString(block)) => Ok(Answer::Block(block.into())),
         (_, OwnedFrame::Integer(count)) => Ok(Answer::Found(count > 0)),
         (_, OwnedFrame::SimpleString(_) | OwnedFrame::Null) => Ok(Answer::Done),
         (_, OwnedFrame::Array(_) | OwnedFrame::Error(_)) => Err(Error::other(UNEXPECTED)),
     }
+}
+
+fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T> {
+    serde_json::from_slice(json).map_err(|error| Error::other(format!("{error}: {UNEXPECTED}")))
 }
 
 async fn list_locks(endpoint: &Endpoint, prefix: &str) -> Result<Vec<HeldLock>> {
