@@ -2,6 +2,7 @@
 
 use rustix::time::{ClockId, clock_gettime};
 use std::time::Duration;
+use tokio::time::Instant;
 
 #[cfg(target_os = "linux")]
 const CLOCK: ClockId = ClockId::Boottime;
@@ -15,6 +16,12 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Time since the start of the machine.
 #[must_use]
 pub fn now() -> Duration {
+    // Unit tests run on the paused clock of their runtime.
+    if cfg!(test) {
+        thread_local!(static START: Instant = Instant::now());
+        return START.with(Instant::elapsed);
+    }
+
     clock_gettime(CLOCK).try_into().unwrap_or_default()
 }
 

@@ -314,6 +314,8 @@ fn number(value: &Value) -> Result<u64, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::pin::pin;
+    use std::task::{Context, Waker};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
 
@@ -345,6 +347,13 @@ mod tests {
     }
 
     async fn start(nodes: Vec<redis::Client>, ttl: Duration) -> Session {
+        // A paused clock jumps to the next timer even if a socket is readable. These timers keep jumps short.
+        tokio::spawn(async {
+            for _ in 0..60_000 {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        });
+
         let nodes = Arc::new(Nodes::connect(nodes).await.expect("one answers"));
         let request = Request::exclusive("x").wait(Duration::ZERO);
         Session::start(&Acquisition::new(&nodes, request, ttl).expect("a valid lease"))
@@ -374,7 +383,7 @@ mod tests {
         (session, socket, received_at)
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn lease_runs_from_sending_of_acknowledged_renewal() {
         let (session, _socket, received_at) = renewed(Duration::from_millis(200), "+OK\r\n").await;
         let expires_at = next_lease_end(&session).await;
@@ -386,24 +395,24 @@ mod tests {
         assert!(matches!(error, Error::Unavailable(_)) && clock::now() >= expires_at, "{error}");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn unknown_session_loses_the_lease_at_once() {
         let (session, _socket, received_at) = renewed(Duration::ZERO, "-NOSESSION ended\r\n").await;
         assert_eq!(session.jeopardy(Duration::ZERO).await, Error::Expired);
         assert!(clock::now() < received_at + TTL && session.remaining().is_zero());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn grant_that_is_read_after_the_lease_is_refused() {
         let (listener, client) = listen().await;
         tokio::spawn(serve(listener, "LOCK.RENEW", Duration::ZERO, ""));
         let session = open(vec![client], TTL).await;
-        // The only thread is paused, so the task of the session does not notice the end of the lease.
-        std::thread::sleep(TTL);
+        // One poll advances the clock and runs no other task, so the session misses the end of its lease.
+        let _ = pin!(tokio::time::advance(TTL)).poll(&mut Context::from_waker(Waker::noop()));
         assert_eq!(session.granted().await, Ok(None));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn session_is_renewed_in_half_of_its_lease_if_a_node_hangs() {
         let (hanging, first) = listen().await;
         let (listener, second) = listen().await;
@@ -417,7 +426,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn short_wait_continues_at_another_node_if_one_hangs() {
         let (hanging, first) = listen().await;
         let (listener, second) = listen().await;
@@ -426,7 +435,7 @@ mod tests {
         open(vec![first, second], Duration::from_secs(60)).await;
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn session_is_closed_at_another_node_if_one_hangs() {
         let (hanging, first) = listen().await;
         let (listener, second) = listen().await;
