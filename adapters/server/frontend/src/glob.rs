@@ -221,15 +221,18 @@ mod tests {
 
     #[test]
     fn no_pattern_takes_much_longer_than_a_short_one() {
-        let text = [b'a'; 100_000];
+        let text = [b'a'; 10_000];
         let time = |pattern: &str| -> Duration {
             let started = Instant::now();
             assert!(!is_match(pattern.as_bytes(), &text));
             started.elapsed()
         };
 
-        let short = time("*b*");
-        let long = time(&format!("*{}b*", "a".repeat(250)));
+        // Other programs can only make a run slower.
+        let best_time = |pattern: &str| (0..20).map(|_| time(pattern)).min().expect("there are runs");
+
+        let short = best_time("*b*");
+        let long = best_time(&format!("*{}b*", "a".repeat(250)));
         assert!(long < 50 * short, "{short:?}, {long:?}");
     }
 

@@ -4,8 +4,9 @@ use crate::support::{TIMEOUT, TestClient, TestServer, cluster, data_directory};
 use quorate_server::ServerNode;
 use quorate_server_client::{Client, Error, Request, blocking};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tempfile::TempDir;
+use tokio::time::{Instant, timeout_at};
 
 type Nodes = Vec<(Arc<ServerNode>, TestServer)>;
 
@@ -131,12 +132,15 @@ async fn holder_learns_that_its_lock_is_in_jeopardy_and_then_lost() {
         served.stop.send_replace(true);
         node.shutdown().await;
     }
-    let start = Instant::now();
-    let error = within(held.jeopardy(ttl / 3)).await;
+
+    // The lease and this limit are timers of one thread. They fire in order, however late that thread runs.
+    let limit = Instant::now() + 2 * ttl;
+    let error = timeout_at(limit, held.jeopardy(ttl / 3)).await.expect("the lease is not renewed");
     assert!(matches!(error, Error::Unavailable(_)), "{error}");
     assert!(held.remaining() <= ttl / 3);
-    within(held.lost()).await;
-    assert!(!held.holds() && start.elapsed() < 2 * ttl);
+
+    timeout_at(limit, held.lost()).await.expect("the lease expires");
+    assert!(!held.holds());
     held.release().await.expect_err("it is lost");
 }
 
@@ -144,11 +148,12 @@ async fn holder_learns_that_its_lock_is_in_jeopardy_and_then_lost() {
 async fn holder_learns_that_its_session_was_closed() {
     let data = data_directory();
     let (nodes, client) = connect(&data).await;
-    let held = client.with_ttl(Duration::from_secs(3)).lock("printer").await.expect("it is free");
+    let held = client.lock("printer").await.expect("it is free");
+    let locks = client.locks("printer").await.expect("they run");
+    let session = locks[0].holders[0].session.expect("a session holds it");
+
     let mut other = TestClient::connect(&nodes[1].1).await;
-    for session in 0..200 {
-        other.assert_replies(&[(&format!("LOCK.CLOSE {session}"), "OK")]).await;
-    }
+    other.assert_replies(&[(&format!("LOCK.CLOSE {session}"), "OK")]).await;
     assert_eq!(within(held.lost()).await, Error::Expired);
     assert!(!held.holds());
 }

@@ -1,9 +1,8 @@
 //! Sockets of clients, and those for HTTP.
 
-use crate::support::{TestClient, cluster, data_directory, serve};
+use crate::support::{TestClient, cluster, data_directory, serve, without_timers};
 use quorate_server::Server;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -55,14 +54,19 @@ async fn idle_connections_do_not_delay_a_health_check() {
         .with_http(Some(listener))
         .spawn(bind().await, stopped)
         .expect("a socket");
-    let mut idle = Vec::new();
-    for _ in 0..100 {
-        idle.push(TcpStream::connect(address).await.expect("it listens"));
-    }
-    let (mut probe, started) = (TcpStream::connect(address).await.expect("it listens"), Instant::now());
-    probe.write_all(b"GET /livez HTTP/1.1\r\nhost: a\r\n\r\n").await.expect("it reads");
-    let mut reply = String::new();
-    probe.read_to_string(&mut reply).await.expect("a reply");
-    assert!(reply.starts_with("HTTP/1.1 200 OK"), "{reply}");
-    assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
+
+    // No idle connection can time out, and so make way for the probe.
+    without_timers(async {
+        let mut idle = Vec::new();
+        for _ in 0..100 {
+            idle.push(TcpStream::connect(address).await.expect("it listens"));
+        }
+
+        let mut probe = TcpStream::connect(address).await.expect("it listens");
+        probe.write_all(b"GET /livez HTTP/1.1\r\nhost: a\r\n\r\n").await.expect("it reads");
+        let mut reply = String::new();
+        probe.read_to_string(&mut reply).await.expect("a reply");
+        assert!(reply.starts_with("HTTP/1.1 200 OK"), "{reply}");
+    })
+    .await;
 }

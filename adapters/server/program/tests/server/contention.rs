@@ -1,7 +1,6 @@
 //! Clients of several nodes that use the same channels, collections and keys at the same time.
 
-use crate::support::{TestClient, cluster, data_directory};
-use std::time::{Duration, Instant};
+use crate::support::{TestClient, cluster, data_directory, without_timers};
 use tokio::sync::Mutex;
 
 /// Tests that keep all processors busy take turns. Together, they make requests time out, also in other
@@ -87,11 +86,11 @@ async fn push_for_ever(mut client: TestClient, list: String) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn elements_move_while_others_push_without_pause() {
     const MOVES: u32 = 20;
-    /// Most of this is for a busy machine.
-    const TIME_FOR_ONE: Duration = Duration::from_secs(1);
+    /// The pushes of the three producers measure the delay of a move, since a slow machine delays them too.
+    const MAX_PUSHES_PER_MOVE: u32 = 100;
     let _turn = FULL_LOAD.lock().await;
     let data = data_directory();
     let nodes = cluster(3, &data).await;
@@ -101,15 +100,19 @@ async fn elements_move_while_others_push_without_pause() {
         producers.spawn(push_for_ever(TestClient::connect(server).await, from.to_owned()));
     }
     let mut client = TestClient::connect(&nodes[0].1).await;
-    let started = Instant::now();
-    for _ in 0..MOVES {
-        client.send_words(&format!("BLMOVE {from} {to} LEFT LEFT 10")).await;
-        let reply = client.next_reply().await;
-        assert!(reply.starts_with('"'), "{reply}");
-    }
-    let elapsed = started.elapsed();
+
+    without_timers(async {
+        for _ in 0..MOVES {
+            let reply = client.request(&format!("BLMOVE {from} {to} LEFT LEFT 10")).await;
+            assert!(reply.starts_with('"'), "{reply}");
+        }
+    })
+    .await;
+    drop(producers);
+
     client.assert_replies(&[(&format!("LLEN {to}"), &MOVES.to_string())]).await;
-    assert!(elapsed < MOVES * TIME_FOR_ONE, "{MOVES} elements moved to {to} in {elapsed:?}");
+    let left: u32 = client.request(&format!("LLEN {from}")).await.parse().expect("a length");
+    assert!(left < MOVES * MAX_PUSHES_PER_MOVE, "{left} pushes have overtaken {MOVES} moves");
 }
 
 #[tokio::test(flavor = "multi_thread")]

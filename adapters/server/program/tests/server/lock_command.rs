@@ -45,11 +45,7 @@ impl TestCluster {
 
     /// Waits until a session is queued for a lock.
     async fn wait_for_waiter(&self) {
-        let (mut client, start) = (TestClient::connect(&self.running[0].1).await, Instant::now());
-        // The holders of a lock are followed by the number of its waiters.
-        while !client.request("LOCK.LIST").await.contains("]] 1 [") {
-            assert!(start.elapsed() < TIMEOUT, "no session is queued");
-        }
+        TestClient::connect(&self.running[0].1).await.wait_for_waiter().await;
     }
 
     /// `quorate lock printer` with a script, and with a long `--wait` unless `options` have one.
@@ -98,7 +94,7 @@ struct LockProcess(Child, Lines<BufReader<ChildStdout>>);
 
 impl LockProcess {
     fn start(mut lock: Command) -> Self {
-        let mut child = lock.stderr(Stdio::inherit()).spawn().expect("it runs");
+        let mut child = lock.stdin(Stdio::piped()).stderr(Stdio::inherit()).spawn().expect("it runs");
         let lines = BufReader::new(child.stdout.take().expect("piped")).lines();
         Self(child, lines)
     }
@@ -106,6 +102,11 @@ impl LockProcess {
     async fn line(&mut self) -> String {
         let line = tokio::time::timeout(TIMEOUT, self.1.next_line()).await.expect("a line in time");
         line.expect("text").expect("it has not ended")
+    }
+
+    /// Lets a script continue that waits in `read`.
+    fn close_input(&mut self) {
+        self.0.stdin = None;
     }
 
     async fn signal(&self, signal: &str) {
@@ -326,10 +327,12 @@ async fn command_under_two_locks_gets_a_signal_once() {
 async fn lock_is_held_after_a_signal_until_all_processes_have_ended() {
     let nodes = TestCluster::start(1).await;
     for option in ["", "--on-lost continue"] {
-        let slow = "trap 'sleep 6; exit' TERM; echo up; while :; do sleep 0.02; done";
-        let mut lock = LockProcess::start(
-            nodes.lock(&format!("--ttl 5s {option}"), &format!("sh -c \"{slow}\" & echo $! $$; wait")),
-        );
+        let slow = "trap 'sleep 6; read _ <&3; exit' TERM; echo up; while :; do sleep 0.02; done";
+        let mut lock =
+            LockProcess::start(nodes.lock(
+                &format!("--ttl 5s {option}"),
+                &format!("exec 3<&0; sh -c \"{slow}\" & echo $! $$; wait"),
+            ));
         let mut lines = [lock.line().await, lock.line().await];
         lines.sort();
         let (slow, shell) = lines[0].split_once(' ').expect("two numbers");
@@ -337,6 +340,7 @@ async fn lock_is_held_after_a_signal_until_all_processes_have_ended() {
         wait_until_gone(shell.parse().expect("a number")).await;
         assert!(send_signal("-0", slow.parse().expect("a number")).await, "it still works");
         assert_eq!(output(nodes.lock("--wait 0s", "true")).await.0, Some(3));
+        lock.close_input();
         assert_eq!(lock.end().await.code(), Some(128 + 15));
         assert!(!send_signal("-0", slow.parse().expect("a number")).await, "it has ended");
     }
@@ -345,36 +349,42 @@ async fn lock_is_held_after_a_signal_until_all_processes_have_ended() {
 #[tokio::test]
 async fn signal_that_was_ignored_at_the_start_ends_nothing() {
     let nodes = TestCluster::start(1).await;
-    let lock = nodes.lock("", "echo up; sleep 1; echo done");
+    let lock = nodes.lock("", "echo up; read _; sleep 1; echo done");
     // As `nohup` does.
     let mut ignoring = Command::new("sh");
     ignoring.args(["-c", "trap '' HUP; exec \"$0\" \"$@\""]).arg(lock.as_std().get_program());
-    ignoring.args(lock.as_std().get_args()).stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
+    ignoring.args(lock.as_std().get_args()).stdout(Stdio::piped()).kill_on_drop(true);
     let mut ignoring = LockProcess::start(ignoring);
     assert_eq!(ignoring.line().await, "up");
     ignoring.signal("-HUP").await;
+    ignoring.close_input();
     assert_eq!(ignoring.line().await, "done");
     assert!(ignoring.end().await.success());
 }
 
 #[tokio::test]
 async fn command_is_stopped_before_its_lease_expires() {
+    /// The command measures its own time, in ticks of 100 ms. A slow machine makes it count fewer.
+    const MAX_TICKS: u32 = 70;
+
     // The second command ignores SIGTERM.
-    for (trap, says) in [("echo stopped; exit", Some("stopped")), ("", None)] {
+    for (trap, last_line) in [("echo stopped; exit", Some("stopped")), ("", None)] {
         let mut nodes = TestCluster::start(1).await;
-        let script = format!("trap '{trap}' TERM; sleep 1000 & echo $!; while :; do wait; done");
+        let script = format!(
+            "trap '{trap}' TERM; sleep 1000 & echo $!; read _; \
+             for _ in $(seq {MAX_TICKS}); do sleep 0.1; done; echo survived"
+        );
+        let before_lease = Instant::now();
         let mut losing = LockProcess::start(nodes.lock("--ttl 4s --grace 2s", &script));
         let other = losing.line().await.parse().expect("a number");
-        let start = Instant::now();
+
         nodes.stop(0).await;
-        if let Some(says) = says {
-            assert_eq!(losing.line().await, says);
-        }
+        losing.close_input();
         assert_eq!(losing.end().await.code(), Some(4));
-        // The last renewal was before the stop.
-        let took = start.elapsed();
-        assert!(took > Duration::from_millis(500) && took < Duration::from_secs(7), "{took:?}");
+        assert!(before_lease.elapsed() > Duration::from_millis(1500), "it has ended before the grace period");
+
         wait_until_gone(other).await;
+        assert_eq!(losing.1.next_line().await.expect("text").as_deref(), last_line);
     }
 }
 
@@ -397,10 +407,12 @@ async fn child_from_before_the_command_survives_the_loss_of_the_lock() {
 #[tokio::test]
 async fn command_may_continue_without_the_lock() {
     let mut nodes = TestCluster::start(1).await;
-    let mut losing =
-        LockProcess::start(nodes.lock("--ttl 1s --on-lost continue", "echo up; sleep 3; echo done; exit 7"));
+    let mut losing = LockProcess::start(
+        nodes.lock("--ttl 1s --on-lost continue", "echo up; read _; sleep 3; echo done; exit 7"),
+    );
     losing.line().await;
     nodes.stop(0).await;
+    losing.close_input();
     assert_eq!(losing.line().await, "done");
     assert_eq!(losing.end().await.code(), Some(7));
 }
@@ -434,23 +446,25 @@ async fn command_ends_with_its_lease_while_the_client_is_paused() {
 #[tokio::test]
 async fn command_ends_if_its_guard_is_killed() {
     let nodes = TestCluster::start(1).await;
-    let mut guarded = LockProcess::start(nodes.lock("", "echo $$ $PPID; sleep 1000"));
+    let mut guarded = LockProcess::start(nodes.lock("--ttl 1h", "echo $$ $PPID; sleep 1000"));
     let line = guarded.line().await;
     let (command, guard) = line.split_once(' ').expect("two numbers");
     assert!(send_signal("-KILL", guard.parse().expect("a number")).await);
     assert_eq!(guarded.end().await.code(), Some(1));
     assert!(!send_signal("-0", command.parse().expect("a number")).await, "it has ended");
-    assert_eq!(output(nodes.lock("--wait 5s", "exit 5")).await.0, Some(5), "the lock was released");
+    assert_eq!(output(nodes.lock("", "exit 5")).await.0, Some(5), "the lock was released");
 }
 
 #[tokio::test]
 async fn command_continues_if_its_guard_is_paused_while_the_lock_is_renewed() {
     let nodes = TestCluster::start(1).await;
-    let mut guarded = LockProcess::start(nodes.lock("--ttl 5s", "echo $PPID; sleep 7; echo done; exit 7"));
+    let mut guarded =
+        LockProcess::start(nodes.lock("--ttl 5s", "echo $PPID; read _; sleep 1; echo done; exit 7"));
     let guard = guarded.line().await.parse().expect("a number");
     assert!(send_signal("-STOP", guard).await);
     tokio::time::sleep(Duration::from_secs(6)).await;
     assert!(send_signal("-CONT", guard).await);
+    guarded.close_input();
     assert_eq!(guarded.line().await, "done");
     assert_eq!(guarded.end().await.code(), Some(7));
 }

@@ -1,6 +1,6 @@
 //! Locks and sagas on several nodes.
 
-use crate::support::{TestClient, TestServer, cluster, data_directory};
+use crate::support::{TestClient, TestServer, cluster, data_directory, without_timers};
 use quorate::raft::Role;
 use quorate_server::ServerNode;
 use std::collections::BTreeSet;
@@ -17,11 +17,6 @@ async fn open_session(served: &TestServer, number: u64, millis: u64) -> (TestCli
 
 fn parse_token(reply: &str) -> u64 {
     reply.parse().unwrap_or_else(|_| panic!("not a token: {reply}"))
-}
-
-/// Sends a request on a new connection, while another one waits.
-async fn request_on_new_connection(served: &TestServer, line: &str) -> String {
-    TestClient::connect(served).await.request(line).await
 }
 
 #[tokio::test]
@@ -97,47 +92,29 @@ async fn lock_and_waiter_survive_leader_failure() {
     assert!(parse_token(&bob.next_reply().await) > parse_token(&granted));
 }
 
-fn median(mut took: Vec<Duration>) -> Duration {
-    took.sort();
-    took[took.len() / 2]
-}
-
 #[tokio::test]
-async fn released_lock_is_granted_within_about_one_commit() {
+async fn released_lock_is_granted_by_one_commit_and_no_timer() {
     let data = data_directory();
     let nodes = cluster(3, &data).await;
-    // The fastest of several attempts counts, since a busy machine delays some.
-    for _ in 0..4 {
-        if handover_takes_about_one_commit(&nodes).await {
-            return;
-        }
-    }
-    panic!("it takes more than that");
-}
+    let leader = wait_for_leader(&nodes).await;
+    let (mut ann, holder) = open_session(&nodes[leader].1, 1, 3_600_000).await;
+    let (mut bob, waiter) = open_session(&nodes[(leader + 1) % 3].1, 2, 3_600_000).await;
+    let commit_index = async || {
+        let status = nodes[leader].0.frontend().raft_status().await;
+        status.ok().flatten().expect("it runs").commit.get()
+    };
 
-async fn handover_takes_about_one_commit(nodes: &[(Arc<ServerNode>, TestServer)]) -> bool {
-    let leader = wait_for_leader(nodes).await;
-    let (mut ann, one) = open_session(&nodes[leader].1, 1, 3_600_000).await;
-    let (mut bob, other) = open_session(&nodes[(leader + 1) % 3].1, 2, 3_600_000).await;
-    let (mut commits, mut handovers) = (Vec::new(), Vec::new());
-    for _ in 0..41 {
-        let start = Instant::now();
-        ann.assert_replies(&[(&format!("LOCK.RENEW {one}"), "OK")]).await;
-        commits.push(start.elapsed());
-        let granted = ann.request(&format!("LOCK.ACQUIRE {one} x")).await;
-        bob.send_words(&format!("LOCK.ACQUIRE {other} x")).await;
-        // The waiter is queued before the release: a later request on the same node has its reply.
-        request_on_new_connection(&nodes[(leader + 1) % 3].1, &format!("LOCK.RENEW {other}")).await;
-        // Time from the release on the leader to the grant on another node.
-        let start = Instant::now();
-        ann.assert_replies(&[(&format!("LOCK.RELEASE {one} x {granted}"), "1")]).await;
-        let next = bob.next_reply().await;
-        handovers.push(start.elapsed());
-        bob.assert_replies(&[(&format!("LOCK.RELEASE {other} x {next}"), "1")]).await;
-    }
-    let (commit, handover) = (median(commits), median(handovers));
-    println!("a commit takes {commit:?}, handing a lock over {handover:?}");
-    handover < 5 * commit + Duration::from_millis(20)
+    without_timers(async {
+        let granted = ann.request(&format!("LOCK.ACQUIRE {holder} x")).await;
+        bob.send_words(&format!("LOCK.ACQUIRE {waiter} x")).await;
+        ann.wait_for_waiter().await;
+        let before = commit_index().await;
+
+        ann.assert_replies(&[(&format!("LOCK.RELEASE {holder} x {granted}"), "1")]).await;
+        assert!(parse_token(&bob.next_reply().await) > parse_token(&granted));
+        assert_eq!(commit_index().await, before + 1);
+    })
+    .await;
 }
 
 /// Claims a step. Returns its saga, operation and token.

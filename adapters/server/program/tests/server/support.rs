@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -17,6 +17,22 @@ use tokio::sync::watch;
 
 /// Time limit for anything a test waits for; generous, since the machine may be busy.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Runs a future while the clock of the runtime and its nodes stands still. The test fails if the future
+/// depends on any timer, and no timeout of a node expires on a slow machine.
+pub(crate) async fn without_timers<T>(future: impl Future<Output = T>) -> T {
+    // A paused clock does not advance while a blocking task runs.
+    let (_running, ended) = std::sync::mpsc::channel::<()>();
+    let real_timeout = tokio::task::spawn_blocking(move || ended.recv_timeout(TIMEOUT));
+
+    tokio::time::pause();
+    let output = tokio::select! {
+        output = future => output,
+        _ = real_timeout => panic!("the test does not end while the clock stands still"),
+    };
+    tokio::time::resume();
+    output
+}
 
 /// A server that runs until `stop` is set.
 pub(crate) struct TestServer {
@@ -94,6 +110,15 @@ impl TestClient {
     pub(crate) async fn connect(served: &TestServer) -> Self {
         let socket = TcpStream::connect(served.address).await.expect("it listens");
         Self { socket, buffer: Vec::new() }
+    }
+
+    /// Waits until one session is queued for a lock.
+    pub(crate) async fn wait_for_waiter(&mut self) {
+        let start = Instant::now();
+        // The holders of a lock are followed by the number of its waiters.
+        while !self.request("LOCK.LIST").await.contains("]] 1 [") {
+            assert!(start.elapsed() < TIMEOUT, "no session is queued");
+        }
     }
 
     /// Sends a request of words separated by spaces; `''` is an empty word.
