@@ -70,7 +70,7 @@ impl Haproxy {
         let root = TempDir::new().expect("a directory");
         let file = root.path().join("haproxy.cfg");
         std::fs::write(&file, config).expect("there is space");
-        let process = Command::new("haproxy").args(["-q", "-f"]).arg(file).spawn().expect("it is installed");
+        let process = Command::new("haproxy").args(["-q", "-f"]).arg(file).spawn().expect("needs haproxy");
         Self { process, root, public, control, advertised, listening }
     }
 

@@ -53,6 +53,10 @@ async fn kit_accepts_sqlite_and_names_each_mistake() {
     }
 }
 
+fn postgres_settings(variable: &str) -> String {
+    std::env::var(variable).unwrap_or_else(|_| panic!("needs PostgreSQL: set {variable} to its settings"))
+}
+
 /// Statements, and whether their error is ignored.
 #[derive(serde::Serialize, serde::Deserialize)]
 struct Sql(String, bool);
@@ -64,9 +68,9 @@ impl Statements for Sql {
 }
 
 #[tokio::test]
-#[ignore = "`e2e/run.py --only postgres` starts its server"]
+#[ignore = "needs PostgreSQL, which the tests in `fuzz/e2e` start"]
 async fn postgres_is_a_resource() -> Result<(), ResourceError> {
-    let (settings, directory) = (std::env::var("QUORATE_POSTGRES")?, TempDir::new()?);
+    let (settings, directory) = (postgres_settings("QUORATE_POSTGRES"), TempDir::new()?);
     let (client, connection) = tokio_postgres::connect(&settings, NoTls).await?;
     tokio::spawn(connection);
     // Another resource, whose name begins like that of the first, holds a lock.
@@ -102,7 +106,7 @@ async fn postgres_is_a_resource() -> Result<(), ResourceError> {
 /// A table with the rows 0 and 1, and a resource whose login is no superuser. All have this name, and the
 /// login may act as `NAME_tenant`. The client is that of a superuser.
 async fn table_with_login(name: &str) -> Result<(Client, Postgres<Sql>), ResourceError> {
-    let settings = std::env::var("QUORATE_POSTGRES")?;
+    let settings = postgres_settings("QUORATE_POSTGRES");
     let (client, connection) = tokio_postgres::connect(&settings, NoTls).await?;
     tokio::spawn(connection);
     let create = format!(
@@ -132,10 +136,10 @@ const fn tx(number: u64) -> TxId {
 }
 
 #[tokio::test]
-#[ignore = "`e2e/run.py --only postgres` starts its server"]
+#[ignore = "needs PostgreSQL, which the tests in `fuzz/e2e` start"]
 async fn postgres_votes_yes_only_for_what_it_can_commit() -> Result<(), ResourceError> {
     let (client, login) = table_with_login("votes").await?;
-    let superuser = Postgres::new("votes-2", &std::env::var("QUORATE_POSTGRES")?, NoTls)?;
+    let superuser = Postgres::new("votes-2", &postgres_settings("QUORATE_POSTGRES"), NoTls)?;
     let cases = [
         (&login, "SET LOCAL ROLE votes_tenant; ADD", true),
         (&login, "SET ROLE votes_tenant; ADD", true),
@@ -172,7 +176,7 @@ async fn postgres_votes_yes_only_for_what_it_can_commit() -> Result<(), Resource
 }
 
 #[tokio::test]
-#[ignore = "`e2e/run.py --only postgres` starts its server"]
+#[ignore = "needs PostgreSQL, which the tests in `fuzz/e2e` start"]
 async fn postgres_stops_the_statements_of_an_aborted_transaction() -> Result<(), ResourceError> {
     let (client, resource) = table_with_login("stops").await?;
     let resource = resource.lock_timeout(Duration::from_secs(600));
@@ -201,7 +205,7 @@ async fn postgres_stops_the_statements_of_an_aborted_transaction() -> Result<(),
 }
 
 #[tokio::test]
-#[ignore = "`e2e/run.py --only postgres` starts its server"]
+#[ignore = "needs PostgreSQL, which the tests in `fuzz/e2e` start"]
 async fn postgres_replaces_all_connections_after_one_hangs() -> Result<(), ResourceError> {
     let (client, resource) = table_with_login("pool").await?;
     let sessions = async |condition: &str| {
@@ -227,9 +231,9 @@ async fn postgres_replaces_all_connections_after_one_hangs() -> Result<(), Resou
 }
 
 #[tokio::test]
-#[ignore = "`e2e/run.py --only postgres` starts its server"]
+#[ignore = "needs PostgreSQL, which the tests in `fuzz/e2e` start"]
 async fn postgres_without_slots_names_the_setting() -> Result<(), ResourceError> {
-    let resource = Postgres::<Sql>::new("bank", &std::env::var("QUORATE_POSTGRES_WITHOUT_SLOTS")?, NoTls)?;
+    let resource = Postgres::<Sql>::new("bank", &postgres_settings("QUORATE_POSTGRES_WITHOUT_SLOTS"), NoTls)?;
     let error = resource.health().await.expect_err("it cannot prepare");
     assert!(error.to_string().starts_with("`max_prepared_transactions` is 0"), "{error}");
     Ok(())
@@ -237,9 +241,9 @@ async fn postgres_without_slots_names_the_setting() -> Result<(), ResourceError>
 
 /// The server starts as a standby, and has one slot.
 #[tokio::test]
-#[ignore = "`e2e/run.py --only postgres` starts its server"]
+#[ignore = "needs PostgreSQL, which the tests in `fuzz/e2e` start"]
 async fn postgres_is_unhealthy_while_it_cannot_prepare() -> Result<(), ResourceError> {
-    let settings = std::env::var("QUORATE_POSTGRES_STANDBY")?;
+    let settings = postgres_settings("QUORATE_POSTGRES_STANDBY");
     let (client, connection) = tokio_postgres::connect(&settings, NoTls).await?;
     tokio::spawn(connection);
     let run = async |statement| {
