@@ -16,8 +16,12 @@ use crate::nodes::{List, Machines, leader, ready, status_where, within};
 async fn block<S: StateMachine>(node: &Replica<S>) -> mpsc::Sender<()> {
     let ((release, released), (begin, begun)) = (mpsc::channel(), tokio::sync::oneshot::channel());
     let node = (**node).clone();
+
+    // The short timeout of the node must not expire before the read has begun.
+    tokio::time::pause();
     tokio::spawn(async move { node.read_stale(move |_| (begin.send(()), released.recv())).await });
     within(begun).await.expect("the read begins");
+    tokio::time::resume();
     release
 }
 

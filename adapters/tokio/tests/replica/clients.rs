@@ -41,7 +41,7 @@ pub async fn client<S: StateMachine>(addresses: &[String]) -> Client<S> {
     Client::of(addresses).timeout(TIMEOUT).connect().await.expect("a node serves")
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn overload_of_a_node_reaches_its_client_as_a_kind() {
     let machines = Machines::new();
     let builder = machines.unlisted::<List>(0).alone().serve_clients();

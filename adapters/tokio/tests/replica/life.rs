@@ -101,7 +101,7 @@ async fn leader_hands_over_when_it_shuts_down() {
     nodes[(first + 1) % 3].command(2).await.expect("a majority runs");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn error_says_whether_a_command_may_take_effect() {
     let machines = Machines::new();
     let short = |at| machines.builder::<List>(at).timeout(Duration::from_millis(300));

@@ -125,7 +125,7 @@ async fn answer_outlasts_the_loss_of_the_majority() {
     assert!(begun.is_empty(), "the action has run once");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn deadline_frees_a_worker_whose_action_hangs() {
     let machines = Machines::new();
     let node = ready(machines.sagas(0).alone()).await;
