@@ -1,0 +1,233 @@
+//! A node on the library, whose state is a map of texts that only grow. The one argument is [`Settings`].
+//!
+//! The node passes each [`Request`] on to the library, and adds no retry of its own. Settings, requests and
+//! replies are lines of JSON. With the variable `PANIC`, each command panics.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate::{EntryMeta, State, Timestamp};
+use quorate_tokio::redb::{Redb, RedbState, Table, Transaction};
+use quorate_tokio::{
+    Client, ClientHandle, Error, LockGuard, Query, Replica, Shards, StateError, StateMachine,
+};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+
+/// Few enough that a node needs a snapshot after a fault of some seconds.
+const SNAPSHOT_ENTRIES: usize = 64;
+const TEXTS: Table<String, String> = Table::new("texts");
+
+#[derive(Deserialize)]
+struct Settings {
+    listen: String,
+    address: String,
+    cluster: Vec<String>,
+    data: PathBuf,
+    tls: PathBuf,
+    client_tls: PathBuf,
+    version: u8,
+    redb: bool,
+    shards: Option<usize>,
+}
+
+#[derive(Deserialize)]
+#[serde(tag = "op", rename_all = "snake_case")]
+enum Request {
+    Append { key: String, text: String },
+    Read { key: String },
+    Acquire { key: String, ttl_ms: u64 },
+    Lease,
+    Release,
+    UseClient,
+    Ready,
+    Remove { address: String },
+    Shutdown,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Read(String);
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct InMemory(BTreeMap<String, String>);
+
+impl State for InMemory {
+    const VERSION: u8 = 2;
+
+    type Command = (String, String);
+    type Reply = ();
+
+    fn apply(&mut self, _: EntryMeta, (key, text): &(String, String)) {
+        panic_if_defective();
+        self.0.entry(key.clone()).or_default().push_str(text);
+    }
+}
+
+impl Query<InMemory> for Read {
+    type Reply = Option<String>;
+
+    fn run(self, state: &InMemory, _: Timestamp) -> Result<Self::Reply, StateError> {
+        Ok(state.0.get(&self.0).cloned())
+    }
+}
+
+struct OnDisk;
+
+impl RedbState for OnDisk {
+    const VERSION: u8 = 2;
+
+    type Command = (String, String);
+    type Reply = ();
+
+    fn apply(write: &Transaction, _: EntryMeta, (key, text): &(String, String)) -> Result<(), StateError> {
+        panic_if_defective();
+        let before = write.get(TEXTS, key)?.unwrap_or_default();
+        write.insert(TEXTS, key, &(before + text))
+    }
+}
+
+impl Query<Redb<OnDisk>> for Read {
+    type Reply = Option<String>;
+
+    fn run(self, state: &Redb<OnDisk>, _: Timestamp) -> Result<Self::Reply, StateError> {
+        state.view().get(TEXTS, &self.0)
+    }
+}
+
+fn panic_if_defective() {
+    if let Ok(message) = std::env::var("PANIC") {
+        panic!("{message}");
+    }
+}
+
+#[derive(Default)]
+struct Connection {
+    /// Whether requests go through a [`Client`], which repeats them on other nodes. Shards always do.
+    uses_client: bool,
+    guard: Option<LockGuard>,
+}
+
+enum Node<S: StateMachine> {
+    Replica(Replica<S>, Client<S>),
+    Shards(Shards<S>),
+}
+
+impl<S> Node<S>
+where
+    S: StateMachine<Command = (String, String), Reply = ()>,
+    Read: Query<S, Reply = Option<String>>,
+{
+    async fn run(settings: Settings) -> Result<(), StateError> {
+        let listener = TcpListener::bind(&settings.listen).await?;
+        let node = Arc::new(Self::start(settings).await?);
+        tokio::spawn(Arc::clone(&node).accept(listener));
+
+        match &*node {
+            Self::Replica(replica, _) => Ok(replica.stopped().await?),
+            Self::Shards(shards) => Ok(shards.stopped().await?),
+        }
+    }
+
+    async fn start(settings: Settings) -> Result<Self, Error> {
+        if let Some(count) = settings.shards {
+            let shards = Shards::<S>::at(settings.address, settings.data)
+                .cluster(settings.cluster)
+                .count(count)
+                .tls(settings.tls)
+                .max_version(settings.version)
+                .replicas(|replica| replica.snapshot_entries(SNAPSHOT_ENTRIES))
+                .serve_query::<Read>();
+            return Ok(Self::Shards(shards.start().await?));
+        }
+
+        let client = Client::<S>::of(&settings.cluster).tls(settings.client_tls).lazy();
+        let replica = Replica::<S>::at(settings.address, settings.data)
+            .cluster(settings.cluster)
+            .tls(settings.tls)
+            .max_version(settings.version)
+            .snapshot_entries(SNAPSHOT_ENTRIES)
+            .serve_query::<Read>();
+        Ok(Self::Replica(replica.start().await?, client.connect().await?))
+    }
+
+    async fn accept(self: Arc<Self>, listener: TcpListener) {
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(Arc::clone(&self).serve(stream));
+        }
+    }
+
+    async fn serve(self: Arc<Self>, mut stream: TcpStream) -> Result<(), StateError> {
+        let (reader, mut writer) = stream.split();
+        let mut lines = BufReader::new(reader).lines();
+        let mut connection = Connection::default();
+
+        while let Some(line) = lines.next_line().await? {
+            let result = tokio::select! {
+                result = self.execute(serde_json::from_str(&line)?, &mut connection) => result,
+                _closed = lines.next_line() => break,
+            };
+            let reply = match result {
+                Ok(value) => json!({ "value": value }),
+                Err(error) => json!({ "error": error.to_string(), "doubt": error.may_have_taken_effect() }),
+            };
+            writer.write_all(format!("{reply}\n").as_bytes()).await?;
+        }
+        Ok(())
+    }
+
+    async fn execute(&self, request: Request, connection: &mut Connection) -> Result<Value, Error> {
+        match (request, self) {
+            (Request::Append { key, text }, _) => self.handle(&key, connection).command((key, text)).await?,
+            (Request::Read { key }, _) => {
+                return Ok(json!(self.handle(&key, connection).query(Read(key)).await?));
+            }
+            (Request::Acquire { key, ttl_ms }, _) => {
+                let ttl = Duration::from_millis(ttl_ms);
+                connection.guard = Some(self.handle(&key, connection).lock_with_ttl(&key, ttl).await?);
+                return Ok(json!(connection.guard.as_ref().map(LockGuard::token)));
+            }
+            (Request::Lease, _) => {
+                return Ok(json!(connection.guard.as_ref().map(|guard| guard.remaining().as_secs_f64())));
+            }
+            (Request::Release, _) => connection.guard.take().expect("a lock is held").release().await?,
+            (Request::UseClient, _) => connection.uses_client = true,
+            (Request::Ready, Self::Replica(replica, _)) => replica.ready().await?,
+            (Request::Ready, Self::Shards(shards)) => shards.ready().await?,
+            (Request::Remove { address }, Self::Replica(replica, _)) => replica.remove(&address).await?,
+            (Request::Remove { address }, Self::Shards(shards)) => shards.drain([address]).await?,
+            (Request::Shutdown, Self::Replica(replica, _)) => replica.shutdown().await?,
+            (Request::Shutdown, Self::Shards(shards)) => shards.shutdown().await?,
+        }
+        Ok(Value::Null)
+    }
+
+    fn handle(&self, key: &str, connection: &Connection) -> &ClientHandle<S> {
+        match self {
+            Self::Replica(_, client) if connection.uses_client => client,
+            Self::Replica(replica, _) => replica,
+            Self::Shards(shards) => shards.shard(key),
+        }
+    }
+}
+
+#[tokio::main(worker_threads = 2)]
+async fn main() -> Result<(), StateError> {
+    tracing_subscriber::fmt().with_ansi(false).init();
+    let settings = std::env::args().nth(1).ok_or("usage: fault-node SETTINGS")?;
+    let settings: Settings = serde_json::from_str(&settings)?;
+
+    let result = match settings.redb {
+        true => Node::<Redb<OnDisk>>::run(settings).await,
+        false => Node::<InMemory>::run(settings).await,
+    };
+    if let Err(error) = &result {
+        eprintln!("{error}");
+    }
+
+    // A return would drop the guards, and so release locks on which the test's clients still rely.
+    std::process::exit(result.is_err().into())
+}
