@@ -99,6 +99,13 @@ def is_listening(port):
         return probe.connect_ex((LOOPBACK, port)) == 0
 
 
+def stored_id(directory):
+    try:
+        return json.loads((directory / "identity.json").read_text())["Member"]["id"]
+    except (FileNotFoundError, KeyError, ValueError):
+        return 0
+
+
 @dataclasses.dataclass
 class Host:
     """The surroundings of a node. `prefix` precedes its command, as `nsenter` would."""
@@ -203,10 +210,7 @@ class Node:
     @property
     def id(self):
         """The ID in the data directory, or 0. Unlike `number`, it changes when the node heals."""
-        try:
-            return json.loads((self.data / "identity.json").read_text())["Member"]["id"]
-        except (FileNotFoundError, KeyError, ValueError):
-            return 0
+        return stored_id(self.data)
 
     def is_running(self):
         return self.process is not None and self.process.poll() is None
