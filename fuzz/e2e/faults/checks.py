@@ -130,8 +130,8 @@ class Verdict:
         return None
 
     def check_service(self):
-        for outage in select(self.history, "outage"):
-            self.fail("the outage has outlasted the faults", outage)
+        if outages := select(self.history, "outage"):
+            self.fail("the outage has outlasted the faults", *outages)
 
     def check_activity(self):
         if not (has_enough_successes(self.history) and successes(self.history, "fault")):

@@ -17,7 +17,6 @@ SANDBOX = "setpriv --pdeathsig KILL unshare --map-root-user --net --pid --mount-
 TOOLS = ["setpriv", "unshare", "nsenter", "mount", "ip", "nft", "cc"]
 
 SCRATCH = Path("/run")
-SLOW_DISK = SCRATCH / "slow_disk.so"
 DELAYED_SYNCS = SCRATCH / "delayed-syncs"
 DISK_BYTES = 4 << 30
 
@@ -31,7 +30,7 @@ class Network:
         self.drops = []
 
         self.run("mount", "-t", "tmpfs", "scratch", SCRATCH)
-        self.run("cc", "-shared", "-fPIC", "-o", SLOW_DISK, Path(__file__).with_name("slow_disk.c"))
+        self.slow_disk = cluster.compile_library(Path(__file__).with_name("slow_disk.c"))
         DELAYED_SYNCS.touch()
 
         # Without an address of its own, the bridge would change it when a host is added.
@@ -58,7 +57,7 @@ class Network:
         """
         self.run("ip", "-batch", "-", input=outside)
         self.run(*prefix, "ip", "-batch", "-", input=inside)
-        return Host(SCRATCH / name / "data", address, prefix)
+        return Host(SCRATCH / name / "data", address, prefix, {"LD_PRELOAD": self.slow_disk})
 
     @contextlib.contextmanager
     def dropping(self, links, above_bytes=0):
@@ -87,7 +86,7 @@ class Disk:
         self.path.mkdir()
         self.delay.touch()
         self.run("mount", "-t", "tmpfs", "-o", f"size={DISK_BYTES}", "disk", self.path)
-        host.environment = {"LD_PRELOAD": SLOW_DISK, "SYNC_DELAY": self.delay, "DELAYED_SYNCS": DELAYED_SYNCS}
+        host.environment |= {"SYNC_DELAY": self.delay, "DELAYED_SYNCS": DELAYED_SYNCS}
 
     def set_sync_delay(self, milliseconds):
         os.truncate(self.delay, milliseconds)
