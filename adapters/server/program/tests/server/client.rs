@@ -1,6 +1,6 @@
 //! Tests of `quorate-server-client` with nodes in this process.
 
-use crate::support::{TIMEOUT, TestClient, TestServer, cluster, data_directory};
+use crate::support::{TIMEOUT, TestClient, TestServer, cluster, data_directory, without_timers};
 use quorate_server::ServerNode;
 use quorate_server_client::{Client, Error, Request, blocking};
 use std::sync::Arc;
@@ -21,6 +21,18 @@ async fn connect(data: &TempDir) -> (Nodes, Client) {
     (nodes, client)
 }
 
+/// Runs a test without timers, and with leases that need no renewal. A single node holds no elections.
+async fn with_one_node(test: impl AsyncFnOnce(Client, &TestServer)) {
+    let data = data_directory();
+    let nodes = cluster(1, &data).await;
+
+    without_timers(async {
+        let client = Client::connect(addresses(&nodes)).await.expect("it runs");
+        test(client.with_ttl(Duration::from_secs(3600)), &nodes[0].1).await;
+    })
+    .await;
+}
+
 fn now(name: &str) -> Request {
     Request::exclusive(name).wait(Duration::ZERO)
 }
@@ -31,33 +43,35 @@ async fn within<T>(future: impl Future<Output = T>) -> T {
 
 #[tokio::test]
 async fn lock_excludes_other_requests_until_it_is_released_or_dropped() {
-    let data = data_directory();
-    let (_nodes, client) = connect(&data).await;
-    let first = client.lock("printer").await.expect("it is free");
-    assert!(first.holds());
-    assert_eq!(client.lock(now("printer")).await.expect_err("it is held"), Error::NotAcquired);
-    let token = first.token();
-    first.release().await.expect("it is held");
-    let second = client.lock(now("printer")).await.expect("it is free");
-    assert!(second.token() > token);
-    drop(second);
-    within(client.released()).await;
-    client.lock(now("printer")).await.expect("it is free");
+    with_one_node(async |client, _| {
+        let first = client.lock("printer").await.expect("it is free");
+        assert!(first.holds());
+        assert_eq!(client.lock(now("printer")).await.expect_err("it is held"), Error::NotAcquired);
+        let token = first.token();
+        first.release().await.expect("it is held");
+        let second = client.lock(now("printer")).await.expect("it is free");
+        assert!(second.token() > token);
+        drop(second);
+        client.released().await;
+        client.lock(now("printer")).await.expect("it is free");
+    })
+    .await;
 }
 
 #[tokio::test]
 async fn readers_share_a_lock_and_a_semaphore_has_a_limit() {
-    let data = data_directory();
-    let (_nodes, client) = connect(&data).await;
-    let two = || Request::semaphore("gpu", 2).wait(Duration::ZERO);
-    for (request, other) in [(Request::shared("catalogue"), now("catalogue")), (two(), two())] {
-        let first = client.lock(request.clone()).await.expect("it is free");
-        let second = client.lock(request).await.expect("it is shared");
-        assert_eq!(client.lock(other.clone()).await.expect_err("it is held"), Error::NotAcquired);
-        first.release().await.expect("it is held");
-        second.release().await.expect("it is held");
-        client.lock(other).await.expect("it is free");
-    }
+    with_one_node(async |client, _| {
+        let two = || Request::semaphore("gpu", 2).wait(Duration::ZERO);
+        for (request, other) in [(Request::shared("catalogue"), now("catalogue")), (two(), two())] {
+            let first = client.lock(request.clone()).await.expect("it is free");
+            let second = client.lock(request).await.expect("it is shared");
+            assert_eq!(client.lock(other.clone()).await.expect_err("it is held"), Error::NotAcquired);
+            first.release().await.expect("it is held");
+            second.release().await.expect("it is held");
+            client.lock(other).await.expect("it is free");
+        }
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -73,7 +87,8 @@ async fn observer_sees_the_present_leader_and_then_each_change() {
     let (node, served) = nodes.remove(0);
     served.stop.send_replace(true);
     node.shutdown().await;
-    first.release().await.expect("it is held");
+    // Unlike `release`, this has no time limit that an election could exceed.
+    drop(first);
     let (present, mut leaders) = within(next).await.expect("no panic").expect("they run");
     assert_eq!(present, []);
     let second = client.campaign("reports", "two").await.expect("nobody leads");
@@ -91,13 +106,18 @@ async fn observer_sees_the_present_leader_and_then_each_change() {
 
 #[tokio::test]
 async fn withdrawn_request_leaves_the_queue() {
-    let data = data_directory();
-    let (_nodes, client) = connect(&data).await;
-    let held = client.lock("printer").await.expect("it is free");
-    let waiting = tokio::time::timeout(Duration::from_millis(300), client.lock("printer")).await;
-    assert!(waiting.is_err(), "it is held");
-    held.release().await.expect("it is held");
-    within(client.lock("printer")).await.expect("nobody else waits");
+    with_one_node(async |client, served| {
+        let held = client.lock("printer").await.expect("it is free");
+        let mut observer = TestClient::connect(served).await;
+        tokio::select! {
+            result = client.lock("printer") => panic!("it is held: {result:?}"),
+            () = observer.wait_for_waiter() => {}
+        }
+
+        held.release().await.expect("it is held");
+        client.lock("printer").await.expect("nobody else waits");
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -117,7 +137,7 @@ async fn holder_and_waiter_continue_when_their_node_stops() {
     tokio::time::sleep(Duration::from_secs(12)).await;
     assert!(held.holds() && !waiting.is_finished());
     let token = held.token();
-    held.release().await.expect("it is held");
+    without_timers(held.release()).await.expect("it is held");
     let next = within(waiting).await.expect("no panic").expect("it is free");
     assert!(next.token() > token);
 }
