@@ -492,6 +492,9 @@ impl Workload<Node> for Site {
         replica.members().clone_into(members);
         if let Some(service) = &mut self.service {
             service.availability.on_election_timeout(replica.election_timeout());
+            if replica.status().leader == Some(id) {
+                service.availability.on_leader(at.now, at.node, replica.status().term);
+            }
         }
 
         self.note_readiness(id, replica);

@@ -408,7 +408,6 @@ impl Workload<Machine> for Proposals {
             timeout: machine.election_timeout(),
             stall: machine.stall(),
             is_transferring: machine.is_transferring(),
-            followers: Observation::of_followers(machine.followers()),
         };
         self.timing.on_writes(at.now, self.completed);
         self.timing.after_step(at, seen)?;
