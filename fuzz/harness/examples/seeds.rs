@@ -251,8 +251,9 @@ fn main() {
         world.workload().write_seeds(&format!("lock-{seed}"), &mut seeds);
     }
     for number in 0..24_u64 {
-        for target in quorate_fuzz_harness::targets().map(|target| target.name()) {
-            let is_world = quorate_server_sim::machines().any(|machine| machine.name == target);
+        for target in quorate_fuzz_harness::TARGETS.iter().map(|target| target.name()) {
+            let is_world =
+                target == "worlds" || quorate_server_sim::machines().any(|machine| machine.name == target);
             let longest = if is_world { 2_000 } else { 300 };
             let mut input = vec![number as u8];
             input.extend(noise(number, longest * (1 + number as usize % 4) / 4));

@@ -71,13 +71,13 @@ impl Target {
     pub fn run(&self, bytes: &[u8]) {
         match self {
             Self::Function(_, function) => function(bytes),
-            Self::World(machine) => simulate(machine, bytes),
+            Self::World(machine) => simulate(machine.name, machine, bytes),
         }
     }
 }
 
-/// The targets besides [`MACHINES`]. A `static` would have the code of all generated for each.
-const TARGETS: &[Target] = &[
+/// All targets. A `static` would have the code of all generated for each.
+pub const TARGETS: &[Target] = &[
     #[cfg(feature = "server")]
     Target::Function("acl", acl::run),
     #[cfg(feature = "server")]
@@ -102,16 +102,12 @@ const TARGETS: &[Target] = &[
     Target::Function("script", script::run),
     Target::Function("spaces", spaces::run),
     Target::Function("two_phase", two_phase::run),
+    world("commit"),
+    world("lock"),
+    world("raft"),
     #[cfg(feature = "server")]
-    Target::World(quorate_server_sim::SERVER),
-    #[cfg(feature = "server")]
-    Target::World(quorate_server_sim::SERVER_NODES),
+    Target::Function("worlds", any_world),
 ];
-
-/// All targets.
-pub fn targets() -> impl Iterator<Item = Target> {
-    TARGETS.iter().copied().chain(MACHINES.iter().copied().map(Target::World))
-}
 
 /// The target of this name. A program that calls this in a constant contains no other target.
 ///
@@ -120,27 +116,40 @@ pub fn targets() -> impl Iterator<Item = Target> {
 #[must_use]
 pub const fn target(name: &str) -> Target {
     let mut at = 0;
-    while at < TARGETS.len() + MACHINES.len() {
-        let target = match at.checked_sub(TARGETS.len()) {
-            None => TARGETS[at],
-            Some(at) => Target::World(MACHINES[at].without_search()),
-        };
+    while at < TARGETS.len() {
         // `==` is not `const`.
-        if target.name().eq_ignore_ascii_case(name) {
-            return target;
+        if TARGETS[at].name().eq_ignore_ascii_case(name) {
+            return TARGETS[at];
         }
         at += 1;
     }
     panic!("no target has this name: see `fuzz/fuzz_targets`")
 }
 
+/// The machine of this name, as a target of its own.
+const fn world(name: &str) -> Target {
+    let mut at = 0;
+    while !MACHINES[at].name.eq_ignore_ascii_case(name) {
+        at += 1;
+    }
+    Target::World(MACHINES[at].without_search())
+}
+
+/// The first byte chooses a machine, by its position in `quorate-sim --list`.
+#[cfg(feature = "server")]
+fn any_world(bytes: &[u8]) {
+    let Some((&position, decisions)) = bytes.split_first() else { return };
+    let machines = Vec::from_iter(quorate_server_sim::machines());
+    simulate("worlds", machines[usize::from(position) % machines.len()], decisions);
+}
+
 /// A world whose faults, delays and client requests come from the input.
-fn simulate(machine: &SimulatedMachine, bytes: &[u8]) {
+fn simulate(target: &str, machine: &SimulatedMachine, bytes: &[u8]) {
     let simulation = Simulation::from_input(bytes);
     let Some(violation) = machine.run(simulation.clone()).violation else { return };
     // Shrinking would exceed the time limit of a fuzzer, and `tmin` would repeat it for each input.
     if cfg!(fuzzing) {
-        panic!("{violation}\n  for a page: cargo run --release -p quorate-fuzz-harness {machine} FILE");
+        panic!("{violation}\n  for a page: cargo run --release -p quorate-fuzz-harness {target} FILE");
     }
     panic!("{}", machine.investigate(simulation).announce(&violation, machine.name).1);
 }

@@ -1,39 +1,42 @@
 //! Replays the corpus of each target: inputs that reached new code while fuzzing.
 
-use quorate_fuzz_harness::{Target, replay, targets};
-use std::path::Path;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread;
+use quorate_fuzz_harness::{TARGETS, replay, target};
+use std::path::{Path, PathBuf};
 
-/// Runs a world with few and with many faults, so that a new machine is tested before it has a corpus.
-fn run_generated_inputs(target: &Target) {
-    for step in 0..8_u32 {
-        let input: Vec<u8> = (0..2_000_u32).map(|at| (at * step) as u8).collect();
-        target.run(&input);
-    }
-}
-
-fn check(target: &Target) {
-    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../corpus").join(target.name());
-    let is_world = matches!(target, Target::World(_));
-    if is_world {
-        run_generated_inputs(target);
-    }
-    let count = if corpus.exists() { replay(target, [corpus]) } else { 0 };
-    assert!(is_world || count > 5, "the corpus of {} has only {count} inputs", target.name());
+fn corpus_of(target: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../corpus").join(target)
 }
 
 #[test]
-#[ignore = "slow: .ci/run runs it"]
 fn corpus_reveals_no_defect() {
-    let next = AtomicUsize::new(0);
-    let check_targets = || {
-        while let Some(target) = targets().nth(next.fetch_add(1, Ordering::Relaxed)) {
-            check(&target);
+    for target in TARGETS {
+        assert!(replay(target, [corpus_of(target.name())]) > 0, "{} has no corpus", target.name());
+    }
+}
+
+#[test]
+fn each_world_runs_with_few_and_with_many_faults() {
+    for position in 0..quorate_server_sim::machines().count() {
+        for step in 0..8_u32 {
+            let mut input = vec![position as u8];
+            input.extend((0..2_000).map(|at| (at * step) as u8));
+            target("worlds").run(&input);
         }
-    };
-    let threads = thread::available_parallelism().map_or(1, usize::from);
-    thread::scope(|scope| (0..threads).for_each(|_| _ = scope.spawn(check_targets)));
+    }
+}
+
+/// A new machine shifts the positions of others, and their inputs would then pass in vain.
+#[test]
+fn regression_inputs_choose_the_machine_in_their_name() {
+    let machines = Vec::from_iter(quorate_server_sim::machines());
+    for file in corpus_of("worlds").read_dir().expect("the corpus") {
+        let path = file.expect("a file").path();
+        let stem = path.file_stem().expect("a name").to_string_lossy();
+        let Some(machine) = stem.strip_prefix("crash-") else { continue };
+
+        let position = usize::from(std::fs::read(&path).expect("an input")[0]);
+        assert_eq!(machines[position % machines.len()].name, machine, "the first byte of {stem}");
+    }
 }
 
 #[test]
@@ -41,7 +44,7 @@ fn each_corpus_belongs_to_a_target() {
     let corpora = Path::new(env!("CARGO_MANIFEST_DIR")).join("../corpus").read_dir().expect("the corpora");
     for corpus in corpora {
         let name = corpus.expect("a directory").file_name();
-        assert!(targets().any(|target| target.name() == name), "{} has no target", name.display());
+        assert!(TARGETS.iter().any(|target| target.name() == name), "{} has no target", name.display());
     }
 }
 
@@ -50,8 +53,8 @@ fn cargo_fuzz_knows_each_target() {
     let read =
         |file: &str| std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file));
     let manifest = read("Cargo.toml").expect("the manifest");
-    assert_eq!(manifest.matches("[[bin]]").count(), targets().count());
-    for name in targets().map(|target| target.name()) {
+    assert_eq!(manifest.matches("[[bin]]").count(), TARGETS.len());
+    for name in TARGETS.iter().map(|target| target.name()) {
         let file = format!("fuzz_targets/{name}.rs");
         assert!(
             manifest.contains(&format!("name = \"{name}\"\npath = \"{file}\"")),
