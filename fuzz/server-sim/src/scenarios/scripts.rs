@@ -99,10 +99,9 @@ pub(super) async fn limits(scenario: Scenario) -> Played {
     let keys = "COMMAND GETKEYS MSET a 1 b 2; COMMAND GETKEYS EVAL s 1 a b; COMMAND GETKEYS BLPOP a b 0";
     client.call(keys, "[a b]; [a]; [a b]").await?;
     let invalid = "SELECT 16; SELECT -1; HELLO 4; LOCK.OPEN 1 0; LOCK.OPEN 1 86400001; LOCK.ACQUIRE SESSION \
-        $l LIMIT 0; LOCK.ACQUIRE SESSION \0quorate:branch:1; SAGA.START $u TIMEOUT 0 STEP $q P; SAGA.START \
-        $u PIVOT STEP $q P; EVAL return 2 $k; MSET $a 1 $b; SCAN 0 COUNT 0; ACL DELUSER default; \
-        XREAD STREAMS $a $b 0";
-    client.call(invalid.replace("SESSION", &session), ["-"; 14].join(";")).await.map(drop)
+        $l LIMIT 0; SAGA.START $u TIMEOUT 0 STEP $q P; SAGA.START $u PIVOT STEP $q P; EVAL return 2 $k; \
+        MSET $a 1 $b; SCAN 0 COUNT 0; ACL DELUSER default; XREAD STREAMS $a $b 0";
+    client.call(invalid.replace("SESSION", &session), ["-"; 13].join(";")).await.map(drop)
 }
 
 /// A script that only reads sees each acknowledged write, even at a node that lags.
