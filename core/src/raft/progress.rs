@@ -135,6 +135,7 @@ impl Progress {
             self.matched_round = round;
             // A follower that acknowledges new entries counts as working, however far it is behind.
             self.backlog.heartbeats = 0;
+            self.backlog.sync_micros = self.sync_micros;
             // The follower has acknowledged everything that was sent, so no large message is in flight.
             if matched.next() >= self.next {
                 self.backlog.largest_bytes = 0;

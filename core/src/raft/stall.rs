@@ -19,8 +19,8 @@ use crate::machine::group::Stall;
 use crate::machine::quorum::NodeSet;
 use crate::{Command, Index, Space, time};
 
-/// A leader waits this many minimum election timeouts for an acknowledgement, plus the timeout that suits the
-/// follower's round trip.
+/// A leader waits this many minimum election timeouts for an acknowledgement, plus the follower's own
+/// timeout.
 const ACKNOWLEDGEMENT_TIMEOUTS: u64 = 7;
 
 /// The time allowed for each byte on a narrow link. It corresponds to 500 kbit/s.
@@ -47,6 +47,8 @@ pub(super) struct Backlog {
     pub(super) heartbeats: u32,
     /// The size of the largest message since the follower last had all entries.
     pub(super) largest_bytes: u32,
+    /// The duration of the follower's syncs, as of its last acknowledgement.
+    pub(super) sync_micros: u32,
 }
 
 impl Backlog {
@@ -252,12 +254,15 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         let Some(progress) = leader.progress.get(peer) else { return 0 };
 
         let transmission_micros = u64::from(progress.backlog.largest_bytes) * MICROS_PER_BYTE;
-        // The leader waits for disks that are as slow as its own, however long that takes. The follower's
-        // syncs do not count: a hung disk would extend its own deadline.
+        // Only a completed sync counts. With the age of a pending one, a hung disk would extend its own
+        // deadline.
+        let follower_micros =
+            self.timeout_micros_for(progress.round_trip_micros, progress.backlog.sync_micros);
+        // The leader waits for disks that are as slow as its own, however long that takes.
         let syncs_micros = 2 * u64::from(self.sync_micros());
         let micros = self
             .shortest_timeouts_micros(ACKNOWLEDGEMENT_TIMEOUTS)
-            .saturating_add(self.timeout_micros_for(progress.round_trip_micros, 0))
+            .saturating_add(follower_micros)
             .saturating_add(transmission_micros + syncs_micros);
 
         // A voter that missed the earlier stalls may now complete a majority without this leader.
