@@ -150,6 +150,10 @@ fn try_hangs<N: Node>(runtime: &mut Builder, runs_in_place: bool) {
 
 #[test]
 fn hung_application_is_noticed_on_each_runtime() {
+    crate::in_own_process(try_each_runtime);
+}
+
+fn try_each_runtime() {
     type OnTokio = quorate_tokio::Replica<Hangs>;
     type OnThreads = quorate_threads::Replica<Hangs>;
     let runtimes: [(&str, fn()); 4] = [

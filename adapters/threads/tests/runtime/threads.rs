@@ -3,7 +3,6 @@
 #![cfg(target_os = "linux")]
 
 use std::net::TcpStream;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use quorate_threads::{Locks, Replica};
@@ -36,23 +35,9 @@ fn wait_until(name: &str, condition: impl Fn() -> bool) {
     }
 }
 
-/// Repeats the calling test in a process without the threads of other tests, and runs `test` there.
-fn in_own_process(test: fn()) {
-    const IS_CHILD: &str = "QUORATE_TEST_IS_CHILD";
-    if std::env::var_os(IS_CHILD).is_some() {
-        return test();
-    }
-
-    let mut child = Command::new(std::env::current_exe().expect("this program"));
-    child.args(["--exact", std::thread::current().name().expect("a test")]).env(IS_CHILD, "1");
-    let output = child.output().expect("it starts");
-    let text = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && text.contains("1 passed"), "{text}");
-}
-
 #[test]
 fn connections_take_no_thread_and_an_idle_node_sleeps_and_a_stopped_one_has_none() {
-    in_own_process(count_threads);
+    crate::in_own_process(count_threads);
 }
 
 fn count_threads() {
