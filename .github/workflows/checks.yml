@@ -4,6 +4,7 @@ name: checks
 on:
   push:
     branches: [main]
+    tags: ["v*"]
   pull_request:
   schedule:
     - cron: "17 2 * * *"
@@ -21,45 +22,56 @@ env:
   RUSTUP_TOOLCHAIN: 1.95.0
 
 jobs:
-  run:
+  # Each merge gets .ci/run, each night also .ci/deep, and a tag or a manual run also .ci/release. The steps of
+  # that script take longer together than a job may, so each has its own.
+  plan:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 5
     outputs:
-      deep-steps: ${{ steps.list.outputs.steps }}
+      commands: ${{ steps.commands.outputs.list }}
     steps:
       - uses: actions/checkout@v5
-      - uses: actions/setup-python@v6
-        with:
-          python-version: "3.11"
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: .ci/run
-      - id: list
-        run: echo "steps=$(.ci/deep --list | jq -Rcn '[inputs] - ["tools", "release"]')" >>"$GITHUB_OUTPUT"
+      - id: commands
+        run: |
+          commands=(run)
+          if [ "$GITHUB_EVENT_NAME" = schedule ]; then
+            commands+=(deep)
+          elif [ "$GITHUB_EVENT_NAME" = workflow_dispatch ] || [ "$GITHUB_REF_TYPE" = tag ]; then
+            commands+=(deep)
+            for step in $(.ci/release --list); do commands+=("release $step"); done
+          fi
+          echo "list=$(jq -cn '$ARGS.positional' --args "${commands[@]}")" >>"$GITHUB_OUTPUT"
 
-  # Together the steps take longer than a job may, so each has its own.
-  deep:
-    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
-    needs: run
+  check:
+    needs: plan
     strategy:
       fail-fast: false
       matrix:
-        step: ${{ fromJSON(needs.run.outputs.deep-steps) }}
+        command: ${{ fromJSON(needs.plan.outputs.commands) }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 360
-    # The steps install Debian's packages, and mount loop devices.
+    timeout-minutes: ${{ matrix.command == 'run' && 90 || 350 }}
+    # The steps install Debian's packages, make networks, and mount loop devices.
     container:
       image: rust:1.95.0-bookworm
       options: --privileged --init --volume /dev:/dev
     steps:
       - run: apt-get update && apt-get install -y --no-install-recommends python3-pip
+      - run: rustup component add rustfmt clippy
       - uses: actions/checkout@v5
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: mamba-org/setup-micromamba@v2
-      - run: .ci/deep tools release ${{ matrix.step }}
+      - uses: Swatinem/rust-cache@v2
+        with:
+          shared-key: ${{ matrix.command == 'run' && 'debug' || 'optimized' }}
+          save-if: ${{ !startsWith(matrix.command, 'release') }}
+      # The cache keeps only parts of the tools that the scripts install.
+      - run: rm -rf target/ci
+      - run: .ci/${{ matrix.command }}
       - if: failure()
         uses: actions/upload-artifact@v4
         with:
-          name: logs-${{ matrix.step }}
+          name: logs of ${{ matrix.command }}
           path: |
             target/ci/logs
+            target/ci/faults
             fuzz/artifacts

@@ -52,7 +52,7 @@ async fn overload_of_a_node_reaches_its_client_as_a_kind() {
     assert_eq!(result.map_err(|error| error.kind()), Err(ErrorKind::Overloaded));
 }
 
-/// `.ci/deep` sets `QUORATE_RESTARTS` to 100.
+/// `.ci/release` sets `QUORATE_RESTARTS` to 100.
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_restarts_leave_no_command_in_doubt_lost_or_doubled() {
     let restarts = std::env::var("QUORATE_RESTARTS").map_or(2, |count| count.parse().expect("a number"));

@@ -88,7 +88,7 @@ fn no_schedule_of_reads_snapshots_and_members_violates_an_invariant() {
 #[ignore = "slow: .ci/deep runs it"]
 fn no_order_of_a_bootstrap_makes_two_clusters() {
     assert_holds("cluster", Bounds { requests: &[], ..BOUNDS });
-    // `.ci/deep` runs this one to its end.
+    // `.ci/release` runs this one to its end.
     let bounds = Bounds { requests: &[RequestKind::LoseDisk], max_states: 50_000, ..BOUNDS };
     let report = search_machine("cluster", bounds);
     assert!(report.counterexample.is_none(), "{}", report.counterexample.unwrap());
