@@ -125,8 +125,8 @@ def run(site, seed, seconds, actions):
     operator.bootstrap(rng.choice([3, 3, 3, 4, 5, 5]))
 
     workload = Workload(site)
-    steps = [workload.use_list] * 6 + [workload.use_lock] * 4
-    clients = [(workload.run_client, step, random.Random(rng.random())) for step in steps]
+    steps = [workload.use_list] * 7 + [workload.use_lock] * 5
+    clients = [(workload.run_client, *client, random.Random(rng.random())) for client in enumerate(steps)]
     faults = [(fault.inject, site) for fault in draw_faults(rng, seconds)]
 
     with beside(clients, workload.is_over):

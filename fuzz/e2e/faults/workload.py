@@ -27,10 +27,14 @@ class Workload:
         self.last_item = 0
         self.is_over = threading.Event()
 
-    def run_client(self, step, rng):
-        """Repeats `step` on any node that runs, whether or not that node should serve."""
+    def run_client(self, index, step, rng):
+        """Repeats `step` on a node that runs, whether or not that node should serve.
+
+        Each client keeps to one node. Otherwise all of them would soon wait for the faulty node.
+        """
         while not self.is_over.wait(PAUSE_SECONDS):
-            node = rng.choice([node for node in self.site.nodes if node.process] or self.site.nodes)
+            running = [node for node in self.site.nodes if node.process] or self.site.nodes
+            node = running[index % len(running)]
             timeout = rng.choices([0.5, 2, 12], weights=[6, 3, 1])[0]
             via_client = rng.random() < 0.3
 
