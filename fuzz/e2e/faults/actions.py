@@ -78,12 +78,8 @@ class Operator:
     def add_node(self):
         if len(self.members) >= MAX_NODES:
             self.retire(self.any_member())
-
-        node = self.site.add_node()
-        node.listed = list(self.members)
-        node.release = self.oldest_release
-        self.members.append(node)
-        self.start(node)
+        self.join()
+        self.settle()
 
     @action(min_nodes=2)
     def remove_node(self):
@@ -97,7 +93,7 @@ class Operator:
         lost.switch_off()
         self.members.remove(lost)
 
-        self.add_node()
+        self.join()
         self.retire(lost)
 
     @action(min_nodes=3)
@@ -272,6 +268,13 @@ class Operator:
             node.listed = list(self.members)
         self.start(*self.members)
         self.settle()
+
+    def join(self):
+        node = self.site.add_node()
+        node.listed = list(self.members)
+        node.release = self.oldest_release
+        self.members.append(node)
+        self.start(node)
 
     def start(self, *nodes):
         for node in nodes:
