@@ -357,7 +357,6 @@ class Operator:
             node.switch_off()
             node.wipe()
             node.host.data = node.data.with_name("data")
-            node.is_empty = False
 
     def overlook(self):
         """Lets the time pass in which nobody notices a mistake."""

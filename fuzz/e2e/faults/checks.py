@@ -127,6 +127,9 @@ class Verdict:
             return "old-data: the node of a replaced cluster stops"
         if "full-disk" in faults and event["was_empty"]:
             return "full-disk: a node without data stops"
+        # A documented limit: see `docs/library/guides/monitoring.md`.
+        if "full-disk" in faults and event["has_redb"]:
+            return "full-disk: a node with its state in redb stops"
         return None
 
     def check_service(self):

@@ -20,6 +20,8 @@ HTTP_PORT = 7611
 class Service(Node):
     """A node that runs while the operator has enabled it, and no fault has killed it."""
 
+    HAS_REDB = False
+
     def __init__(self, cluster, number, host):
         super().__init__(cluster, number, host)
         self.port = 7411
@@ -53,8 +55,9 @@ class Service(Node):
         if not self.is_enabled or not self.process or self.is_running():
             return
 
-        facts = {"status": self.process.returncode, "was_empty": self.is_empty, "started": self.started}
-        self.history.note("exit", node=self.number, **facts, said=self.process.output().strip()[-300:])
+        facts = {"started": self.started, "was_empty": self.is_empty, "has_redb": self.HAS_REDB}
+        said = self.process.output().strip().rpartition("\n")[2]
+        self.history.note("exit", node=self.number, status=self.process.returncode, **facts, said=said)
         self.process = None
         self.restart_at = self.history.now() + RESTART_SECONDS
 
@@ -182,7 +185,7 @@ class ReplicaNode(Service):
             "tls": f"{self.authority}/{self.host.address}",
             "client_tls": "certificates/user-client",
             "version": self.release,
-            "redb": False,
+            "redb": self.HAS_REDB,
         }
 
     def command_line(self):
@@ -212,8 +215,7 @@ class ReplicaNode(Service):
 
 
 class RedbNode(ReplicaNode):
-    def settings(self):
-        return super().settings() | {"redb": True}
+    HAS_REDB = True
 
 
 class ShardsNode(ReplicaNode):

@@ -23,8 +23,8 @@ def grant(call, token, until, **fields):
     return event("acquire", call, key="lock", token=token, until=until, **fields)
 
 
-def exited(call, status=1, was_empty=True, node=1):
-    return event("exit", call, status=status, was_empty=was_empty, node=node, started=call - 1)
+def exited(call, **facts):
+    return event("exit", call, status=1, started=call - 1, was_empty=False, has_redb=False) | facts
 
 
 BACKUP = event("backup", 2)
@@ -64,9 +64,9 @@ ILLEGAL = {
         "unseen write": [event("roll-call", 1, sees=[1, 2]), event("roll-call", 2, node=2, sees=[2])],
     },
     "a node has exited": {
-        "exit with data on a full disk": [FULL_DISK, exited(2, was_empty=False)],
-        "exit after a full disk": [FULL_DISK, exited(5)],
-        "exit of another node": [FULL_DISK, REMOVAL, exited(2, node=2)],
+        "exit with data on a full disk": [FULL_DISK, exited(2)],
+        "exit after a full disk": [FULL_DISK, exited(5, was_empty=True, has_redb=True)],
+        "exit of another node": [FULL_DISK, REMOVAL, exited(2, node=2, was_empty=True)],
         "abort of a removed node": [REMOVAL, exited(2, status=-6)],
     },
     "a node has panicked": {"panic": [event("panic", 1, said="index out of bounds")]},
@@ -82,7 +82,8 @@ LEGAL = {
 EXCUSED = {
     "restore: a later append is lost": [append(1, 1), BACKUP, append(3, 2), RESTORE, read(5, 1)],
     "restore: a lease of the old cluster overlaps a new one": [grant(3, 1, 6), RESTORE, grant(5, 2, 7)],
-    "full-disk: a node without data stops": [FULL_DISK, exited(2)],
+    "full-disk: a node without data stops": [FULL_DISK, exited(2, was_empty=True)],
+    "full-disk: a node with its state in redb stops": [FULL_DISK, exited(2, has_redb=True)],
     "remove: the removed node stops": [REMOVAL, exited(2)],
     "old-data: the node of a replaced cluster stops": [FULL_DISK | {"name": "old-data"}, exited(2)],
     "panicking-release: the node stops": [FULL_DISK | {"name": "panicking-release"}, exited(2)],
