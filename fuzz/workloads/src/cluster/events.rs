@@ -55,7 +55,7 @@ impl Site {
         ensure(!differs || own.is_none_or(|own| !own.can_serve), "a node that differs cannot serve", || {
             format!("host {} has {:?}", at.node, status.problems)
         })?;
-        self.limit.on_status(status);
+        self.limit.on_status(status, &self.roster.members.1);
         if status.disk == DiskState::Full {
             self.hit(Path::DiskFull);
         }

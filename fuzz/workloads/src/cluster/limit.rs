@@ -2,6 +2,7 @@
 
 use quorate::NodeId;
 use quorate::cluster::{NodeState, Role, Status};
+use quorate::raft::{Member, MemberRole};
 use std::collections::BTreeSet;
 
 /// A cautious count of the voters. It holds for each group, and for each configuration that may still come.
@@ -28,11 +29,14 @@ impl Limit {
         Self { voters: first_voters.iter().copied().collect(), ..Self::default() }
     }
 
-    pub(super) fn on_status(&mut self, status: &Status) {
+    /// `applied_members` are those of the application's group. A node that has just restarted reports only
+    /// the votes in the table's group.
+    pub(super) fn on_status(&mut self, status: &Status, applied_members: &[Member]) {
         for node in &status.nodes {
             let id = node.row.id;
+            let votes = applied_members.iter().any(|it| it.id == id && it.role == MemberRole::Voter);
             match node.state {
-                NodeState::Active if node.row.role == Role::Voter => _ = self.voters.insert(id),
+                NodeState::Active if node.row.role == Role::Voter && votes => _ = self.voters.insert(id),
                 NodeState::Active | NodeState::Joining => {}
                 NodeState::Leaving => _ = self.leaving.insert(id),
                 NodeState::Removed => _ = self.removed.insert(id),
