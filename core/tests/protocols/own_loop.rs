@@ -161,6 +161,7 @@ fn raft_keeps_each_applied_command_through_crashes() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn replicated_state_survives_crashes() {
     for seed in 0..20 {
         let mut replies = Vec::new();

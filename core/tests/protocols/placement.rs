@@ -222,6 +222,7 @@ quickcheck! {
             })
     }
 
+    #[ignore = "slow: .ci/deep runs it"]
     fn load_is_proportional_to_weight(seed: u32, weights: Vec<u8>) -> bool {
         let weights: Vec<u32> =
             weights.iter().take(5).map(|weight| 1024 * u32::from(weight % 3 + 1)).collect();

@@ -150,6 +150,7 @@ fn growth_to_nine_and_back_moves_the_minimum() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn loads_stay_within_one_through_joins_and_drains() {
     for count in [1, 5, 12, 24] {
         let mut site = Site::new(count);

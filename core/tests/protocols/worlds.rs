@@ -20,6 +20,7 @@ fn outputs_are_identical_in_both_spaces_and_all_builds() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn short_runs_are_identical_in_both_spaces() {
     let mut digests = std::collections::BTreeSet::new();
     for seed in 100..200 {

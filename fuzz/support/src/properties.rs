@@ -1,6 +1,6 @@
 //! Runs quickcheck with a fixed seed, so that a test has the same result each time.
 //!
-//! The environment variable `PROPERTY_SEED` selects other cases. `.ci/deep` sets it to a new number each day.
+//! The environment variable `PROPERTY_SEED` selects other cases. `.ci/deep` sets it to a new number.
 
 use quickcheck::{Gen, QuickCheck, Testable};
 

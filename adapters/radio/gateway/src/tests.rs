@@ -82,6 +82,7 @@ fn latency_of_the_line_causes_no_retries() -> Result<(), Error> {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn wrong_key_and_wrong_cluster_are_told_apart() {
     for way in WAYS {
         let error = |config| connect(way, config, |_| {}).command_state(1).expect_err("nobody answers");

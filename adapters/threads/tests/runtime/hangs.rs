@@ -149,6 +149,7 @@ fn try_hangs<N: Node>(runtime: &mut Builder, runs_in_place: bool) {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn hung_application_is_noticed_on_each_runtime() {
     crate::in_own_process(try_each_runtime);
 }

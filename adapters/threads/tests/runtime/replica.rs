@@ -63,6 +63,7 @@ fn blocking_nodes_and_one_on_tokio_share_a_cluster_with_tls() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn cluster_with_tls_survives_a_restart_and_is_restored_from_its_backup() {
     let root = TempDir::new().expect("a directory");
     let (file, key) = (root.path().join("backup"), Some(&[7; 32]));

@@ -26,6 +26,7 @@ async fn restored_cluster_has_the_state_greater_indexes_and_can_grow() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn cluster_with_tls_survives_a_restart_and_is_restored_from_its_backup() {
     let (old, new) = (Machines::new(), Machines::new());
     let authority = Authority::open(old.root.path().join("authority"), "list").expect("there is space");

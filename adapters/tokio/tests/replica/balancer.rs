@@ -187,7 +187,7 @@ async fn assert_client_outlasts_faults(node_count: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs haproxy, and measures time: .ci/deep runs it"]
+#[ignore = "needs haproxy, and measures time: .ci/release runs it"]
 async fn haproxy_and_restarts_cost_no_lock_and_no_command() {
     for node_count in [3, 5] {
         assert_client_outlasts_faults(node_count).await;

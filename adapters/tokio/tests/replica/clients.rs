@@ -54,6 +54,7 @@ async fn overload_of_a_node_reaches_its_client_as_a_kind() {
 
 /// `.ci/release` sets `QUORATE_RESTARTS` to 100.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: .ci/deep runs it"]
 async fn rolling_restarts_leave_no_command_in_doubt_lost_or_doubled() {
     let restarts = std::env::var("QUORATE_RESTARTS").map_or(2, |count| count.parse().expect("a number"));
     let machines = Machines::new();

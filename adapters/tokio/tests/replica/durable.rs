@@ -151,6 +151,7 @@ async fn state_that_is_ahead_of_the_snapshot_applies_nothing_twice() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn only_a_node_that_is_far_behind_or_new_gets_the_state() {
     let machines = Machines::new();
     // An eighth of this log has fewer entries than memory keeps.

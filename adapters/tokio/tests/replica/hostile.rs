@@ -184,6 +184,7 @@ async fn client_with_too_many_bytes_in_flight_is_disconnected() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn client_that_never_reads_is_disconnected() {
     let machines = Machines::new();
     // The system would end the connection by itself.

@@ -208,6 +208,7 @@ async fn metrics_count_commands() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn restarts_of_another_node_leave_no_command_of_an_idle_one_in_doubt() {
     let machines = Machines::new();
     let mut nodes = machines.three::<List>().await;

@@ -11,6 +11,7 @@ use tokio::time::sleep;
 use crate::nodes::{List, Machines, TIMEOUT, kill, numbers, ready, within};
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: .ci/deep runs it"]
 async fn guard_renews_itself_and_passes_the_lock_on_when_it_is_dropped() {
     let machines = Machines::new();
     let nodes = machines.three::<Locks>().await;
@@ -76,6 +77,7 @@ async fn shutdown_releases_the_locks_of_dropped_guards_only() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: .ci/deep runs it"]
 async fn shutdown_without_a_majority_gives_up_on_a_release() {
     let machines = Machines::new();
     let nodes = machines.three::<Locks>().await;

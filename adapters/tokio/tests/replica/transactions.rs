@@ -141,6 +141,7 @@ async fn caller_gets_the_refusal_or_the_panic_of_a_resource() -> Result<(), Reso
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn pair_keeps_its_keys_through_lost_disks_and_grows() -> Result<(), ResourceError> {
     let bank = Bank::new();
     let mut nodes = vec![bank.start(0).await, bank.start(1).await];

@@ -173,6 +173,7 @@ async fn upgraded(machines: &Machines) -> Vec<Replica<Fee<false>>> {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: .ci/deep runs it"]
 async fn upgrade_takes_effect_in_an_idle_cluster() {
     let machines = Machines::new();
     let nodes = upgraded(&machines).await;
@@ -181,6 +182,7 @@ async fn upgrade_takes_effect_in_an_idle_cluster() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: .ci/deep runs it"]
 async fn member_that_has_just_stopped_prevents_an_upgrade() {
     let machines = Machines::new();
     let mut nodes = upgraded(&machines).await;
@@ -205,6 +207,7 @@ impl State for Careless {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: .ci/deep runs it"]
 async fn node_whose_replay_differs_gives_up_its_state_in_an_idle_cluster() {
     let machines = Machines::new();
     let old = machines.three_with::<Old>(|node| node.name("Sum")).await;
@@ -252,6 +255,7 @@ impl<const ERROR: u64> State for Erring<ERROR> {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "slow: .ci/deep runs it"]
 async fn corrected_program_replays_the_command_on_which_all_nodes_differ() {
     let machines = Machines::new();
     let timeout = Duration::from_secs(10);

@@ -9,6 +9,7 @@ use quorate::cluster::{
 use quorate::raft::Stall;
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn emptied_node_votes_again_as_often_as_needed() {
     let mut hosts = Hosts::three();
     for new in 4..=44 {

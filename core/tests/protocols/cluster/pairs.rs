@@ -39,6 +39,7 @@ fn one_of_three_voters_does_not_decide_alone() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn replacement_survives_a_second_loss_or_the_return_of_the_volume() {
     for steps in (0..96).step_by(3) {
         let mut hosts = cluster(&[1, 2]);

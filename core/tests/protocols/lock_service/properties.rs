@@ -217,6 +217,7 @@ fn lock_table_matches_the_naive_model() {
 
 /// The model lets all sessions release their locks, except those that wait and cannot.
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn exactly_the_waits_that_would_never_end_are_refused() {
     static REFUSALS: AtomicU32 = AtomicU32::new(0);
     fn property(commands: Vec<RandomCommand>) {
@@ -235,6 +236,7 @@ fn exactly_the_waits_that_would_never_end_are_refused() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn heap_and_inline_tables_behave_alike() {
     fn property(commands: Vec<RandomCommand>) {
         let (mut log, mut heap, mut inline) = (ModelLog::new(), OnHeap::default(), Inline::default());
@@ -253,6 +255,7 @@ fn heap_and_inline_tables_behave_alike() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn restored_table_behaves_alike() {
     fn property(commands: Vec<(RandomCommand, bool)>) {
         let (mut log, mut stays, mut restarts) = (ModelLog::new(), OnHeap::default(), OnHeap::default());

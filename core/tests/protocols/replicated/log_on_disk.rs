@@ -305,6 +305,7 @@ fn follower_that_answers_and_stores_nothing_holds_the_log_only_once() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn catch_up_ends_for_a_follower_that_always_has_entries_in_flight() {
     let mut cluster = Cluster::with(on_disk::<100_000>);
     // A leader keeps trailing entries up to the size of its snapshot. With a second session, that is one

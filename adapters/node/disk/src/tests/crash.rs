@@ -149,6 +149,7 @@ fn crash_at_any_point_keeps_synced_records() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn crash_during_checkpoint_keeps_old_or_new_state() {
     use LogOperation::Sync;
     let append = LogOperation::Append(0);
@@ -161,6 +162,7 @@ fn crash_during_checkpoint_keeps_old_or_new_state() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn crash_during_checkpoint_keeps_other_groups() {
     use LogOperation::{Append, Checkpoint, Sync};
     let steps = [

@@ -59,6 +59,7 @@ fn damage_each_byte(disk: &MemoryDisk, mut check: impl FnMut(&str, usize, Result
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn damage_at_any_byte_is_detected_or_harmless() {
     damage_each_byte(&small_log(), |name, at, readable| match readable {
         Ok(found) => assert_eq!(found, RECORDS, "truncated by damage at {at} of {name}"),
@@ -68,6 +69,7 @@ fn damage_at_any_byte_is_detected_or_harmless() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn without_high_water_mark_only_last_batch_damage_passes() {
     let disk = small_log();
     disk.tamper(names::HIGH_WATER_MARK, |bytes| bytes[20] ^= 1);

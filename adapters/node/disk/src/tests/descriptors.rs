@@ -48,6 +48,7 @@ fn run(disk: &Arc<MemoryDisk>) -> Vec<(u64, Vec<u8>)> {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn each_call_can_be_repeated_after_a_shortage() {
     let healthy = MemoryDisk::new();
     let expected = run(&healthy);

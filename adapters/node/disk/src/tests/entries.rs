@@ -25,6 +25,7 @@ impl Model {
 }
 
 quickcheck! {
+    #[ignore = "slow: .ci/deep runs it"]
     fn retained_entries_are_found_after_truncations_checkpoints_and_restarts(steps: Vec<(u8, u8)>) -> bool {
         let mut disk = MemoryDisk::new();
         let mut groups = [Model::default(), Model::default()];

@@ -95,6 +95,7 @@ fn command_times_out_while_the_last_write_of_a_damaged_node_hangs() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn entries_wait_in_the_log_while_the_backlog_is_full() {
     let (mut nodes, [leader, follower, _]) = Nodes::start();
     let before = nodes.progress(1).delivered;
@@ -126,6 +127,7 @@ fn snapshot_waits_on_the_disk_while_the_backlog_is_full() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn application_that_hangs_a_little_later_on_the_followers_causes_no_election() {
     let (mut nodes, [leader, ..]) = Nodes::start();
     let before = nodes.progress(0).leader_changes;

@@ -39,6 +39,7 @@ fn segments(directory: &Path) -> BTreeSet<String> {
 
 /// The node's record about itself shares the segments with the application's log, and does not change.
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn idle_records_do_not_retain_old_segments() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let node = start(directory.path());

@@ -13,6 +13,7 @@ use super::{CLUSTER, ONE, THREE, TWO, add_one, bind, node, settings, total};
 const ALL: [NodeId; 3] = [ONE, TWO, THREE];
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn tokio_and_thread_nodes_form_one_cluster() {
     let [(first, first_address), (second, second_address), (third, third_address)] = [bind(), bind(), bind()];
     let addresses = [(ONE, first_address), (TWO, second_address), (THREE, third_address)];

@@ -219,6 +219,7 @@ fn cut_at_one_end_drops_both_directions_until_healed() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn three_nodes_agree_under_load() {
     let mut cluster = TestCluster::<Adder>::start(3, settings);
     let handles = cluster.handles();

@@ -133,6 +133,7 @@ impl<S: Storage> Storage for Faulty<S> {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn each_mistake_is_reported_with_its_requirement() {
     for (mistake, requirement) in [
         (Mistake::SkipsSync, 9),

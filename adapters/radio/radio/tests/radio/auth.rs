@@ -182,6 +182,7 @@ fn unsent_frame_consumes_its_counter() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn noise_is_dropped_without_side_effects() {
     let (mut rng, mut two) = (Rng::new(3), sealed_link(2, 1, KEY));
     let good = frame(b"hello");

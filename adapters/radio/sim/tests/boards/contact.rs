@@ -28,6 +28,7 @@ fn board_shows_nothing_after_a_reset_until_it_has_caught_up() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn minority_with_the_leader_loses_contact_in_time() {
     for step in 0..8 {
         let (mut cluster, leader) = started::<Ledger, 5, false>();

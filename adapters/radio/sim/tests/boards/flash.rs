@@ -179,22 +179,26 @@ fn cut_power<const WORD: usize, const PAGE: usize, const READ: usize>(pages: Opt
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn power_cuts_lose_nothing_on_eight_pages_of_4_kb() {
     cut_power::<4, 4096, 1>(Some(8), false);
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn power_cuts_lose_nothing_on_four_sectors_of_128_kb_with_error_correction() {
     cut_power::<32, 131_072, 1>(Some(4), true);
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn power_cuts_lose_nothing_on_pages_of_2_kb_with_error_correction() {
     cut_power::<8, 2048, 8>(None, true);
     cut_power::<8, 2048, 8>(Some(12), true);
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn power_cuts_lose_nothing_on_two_pages_of_single_bytes() {
     cut_power::<1, 4096, 1>(Some(2), false);
 }

@@ -160,6 +160,7 @@ fn pumps(handover: Duration) -> Firmware {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn lock_beside_a_state_keeps_outputs_apart_only_with_a_handover() {
     assert_eq!(pumps(Duration::from_millis(3_100)).check(0..2), Ok(()));
 

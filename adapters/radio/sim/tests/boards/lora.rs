@@ -29,6 +29,7 @@ fn phy_follows_the_conditions() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn cluster_with_a_timer_fails_over_within_the_duty_cycle() {
     for spreading_factor in [7, 10, 12] {
         let mut cluster = booted(spreading_factor, 10);
@@ -65,6 +66,7 @@ fn frame_longer_than_the_duty_cycle_is_refused_with_advice() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn follower_that_lags_leaves_airtime_for_commands_at_sf12() {
     let limit = |config: &mut Config| config.duty_cycle = DutyCycle { permille: 10, period: HOUR };
     let command = figures::measure::<3>(Conditions::lora(12), 0, limit).expect("a reply").command;

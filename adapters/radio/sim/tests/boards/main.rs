@@ -56,6 +56,7 @@ fn invariants_hold_under_faults() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn run_repeats() {
     let run = || format!("{:?}", faults::run::<4>(0.3, 1));
     assert_eq!(run(), run());
@@ -79,6 +80,7 @@ fn command_with_seven_voters_takes_less_than_ten_milliseconds_of_airtime() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn idle_follower_listens_for_less_than_two_percent_of_the_time() {
     for loss in [0.0, 0.2] {
         let receiver = |seed| {

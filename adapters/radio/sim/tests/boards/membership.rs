@@ -182,6 +182,7 @@ fn board_that_cannot_join_says_why() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn old_copy_is_noticed_after_many_boots_alone() {
     for seed in 0..20 {
         let mut cluster = Cluster::<Ledger, 3>::new(Conditions::default(), seed, |_| {});

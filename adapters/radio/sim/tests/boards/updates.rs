@@ -36,6 +36,7 @@ fn tap(cluster: &mut Cluster<Ledger, 7>, at: usize, served: Rc<RefCell<BTreeSet<
 
 /// The restarts, taps and loss are those of the emulated run `update-7`.
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn seven_boards_serve_within_three_seconds_of_a_rolling_restart() {
     for seed in 0..5 {
         let conditions = Conditions { loss: 0.2, ..Conditions::default() };
@@ -60,6 +61,7 @@ fn seven_boards_serve_within_three_seconds_of_a_rolling_restart() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn board_catches_up_beside_busy_clients() {
     for (bytes, loss) in [(1_500, 0.2), (4_000, 0.2), (4_000, 0.0)] {
         let (took, entries) = updates::catch_up::<3>(bytes, loss, 1).expect("it catches up");
@@ -189,6 +191,7 @@ fn check_names_the_mistake_of_a_state() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn check_notices_a_release_that_changes_too_early() {
     let update = |mistake| careless::<2>(mistake).check_update_from(&careless::<1>(mistake), 0..1);
     assert_eq!(update(&Mistake::Timer(Tick::Repeats)), Ok(()));
@@ -271,6 +274,7 @@ fn key_change() -> [Firmware; 4] {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn steps_of_a_key_change_can_be_checked() {
     for pair in key_change().windows(2) {
         assert_eq!(pair[1].check_update_from(&pair[0], 0..1), Ok(()));

@@ -147,6 +147,7 @@ fn spawn_lock_command(connect: &str) -> Child {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn cluster_survives_leader_kill_and_readmits_it() {
     let data = TempDir::new().expect("a directory");
     let (peers, clients): (Vec<_>, Vec<_>) = (0..3).map(|_| (free_address(), free_address())).unzip();
@@ -183,6 +184,7 @@ fn start_limited(files: u32, arguments: &[&str]) -> Command {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn idle_clients_leave_files_for_snapshots() {
     const FILES: u32 = 150;
     const REFUSED: &[u8] = b"-ERR max number of clients reached\r\n";

@@ -165,6 +165,7 @@ async fn holder_learns_that_its_lock_is_in_jeopardy_and_then_lost() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn holder_learns_that_its_session_was_closed() {
     let data = data_directory();
     let (nodes, client) = connect(&data).await;

@@ -116,6 +116,7 @@ async fn elements_move_while_others_push_without_pause() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow: .ci/deep runs it"]
 async fn scripts_on_all_nodes_end_while_others_write_their_key_without_pause() {
     const SCRIPTS: usize = 3;
     let _turn = FULL_LOAD.lock().await;

@@ -296,6 +296,7 @@ async fn command_ends_if_its_lock_is_killed_or_paused_with_its_whole_process_gro
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn command_ends_with_its_lock_also_in_another_process_group_or_session() {
     let nodes = TestCluster::start(1).await;
     for starter in ["exec timeout 60", "timeout 60", "setsid"] {

@@ -166,6 +166,7 @@ fn kill_during_the_first_open_leaves_an_empty_state() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn replaced_pages_are_reused_without_a_sync() -> Result<()> {
     // Each of these counts as many bytes as a commit may leave unsynced.
     let heavy = |write: &Transaction, key| {
@@ -185,6 +186,7 @@ fn replaced_pages_are_reused_without_a_sync() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn file_shrinks_after_its_rows_once_no_view_reads_it() -> Result<()> {
     let (mut state, directory) = open();
     let megabytes = || fs::metadata(directory.path().join(FILE)).map(|file| file.len() >> 20);
@@ -304,6 +306,7 @@ fn row_that_cannot_be_stored_is_a_refusal() -> Result<()> {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn refusal_undoes_its_own_call_and_no_other_of_its_batch() -> Result<()> {
     // The larger rows do not fit into the memory of the undo log.
     for row_bytes in [1, store::MAX_UNDO_BYTES / 2] {
@@ -405,6 +408,7 @@ fn state_that_has_lost_a_row_is_not_copied() -> Result<()> {
 
 /// The header of a page of the tree, its offsets, its keys and its values are all hit.
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn flipped_bit_in_a_page_gives_no_wrong_row() -> Result<()> {
     const ROW_COUNT: u32 = 120;
 

@@ -92,6 +92,7 @@ fn node_that_is_cut_off_loses_its_turn() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn encoder_that_hangs_does_not_keep_its_turn() {
     let (mut nodes, handles) = start(SnapshotCost::LongPause, Duration::MAX);
     let first = begin_snapshots(&mut nodes, &handles[0]);
@@ -101,6 +102,7 @@ fn encoder_that_hangs_does_not_keep_its_turn() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn log_delivers_more_entries_during_a_long_pause() {
     let (mut nodes, handles) = start(SnapshotCost::LongPause, Duration::MAX);
     let paused = begin_snapshots(&mut nodes, &handles[0]);
@@ -144,6 +146,7 @@ fn slow_encoder_is_no_hang_unless_it_never_returns() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn costly_replica_that_differs_is_repaired_without_a_dispute() {
     for (cost, walk_time) in [
         (SnapshotCost::LongPause, TIMEOUT / 4),

@@ -459,6 +459,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow: .ci/deep runs it"]
     fn removed_records_leave_no_small_blocks() {
         let all: Vec<_> = (0..100_000_u64).map(u64::to_be_bytes).collect();
         let mut records: Numbers = all.iter().map(record).collect();

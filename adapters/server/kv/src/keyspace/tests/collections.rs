@@ -37,6 +37,7 @@ fn collection_grows_beyond_a_value_up_to_its_own_limit() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn scan_returns_all_members_that_stay() {
     let add = CollectionCommand::Set(SetCommand::Add);
     let mut keyspace = <Keyspace>::default();
@@ -86,6 +87,7 @@ fn scan_returns_all_members_that_stay() {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn transaction_changes_a_large_collection_often_and_searches_it_rarely() {
     let mut keyspace = <Keyspace>::default();
     for index in 2..10 {

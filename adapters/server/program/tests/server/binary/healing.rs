@@ -3,6 +3,7 @@
 use super::*;
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn node_with_emptied_or_outdated_directory_rejoins_under_a_new_id() {
     let data = TempDir::new().expect("a directory");
     let (peers, clients): (Vec<_>, Vec<_>) = (0..3).map(|_| (free_address(), free_address())).unzip();
@@ -121,6 +122,7 @@ fn change_log(directory: &Path, from: &[u8], to: &[u8]) {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn node_with_other_data_than_a_majority_gets_a_copy() {
     for size in [2, 3] {
         let data = TempDir::new().expect("a directory");
