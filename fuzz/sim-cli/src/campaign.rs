@@ -3,7 +3,7 @@
 use crate::options::{Options, OutputFormat};
 use crate::{pages, say};
 use indicatif::{ProgressBar, ProgressStyle};
-use quorate_sim::{Coverage, Fault, Outcome, Simulation, Violation, write_trace};
+use quorate_sim::{Coverage, Fault, Outcome, SimRng, Simulation, Violation, write_trace};
 use quorate_workloads::SimulatedMachine;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -11,11 +11,13 @@ use std::io::{self, BufWriter, Write};
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// From this number of seeds on, every declared fault, rare path and known violation must occur.
 const MIN_SEEDS_FOR_COVERAGE: u64 = 300;
+
+/// The numbers of nodes from which a seed draws. Most clusters have three.
+const NODE_COUNTS: [u8; 16] = [3, 3, 3, 3, 3, 3, 3, 3, 5, 5, 5, 5, 1, 2, 4, 7];
 
 /// Violations of one invariant that are printed; the summary counts all.
 const MAX_PRINTED_VIOLATIONS: usize = 2;
@@ -78,6 +80,10 @@ impl<'o> Campaign<'o> {
 
     /// Runs all seeds and prints the summary. Returns `false` after a violation or if coverage is incomplete.
     pub(crate) fn run(&self) -> io::Result<bool> {
+        if self.options.seeds.0.end == u64::MAX && self.options.seconds.is_none() {
+            return Err(io::Error::other("--seeds has no end: add one, or --seconds"));
+        }
+
         let begin = Instant::now();
         let summary = Summary {
             worlds: 0,
@@ -90,19 +96,19 @@ impl<'o> Campaign<'o> {
             violations: Vec::new(),
             known_violations: Vec::new(),
         };
-        let (sum, next) = (Mutex::new(summary), AtomicU64::new(self.seeds.start));
+        let sum = Mutex::new(summary);
+        let has_time = || self.options.seconds.is_none_or(|seconds| begin.elapsed().as_secs() < seconds);
+        let seeds = Mutex::new(self.seeds.clone().take_while(|seed| *seed == self.seeds.start || has_time()));
+        let next_seed = || seeds.lock().expect("no job panics while it holds the lock").next();
+
         let bar = self.progress();
         let work = || -> io::Result<()> {
-            loop {
-                let seed = next.fetch_add(1, Ordering::Relaxed);
-                if seed >= self.seeds.end {
-                    return Ok(());
-                }
-                let simulation = Simulation::random(seed, self.options.nodes.into());
-                let outcome = self.run_one(simulation)?;
+            while let Some(seed) = next_seed() {
+                let outcome = self.run_one(self.simulation(seed))?;
                 sum.lock().expect("no job panics while it holds the lock").add(outcome);
                 bar.inc(1);
             }
+            Ok(())
         };
         std::thread::scope(|scope| {
             let jobs: Vec<_> = (0..self.options.jobs).map(|_| scope.spawn(work)).collect();
@@ -115,6 +121,15 @@ impl<'o> Campaign<'o> {
         let has_passed = self.print_summary(&sum, begin.elapsed());
         self.options.report.iter().try_for_each(|path| self.write_report(path))?;
         Ok(has_passed)
+    }
+
+    fn simulation(&self, seed: u64) -> Simulation {
+        Simulation::random(seed, self.nodes(seed).into())
+    }
+
+    /// The draw has a generator of its own, so `--nodes` with its result gives the same run.
+    fn nodes(&self, seed: u64) -> u8 {
+        self.options.nodes.unwrap_or_else(|| SimRng::seeded(!seed).choose(&NODE_COUNTS))
     }
 
     /// Runs a seed, and writes the files that were asked for.
@@ -153,8 +168,7 @@ impl<'o> Campaign<'o> {
     fn write_report(&self, path: &Path) -> io::Result<()> {
         let spinner = ProgressBar::new_spinner().with_message("recording, and looking for a cause");
         spinner.enable_steady_tick(Duration::from_millis(100));
-        let simulation = Simulation::random(self.seeds.start, self.options.nodes.into());
-        let mut page = self.options.machine.investigate(simulation);
+        let mut page = self.options.machine.investigate(self.simulation(self.seeds.start));
         spinner.finish_and_clear();
         page.repeat = self.repeat_command(self.seeds.start);
         eprint!("{}", page.summary());
@@ -162,7 +176,10 @@ impl<'o> Campaign<'o> {
     }
 
     fn progress(&self) -> ProgressBar {
-        let style = ProgressStyle::with_template("{bar:40} {pos}/{len} seeds, {per_sec}, {eta} left");
+        let style = ProgressStyle::with_template(match self.options.seconds {
+            Some(_) => "{pos} seeds, {per_sec}, {elapsed}",
+            None => "{bar:40} {pos}/{len} seeds, {per_sec}, {eta} left",
+        });
         ProgressBar::new(self.seeds.end - self.seeds.start)
             .with_style(style.expect("the template is well-formed"))
     }
@@ -194,12 +211,13 @@ impl<'o> Campaign<'o> {
             OutputFormat::Text => self.print_text(summary, elapsed),
             OutputFormat::Json => say(self.json(summary, elapsed)),
         }
-        summary.violations.is_empty() && unreached.is_empty()
+        summary.violations.is_empty() && (unreached.is_empty() || self.options.seconds.is_some())
     }
 
     /// The command that repeats the run of a seed.
     fn repeat_command(&self, seed: u64) -> String {
-        let Options { machine, nodes, .. } = self.options;
+        let machine = self.options.machine;
+        let nodes = self.nodes(seed);
         format!(
             "cargo run --release -p quorate-sim-cli -- --machine {machine} --nodes {nodes} --seed {seed} \
              --report run.html"
@@ -219,10 +237,10 @@ impl<'o> Campaign<'o> {
         let load = summary.simulated.as_secs_f64() / elapsed.as_secs_f64();
         let rate = summary.events as f64 / elapsed.as_secs_f64();
         say(format_args!(
-            "{} of {} nodes: {} seeds, {} events ({rate:.0} a second), {} faults, \
+            "{}{}: {} seeds, {} events ({rate:.0} a second), {} faults, \
              {:.0} s simulated ({load:.0} times real time), digest {:016x}, {} failed{}",
             self.options.machine,
-            self.options.nodes,
+            self.options.nodes.map(|nodes| format!(" of {nodes} nodes")).unwrap_or_default(),
             summary.worlds,
             summary.events,
             summary.faults.iter().map(|(_, count)| count).sum::<u64>(),

@@ -13,7 +13,8 @@ use std::str::FromStr;
 /// Simulates a cluster with many seeds, and checks its invariants at every step.
 ///
 /// Each seed draws faults of the network, disks, processes and clocks. The exit status is 1 if an invariant
-/// is violated, or if 300 seeds or more never reach a declared fault, rare path or known violation.
+/// is violated, or if 300 seeds or more never reach a declared fault, rare path or known violation. A search
+/// with --seconds only lists those, because its number of seeds depends on the computer.
 #[derive(Debug, Parser)]
 #[command(name = "quorate-sim", version, args_conflicts_with_subcommands = true)]
 pub(crate) struct Options {
@@ -25,12 +26,15 @@ pub(crate) struct Options {
     /// Prints the names of the machines, one a line, and exits.
     #[arg(long, exclusive = true)]
     pub(crate) list: bool,
-    /// Number of nodes.
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u8).range(1..=9))]
-    pub(crate) nodes: u8,
-    /// Number of seeds, or a range such as 7000..8000.
+    /// Number of nodes. By default each seed draws it: three for half of the seeds, five for a quarter.
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9))]
+    pub(crate) nodes: Option<u8>,
+    /// Number of seeds, or a range such as 7000..8000. A range without an end needs --seconds.
     #[arg(long, default_value = "300")]
     pub(crate) seeds: Seeds,
+    /// Starts no further seed after this time. The first seed always runs.
+    #[arg(long, conflicts_with = "seed")]
+    pub(crate) seconds: Option<u64>,
     /// Runs one seed only.
     #[arg(long, conflicts_with = "seeds")]
     pub(crate) seed: Option<u64>,
@@ -96,6 +100,7 @@ impl FromStr for Seeds {
     fn from_str(text: &str) -> Result<Self, String> {
         let number = |text: &str| text.parse::<u64>().map_err(|error| format!("{text:?}: {error}"));
         let range = match text.split_once("..") {
+            Some((first, "")) => number(first)?..u64::MAX,
             Some((first, end)) => number(first)?..number(end)?,
             None => 0..number(text)?,
         };
@@ -111,6 +116,7 @@ mod tests {
     fn seeds_are_a_number_or_a_range() {
         assert_eq!("10".parse(), Ok(Seeds(0..10)));
         assert_eq!("7..9".parse(), Ok(Seeds(7..9)));
+        assert_eq!("7..".parse(), Ok(Seeds(7..u64::MAX)));
         assert!("9..7".parse::<Seeds>().is_err());
         assert!("x".parse::<Seeds>().is_err());
     }

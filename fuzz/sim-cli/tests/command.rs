@@ -9,11 +9,32 @@ fn quorate_sim(arguments: &str) -> Output {
     command.args(arguments.split(' ')).output().expect("the command starts")
 }
 
+fn summary(arguments: &str) -> Value {
+    serde_json::from_slice(&quorate_sim(&format!("{arguments} --output json")).stdout).expect("a JSON object")
+}
+
 #[test]
 fn summary_can_be_json() {
-    let output = quorate_sim("--machine commit --nodes 3 --seeds 2 --output json");
-    let summary: Value = serde_json::from_slice(&output.stdout).expect("a JSON object");
+    let summary = summary("--machine commit --nodes 3 --seeds 2");
     assert_eq!((&summary["seeds"], &summary["violations"]), (&2.into(), &Value::Array(Vec::new())));
+}
+
+#[test]
+fn seed_draws_a_number_of_nodes_that_repeats_its_run() {
+    let drawn = |seed| {
+        let digest = |nodes: &str| summary(&format!("--machine mutex --seed {seed}{nodes}"))["digest"].take();
+        let wanted = digest("");
+        (1..=7).find(|nodes| digest(&format!(" --nodes {nodes}")) == wanted).expect("an equal run")
+    };
+    let first = drawn(0);
+    assert!((1..20).any(|seed| drawn(seed) != first));
+}
+
+#[test]
+fn search_without_a_last_seed_ends_with_its_time() {
+    assert_eq!(summary("--machine mutex --seeds 7.. --seconds 0 --jobs 2")["seeds"], 1);
+    assert_eq!(summary("--machine mutex --seeds 7..9 --seconds 9999")["seeds"], 2);
+    assert_eq!(quorate_sim("--seeds 7..").status.code(), Some(2));
 }
 
 #[test]
@@ -57,7 +78,7 @@ fn search_fails_without_the_known_violation() {
 #[test]
 fn report_names_the_partition_that_loses_pre_commit() {
     let page = format!("{}/split.html", env!("CARGO_TARGET_TMPDIR"));
-    let output = quorate_sim(&format!("--machine three-phase --seed 4 --report {page}"));
+    let output = quorate_sim(&format!("--machine three-phase --nodes 5 --seed 4 --report {page}"));
     let text = Vec::from_iter(String::from_utf8_lossy(&output.stderr).split_whitespace()).join(" ");
     for part in [", 1 fault ", "a partition cuts", "so the messages PreCommit", "the same run passes"] {
         assert!(text.contains(part), "{text}");
