@@ -31,6 +31,7 @@ mod operators;
 mod process;
 mod program;
 pub(crate) mod runtime;
+mod stops;
 pub(crate) mod storage;
 
 pub use backups::Origin;

@@ -4,7 +4,7 @@
 //! The operations of one connection also keep their order, whether or not their replies are known.
 
 use crate::model::{Model, Operation};
-use quorate_sim::{Check, ensure};
+use quorate_sim::{Check, ensure, excused};
 use std::collections::HashSet;
 use std::fmt::Write;
 
@@ -53,7 +53,10 @@ pub(crate) fn check(round: usize, entries: &[Entry]) -> Check {
     let entries: Vec<_> = entries.iter().filter(matters).take(64).collect();
     let mut search = Search::new(&entries);
     let is_linearizable = search.completes(0, &Model::default());
-    explain(is_linearizable || search.seen.len() >= MAX_STATES, round, &entries, search.best)
+    let has_given_up = search.seen.len() >= MAX_STATES;
+    let passes =
+        is_linearizable || excused(has_given_up, "lost replies: a round has too many orders to check");
+    explain(passes, round, &entries, search.best)
 }
 
 fn explain(is_linearizable: bool, round: usize, entries: &[&Entry], best: u64) -> Check {

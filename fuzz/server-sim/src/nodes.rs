@@ -114,23 +114,11 @@ impl Program for World {
         let reason = process.handle().stopped().await;
         ensure(process.frontends.current().has_ended(), "a frontend ends with its node", || name(at))?;
 
-        let is_healing = self.server(at).is_healing();
-        let lacks_id = self.server(at).id.is_none();
-        let has_failed = self.host(at).process.has_failed;
-        let is_shutting_down = self.host(at).process.is_shutting_down;
-        let is_explained = match &reason {
-            StopReason::Shutdown => is_shutting_down,
-            // A shutdown gives up on a disk that hangs, and a new log needs space.
-            StopReason::Storage(error) => {
-                has_failed || is_shutting_down || error.is_full() && (is_healing || lacks_id)
-            }
-            StopReason::Rejected(Rejection::Removed) => {
-                self.reach(Path::Removed);
-                is_healing
-            }
-            _ => false,
-        };
-        ensure(is_explained, "a node stops only for a reason", || format!("{}: {reason}", name(at)))
+        if matches!(reason, StopReason::Rejected(Rejection::Removed)) && self.server(at).is_healing() {
+            self.reach(Path::Removed);
+            return Ok(());
+        }
+        self.check_stop_reason(at, &reason)
     }
 
     async fn run_scenarios(self: &Rc<Self>) -> Check {

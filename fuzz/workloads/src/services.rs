@@ -70,7 +70,10 @@ impl<E: Engine> Program for World<E> {
     }
 
     async fn check_stop(&self, at: usize, _: E::Service, _: bool) -> Check {
-        ensure(self.may_stop(at), "a node stops only for a reason", || format!("n{}", at + 1))
+        let is_shutting_down = self.host(at).process.is_shutting_down;
+        ensure(is_shutting_down || self.excuses_failure(at), "a node stops only for a reason", || {
+            format!("n{}", at + 1)
+        })
     }
 
     async fn run_scenarios(self: &Rc<Self>) -> Check {

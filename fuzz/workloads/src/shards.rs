@@ -17,8 +17,10 @@ use members::Members;
 use quorate_node::replica::Error;
 use quorate_node::shards::{Shards, ShardsStatus};
 use quorate_node::{Storage, StorageError};
-use quorate_sim::nodes::{self, Harness, Nodes, Program, SECOND, Setup, Simulated, Site, address_of};
-use quorate_sim::{BrokenInvariant, Check, Outcome, ProcessFault, Simulation, ensure};
+use quorate_sim::nodes::{
+    self, Harness, Nodes, Process, Program, SECOND, Setup, Simulated, Site, address_of,
+};
+use quorate_sim::{BrokenInvariant, Check, Outcome, ProcessFault, Simulation, ensure, excused};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::ops::{Deref, Range};
@@ -111,11 +113,13 @@ impl Program for World {
         // The reason is known only if no replica was running, because those have ended with the process.
         let reason = format!("{:?}", self.tasks.within(1, machine.stopped()).await);
 
-        let host = self.host(at);
-        let lacked_threads = host.short_until > 0 && self.now() <= self.faults_end_at + SECOND;
-        // A new log needs space.
-        let lacked_space = reason.contains("free some space");
-        if host.process.has_failed || host.process.is_shutting_down || lacked_threads || lacked_space {
+        let Process { started_at, is_shutting_down, .. } = self.host(at).process;
+        let lacked_threads = self.host(at).short_until > started_at;
+        if is_shutting_down
+            || self.excuses_failure(at)
+            || self.excuses_full_disk(at)
+            || excused(lacked_threads, "shortage of threads: a machine stops")
+        {
             return Ok(());
         }
 

@@ -13,8 +13,7 @@ mod scenarios;
 use callers::Order;
 use database::{Connection, Database, Fate};
 use quorate::TxId;
-use quorate::cluster::{NodeState, Rejection};
-use quorate_node::StopReason;
+use quorate::cluster::NodeState;
 use quorate_node::replica::Error;
 use quorate_node::transactions::{Builder, Transactions};
 use quorate_sim::nodes::{self, Nodes, Program, SECOND, Setup, Simulated, address_of};
@@ -101,13 +100,7 @@ impl Program for Bank {
     }
 
     async fn check_stop(&self, at: usize, node: Node, _: bool) -> Check {
-        let reason = node.replica().node().stopped().await;
-        let is_removed = matches!(reason, StopReason::Rejected(Rejection::Removed));
-        // A new log needs space.
-        let is_full = matches!(&reason, StopReason::Storage(error) if error.is_full());
-        let process = &self.host(at).process;
-        let has_reason = is_removed || is_full || process.has_failed || process.is_shutting_down;
-        ensure(has_reason, "a node stops only for a reason", || format!("n{}: {reason}", at + 1))
+        self.check_stop_reason(at, &node.replica().node().stopped().await)
     }
 
     async fn run_scenarios(self: &Rc<Self>) -> Check {

@@ -55,6 +55,8 @@ pub struct Host {
     pub(crate) slow_disk: Delay,
     /// Delays each call of the application.
     pub(crate) slow_application: Delay,
+    /// An operator has asked to remove its node.
+    pub was_removed: bool,
     /// The last identity that its node has shown.
     pub(crate) member: Option<(ClusterId, NodeId)>,
     /// What the nemesis has done to its data, until that has healed.
@@ -96,6 +98,8 @@ pub(crate) struct StateFiles {
 /// One run of the program.
 #[derive(Default)]
 pub struct Process {
+    /// The time of its start.
+    pub started_at: u64,
     pub(crate) listener: Option<Listener>,
     /// Wakes the task that polls the driver.
     pub(crate) waker: Option<Waker>,

@@ -3,7 +3,7 @@
 use super::host::{Delay, Fuse};
 use super::{Fault, Program, SECOND, Site};
 use crate::world::nemesis::partition;
-use crate::{BrokenInvariant, Check, ProcessFault, ensure};
+use crate::{BrokenInvariant, Check, ProcessFault, ensure, excused};
 use quorate_node::Queue;
 use std::rc::Rc;
 
@@ -101,7 +101,8 @@ pub(super) async fn shut_down<P: Program>(program: &P, at: usize) -> Result<bool
 
     let result = program.tasks.within(SHUTDOWN_MICROS, P::shutdown(&node)).await;
     let was_paused = program.host(at).paused_until > began;
-    ensure(result.is_some() || was_paused, "a shutdown ends in time", || format!("n{}", at + 1))?;
+    let is_in_time = result.is_some() || excused(was_paused, "pause: a shutdown is late");
+    ensure(is_in_time, "a shutdown ends in time", || format!("n{}", at + 1))?;
     Ok(matches!(result, Some(Ok(()))))
 }
 

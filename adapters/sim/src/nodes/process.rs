@@ -6,7 +6,7 @@ use super::runtime::{self, AnyEventLoop, SimulatedIo};
 use super::{Disk, HostPath, Program, Setup, Site};
 use crate::base::directory::Scratch;
 use crate::world::clock::SkewedClock;
-use crate::{Check, Fault, Happening, MicrosRange, Simulation, ensure};
+use crate::{Check, Fault, Happening, MicrosRange, Simulation, ensure, excused};
 use quorate_node::Clock;
 use quorate_node::replica::Error;
 use std::cell::{Cell, RefCell};
@@ -121,8 +121,9 @@ pub(super) fn start<P: Program>(program: &Rc<P>, at: usize) -> Check {
     let Err(error) = launch(program, at, program.build(at)) else { return Ok(()) };
 
     let has_lost_power = program.host(at).process.crash.is_some();
-    let is_full = now < program.host(at).full_until;
-    let is_excused = has_lost_power || is_full || program.excuses_failed_start(at);
+    let is_excused = excused(has_lost_power, "power cut: a start fails")
+        || program.excuses_full_disk(at)
+        || program.excuses_failed_start(at);
     ensure(is_excused, "a node starts", || format!("n{}: {error:?}", at + 1))?;
 
     program.crash(at, false, None);
@@ -262,6 +263,7 @@ impl Site {
         host.is_off = false;
         host.paused_at = None;
         host.process.waker = Some(Waker::noop().clone());
+        host.process.started_at = self.now();
         host.process.release = host.release;
         host.disk.set_time(Duration::from_micros(self.now()));
         // The disk may be a copy of a full one.

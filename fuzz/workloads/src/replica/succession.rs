@@ -5,7 +5,6 @@
 
 mod operations;
 
-use quorate::cluster::Rejection;
 use quorate::replicated::WallClock;
 use quorate::{CommandIndex, EntryMeta, Event, State};
 use quorate_node::StopReason;
@@ -134,13 +133,10 @@ impl Program for Succession {
 
     async fn check_stop(&self, at: usize, node: Node, _: bool) -> Check {
         let reason = node.node().stopped().await;
-        let is_removed = matches!(reason, StopReason::Rejected(Rejection::Removed));
-        let is_full = matches!(&reason, StopReason::Storage(error) if error.is_full());
-        let is_poisoned = matches!(reason, StopReason::Application(_)) && self.is_poisoned.get();
-        let process = &self.host(at).process;
-        let has_reason =
-            is_removed || is_poisoned || is_full || process.has_failed || process.is_shutting_down;
-        ensure(has_reason, "a node stops only for a reason", || format!("n{}: {reason}", at + 1))
+        if matches!(reason, StopReason::Application(_)) && self.is_poisoned.get() {
+            return Ok(());
+        }
+        self.check_stop_reason(at, &reason)
     }
 
     fn spawn_tasks(self: &Rc<Self>) {

@@ -14,7 +14,7 @@ use quorate::two_phase::{ByRole, Config, Message, Record, TwoPhase, Vote};
 use quorate::{DurableMachine, Instant, NodeId, TxId, TxTimestamp};
 use quorate_sim::{
     At, BrokenInvariant, Check, Coverage, NodeView, SimRng, SubmitResult, Workload, WorkloadContext, ensure,
-    node_index,
+    excused, node_index,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -180,7 +180,8 @@ impl Transfers {
             let accounts = &self.accounts[node_index(*node)];
             let has_no_keys =
                 accounts.locks.is_full() && !accounts.transactions().any(|tx| self.has_healthy_nodes(tx));
-            waiting.count() >= MAX_TRANSACTIONS || has_no_keys
+            let is_full = waiting.count() >= MAX_TRANSACTIONS || has_no_keys;
+            excused(is_full, "nodes that stay down: their transactions fill a participant")
         };
         machines.iter().filter(is_blocked).map(|(node, _)| *node).collect()
     }

@@ -336,6 +336,7 @@ impl Bank {
         let order = self.new_order(self.all().filter(|other| *other != at), false);
         expect(self.transact(&other, order).await?, "the other databases continue", Result::is_ok)?;
         if self.below(2) == 0 {
+            self.host(at).was_removed = true;
             let dead = other.status().members.into_iter().find(|member| member.address == self.address(at));
             let removal =
                 Request::Change(Operation::Remove(dead.map(|member| member.id).unwrap_or_default()));
@@ -362,6 +363,7 @@ impl Bank {
             let (_, writes) = self.attempt(self.new_order([at], false));
             self.tasks.within(PROMPT_MICROS, operator.begin(None, writes)).await
         };
+        self.host(at).was_removed = true;
         let (removed, late) = join(operator.remove(&self.address(at)), late).await;
         expect(late, "a node that leaves accepts no transaction", Option::is_none)?;
         expect((removed, self.prepared()), "a removal leaves nothing prepared", |(it, left)| {

@@ -6,7 +6,7 @@ use super::process::Node;
 use super::programs::Handle;
 use super::{Cluster, Path, SECOND};
 use crate::checks::application::Checkable;
-use crate::{BrokenInvariant, Check, Happening, ensure};
+use crate::{BrokenInvariant, Check, Happening, ensure, excused};
 use quorate::CommandIndex;
 use quorate_node::replica::{Change, Error, ErrorKind};
 use std::fmt::Debug;
@@ -228,7 +228,8 @@ impl<S: Checkable> Cluster<S> {
         });
         let (took, was_paused) = (self.now() - began, self.host(at).paused_until > began);
         ensure(
-            was_paused || took <= 2 * self.settings.timeout_micros + SLACK_MICROS,
+            took <= 2 * self.settings.timeout_micros + SLACK_MICROS
+                || excused(was_paused, "pause: an answer is late"),
             "a request is answered in time",
             || format!("n{} takes {took} us for {}", at + 1, text()),
         )?;

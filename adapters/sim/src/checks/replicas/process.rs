@@ -3,9 +3,9 @@
 use super::probe::{self, Probe};
 use super::programs::Look;
 use super::slow_requests::SlowQuery;
-use super::{Cluster, Path, SECOND};
+use super::{Cluster, Path};
 use crate::checks::application::Checkable;
-use crate::nodes::host::{Loss, Process};
+use crate::nodes::host::Loss;
 use crate::nodes::{Program, Simulated, address_of};
 use crate::{Check, NodeView, ProcessFault, ensure};
 use quorate::WallTime;
@@ -52,7 +52,24 @@ impl<S: Checkable> Program for Cluster<S> {
     }
 
     async fn check_stop(&self, at: usize, node: Node<S>, had_open_files: bool) -> Check {
-        self.check_stop_reason(at, &node.node().stopped().await, had_open_files)
+        let reason = node.node().stopped().await;
+        match reason {
+            StopReason::Rejected(Rejection::TooOld(_)) if self.replace_old_release(at) => return Ok(()),
+            StopReason::Rejected(Rejection::Removed) if self.host(at).loss.is_some() => {
+                self.reach(Path::Removed);
+                return Ok(());
+            }
+            StopReason::Storage(_) => self.reach(Path::StorageFailed),
+            StopReason::Application(_) => self.reach(Path::ApplicationFailed),
+            StopReason::Shutdown => {
+                self.reach(Path::ShutDown);
+                ensure(!had_open_files, "a node has closed its files when it has shut down", || {
+                    format!("n{}", at + 1)
+                })?;
+            }
+            _ => {}
+        }
+        self.check_stop_reason(at, &reason)
     }
 
     async fn run_scenarios(self: &Rc<Self>) -> Check {
@@ -136,39 +153,5 @@ impl<S: Checkable> Cluster<S> {
             "a repair leaves a majority of voters",
             || format!("the hosts {without_vote:?} wait for new IDs"),
         )
-    }
-
-    fn check_stop_reason(&self, at: usize, reason: &StopReason, had_open_files: bool) -> Check {
-        if matches!(reason, StopReason::Rejected(Rejection::TooOld(_))) && self.replace_old_release(at) {
-            return Ok(());
-        }
-        let host = self.host(at);
-        let Process { has_failed, is_shutting_down, .. } = host.process;
-        // The node gives up after five seconds.
-        let was_held =
-            host.hung_until.values().chain([&host.paused_until]).any(|until| *until + SECOND > self.now())
-                || host.slow_application.at(self.now()) > 0;
-        let path = match reason {
-            StopReason::Shutdown if is_shutting_down => {
-                ensure(!had_open_files, "a node has closed its files when it has shut down", || {
-                    format!("n{}", at + 1)
-                })?;
-                Path::ShutDown
-            }
-            StopReason::Storage(_) if has_failed || is_shutting_down && was_held => Path::StorageFailed,
-            // A new log needs space.
-            StopReason::Storage(error)
-                if error.is_full() && (host.loss.is_some() || host.member.is_none()) =>
-            {
-                Path::StorageFailed
-            }
-            StopReason::Application(_) if has_failed || is_shutting_down && was_held => {
-                Path::ApplicationFailed
-            }
-            StopReason::Rejected(Rejection::Removed) if host.loss.is_some() => Path::Removed,
-            _ => return ensure(false, "a node stops only for a reason", || format!("n{}: {reason}", at + 1)),
-        };
-        self.reach(path);
-        Ok(())
     }
 }

@@ -308,8 +308,7 @@ impl<S: Checkable> Cluster<S> {
         let Some(leader) = self.leader().filter(|_| self.hosts.len() >= 3) else { return Ok(()) };
         let (node, at, count) =
             (self.running(leader)?, (leader + 1) % self.hosts.len(), self.settings.snapshot_entries);
-        let term = || node.node().inspect(|log| log.status().term);
-        let (before, returns_at) = (term().await.ok(), self.now() + 3 * SECOND);
+        let returns_at = self.now() + 3 * SECOND;
         self.crash(at, false, Some(returns_at));
         // The log keeps the entries between its last two snapshots.
         for _ in 0..2 {
@@ -331,7 +330,7 @@ impl<S: Checkable> Cluster<S> {
         let waited = self.tasks.within(10 * SECOND, self.wait_for(&follower, last)).await.transpose()?;
         ensure(waited.is_some(), "a catch-up ends", || format!("n{}", at + 1))?;
         let written_bytes = 13 * count * (self.settings.command_bytes + 64);
-        if written_bytes as u64 > self.settings.log_bytes || term().await.ok() != before {
+        if written_bytes as u64 > self.settings.log_bytes {
             return Ok(());
         }
         let received = storage.received.lock().expect("no panic holds it").clone();

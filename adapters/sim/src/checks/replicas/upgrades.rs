@@ -3,7 +3,7 @@
 use super::{Cluster, Path, SECOND};
 use crate::checks::application::Checkable;
 use crate::nodes::Program;
-use crate::{Check, ensure};
+use crate::{Check, ensure, excused};
 use quorate::CommandIndex;
 use std::rc::Rc;
 
@@ -55,7 +55,7 @@ impl<S: Checkable> Cluster<S> {
             self.reach(Path::TooOld);
             host.release = host.release.max(host.process.release + 1);
         }
-        is_old
+        excused(is_old, "downgrade: the cluster refuses the node")
     }
 
     pub(super) fn upgrade_all(&self) {
