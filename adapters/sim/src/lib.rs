@@ -89,8 +89,6 @@ pub use {
 #[doc(hidden)]
 pub mod internals {
     pub use crate::base::text::as_test;
-    #[cfg(not(target_family = "wasm"))]
-    pub use crate::checks::replicas::no_paths as no_replica_paths;
     pub use crate::explore::fingerprint::fingerprint;
     pub use crate::explore::visited::{MAX_NODES, Numbered};
     pub use crate::report::page::html;

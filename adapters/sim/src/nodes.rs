@@ -309,6 +309,11 @@ impl Site {
         cut.map(|(from, to)| (from as u8 + 1, to as u8 + 1)).collect()
     }
 
+    /// Shows a step of an operator in the trace.
+    pub fn note_step(&self, at: Option<usize>, text: &str) {
+        self.trace.borrow_mut().fault(at, || text.into());
+    }
+
     /// Counts a fault for the report.
     pub fn hit(&self, fault: Fault) {
         self.faults_hit.borrow_mut().hit(fault as usize);

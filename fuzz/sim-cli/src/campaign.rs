@@ -36,7 +36,7 @@ struct Summary {
     /// The sum of the digests, which does not depend on the order in which the jobs finish.
     digest: u64,
     faults: Coverage,
-    paths: Option<Coverage>,
+    paths: Coverage,
     /// The number of runs that have needed each exception.
     exceptions: BTreeMap<&'static str, u64>,
     violations: Vec<Violation>,
@@ -50,10 +50,7 @@ impl Summary {
         self.simulated += report.simulated;
         self.digest = self.digest.wrapping_add(report.digest);
         self.faults.merge(&report.faults);
-        match &mut self.paths {
-            Some(paths) => paths.merge(&report.paths),
-            None => self.paths = Some(report.paths),
-        }
+        self.paths.merge(&report.paths);
         for exception in exceptions {
             *self.exceptions.entry(exception).or_default() += 1;
         }
@@ -65,7 +62,7 @@ impl Summary {
     fn unreached(&self, machine: &SimulatedMachine) -> Vec<&'static str> {
         let faults = self.faults.unreached().filter(|name| machine.meets(name));
         let violation = machine.known_violation.filter(|_| self.known_violations.is_empty());
-        faults.chain(self.paths.iter().flat_map(Coverage::unreached)).chain(violation).collect()
+        faults.chain(self.paths.unreached()).chain(violation).collect()
     }
 }
 
@@ -91,7 +88,7 @@ impl<'o> Campaign<'o> {
             simulated: Duration::ZERO,
             digest: 0,
             faults: Coverage::of(Fault::NAMES),
-            paths: None,
+            paths: Coverage::of(&[]),
             exceptions: BTreeMap::new(),
             violations: Vec::new(),
             known_violations: Vec::new(),
@@ -228,7 +225,7 @@ impl<'o> Campaign<'o> {
         // The counts would push the violation of a report off the screen.
         if self.options.report.is_none() {
             print_counts("faults", summary.faults.iter());
-            print_counts("rare paths", summary.paths.iter().flat_map(Coverage::iter));
+            print_counts("rare paths", summary.paths.iter());
             print_counts(
                 "runs with exceptions",
                 summary.exceptions.iter().map(|(name, runs)| (*name, *runs)),
@@ -267,7 +264,7 @@ impl<'o> Campaign<'o> {
             "simulated_seconds": summary.simulated.as_secs_f64(),
             "digest": format!("{:016x}", summary.digest),
             "faults": counts(&summary.faults),
-            "paths": summary.paths.as_ref().map(counts),
+            "paths": counts(&summary.paths),
             "exceptions": summary.exceptions,
             "known_violations": summary.known_violations.len(),
             "violations": summary.violations.iter().map(|violation| serde_json::json!({

@@ -128,7 +128,7 @@ pub(super) fn run<S: Checkable>(
     let site = Rc::clone(&cluster.site);
     let mut outcome = nodes::run(cluster);
     // Only this workload reaches all paths of the hosts.
-    outcome.report.paths.append(&site.host_paths.borrow());
+    outcome.report.paths.merge(&site.host_paths.borrow());
     outcome
 }
 
@@ -144,12 +144,4 @@ impl<S: Checkable> Deref for Cluster<S> {
     fn deref(&self) -> &Self::Target {
         &self.nodes
     }
-}
-
-/// The rare paths of a run of replicas, with counts of zero. Those of another program can be merged in.
-#[must_use]
-pub fn no_paths() -> crate::Coverage {
-    let mut paths = crate::Coverage::of(Path::NAMES);
-    paths.append(&crate::Coverage::of(crate::nodes::HostPath::NAMES));
-    paths
 }

@@ -106,10 +106,14 @@ impl<N: Clone> Nodes<N> {
     }
 
     /// Stops a host, and replaces its data.
+    ///
+    /// # Panics
+    /// The temporary directory cannot be written.
     pub fn put_back(&self, at: usize, copy: HostCopy) {
         self.stop(at);
 
         let mut host = self.host(at);
+        fs::create_dir_all(&host.directory).expect("the temporary directory can be used");
         copy.files.put_back(&host.directory);
         host.disk = copy.disk;
         host.volumes = copy.volumes;

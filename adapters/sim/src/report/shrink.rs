@@ -159,6 +159,7 @@ fn simplified(mut run: Simulation, which: usize) -> Simulation {
                 network,
                 disk,
                 processes,
+                actions: std::mem::take(&mut faults.actions),
                 interval,
                 span,
                 aimed,

@@ -38,6 +38,7 @@ fn changed_fields(faults: &Faults) -> String {
             "vec![{}]",
             Vec::from_iter(faults.processes.iter().map(|kind| format!("ProcessFault::{kind:?}"))).join(", ")
         ),
+        "actions" => format!("vec!{:?}", faults.actions),
         "network" | "disk" => {
             let changed = value.fields().zip(none.fields()).filter(|(ours, usual)| ours != usual);
             let fields: String = changed.map(|((name, value), _)| format!("{name}: {value}, ")).collect();

@@ -35,7 +35,7 @@ macro_rules! paths {
     };
 }
 
-/// Counts for a fixed list of paths.
+/// Counts for a list of paths.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Coverage {
     names: Vec<&'static str>,
@@ -60,20 +60,21 @@ impl Coverage {
         self.counts[at]
     }
 
-    /// Adds the counts of another run.
-    ///
-    /// # Panics
-    /// If the two have different names.
-    pub fn merge(&mut self, other: &Self) {
-        assert!(self.names == other.names, "counts of different paths cannot be added");
-        self.counts.iter_mut().zip(&other.counts).for_each(|(sum, count)| *sum += count);
+    /// Adds to the count of the path with this name. An unknown path is appended to the list.
+    pub fn add(&mut self, name: &'static str, count: u64) {
+        if let Some(at) = self.names.iter().position(|known| *known == name) {
+            self.counts[at] += count;
+        } else {
+            self.names.push(name);
+            self.counts.push(count);
+        }
     }
 
-    /// Adds further paths with their counts.
-    #[cfg(not(target_family = "wasm"))]
-    pub(crate) fn append(&mut self, other: &Self) {
-        self.names.extend(&other.names);
-        self.counts.extend(&other.counts);
+    /// Adds the counts of another run, which may have other paths.
+    pub fn merge(&mut self, other: &Self) {
+        for (name, count) in other.iter() {
+            self.add(name, count);
+        }
     }
 
     /// The names with their counts, in the order of declaration.

@@ -307,6 +307,8 @@ pub struct Faults {
     pub disk: DiskFaults,
     /// The kinds of process faults that occur.
     pub processes: Vec<ProcessFault>,
+    /// Names of actions that the workload's operator takes, besides those that the seed draws.
+    pub actions: Vec<&'static str>,
     /// Time between two process faults.
     pub interval: MicrosRange,
     /// Duration of a process fault. Without it, a fault lasts up to four seconds.
@@ -352,6 +354,7 @@ impl Faults {
             network: NetworkFaults::NONE,
             disk: DiskFaults::NONE,
             processes: Vec::new(),
+            actions: Vec::new(),
             interval: MicrosRange::new(1_000_000, 1_000_000),
             span: None,
             aimed: 0,
@@ -380,6 +383,7 @@ impl Faults {
             network: Self::network(rng, &mut is_enabled),
             disk: Self::disk(rng, &mut is_enabled),
             processes: ProcessFault::ALL.into_iter().filter(|_| is_enabled(rng)).collect(),
+            actions: Vec::new(),
             interval: if is_enabled(rng) {
                 MicrosRange::new(10_000, 400_000)
             } else {

@@ -97,6 +97,13 @@ impl Simulation {
         Self { nodes, ..self }
     }
 
+    /// The same run with these [actions of an operator](Faults::actions).
+    #[must_use]
+    pub fn with_actions(mut self, names: &[&'static str]) -> Self {
+        self.faults.actions = names.to_vec();
+        self
+    }
+
     /// The same run with more nodes, up to nine in all.
     #[must_use]
     pub fn with_more_nodes(self, more: usize) -> Self {

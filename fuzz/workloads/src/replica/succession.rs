@@ -96,7 +96,7 @@ struct Grant {
 }
 
 pub(super) fn run(mut simulation: Simulation) -> Outcome {
-    let mut outcome = nodes::run(Succession {
+    nodes::run(Succession {
         snapshot_entries: simulation.rng().choose(&[16, 400]),
         nodes: Nodes::new(simulation, Setup::default()),
         listen: Cell::new(LOOPBACK),
@@ -106,9 +106,7 @@ pub(super) fn run(mut simulation: Simulation) -> Outcome {
         acknowledged: Cell::default(),
         has_watch_failed: Cell::new(false),
         grants: RefCell::default(),
-    });
-    outcome.report.paths = quorate_sim::internals::no_replica_paths();
-    outcome
+    })
 }
 
 impl Program for Succession {

@@ -20,8 +20,7 @@ pub fn assert_passes_corner(name: &str, corner: Corner, seeds: impl IntoIterator
 pub fn assert_passes_path(path: &str, wanted: usize, runs: impl Iterator<Item = Outcome>) {
     let reaches = |outcome: &Outcome| {
         assert_eq!(outcome.violation, None);
-        let (_, count) = outcome.report.paths.iter().find(|(name, _)| *name == path).expect("a known path");
-        count > 0
+        outcome.report.paths.iter().any(|(name, count)| name == path && count > 0)
     };
     assert_eq!(runs.filter(reaches).take(wanted).count(), wanted, "too few runs reach: {path}");
 }
