@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 const MIN_SEEDS_FOR_COVERAGE: u64 = 300;
 
 /// The numbers of nodes from which a seed draws. Most clusters have three.
-const NODE_COUNTS: [u8; 16] = [3, 3, 3, 3, 3, 3, 3, 3, 5, 5, 5, 5, 1, 2, 4, 7];
+const NODE_COUNTS: [u8; 16] = [1, 2, 4, 7, 5, 5, 5, 5, 3, 3, 3, 3, 3, 3, 3, 3];
 
 /// Violations of one invariant that are printed; the summary counts all.
 const MAX_PRINTED_VIOLATIONS: usize = 2;
@@ -115,13 +115,20 @@ impl<'o> Campaign<'o> {
         let mut sum = sum.into_inner().expect("a world catches panics");
         sum.violations.sort_by_key(|violation| violation.seed);
         sum.known_violations.sort_by_key(|violation| violation.seed);
+        if let Some(action) =
+            self.options.with.iter().find(|action| sum.paths.iter().all(|(name, _)| name != **action))
+            && sum.violations.is_empty()
+        {
+            return Err(io::Error::other(format!("--with: no run of this machine has the action {action}")));
+        }
+
         let has_passed = self.print_summary(&sum, begin.elapsed());
         self.options.report.iter().try_for_each(|path| self.write_report(path))?;
         Ok(has_passed)
     }
 
     fn simulation(&self, seed: u64) -> Simulation {
-        Simulation::random(seed, self.nodes(seed).into())
+        Simulation::random(seed, self.nodes(seed).into()).with_actions(&self.options.with)
     }
 
     /// The draw has a generator of its own, so `--nodes` with its result gives the same run.
@@ -215,9 +222,10 @@ impl<'o> Campaign<'o> {
     fn repeat_command(&self, seed: u64) -> String {
         let machine = self.options.machine;
         let nodes = self.nodes(seed);
+        let actions = String::from_iter(self.options.with.iter().map(|name| format!("--with {name} ")));
         format!(
             "cargo run --release -p quorate-sim-cli -- --machine {machine} --nodes {nodes} --seed {seed} \
-             --report run.html"
+             {actions}--report run.html"
         )
     }
 

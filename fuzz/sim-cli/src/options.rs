@@ -6,6 +6,7 @@ use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Parser, Subcommand, ValueEnum};
 use quorate_server_sim::machines;
 use quorate_workloads::SimulatedMachine;
+use quorate_workloads::operator::Action;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -35,6 +36,10 @@ pub(crate) struct Options {
     /// Starts no further seed after this time. The first seed always runs.
     #[arg(long, conflicts_with = "seed")]
     pub(crate) seconds: Option<u64>,
+    /// Gives each run an operator with this action, even if it meets an open defect. For replica,
+    /// server-nodes and shards.
+    #[arg(long, value_name = "ACTION", value_parser = action_parser())]
+    pub(crate) with: Vec<&'static str>,
     /// Runs one seed only.
     #[arg(long, conflicts_with = "seeds")]
     pub(crate) seed: Option<u64>,
@@ -78,6 +83,12 @@ pub(crate) fn machine_parser(
         .map(|machine| PossibleValue::new(machine.name).help(machine.about));
     PossibleValuesParser::new(names).map(|name| {
         machines().find(|machine| machine.name == name).expect("the parser accepts names of machines only")
+    })
+}
+
+fn action_parser() -> impl TypedValueParser<Value = &'static str> {
+    PossibleValuesParser::new(Action::NAMES).map(|name| {
+        *Action::NAMES.iter().find(|known| **known == name).expect("the parser accepts no other name")
     })
 }
 

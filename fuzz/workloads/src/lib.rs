@@ -5,6 +5,8 @@ pub mod counters;
 pub mod election;
 pub mod lock_service;
 pub mod mutex;
+#[cfg(not(target_family = "wasm"))]
+pub mod operator;
 pub mod paxos;
 pub mod raft;
 pub mod saga;
