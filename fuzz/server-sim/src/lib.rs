@@ -33,7 +33,7 @@ pub const SERVER_NODES: SimulatedMachine =
         let scenario = NodeScenario::of_seed(run.seed());
         nodes::run(run, scenario)
     })
-    .prepared(Simulation::for_replicas)
+    .prepared(|run| run.for_replicas().stretched(3))
     .only_with(&[Fault::Dropped, Fault::Split, Fault::Crash])
     .defined_as("quorate_server_sim::SERVER_NODES");
 

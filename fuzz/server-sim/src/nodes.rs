@@ -2,8 +2,8 @@
 //! real driver and log.
 //!
 //! The listed hosts bootstrap a cluster, and one more host may join it. Clients use keys and a lock, while
-//! nodes crash, shut down, lose their data and are removed. After the faults, the seed plays one
-//! [scenario](scenarios). The clients continue meanwhile, and their history has to be linearizable.
+//! nodes crash and an [operator](quorate_workloads::operator) changes the cluster. After the faults, the seed
+//! plays one [scenario](scenarios). The clients continue meanwhile, and their history has to be linearizable.
 
 mod client;
 mod process;
@@ -20,10 +20,11 @@ use quorate::{ClusterId, NodeId};
 use quorate_frontend::{Release, cluster_settings};
 use quorate_node::StopReason;
 use quorate_node::replica::Error;
-use quorate_sim::nodes::{self, Harness, Nodes, Program, SECOND, Setup, address_of};
-use quorate_sim::{Check, NodeView, Outcome, ProcessFault, Simulation, ensure};
-use std::cell::{RefCell, RefMut};
-use std::collections::BTreeMap;
+use quorate_sim::nodes::{self, Nodes, Program, SECOND, Setup, address_of};
+use quorate_sim::{Check, NodeView, Outcome, Simulation, ensure};
+use quorate_workloads::operator::{Action, Deployed, Deployment, Runbook, Standing};
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::rc::Rc;
 use traffic::Traffic;
@@ -31,16 +32,11 @@ use traffic::Traffic;
 /// Fewer listed nodes do not bootstrap a cluster. With more, a joining node could exceed the members' limit.
 const MIN_FOUNDERS: usize = 3;
 const MAX_FOUNDERS: usize = 7;
-/// The time of a first start that only a scenario causes.
-const NEVER: u64 = u64::MAX / 2;
 
 quorate_sim::paths! {
     /// The rare paths that the seeds should reach.
     enum Path {
-        Joined = "scenario: a node joined",
-        Wiped = "scenario: a wiped node healed",
         Damaged = "scenario: a damaged node healed",
-        Replaced = "scenario: a node replaced another",
         HandedOver = "scenario: a leader shut down",
         Upgraded = "scenario: the cluster was upgraded",
         NewIdInFaults = "a node got a new ID during the faults",
@@ -50,25 +46,15 @@ quorate_sim::paths! {
     }
 }
 
-/// What the operator has set up on a host, and what the checks know about it.
-#[derive(Debug)]
-struct Server {
-    start: Start,
-    /// The release with which it starts next.
-    release: Release,
-    /// The latest ID that its node has shown.
-    id: Option<NodeId>,
-    /// The ID that a fault or a scenario has allowed its node to give up.
-    lost_id: Option<NodeId>,
-}
-
-/// The hosts, their clients and the invariants. The last host is not listed, and joins.
+/// The hosts, their clients and the invariants.
 struct World {
     nodes: Nodes<Rc<Process>>,
+    deployment: Deployment,
     scenario: Scenario,
-    /// The last host joins during the faults.
-    joins_early: bool,
-    servers: Vec<RefCell<Server>>,
+    /// The latest ID that the node of each host has shown.
+    latest_ids: Vec<Cell<Option<NodeId>>>,
+    /// The IDs that a fault or the operator has allowed their nodes to give up.
+    lost_ids: RefCell<BTreeSet<NodeId>>,
     /// The host of each ID that a node has had.
     ids: RefCell<BTreeMap<(ClusterId, NodeId), usize>>,
     traffic: Traffic,
@@ -77,23 +63,17 @@ struct World {
 /// Runs a cluster among faults, and then a scenario.
 pub(crate) fn run(mut simulation: Simulation, scenario: Scenario) -> Outcome {
     let founders = simulation.nodes().clamp(MIN_FOUNDERS, MAX_FOUNDERS);
-    let wants_early_join = simulation.rng().below(3) == 0;
+    let hosts = founders + 1;
+    let mut actions = Deployment::draw_actions(&mut simulation, "server-nodes", &[Action::RemoveAndShutDown]);
+    // The workload has only one later release.
+    actions.retain(|action| *action != Action::Upgrade || scenario != Scenario::Upgrade);
 
-    let id_of = |at: usize| NodeId::new(at as u64 + 1);
-    let listed: BTreeMap<_, _> = (0..founders).map(|at| (id_of(at), address_of(at).to_string())).collect();
-    let server = |start| Server { start, release: Release::THIS, id: None, lost_id: None }.into();
-    let mut servers: Vec<RefCell<Server>> =
-        (0..founders).map(|at| server(Start::Listed { id: id_of(at), nodes: listed.clone() })).collect();
-    servers.push(server(Start::Join { cluster: None, role: Role::Voter, replaces: None }));
-
-    let setup = Setup { paths: Path::NAMES, ..Setup::default() };
-    let nodes = Nodes::new(simulation.with_nodes(servers.len()), setup);
-    let joins_early = wants_early_join && nodes.faults_end_at > 0 && !scenario.starts_joiner();
     nodes::run(World {
-        nodes,
+        nodes: Nodes::new(simulation.with_nodes(hosts), Setup { paths: Path::NAMES, ..Setup::default() }),
+        deployment: Deployment::new(founders, hosts, actions),
         scenario,
-        joins_early,
-        servers,
+        latest_ids: vec![Cell::new(None); hosts],
+        lost_ids: RefCell::default(),
         ids: RefCell::default(),
         traffic: Traffic::default(),
     })
@@ -114,32 +94,22 @@ impl Program for World {
         let reason = process.handle().stopped().await;
         ensure(process.frontends.current().has_ended(), "a frontend ends with its node", || name(at))?;
 
-        if matches!(reason, StopReason::Rejected(Rejection::Removed)) && self.server(at).is_healing() {
+        if matches!(reason, StopReason::Rejected(Rejection::Removed)) {
             self.reach(Path::Removed);
-            return Ok(());
         }
         self.check_stop_reason(at, &reason)
     }
 
     async fn run_scenarios(self: &Rc<Self>) -> Check {
-        // A disk may have failed in the last job of the faults, and a removal may still take effect.
-        if self.faults_end_at > 0 {
-            self.tasks.sleep(2 * SECOND).await;
-        }
-        for at in self.all().filter(|at| self.host(*at).process.has_failed) {
-            // After `crash`, the dead process would pass for healthy until its task has run.
-            self.stop(at);
-            self.start(at)?;
-        }
-
-        self.await_health().await?;
+        self.await_operator().await?;
         self.play(self.scenario).await?;
-        self.await_health().await?;
+        self.settle().await?;
         self.audit().await
     }
 
     fn spawn_tasks(self: &Rc<Self>) {
         self.spawn_clients();
+        self.spawn(Rc::clone(self).run_operator());
     }
 
     fn on_start(self: &Rc<Self>, at: usize, process: Rc<Process>) {
@@ -156,90 +126,77 @@ impl Program for World {
             recorder.state(at as u8 + 1, view);
         });
 
-        let is_known = self.server(at).id == Some(process.handle().id());
+        let is_known = self.latest_ids[at].get() == Some(process.handle().id());
         if is_known {
             return Ok(());
         }
         process.handle().status().member.map_or(Ok(()), |member| self.on_new_id(at, member))
     }
 
-    fn first_start(&self, at: usize) -> u64 {
-        if at != self.joiner() {
-            0
-        } else if self.joins_early {
-            self.below(self.faults_end_at)
-        } else {
-            NEVER
-        }
+    fn is_enabled(&self, at: usize) -> bool {
+        self.settings(at).standing != Standing::Spare
     }
 
-    async fn cause(self: &Rc<Self>, kind: ProcessFault, at: usize, until: u64) -> Check {
-        match kind {
-            ProcessFault::DataLoss | ProcessFault::Removal if !self.may_lose_id(at) => Ok(()),
-            ProcessFault::DataLoss if self.below(2) == 0 => self.restart_wiped(at),
-            ProcessFault::DataLoss => {
-                self.report_damage(at);
-                Ok(())
-            }
-            ProcessFault::Removal => {
-                self.remove(at).await;
-                Ok(())
-            }
-            _ => self.cause_on_host(kind, at, until).await,
-        }
+    fn excuses_failed_start(&self, at: usize) -> bool {
+        self.excuses_removed(at)
     }
 }
 
-/// Settings and invariants.
-impl World {
-    fn settings(&self, at: usize) -> cluster::Settings<quorate_frontend::Machine> {
-        let server = self.server(at);
-        let mut config = cluster::Config::new(address_of(at).to_string(), server.start.clone());
-        config.rejoins = true;
-        if at == self.joiner() {
-            config.seeds = (0..at).map(|founder| address_of(founder).to_string()).collect();
-        }
+impl Deployed for World {
+    const LIVENESS_MICROS: u64 = 40 * SECOND;
 
-        let log_bytes = [4 << 10, 64 << 10, 8 << 30][at % 3];
-        let mut settings = cluster_settings(config, server.release, log_bytes);
-        shorten_log(&mut settings);
-        settings
+    fn deployment(&self) -> &Deployment {
+        &self.deployment
     }
 
-    /// Fails if a node has a new ID without a reason. The cluster would heal, and so hide the defect.
-    fn on_new_id(&self, at: usize, member @ (cluster, id): (ClusterId, NodeId)) -> Check {
-        let mut ids = self.ids.borrow_mut();
-        let is_one_cluster = ids.keys().all(|(known, _)| *known == cluster);
-        ensure(is_one_cluster, "there is one cluster", || format!("{} has {member:?}", name(at)))?;
-        let previous_host = ids.insert(member, at);
-        ensure(previous_host.is_none(), "an ID is given once", || format!("{} has {id}", name(at)))?;
-
-        let mut server = self.server(at);
-        let may_change = server.id.is_none() || server.is_healing();
-        ensure(may_change, "a node with its data keeps its ID", || format!("{} has {id}", name(at)))?;
-
-        if server.id.is_some() && !self.is_liveness_phase() {
-            self.reach(Path::NewIdInFaults);
-        }
-        server.id = Some(id);
-        // The node has taken the other member's place, and does not ask for that again.
-        if let Start::Join { replaces, .. } = &mut server.start {
-            *replaces = None;
-        }
-        Ok(())
+    /// As `/readyz`.
+    async fn is_ready(process: &Rc<Process>) -> bool {
+        let Some(frontend) = process.listening() else { return false };
+        frontend.confirm_read().await.is_ok() && frontend.can_serve()
     }
 
-    /// The hosts that belong to the cluster, or are about to join it.
-    fn members(&self) -> Vec<usize> {
-        let has_joiner = self.joins_early || self.node(self.joiner()).is_some();
-        self.all().filter(|at| *at != self.joiner() || has_joiner).collect()
+    fn lists(process: &Rc<Process>, at: usize) -> bool {
+        process.member_at(at).is_some()
     }
 
-    /// Checks that each node serves clients, and sees exactly the nodes of all hosts as active members.
-    fn check_health(&self) -> Check {
+    fn describe(process: &Rc<Process>) -> String {
+        let status = process.handle().status();
+        let nodes = Vec::from_iter(status.nodes.iter().map(|node| (node.row.id, node.state)));
+        format!("{:?} sees {nodes:?}, and has {:?}", status.member, status.problems)
+    }
+
+    async fn remove(&self, asked: usize, at: usize) -> bool {
+        let Some(id) = self.node(asked).and_then(|process| process.member_at(at)) else { return false };
+        self.call(asked, &format!("QUORATE.REMOVE {}", id.get())).await.matches("*")
+    }
+
+    async fn finish_upgrade(&self, asked: usize) -> bool {
+        self.call(asked, "QUORATE.UPGRADE").await.matches("*")
+    }
+
+    fn on_data_change(&self, at: usize) {
+        self.lost_ids.borrow_mut().extend(self.latest_ids[at].get());
+    }
+
+    /// Half of the losses of data are damage that a running node finds.
+    async fn take(self: &Rc<Self>, action: Action) -> Check {
+        let at = self.any_member();
+        if action == Action::ReplaceDisk && self.node(at).is_some() && self.below(2) == 0 {
+            self.report_damage(at);
+        } else {
+            self.take_common(action).await?;
+        }
+
+        // The guide has the operator wait for `quorate members`.
+        self.settle().await
+    }
+
+    /// Each node serves clients, and sees exactly the nodes of all members as active.
+    fn check_settled(&self) -> Check {
         const HEALS: &str = "all nodes serve after the faults";
         let members = self.members();
-        let mut expected = Vec::from_iter(members.iter().map(|at| (self.server(*at).id, NodeState::Active)));
+        let mut expected =
+            Vec::from_iter(members.iter().map(|at| (self.latest_ids[*at].get(), NodeState::Active)));
         expected.sort_by_key(|(id, _)| *id);
 
         for at in members {
@@ -253,18 +210,58 @@ impl World {
             let present = status.nodes.iter().filter(|node| node.state != NodeState::Removed);
             let sees_all = present.map(|node| (Some(node.row.id), node.state)).eq(expected.iter().copied());
             let is_healthy = sees_all && frontend.can_serve() && !status.refuses_data;
-            ensure(is_healthy, HEALS, || format!("{}: {status:?}", name(at)))?;
+            ensure(is_healthy, HEALS, || self.describe_all())?;
         }
         Ok(())
     }
+}
 
-    async fn await_health(&self) -> Check {
-        self.eventually(async || self.check_health()).await
+impl World {
+    fn cluster_settings(&self, at: usize) -> cluster::Settings<quorate_frontend::Machine> {
+        let settings = self.settings(at).clone();
+        let id_of = |at: usize| NodeId::new(at as u64 + 1);
+        let listed = settings.list.iter().map(|at| (id_of(*at), address_of(*at).to_string()));
+
+        let mut config = cluster::Config::new(address_of(at).to_string(), Start::Wait);
+        config.rejoins = self.rejoins(at);
+        if settings.list.contains(&at) {
+            config.start = Start::Listed { id: id_of(at), nodes: listed.collect() };
+        } else {
+            let replaces = settings.replaces.and_then(|old| self.latest_ids[old].get());
+            config.start = Start::Join { cluster: None, role: Role::Voter, replaces };
+            config.seeds = listed.map(|(_, address)| address).collect();
+        }
+
+        let log_bytes = [4 << 10, 64 << 10, 8 << 30][at % 3];
+        let mut settings = cluster_settings(config, self.release_of(at), log_bytes);
+        shorten_log(&mut settings);
+        settings
     }
 
-    /// Repeats a check until it passes, for 40 seconds at most.
+    fn release_of(&self, at: usize) -> Release {
+        if self.settings(at).has_next_release { upgrade::NEXT } else { Release::THIS }
+    }
+
+    /// Fails if a node has a new ID without a reason. The cluster would heal, and so hide the defect.
+    fn on_new_id(&self, at: usize, member @ (cluster, id): (ClusterId, NodeId)) -> Check {
+        let mut ids = self.ids.borrow_mut();
+        let is_one_cluster = ids.keys().all(|(known, _)| *known == cluster);
+        ensure(is_one_cluster, "there is one cluster", || format!("{} has {member:?}", name(at)))?;
+        // A host may get an earlier directory back.
+        let first_host = *ids.entry(member).or_insert(at);
+        ensure(first_host == at, "an ID is given once", || format!("{} has {id}", name(at)))?;
+
+        let Some(previous) = self.latest_ids[at].replace(Some(id)) else { return Ok(()) };
+        if !self.is_liveness_phase() {
+            self.reach(Path::NewIdInFaults);
+        }
+        let may_change = self.lost_ids.borrow().contains(&previous);
+        ensure(may_change, "a node with its data keeps its ID", || format!("{} has {id}", name(at)))
+    }
+
+    /// Repeats a check until it passes, for a limited time.
     async fn eventually(&self, check: impl AsyncFn() -> Check) -> Check {
-        let deadline = self.now() + 40 * SECOND;
+        let deadline = self.now() + Self::LIVENESS_MICROS;
         loop {
             let result = check().await;
             if result.is_ok() || self.now() >= deadline {
@@ -274,60 +271,18 @@ impl World {
         }
     }
 
-    fn joiner(&self) -> usize {
-        self.servers.len() - 1
-    }
-
-    fn server(&self, at: usize) -> RefMut<'_, Server> {
-        self.servers[at].borrow_mut()
-    }
-
     fn reach(&self, path: Path) {
         self.paths.borrow_mut().hit(path as usize);
-    }
-}
-
-/// The faults after which a node needs a new ID.
-impl World {
-    /// One member of a healthy cluster may lose its ID at a time.
-    fn may_lose_id(&self, at: usize) -> bool {
-        let is_any_healing = self.all().any(|host| self.server(host).is_healing());
-        self.node(at).is_some() && !is_any_healing && self.check_health().is_ok()
-    }
-
-    /// Allows the node of a host to give up its ID, and returns that ID.
-    fn allow_new_id(&self, at: usize) -> NodeId {
-        let mut server = self.server(at);
-        server.lost_id = server.id;
-        server.id.expect("the node is a member")
-    }
-
-    fn restart_wiped(self: &Rc<Self>, at: usize) -> Check {
-        self.allow_new_id(at);
-        self.wipe(at);
-        self.start(at)
     }
 
     /// Tells a running node what its storage reports if it cannot read a file.
     fn report_damage(&self, at: usize) {
-        self.allow_new_id(at);
+        self.on_data_change(at);
         self.process(at).handle().report(Fact::Damage);
-    }
-
-    /// The removed node stops, and joins again at its next start.
-    async fn remove(&self, at: usize) {
-        let id = self.allow_new_id(at);
-        self.call(self.choose(&self.members()), &format!("QUORATE.REMOVE {}", id.get())).await;
     }
 
     fn process(&self, at: usize) -> Rc<Process> {
         self.node(at).expect("the node runs")
-    }
-}
-
-impl Server {
-    fn is_healing(&self) -> bool {
-        self.id.is_some() && self.id == self.lost_id
     }
 }
 

@@ -2,10 +2,11 @@
 
 use super::{Path, World, name};
 use quorate::NodeId;
+use quorate::cluster::NodeState;
 use quorate_frontend::{Config, Frontend, FrontendService, Frontends, Host, Job, NodeHandle, Time, Worker};
 use quorate_node::replica::Error;
 use quorate_node::{Node, StopReason};
-use quorate_sim::nodes::{self, Program, SECOND, Simulated};
+use quorate_sim::nodes::{self, Program, SECOND, Simulated, address_of};
 use quorate_sim::{Check, ensure};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -37,7 +38,7 @@ struct SimulatedHost {
 impl Process {
     pub(super) async fn start(world: &World, at: usize) -> Result<Rc<Self>, Error> {
         let host = Arc::new(SimulatedHost { at, node: OnceLock::new() });
-        let release = world.server(at).release;
+        let release = world.release_of(at);
         let config = Config { release, ..Config::default() };
         let secret = std::array::from_fn(|_| world.below(256) as u8);
         let clock = world.tasks.clock();
@@ -45,7 +46,7 @@ impl Process {
         let frontends = service.frontends();
 
         let storage = world.open_storage(at)?;
-        let node = service.into_builder::<Simulated>(world.settings(at)).start(storage).await?;
+        let node = service.into_builder::<Simulated>(world.cluster_settings(at)).start(storage).await?;
         host.node.get_or_init(|| node.handle().clone()).wake();
         Ok(Rc::new(Self { at, node, frontends, listening: RefCell::default(), connections: Cell::new(0) }))
     }
@@ -93,6 +94,13 @@ impl Process {
     /// The frontend that gets new clients, or `None` while the process accepts none.
     pub(super) fn listening(&self) -> Option<Arc<Frontend>> {
         self.listening.borrow().clone()
+    }
+
+    /// The member that this node sees at the address of a host.
+    pub(super) fn member_at(&self, at: usize) -> Option<NodeId> {
+        let status = self.handle().status();
+        let mut present = status.nodes.iter().filter(|node| node.state != NodeState::Removed);
+        present.rfind(|node| node.row.node.address == address_of(at).to_string()).map(|node| node.row.id)
     }
 
     pub(super) const fn handle(&self) -> &NodeHandle {

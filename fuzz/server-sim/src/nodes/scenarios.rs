@@ -1,26 +1,20 @@
-//! Changes to a healthy cluster. Each seed plays one of them after its faults.
+//! Promises that only a healthy cluster keeps. Each seed checks one of them after its faults.
 
 use super::client::Client;
 use super::{Path, World, name};
 use futures_util::future::try_join;
-use quorate::cluster::Start;
 use quorate::raft;
 use quorate_frontend::Machine;
 use quorate_sim::nodes::{Harness, SECOND};
 use quorate_sim::{BrokenInvariant, Check, ensure};
+use quorate_workloads::operator::Runbook;
 use std::rc::Rc;
 
 /// What happens to the cluster after the faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scenario {
-    /// A node joins.
-    Join,
-    /// A node restarts with an empty disk.
-    Wipe,
     /// A running node finds its data damaged.
     Damage,
-    /// A node joins in the place of a member.
-    Replace,
     /// The leader shuts down.
     Shutdown,
     /// The nodes change to a later release, one after the other.
@@ -28,28 +22,19 @@ pub enum Scenario {
 }
 
 impl Scenario {
-    const ALL: [Self; 6] =
-        [Self::Join, Self::Wipe, Self::Damage, Self::Replace, Self::Shutdown, Self::Upgrade];
+    const ALL: [Self; 3] = [Self::Damage, Self::Shutdown, Self::Upgrade];
 
     pub(crate) const fn of_seed(seed: u64) -> Self {
         Self::ALL[(seed % Self::ALL.len() as u64) as usize]
-    }
-
-    pub(super) const fn starts_joiner(self) -> bool {
-        matches!(self, Self::Join | Self::Replace)
     }
 }
 
 impl World {
     pub(super) async fn play(self: &Rc<Self>, scenario: Scenario) -> Check {
-        let at = self.choose(&self.members());
         let (result, path) = match scenario {
-            Scenario::Join => (self.join().await, Path::Joined),
-            Scenario::Wipe => (self.heal_wiped(at).await, Path::Wiped),
-            Scenario::Damage => (self.heal_damaged(at).await, Path::Damaged),
-            Scenario::Replace => (self.replace(at).await, Path::Replaced),
+            Scenario::Damage => (self.heal_damaged(self.any_member()).await, Path::Damaged),
             Scenario::Shutdown => (self.shut_down_leader().await, Path::HandedOver),
-            Scenario::Upgrade => (self.upgrade().await, Path::Upgraded),
+            Scenario::Upgrade => (self.try_upgrade().await, Path::Upgraded),
         };
         result?;
 
@@ -57,35 +42,17 @@ impl World {
         Ok(())
     }
 
-    async fn join(self: &Rc<Self>) -> Check {
-        self.start(self.joiner())?;
-        self.await_health().await
-    }
-
-    async fn heal_wiped(self: &Rc<Self>, at: usize) -> Check {
-        self.restart_wiped(at)?;
-        self.await_new_id(at).await
-    }
-
     async fn heal_damaged(&self, at: usize) -> Check {
         let process = self.process(at);
+        let id = process.handle().id();
         let mut waiter = self.block_client(at).await?;
 
         self.report_damage(at);
         self.expect_dismissal(&mut waiter).await?;
-        self.await_new_id(at).await?;
+        self.retry("a node gets a new ID", async || self.latest_ids[at].get().filter(|new| *new != id))
+            .await?;
+        self.settle().await?;
         ensure(Rc::ptr_eq(&process, &self.process(at)), "a node heals without a restart", || name(at))
-    }
-
-    /// The replaced node stops. Its host restarts it, and it joins as a further member.
-    async fn replace(self: &Rc<Self>, at: usize) -> Check {
-        let replaced = self.allow_new_id(at);
-        if let Start::Join { replaces, .. } = &mut self.server(self.joiner()).start {
-            *replaces = Some(replaced);
-        }
-
-        self.start(self.joiner())?;
-        self.await_new_id(at).await
     }
 
     async fn shut_down_leader(&self) -> Check {
@@ -105,12 +72,6 @@ impl World {
         };
         let (is_clean, ()) = try_join(self.shut_down(at), observer).await?;
         ensure(is_clean, "a node shuts down", || name(at))
-    }
-
-    async fn await_new_id(&self, at: usize) -> Check {
-        self.eventually(async || ensure(!self.server(at).is_healing(), "a node gets a new ID", || name(at)))
-            .await?;
-        self.await_health().await
     }
 
     /// Connects a client that waits for an element of a list, without a timeout.

@@ -7,6 +7,7 @@ use crate::model::{KEYS, Operation, final_reads};
 use crate::stage::Reply;
 use quorate_sim::nodes::SECOND;
 use quorate_sim::{BrokenInvariant, Check, ensure};
+use quorate_workloads::operator::Runbook;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 

@@ -10,10 +10,11 @@ use quorate_kv::{VERSION, service};
 use quorate_node::StartError;
 use quorate_sim::nodes::{Harness, Program};
 use quorate_sim::{Check, ensure};
+use quorate_workloads::operator::Runbook;
 use std::rc::Rc;
 
 /// A release that only this workload has. `PERSIST` is its new command.
-const NEXT: Release = Release {
+pub(super) const NEXT: Release = Release {
     version: VERSION + 1,
     version_of: |request| match request {
         Request::Command(service::Command::Keyspace(Command::Write(WriteOperation::Persist { .. }), _)) => {
@@ -24,7 +25,7 @@ const NEXT: Release = Release {
 };
 
 impl World {
-    pub(super) async fn upgrade(self: &Rc<Self>) -> Check {
+    pub(super) async fn try_upgrade(self: &Rc<Self>) -> Check {
         let members = self.members();
         let (&last, others) = members.split_last().expect("a cluster has members");
         let first = others[0];
@@ -66,7 +67,7 @@ impl World {
         let is_clean = self.shut_down(at).await?;
         ensure(is_clean, "a node shuts down", || name(at))?;
 
-        self.server(at).release = Release::THIS;
+        self.settings(at).has_next_release = false;
         let error = self.start_with(at, self.build(at)).err().map(|error| error.to_string());
         let too_old = StartError::Rejected(Rejection::TooOld(NEXT.version)).to_string();
         ensure(error == Some(too_old), "an upgrade shuts out the previous release", || format!("{error:?}"))?;
@@ -78,9 +79,9 @@ impl World {
     async fn change_release(self: &Rc<Self>, at: usize, release: Release) -> Check {
         self.shut_down(at).await?;
         self.stop(at);
-        self.server(at).release = release;
+        self.settings(at).has_next_release = release.version == NEXT.version;
         self.start(at)?;
-        self.await_health().await
+        self.settle().await
     }
 
     /// Repeats a request until it has this reply.

@@ -3,10 +3,11 @@
 
 use quorate_server_sim::{NodeScenario, SERVER_NODES, run_node_scenario};
 use quorate_sim::{Faults, Simulation};
+use std::time::Duration;
 
 /// Plays a scenario, and checks that it has reached these paths.
-fn assert_reaches(scenario: NodeScenario, paths: &[&str]) {
-    let outcome = run_node_scenario(scenario, Simulation::new(1, 3, Faults::none()));
+fn assert_reaches(scenario: NodeScenario, faults: Faults, paths: &[&str]) {
+    let outcome = run_node_scenario(scenario, Simulation::new(1, 3, faults));
     if let Some(violation) = outcome.violation {
         panic!("{violation}");
     }
@@ -18,34 +19,27 @@ fn assert_reaches(scenario: NodeScenario, paths: &[&str]) {
 }
 
 #[test]
-fn joining_node_serves_clients() {
-    assert_reaches(NodeScenario::Join, &["scenario: a node joined"]);
-}
-
-#[test]
-fn wiped_node_heals_under_a_new_id() {
-    assert_reaches(NodeScenario::Wipe, &["scenario: a wiped node healed"]);
+fn nodes_join_heal_and_replace_each_other() {
+    for action in ["add-node", "replace-disk", "replace-node"] {
+        let faults = Faults { duration: Duration::from_secs(2), actions: vec![action], ..Faults::none() };
+        assert_reaches(NodeScenario::Shutdown, faults, &[action]);
+    }
 }
 
 #[test]
 fn damaged_node_heals_with_a_new_frontend() {
     let paths = ["scenario: a damaged node healed", "a frontend was replaced for a new ID"];
-    assert_reaches(NodeScenario::Damage, &paths);
-}
-
-#[test]
-fn replaced_node_stops() {
-    assert_reaches(NodeScenario::Replace, &["scenario: a node replaced another", "a removed node stopped"]);
+    assert_reaches(NodeScenario::Damage, Faults::none(), &paths);
 }
 
 #[test]
 fn leader_hands_over_before_it_disconnects_clients() {
-    assert_reaches(NodeScenario::Shutdown, &["scenario: a leader shut down"]);
+    assert_reaches(NodeScenario::Shutdown, Faults::none(), &["scenario: a leader shut down"]);
 }
 
 #[test]
 fn new_command_finishes_an_upgrade_only_if_no_member_is_outdated() {
-    assert_reaches(NodeScenario::Upgrade, &["scenario: the cluster was upgraded"]);
+    assert_reaches(NodeScenario::Upgrade, Faults::none(), &["scenario: the cluster was upgraded"]);
 }
 
 #[test]
