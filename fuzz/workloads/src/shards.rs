@@ -1,27 +1,29 @@
 //! Simulates [`Shards`] on the harness for whole nodes, with six hosts.
 //!
-//! With an even seed, machines join, are drained and return among the faults, and crashes aim at each phase
+//! With an even seed, an [operator](crate::operator) acts among the faults, and crashes aim at each phase
 //! of a move. With an odd seed, the faults hit the bootstrap of the first three machines, and a scenario
 //! follows.
 
 mod capacity;
 mod clients;
 mod members;
-mod operator;
+mod moves;
 mod scenarios;
 
 pub use capacity::commits_per_second;
 
+use crate::operator::{Action, Deployed, Deployment, Runbook, Standing};
 use clients::{Counter, History, Total};
 use members::Members;
+use quorate::cluster::NodeState;
 use quorate_node::replica::Error;
 use quorate_node::shards::{Shards, ShardsStatus};
 use quorate_node::{Storage, StorageError};
 use quorate_sim::nodes::{
     self, Harness, Nodes, Process, Program, SECOND, Setup, Simulated, Site, address_of,
 };
-use quorate_sim::{BrokenInvariant, Check, Outcome, ProcessFault, Simulation, ensure, excused};
-use std::cell::{Cell, RefCell};
+use quorate_sim::{BrokenInvariant, Check, Outcome, Simulation, ensure, excused};
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::ops::{Deref, Range};
 use std::path::PathBuf;
@@ -39,7 +41,6 @@ quorate_sim::paths! {
         CrashWhileStarting = "a crash hit a move whose target had no ID",
         CrashWhileCopying = "a crash hit a move that copied data",
         CrashWhileRemoving = "a crash hit a move whose source was leaving",
-        Emptied = "a machine continued with an empty disk",
         Drained = "a drained machine stopped",
         Deleted = "a former replica was deleted",
     }
@@ -48,33 +49,38 @@ quorate_sim::paths! {
 struct World {
     nodes: Nodes<Machine>,
     count: usize,
-    /// The hosts on which the program runs, and starts again whenever it ends.
-    enabled: RefCell<BTreeSet<usize>>,
-    /// The hosts that an operator has asked to drain at any time.
-    drained: RefCell<BTreeSet<usize>>,
-    /// The one host that has lost data.
-    damaged: Cell<Option<usize>>,
-    /// The version with which machines start.
-    version: Cell<u8>,
+    deployment: Deployment,
+    has_operator: bool,
+    /// The hosts that have lost data.
+    damaged: RefCell<BTreeSet<usize>>,
     histories: Vec<RefCell<History>>,
     members: Vec<RefCell<Members>>,
+}
+
+fn has_operator(simulation: &Simulation) -> bool {
+    simulation.seed().is_multiple_of(2) || !simulation.faults().actions.is_empty()
 }
 
 pub(crate) fn prepare(simulation: Simulation) -> Simulation {
     let simulation = simulation.with_nodes(HOSTS).for_replicas();
     // The first move begins after about ten seconds.
-    if simulation.seed().is_multiple_of(2) { simulation.stretched(4) } else { simulation }
+    if has_operator(&simulation) { simulation.stretched(4) } else { simulation }
 }
 
 pub(crate) fn run(mut simulation: Simulation) -> Outcome {
     let count = simulation.rng().choose(&[2, 2, 3]);
+    let has_operator = has_operator(&simulation);
+    let actions = if has_operator {
+        Deployment::draw_actions(&mut simulation, "shards", &[Action::Drain])
+    } else {
+        Vec::new()
+    };
     nodes::run(World {
         nodes: Nodes::new(simulation.with_nodes(HOSTS), Setup { paths: Path::NAMES, ..Setup::default() }),
         count,
-        enabled: RefCell::new(FOUNDERS.collect()),
-        drained: RefCell::default(),
-        damaged: Cell::new(None),
-        version: Cell::new(1),
+        deployment: Deployment::new(FOUNDERS.end, HOSTS, actions),
+        has_operator,
+        damaged: RefCell::default(),
         histories: (0..count).map(|_| RefCell::default()).collect(),
         members: (0..count).map(|_| RefCell::default()).collect(),
     })
@@ -84,20 +90,18 @@ impl Program for World {
     type Node = Machine;
 
     async fn build(&self, at: usize) -> Result<Machine, Error> {
-        // The founders keep their first list for ever, as a real program does.
-        let is_listed =
-            |other: &usize| if FOUNDERS.contains(&at) { FOUNDERS.contains(other) } else { *other != at };
+        let settings = self.settings(at).clone();
         let election_timeout = Duration::from_millis(if self.seed.is_multiple_of(3) { 300 } else { 1000 });
         let directory = self.host(at).directory.clone();
         let builder = Machine::at(address(at), directory)
-            .cluster(self.all().filter(is_listed).map(address))
+            .cluster(settings.list.into_iter().map(address))
             .listen(format!("127.0.0.1:{}", address_of(at).port()))
             .count(self.count)
-            .max_version(self.version.get())
+            .max_version(1 + u8::from(settings.has_next_release))
             .serve_query::<Total>()
             .replicas(move |replica| replica.snapshot_entries(40).election_timeout(election_timeout))
             .storages(move |directory| open_storage(&nodes::current::<Self>(), at, directory));
-        let builder = if self.drained.borrow().contains(&at) { builder.rejoin() } else { builder };
+        let builder = if self.rejoins(at) { builder.rejoin() } else { builder };
         builder.start().await
     }
 
@@ -106,7 +110,13 @@ impl Program for World {
     }
 
     fn is_enabled(&self, at: usize) -> bool {
-        self.enabled.borrow().contains(&at)
+        self.settings(at).standing != Standing::Spare
+    }
+
+    fn excuses_failed_start(&self, at: usize) -> bool {
+        let is_drained = self.excuses_removed(at);
+        self.on_drained(at);
+        is_drained
     }
 
     async fn check_stop(&self, at: usize, machine: Machine, _: bool) -> Check {
@@ -123,9 +133,8 @@ impl Program for World {
             return Ok(());
         }
 
-        self.reach(Path::Drained);
-        self.enabled.borrow_mut().remove(&at);
-        ensure(self.drained.borrow().contains(&at), "a machine stops only for a reason", || {
+        self.on_drained(at);
+        ensure(self.host(at).was_removed, "a machine stops only for a reason", || {
             format!("{}: {reason}", address(at))
         })
     }
@@ -133,8 +142,10 @@ impl Program for World {
     fn spawn_tasks(self: &Rc<Self>) {
         self.spawn(Rc::clone(self).run_client());
         self.spawn(Rc::clone(self).check_deletions());
-        if self.seed.is_multiple_of(2) {
-            self.spawn(Rc::clone(self).add_and_drain());
+        self.spawn(Rc::clone(self).run_operator());
+        if self.has_operator {
+            // The first actions meet the moves to this machine.
+            self.enable([FOUNDERS.end]);
             self.spawn(Rc::clone(self).crash_moves());
         }
     }
@@ -146,29 +157,9 @@ impl Program for World {
         }
     }
 
-    async fn cause(self: &Rc<Self>, kind: ProcessFault, at: usize, until: u64) -> Check {
-        // A shard survives the loss of one disk.
-        if kind != ProcessFault::DataLoss || self.damaged.get().is_some() || !self.seed.is_multiple_of(2) {
-            return self.cause_on_host(kind, at, until).await;
-        }
-        self.reach(Path::Emptied);
-        self.on_data_loss(at);
-        self.wipe(at);
-        self.start(at)
-    }
-
     async fn run_scenarios(self: &Rc<Self>) -> Check {
-        // A disk may have failed in the last job of the faults.
-        self.tasks.sleep(SECOND).await;
-        for at in self.all() {
-            let has_failed = self.host(at).process.has_failed;
-            if has_failed {
-                self.crash(at, false, None);
-            }
-        }
-        self.settle().await?;
-
-        if !self.seed.is_multiple_of(2) {
+        self.await_operator().await?;
+        if !self.has_operator {
             self.run_scenario().await?;
             self.settle().await?;
         }
@@ -176,14 +167,46 @@ impl Program for World {
     }
 }
 
-impl World {
-    /// Waits until the moves have ended, the machines have their shares, and no former replica has files.
-    async fn settle(&self) -> Check {
-        self.eventually(120, || self.check_balance()).await
+impl Deployed for World {
+    const MIN_MEMBERS: usize = 3;
+    const LIVENESS_MICROS: u64 = 120 * SECOND;
+
+    fn deployment(&self) -> &Deployment {
+        &self.deployment
     }
 
-    fn check_balance(&self) -> Check {
-        let enabled = Vec::from_iter(self.enabled.borrow().iter().copied());
+    async fn is_ready(machine: &Machine) -> bool {
+        machine.ready().await.is_ok()
+    }
+
+    fn lists(machine: &Machine, at: usize) -> bool {
+        machine.status().machines.iter().any(|machine| machine.address == address(at))
+    }
+
+    fn describe(machine: &Machine) -> String {
+        machine.status().to_string()
+    }
+
+    async fn remove(&self, asked: usize, at: usize) -> bool {
+        let Some(machine) = self.node(asked) else { return false };
+        machine.drain([address(at)]).await.is_ok()
+    }
+
+    async fn finish_upgrade(&self, asked: usize) -> bool {
+        let Some(machine) = self.node(asked) else { return false };
+        machine.finish_upgrade().await.is_ok()
+    }
+
+    fn on_data_change(&self, at: usize) {
+        if self.is_enabled(at) {
+            self.damaged.borrow_mut().insert(at);
+        }
+        self.forget_files(at);
+    }
+
+    /// The moves have ended, the machines have their shares, and no former replica has files.
+    fn check_settled(&self) -> Check {
+        let enabled = Vec::from_iter(self.all().filter(|at| self.is_enabled(*at)));
         let mut loads = BTreeSet::new();
 
         for &at in &enabled {
@@ -208,10 +231,31 @@ impl World {
             let stored = self.shard_directories(at);
             ensure(stored == assigned.collect(), "no former replica has files", || address(at))?;
             loads.insert(stored.len());
+
+            let all_vote = own.iter().flat_map(|own| &own.shards).all(|shard| self.votes(at, *shard));
+            ensure(all_vote, "each replica is one of three voters", || address(at))?;
         }
 
         let spread = loads.last().zip(loads.first()).map(|(most, least)| most - least);
         ensure(spread <= Some(1), "loads differ by at most one", || format!("{loads:?}"))
+    }
+}
+
+impl World {
+    fn votes(&self, at: usize, shard: usize) -> bool {
+        let replica = self.node(at).and_then(|machine| machine.local(shard));
+        let status = replica.map(|replica| replica.status()).unwrap_or_default();
+        status.members.iter().map(|member| member.state).eq([NodeState::Active; 3])
+            && status.members.iter().any(|member| Some(member.id) == status.id)
+    }
+
+    /// A drained machine stops by itself, and its supervisor does not start it again.
+    fn on_drained(&self, at: usize) {
+        let mut settings = self.settings(at);
+        if settings.standing == Standing::Leaving {
+            settings.standing = Standing::Spare;
+            self.reach(Path::Drained);
+        }
     }
 
     /// Repeats a check until it passes, for some seconds.
@@ -240,7 +284,11 @@ impl World {
 
     fn enable(self: &Rc<Self>, hosts: impl IntoIterator<Item = usize>) {
         for at in hosts {
-            self.enabled.borrow_mut().insert(at);
+            self.settings(at).standing = Standing::Member;
+            // The founders keep their first list, as a real program does.
+            if !FOUNDERS.contains(&at) {
+                self.settings(at).list = self.all().filter(|other| *other != at).collect();
+            }
             self.expect(self.start(at));
         }
     }

@@ -21,7 +21,7 @@ pub(super) struct Members {
 }
 
 impl Members {
-    fn on_status(&mut self, previous: &Status, status: &Status, damaged: Option<usize>) -> Check {
+    fn on_status(&mut self, previous: &Status, status: &Status, damaged: &BTreeSet<usize>) -> Check {
         let Some(latest) = status.members.last() else { return Ok(()) };
         let active = status.members.iter().filter(|member| member.state == NodeState::Active);
         self.have_voted.extend(active.map(|member| member.id));
@@ -32,7 +32,7 @@ impl Members {
 
         // The successor of a member that has lost its data takes the vote in one step.
         let votes = |member: &&Member| {
-            self.have_voted.contains(&member.id) || damaged == Some(host_of(&member.address))
+            self.have_voted.contains(&member.id) || damaged.contains(&host_of(&member.address))
         };
         let (leaving, staying): (Vec<_>, Vec<_>) =
             status.members.iter().filter(votes).partition(|member| member.state == NodeState::Leaving);
@@ -54,7 +54,7 @@ impl World {
             let mut previous = Status::default();
             while let Some(status) = statuses.next().await {
                 let mut members = self.members[shard].borrow_mut();
-                members.on_status(&previous, &status, self.damaged.get())?;
+                members.on_status(&previous, &status, &self.damaged.borrow())?;
                 members.stored.extend(status.id.map(|id| (at, (volume, id))));
                 previous = status;
             }
@@ -87,11 +87,6 @@ impl World {
         ensure(members.have_left.contains(&id), "no replica is deleted while it is a member", || {
             format!("{id} of shard {shard} on {}", address(at))
         })
-    }
-
-    pub(super) fn on_data_loss(&self, at: usize) {
-        self.damaged.set(Some(at));
-        self.forget_files(at);
     }
 
     /// Excuses the files of a host from the checks, because a scenario is about to change them.

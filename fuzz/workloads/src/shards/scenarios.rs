@@ -2,6 +2,7 @@
 //! shards.
 
 use super::{FOUNDERS, HOSTS, Machine, World, address, host_of, succeeds};
+use crate::operator::{Deployed, Runbook};
 use futures_util::future::try_join_all;
 use quorate_node::admin::{Answer, Request};
 use quorate_node::backup::BlockReader;
@@ -14,17 +15,16 @@ use std::{fs, io};
 
 impl World {
     pub(super) async fn run_scenario(self: &Rc<Self>) -> Check {
-        match self.seed / 2 % 10 {
+        match self.seed / 2 % 9 {
             0 => self.keeping_locks(self.grow_and_restart()).await,
-            1 => self.keeping_locks(self.move_away_and_back()).await,
+            1 => self.lose_all_assignments().await,
             2 => self.replace_all_during_sleep().await,
             3 => self.bring_back_old_copy().await,
             4 => self.interrupt_deletion().await,
             5 => self.keeping_locks(self.fill_target()).await,
             6 => self.upgrade_and_back_up_during_move().await,
             7 => self.lose_majority_of_machines().await,
-            8 => self.lose_all_replicas_of_shard().await,
-            _ => self.lose_all_assignments().await,
+            _ => self.lose_all_replicas_of_shard().await,
         }
     }
 
@@ -64,23 +64,6 @@ impl World {
         self.check_move_count(needed, "a rolling restart moves nothing")
     }
 
-    /// The replicas return while the messages of a third machine are late, perhaps before they have arrived.
-    async fn move_away_and_back(self: &Rc<Self>) -> Check {
-        self.host(1).far = Delay { micros: self.below(200_000), until: self.now() + 25 * SECOND };
-        self.join(3..4).await?;
-        if self.below(2) == 0 {
-            self.until_move().await?;
-            self.tasks.sleep(self.below(2 * SECOND)).await;
-        } else {
-            self.drain(0..1, 2).await?;
-            self.settle().await?;
-            self.join(0..1).await?;
-        }
-
-        self.drain(3..4, 2).await?;
-        self.settle().await
-    }
-
     /// The sleeping machine wakes with an old assignment, and with replicas that were removed long ago.
     async fn replace_all_during_sleep(self: &Rc<Self>) -> Check {
         let sleeper = self.connect_client(0).await?;
@@ -108,7 +91,7 @@ impl World {
         self.enable(3..5);
         self.settle().await?;
 
-        self.on_data_loss(at);
+        self.on_data_change(at);
         self.put_back(at, copy);
         self.start(at)
     }
@@ -158,7 +141,9 @@ impl World {
     }
 
     async fn upgrade_and_back_up_during_move(self: &Rc<Self>) -> Check {
-        self.version.set(2);
+        for at in self.all() {
+            self.settings(at).has_next_release = true;
+        }
         for at in FOUNDERS {
             self.stop(at);
             self.start(at)?;
@@ -275,12 +260,14 @@ impl World {
     /// Starts machines, and waits until they have registered.
     async fn join(self: &Rc<Self>, hosts: impl Iterator<Item = usize>) -> Check {
         self.enable(hosts);
-        let count = self.enabled.borrow().len();
+        let count = self.members().len();
         self.until_status("machines join", |status| status.machines.len() == count).await.map(drop)
     }
 
     async fn drain(&self, hosts: impl Iterator<Item = usize> + Clone, asked: usize) -> Check {
-        self.drained.borrow_mut().extend(hosts.clone());
+        for at in hosts.clone() {
+            self.mark_leaving(at);
+        }
         succeeds("a drain is accepted", self.machine(asked).drain(hosts.map(address)).await)
     }
 

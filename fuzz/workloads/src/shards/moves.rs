@@ -1,42 +1,14 @@
-//! Adds and drains machines among the faults, and aims crashes at the moves.
+//! Aims crashes at the moves.
 
-use super::{FOUNDERS, Path, World, address, host_of};
+use super::{Path, World, host_of};
 use quorate::placement::shards::Phase;
 use quorate_node::admin::{Answer, Request};
-use quorate_sim::nodes::{Program, SECOND};
+use quorate_sim::nodes::SECOND;
 use quorate_sim::{Check, Fault, ProcessFault};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 impl World {
-    pub(super) async fn add_and_drain(self: Rc<Self>) -> Check {
-        let mut pause = 2 * SECOND;
-        self.enable([FOUNDERS.end]);
-
-        // Bounded by the time of the faults.
-        loop {
-            self.tasks.sleep(1 + self.below(pause)).await;
-            if self.is_liveness_phase() {
-                return Ok(());
-            }
-
-            let at = self.any_host();
-            if !self.is_enabled(at) {
-                self.enable([at]);
-                // Moves begin only some time after the last machine has joined.
-                pause = self.choose(&[SECOND, 10 * SECOND]);
-                continue;
-            }
-            // Two founders stay, because an emptied founder knows only the addresses of the other two.
-            let is_needed = FOUNDERS.contains(&at)
-                && FOUNDERS.into_iter().any(|other| other != at && self.drained.borrow().contains(&other));
-            if !is_needed && let Some(machine) = self.node(self.any_host()) {
-                self.drained.borrow_mut().insert(at);
-                self.tasks.within(SECOND, machine.drain([address(at)])).await;
-            }
-        }
-    }
-
     /// Crashes the source, the target or one of the two leaders when a move enters a phase.
     pub(super) async fn crash_moves(self: Rc<Self>) -> Check {
         let mut phases = BTreeMap::new();
