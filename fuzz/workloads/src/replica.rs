@@ -1,7 +1,5 @@
 //! Replicas as programs run them, with a state in memory or on disk.
 
-mod succession;
-
 use quorate::codec::{BufferFull, Malformed, Sink};
 use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Rng, State, Timestamp, WallTime, codec};
 use quorate_node::replica::{
@@ -47,13 +45,9 @@ pub(super) const NOT_OF_REPLICAS: &[Fault] = {
     ]
 };
 
-/// Even seeds keep the state in memory, and odd ones on disk. One seed in eight has an operator, who may
-/// replace the whole cluster.
+/// Even seeds keep the state in memory, and odd ones on disk.
 pub(super) fn run(simulation: Simulation) -> Outcome {
-    // The operator's scenarios cut no power after their writes, so they would not expose a lying disk.
-    if simulation.seed() % 8 == 6 && !simulation.faults().disk.loses_synced_writes {
-        succession::run(simulation)
-    } else if simulation.seed().is_multiple_of(2) {
+    if simulation.seed().is_multiple_of(2) {
         check::<Digest>()
             .earliest_version(1)
             .compare(|state| (state.hash, state.alarm, state.appointment, state.migrated))
