@@ -68,7 +68,7 @@ pub const MACHINES: &[SimulatedMachine] = &[
     .explored(cluster::search),
     #[cfg(not(target_family = "wasm"))]
     SimulatedMachine::new("replica", "Whole nodes, with a state in memory or on disk", replica::run)
-        .prepared(Simulation::for_replicas)
+        .prepared(replica::prepare)
         .without(replica::NOT_OF_REPLICAS),
     #[cfg(not(target_family = "wasm"))]
     SimulatedMachine::new("xa", "Whole nodes that commit to several databases", xa::run)

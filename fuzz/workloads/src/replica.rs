@@ -1,5 +1,7 @@
 //! Replicas as programs run them, with a state in memory or on disk.
 
+mod succession;
+
 use quorate::codec::{BufferFull, Malformed, Sink};
 use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Rng, State, Timestamp, WallTime, codec};
 use quorate_node::replica::{
@@ -45,9 +47,23 @@ pub(super) const NOT_OF_REPLICAS: &[Fault] = {
     ]
 };
 
-/// Even seeds keep the state in memory, and odd ones on disk.
+/// A quarter of the seeds have an operator.
+fn has_operator(simulation: &Simulation) -> bool {
+    let faults = simulation.faults();
+    // No scenario cuts the power after the operator's last action, so a lying disk might go unnoticed.
+    matches!(simulation.seed() % 8, 5 | 6) && !faults.disk.loses_synced_writes || !faults.actions.is_empty()
+}
+
+pub(super) fn prepare(simulation: Simulation) -> Simulation {
+    let factor = if has_operator(&simulation) { 4 } else { 1 };
+    simulation.for_replicas().stretched(factor)
+}
+
+/// Without an operator, even seeds keep the state in memory, and odd ones on disk.
 pub(super) fn run(simulation: Simulation) -> Outcome {
-    if simulation.seed().is_multiple_of(2) {
+    if has_operator(&simulation) {
+        succession::run(simulation)
+    } else if simulation.seed().is_multiple_of(2) {
         check::<Digest>()
             .earliest_version(1)
             .compare(|state| (state.hash, state.alarm, state.appointment, state.migrated))
