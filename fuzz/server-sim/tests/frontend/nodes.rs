@@ -19,6 +19,7 @@ fn assert_reaches(scenario: NodeScenario, faults: Faults, paths: &[&str]) {
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn nodes_join_heal_and_replace_each_other() {
     for action in ["add-node", "replace-disk", "replace-node"] {
         let faults = Faults { duration: Duration::from_secs(2), actions: vec![action], ..Faults::none() };

@@ -5,6 +5,7 @@ mod explore;
 mod forged_steps;
 mod leases;
 mod machines;
+mod operator;
 mod paxos;
 mod replicas;
 mod rules;

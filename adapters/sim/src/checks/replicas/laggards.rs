@@ -1,7 +1,7 @@
 //! Scenarios of a node that stays behind the others, although nothing fails.
 
 use super::scenarios::{RESIGNATION_MICROS, none_in_doubt};
-use super::{Cluster, SECOND};
+use super::{Cluster, Path, SECOND};
 use crate::checks::application::Checkable;
 use crate::nodes::{Delay, Program};
 use crate::{Check, ensure};
@@ -47,6 +47,9 @@ impl<S: Checkable> Cluster<S> {
         ensure(!status.is_leader, "a leader whose application is far behind hands over", || {
             status.to_string()
         })?;
+        if answers.borrow().iter().any(Result::is_err) {
+            self.reach(Path::FarBehind);
+        }
         none_in_doubt(&answers, 3, "overload is refused before it has an effect")
     }
 }

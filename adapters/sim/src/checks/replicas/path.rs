@@ -26,6 +26,7 @@ crate::paths! {
         Skipped = "a watcher skipped changes",
         Stalled = "a node reported that its application hangs",
         Overloaded = "an overloaded node refused commands",
+        FarBehind = "a node with a long backlog refused commands",
         WentBack = "a node went back to an earlier release",
         TooOld = "an earlier release was refused",
         SeveralMigrations = "one entry ran several migrations",

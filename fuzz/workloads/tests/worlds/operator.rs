@@ -1,0 +1,59 @@
+//! Each action of the operator alone, without faults.
+
+use crate::support::{assert_passes_path, machine};
+use quorate_sim::{Faults, Outcome, Simulation};
+use quorate_workloads::operator::Action;
+use std::time::Duration;
+
+fn runs(name: &str, action: Action) -> impl Iterator<Item = Outcome> {
+    let faults = Faults { duration: Duration::from_secs(5), actions: vec![action.name()], ..Faults::none() };
+    (0..20).map(move |seed| machine(name).run_exactly(Simulation::new(seed, 3, faults.clone())))
+}
+
+/// Fails when the defect is fixed. Take the action out of [`Action::LEFT_OUT`] then.
+#[track_caller]
+fn assert_violates(name: &str, action: Action, invariant: &str) {
+    let mut violations = runs(name, action).filter_map(|outcome| outcome.violation);
+    assert!(violations.any(|violation| violation.invariant == invariant));
+}
+
+#[test]
+fn restore_on_each_node_is_seen_to_make_several_clusters() {
+    assert_violates("replica", Action::RestoreOnEachNode, "a cluster has one history");
+}
+
+#[test]
+fn start_without_volumes_is_seen_to_lower_tokens() {
+    assert_violates("replica", Action::StartWithoutVolumes, "fencing tokens rise");
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn shutdown_after_remove_is_seen_to_cost_the_majority() {
+    assert_violates("replica", Action::RemoveAndShutDown, "a new node joins");
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn disks_replaced_in_turn_are_seen_to_cost_shards_a_majority() {
+    assert_violates("shards", Action::ReplaceDisksInTurn, "a node becomes ready");
+}
+
+#[test]
+fn actions_that_are_left_out_are_those_in_the_list_of_defects() {
+    let page = include_str!("../../../../docs/defects.md");
+    for name in Action::NAMES {
+        let is_left_out = Action::LEFT_OUT.iter().any(|(action, _)| action.name() == *name);
+        let is_listed = ["|", "("].iter().any(|next| page.contains(&format!("\n| `{name}` {next}")));
+        assert_eq!(is_left_out, is_listed, "{name}");
+    }
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn clients_outlive_their_cluster() {
+    use Action::*;
+    for action in [Restore, Recover, Panic, OldMachinesReturn, ReuseAddress] {
+        assert_passes_path(action.name(), 3, runs("replica", action));
+    }
+}
