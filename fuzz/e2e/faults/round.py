@@ -125,7 +125,7 @@ def run(site, seed, seconds, actions):
     operator.bootstrap(rng.choice([3, 3, 3, 4, 5, 5]))
 
     workload = Workload(site)
-    steps = [workload.use_list] * 7 + [workload.use_lock] * 5
+    steps = [workload.write_list] * 5 + [workload.read_list] * 7 + [workload.use_lock] * 5
     clients = [(workload.run_client, *client, random.Random(rng.random())) for client in enumerate(steps)]
     faults = [(fault.inject, site) for fault in draw_faults(rng, seconds)]
 

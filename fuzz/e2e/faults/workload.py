@@ -44,11 +44,11 @@ class Workload:
                     if self.is_over.wait(rng.uniform(0, 2 * PAUSE_SECONDS)):
                         return
 
-    def use_list(self, node, connection, rng):
-        if rng.random() < 0.5:
-            self.append(node, connection, padding=2 * LARGE_PACKET_BYTES if rng.random() < 0.2 else 1)
-        else:
-            self.read(node, connection, key_of(self.last_item - int(rng.expovariate(1 / APPENDS_PER_LIST))))
+    def write_list(self, node, connection, rng):
+        self.append(node, connection, padding=2 * LARGE_PACKET_BYTES if rng.random() < 0.2 else 1)
+
+    def read_list(self, node, connection, rng):
+        self.read(node, connection, key_of(self.last_item - int(rng.expovariate(1 / APPENDS_PER_LIST))))
 
     def use_lock(self, node, connection, rng):
         self.hold(node, connection, rng.choice(LOCKS), renewals=rng.choice([0, 0, 0, 1, 1, 6]))
