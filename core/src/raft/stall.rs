@@ -77,13 +77,6 @@ impl Stalls {
         self.has_tried_transfer = false;
     }
 
-    const fn on_stall(&mut self, commit: Index, silent: NodeSet) {
-        let earlier_stalls = self.count_at(commit);
-        self.absent = if earlier_stalls == 0 { silent } else { self.absent.intersection(silent) };
-        self.count = if earlier_stalls < MAX_DOUBLINGS { earlier_stalls + 1 } else { MAX_DOUBLINGS };
-        self.commit = commit;
-    }
-
     /// The number of stalls since the commit index last advanced.
     const fn count_at(&self, commit: Index) -> u8 {
         if self.commit.get() == commit.get() { self.count } else { 0 }
@@ -197,7 +190,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             return;
         }
 
-        self.stalls.on_stall(self.commit_index, silent_voters);
+        self.count_stall(silent_voters);
         self.abstain(voters_timeout_micros);
         // The next leader might transfer the leadership back. It can detect a slow disk from the heartbeat
         // replies, but not a link that drops entries.
@@ -205,6 +198,16 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         if S::LEADERSHIP_TRANSFER && !has_working_quorum {
             self.resigned_until = self.now.after_micros(self.shortest_timeouts_micros(REFUSAL_TIMEOUTS));
         }
+    }
+
+    fn count_stall(&mut self, silent: NodeSet) {
+        let stalls = &mut self.stalls;
+        let earlier_stalls = stalls.count_at(self.commit_index);
+        if S::ADAPTIVE_TIMING {
+            stalls.absent = if earlier_stalls == 0 { silent } else { stalls.absent.intersection(silent) };
+        }
+        stalls.count = MAX_DOUBLINGS.min(earlier_stalls + 1);
+        stalls.commit = self.commit_index;
     }
 
     /// Lets the other voters campaign first. A leader that has stalled has the longest log, and would
@@ -215,7 +218,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     fn abstain(&mut self, voters_timeout_micros: u64) {
         let margin_micros = self.shortest_timeouts_micros(ABSTENTION_TIMEOUTS);
         self.election_timer.postponed_at =
-            self.now.after_micros(margin_micros.saturating_add(voters_timeout_micros / 2));
+            self.now.after_micros(margin_micros).after_micros(voters_timeout_micros / 2);
         self.election_timer.timeout_micros = voters_timeout_micros;
     }
 
@@ -250,6 +253,29 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
     /// The time for which this leader waits for the next acknowledgement of a follower.
     fn max_wait_micros(&self, peer: usize) -> u64 {
+        let micros = if S::ADAPTIVE_TIMING {
+            self.shortest_timeouts_micros(ACKNOWLEDGEMENT_TIMEOUTS)
+                .saturating_add(self.allowance_micros(peer))
+        } else {
+            self.shortest_timeouts_micros(ACKNOWLEDGEMENT_TIMEOUTS + 1)
+        };
+        if S::ADAPTIVE_TIMING && self.has_absent_voter_returned() {
+            return micros;
+        }
+
+        // The wait doubles with each stall since the last commit. Otherwise no leader would ever commit on a
+        // network for which the limit is too short.
+        micros.saturating_mul(1 << self.stalls.count_at(self.commit_index))
+    }
+
+    /// A voter that missed the earlier stalls may now complete a majority without this leader.
+    fn has_absent_voter_returned(&self) -> bool {
+        let RoleState::Leader(leader) = &self.state else { return false };
+        !self.stalls.absent.intersection(leader.active_peers()).is_empty()
+    }
+
+    /// The part of the wait for a follower that depends on its link and on the disks.
+    fn allowance_micros(&self, peer: usize) -> u64 {
         let RoleState::Leader(leader) = &self.state else { return 0 };
         let Some(progress) = leader.progress.get(peer) else { return 0 };
 
@@ -260,19 +286,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             self.timeout_micros_for(progress.round_trip_micros, progress.backlog.sync_micros);
         // The leader waits for disks that are as slow as its own, however long that takes.
         let syncs_micros = 2 * u64::from(self.sync_micros());
-        let micros = self
-            .shortest_timeouts_micros(ACKNOWLEDGEMENT_TIMEOUTS)
-            .saturating_add(follower_micros)
-            .saturating_add(transmission_micros + syncs_micros);
-
-        // A voter that missed the earlier stalls may now complete a majority without this leader.
-        if S::ADAPTIVE_TIMING && !self.stalls.absent.intersection(leader.active_peers()).is_empty() {
-            return micros;
-        }
-
-        // The wait doubles with each stall since the last commit. Otherwise no leader would ever commit on a
-        // network for which the limit is too short.
-        micros.saturating_mul(1 << self.stalls.count_at(self.commit_index))
+        follower_micros.saturating_add(transmission_micros + syncs_micros)
     }
 
     /// The other voters whose disks are much faster than this leader's.
