@@ -7,7 +7,6 @@ mod states;
 
 use std::net::TcpListener;
 use std::panic::resume_unwind;
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
@@ -48,14 +47,19 @@ mod on_threads {
     mod shards;
 }
 
-/// The address of a machine with ten free ports, below those that outgoing connections get.
+/// The address of a machine with nine free ports, below those that outgoing connections get.
 fn free_machine() -> String {
-    static NEXT_PORT: AtomicU16 = AtomicU16::new(16_000);
+    let bind = |port: u16| TcpListener::bind(("127.0.0.1", port));
+    for first in (16_000..17_000).step_by(10) {
+        // The tenth port stays bound, and keeps the tests of all processes off the other nine.
+        let Ok(reservation) = bind(first + 9) else { continue };
+        std::mem::forget(reservation);
 
-    let is_free =
-        |first: &u16| (*first..first + 10).all(|port| TcpListener::bind(("127.0.0.1", port)).is_ok());
-    let port = (0..100).map(|_| NEXT_PORT.fetch_add(10, Ordering::Relaxed)).find(is_free);
-    format!("127.0.0.1:{}", port.expect("ports are free"))
+        if (first..first + 9).all(|port| bind(port).is_ok()) {
+            return format!("127.0.0.1:{first}");
+        }
+    }
+    panic!("no ports are free");
 }
 
 /// Fails instead of hanging if a call never returns.
