@@ -29,7 +29,7 @@ function symfony(string $name, callable $connect): array
     $others = new LockFactory(new RedisStore($connect()));
     $lock = $locks->createLock($name, LEASE_SECONDS);
     equal([$lock->acquire(), $others->createLock($name)->acquire()], [true, false]);
-    equal($others->createLock("$name:short", 0.05, false)->acquire(), true);
+    equal($others->createLock("$name:short", 2.0, false)->acquire(), true);
     equal($locks->createLock("$name:short")->acquire(true), true);
     [$reader, $other] = [$locks->createLock("$name:shared"), $others->createLock("$name:shared")];
     equal([$reader->acquireRead(), $other->acquireRead(), $reader->acquire()], [true, true, false]);
