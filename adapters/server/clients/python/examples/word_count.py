@@ -1,6 +1,6 @@
 """Example: counts the words of files with map and reduce, while workers and quorate nodes die.
 
-    pip install ./adapters/server/clients/python
+    pip install ./adapters/server/clients/python             # and `distributed` for --dask
     quorate dev
     python3 adapters/server/clients/python/examples/word_count.py 127.0.0.1:7411,127.0.0.1:7412 docs/*.md
 
@@ -19,8 +19,8 @@ import tempfile
 import uuid
 import zlib
 from collections import Counter
-from collections.abc import Iterable, Sequence
-from concurrent.futures import ProcessPoolExecutor
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Executor, ProcessPoolExecutor
 from pathlib import Path
 
 from quorate import Job, run
@@ -61,6 +61,13 @@ def load(paths: Iterable[str]) -> Counter[str]:
     return total
 
 
+def dask_executors(workers: int) -> Callable[[], Executor]:
+    from distributed import Client, LocalCluster
+
+    client = Client(LocalCluster(n_workers=workers, threads_per_worker=1, dashboard_address=None))
+    return client.get_executor
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("nodes", help="HOST:PORT,HOST:PORT,...")
@@ -70,9 +77,10 @@ def main() -> int:
     )
     parser.add_argument("--workers", type=int, default=os.cpu_count())
     parser.add_argument("--reducers", type=int, default=4)
+    parser.add_argument("--dask", action="store_true", help="run on Dask instead of a pool of processes")
     arguments = parser.parse_args()
     nodes, workers = tuple(arguments.nodes.split(",")), arguments.workers
-    executors = functools.partial(ProcessPoolExecutor, workers)
+    executors = dask_executors(workers) if arguments.dask else functools.partial(ProcessPoolExecutor, workers)
     with tempfile.TemporaryDirectory() as directory:
         map_job = Job(nodes, f"{arguments.name}:map", len(arguments.files))
         map_part = functools.partial(map_words, directory, arguments.files, arguments.reducers)
