@@ -70,7 +70,8 @@ impl Statements for Sql {
 #[tokio::test]
 #[ignore = "needs PostgreSQL, which the tests in `fuzz/e2e` start"]
 async fn postgres_is_a_resource() -> Result<(), ResourceError> {
-    let (settings, directory) = (postgres_settings("QUORATE_POSTGRES"), TempDir::new()?);
+    let settings = postgres_settings("QUORATE_POSTGRES");
+    let directory = TempDir::new()?;
     let (client, connection) = tokio_postgres::connect(&settings, NoTls).await?;
     tokio::spawn(connection);
     // Another resource, whose name begins like that of the first, holds a lock.
