@@ -158,7 +158,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
     /// Returns true if `version` is that of this leader's firmware, and no follower reports a later one.
     fn is_latest(&self, version: u8) -> bool {
-        // A board with older firmware neither finishes an upgrade, nor is told so.
+        // A board with older firmware cannot finish an upgrade, and receives no confirmation of one.
         A::VERSION > 1
             && version == A::VERSION
             && self.roster.followers.iter().all(|firmware| firmware.version <= version)
