@@ -1,4 +1,4 @@
-//! One program, with and without `--cfg lock` and `--cfg changes`. `renode/run.py` compares the sizes.
+//! One program, with and without `--cfg lock` and `--cfg changes`. `fuzz/e2e/boards` compares the sizes.
 #![no_std]
 #![no_main]
 
