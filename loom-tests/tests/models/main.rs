@@ -1,0 +1,5 @@
+//! The models of the types that threads share.
+
+mod inbox;
+mod monitor;
+mod watchdog;
