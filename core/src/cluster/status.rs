@@ -95,7 +95,7 @@ pub struct NodeStatus {
     pub is_replica: bool,
     /// The node is the reporting node itself, or has greeted it within the last two seconds.
     pub is_live: bool,
-    /// Clients may be sent to the node. It is live, is neither joining nor leaving, and reports that it is
+    /// Clients may be sent to the node. It is live and [active](NodeState::Active), and reports that it is
     /// less than two seconds behind the leader.
     pub can_serve: bool,
 }

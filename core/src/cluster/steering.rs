@@ -108,15 +108,17 @@ impl Controller {
 
         let status = |row: Row| {
             let info = node.info_of(row.id);
+            let state = match self.recalled_table {
+                Some(_) => self.recalled_state_of(&row),
+                None => self.state_of(node, &row),
+            };
+
             NodeStatus {
-                state: match self.recalled_table {
-                    Some(_) => self.recalled_state_of(&row),
-                    None => self.state_of(node, &row),
-                },
+                state,
                 is_replica: node.group.as_ref().is_some_and(|group| group.keeps(row.id)),
                 is_live: info.is_some(),
-                can_serve: row.joining.is_none()
-                    && row.removal.is_none()
+                // An operator takes the next node down as soon as this one is ready, so it has to vote.
+                can_serve: state == NodeState::Active
                     && node.condition_of(row.id).is_some_and(|condition| condition.can_serve),
                 row: Row { node: info.cloned().unwrap_or(row.node), ..row },
             }

@@ -85,7 +85,7 @@ impl Action {
         (Self::RestoreOnEachNode, &["replica"]),
         (Self::StartWithoutVolumes, &["replica", "server-nodes", "shards"]),
         (Self::RemoveAndShutDown, &["replica", "server-nodes"]),
-        (Self::ReplaceDisksInTurn, &["server-nodes", "shards"]),
+        (Self::ReplaceDisksInTurn, &["shards"]),
     ];
 
     /// The name on the command line, and among the paths of a run.

@@ -1,6 +1,6 @@
 //! The nodes to which clients may be sent.
 
-use super::hosts::{Hosts, Node, id, joining};
+use super::hosts::{Disk, Hosts, Node, id, joining};
 use crate::driver::Envelope;
 use quorate::cluster::{Message, Role};
 use quorate::{raft, replicated};
@@ -58,6 +58,19 @@ fn restarted_node_serves_only_after_it_has_caught_up() {
     hosts.relaunch(3);
     hosts.starve(3);
     hosts.until_all_name(&[1, 2, 3]);
+}
+
+#[test]
+fn next_disk_can_be_replaced_as_soon_as_a_node_serves() {
+    let mut hosts = Hosts::three();
+    assert_eq!(hosts.add(1, 1), Some(1));
+
+    for host in [1, 2, 3, 2, 1] {
+        hosts.swap_disk(host, Disk::default());
+        hosts.until(|hosts| hosts.node(host).status().can_serve());
+    }
+
+    assert_eq!(hosts.add(1, 1), Some(2));
 }
 
 #[test]
