@@ -18,8 +18,9 @@ const FAULTY_WINS: usize = 3;
 /// nodes do.
 ///
 /// The time limit is the allowance, plus eight election timeouts but at most 10 s, plus twelve round trips
-/// and syncs. It does not depend on how long the faults have lasted. The only exception is a faulty node that
-/// wins an election. The clients have to write all the time.
+/// and syncs. It does not depend on how long the faults have lasted. The only exception is a leader that is
+/// still faulty: its limit doubles with each term since the last write. The clients have to write all the
+/// time.
 #[derive(Clone, Debug, Default)]
 pub struct Availability {
     allowance: Duration,
@@ -99,7 +100,7 @@ impl Availability {
         let is_in_time = now.since(since) <= limit
             || excused(
                 self.is_delayed_by_faulty_leader(since..now, limit, &voter_sets.concat()),
-                "faulty link or disk: its node wins an election, and stalls",
+                "faulty link or disk: its node leads, and stalls",
             );
         ensure(is_in_time, "a healthy majority serves", || {
             format!("{voter_sets:?} accepted no write for {:?}, more than {limit:?}", now.since(since))
