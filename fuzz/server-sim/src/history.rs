@@ -53,7 +53,8 @@ pub(crate) fn check(round: usize, entries: &[Entry]) -> Check {
     let entries: Vec<_> = entries.iter().filter(matters).take(64).collect();
     let mut search = Search::new(&entries);
     let is_linearizable = search.completes(0, &Model::default());
-    let has_given_up = search.seen.len() >= MAX_STATES;
+    let lacks_replies = entries.iter().any(|entry| !matches!(entry.outcome, Outcome::Replied(..)));
+    let has_given_up = lacks_replies && search.seen.len() >= MAX_STATES;
     let passes =
         is_linearizable || excused(has_given_up, "lost replies: a round has too many orders to check");
     explain(passes, round, &entries, search.best)

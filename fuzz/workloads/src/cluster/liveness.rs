@@ -7,7 +7,7 @@ use super::workload::{Context, Site};
 use quorate::NodeId;
 use quorate::cluster::{NodeState, Operation, Problem, Request, Role, Start, Status};
 use quorate::raft::MemberRole;
-use quorate_sim::{node_id, node_index};
+use quorate_sim::{excused, node_id, node_index};
 use std::time::Duration;
 
 /// The time after which a problem ends a run that is beyond the limit.
@@ -109,7 +109,8 @@ impl Site {
             match *problem {
                 Problem::Quarantined { .. } => context.restart(node, Duration::ZERO),
                 // Further commands could overtake each snapshot transfer, if the log is tiny.
-                Problem::Differs { .. } if is_copying => {}
+                Problem::Differs { .. }
+                    if excused(is_copying, "altered state: clients pause for a repair") => {}
                 Problem::Differs { .. } | Problem::Disputed { .. } => {
                     self.submit_command(node, context);
                 }
@@ -153,7 +154,8 @@ impl Site {
             // An old copy from before a move looks like the original of a copy that runs elsewhere.
             let is_forked =
                 machine.status().problems.iter().any(|it| matches!(it, Problem::OtherHistory { .. }));
-            if is_forked && host.has_moved && host.directory.witnesses.is_some() {
+            let is_moved_copy = host.has_moved && host.directory.witnesses.is_some();
+            if is_forked && excused(is_moved_copy, "old copy from before a move: an operator empties it") {
                 self.empty(node, context);
             }
             let host = self.host(node);
@@ -175,7 +177,7 @@ impl Site {
             let is_forgotten =
                 host.has_moved && host.directory.id().is_some_and(|id| self.limit.is_removed(id));
             let is_out_of_reach = is_forgotten || self.has_lost_all_contacts(node);
-            if !knows_all && is_out_of_reach {
+            if !knows_all && excused(is_out_of_reach, "new addresses: an operator updates a list") {
                 self.host(node).config.seeds.clone_from(&addresses);
                 context.restart(node, Duration::ZERO);
             }

@@ -295,7 +295,12 @@ pub trait Runbook: Deployed {
     async fn settle(&self) -> Check {
         self.await_ready(&self.members()).await?;
         let waited = self.retry("changes end", async || self.check_settled().ok()).await;
-        waited.or_else(|_| self.check_settled())
+        waited.or_else(|_| self.check_settled())?;
+
+        for at in self.members() {
+            self.host(at).was_removed = false;
+        }
+        Ok(())
     }
 
     /// Repeats a call until it has a result. Among the faults, some attempts are abandoned early.

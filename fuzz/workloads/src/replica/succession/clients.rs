@@ -76,18 +76,20 @@ impl Succession {
         send: impl AsyncFnOnce(Command) -> Result<(CommandIndex, Vec<u32>), Error>,
     ) -> Result<usize, Error> {
         let current = self.generations.borrow().len() - 1;
+        let sent_at = self.now();
         let (index, numbers) = send(self.new_command()).await?;
 
         let generation = self.generation_of(index.get());
-        let is_current = generation >= current || self.excuses_old_cluster(generation);
+        let is_current = generation >= current || self.excuses_old_cluster(generation, sent_at);
         self.expect(ensure(is_current, "one cluster serves", || format!("an old one commits {index}")));
         self.expect(self.generations.borrow_mut()[generation].on_state(&numbers));
         Ok(generation)
     }
 
-    /// Old nodes cannot know of a successor that is switched off.
-    fn excuses_old_cluster(&self, generation: usize) -> bool {
-        let has_returned = self.generations.borrow()[generation].has_returned;
+    /// Old nodes cannot know of a successor that is switched off. So they may grant a request that was sent
+    /// before their stop.
+    fn excuses_old_cluster(&self, generation: usize, sent_at: u64) -> bool {
+        let has_returned = self.generations.borrow()[generation].returned_until >= Some(sent_at);
         excused(has_returned, "all old machines return: they serve while the successor is off")
     }
 
@@ -160,11 +162,13 @@ impl Succession {
             let Some(handle) = client.clone().or_else(|| self.local_handle()) else { continue };
 
             let highest = self.clients.grants.borrow().keys().next_back().copied();
+            let sent_at = self.now();
             let request = handle.lock_with_ttl("job", Duration::from_micros(LEASE_MICROS));
             let Ok(guard) = request.await.map(Rc::new) else { continue };
             let token = guard.token();
             let is_new = self.clients.grants.borrow_mut().insert(token, Rc::downgrade(&guard)).is_none();
-            let has_risen = Some(token) > highest || self.excuses_old_cluster(self.generation_of(token));
+            let has_risen =
+                Some(token) > highest || self.excuses_old_cluster(self.generation_of(token), sent_at);
             ensure(is_new && has_risen, "fencing tokens rise", || format!("{token} after {highest:?}"))?;
             if client.is_some() {
                 self.clients.granted_at.set(self.now());
@@ -213,7 +217,7 @@ impl Succession {
                 };
                 let is_recent = self.now() <= replaced_at + LEASE_MICROS;
                 let is_excused = excused(is_recent, "restore or recovery: an old guard lasts for its lease")
-                    || self.excuses_old_cluster(granter);
+                    || self.excuses_old_cluster(granter, self.now() - LEASE_MICROS);
                 ensure(is_excused, "a successor renews no guard of the old cluster", detail)?;
             }
         }

@@ -9,7 +9,7 @@ use quorate::{CommandIndex, Index};
 use quorate_node::admin::{Answer, Request};
 use quorate_node::backup::{NewBackup, Selection};
 use quorate_node::replica::{CommandRef, offline};
-use quorate_sim::nodes::{Harness, HostCopy, Origin, Program};
+use quorate_sim::nodes::{Harness, HostCopy, Origin, Program, SECOND};
 use quorate_sim::{BrokenInvariant, Check, ensure, excused};
 use std::collections::BTreeSet;
 use std::io;
@@ -28,8 +28,8 @@ pub(super) struct Generation {
     known: Vec<u32>,
     /// The commands that were sent between its backup and its start.
     given_up: Range<u32>,
-    /// All its nodes were started again after it had been replaced.
-    pub(super) has_returned: bool,
+    /// If all its nodes were started again after it had been replaced, the time at which they stop.
+    pub(super) returned_until: Option<u64>,
 }
 
 #[derive(Clone)]
@@ -135,7 +135,7 @@ impl Succession {
         let clock = WallClock { now: Self::wall_time(0, self.now()).as_unix(), written_at: Duration::ZERO };
         let first_index = clock.index_after(Index::new(0)).expect("the clock is set").get();
         let generation =
-            Generation { began_at: self.now(), first_index, known, given_up, has_returned: false };
+            Generation { began_at: self.now(), first_index, known, given_up, returned_until: None };
         self.generations.borrow_mut().push(generation);
     }
 
@@ -171,15 +171,16 @@ impl Succession {
         };
         self.linger(5).await;
 
+        let until = self.now() + 1 + self.below(8 * SECOND);
         if old.len() >= 3 && self.below(3) > 0 {
             old.truncate((old.len() - 1) / 2);
         } else {
-            self.generations.borrow_mut()[generation].has_returned = true;
+            self.generations.borrow_mut()[generation].returned_until = Some(until);
         }
         let new = self.unmount(&Vec::from_iter(old.iter().map(|(at, _)| *at)));
         self.mount(old)?;
 
-        self.linger(8).await;
+        self.tasks.sleep_until(until).await;
         self.mount(new)?;
         self.settle().await
     }
