@@ -281,7 +281,6 @@ class Operator:
             node.switch_on()
         for node in nodes:
             self.insist(f"the readiness of {node}", node.check_ready)
-            node.is_empty = False
 
     def restart(self, node):
         node.shut_down()
@@ -349,7 +348,6 @@ class Operator:
             node.shut_down()
         for node in nodes:
             node.host.data = node.data.with_name(folder)
-            node.is_empty = not node.data.exists()
             node.switch_on()
 
         self.overlook()

@@ -3,14 +3,20 @@
 import collections
 import itertools
 import json
+import math
 import subprocess
 import sys
 
 from cluster import TIMEOUT
 from faults.history import describe, select, successes
+from faults.nemesis import NETWORK_FAULTS
 
 INJECTED_PANIC = "the test has deployed a defective release"
 MIN_SUCCESSES = {"append": 10, "read": 10, "acquire": 3}
+# The longest time without a write while neither a fault nor the operator disturbs a node.
+OUTAGE_SECONDS = 20
+# A node may still be starting or resuming for this long after a fault.
+AFTERMATH_SECONDS = 5
 
 
 class Verdict:
@@ -25,6 +31,7 @@ class Verdict:
         self.check_locks()
         self.check_lists(checker, timeout)
         self.check_exits()
+        self.check_shutdowns()
         self.check_service()
         self.check_activity()
 
@@ -111,16 +118,10 @@ class Verdict:
         if event["status"] < 0:
             return None
 
-        for step in select(self.history, "step"):
-            if step["name"] == "remove" and step["node"] == event["node"] and step["call"] < event["call"]:
-                return "remove: the removed node stops"
+        if self.follows_removal(event):
+            return "remove: the removed node stops"
 
-        faults = {
-            fault["name"]
-            for fault in select(self.history, "fault")
-            if event["node"] in fault["nodes"]
-            if fault["call"] < event["call"] and event["started"] < fault["return"]
-        }
+        faults = self.faults_of(event["node"], event["started"], event["call"])
         if "panicking-release" in faults:
             return "panicking-release: the node stops"
         if "old-data" in faults:
@@ -132,7 +133,30 @@ class Verdict:
             return "full-disk: a node with its state in redb stops"
         return None
 
+    def check_shutdowns(self):
+        for event in select(self.history, "shutdown"):
+            if event["status"] == 0:
+                continue
+
+            faults = self.faults_of(event["node"], event["call"] - AFTERMATH_SECONDS, event["return"])
+            if causes := faults - set(NETWORK_FAULTS):
+                self.exceptions[f"{min(causes)}: a shutdown fails"] += 1
+            elif self.follows_removal(event):
+                self.exceptions["remove: the removed node stops"] += 1
+            else:
+                self.fail("a shutdown has failed", event)
+
+    def follows_removal(self, event):
+        removals = [step for step in select(self.history, "step") if step["name"] == "remove"]
+        return any(step["node"] == event["node"] and step["call"] < event["call"] for step in removals)
+
+    def faults_of(self, node, start, end):
+        own = [fault for fault in select(self.history, "fault") if node in fault["nodes"]]
+        return {fault["name"] for fault in own if fault["call"] < end and start < fault["return"]}
+
     def check_service(self):
+        if overdue := [event for seconds, event in waits(self.history) if seconds > OUTAGE_SECONDS]:
+            self.fail("the outage has outlasted the faults", *overdue)
         if outages := select(self.history, "outage"):
             self.fail("the outage has outlasted the faults", *outages)
 
@@ -143,6 +167,15 @@ class Verdict:
 
 def has_enough_successes(history):
     return all(len(successes(history, op)) >= count for op, count in MIN_SUCCESSES.items())
+
+
+def waits(history):
+    """Each time after the faults without a write or a step of the operator, and the event that ends it."""
+    since = max((fault["return"] for fault in select(history, "fault")), default=math.inf)
+    for event in sorted(successes(history, "append", "step"), key=lambda event: event["return"]):
+        if event["return"] > since:
+            yield event["return"] - since, event
+            since = event["return"]
 
 
 def by_key(events):

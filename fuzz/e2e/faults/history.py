@@ -46,7 +46,7 @@ class History(list):
 
     def save(self, directory):
         self.sort(key=lambda event: event["call"])
-        schedule = select(self, "fault", "action", "step", "exit")
+        schedule = select(self, "fault", "action", "step", "shutdown", "exit")
         (directory / "history.jsonl").write_text("".join(f"{json.dumps(event)}\n" for event in self))
         (directory / "schedule.txt").write_text("".join(f"{describe(event)}\n" for event in schedule))
 

@@ -145,12 +145,12 @@ def run(site, seed, seconds, actions):
 def main(programs, subject, seed, seconds, *actions):
     def abort(failure):
         traceback.print_exception(failure.exc_value)
+        site.history.save(site.directory)
         os._exit(1)
 
-    # Otherwise a round could pass after the end of its clients or its faults.
-    threading.excepthook = abort
-
     with Site(Path(programs), subject) as site:
+        # Otherwise a round could pass after the end of its clients or its faults.
+        threading.excepthook = abort
         site.callback(site.history.save, site.directory)
         is_over = threading.Event()
         with beside([(site.supervise, is_over)], is_over), contextlib.suppress(Outage):

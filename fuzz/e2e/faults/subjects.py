@@ -38,8 +38,6 @@ class Service(Node):
         self.started = None
         self.restart_at = 0
         self.faults = []
-        # True from the loss of its data until the node is ready.
-        self.is_empty = True
 
     def supervise(self):
         """Records an exit that nobody has asked for, and starts the node if it should run."""
@@ -55,7 +53,7 @@ class Service(Node):
         if not self.is_enabled or not self.process or self.is_running():
             return
 
-        facts = {"started": self.started, "was_empty": self.is_empty, "has_redb": self.HAS_REDB}
+        facts = {"started": self.started, "was_empty": not self.id, "has_redb": self.HAS_REDB}
         said = self.process.output().strip().rpartition("\n")[2]
         self.history.note("exit", node=self.number, status=self.process.returncode, **facts, said=said)
         self.process = None
@@ -112,15 +110,17 @@ class Service(Node):
             process = self.process
 
         if process:
-            with contextlib.suppress(Failure, subprocess.TimeoutExpired):
-                self.ask_to_stop(process)
-                process.wait(STOP_SECONDS)
+            with self.history.record("shutdown", node=self.number) as shutdown:
+                with contextlib.suppress(Failure):
+                    self.ask_to_stop(process)
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    process.wait(STOP_SECONDS)
+                shutdown["status"] = process.returncode
         self.switch_off()
 
     def wipe(self):
         self.history.note("step", name="wipe", node=self.number)
         super().wipe()
-        self.is_empty = True
 
     def operate(self, *arguments):
         """Runs a subcommand of `quorate` against this node, and returns its output."""
@@ -222,6 +222,10 @@ class ShardsNode(ReplicaNode):
     COUNT = 2
 
     @property
+    def id(self):
+        return stored_id(self.data / "assignment")
+
+    @property
     def location(self):
         return ["--data", self.data, "--peer-address", self.peer_address]
 
@@ -229,7 +233,7 @@ class ShardsNode(ReplicaNode):
         return super().settings() | {"shards": self.COUNT}
 
     def check_settled(self, members):
-        check_voters(self.member_table(), [stored_id(node.data / "assignment") for node in members])
+        super().check_settled(members)
         status = json.loads(self.operate("status", "-o", "json"))
         if not status["is_current"] or not status["is_balanced"] or len(status["machines"]) != len(members):
             raise Failure(f"the status is {status}")

@@ -70,7 +70,14 @@ ILLEGAL = {
         "abort of a removed node": [REMOVAL, exited(2, status=-6)],
     },
     "a node has panicked": {"panic": [event("panic", 1, said="index out of bounds")]},
-    "the outage has outlasted the faults": {"outage": [event("outage", 1)]},
+    "the outage has outlasted the faults": {
+        "no service": [event("outage", 1)],
+        "late service": [append(125, 1)],
+    },
+    "a shutdown has failed": {
+        "hang in a partition": [FULL_DISK | {"name": "partition"}, event("shutdown", 2, status=None)],
+        "error long after a fault": [FULL_DISK, event("shutdown", 9, status=1)],
+    },
 }
 
 LEGAL = {
@@ -84,6 +91,7 @@ EXCUSED = {
     "restore: a lease of the old cluster overlaps a new one": [grant(3, 1, 6), RESTORE, grant(5, 2, 7)],
     "full-disk: a node without data stops": [FULL_DISK, exited(2, was_empty=True)],
     "full-disk: a node with its state in redb stops": [FULL_DISK, exited(2, has_redb=True)],
+    "full-disk: a shutdown fails": [FULL_DISK, event("shutdown", 2, status=1)],
     "remove: the removed node stops": [REMOVAL, exited(2)],
     "old-data: the node of a replaced cluster stops": [FULL_DISK | {"name": "old-data"}, exited(2)],
     "panicking-release: the node stops": [FULL_DISK | {"name": "panicking-release"}, exited(2)],

@@ -12,7 +12,7 @@ import pytest
 from cluster import ROOT, require
 from faults import timeline
 from faults.actions import ACTIONS, available
-from faults.checks import Verdict
+from faults.checks import Verdict, waits
 from faults.history import select, successes
 from faults.hosts import SANDBOX, TOOLS
 from faults.subjects import SUBJECTS
@@ -98,8 +98,8 @@ class Summary:
         for op in ["append", "read", "acquire"]:
             self.totals[f"{op}s under faults"] += sum(map(is_under_fault, successes(history, op)))
 
-        for phase in select(history, "liveness"):
-            self.longest_wait = max(self.longest_wait, phase["return"] - phase["call"])
+        for seconds, _ in waits(history):
+            self.longest_wait = max(self.longest_wait, seconds)
 
     def publish(self, record_property):
         for title in ["totals", "faults", "actions", "exceptions"]:
