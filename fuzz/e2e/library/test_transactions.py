@@ -110,6 +110,7 @@ def test_total_stays_the_same_under_faults(cluster, tmp_path, seed, record_prope
         node.start()
     waits.append(seconds_to_finish(banks))
     record_property("longest seconds prepared", round(max(waits), 1))
+    assert max(waits) <= 10
     assert total(banks) == 3000
 
 

@@ -13,6 +13,8 @@ from cluster import Server, repeating, until
 # A lease that outlasts any test.
 LONG_SECONDS = 3600
 LONG_MILLIS = 1000 * LONG_SECONDS
+# An expiry or a failover may be this late. Each takes about a second.
+LATE_SECONDS = 20
 # Exit status of a node that was removed.
 REMOVED = 5
 # Keys that each write of `writing` sets to the same value.

@@ -7,6 +7,7 @@ from redis.exceptions import ClusterDownError, TryAgainError
 
 from cluster import LOOPBACK, until
 from server.actions import (
+    LATE_SECONDS,
     LONG_MILLIS,
     LONG_SECONDS,
     acquire,
@@ -68,6 +69,8 @@ def test_wait_queue_and_lock_command_outlast_the_leader(cluster, leader):
 
 def test_status_and_cluster_mode_leave_out_a_killed_node(cluster, leader):
     leader.kill()
+    until(lambda: cluster.others(leader)[0].client().set("key", 1), LATE_SECONDS, ignore=RedisError)
+
     [shown] = [shown for shown in cluster.leader().status()["nodes"] if shown["id"] == leader.id]
     assert (shown["reachable"], shown["log"]) == (False, None)
 

@@ -10,7 +10,7 @@ import redis.asyncio
 from redis.exceptions import LockNotOwnedError, ResponseError
 
 from cluster import TIMEOUT, until
-from server.actions import LONG_MILLIS, acquire, fence, lock_command, open_session
+from server.actions import LATE_SECONDS, LONG_MILLIS, acquire, fence, lock_command, open_session
 
 pytestmark = pytest.mark.smoke
 
@@ -89,11 +89,11 @@ def test_contended_lock_has_one_holder_and_rising_tokens(healthy):
 
 
 @pytest.mark.parametrize("millis", [400, 1500])
-def test_lock_expires_but_not_early(one, two, millis):
+def test_lock_expires_neither_early_nor_late(one, two, millis):
     began = time.monotonic()
     assert one.set("lock", "first", nx=True, px=millis)
     until(lambda: two.set("lock", "second", nx=True))
-    assert time.monotonic() - began >= millis / 1000
+    assert 0 <= time.monotonic() - began - millis / 1000 < LATE_SECONDS
 
 
 def test_only_the_holding_session_releases_a_lock(one, two):
@@ -116,7 +116,7 @@ def test_waiter_inherits_the_lock_of_an_expired_session(one, two):
     # The lease may expire before the lock is granted.
     began = until(hold, ignore=ResponseError)
     assert acquire(two, open_session(two), "inherited", LONG_MILLIS)
-    assert time.monotonic() - began >= 1
+    assert 1 <= time.monotonic() - began < 1 + LATE_SECONDS
 
 
 def test_lock_command_passes_name_token_and_exit_status(healthy):

@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from cluster import until
-from server.actions import join, wait_for_state
+from server.actions import assert_written, join, wait_for_state, writing
 
 
 def overwrite_log(data):
@@ -56,8 +56,10 @@ def test_node_rewrites_a_damaged_identity_and_keeps_its_id(cluster):
 def test_spare_replaces_a_silent_node_which_returns_as_the_next_spare(cluster):
     one, two, _ = cluster.serve("--replace-after", "5s")
     spare = join(one, "--spare", state="spare")
-    two.kill()
-    wait_for_state(spare, one)
+    with writing(one, two) as keys:
+        two.kill()
+        wait_for_state(spare, one)
+    assert_written(spare.client(), keys)
 
     two.start()
     wait_for_state(two, one, "spare")

@@ -39,8 +39,8 @@ def test_each_audit_of_the_bank_finds_the_same_sum(cluster, nodes):
         restart_leader(cluster)
 
     assert bank.wait() == 0
-    for counted in ("transfers", "audits"):
-        assert int(re.search(rf"(\d+) {counted}", bank.output())[1]) > 0
+    assert int(re.search(r"(\d+) transfers", bank.output())[1]) > 20
+    assert int(re.search(r"(\d+) audits", bank.output())[1]) > 5
 
 
 def test_each_trip_is_booked_as_a_whole_or_undone(cluster, nodes):
@@ -52,7 +52,7 @@ def test_each_trip_is_booked_as_a_whole_or_undone(cluster, nodes):
     booked, undone, kills = map(int, re.findall(r"\d+", trips.output())[:3])
     assert booked + undone == 30
     assert booked <= 20
-    assert kills > 0
+    assert kills > 5
 
 
 def test_first_record_of_a_part_counts_also_if_it_is_sent_twice(cluster, nodes):
