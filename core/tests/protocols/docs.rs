@@ -1,5 +1,6 @@
 //! The documents refer only to tests, fields and pages that exist.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -38,10 +39,21 @@ fn link_definitions(text: &str) -> impl Iterator<Item = (&str, &str)> {
     text.lines().filter_map(|line| line.strip_prefix('[')?.split_once("]: "))
 }
 
+/// The function or the field that a line of Rust declares.
+fn declared_name(line: &str) -> Option<&str> {
+    match line.split_once("fn ") {
+        Some((_, signature)) => signature.split(['(', '<']).next(),
+        None => line.split_once(':')?.0.rsplit(' ').next(),
+    }
+}
+
 #[test]
 fn documented_tests_and_fields_exist() {
     let sources: Vec<_> =
         files(&root(), "rs").iter().map(|path| fs::read_to_string(path).expect("text")).collect();
+    let lines = sources.iter().flat_map(|source| source.lines());
+    let declared = BTreeSet::from_iter(lines.filter_map(declared_name));
+
     let mut named = 0;
     for (path, text) in documents() {
         let names = text.split('`').filter(|name| {
@@ -51,9 +63,7 @@ fn documented_tests_and_fields_exist() {
                 && name.chars().all(|c| c == '_' || c.is_ascii_lowercase() || c.is_ascii_digit())
         });
         for name in names {
-            let declarations = [format!("fn {name}("), format!("fn {name}<"), format!("{name}:")];
-            let there = |source: &String| declarations.iter().any(|text| source.contains(text));
-            assert!(sources.iter().any(there), "{}: {name}", path.display());
+            assert!(declared.contains(name), "{}: {name}", path.display());
             named += 1;
         }
     }

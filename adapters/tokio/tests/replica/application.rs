@@ -48,6 +48,7 @@ async fn leader_whose_application_hangs_says_so_hands_over_and_recovers() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn requests_and_shutdown_end_although_the_application_hangs() {
     let machines = Machines::new();
     let node = ready(machines.unlisted::<List>(0).alone().timeout(Duration::from_millis(500))).await;

@@ -86,6 +86,7 @@ async fn unusable_backup_is_refused_and_leaves_nothing_behind() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn survivor_with_the_longest_log_bootstraps_a_new_cluster() {
     // With a snapshot that lacks the state, and without any.
     for entries in [20, 1000] {

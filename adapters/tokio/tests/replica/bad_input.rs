@@ -174,6 +174,7 @@ async fn command_or_state_that_cannot_be_read_back_is_not_stored() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn full_disk_is_named_and_the_node_continues_when_there_is_space() {
     let (machines, disk) = (Machines::new(), MemoryDisk::default());
     let node =

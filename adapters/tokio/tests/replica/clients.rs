@@ -260,6 +260,7 @@ async fn watch_notices_that_its_cluster_was_restored() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn client_continues_in_a_restored_cluster_without_its_guard() {
     let machines = Machines::new();
     let file = machines.root.path().join("backup");

@@ -196,6 +196,7 @@ async fn state_ahead_of_the_log_is_sent_to_a_node_that_the_quorum_needs() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn node_whose_state_is_lost_or_restored_in_part_catches_up_under_its_id() {
     let damages: [fn(PathBuf); 2] = [
         |state| fs::remove_dir_all(state).expect("it is closed"),

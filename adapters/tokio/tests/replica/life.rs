@@ -54,6 +54,7 @@ async fn commands_outlast_a_crash_of_all_nodes() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn node_heals_after_losing_its_disk_and_a_new_machine_replaces_another() {
     let machines = Machines::new();
     let mut nodes = machines.three::<List>().await;
@@ -159,6 +160,7 @@ async fn timers_follow_a_paused_clock() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn only_nodes_with_a_certificate_of_the_cluster_take_part() {
     let machines = Machines::new();
     let issue = |name| {

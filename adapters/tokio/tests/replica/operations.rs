@@ -56,6 +56,7 @@ fn plan(machines: &Machines, skipped: CommandRef) -> std::result::Result<(), Err
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn planned_recovery_drops_a_command_that_ran_halfway() -> Result<()> {
     let machines = Machines::new();
     plan(&machines, count_down(&machines, 0).await?)?;

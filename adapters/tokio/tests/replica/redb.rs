@@ -140,6 +140,7 @@ async fn view_that_is_kept_across_a_restore_shows_no_later_state() -> Result<()>
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn migration_rewrites_a_table_and_a_backup_has_its_version() -> Result<()> {
     let (machines, other) = (Machines::new(), Machines::new());
     let (old, mut new) = (machines.three::<Redb<Bank>>().await, Vec::new());

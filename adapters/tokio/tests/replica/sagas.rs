@@ -68,6 +68,7 @@ fn hang_on_cars(node: &Sagas) -> mpsc::UnboundedReceiver<u64> {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn step_of_a_dead_leader_passes_on_and_the_saga_is_undone() {
     let machines = Machines::new();
     let mut nodes = three(&machines).await;

@@ -142,6 +142,7 @@ impl<const PANICS: bool> State for Fee<PANICS> {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn upgrade_is_finished_without_a_command_and_a_replay_agrees() {
     let machines = Machines::new();
     let old = ready(machines.unlisted::<Old>(0).name("Sum").alone()).await;

@@ -325,6 +325,7 @@ async fn damaged_state_is_replaced_whoever_finds_the_damage() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn leader_with_a_damaged_state_gets_a_copy_from_its_successor() -> Result<()> {
     let machines = Machines::new();
     let mut nodes = machines.three::<Redb<Notes>>().await;

@@ -17,12 +17,12 @@ use super::{CLUSTER, ONE, TWO, bind, limits_without_timeouts, node, run_with_tim
 
 /// Makes a test of each claim for each runtime.
 macro_rules! on_each_runtime {
-    ($($claim:ident,)*) => {
+    ($($(#[$attribute:meta])* $claim:ident,)*) => {
         mod on_threads {
-            $(#[test] fn $claim() { super::$claim(super::Runtime::Threads) })*
+            $(#[test] $(#[$attribute])* fn $claim() { super::$claim(super::Runtime::Threads) })*
         }
         mod on_tokio {
-            $(#[test] fn $claim() { super::$claim(super::Runtime::Tokio) })*
+            $(#[test] $(#[$attribute])* fn $claim() { super::$claim(super::Runtime::Tokio) })*
         }
     };
 }
@@ -34,6 +34,7 @@ on_each_runtime! {
     peer_connects_behind_more_strangers_than_there_are_places,
     silent_connection_times_out,
     both_connections_are_redialled_after_one_is_closed,
+    #[ignore = "slow: .ci/deep runs it"]
     stalled_peer_blocks_neither_node_nor_shutdown,
     messages_to_unreachable_peers_are_counted,
     peer_whose_name_leads_elsewhere_is_reached_where_it_connects_from,

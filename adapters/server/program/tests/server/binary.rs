@@ -420,6 +420,7 @@ fn run_with_answer(arguments: &[&str], delay: Duration, answer: &str) -> (Option
 }
 
 #[test]
+#[ignore = "slow: .ci/deep runs it"]
 fn change_has_its_own_timeout_and_reports_failure() {
     for (answer, code, says) in [
         (":2\r\n", 0, "job: taken from its holders\n"),

@@ -121,6 +121,7 @@ async fn withdrawn_request_leaves_the_queue() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn holder_and_waiter_continue_when_their_node_stops() {
     let data = data_directory();
     let (mut nodes, client) = connect(&data).await;
@@ -143,6 +144,7 @@ async fn holder_and_waiter_continue_when_their_node_stops() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn holder_learns_that_its_lock_is_in_jeopardy_and_then_lost() {
     let data = data_directory();
     let (nodes, client) = connect(&data).await;

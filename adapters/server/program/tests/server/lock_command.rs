@@ -236,6 +236,7 @@ async fn waiting_command_runs_once_the_lock_is_released() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn lock_is_renewed_through_failover_of_its_node() {
     let mut nodes = TestCluster::start(3).await;
     let mut keeping = LockProcess::start(nodes.lock("--ttl 10s", "echo $QUORATE_TOKEN; sleep 15; echo done"));
@@ -264,6 +265,7 @@ async fn waiter_fails_over_when_its_node_stops() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn killed_lock_command_takes_its_process_group_with_it() {
     let nodes = TestCluster::start(1).await;
     let mut killed = LockProcess::start(nodes.lock("--ttl 4s", "sleep 1000 & echo $!; echo $$; wait"));
@@ -282,6 +284,7 @@ async fn killed_lock_command_takes_its_process_group_with_it() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn command_ends_if_its_lock_is_killed_or_paused_with_its_whole_process_group() {
     let nodes = TestCluster::start(1).await;
     for signal in [Signal::KILL, Signal::STOP] {
@@ -325,6 +328,7 @@ async fn command_under_two_locks_gets_a_signal_once() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn lock_is_held_after_a_signal_until_all_processes_have_ended() {
     let nodes = TestCluster::start(1).await;
     for option in ["", "--on-lost continue"] {
@@ -364,6 +368,7 @@ async fn signal_that_was_ignored_at_the_start_ends_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn command_is_stopped_before_its_lease_expires() {
     /// The command measures its own time, in ticks of 100 ms. A slow machine makes it count fewer.
     const MAX_TICKS: u32 = 70;
@@ -390,6 +395,7 @@ async fn command_is_stopped_before_its_lease_expires() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn child_from_before_the_command_survives_the_loss_of_the_lock() {
     let mut nodes = TestCluster::start(1).await;
     let lock = nodes.lock("--ttl 4s", "echo up; sleep 1000");
@@ -457,6 +463,7 @@ async fn command_ends_if_its_guard_is_killed() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/deep runs it"]
 async fn command_continues_if_its_guard_is_paused_while_the_lock_is_renewed() {
     let nodes = TestCluster::start(1).await;
     let mut guarded =

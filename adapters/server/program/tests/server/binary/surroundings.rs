@@ -75,6 +75,7 @@ fn restore_keeps_a_password_or_warns_that_there_is_none() {
 
 #[test]
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[ignore = "slow: .ci/deep runs it"]
 fn commands_wait_for_a_slow_name_server() {
     const LIBRARY: &str = r#"
         #include <dlfcn.h>
