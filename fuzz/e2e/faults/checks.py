@@ -76,9 +76,16 @@ class Verdict:
 
     def check_lists(self, checker, timeout):
         """Each list is linearizable. The model has backups, so a restore may lose only the later writes."""
-        appends = [append for append in select(self.history, "append") if append["ok"] is not False]
+        reads = successes(self.history, "read")
+        seen = {item for read in reads for item in read["value"]}
+
+        # An append with an unknown outcome that no read shows explains nothing, but multiplies the orders.
+        def matters(append):
+            return append["ok"] or (append["ok"] is None and append["value"] in seen)
+
+        appends = list(filter(matters, select(self.history, "append")))
         shared = successes(self.history, "backup", "restore")
-        lists = [events + shared for events in by_key(appends + successes(self.history, "read"))]
+        lists = [events + shared for events in by_key(appends + reads)]
         lines = "".join(f"{json.dumps([open_if_unknown(event) for event in events])}\n" for events in lists)
 
         try:

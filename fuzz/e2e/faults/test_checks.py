@@ -83,6 +83,7 @@ ILLEGAL = {
 LEGAL = {
     "concurrent appends": [append(1, 1), append(1, 2), read(2, 2, 1)],
     "unknown outcomes": [append(1, 1, ok=None), append(1, 2, ok=None), read(2), read(3, 2)],
+    "many unknown outcomes": [*[append(1, item, ok=None) for item in range(30)], read(2)],
     "grant that arrives after its lease": [grant(1, 1, until=0, end=6), grant(5, 2, until=7)],
 }
 
