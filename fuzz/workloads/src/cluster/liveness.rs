@@ -119,6 +119,12 @@ impl Site {
         }
     }
 
+    /// Returns true if the simulator has altered the state of a node, and that node now waits for a copy.
+    fn is_under_repair(&self, node: NodeId, status: &Status) -> bool {
+        let was_altered = self.hosts[node_index(node)].directory.differs;
+        was_altered && status.problems.iter().any(|problem| matches!(problem, Problem::Outvoted { .. }))
+    }
+
     /// Returns true if a member and all its peers with data have moved, and neither side can dial the other.
     fn has_lost_all_contacts(&self, node: NodeId) -> bool {
         let host = &self.hosts[node_index(node)];
@@ -137,8 +143,7 @@ impl Site {
     /// members at addresses that no host has any more. Also sends a command through each host.
     pub(super) fn tidy(&mut self, machines: &[(NodeId, &Node)], context: &mut Context) {
         self.attend(context);
-        let mut problems = machines.iter().flat_map(|(_, machine)| &machine.status().problems);
-        let is_copying = problems.any(|problem| matches!(problem, Problem::Outvoted { .. }));
+        let is_copying = machines.iter().any(|(node, machine)| self.is_under_repair(*node, machine.status()));
         let addresses = self.addresses();
         for &(node, machine) in machines {
             let is_bootstrapped = self.cluster.is_some();
