@@ -1,5 +1,4 @@
-//! The scenarios of `quorate-sim --machine server-nodes`, without random faults. `.ci/mutants` asks them
-//! about the rules of the frontend's service.
+//! The scenarios of `quorate-sim --machine server-nodes`, without random faults.
 
 use quorate_server_sim::{NodeScenario, SERVER_NODES, run_node_scenario};
 use quorate_sim::{Faults, Simulation};
