@@ -20,7 +20,7 @@ LEASE = 86_400_000
 
 def extract(archive, directory):
     with tarfile.open(archive) as files:
-        files.extractall(directory, filter="data")
+        files.extractall(directory)
 
 
 def start_from(cluster, file):
@@ -103,7 +103,10 @@ def fill(node, part):
 def anonymous(entry):
     if entry.name.endswith((".spare", ".new", "reserve")):
         return None  # only keeps space
-    return entry.replace(uid=0, gid=0, mtime=0, uname="", gname="", deep=False)
+
+    entry.uid = entry.gid = entry.mtime = 0
+    entry.uname = entry.gname = ""
+    return entry
 
 
 def freeze(cluster, version):
