@@ -12,6 +12,7 @@
 //! The waits are counted in heartbeats, so time in which the node is paused does not count.
 //! Safety does not depend on any of this.
 
+use super::progress::Progress;
 use super::role::{Follower, RoleState};
 use super::timing::is_much_slower;
 use super::{Content, Raft, SnapshotState};
@@ -231,7 +232,16 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         }
 
         let answering = self.other_voters().difference(leader.silent_voters());
-        answering.iter().map(|peer| self.timeout_micros_with(peer)).fold(own_micros, u64::max)
+        let followers = answering.iter().filter_map(|peer| leader.progress.get(peer));
+        followers.map(|progress| self.follower_timeout_micros(progress)).fold(own_micros, u64::max)
+    }
+
+    /// The election timeout of a follower, as far as its leader knows.
+    ///
+    /// Only a completed sync counts. With the age of a pending one, a hung disk would extend its own
+    /// deadline, and then delay the election that ends the outage.
+    fn follower_timeout_micros(&self, progress: &Progress) -> u64 {
+        self.timeout_micros_for(progress.round_trip_micros, progress.backlog.sync_micros)
     }
 
     /// Returns true if a quorum answers this leader, and acknowledges entries in time. `max_wait_micros`
@@ -280,13 +290,9 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         let Some(progress) = leader.progress.get(peer) else { return 0 };
 
         let transmission_micros = u64::from(progress.backlog.largest_bytes) * MICROS_PER_BYTE;
-        // Only a completed sync counts. With the age of a pending one, a hung disk would extend its own
-        // deadline.
-        let follower_micros =
-            self.timeout_micros_for(progress.round_trip_micros, progress.backlog.sync_micros);
         // The leader waits for disks that are as slow as its own, however long that takes.
         let syncs_micros = 2 * u64::from(self.sync_micros());
-        follower_micros.saturating_add(transmission_micros + syncs_micros)
+        self.follower_timeout_micros(progress).saturating_add(transmission_micros + syncs_micros)
     }
 
     /// The other voters whose disks are much faster than this leader's.

@@ -119,6 +119,29 @@ fn hung_follower_does_not_extend_its_own_deadline() {
 }
 
 #[test]
+fn hung_follower_does_not_delay_the_next_election() {
+    let mut cluster = start(0, faults((1, 1)));
+    let (leader, [hung, crashed]) = roles(&cluster);
+    cluster.crash(crashed);
+    load(&mut cluster, &[leader], 1);
+
+    cluster.hold_syncs(hung);
+    cluster.request(leader, 0, write("pending".into()));
+    cluster.run_for(SECOND);
+
+    // The follower misses an entry, so only the leader's log can win.
+    block_entries(&mut cluster, leader);
+    cluster.request(leader, 0, write("lost".into()));
+    cluster.run_until(2 * SECOND, |cluster| !has_leader(cluster, &[leader]));
+    assert!(cluster.machine(hung).status().last < cluster.machine(leader).status().last);
+
+    cluster.drop_held(|_, _, _| true);
+    cluster.stop_holding();
+    cluster.release_syncs(hung);
+    assert_commits_within(3 * SECOND, &mut cluster, leader);
+}
+
+#[test]
 fn writes_continue_if_only_the_leader_has_a_fast_disk() {
     for sync in [SECOND, 3 * SECOND] {
         let mut cluster = start(0, faults((1, 1)));
