@@ -16,6 +16,8 @@ pub enum Corner {
     CountBeforeNewTerm,
     /// An output showed only a part of what a leader had counted.
     CountShownInPart,
+    /// A leader counted under a change of the voters that it never wrote.
+    CountUnderLostChange,
     /// A former leader wrote an entry of its term after it had stored a later term.
     EntryAfterLaterTerm,
     /// A node of transactions got a new ID while its program waited until it was ready.

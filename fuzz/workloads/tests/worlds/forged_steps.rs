@@ -55,6 +55,11 @@ fn count_that_shows_late_is_a_step() {
 }
 
 #[test]
+fn count_under_a_change_that_is_never_written_is_a_step() {
+    assert_passes_corner("members", Corner::CountUnderLostChange, [1_798_856_206_845]);
+}
+
+#[test]
 fn entry_that_is_written_after_a_later_term_is_a_step() {
     assert_passes_corner("saga", Corner::EntryAfterLaterTerm, [3859]);
 }

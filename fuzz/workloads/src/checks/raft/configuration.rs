@@ -76,6 +76,11 @@ impl Configuration {
         (1..=64).filter(move |id| self.voters >> (id - 1) & 1 == 1)
     }
 
+    /// The members if the change in progress is taken back. `None` without such a change.
+    pub(super) fn reversed(self) -> Option<Self> {
+        self.is_joint().then_some(Self { voters: self.old_voters, ..self })
+    }
+
     /// The members after an entry, if it changes them.
     fn after<C>(self, content: &Content<C>) -> Option<Self> {
         let Self { mut voters, old_voters, mut learners } = self;

@@ -11,8 +11,8 @@ use crate::checks::refusal;
 use quorate::raft::{Campaign, Content, FollowerStatus, MembershipChange, Message};
 use quorate::{Index, NodeId, Position, Term};
 use quorate_sim::{Check, node_index};
-use quorate_specification::Conformance;
 use quorate_specification::raft::{Constants, Kind, Log, Raft, Step};
+use quorate_specification::{Conformance, Specification};
 
 /// The limit of a count of which no output has shown how far it went.
 pub(super) const UNSEEN: Index = Index::new(u32::MAX as u64);
@@ -118,6 +118,11 @@ impl History {
             Corner::CountShownInPart.reach();
             self.count_up_to(n, UNSEEN)?;
         }
+        if let Some(change) = self.lost_change(node, last) {
+            Corner::CountUnderLostChange.reach();
+            self.take(change)?;
+            self.take(Step::Count(n, t, last.len))?;
+        }
         if self.specification.is_committed(last) {
             return Ok(());
         }
@@ -129,6 +134,28 @@ impl History {
             "a commit index follows a leader's count",
             format_args!("the commit of {index} at {node}"),
         ))
+    }
+
+    /// The change of a joint configuration under which a former leader may have counted these entries.
+    ///
+    /// Such a change shows in no output if the entries of the next leader replace it before it is written.
+    /// Leaving the joint configuration needs only the new voters, and any other change at least the old ones.
+    fn lost_change(&self, node: NodeId, entries: Log) -> Option<Step> {
+        let n = node.get() as usize;
+        let t = self.specification.node(n).term;
+        let is_replaced = log(self.last_log(node)).term > t;
+        if !is_replaced || self.specification.leader(t) != Some(n) || self.specification.is_committed(entries)
+        {
+            return None;
+        }
+
+        let end = Index::new(self.specification.appended(t).len as u64);
+        let members = self.members_at(Position { term: Term::new(t as u64), index: end });
+        let changes = [Step::LeaveJoint(n, t), Step::Change(n, t, members.reversed()?.voters().collect())];
+        changes.into_iter().find(|change| {
+            let mut trial = Raft::clone(&self.specification);
+            trial.take(change).is_ok() && trial.committed_by(n, t, entries.len) == Ok(entries)
+        })
     }
 
     /// A node shows the last entry that it has applied.
