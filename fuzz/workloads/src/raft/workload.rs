@@ -390,7 +390,13 @@ impl Workload<Machine> for Proposals {
         ensure(entries <= 64 && bytes <= limit, "a window does not exceed its limits", || {
             format!("{} holds {entries} entries of {bytes} bytes", at.node)
         })?;
-        self.pending[node_index(at.node)].is_full = entries > 48 || bytes > limit / 4 * 3;
+
+        let is_full = entries > 48 || bytes > limit / 4 * 3;
+        self.pending[node_index(at.node)].is_full = is_full;
+        if is_full {
+            self.timing.on_full_log(at.now);
+        }
+
         let (status, known) = (machine.status(), self.history.committed());
         self.rounds.on_term(at.node, status.term);
         History::check_one_history(at, machine.has_diverged())?;

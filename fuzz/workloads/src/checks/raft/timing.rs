@@ -63,6 +63,8 @@ pub(crate) struct TimingChecker {
     is_guarded: bool,
     /// The last time at which a leader was asked to transfer its leadership.
     transfer_requested_at: Instant,
+    /// The last time at which a log was full, and the workload was idle.
+    starved_at: Instant,
     health: Health,
     /// `None` once the clients have stopped.
     availability: Option<Availability>,
@@ -122,6 +124,13 @@ impl TimingChecker {
 
     pub(crate) const fn on_transfer_requested(&mut self, now: Instant) {
         self.transfer_requested_at = now;
+    }
+
+    /// A log needs compaction. An idle workload requests none, so that node may be unable to store entries.
+    pub(crate) fn on_full_log(&mut self, now: Instant) {
+        if now < self.health.idle_until {
+            self.starved_at = now;
+        }
     }
 
     /// A node knows of this many writes since the start of the run.
@@ -246,7 +255,9 @@ impl TimingChecker {
         let learners = chosen.iter().filter(|node| !self.voters.contains(node)).count();
         let others: Vec<_> = self.voters.iter().copied().filter(|voter| !chosen.contains(voter)).collect();
         let since = self.health.best_since(&mut chosen, &others, self.voters.len() / 2 + 1 + learners);
-        since.zip(self.voters_since).is_some_and(|(since, voters)| since.max(voters).after(span) <= now)
+        let since =
+            since.zip(self.voters_since).map(|(since, voters)| since.max(voters).max(self.starved_at));
+        since.is_some_and(|since| since.after(span) <= now)
     }
 
     /// Returns true if a node has been healthy for `span`.
