@@ -12,6 +12,8 @@ use std::time::Duration;
 
 /// The time after which a problem ends a run that is beyond the limit.
 const REPORT_AFTER: Duration = Duration::from_secs(8);
+/// After the faults, the table has a leader within this time, which commits or drops each earlier entry.
+const TABLE_ELECTION_TIME: Duration = Duration::from_secs(5);
 
 impl Site {
     /// What the cluster has not achieved, `waited` after the end of the faults.
@@ -42,6 +44,12 @@ impl Site {
             )
         });
         Some(format!("{missing}, with {:?}{}", self.limit, states.collect::<String>()))
+    }
+
+    /// Returns true if the operator has asked to remove a member, and that request may still be committed.
+    pub(super) fn may_lose_member(&self, waited: Duration, machine: &Node) -> bool {
+        let mut members = machine.status().nodes.iter().filter(|node| node.state != NodeState::Removed);
+        waited < TABLE_ELECTION_TIME && members.any(|node| self.roster.dismissed.contains(&node.row.id))
     }
 
     /// With fixed members, each host serves or has stopped after a loss.

@@ -542,12 +542,16 @@ impl Workload<Node> for Site {
             context.submit(*node, 0, Request::Fact(Fact::DiskSpace(space)));
         }
         self.tidy(machines, context);
-        let missing = self.missing(now.since(self.healed_at.unwrap_or(now)), machines);
+        let waited = now.since(self.healed_at.unwrap_or(now));
+        let missing = self.missing(waited, machines);
         let has_operator = !self.acts.is_empty() && !self.is_fixed;
         let may_begin = missing.is_none()
             && self.scenario == Scenario::NotBegun
             && has_operator
             && !self.limit.is_exceeded;
+        if may_begin && self.may_lose_member(waited, machines[0].1) {
+            return Ok(Some("a removal has no outcome yet".into()));
+        }
         if may_begin && self.begin_scenario(now, machines[0].1, context) {
             return Ok(Some("a scenario has begun".into()));
         }
