@@ -6,6 +6,7 @@
 use super::{Nodes, Simulated};
 use quorate::GroupId;
 use quorate::cluster::IdentityFile;
+use quorate_disk::DataDirectory;
 use quorate_node::replica::{CommandRef, Error, ReplicaKind};
 use quorate_node::start::Builder;
 use quorate_node::{Contents, DiskStorage, Storage, StorageError};
@@ -80,6 +81,10 @@ impl<N: Clone> Nodes<N> {
             return Err(StorageError::new("a new log has more than one checkpoint with its snapshot"));
         };
         let bytes = written.read_snapshot(snapshot, 0, snapshot.size_bytes as usize)?.unwrap_or_default();
+
+        // These files would mix with those of a later ID when the host is retired.
+        drop(written);
+        directory.set_aside("imported", None).map_err(StorageError::new)?;
 
         let mut storage = self.open_storage(at)?;
         storage.init(identity)?;
