@@ -179,22 +179,23 @@ pub trait Runbook: Deployed {
         self.note_step(Some(at), "is to be removed");
         self.mark_leaving(at);
 
-        // An attempt without an answer may have succeeded.
-        let has_forgotten = |other| self.node(other).is_some_and(|node| !Self::lists(&node, at));
+        // An earlier attempt may have succeeded without an answer.
         self.retry("a removal is accepted", async || {
             let asked = self.any_member();
-            (self.remove(asked, at).await || self.members().into_iter().all(has_forgotten)).then_some(asked)
+            (self.remove(asked, at).await || self.has_forgotten(asked, at).await).then_some(asked)
         })
         .await
     }
 
     /// Waits as `quorate members remove` does.
     async fn await_removal(&self, asked: usize, at: usize) -> Check {
-        self.retry("a removed node leaves", async || {
-            let node = self.node(asked)?;
-            (Self::is_ready(&node).await && !Self::lists(&node, at)).then_some(())
-        })
-        .await
+        self.retry("a removed node leaves", async || self.has_forgotten(asked, at).await.then_some(())).await
+    }
+
+    /// Returns true if `asked` shows no member at a host. Until it is ready, it may show no members at all.
+    async fn has_forgotten(&self, asked: usize, at: usize) -> bool {
+        let Some(node) = self.node(asked) else { return false };
+        Self::is_ready(&node).await && !Self::lists(&node, at)
     }
 
     /// Makes a host a spare one. It keeps its data.
