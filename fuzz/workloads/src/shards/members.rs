@@ -5,7 +5,7 @@ use quorate::NodeId;
 use quorate::cluster::NodeState;
 use quorate_node::replica::{Member, Status};
 use quorate_sim::nodes::Site;
-use quorate_sim::{Check, ensure};
+use quorate_sim::{Check, ensure, excused};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -16,6 +16,8 @@ const POLL_MICROS: u64 = 50_000;
 pub(super) struct Members {
     have_voted: BTreeSet<NodeId>,
     have_left: BTreeSet<NodeId>,
+    /// The members whose files the simulator has taken away.
+    have_lost_files: BTreeSet<NodeId>,
     /// The volume of each host's replica, and the member that it holds.
     stored: BTreeMap<usize, (Option<u64>, NodeId)>,
 }
@@ -37,7 +39,11 @@ impl Members {
         let (leaving, staying): (Vec<_>, Vec<_>) =
             status.members.iter().filter(votes).partition(|member| member.state == NodeState::Leaving);
         let machines = BTreeSet::from_iter(staying.iter().map(|member| &member.address));
-        ensure(leaving.is_empty() || machines.len() >= 3, "a move leaves three voters", || status.to_string())
+        let all_lost_files = leaving.iter().all(|member| self.have_lost_files.contains(&member.id));
+        let has_three = leaving.is_empty()
+            || machines.len() >= 3
+            || excused(all_lost_files, "changed directory: a replica leaves before it has a successor");
+        ensure(has_three, "a move leaves three voters", || status.to_string())
     }
 }
 
@@ -92,7 +98,9 @@ impl World {
     /// Excuses the files of a host from the checks, because a scenario is about to change them.
     pub(super) fn forget_files(&self, at: usize) {
         for members in &self.members {
-            members.borrow_mut().stored.remove(&at);
+            let mut members = members.borrow_mut();
+            let lost = members.stored.remove(&at);
+            members.have_lost_files.extend(lost.map(|(_, id)| id));
         }
     }
 }
