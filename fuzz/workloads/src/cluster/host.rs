@@ -102,6 +102,8 @@ pub(super) struct Process {
     pub(super) operations: BTreeSet<replicated::Ticket>,
     /// The next digest is wrong.
     pub(super) miscomputes: bool,
+    /// It leads with a disputed state, while a voter needs a copy.
+    pub(super) withholds_copy: bool,
 }
 
 /// The hashes of a digest that are wrong.

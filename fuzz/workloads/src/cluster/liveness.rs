@@ -30,6 +30,10 @@ impl Site {
             self.hit(Path::LossReported);
             return None;
         }
+        if waited >= REPORT_AFTER && self.excuses_dispute() {
+            return None;
+        }
+
         let states = machines.iter().map(|(node, machine)| {
             let status = machine.status();
             let rows = status.nodes.iter().filter(|node| node.state != NodeState::Removed);

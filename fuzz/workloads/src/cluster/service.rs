@@ -7,7 +7,7 @@ use super::workload::{Context, Site};
 use quorate::cluster::Problem;
 use quorate::raft::{Member, MemberRole};
 use quorate::{Instant, NodeId};
-use quorate_sim::{At, Availability, Check, ensure, node_index};
+use quorate_sim::{At, Availability, Check, ensure, excused, node_index};
 use std::time::Duration;
 
 /// The time between two checks. A cluster without a write for twice as long gets one through each host.
@@ -70,11 +70,29 @@ impl Site {
             service.quorums = quorums;
             service.availability.on_write(now);
         }
-        service.availability.check(now, &Vec::from_iter(service.quorums.iter().map(Vec::as_slice)))?;
+        let served =
+            service.availability.check(now, &Vec::from_iter(service.quorums.iter().map(Vec::as_slice)));
         if now.since(service.last_write_at) > 2 * PROBE_INTERVAL && self.cluster.is_some() {
             used.iter().for_each(|node| self.submit_command(*node, context));
         }
-        Ok(())
+        if served.is_err() && self.excuses_dispute() { Ok(()) } else { served }
+    }
+
+    /// Returns true if only a voter that needs a copy could decide a dispute. The copy would confirm itself,
+    /// so the leader withholds it, and an operator has to choose the state.
+    pub(super) fn excuses_dispute(&self) -> bool {
+        let is_undecidable =
+            self.has_altered_state && self.hosts.iter().any(|host| host.process.withholds_copy);
+        excused(is_undecidable, "altered state: a lagging voter gets no copy, and the dispute lasts")
+    }
+
+    pub(super) fn note_withheld_copy(&mut self, at: At, machine: &ReplicatedChain, problems: &[Problem]) {
+        let is_voter = |id| machine.members().iter().filter(votes).any(|member| member.id == id);
+        let applied = machine.status().applied;
+        self.host(at.node).process.withholds_copy =
+            problems.iter().any(|problem| matches!(problem, Problem::Disputed { .. }))
+                && machine.owes_snapshot()
+                && machine.followers().any(|follower| is_voter(follower.id) && follower.matched < applied);
     }
 
     /// Checks that a node says so if it has long known no leader, or has long been behind its leader.

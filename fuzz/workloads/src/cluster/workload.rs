@@ -66,6 +66,8 @@ pub struct Site {
     act_interval_micros: u64,
     pub(super) last_victim: Option<NodeId>,
     pub(super) has_spares: bool,
+    /// Some node was given a wrong digest.
+    pub(super) has_altered_state: bool,
     /// The members are fixed.
     pub(super) is_fixed: bool,
     /// Each fixed member has recorded all others. An earlier loss could leave a new one waiting for ever.
@@ -126,6 +128,7 @@ impl Site {
             act_interval_micros: rng.choose(&[200_000, 600_000, 2_000_000]),
             last_victim: None,
             has_spares: false,
+            has_altered_state: false,
             is_fixed,
             have_all_met: false,
             critical_node: None,
@@ -499,6 +502,7 @@ impl Workload<Node> for Site {
 
         self.note_readiness(id, replica);
         if machine.deadline().is_some() {
+            self.note_withheld_copy(at, replica, &machine.status().problems);
             self.check_report(at, replica, &machine.status().problems)?;
         }
         if replica.status().commit == Index::default() {
