@@ -14,8 +14,6 @@ pub enum Corner {
     JointWithoutLeader,
     /// A leader stepped down before any output showed its commit index.
     CountBeforeNewTerm,
-    /// An output showed only a part of what a leader had counted.
-    CountShownInPart,
     /// A leader counted under a change of the voters that it never wrote.
     CountUnderLostChange,
     /// A former leader wrote an entry of its term after it had stored a later term.

@@ -115,7 +115,6 @@ impl History {
         let Some(term) = self.disks[node_index(node)].written.term_at(index) else { return Ok(()) };
         let (last, t) = (log(Position { term, index }), self.specification.node(n).term);
         if !self.specification.is_committed(last) {
-            Corner::CountShownInPart.reach();
             self.count_up_to(n, UNSEEN)?;
         }
         if let Some(change) = self.lost_change(node, last) {

@@ -3,7 +3,7 @@
 
 use quorate::raft::{Config, Role, Stall, Status};
 use quorate::{Application, Instant, NodeId, Replicated, Space, Term};
-use quorate_sim::{At, Availability, Check, Health, ensure, node_index};
+use quorate_sim::{At, Availability, Check, Health, ensure, excused, node_index};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -255,9 +255,8 @@ impl TimingChecker {
         let learners = chosen.iter().filter(|node| !self.voters.contains(node)).count();
         let others: Vec<_> = self.voters.iter().copied().filter(|voter| !chosen.contains(voter)).collect();
         let since = self.health.best_since(&mut chosen, &others, self.voters.len() / 2 + 1 + learners);
-        let since =
-            since.zip(self.voters_since).map(|(since, voters)| since.max(voters).max(self.starved_at));
-        since.is_some_and(|since| since.after(span) <= now)
+        since.zip(self.voters_since).is_some_and(|(since, voters)| since.max(voters).after(span) <= now)
+            && !excused(now < self.starved_at.after(span), "idle clients: a full log is not compacted")
     }
 
     /// Returns true if a node has been healthy for `span`.
