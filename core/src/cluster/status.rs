@@ -95,8 +95,8 @@ pub struct NodeStatus {
     pub is_replica: bool,
     /// The node is the reporting node itself, or has greeted it within the last two seconds.
     pub is_live: bool,
-    /// Clients may be sent to the node. It is live and [active](NodeState::Active), and reports that it is
-    /// less than two seconds behind the leader.
+    /// Clients may be sent to the node. It is a live member with all data, and reports that it is less
+    /// than two seconds behind the leader. A new voter also has to have its vote.
     pub can_serve: bool,
 }
 

@@ -113,12 +113,18 @@ impl Controller {
                 None => self.state_of(node, &row),
             };
 
+            // An operator takes the next node down as soon as this one is ready, so a voter has to vote. A
+            // node that is being demoted has the data, and may wait long for the change.
+            let is_established = match row.role {
+                Role::Voter => state == NodeState::Active,
+                Role::Spare | Role::Learner => row.is_active(row.role),
+            };
+
             NodeStatus {
                 state,
                 is_replica: node.group.as_ref().is_some_and(|group| group.keeps(row.id)),
                 is_live: info.is_some(),
-                // An operator takes the next node down as soon as this one is ready, so it has to vote.
-                can_serve: state == NodeState::Active
+                can_serve: is_established
                     && node.condition_of(row.id).is_some_and(|condition| condition.can_serve),
                 row: Row { node: info.cloned().unwrap_or(row.node), ..row },
             }

@@ -2,7 +2,7 @@
 
 use super::hosts::{Disk, Hosts, Node, id, joining};
 use crate::driver::Envelope;
-use quorate::cluster::{Message, Role};
+use quorate::cluster::{Message, NodeState, Operation, Role};
 use quorate::{raft, replicated};
 
 impl Hosts {
@@ -71,6 +71,26 @@ fn next_disk_can_be_replaced_as_soon_as_a_node_serves() {
     }
 
     assert_eq!(hosts.add(1, 1), Some(2));
+}
+
+#[test]
+fn voter_serves_while_its_demotion_waits() {
+    let mut hosts = Hosts::three();
+    hosts.launch(4, joining(4, 1, Role::Voter, None));
+    hosts.settle(1, &[1, 2, 3, 4]);
+    hosts.launch(5, joining(5, 1, Role::Learner, None));
+    hosts.until_all_name(&[1, 2, 3, 4, 5]);
+
+    // The demotion waits for the new voter, which is down.
+    hosts.kill(5);
+    hosts.run_seconds(5);
+    for change in [Operation::SetRole(id(5), Role::Voter), Operation::SetRole(id(4), Role::Learner)] {
+        hosts.operate(1, change).expect("a majority runs");
+    }
+    hosts.run_seconds(5);
+
+    assert_ne!(hosts.node(4).status().nodes[3].state, NodeState::Active);
+    assert_eq!(hosts.serving(4), [1, 2, 3, 4]);
 }
 
 #[test]
