@@ -4,6 +4,7 @@ import collections
 import itertools
 import json
 import math
+import signal
 import subprocess
 import sys
 
@@ -17,6 +18,8 @@ MIN_SUCCESSES = {"append": 10, "read": 10, "acquire": 3}
 OUTAGE_SECONDS = 20
 # A node may still be starting or resuming for this long after a fault.
 AFTERMATH_SECONDS = 5
+# The test sends these. Any other signal that ends a node is a crash.
+SENT_SIGNALS = {signal.SIGTERM, signal.SIGKILL}
 
 
 class Verdict:
@@ -62,7 +65,8 @@ class Verdict:
     def check_grants(self, first, second):
         # A grant that arrives after the end of its lease was never held, and may be the older one.
         was_held = second["return"] < second["until"]
-        overlaps = was_held and second["return"] < first["until"]
+        was_asked_later = first["return"] < second["call"]
+        overlaps = (was_held or was_asked_later) and second["return"] < first["until"]
         restore = overlaps and self.restore_between(min(first["call"], second["call"]), second["return"])
 
         if restore:
@@ -70,7 +74,7 @@ class Verdict:
         elif overlaps:
             self.fail("a lock has two holders", first, second)
 
-        is_later = first["return"] < second["call"] or (was_held and not overlaps)
+        is_later = was_asked_later or (was_held and not overlaps)
         if first["token"] == second["token"] or (is_later and second["token"] < first["token"]):
             self.fail("a fencing token does not rise", first, second)
 
@@ -133,10 +137,14 @@ class Verdict:
             return "panicking-release: the node stops"
         if "old-data" in faults:
             return "old-data: the node of a replaced cluster stops"
-        if "full-disk" in faults and event["was_empty"]:
+
+        # Another fault, such as a pause, may delay the exit.
+        recent_faults = self.faults_of(event["node"], event["call"] - OUTAGE_SECONDS, event["call"])
+        had_full_disk = "full-disk" in faults and recent_faults
+        if had_full_disk and event["was_empty"]:
             return "full-disk: a node without data stops"
         # A documented limit: see `docs/library/guides/monitoring.md`.
-        if "full-disk" in faults and event["has_redb"]:
+        if had_full_disk and event["has_redb"]:
             return "full-disk: a node with its state in redb stops"
         return None
 
@@ -146,9 +154,13 @@ class Verdict:
                 continue
 
             faults = self.faults_of(event["node"], event["call"] - AFTERMATH_SECONDS, event["return"])
-            if causes := faults - set(NETWORK_FAULTS):
+            causes = faults - set(NETWORK_FAULTS)
+            has_hung = event["status"] is None
+            if not has_hung and event["status"] < 0 and -event["status"] not in SENT_SIGNALS:
+                self.fail("a shutdown has failed", event)
+            elif causes:
                 self.exceptions[f"{min(causes)}: a shutdown fails"] += 1
-            elif self.follows_removal(event):
+            elif not has_hung and self.follows_removal(event):
                 self.exceptions["remove: the removed node stops"] += 1
             else:
                 self.fail("a shutdown has failed", event)

@@ -53,6 +53,7 @@ ILLEGAL = {
     },
     "a lock has two holders": {
         "overlap": [grant(1, 1, until=3), grant(2, 2, until=4)],
+        "grant that is never renewed": [grant(1, 1, until=5), grant(2, 2, until=0)],
         "overlap after a restore": [RESTORE, grant(5, 1, until=7), grant(6, 2, until=8)],
     },
     "a fencing token does not rise": {
@@ -66,6 +67,7 @@ ILLEGAL = {
     "a node has exited": {
         "exit with data on a full disk": [FULL_DISK, exited(2)],
         "exit after a full disk": [FULL_DISK, exited(5, was_empty=True, has_redb=True)],
+        "exit long after a full disk": [FULL_DISK, exited(80, started=0, has_redb=True)],
         "exit of another node": [FULL_DISK, REMOVAL, exited(2, node=2, was_empty=True)],
         "abort of a removed node": [REMOVAL, exited(2, status=-6)],
     },
@@ -76,6 +78,8 @@ ILLEGAL = {
     },
     "a shutdown has failed": {
         "hang in a partition": [FULL_DISK | {"name": "partition"}, event("shutdown", 2, status=None)],
+        "hang of a removed node": [REMOVAL, event("shutdown", 2, status=None)],
+        "abort on a full disk": [FULL_DISK, event("shutdown", 2, status=-6)],
         "error long after a fault": [FULL_DISK, event("shutdown", 9, status=1)],
     },
 }
