@@ -75,7 +75,7 @@ def require(*tools, root=False):
     if root and os.geteuid() != 0:
         pytest.fail("this test needs root", pytrace=False)
     if missing := [str(tool) for tool in tools if not shutil.which(tool)]:
-        pytest.fail(f"this test needs {', '.join(missing)}: install or build that first", pytrace=False)
+        pytest.fail(f"this test needs {', '.join(missing)}: install, build or add to PATH", pytrace=False)
 
 
 def http_request(address, path, method="GET", body=None, headers=()):

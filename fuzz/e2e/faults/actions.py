@@ -347,6 +347,7 @@ class Operator:
         for node in nodes:
             node.shut_down()
         for node in nodes:
+            self.history.note("step", name=f"use {folder} directory", node=node.number)
             node.host.data = node.data.with_name(folder)
             node.switch_on()
 

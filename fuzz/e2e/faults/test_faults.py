@@ -3,6 +3,7 @@
 import collections
 import itertools
 import json
+import math
 import shutil
 import sys
 import time
@@ -22,8 +23,10 @@ pytestmark = [pytest.mark.faults, pytest.mark.timeout(0)]
 
 FAULT_SECONDS = 20
 ROUND_TIMEOUT = 900
-# A few rounds may be one long outage, or miss a kind of fault. This many rounds may not.
-LONG_RUN_ROUNDS = 15
+# The timeline ends this long after the first violation. Otherwise a long outage would squeeze it.
+SECONDS_AFTER_VIOLATION = 10
+# A short run may be one long outage, or miss a kind of fault. A long one has a round for each action.
+LONG_RUN_SECONDS = 300
 
 
 @pytest.mark.parametrize("subject", SUBJECTS)
@@ -38,6 +41,8 @@ def test_promises_hold(subject, cluster, seed, pytestconfig, record_property):
     actions = available(subject, switched_on)
     seconds = min(pytestconfig.option.duration, FAULT_SECONDS)
     deadline = time.monotonic() + pytestconfig.option.duration
+    is_long = pytestconfig.option.duration >= LONG_RUN_SECONDS
+    min_rounds = len(actions) if is_long else 1
 
     summary = Summary()
     for round_seed in itertools.count(seed):
@@ -45,7 +50,7 @@ def test_promises_hold(subject, cluster, seed, pytestconfig, record_property):
         history = run_round(cluster, directory, subject, round_seed, seconds, *actions)
         verdict = Verdict(history, cluster.program("linearizable"))
         summary.add(history, verdict)
-        if verdict.violations or time.monotonic() > deadline:
+        if verdict.violations or (time.monotonic() > deadline and summary.totals["rounds"] >= min_rounds):
             break
         shutil.rmtree(directory)
 
@@ -53,8 +58,10 @@ def test_promises_hold(subject, cluster, seed, pytestconfig, record_property):
     if verdict.violations:
         switches = "".join(f" --with={name}" for name in switched_on)
         report(verdict, directory, f"-k {subject} --seed={round_seed} --duration={seconds}{switches}")
-    if summary.totals["rounds"] >= LONG_RUN_ROUNDS:
-        assert min(summary.totals.values()) >= LONG_RUN_ROUNDS, "the run has done next to nothing"
+    for name in set(switched_on) & set(actions):
+        assert name in summary.actions, f"the operator has never drawn {name}: raise --duration"
+    if is_long:
+        assert min(summary.totals.values()) >= min_rounds, "the run has done next to nothing"
 
 
 def run_round(cluster, directory, *arguments):
@@ -68,9 +75,12 @@ def run_round(cluster, directory, *arguments):
 def report(verdict, directory, options):
     title = f"{directory.name}: {'; '.join(verdict.violations)}"
     evidence = list(itertools.chain(*verdict.violations.values()))
-    (directory / "timeline.svg").write_text(timeline.draw(verdict.history, title, evidence))
+    ends = [max(event["return"] for event in events) for events in verdict.violations.values() if events]
+    shown_until = min(ends, default=math.inf) + SECONDS_AFTER_VIOLATION
+    (directory / "timeline.svg").write_text(timeline.draw(verdict.history, title, evidence, shown_until))
 
-    advice = f"Schedule, history, logs and timeline: {directory}\nThe same round again: {options}"
+    command = f"pytest fuzz/e2e/faults/test_faults.py -m faults {options}"
+    advice = f"Schedule, history, logs and timeline: {directory}\nThe same round again: {command}"
     pytest.fail(f"{verdict}\n\n{advice}", pytrace=False)
 
 

@@ -12,7 +12,10 @@ ROW = 16
 REQUESTS = ["append", "read", "acquire"]
 OUTCOMES = {True: "#009e73", None: "#e69f00", False: "#999999"}
 BARS = {"action": "#b3d9f2", "fault": "#f2c6de"}
-LEGEND = "Green: succeeded. Orange: outcome unknown. Grey: refused. Pink: fault. Red ring: violation."
+LEGEND = (
+    "Green: succeeded. Orange: outcome unknown. Grey: refused. Pink: fault. Blue: action of the operator. "
+    "Black: other events. Red ring: evidence of a violation."
+)
 
 
 def rows_of(history):
@@ -38,10 +41,10 @@ def mark(event, y, scale, is_evidence):
     return f'<g stroke="{colour}"><title>{html.escape(describe(event))}</title>{shapes}</g>'
 
 
-def draw(history, title, evidence):
-    """Returns the text of an SVG file."""
-    rows = rows_of(history)
-    seconds = max(event["return"] for event in history)
+def draw(history, title, evidence, until):
+    """Returns the text of an SVG file, with the events that begin before `until`."""
+    rows = rows_of(event for event in history if event["call"] < until and event["op"] != "effects")
+    seconds = min(max(event["return"] for event in history), until)
     scale = WIDTH / seconds
     bottom = TOP + ROW * len(rows)
 
