@@ -33,7 +33,8 @@ impl Site {
             (miscomputes && self.try_lose(node)).then(|| context.rng.choose(&Skew::ALL))
         };
         self.host(node).directory.differs |= skew.is_some();
-        self.has_altered_state |= skew.is_some();
+        let altered = skew.and(self.host(node).directory.id());
+        self.altered.extend(altered.map(|id| (id, link.index)));
 
         let mut hash = |is_wrong| Some(if is_wrong { context.rng.next_u64() } else { link.hash });
         let state = hash(matches!(skew, Some(Skew::State | Skew::Both)));

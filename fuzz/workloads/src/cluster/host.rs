@@ -102,7 +102,7 @@ pub(super) struct Process {
     pub(super) operations: BTreeSet<replicated::Ticket>,
     /// The next digest is wrong.
     pub(super) miscomputes: bool,
-    /// It leads with a disputed state, while a voter needs a copy.
+    /// It leads with a disputed state, and too few voters can decide without a copy.
     pub(super) withholds_copy: bool,
 }
 

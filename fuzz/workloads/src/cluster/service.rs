@@ -81,18 +81,21 @@ impl Site {
     /// Returns true if only a voter that needs a copy could decide a dispute. The copy would confirm itself,
     /// so the leader withholds it, and an operator has to choose the state.
     pub(super) fn excuses_dispute(&self) -> bool {
-        let is_undecidable =
-            self.has_altered_state && self.hosts.iter().any(|host| host.process.withholds_copy);
+        let is_undecidable = self.hosts.iter().any(|host| host.process.withholds_copy);
         excused(is_undecidable, "altered state: a lagging voter gets no copy, and the dispute lasts")
     }
 
     pub(super) fn note_withheld_copy(&mut self, at: At, machine: &ReplicatedChain, problems: &[Problem]) {
-        let is_voter = |id| machine.members().iter().filter(votes).any(|member| member.id == id);
-        let applied = machine.status().applied;
-        self.host(at.node).process.withholds_copy =
-            problems.iter().any(|problem| matches!(problem, Problem::Disputed { .. }))
-                && machine.owes_snapshot()
-                && machine.followers().any(|follower| is_voter(follower.id) && follower.matched < applied);
+        let Some(&altered_at) = self.altered.values().max() else { return };
+        let has_entry = |host| self.hosts[node_index(host)].directory.log.0 >= altered_at;
+        let can_decide = |voter: &&Member| {
+            !self.altered.contains_key(&voter.id) && self.host_of(voter.id).is_some_and(has_entry)
+        };
+        let voters = machine.members().iter().filter(votes);
+        let lacks_majority = 2 * voters.clone().filter(can_decide).count() <= voters.count();
+
+        let is_disputed = problems.iter().any(|problem| matches!(problem, Problem::Disputed { .. }));
+        self.host(at.node).process.withholds_copy = lacks_majority && is_disputed && machine.owes_snapshot();
     }
 
     /// Checks that a node says so if it has long known no leader, or has long been behind its leader.

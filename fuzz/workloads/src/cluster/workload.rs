@@ -66,8 +66,8 @@ pub struct Site {
     act_interval_micros: u64,
     pub(super) last_victim: Option<NodeId>,
     pub(super) has_spares: bool,
-    /// Some node was given a wrong digest.
-    pub(super) has_altered_state: bool,
+    /// The members that were given a wrong digest, each with the latest such entry.
+    pub(super) altered: BTreeMap<NodeId, Index>,
     /// The members are fixed.
     pub(super) is_fixed: bool,
     /// Each fixed member has recorded all others. An earlier loss could leave a new one waiting for ever.
@@ -128,7 +128,7 @@ impl Site {
             act_interval_micros: rng.choose(&[200_000, 600_000, 2_000_000]),
             last_victim: None,
             has_spares: false,
-            has_altered_state: false,
+            altered: BTreeMap::new(),
             is_fixed,
             have_all_met: false,
             critical_node: None,

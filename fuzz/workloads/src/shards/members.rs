@@ -16,8 +16,8 @@ const POLL_MICROS: u64 = 50_000;
 pub(super) struct Members {
     have_voted: BTreeSet<NodeId>,
     have_left: BTreeSet<NodeId>,
-    /// The members whose files the simulator has taken away.
-    have_lost_files: BTreeSet<NodeId>,
+    /// The members of each host whose files the simulator has taken away.
+    lost_files: BTreeMap<usize, BTreeSet<NodeId>>,
     /// The volume of each host's replica, and the member that it holds.
     stored: BTreeMap<usize, (Option<u64>, NodeId)>,
 }
@@ -39,11 +39,20 @@ impl Members {
         let (leaving, staying): (Vec<_>, Vec<_>) =
             status.members.iter().filter(votes).partition(|member| member.state == NodeState::Leaving);
         let machines = BTreeSet::from_iter(staying.iter().map(|member| &member.address));
-        let all_lost_files = leaving.iter().all(|member| self.have_lost_files.contains(&member.id));
+        let is_displaced = |member: &&Member| self.has_lost_with_successor(member);
         let has_three = leaving.is_empty()
             || machines.len() >= 3
-            || excused(all_lost_files, "changed directory: a replica leaves before it has a successor");
+            || excused(
+                machines.len() == 2 && leaving.iter().all(is_displaced),
+                "earlier directory: a replica leaves with its successor",
+            );
         ensure(has_three, "a move leaves three voters", || status.to_string())
+    }
+
+    /// Returns true if a member has lost its files, and so has another member on the same host.
+    fn has_lost_with_successor(&self, member: &Member) -> bool {
+        let lost = self.lost_files.get(&host_of(&member.address));
+        lost.is_some_and(|lost| lost.contains(&member.id) && lost.len() > 1)
     }
 }
 
@@ -100,7 +109,7 @@ impl World {
         for members in &self.members {
             let mut members = members.borrow_mut();
             let lost = members.stored.remove(&at);
-            members.have_lost_files.extend(lost.map(|(_, id)| id));
+            members.lost_files.entry(at).or_default().extend(lost.map(|(_, id)| id));
         }
     }
 }

@@ -49,7 +49,7 @@ fn assert_excused(name: &str, seed: u64, nodes: usize, effect: &str) {
 
 #[test]
 fn earlier_directory_that_returns_is_no_move() {
-    assert_excused("shards", 170, 1, "a replica leaves before it has a successor");
+    assert_excused("shards", 170, 1, "a replica leaves with its successor");
 }
 
 #[test]
