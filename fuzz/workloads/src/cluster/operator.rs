@@ -110,10 +110,14 @@ impl Site {
         self.last_victim = Some(node);
         let down = Duration::from_micros(context.rng.choose(&[1_000, 100_000, 1_500_000]));
         let is_bootstrapped = self.cluster.is_some();
+        let id = self.hosts[node_index(node)].directory.id();
+        let has_duplicate = self.hosts.iter().any(|host| host.is_duplicate && host.directory.id() == id);
         let host = &mut self.hosts[node_index(node)];
         match act {
             Act::Mishap(Mishap::OldCopy) if host.backup.is_none() => context.copy_disk(node),
             Act::Mishap(mishap) => {
+                // Without the original, its duplicate looks like the same member at a new address.
+                host.has_moved |= has_duplicate;
                 host.mishap = Some(mishap);
                 context.restart(node, down);
                 if matches!(mishap, Mishap::MountToggled | Mishap::OldCopy) {
