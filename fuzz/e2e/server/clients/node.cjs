@@ -99,13 +99,16 @@ async function redisSemaphore () {
 async function bullmq () {
   const { Queue, Worker } = require('bullmq')
   const queue = new Queue(library, { connection: servers[0] })
-  const worker = new Worker(library, job => job.data.number * 2, { connection: servers[1] })
+  // A job whose delivery is lost returns only after these times, which are 30 s by default.
+  const recovery = { lockDuration: 5000, stalledInterval: 5000, maxStalledCount: 10 }
+  const worker = new Worker(library, job => job.data.number * 2, { connection: servers[1], ...recovery })
   queue.on('error', console.error)
   worker.on('error', console.error)
   const finish = async options => {
-    const completed = new Promise(resolve => worker.once('completed', (_, result) => resolve(result)))
-    await queue.add('double', { number: 21 }, options)
-    assert.equal(await completed, 42)
+    // If the reply to a completion is lost, the worker emits only an error, which also ends this wait.
+    const completed = once(worker, 'completed')
+    const [[, result]] = await Promise.all([completed, queue.add('double', { number: 21 }, options)])
+    assert.equal(result, 42)
   }
   await finish({ delay: 100 })
   await finish({ priority: 3 })
