@@ -3,6 +3,7 @@
 require 'redis'
 require 'sidekiq'
 require 'sidekiq/launcher'
+require 'timeout'
 
 LEASE = 60_000
 EXTEND =
@@ -52,7 +53,8 @@ def sidekiq(options)
   worker.run
   extend = lambda do
     Double.perform_async(21)
-    equal RESULTS.pop, 42
+    # Sidekiq loses a job if the reply to its BRPOP is lost.
+    equal Timeout.timeout(10) { RESULTS.pop }, 42
   end
   [extend, -> { worker.stop }]
 end
