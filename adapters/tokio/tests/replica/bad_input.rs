@@ -18,10 +18,13 @@ pub fn assert_says<T: std::fmt::Debug>(result: Result<T, Error>, kind: ErrorKind
 async fn error_of_the_system_is_among_the_sources() {
     let machines = Machines::new();
     std::fs::write(machines.directory(0), "a file").expect("it is written");
-    let error = machines.unlisted::<List>(0).alone().start().await.expect_err("it is no directory");
+    std::fs::create_dir_all(machines.directory(1).join("0000000000000001.log")).expect("it is created");
 
-    let mut sources = std::iter::successors(std::error::Error::source(&error), |cause| cause.source());
-    assert!(sources.any(|cause| cause.is::<std::io::Error>()), "{error}");
+    for at in [0, 1] {
+        let error = machines.unlisted::<List>(at).alone().start().await.expect_err("it cannot be read");
+        let mut sources = std::iter::successors(std::error::Error::source(&error), |cause| cause.source());
+        assert!(sources.any(|cause| cause.is::<std::io::Error>()), "{error}");
+    }
 }
 
 #[tokio::test]

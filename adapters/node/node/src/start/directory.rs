@@ -89,12 +89,16 @@ pub(crate) fn check_directory(directory: &Path, application: &str) -> Result<boo
                  another directory{advice}"
             )
         }
+        None if !directory.exists() => return Ok(false),
         // The name file is missing, so the directory must not contain a log.
-        None if directory.exists() && !matches!(quorate_disk::owner(directory), Ok(None)) => format!(
-            "{shown} has the log of another program, or lacks its file `{NAME_FILE}`: choose another \
-             directory"
-        ),
-        None => return Ok(false),
+        None => match quorate_disk::owner(directory) {
+            Ok(None) => return Ok(false),
+            Err(error @ quorate_disk::Error::Io { .. }) => return Err(Error::setup_from(error)),
+            Ok(Some(_)) | Err(_) => format!(
+                "{shown} has the log of another program, or lacks its file `{NAME_FILE}`: choose another \
+                 directory"
+            ),
+        },
     };
     Err(Error::setup(message))
 }
