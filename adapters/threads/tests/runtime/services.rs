@@ -181,7 +181,7 @@ fn fleet_with_tls_admits_members_and_no_strangers() -> Outcome {
 
 #[test]
 #[cfg(target_os = "linux")]
-#[ignore = "needs a release build, and the descriptors of 200 processes: .ci/release runs it"]
+#[ignore = "needs a release build, an idle core and the descriptors of 200 processes: .ci/release runs it"]
 fn two_hundred_members_grow_from_one_contact() -> Outcome {
     const MEMBERS: usize = 200;
     let (hosts, began, mut peak) = (Hosts::new(MEMBERS), Instant::now(), 0);

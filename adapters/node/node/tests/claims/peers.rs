@@ -10,7 +10,7 @@ use super::adder::{Adder, Message, Outcome, Request};
 use super::cluster::TestCluster;
 use super::handshake::{DATA, HELLO_BYTES, REPLY_BYTES, URGENT, VERSION, head, hello};
 use super::raw_peer::{
-    RawPeer, accept, assert_closed, connect, dial, dial_lane, framed, receive, start_with_absent_peer,
+    RawPeer, assert_closed, connect, dial, dial_lane, framed, receive, start_with_absent_peer,
     wait_until_added,
 };
 use super::runtime::Runtime;
@@ -165,6 +165,8 @@ fn dialer_rejects_a_wrong_peer() {
 #[cfg(target_os = "linux")]
 #[test]
 fn node_leaves_the_former_host_of_a_peer_that_answers_at_its_address() {
+    use super::raw_peer::accept;
+
     let ((former, former_address), (listener, address)) = (bind(), bind());
     let named = former_address.replace("127.0.0.1", "127.0.28.1");
     let node = node(ONE, &[]).peers([(TWO, named.clone())]).listener(listener);

@@ -1,7 +1,9 @@
 //! Guarantees of a link.
 
 use core::time::Duration;
-use quorate::{ClusterId, NodeId};
+use quorate::ClusterId;
+#[cfg(not(quorate_narrow))]
+use quorate::NodeId;
 use quorate_radio::{Counters, DutyCycle, Link, LinkConfig, MessageKind, Phy};
 use quorate_support::radio::*;
 
