@@ -52,28 +52,36 @@ fn permissions_of_retired_actors_wait_for_their_heir() {
 }
 
 #[test]
-fn new_store_of_a_quota_waits_for_all_peers() {
+fn new_store_of_a_quota_waits_until_the_same_stores_of_all_peers_report_twice() {
     type Node = Peer<quorate::crdt::Quota<Space, 12>, Space>;
     let mut cluster = Driver::<Node>::of(3, |id, ids| ClusterConfig::new(id, ids, INTERVAL));
     // The test answers for the peers.
     (2..=3).for_each(|id| cluster.crash(id));
     cluster.request(1, QuotaCommand::Create(5));
-    for (away, created) in [(Some(3), 0); 30].into_iter().chain([(None, 5)]) {
+    let mut value_after_round = |peers: &[u64], incarnation| {
         cluster.tick(INTERVAL);
-        while let Some(sent) = cluster.in_flight.pop() {
+        for sent in std::mem::take(&mut cluster.in_flight) {
             if let Message::Survey { round } = sent.decode::<Node>()
-                && Some(sent.to) != away
+                && peers.contains(&sent.to)
             {
                 cluster.receive(
                     sent.to,
                     1,
-                    Message::Report { round, incarnation: 1, document: Default::default() },
+                    Message::Report { round, incarnation, document: Default::default() },
                 );
                 cluster.drain(1);
             }
         }
-        assert_eq!(cluster.node(1).document().parts().value(), created);
+        cluster.node(1).document().parts().value()
+    };
+
+    for _ in 0..30 {
+        assert_eq!(value_after_round(&[2], 1), 0, "node 3 is away");
     }
+    for incarnation in 1..=3 {
+        assert_eq!(value_after_round(&[2, 3], incarnation), 0, "the peers have new stores");
+    }
+    assert_eq!(value_after_round(&[2, 3], 3), 5);
 }
 
 type Cluster = Driver<Node>;

@@ -148,6 +148,19 @@ fn delayed_begin_does_not_run_a_key_after_its_abort() {
 }
 
 #[test]
+fn key_outlasts_the_record_of_its_aborted_transaction() {
+    let mut world = World::new();
+    world.resolve(1, Decision::Abort);
+    world.report(&[A, B], 1, Report::Ended);
+    assert_eq!(world.apply(begin(2, "k", Some(1))), Ok(Some(tx(2))));
+    world.report(&[A, B], 2, Report::Prepared);
+    world.report(&[A, B], 2, Report::Ended);
+
+    assert_eq!(world.coordinator.outcome(tx(1)), None);
+    assert_eq!(world.apply(begin(3, "k", Some(1))), Ok(Some(tx(2))));
+}
+
+#[test]
 fn late_refusal_and_reports_of_a_former_process_change_nothing() {
     let mut world = World::new();
     world.report(&[A, B], 1, Report::Prepared);

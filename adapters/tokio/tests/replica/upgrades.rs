@@ -174,7 +174,6 @@ async fn upgraded(machines: &Machines) -> Vec<Replica<Fee<false>>> {
 }
 
 #[tokio::test(start_paused = true)]
-#[ignore = "slow: .ci/deep runs it"]
 async fn upgrade_takes_effect_in_an_idle_cluster() {
     let machines = Machines::new();
     let nodes = upgraded(&machines).await;

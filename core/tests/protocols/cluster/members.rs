@@ -352,7 +352,6 @@ fn correction_has_no_effect_after_another_entry_than_it_assumes() {
 }
 
 #[test]
-#[ignore = "slow: .ci/deep runs it"]
 fn row_stays_until_its_node_has_left_and_32_others_have_followed() {
     let mut hosts = Hosts::three();
     hosts.launch(4, joining(4, 1, Role::Voter, None));

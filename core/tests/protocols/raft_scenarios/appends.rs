@@ -490,6 +490,21 @@ fn follower_applies_committed_entries_once_durable() {
 
 /// cockroach#27772: the log grew without limit while there was no quorum.
 #[test]
+fn heartbeat_that_overtakes_entries_is_not_rejected() {
+    let mut cluster = Cluster::new(3);
+    cluster.elect(1);
+    cluster.propose(1, 22);
+    cluster.sent.clear();
+
+    let is_append = |sent: &Envelope| matches!(sent.message(), Message::AppendEntries { .. });
+    cluster.advance_dropping(Duration::from_millis(300), is_append);
+    let is_heartbeat = |sent: &Envelope| matches!(sent.message(), Message::Heartbeat { .. });
+    let is_conflict = |sent: &Envelope| matches!(sent.message(), Message::AppendEntriesConflict { .. });
+    assert!(cluster.sent.iter().any(is_heartbeat));
+    assert!(!cluster.sent.iter().any(is_conflict));
+}
+
+#[test]
 fn leader_without_a_quorum_refuses_when_its_log_is_full() {
     let mut cluster = Cluster::with(3, |config| config.check_quorum = false);
     cluster.elect(1);

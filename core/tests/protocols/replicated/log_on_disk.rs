@@ -2,6 +2,8 @@
 
 use super::*;
 use quorate::HostedMachine;
+use quorate::raft::{MemberRole, WantedMember, WantedRole};
+use std::cell::Cell;
 
 /// The window has 32 entries of about 40 bytes.
 fn on_disk<const LOG_BYTES: u64>(id: u64) -> Settings<Space> {
@@ -66,6 +68,27 @@ fn log_on_disk_never_yields_an_entry_that_was_not_committed() {
     cluster.flood(cluster.leader(), 100);
     cluster.restart(old);
     assert_eq!(cluster.node(old).application().total, 1, "it was replaced, but its record is still there");
+}
+
+/// With a limit this large, one span summarizes many entries.
+#[test]
+fn evicted_entries_keep_their_terms_and_their_membership_changes() {
+    let mut cluster = Cluster::with(on_disk::<100_000_000>);
+    cluster.hosts.values_mut().for_each(|host| host.holds_snapshots = true);
+    let old = cluster.leader();
+    cluster.add(old, 1);
+    cluster.restart(old);
+    cluster.advance(Duration::from_secs(2));
+
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    let learner = WantedMember { id: NodeId::new(follower), role: WantedRole::Learner };
+    assert!(cluster.act(leader, |node, now| node.change_towards(now, &[learner])));
+    cluster.flood(leader, 100);
+
+    cluster.restart(leader);
+    let learners = cluster.node(leader).members().iter().filter(|it| it.role == MemberRole::Learner);
+    assert_eq!(Vec::from_iter(learners.map(|it| it.id)), [learner.id]);
+    cluster.assert_refilled(1);
 }
 
 #[test]
@@ -240,7 +263,12 @@ fn follower_that_applies_nothing_leaves_the_last_space_on_its_disk() {
         let (leader, follower) = (cluster.leader(), cluster.follower());
         cluster.node_mut(follower).lose_state();
         cluster.node_mut(follower).set_lacks_space(lacks_space);
-        cluster.lose(is_chunk);
+        let messages = Cell::new(0);
+        cluster.lose(move |sent| {
+            messages.set(messages.get() + 1);
+            assert!(messages.get() < 2000, "the leader repeats rejected entries without a pause");
+            is_chunk(sent)
+        });
         cluster.flood(leader, 100);
         cluster.advance(Duration::from_secs(3));
         assert_eq!(cluster.node(follower).last_entry().index.get() <= 32, lacks_space);

@@ -1,5 +1,6 @@
 //! The version of the application in the log.
 
+use crate::driver::disk::encoded;
 use crate::driver::{Driver, assert_outcome};
 use quorate::codec::{BufferFull, Malformed, Sink};
 use quorate::machine::group::Group;
@@ -150,7 +151,25 @@ fn command_of_a_later_version_is_refused_until_the_upgrade() {
     assert!(matches!(outcome, Outcome::Applied { reply: 2, .. }), "{outcome:?}");
 }
 
-/// Its frozen copy has only the version for which it was made.
+#[test]
+fn earlier_release_stops_before_an_upgrade_that_it_does_not_know() {
+    let mut newer = started();
+    assert_eq!(newer.act(1, |node, now| node.upgrade(now, 3)), Ok(()));
+    assert_eq!(command(&mut newer, 1), (3, 2));
+
+    let mut earlier = Driver::<Replicated<Later, Heap<3, 32, 16>>>::of(3, Settings::new);
+    for id in 1..=3 {
+        earlier.host(id).disk = std::mem::take(&mut newer.host(id).disk);
+        earlier.restart(id);
+    }
+    earlier.advance(Duration::from_secs(2));
+    assert_eq!(
+        [1, 2, 3].map(|id| (earlier.node(id).is_outdated(), earlier.node(id).version())),
+        [(true, 1); 3]
+    );
+}
+
+/// Its snapshot has only the version for which it was made.
 #[derive(Debug, Default)]
 struct Layouts;
 
@@ -179,6 +198,10 @@ impl quorate::Application for Layouts {
         Layout(2).write(sink)
     }
 
+    fn write_snapshot_for(&self, version: u8, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        Layout(version).write(sink)
+    }
+
     fn freeze(&self, version: u8) -> Option<FrozenSnapshot> {
         Some(Box::new(Layout(version)))
     }
@@ -189,11 +212,11 @@ impl quorate::Application for Layouts {
 }
 
 #[test]
-fn state_is_frozen_in_the_active_layout_before_the_upgrade() {
+fn state_is_written_and_frozen_in_the_active_layout_before_the_upgrade() {
     let cluster = Driver::<Replicated<Layouts, Heap<3, 32, 16>>>::of(3, Settings::new);
-    let frozen = cluster.node(1).snapshot().freeze().expect("the application can be copied");
+    let snapshot = cluster.node(1).snapshot();
+    let frozen = snapshot.freeze().expect("the application can be copied");
 
-    let mut bytes = Vec::new();
-    frozen.write(&mut bytes).expect("a vector grows");
-    assert_eq!(bytes.last(), Some(&1));
+    assert_eq!(encoded(|sink| snapshot.write(sink)).last(), Some(&1));
+    assert_eq!(encoded(|sink| frozen.write(sink)).last(), Some(&1));
 }

@@ -100,7 +100,6 @@ fn search(flash: &Scripted, cuts_left: usize) {
 }
 
 #[test]
-#[ignore = "slow: .ci/deep runs it"]
 fn torn_header_never_overrules_a_later_segment() {
     let mut flash = Scripted { cells: vec![0xFF; OPTIONS.pages as usize * PAGE], ..Scripted::default() };
     Flash::open(&mut flash, OPTIONS).and_then(|mut store| store.append(b"old")).expect("it is blank");
