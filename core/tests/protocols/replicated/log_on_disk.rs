@@ -74,13 +74,17 @@ fn log_on_disk_never_yields_an_entry_that_was_not_committed() {
 #[test]
 fn evicted_entries_keep_their_terms_and_their_membership_changes() {
     let mut cluster = Cluster::with(on_disk::<100_000_000>);
-    cluster.hosts.values_mut().for_each(|host| host.holds_snapshots = true);
+    for host in cluster.hosts.values_mut() {
+        host.holds_snapshots = true;
+    }
+
     let old = cluster.leader();
     cluster.add(old, 1);
     cluster.restart(old);
     cluster.advance(Duration::from_secs(2));
 
-    let (leader, follower) = (cluster.leader(), cluster.follower());
+    let leader = cluster.leader();
+    let follower = cluster.follower();
     let learner = WantedMember { id: NodeId::new(follower), role: WantedRole::Learner };
     assert!(cluster.act(leader, |node, now| node.change_towards(now, &[learner])));
     cluster.flood(leader, 100);
