@@ -87,6 +87,20 @@ fn copied_script_takes_the_steps_of_its_replay() {
     );
 }
 
+fn assert_no_violation(address: &str) {
+    let events = address.parse::<Replay>().expect("it is valid").play(130).events;
+    let violation = events.iter().find(|event| matches!(event.what, Happening::Violation { .. }));
+    assert!(violation.is_none(), "{address}: {violation:?}");
+}
+
+#[test]
+fn stalled_leader_with_timers_of_an_hour_is_not_late() {
+    assert_no_violation(
+        "machine=raft-by-hand&nodes=3&actions=1:delay:2,12:wake:2,23:delay:2,32:pause:2,39:isolate:2,\
+         48:resume:2,49:lose:2,64:hold_syncs:3,69:hold_syncs:2,75:read:3,85:resume:1,95:write:2",
+    );
+}
+
 quorate_support::quickcheck! {
     #[ignore = "slow: .ci/deep runs it"]
     fn any_actions_are_played_without_a_violation(machine: u8, actions: Vec<(u8, u8, u8)>) -> bool {
@@ -104,10 +118,7 @@ quorate_support::quickcheck! {
             format!("{}:{verb}:{},", 1 + 8 * at + usize::from(gap % 8), 1 + node % 3)
         };
         let actions = String::from_iter(actions.iter().take(12).enumerate().map(action));
-        let address = format!("{address}&actions={actions}");
-        let events = address.parse::<Replay>().expect("it is valid").play(130).events;
-        let violation = events.iter().find(|event| matches!(event.what, Happening::Violation { .. }));
-        assert!(violation.is_none(), "{address}: {violation:?}");
+        assert_no_violation(&format!("{address}&actions={actions}"));
         true
     }
 }

@@ -12,6 +12,8 @@ use std::time::Duration;
 const SLACK: Duration = Duration::from_millis(500);
 /// A leader that has stalled campaigns again within this time, since it may be the only node that can win.
 const LONGEST_ABSTENTION: Duration = Duration::from_secs(10);
+/// The same limit in minimum election timeouts, for nodes whose timers are far slower than the default.
+const LONGEST_ABSTENTION_TIMEOUTS: u32 = 7;
 
 /// What a leader knows of a follower, with the times on its own clock.
 #[derive(Clone, Copy, Debug, Default)]
@@ -103,7 +105,8 @@ impl Timers {
         node.has_stepped_down &= machine.status().leader.is_none();
         match role {
             Role::Follower if node.has_stepped_down => {
-                check_deadline(at, machine.deadline(), LONGEST_ABSTENTION, "election after a stall")?;
+                let limit = LONGEST_ABSTENTION.max(LONGEST_ABSTENTION_TIMEOUTS * config.election_timeout);
+                check_deadline(at, machine.deadline(), limit, "election after a stall")?;
             }
             Role::Follower => check_deadline(at, machine.deadline(), 2 * timeout, "election")?,
             Role::PreCandidate | Role::Candidate | Role::Leader => {
