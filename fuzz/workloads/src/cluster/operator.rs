@@ -5,7 +5,7 @@ use super::path::Path;
 use super::workload::{Context, Site};
 use quorate::cluster::{DiskSpace, Fact, Leadership, Operation, Rejection, Request, Role, Start, address_id};
 use quorate::{Instant, NodeId};
-use quorate_sim::{Disk, node_id, node_index};
+use quorate_sim::{Disk, excused, node_id, node_index};
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{replace, take};
 use std::time::Duration;
@@ -117,7 +117,7 @@ impl Site {
             Act::Mishap(Mishap::OldCopy) if host.backup.is_none() => context.copy_disk(node),
             Act::Mishap(mishap) => {
                 // Without the original, its duplicate looks like the same member at a new address.
-                host.has_moved |= has_duplicate;
+                host.has_moved |= excused(has_duplicate, "duplicate: its damaged original counts as moved");
                 host.mishap = Some(mishap);
                 context.restart(node, down);
                 if matches!(mishap, Mishap::MountToggled | Mishap::OldCopy) {

@@ -92,10 +92,13 @@ impl Site {
             !self.altered.contains_key(&voter.id) && self.host_of(voter.id).is_some_and(has_entry)
         };
         let voters = machine.members().iter().filter(votes);
+        let has_lagging_voter = voters.clone().any(|voter| !self.host_of(voter.id).is_some_and(has_entry));
         let lacks_majority = 2 * voters.clone().filter(can_decide).count() <= voters.count();
 
+        // The simulator's own record allows the exception. The node's status can only narrow it.
         let is_disputed = problems.iter().any(|problem| matches!(problem, Problem::Disputed { .. }));
-        self.host(at.node).process.withholds_copy = lacks_majority && is_disputed && machine.owes_snapshot();
+        self.host(at.node).process.withholds_copy =
+            lacks_majority && has_lagging_voter && is_disputed && machine.owes_snapshot();
     }
 
     /// Checks that a node says so if it has long known no leader, or has long been behind its leader.
