@@ -5,7 +5,7 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use crate::error::Error;
-use crate::files::{RealDirectory, create_directory, replace_file};
+use crate::files::{RealDirectory, create_directory, exists, replace_file};
 use crate::format::{HeaderError, MARK_MAGIC, SegmentHeader};
 use crate::names::FileName;
 use crate::options::{Identity, Options};
@@ -141,8 +141,13 @@ pub(crate) fn find_owner(
 /// preallocated files are deleted. If there are neither segments nor snapshots, the files are deleted instead
 /// of moved, and the result is `None`.
 fn set_aside(directory: &Path, name: &str, first: Option<&str>) -> io::Result<Option<PathBuf>> {
-    let mut files_to_move =
-        Vec::from_iter(first.filter(|first| directory.join(first).exists()).map(str::to_owned));
+    let mut files_to_move = Vec::new();
+    if let Some(first) = first
+        && exists(&directory.join(first))?
+    {
+        files_to_move.push(first.to_owned());
+    }
+
     let mut has_data = false;
     for (file, kind) in log_files(directory)? {
         has_data |= matches!(kind, FileName::Segment(_) | FileName::Snapshot(_));
@@ -190,7 +195,7 @@ fn set_aside(directory: &Path, name: &str, first: Option<&str>) -> io::Result<Op
 fn free_subdirectory(directory: &Path, name: &str, files: &[String]) -> io::Result<PathBuf> {
     let numbered = (2..MAX_SET_ASIDE).map(|number| format!("{name}.{number}"));
     let names = [name.to_owned()].into_iter().chain(numbered);
-    let is_free = |target: &PathBuf| files.iter().all(|file| !target.join(file).exists());
+    let is_free = |target: &PathBuf| files.iter().all(|file| matches!(exists(&target.join(file)), Ok(false)));
 
     let target = names.map(|name| directory.join(name)).find(is_free);
     target.ok_or_else(|| io::Error::other(format!("delete the earlier logs in {name}.*")))

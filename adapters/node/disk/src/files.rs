@@ -234,6 +234,21 @@ pub fn create_directory(path: &Path) -> io::Result<()> {
     private_directory().recursive(true).create(path)
 }
 
+/// Returns true if a path leads to a file or a directory.
+///
+/// [`Path::exists`] returns false after any error, so its caller may replace or skip data that are only out
+/// of reach.
+///
+/// # Errors
+/// The answer is unknown, for example because of a missing permission or a failing disk. The error names the
+/// path.
+pub fn exists(path: &Path) -> io::Result<bool> {
+    path.try_exists().or_else(|error| match error.kind() {
+        io::ErrorKind::NotADirectory => Ok(false),
+        kind => Err(io::Error::new(kind, format!("cannot access {}: {error}", path.display()))),
+    })
+}
+
 /// Makes the names in a directory durable.
 ///
 /// # Errors

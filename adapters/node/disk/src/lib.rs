@@ -55,7 +55,7 @@ mod tests;
 
 pub use directory::{DataDirectory, DirectoryLock, owner};
 pub use error::{Error, is_out_of_descriptors};
-pub use files::{create_directory, replace_file, sync_directory};
+pub use files::{create_directory, exists, replace_file, sync_directory};
 pub use log::RecordLog;
 pub use options::{Identity, Options, Retained, SnapshotId};
 pub use reader::LogReader;

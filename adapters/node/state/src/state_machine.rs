@@ -71,7 +71,7 @@ pub enum SnapshotCost {
 ///     fn open(directory: &Path) -> Result<Self, StateError> {
 ///         let file = directory.join("sum");
 ///         let (applied, sum) =
-///             if file.exists() { serde_json::from_slice(&fs::read(file)?)? } else { (0, 0) };
+///             if file.try_exists()? { serde_json::from_slice(&fs::read(file)?)? } else { (0, 0) };
 ///         Ok(Self { directory: directory.into(), applied, sum })
 ///     }
 ///     fn applied(&self) -> CommandIndex {

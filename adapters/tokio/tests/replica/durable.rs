@@ -218,3 +218,28 @@ async fn node_whose_state_is_lost_or_restored_in_part_catches_up_under_its_id() 
         assert_eq!(healed.status().id, id);
     }
 }
+
+#[cfg(unix)]
+#[tokio::test]
+async fn state_that_cannot_be_reached_is_not_cleared() -> Result<(), StateError> {
+    let machines = Machines::new();
+    let builder = || machines.unlisted::<Sum>(0).alone().snapshot_entries(20).log_on_disk(1);
+    let node = ready(builder()).await;
+    let sum = add_until_snapshot(&node).await;
+    kill(node).await;
+
+    // Like a stale mount, a link to itself fails each access.
+    let state = state_directory(&machines.directory(0));
+    let elsewhere = machines.root.path().join("elsewhere");
+    fs::rename(&state, &elsewhere)?;
+    std::os::unix::fs::symlink(&state, &state)?;
+    let node = builder().start().await?;
+    let error = within(node.ready()).await.expect_err("its state is out of reach");
+    within(node.closed()).await;
+
+    fs::remove_file(&state)?;
+    fs::rename(&elsewhere, &state)?;
+    assert_eq!(look(&ready(builder()).await, |state| state.sum).await, sum);
+    assert!(error.to_string().contains("cannot access"), "{error}");
+    Ok(())
+}

@@ -124,3 +124,19 @@ async fn only_the_certificate_of_an_operator_gives_access() -> Result<()> {
     assert_eq!(greet(&machines.addresses[0], &of_operator)?, Ok(Answer::Done));
     Ok(())
 }
+
+#[cfg(unix)]
+#[tokio::test]
+async fn recovery_names_a_file_that_cannot_be_reached() -> Result<()> {
+    let machines = Machines::new();
+    let last = count_down(&machines, 1).await?;
+    let file = machines.directory(0).join("replies");
+    fs::remove_file(&file)?;
+    std::os::unix::fs::symlink(&file, &file)?;
+
+    for result in [plan(&machines, last), offline::application_of(&file).map(drop)] {
+        let error = result.expect_err("it is a link to itself").to_string();
+        assert!(error.contains(&format!("cannot access {}", file.display())), "{error}");
+    }
+    Ok(())
+}

@@ -8,7 +8,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use quorate_disk::{DirectoryLock, create_directory, sync_directory};
+use quorate_disk::{DirectoryLock, create_directory, exists, sync_directory};
 
 const STAGING: &str = "unfinished-bootstrap";
 
@@ -21,7 +21,7 @@ pub fn all_or_nothing<T, E: From<io::Error>>(
     directory: &Path,
     write: impl FnOnce(&Path) -> Result<T, E>,
 ) -> Result<T, E> {
-    let has_existed = directory.exists();
+    let has_existed = exists(directory)?;
     let lock = DirectoryLock::new(directory).map_err(io::Error::other)?;
     check_not_interrupted(directory)?;
     if quorate_disk::owner(directory).map_err(io::Error::other)?.is_some() {
@@ -56,10 +56,10 @@ pub fn all_or_nothing<T, E: From<io::Error>>(
 /// Checks that no call of [`all_or_nothing`] is incomplete in a directory.
 ///
 /// # Errors
-/// One still runs, or its process has ended.
+/// One still runs, its process has ended, or the directory cannot be read.
 pub fn check_not_interrupted(directory: &Path) -> io::Result<()> {
     // No node starts from the directory of an interrupted restore or recovery.
-    if directory.join(STAGING).exists() {
+    if exists(&directory.join(STAGING))? {
         return Err(io::Error::other(format!(
             "{} has a restore or recovery that has not finished: if it no longer runs, empty the directory \
              and repeat it",

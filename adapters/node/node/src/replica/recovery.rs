@@ -17,6 +17,7 @@ use std::{fmt, io};
 use quorate::exactly_once::sequencer::{Delivery, Entry, Step};
 use quorate::replicated::Replayed;
 use quorate::{CommandIndex, EntryMeta, SnapshotId, WallTime};
+use quorate_disk::exists;
 use serde::{Deserialize, Serialize};
 
 use super::apply::state_directory::OpenState;
@@ -26,7 +27,7 @@ use crate::backup::{Body, Survivor, Survivors, Target, all_or_nothing, check_not
 use crate::error::Error;
 use crate::event_loop::Runtime;
 use crate::node::reason::panic_message;
-use crate::start::directory::{check_directory, claim_directory, state_directory};
+use crate::start::directory::{check_directory, check_exists, claim_directory, state_directory};
 use crate::start::{Builder, Settings};
 use crate::storage::body;
 
@@ -296,9 +297,7 @@ pub(super) fn read_survivors(
     directories: &[PathBuf],
 ) -> Result<Survivors<CommandLog>, StateError> {
     for directory in directories {
-        if !directory.is_dir() {
-            return Err(format!("there is no directory {}: check the path", directory.display()).into());
-        }
+        check_exists(directory)?;
         check_directory(directory, application)?;
     }
     Ok(Survivors::read(directories, &log::LAYOUT)?)
@@ -378,7 +377,7 @@ fn copy_survivor_state<S: StateMachine>(
     // The snapshot has no state, so the survivor's own state on disk is the source.
     let survivor_directory = state_directory(&node.directory, (node.identity.cluster, node.identity.id));
     let mut source =
-        survivor_directory.exists().then(|| OpenState::<S>::open(&survivor_directory)).transpose()?;
+        exists(&survivor_directory)?.then(|| OpenState::<S>::open(&survivor_directory)).transpose()?;
     let source = source.as_mut().filter(|source| source.applied >= last);
     let source =
         source.ok_or_else(|| format!("{} is missing or an old copy", survivor_directory.display()))?;

@@ -126,7 +126,9 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
     /// The cluster and the ID in the directory of a replica that does not run. This may block on files.
     pub(super) fn read_member(&self, directory: &Path) -> Result<Option<(ClusterId, NodeId)>, Error> {
         let identity = match &self.own.open_storage {
-            Some(open) if directory.exists() => open(directory)?.load()?.identity,
+            Some(open) if quorate_disk::exists(directory).map_err(Error::setup_from)? => {
+                open(directory)?.load()?.identity
+            }
             Some(_) | None => read_identity(directory)?,
         };
         Ok(match identity {

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use quorate::{ClusterId, NodeId};
+use quorate_disk::exists;
 
 use crate::backup::check_not_interrupted;
 use crate::error::Error;
@@ -74,6 +75,14 @@ fn is_reserved(name: &str) -> bool {
     [IDENTITY_FILE, JOURNAL_FILE].contains(&final_name) || name == PREVIOUS_STATE || is_state(name)
 }
 
+/// Checks that a path leads to a directory.
+pub(crate) fn check_exists(directory: &Path) -> Result<(), Error> {
+    if exists(directory).map_err(Error::setup_from)? && directory.is_dir() {
+        return Ok(());
+    }
+    Err(Error::setup(format!("there is no directory {}: check the path", directory.display())))
+}
+
 /// Checks that a directory has no data of another application. Returns true if the directory already belongs
 /// to this application, and false if no application has claimed it yet.
 pub(crate) fn check_directory(directory: &Path, application: &str) -> Result<bool, Error> {
@@ -89,7 +98,7 @@ pub(crate) fn check_directory(directory: &Path, application: &str) -> Result<boo
                  another directory{advice}"
             )
         }
-        None if !directory.exists() => return Ok(false),
+        None if !exists(directory).map_err(Error::setup_from)? => return Ok(false),
         // The name file is missing, so the directory must not contain a log.
         None => match quorate_disk::owner(directory) {
             Ok(None) => return Ok(false),

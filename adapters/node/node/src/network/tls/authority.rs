@@ -55,7 +55,7 @@ impl Authority {
     /// The files cannot be read or written, or the directory has a certificate without its key.
     pub fn open(directory: impl AsRef<Path>, cluster: &str) -> Result<Self, BoxError> {
         let directory = directory.as_ref();
-        if !directory.join(AUTHORITY_KEY_FILE).exists() {
+        if !quorate_disk::exists(&directory.join(AUTHORITY_KEY_FILE))? {
             Self::create(directory, cluster)?;
         }
 
@@ -75,7 +75,7 @@ impl Authority {
 
     /// Writes the key and the certificate of a new authority into a directory that has no key.
     fn create(directory: &Path, cluster: &str) -> Result<(), BoxError> {
-        if directory.join(AUTHORITY_FILE).exists() {
+        if quorate_disk::exists(&directory.join(AUTHORITY_FILE))? {
             let directory = directory.display();
             return Err(format!("{directory} has no {AUTHORITY_KEY_FILE}, so it cannot sign").into());
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate::codec::decode_exact;
 use quorate::exactly_once::sequencer::{Accepted, Step};
 use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime};
-use quorate_disk::sync_directory;
+use quorate_disk::{exists, sync_directory};
 use tracing::info;
 
 use super::applier::Seen;
@@ -38,7 +38,7 @@ pub(crate) fn set_aside_others(current: &Path) -> io::Result<()> {
         let (name, path) = (entry.file_name(), entry.path());
         let is_former_state = name.to_str().is_some_and(is_state) && path.is_dir() && path != current;
         if is_former_state {
-            if previous.exists() {
+            if exists(&previous)? {
                 fs::remove_dir_all(&previous)?;
             }
             fs::rename(path, &previous)?;
@@ -68,7 +68,7 @@ impl<S: StateMachine> OpenState<S> {
     /// directory after an interrupted restore.
     pub(crate) fn open(directory: &Path) -> Result<Self, StateError> {
         // A state that was restored in part is never opened.
-        if S::IS_DURABLE && (incomplete_marker(directory).exists() || !directory.exists()) {
+        if S::IS_DURABLE && (exists(&incomplete_marker(directory))? || !exists(directory)?) {
             clear(directory)?;
             mark_complete(directory)?;
         }
@@ -84,7 +84,7 @@ impl<S: StateMachine> OpenState<S> {
         let mut journal = Journal::default();
         if S::IS_DURABLE {
             // An empty state ignores the journal, which an earlier state may have left.
-            if applied > CommandIndex::default() && journal_path.exists() {
+            if applied > CommandIndex::default() && exists(&journal_path)? {
                 journal = Journal::read(File::open(&journal_path)?, applied)?;
             }
             journal.store(&journal_path)?;
@@ -383,7 +383,7 @@ fn incomplete_marker(directory: &Path) -> PathBuf {
 fn clear(directory: &Path) -> io::Result<()> {
     File::create(incomplete_marker(directory))?;
     sync_parent(directory)?;
-    if directory.exists() {
+    if exists(directory)? {
         fs::remove_dir_all(directory)?;
     }
     fs::create_dir(directory)?;

@@ -27,9 +27,7 @@ const LOGLESS_SERVICES: [&str; 5] = ["Fleet: ", "Mutex: ", "Quota: ", "Registers
 /// # Errors
 /// The directory cannot be read, belongs to a service without a log, or has a recovery that has not run.
 pub fn application_of(directory: &Path) -> Result<Option<String>, Error> {
-    if !directory.is_dir() {
-        return Err(Error::setup(format!("there is no directory {}: check the path", directory.display())));
-    }
+    directory::check_exists(directory)?;
     check_not_interrupted(directory).map_err(Error::setup_from)?;
     plan::check_absent(directory)?;
 

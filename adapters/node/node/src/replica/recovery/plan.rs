@@ -18,7 +18,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use quorate::WallTime;
-use quorate_disk::{DirectoryLock, replace_file, sync_directory};
+use quorate_disk::{DirectoryLock, exists, replace_file, sync_directory};
 use serde::{Deserialize, Serialize};
 
 use super::{CommandRef, Recovery};
@@ -64,7 +64,7 @@ pub(crate) fn write(
 
 /// Fails if the directory has a plan.
 pub(crate) fn check_absent(directory: &Path) -> Result<(), Error> {
-    if !directory.join(PENDING).exists() {
+    if !exists(&directory.join(PENDING)).map_err(Error::setup_from)? {
         return Ok(());
     }
     Err(Error::setup(format!(
@@ -77,13 +77,13 @@ pub(crate) fn check_absent(directory: &Path) -> Result<(), Error> {
 pub(crate) fn carry_out(settings: &Settings, replica: &ReplicaSettings, now: WallTime) -> Result<(), Error> {
     let directory = &settings.directory;
     let pending = directory.join(PENDING);
-    if !pending.exists() {
+    if !exists(&pending).map_err(Error::setup_from)? {
         return Ok(());
     }
 
     let _lock = DirectoryLock::new(directory).map_err(Error::setup_from)?;
-    let is_replayed =
-        pending.join(READY).exists() || fs::read_dir(&pending).is_ok_and(|files| files.count() == 0);
+    let is_replayed = exists(&pending.join(READY)).map_err(Error::setup_from)?
+        || fs::read_dir(&pending).is_ok_and(|files| files.count() == 0);
     if !is_replayed {
         replay(&pending, settings, replica, now).map_err(|error| {
             Error::setup(format!(
@@ -115,7 +115,7 @@ fn replay(
     }
 
     let target = pending.join(REPLAY);
-    if target.exists() {
+    if exists(&target)? {
         fs::remove_dir_all(&target)?;
     }
 
@@ -158,12 +158,18 @@ fn copy_directory(from: &Path, to: &Path, subtree: &Path) -> io::Result<()> {
     fs::create_dir(to)?;
     for name in files_in(from)? {
         let source = from.join(&name);
-        if source.is_file() {
+        // A dangling link has no data.
+        if !exists(&source)? {
+            continue;
+        }
+
+        let metadata = source.metadata()?;
+        if metadata.is_file() {
             let mut copy = File::create(to.join(name))?;
-            copy.set_permissions(source.metadata()?.permissions())?;
+            copy.set_permissions(metadata.permissions())?;
             io::copy(&mut File::open(source)?, &mut copy)?;
             copy.sync_all()?;
-        } else if source.is_dir() && source.starts_with(subtree) {
+        } else if metadata.is_dir() && source.starts_with(subtree) {
             copy_directory(&source, &to.join(name), subtree)?;
         }
     }
