@@ -7,6 +7,7 @@ use quorate::cluster::Identity;
 use quorate::{ClusterId, NodeId};
 use quorate_disk::{LogReader, Options, RecordLog};
 use quorate_kv::digest::INTERVAL;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -70,8 +71,7 @@ impl Process {
 
     /// Sends SIGTERM and waits for the end of the process. Returns true if its exit status is 0.
     fn terminate(&mut self) -> bool {
-        let id = self.0.id().to_string();
-        assert!(Command::new("kill").args(["-TERM", &id]).status().expect("kill runs").success());
+        kill_process(Pid::from_child(&self.0), Signal::TERM).expect("a child");
         self.0.wait().expect("a child").success()
     }
 }

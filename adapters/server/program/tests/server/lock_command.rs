@@ -120,8 +120,10 @@ impl LockProcess {
 
 /// Sends a signal. Returns false if there is no such process.
 async fn send_signal(signal: &str, process: u32) -> bool {
-    let status = Command::new("kill").args([signal, &process.to_string()]).stderr(Stdio::null()).status();
-    status.await.expect("kill runs").success()
+    // A minimal system has `kill` only in its shell.
+    let command = format!("kill {signal} {process}");
+    let status = Command::new("sh").args(["-c", &command]).stderr(Stdio::null()).status();
+    status.await.expect("the shell runs").success()
 }
 
 /// Waits until a process has ended.
