@@ -7,6 +7,7 @@
 use crate::cli::arguments::Output;
 use crate::cli::arguments::certificates::{CertificatesArgs, CertificatesCommand, Directory, name};
 use crate::cli::error::BoxError;
+use quorate_disk::exists;
 use quorate_tokio::tls::{
     AUTHORITY_FILE, Authority, CERTIFICATE_FILE, Certificate, RENEWAL_TIME, Role, write_file,
 };
@@ -113,6 +114,9 @@ fn add_authority(dir: &Path) -> Result<(), BoxError> {
     let owner = Certificate::read_all(&old_authorities)?.swap_remove(0).owner;
     let cluster = owner.ok_or("the authority was not made by quorate")?.cluster;
 
+    // The old key stays unless all subdirectories can be read.
+    issued(dir)?;
+
     let mut authorities = Authority::replace_key(dir, &cluster)?;
     authorities.extend(old_authorities);
     distribute(dir, &authorities)?;
@@ -160,7 +164,7 @@ fn issued(dir: &Path) -> Result<Vec<(String, Certificate)>, BoxError> {
     let mut found = Vec::new();
     for entry in fs::read_dir(dir).map_err(|error| format!("{}: {error}", dir.display()))? {
         let name = entry?.file_name().to_string_lossy().into_owned();
-        if dir.join(&name).join(CERTIFICATE_FILE).exists() {
+        if name != "lost+found" && exists(&dir.join(&name).join(CERTIFICATE_FILE))? {
             let certificate =
                 Certificate::read_all(&read(&dir.join(&name), CERTIFICATE_FILE)?)?.swap_remove(0);
             found.push((name, certificate));

@@ -530,3 +530,19 @@ fn unsafe_or_invalid_arguments_are_refused() {
         assert!(said.contains(reason), "{arguments:?}: {said}");
     }
 }
+
+#[test]
+fn certificate_that_cannot_be_reached_is_not_skipped() {
+    let directory = TempDir::new().expect("a directory");
+    let path = directory.path().to_str().expect("text");
+    assert!(run(&["certificates", "issue", "one", "--dir", path]).status.success());
+    let read_key = || std::fs::read(directory.path().join("ca.key")).expect("it was created");
+    let key = read_key();
+
+    std::os::unix::fs::symlink("two", directory.path().join("two")).expect("it is new");
+    for command in ["issue", "add-ca", "remove-old-ca"] {
+        let error = run_failing(&["certificates", command, "--dir", path]);
+        assert!(error.contains(&format!("cannot access {path}/two")), "{error}");
+    }
+    assert_eq!(read_key(), key);
+}
