@@ -67,7 +67,7 @@ jobs:
       # The cache keeps only parts of the tools that the scripts install.
       - run: rm -rf target/ci
       - run: .ci/${{ matrix.command }}
-      - if: failure()
+      - if: failure() || cancelled()
         uses: actions/upload-artifact@v4
         with:
           name: logs of ${{ matrix.command }}
