@@ -32,8 +32,8 @@
 //! Each file can be read alone: `node` takes a step, `fingerprint` and `visited` compare states, `search`
 //! connects them, `setup` chooses the first state, and `counterexample` prints the schedule of a violation.
 
-pub(crate) mod fingerprint;
-pub(crate) mod visited;
+mod fingerprint;
+mod visited;
 
 mod counterexample;
 mod node;
@@ -114,15 +114,13 @@ pub enum RequestKind {
     Replace,
     /// The node that receives the request transfers its leadership to the next one.
     Transfer,
-    /// A node of `cluster` restarts with an empty disk.
-    LoseDisk,
     /// A request that only one workload has, under a name of its choice.
     Other(&'static str),
 }
 
 impl RequestKind {
     /// The kinds that the command line accepts, each with its name.
-    pub const NAMED: [(&str, Self); 9] = [
+    pub const NAMED: [(&str, Self); 8] = [
         ("write", Self::Write),
         ("read", Self::Read),
         ("snapshot", Self::Snapshot),
@@ -131,7 +129,6 @@ impl RequestKind {
         ("remove", Self::Remove),
         ("replace", Self::Replace),
         ("transfer", Self::Transfer),
-        ("lose-disk", Self::LoseDisk),
     ];
 }
 

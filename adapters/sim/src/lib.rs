@@ -89,8 +89,6 @@ pub use {
 #[doc(hidden)]
 pub mod internals {
     pub use crate::base::text::as_test;
-    pub use crate::explore::fingerprint::fingerprint;
-    pub use crate::explore::visited::{MAX_NODES, Numbered};
     pub use crate::report::page::html;
     pub use crate::trace::{Recorder, Trace, Value, hash_snapshot};
 }

@@ -19,12 +19,10 @@ mod past;
 mod path;
 mod scaling;
 mod scenario;
-mod search;
 mod service;
 mod workload;
 
 pub(crate) use application::vary_snapshots;
 pub use application::{Chain, Link, ReplicatedChain};
 pub use path::Path;
-pub use search::search;
 pub use workload::Site;

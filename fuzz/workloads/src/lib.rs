@@ -64,8 +64,7 @@ pub const MACHINES: &[SimulatedMachine] = &[
     SimulatedMachine::new("cluster", "A cluster whose operator is a fault", |run| {
         run.workload(cluster::Site::new)
     })
-    .prepared(Simulation::for_operator)
-    .explored(cluster::search),
+    .prepared(Simulation::for_operator),
     #[cfg(not(target_family = "wasm"))]
     SimulatedMachine::new("replica", "Whole nodes, with a state in memory or on disk", replica::run)
         .prepared(replica::prepare)

@@ -8,7 +8,7 @@ const IGNORED_FIELDS: &[&str] = &["incarnation", "foreign", "counters", "backlog
 
 /// Hash of a machine's `Debug` text. It leaves out points in time and ignored fields. Epochs count from the
 /// last durable one, since a machine only asks whether an epoch is durable.
-pub fn fingerprint(machine: &impl Debug, ignored: &[&str]) -> u64 {
+pub(super) fn fingerprint(machine: &impl Debug, ignored: &[&str]) -> u64 {
     let text = format!("{machine:?}");
     let is_ignored =
         |name: &[u8]| IGNORED_FIELDS.iter().chain(ignored).any(|ignored| ignored.as_bytes() == name);

@@ -9,7 +9,7 @@ use std::ops::Index;
 use std::rc::Rc;
 
 /// Maximum number of nodes in a search.
-pub const MAX_NODES: usize = 5;
+pub(super) const MAX_NODES: usize = 5;
 
 /// The end of a list of positions.
 const END: u32 = u32::MAX;
@@ -93,25 +93,19 @@ fn is_subset(some: &[u32], all: &[u32]) -> bool {
 
 /// Distinct items, by number.
 #[derive(Debug)]
-pub struct Numbered<T: ?Sized> {
+pub(super) struct Numbered<T: ?Sized> {
     items: Vec<Rc<T>>,
     numbers: HashMap<Rc<T>, u32>,
 }
 
-impl<T: ?Sized + Eq + Hash> Default for Numbered<T> {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
 impl<T: ?Sized + Eq + Hash> Numbered<T> {
     /// An empty list. Its first item gets the number 0.
-    pub fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self { items: Vec::new(), numbers: HashMap::new() }
     }
 
     /// Equal items have the same number.
-    pub fn number_of(&mut self, item: impl Borrow<T> + Into<Rc<T>>) -> u32 {
+    pub(super) fn number_of(&mut self, item: impl Borrow<T> + Into<Rc<T>>) -> u32 {
         if let Some(&number) = self.numbers.get(item.borrow()) {
             return number;
         }

@@ -138,28 +138,6 @@ impl Site {
         }
     }
 
-    /// Listed nodes without an operator. They start from these files of identity, and have no entries yet.
-    /// `lost` has the files of the disks that were lost before.
-    pub(crate) fn resumed(nodes: Vec<(Config, Option<IdentityFile>)>, lost: &[IdentityFile]) -> Self {
-        let mut site = Self::scripted();
-        site.limit = Limit::new(&Vec::from_iter((0..nodes.len()).map(node_id)));
-        for file in nodes.iter().filter_map(|(_, file)| file.as_ref()).chain(lost) {
-            if let IdentityFile::Member(identity) = file {
-                site.given_ids.insert((identity.cluster, identity.id));
-            }
-        }
-        for (config, file) in nodes {
-            let directory = Directory { file, ..Directory::default() };
-            site.hosts.push(Host {
-                is_in_use: true,
-                role: Some(Role::Voter),
-                directory,
-                ..Host::new(config)
-            });
-        }
-        site
-    }
-
     pub(super) fn hit(&mut self, path: Path) {
         self.coverage.hit(path as usize);
     }

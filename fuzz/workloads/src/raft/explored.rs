@@ -106,7 +106,6 @@ impl ExploredWorkload<Machine> for Proposals {
             | RequestKind::Promote
             | RequestKind::Remove
             | RequestKind::Replace
-            | RequestKind::LoseDisk
             | RequestKind::Other(_) => {
                 return false;
             }

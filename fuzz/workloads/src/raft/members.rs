@@ -428,7 +428,7 @@ impl ExploredWorkload<Machine> for Checked<Operators> {
                 context.call(node, move |machine, now| _ = machine.transfer_leadership(now, next));
                 return true;
             }
-            RequestKind::Snapshot | RequestKind::LoseDisk | RequestKind::Other(_) => None,
+            RequestKind::Snapshot | RequestKind::Other(_) => None,
             RequestKind::Join => new.map(MembershipChange::AddLearner),
             RequestKind::Promote => new.map(MembershipChange::AddVoter),
             RequestKind::Remove => other.map(MembershipChange::RemoveVoter),

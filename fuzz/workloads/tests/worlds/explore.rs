@@ -83,17 +83,6 @@ fn no_schedule_of_reads_snapshots_and_members_violates_an_invariant() {
     assert_holds("members", Bounds { timeouts: 0, requests: &[Promote], setup: Some(&[Join]), ..BOUNDS });
 }
 
-/// The first search finds an ID in two directories without the rule `cluster.bootstrap.nonce`.
-#[test]
-#[ignore = "slow: .ci/deep runs it"]
-fn no_order_of_a_bootstrap_makes_two_clusters() {
-    assert_holds("cluster", Bounds { requests: &[], ..BOUNDS });
-    // `.ci/release` runs this one to its end.
-    let bounds = Bounds { requests: &[RequestKind::LoseDisk], max_states: 50_000, ..BOUNDS };
-    let report = search_machine("cluster", bounds);
-    assert!(report.counterexample.is_none(), "{}", report.counterexample.unwrap());
-}
-
 #[test]
 fn search_ends_at_its_limit_of_states() {
     let report = search_machine("raft", Bounds { max_states: 1_000, ..BOUNDS });

@@ -222,7 +222,6 @@ impl ExploredWorkload<ExploredMachine> for Changes {
             | RequestKind::Remove
             | RequestKind::Replace
             | RequestKind::Transfer
-            | RequestKind::LoseDisk
             | RequestKind::Other(_) => {
                 return false;
             }
