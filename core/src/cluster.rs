@@ -87,8 +87,6 @@ mod member;
 #[cfg(feature = "alloc")]
 mod message;
 #[cfg(feature = "alloc")]
-mod pair;
-#[cfg(feature = "alloc")]
 mod peers;
 #[cfg(feature = "alloc")]
 mod request;

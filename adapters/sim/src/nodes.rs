@@ -235,6 +235,11 @@ impl Site {
         self.tasks.now()
     }
 
+    /// Returns true for the one start at which the operator initializes the cluster.
+    pub fn is_first_start(&self, at: usize) -> bool {
+        at == 0 && self.now() == 0
+    }
+
     /// Returns true in the liveness phase, which follows the faults.
     pub fn is_liveness_phase(&self) -> bool {
         self.now() >= self.faults_end_at

@@ -102,7 +102,7 @@ impl AddressHistory {
     }
 }
 
-pub(super) fn address_hash(address: &str) -> u32 {
+fn address_hash(address: &str) -> u32 {
     address_id(address).get() as u32
 }
 
@@ -472,7 +472,11 @@ impl LocalNode {
 /// Returns true if the nodes that `is_in_set` selects are a majority of the old voters and of the new voters.
 /// If this node's data are outdated, `members` lacks the nodes that have joined since. So an accuser is
 /// treated as a voter if its ID is greater than the IDs of all known members.
-fn is_quorum(members: &[Member], accusers: &BTreeSet<NodeId>, is_in_set: impl Fn(NodeId) -> bool) -> bool {
+pub(super) fn is_quorum(
+    members: &[Member],
+    accusers: &BTreeSet<NodeId>,
+    is_in_set: impl Fn(NodeId) -> bool,
+) -> bool {
     use MemberRole::{Demoting, Incoming, Outgoing, Voter};
 
     let known_members = members.iter().filter(|member| member.role != MemberRole::Stranger);

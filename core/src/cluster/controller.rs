@@ -59,9 +59,6 @@ pub(super) struct Controller {
     pub(super) has_had_leader: bool,
     /// The earliest time at which this node hands over to a preferred leader.
     pub(super) transfer_at: Instant,
-    /// The greatest ID among the recorded peers at the last tick. It is tracked only with
-    /// `Config::allows_pair`, to notice a new peer.
-    pub(super) latest_peer: Option<NodeId>,
 }
 
 impl Controller {
@@ -88,7 +85,6 @@ impl Controller {
             silence: BTreeMap::new(),
             leaderless: Duration::ZERO,
             has_had_leader: false,
-            latest_peer: None,
             transfer_at: Instant::from_micros(0),
         }
     }
@@ -154,14 +150,12 @@ impl Controller {
         self.forget_departed(node);
         self.follow_answers(node);
 
-        let is_suspended = node.condition.standing == Standing::Suspended;
-        if !is_suspended && self.is_current() && !self.table().rows.is_empty() {
+        if node.condition.standing == Standing::Suspended {
+            return;
+        }
+        if self.is_current() && !self.table().rows.is_empty() {
             self.steer_members(node, machine);
             self.steer_leaders(node, machine);
-        }
-        self.exclude_lost_partners(node, machine);
-        if is_suspended {
-            return;
         }
 
         if self.table.status().role != raft::Role::Leader {

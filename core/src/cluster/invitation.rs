@@ -68,9 +68,7 @@ impl Controller {
             Relation::Suspended if node.condition.standing != Standing::Undisputed => None,
             // Rule cluster.join.dispensable: An accused node gives up its data only if no group needs its
             // vote.
-            Relation::Suspended if !self.is_pair() && !node.hears_quorums_without(peer.as_member()?.id) => {
-                None
-            }
+            Relation::Suspended if !node.hears_quorums_without(peer.as_member()?.id) => None,
             Relation::Duplicate | Relation::Departed | Relation::TooOld | Relation::Suspended => {
                 peer.as_member()?.request.as_ref()
             }

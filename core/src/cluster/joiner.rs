@@ -232,7 +232,7 @@ impl Joiner {
             Start::Join { .. } if has_found_cluster => Problem::AwaitsMajority,
             Start::Join { .. } => Problem::Unanswered,
             Start::Wait | Start::Listed { .. } if has_found_cluster => Problem::AwaitsId(Loss::Empty),
-            Start::Listed { id, nodes } if nodes.len() >= self.config.min_founders() => {
+            Start::Listed { id, nodes } if nodes.len() >= 3 => {
                 let is_missing =
                     |listed: &NodeId| listed != id && self.peers.founder(own_request, *listed).is_none();
                 Problem::AwaitsNodes(nodes.keys().copied().filter(is_missing).collect())

@@ -1,7 +1,7 @@
 //! A node with an ID: what it stores about itself, what it tells its peers, and what it reports.
 
 use super::admin::{Admin, AdminMessage};
-use super::admission::{AddressHistory, PeerSession, Relation, Standing};
+use super::admission::{AddressHistory, PeerSession, Relation, Standing, is_quorum};
 use super::comparison::{Comparisons, Verdict};
 use super::controller::Controller;
 use super::health::{DiskState, Freshness};
@@ -278,7 +278,7 @@ impl Member {
         self.report_own_loss(&mut problems);
         problems.extend(self.peer_problems());
         problems.extend(node.differences());
-        problems.extend(self.lost_members().map(Problem::LostData));
+        self.report_lost_members(&mut problems);
         self.report_waits(&mut problems);
         problems.extend(node.is_certificate_expired.then_some(Problem::CertificateExpired));
 
@@ -338,6 +338,19 @@ impl Member {
                 Relation::Duplicate | Relation::Moved | Relation::TooOld => None,
             }
         })
+    }
+
+    /// Adds the members that have lost data, and whether the others are too few to replace them.
+    fn report_lost_members(&self, problems: &mut Vec<Problem>) {
+        let lost = Vec::from_iter(self.lost_members());
+        problems.extend(lost.iter().copied().map(Problem::LostData));
+
+        let Some(controller) = &self.controller else { return };
+        let voters = controller.table_group().members();
+        let can_heal = is_quorum(voters, &BTreeSet::new(), |id| !lost.contains(&id));
+        if !lost.is_empty() && !can_heal && controller.is_isolated() {
+            problems.push(Problem::LostMajority);
+        }
     }
 
     /// The members of any group that are known to have lost data.
@@ -463,16 +476,6 @@ impl LocalNode {
         }
         self.record.identity.version = version;
         self.save_identity();
-    }
-
-    /// Begins a new incarnation without a restart. Earlier copies of this data directory do not list the new
-    /// incarnation, so the peers recognise those copies as outdated.
-    pub(super) fn begin_incarnation(&mut self) {
-        let random_bits = (mix(self.record.lineage.incarnation().get()) >> 32) as u32;
-        self.record.lineage.begin(random_bits);
-        self.save();
-        self.begun = self.ledger.gate(());
-        self.sessions = Vec::new();
     }
 
     /// Records that the data of this node are unusable, and stops the node.

@@ -119,12 +119,6 @@ pub struct Config {
     /// A node that is started after its removal joins as a new member, instead of stopping. The node discards
     /// its old data to do so. A node that is removed while it runs always stops.
     pub rejoins: bool,
-    /// Lets two listed nodes bootstrap a cluster, and lets one of two voters replace the other voter when it
-    /// returns without its data.
-    ///
-    /// **Two empty disks then create a second cluster**, so use this only for an application that stays safe
-    /// without its log.
-    pub allows_pair: bool,
     /// The shortest election timeout of the table's group.
     pub election_timeout: Duration,
 }
@@ -141,7 +135,6 @@ impl Config {
             max_members: 9,
             replace_after: Duration::from_secs(600),
             rejoins: false,
-            allows_pair: false,
             election_timeout: Duration::from_millis(300),
         }
     }
@@ -157,15 +150,9 @@ impl Config {
     pub(super) fn founder_id(&self) -> Option<NodeId> {
         let Start::Listed { id, nodes } = &self.start else { return None };
         // Rule cluster.bootstrap.three: Only three or more nodes bootstrap a cluster by themselves.
-        let is_enough = nodes.len() >= self.min_founders();
+        let is_enough = nodes.len() >= 3;
         let is_founder = is_enough && nodes.get(id) == Some(&self.node.address);
         is_founder.then_some(*id)
-    }
-
-    /// The minimum number of listed nodes for an automatic bootstrap. If all listed nodes lose their disks,
-    /// they bootstrap a second cluster. With only one or two nodes, losing all disks is too likely.
-    pub(super) const fn min_founders(&self) -> usize {
-        if self.allows_pair { 2 } else { 3 }
     }
 
     /// A hash of the addresses with which this node was started. A cluster uses the hash to recognise the

@@ -225,6 +225,8 @@ pub enum Problem {
     HungDisk(NodeId),
     /// The certificate of this node, or one in its chain, has expired.
     CertificateExpired,
+    /// The voters that still have their data are no majority, so the cluster cannot heal.
+    LostMajority,
 }
 
 impl Problem {
@@ -243,6 +245,7 @@ impl Problem {
             | Self::TooOld { .. }
             | Self::Stalled { .. }
             | Self::LostState
+            | Self::LostMajority
             | Self::CertificateExpired
             | Self::Outvoted { .. }
             | Self::Quarantined { .. }
@@ -318,6 +321,10 @@ impl fmt::Display for Problem {
                  replace the files",
             ),
             Self::LostData(node) => write!(f, "node {} has lost data and does not vote", node.get()),
+            Self::LostMajority => f.write_str(
+                "the voters that have their data are no majority, so the cluster cannot heal: bring the lost \
+                 directories back, or stop all nodes and run `quorate recover`",
+            ),
             Self::Diverged(node) => write!(
                 f,
                 "node {} has acknowledged data that the others have lost: recover from its directory to keep \

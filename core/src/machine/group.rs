@@ -52,10 +52,6 @@ pub trait Group {
     /// Frees the memory that only a busy group needs. Slow followers may then need a snapshot.
     fn release_memory(&mut self);
 
-    /// Names the voters that have lost their data. In a group of two voters of which one is lost, the
-    /// survivor then decides alone. Repeat the call a few times a second.
-    fn set_lost_voters(&mut self, now: Instant, lost: &[NodeId]);
-
     /// Transfers the leadership to a node. With `None`, this node hands over to any other node, and refuses
     /// to lead for a while.
     fn hand_over(&mut self, now: Instant, to: Option<NodeId>);

@@ -123,21 +123,6 @@ impl Quorum {
         Self { voters, majority, old_voters, old_majority }
     }
 
-    /// Returns a quorum system in which `survivor` decides alone wherever the voters are exactly `survivor`
-    /// and one `lost` node. Other sets of voters are unchanged. A majority of two voters contains both, so
-    /// the new quorums intersect the old ones.
-    #[cfg(feature = "alloc")]
-    pub(crate) fn without_partner(self, survivor: usize, lost: NodeSet) -> Self {
-        let without_lost_partner = |voters: NodeSet| {
-            // In a larger set, a majority without the survivor may have committed entries that the survivor
-            // lacks.
-            // Rule raft.quorum.pair: A voter is certain to have all committed entries only in a set of two.
-            let is_pair = voters.len() == 2 && voters.contains(survivor);
-            if is_pair { voters.difference(lost) } else { voters }
-        };
-        Self::joint(without_lost_partner(self.voters), without_lost_partner(self.old_voters))
-    }
-
     /// Returns true if a node is a voter.
     pub const fn has_voter(&self, peer_index: usize) -> bool {
         self.all_voters().contains(peer_index)

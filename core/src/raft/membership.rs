@@ -270,23 +270,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         self.transfer_to_any(now, remaining_voters);
     }
 
-    /// Lets this node decide alone if there are exactly two voters, and the other one is among the `lost`.
-    /// The effect lasts until the next call or the next membership change.
-    #[cfg(feature = "alloc")]
-    pub(crate) fn set_lost_voters(&mut self, lost: &[NodeId]) {
-        let mut lost_peers = crate::machine::quorum::NodeSet::EMPTY;
-        for peer in lost.iter().filter_map(|id| self.peer_index(*id)) {
-            lost_peers.insert(peer);
-        }
-        lost_peers.remove(self.me);
-
-        self.quorum = quorum_of(&self.members).without_partner(self.me, lost_peers);
-        if !lost_peers.is_empty() {
-            self.advance_commit(self.log.durable());
-            self.confirm_reads();
-        }
-    }
-
     /// Returns true if this node is the leader, and `id` is this node or a follower that accepts its entries.
     fn is_replicating_to(&self, id: NodeId) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
@@ -409,16 +392,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
         let mut responsive = leader.active_peers();
         responsive.insert(self.me);
-        if cfg!(feature = "alloc") {
-            // `set_lost_voters` lets the survivor of two voters decide alone, which would end with a third
-            // voter. So the lost voter has to be removed before its successor is promoted. To enforce that
-            // order, the lost voter counts as responsive for a removal, but not for a promotion.
-            let lost_voters = quorum_of(&self.members).all_voters().difference(self.quorum.all_voters());
-            let is_promotion = matches!(change, MembershipChange::AddVoter(_));
-            responsive =
-                if is_promotion { responsive.difference(lost_voters) } else { responsive.union(lost_voters) };
-        }
-
         quorum_of(&new_members).is_met(responsive)
     }
 

@@ -156,11 +156,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         }
     }
 
-    fn set_lost_voters(&mut self, now: Instant, lost: &[NodeId]) {
-        self.advance_clock(now);
-        self.raft.set_lost_voters(lost);
-    }
-
     fn hand_over(&mut self, now: Instant, to: Option<NodeId>) {
         self.advance_clock(now);
         match to {

@@ -89,10 +89,12 @@ impl Program for Bank {
 
     async fn build(&self, at: usize) -> Result<Node, Error> {
         let builder = self.builder(at).storage(self.open_storage(at)?);
-        match self.hosts.len() {
-            1 => builder.alone().start().await,
-            _ => builder.cluster(self.all().map(|at| self.address(at))).start().await,
+        if self.hosts.len() == 1 {
+            return builder.alone().start().await;
         }
+
+        let builder = builder.cluster(self.all().map(|at| self.address(at)));
+        if self.is_first_start(at) { builder.init()? } else { builder }.start().await
     }
 
     async fn shutdown(node: &Node) -> Result<(), Error> {

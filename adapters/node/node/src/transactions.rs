@@ -152,10 +152,7 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     /// [`start`](start::Builder::start). The started node completes any transactions that are unfinished in
     /// its resource.
     pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>, resource: T) -> Builder<T, R> {
-        let mut replica = ReplicaSettings::of::<Self>();
-        // Unlike other replicas, two nodes may bootstrap a cluster.
-        replica.allows_pair = true;
-
+        let replica = ReplicaSettings::of::<Self>();
         let limits = xa::Limits { branches: 100, outcomes: 1 << 16 };
         let settings = TransactionSettings { replica, resource: Arc::new(resource), limits };
         Builder::new(Some("Transactions"), address, directory, settings)

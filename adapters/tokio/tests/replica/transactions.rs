@@ -99,6 +99,15 @@ impl Bank {
         self.unlisted(at).cluster(&self.machines.addresses[..2]).start().await.expect("it starts")
     }
 
+    async fn pair(&self) -> [Transactions<Account>; 2] {
+        let first = self.unlisted(0).cluster(&self.machines.addresses[..2]).init().expect("it is empty");
+        let nodes = [first.start().await.expect("it starts"), self.start(1).await];
+        for node in &nodes {
+            within(node.ready()).await.expect("it runs");
+        }
+        nodes
+    }
+
     /// Kills a node, and deletes its directory.
     async fn destroy(&self, at: usize, node: Transactions<Account>) {
         let stopped = node.stopped();
@@ -119,7 +128,7 @@ impl Bank {
 #[tokio::test]
 async fn caller_gets_the_refusal_or_the_panic_of_a_resource() -> Result<(), ResourceError> {
     let bank = Bank::new();
-    let (one, two) = (bank.start(0).await, bank.start(1).await);
+    let [one, two] = bank.pair().await;
     one.applied(two.begin(None, bank.transfer(0, 1, 60)).await?).await?;
     let error = two.transact(bank.transfer(0, 1, 60)).await.expect_err("20 are missing");
     assert_eq!(error.refusal(), Some((&*bank.machines.addresses[0], 20_i64)));
@@ -142,10 +151,11 @@ async fn caller_gets_the_refusal_or_the_panic_of_a_resource() -> Result<(), Reso
 
 #[tokio::test]
 #[ignore = "slow: .ci/deep runs it"]
-async fn pair_keeps_its_keys_through_lost_disks_and_grows() -> Result<(), ResourceError> {
+async fn pair_grows_and_keeps_its_keys_through_lost_disks() -> Result<(), ResourceError> {
     let bank = Bank::new();
-    let mut nodes = vec![bank.start(0).await, bank.start(1).await];
-    within(nodes[1].ready()).await?;
+    let mut nodes = Vec::from(bank.pair().await);
+    let third = bank.start(2).await;
+    within(third.ready()).await?;
     bank.accounts[0].stored().fails_to_commit = true;
     let tx = nodes[0].begin(Some("rent"), bank.transfer(0, 1, 30)).await?;
     nodes[0].decided(tx).await?;
@@ -154,11 +164,9 @@ async fn pair_keeps_its_keys_through_lost_disks_and_grows() -> Result<(), Resour
         nodes.push(bank.start(at).await);
         within(nodes[1].ready()).await?;
         let mut statuses = nodes[1].replica().statuses();
-        within(async { while statuses.next().await.expect("it runs").members.len() > 2 {} }).await;
+        within(async { while statuses.next().await.expect("it runs").members.len() > 3 {} }).await;
     }
     bank.accounts[0].stored().fails_to_commit = false;
-    let third = bank.start(2).await;
-    within(third.ready()).await?;
     assert_eq!(third.begin(Some("rent"), bank.transfer(0, 1, 30)).await?, tx);
     third.applied(tx).await?;
     bank.destroy(0, nodes.remove(0)).await;
@@ -170,8 +178,8 @@ async fn pair_keeps_its_keys_through_lost_disks_and_grows() -> Result<(), Resour
 #[tokio::test]
 async fn backup_from_before_a_decision_leaves_it_in_doubt() -> Result<(), ResourceError> {
     let bank = Bank::new();
-    let (one, two, file) =
-        (bank.start(0).await, bank.start(1).await, bank.machines.root.path().join("backup"));
+    let [one, two] = bank.pair().await;
+    let file = bank.machines.root.path().join("backup");
     bank.accounts[0].stored().fails_to_commit = true;
     let vote = bank.accounts[0].vote.lock().await;
     let tx = one.begin(Some("rent"), bank.transfer(0, 1, 30)).await?;

@@ -426,3 +426,19 @@ fn node_whose_disk_hangs_says_so() {
     assert_eq!(hosts.problems(1), [Problem::Stalled { stall: Stall::Disk }]);
     assert_eq!(hosts.problems(2), [Problem::HungDisk(id(1))]);
 }
+
+#[test]
+fn pair_that_loses_a_disk_names_recover_and_resumes_if_the_disk_returns() {
+    let mut hosts = Hosts::default();
+    hosts.init(1, 7);
+    hosts.launch(2, joining(2, 1, Role::Voter, None));
+    hosts.settle(2, &[1, 2]);
+
+    let volume = hosts.swap_disk(2, Disk::default());
+    hosts.run_seconds(30);
+    assert_eq!(hosts.id(2), None);
+    assert!(hosts.problems(1).iter().any(|problem| problem.to_string().contains("`quorate recover`")));
+
+    hosts.swap_disk(2, volume);
+    assert_eq!(hosts.add(1, 1), Some(1));
+}

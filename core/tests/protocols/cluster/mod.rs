@@ -11,5 +11,4 @@ mod hosts;
 mod lineage;
 mod lists;
 mod members;
-mod pairs;
 mod serving;

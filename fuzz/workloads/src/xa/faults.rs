@@ -58,30 +58,19 @@ impl Bank {
     /// Takes the data or the address of a node, and waits until the cluster has healed.
     pub(super) async fn change_node(self: &Rc<Self>, at: usize) -> Check {
         let copy = self.host(at).disk.after_process_death();
+        let can_heal = self.hosts.len() > 2;
         match self.below(5) {
-            0 | 1 => {
+            0 | 1 if can_heal => {
                 self.reach(Path::DiskEmptied);
-                for _ in 0..=self.below(3) {
-                    self.restart_with(at, Disk::default())?;
-                    self.tasks.sleep(self.below(3 * SECOND / 2)).await;
-                    // Three voters with a fourth that is not replaced yet cannot lose another.
-                    if self.hosts.len() > 2 {
-                        break;
-                    }
-                }
+                self.restart_with(at, Disk::default())?;
+                self.tasks.sleep(self.below(3 * SECOND / 2)).await;
             }
-            2 | 3 => {
+            2 | 3 if can_heal => {
                 self.reach(Path::DiskPutBack);
                 self.tasks.sleep(self.below(SECOND)).await;
-                // Of three voters, an old copy that no peer can notice may lose entries: see `cluster.md`.
-                match self.below(3) {
-                    0 if self.hosts.len() == 2 => {}
-                    1 if self.hosts.len() == 2 => self.restart_with(1 - at, Disk::default())?,
-                    _ => {
-                        self.stop(at);
-                        self.start(at)?;
-                    }
-                }
+                // An old copy that no peer can notice may lose entries: see `cluster.md`.
+                self.stop(at);
+                self.start(at)?;
                 self.heal().await?;
                 self.restart_with(at, copy)?;
             }

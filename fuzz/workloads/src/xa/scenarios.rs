@@ -44,7 +44,6 @@ impl Bank {
                 4 => self.try_lost_logs(at).await?,
                 5 => self.try_shutdown(at).await?,
                 6 if nodes > 2 => self.try_dead_node(at).await?,
-                6 | 10 if nodes == 2 => self.try_copy_from_before_a_loss(at).await?,
                 7 if nodes > 1 => self.try_removal(at).await?,
                 8 if nodes > 1 => self.try_without_majority(at % (nodes - 1)).await?,
                 9 if nodes > 1 => self.try_changed_node(at).await?,
@@ -410,18 +409,6 @@ impl Bank {
             self.any_node().applied(tx).await.is_ok()
         })
         .await
-    }
-
-    /// One of two nodes returns to a time at which the other one had its former ID.
-    async fn try_copy_from_before_a_loss(self: &Rc<Self>, at: usize) -> Check {
-        let copy = self.host(at).disk.after_process_death();
-        self.restart_with(1 - at, Disk::default())?;
-        self.settle().await?;
-        let tx = self.commit_without(at).await?;
-        self.crash(1 - at, false, None);
-        self.restart_with(at, copy)?;
-        self.settle().await?;
-        expect(self.any_node().applied(tx).await, "a commit outlives a machine", Result::is_ok)
     }
 
     async fn begin(&self, node: &Node) -> Result<TxId, BrokenInvariant> {

@@ -6,7 +6,9 @@ use tracing::{error, info, warn};
 /// Logs a problem of the cluster, with its code and its severity.
 pub(crate) fn log_problem(problem: &Problem) {
     match problem {
-        Problem::AwaitsId(_) | Problem::LostData(_) | Problem::LostState => warn!(code = "Q401", "{problem}"),
+        Problem::AwaitsId(_) | Problem::LostData(_) | Problem::LostMajority | Problem::LostState => {
+            warn!(code = "Q401", "{problem}")
+        }
         Problem::Diverged(_)
         | Problem::Differs { .. }
         | Problem::Outvoted { .. }

@@ -39,8 +39,6 @@ use crate::storage::{DiskStorage, Storage, StorageError};
 pub struct ReplicaSettings {
     pub(crate) state_type: StateType,
     pub(crate) copy_state: CopyState,
-    /// Two listed nodes suffice to bootstrap a cluster.
-    pub(crate) allows_pair: bool,
     pub(crate) role: Role,
     pub(crate) version: u8,
     pub(crate) rejoins: bool,
@@ -102,7 +100,6 @@ impl ReplicaSettings {
         Self {
             state_type: StateType::of::<N::State>(),
             copy_state: recovery::copy_state::<N>,
-            allows_pair: false,
             role: Role::Voter,
             version: N::State::VERSION,
             rejoins: false,
@@ -313,7 +310,6 @@ impl ReplicaLaunch {
         config.election_timeout = replica.election_timeout;
         config.listed_role = replica.role;
         config.rejoins = replica.rejoins;
-        config.allows_pair = replica.allows_pair;
         config.max_members = if replica.is_alone { 1 } else { MAX_MEMBERS };
         config
     }
