@@ -484,7 +484,7 @@ impl<M: HostedMachine> HostedMachine for Cluster<M> {
         match ticket {
             Ticket::Machine(ticket) => M::immediate_outcome(ticket).map(Outcome::Machine),
             Ticket::Done => Some(Outcome::Cluster(Ok(()))),
-            Ticket::Operation(_) | Ticket::HandOver => None,
+            Ticket::Operation(_) | Ticket::Init | Ticket::HandOver => None,
         }
     }
 

@@ -7,7 +7,7 @@ use super::settings::{Config, Identity, IdentityFile, Start};
 use super::status::{Loss, Problem, Stop};
 use super::table::Rejection;
 use crate::rng::mix;
-use crate::{Instant, NodeId};
+use crate::{ClusterId, Instant, NodeId};
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -108,6 +108,24 @@ impl Joiner {
         }
         let is_alone = self.identity().is_some() && self.peers.iter().next().is_none();
         is_alone.then_some(Stop::Rejected(Rejection::Alone))
+    }
+
+    /// The identity of a new cluster, for an operator's `init`. `None` while a listed node may still answer.
+    pub(super) fn init(&self, now: Instant) -> Option<Result<Identity, Rejection>> {
+        if matches!(self.directory, Directory::Unusable(..)) || self.greeting().cluster().is_some() {
+            return Some(Err(Rejection::Initialized));
+        }
+        if let Some((peer, _)) = self.peers.members().find(|(peer, _)| peer.is_live(now)) {
+            return Some(Err(Rejection::ClusterExists(peer.address.clone())));
+        }
+        if now < self.started_at.after(LIVE_TIME) {
+            return None;
+        }
+
+        let id = NodeId::new(1);
+        let cluster = ClusterId::new(mix(!self.peers.process));
+        let founders = [(id, self.config.node.address.clone())].into();
+        Some(Ok(Identity::first(cluster, id, &founders, self.config.node.version)))
     }
 
     /// Returns true if this node has to store a new nonce, and restart as an empty founder.

@@ -8,8 +8,8 @@ use super::joiner::Joiner;
 use super::member::Member;
 use super::message::{Greeting, Message, Sender};
 use super::peers::{INTERVAL, Peers};
-use super::request::{Event, Fact, Reason, Record, Refusal, Request, Ticket};
-use super::settings::Settings;
+use super::request::{Event, Fact, Operation, Reason, Record, Refusal, Request, Ticket};
+use super::settings::{IdentityFile, Settings};
 use super::status::{Loss, Problem, Status, Stop};
 use super::table::{Rejection, Table};
 use crate::machine::group::Trust;
@@ -74,6 +74,7 @@ pub struct Cluster<M: HostedMachine> {
     /// Problems in the status that no event has reported yet.
     unreported: Vec<Problem>,
     hand_over: Option<HandOver>,
+    init: Option<Init>,
 }
 
 #[allow(clippy::large_enum_variant, reason = "a node has one, and is a member nearly always")]
@@ -90,6 +91,13 @@ pub(super) enum State<M: HostedMachine> {
 enum HandOver {
     Until(Instant),
     Done,
+}
+
+/// The progress of an [`Operation::Init`].
+#[derive(Debug)]
+enum Init {
+    Requested,
+    Done(Result<(), Rejection>),
 }
 
 /// The next output of the cluster layer itself, without borrowed contents.
@@ -123,6 +131,7 @@ impl<M: HostedMachine> Cluster<M> {
             is_status_due: true,
             unreported: Vec::new(),
             hand_over: None,
+            init: None,
         }
     }
 
@@ -222,6 +231,7 @@ impl<M: HostedMachine> Cluster<M> {
             self.greet_at = now.after(INTERVAL);
         }
         self.tick_at = self.greet_at;
+        self.continue_init();
 
         let status = match &mut self.state {
             State::Unrestored(_) | State::Stopped(_) => return,
@@ -254,6 +264,19 @@ impl<M: HostedMachine> Cluster<M> {
 
         if status != self.status {
             self.set_status(status);
+        }
+    }
+
+    /// Decides a requested `init`, once this node knows whether a cluster exists.
+    fn continue_init(&mut self) {
+        let (Some(Init::Requested), State::Joiner(joiner)) = (&self.init, &self.state) else { return };
+        match joiner.init(self.now) {
+            None => {}
+            Some(Err(rejection)) => self.init = Some(Init::Done(Err(rejection))),
+            Some(Ok(identity)) => {
+                self.init = Some(Init::Done(Ok(())));
+                self.state = State::Stopped(Some(Stop::Restart(IdentityFile::Member(identity))));
+            }
         }
     }
 
@@ -414,6 +437,9 @@ impl<M: HostedMachine> Cluster<M> {
         if let Some(plan) = self.plan_table() {
             return Some(plan);
         }
+        if let Some(Init::Done(result)) = self.init.take_if(|init| matches!(init, Init::Done(_))) {
+            return Some(Plan::Completed(Ticket::Init, result));
+        }
 
         match &mut self.state {
             State::Unrestored(_) => return None,
@@ -567,12 +593,21 @@ impl<M: HostedMachine> Machine for Cluster<M> {
     fn request(&mut self, now: Instant, request: Self::Request) -> Result<Self::Ticket, Self::Refusal> {
         let version_of = self.version_of;
         let is_handing_over = self.hand_over.is_some();
+        let is_joiner = matches!(self.state, State::Joiner(_));
         let refuse = |request, reason| Err(Refusal::Cluster(crate::Refusal { request, reason }));
 
         match (request, self.running(now)) {
             (Request::Fact(fact), _) => {
                 self.on_fact(now, fact);
                 Ok(Ticket::Done)
+            }
+            (Request::Operation(Operation::Init), _) if is_joiner => {
+                self.init.get_or_insert(Init::Requested);
+                self.tick();
+                Ok(Ticket::Init)
+            }
+            (request @ Request::Operation(Operation::Init), _) => {
+                refuse(request, Reason::Rejected(Rejection::Initialized))
             }
             (request, None) => refuse(request, Reason::NotMember),
             // Rule cluster.suspended.requests: A suspended node refuses requests.

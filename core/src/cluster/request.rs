@@ -51,6 +51,10 @@ pub enum Operation {
     /// Raises the version of the cluster. Nodes that cannot run the new version do not start or join from
     /// then on.
     Upgrade(u8),
+    /// Makes an empty node the first voter of a new cluster. The node first listens for up to two seconds
+    /// after its start, and refuses if it has data or hears a member. After the outcome, it
+    /// [restarts](Stop::Restart) with its ID.
+    Init,
 }
 
 /// What the application or the driver has observed.
@@ -94,6 +98,8 @@ pub enum Ticket<T> {
     Machine(T),
     /// A change of the table.
     Operation(replicated::Ticket),
+    /// An [`Operation::Init`]. Concurrent ones share their outcome.
+    Init,
     /// A [`Request::HandOver`]. At most one is pending.
     HandOver,
     /// The request is complete.

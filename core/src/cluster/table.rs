@@ -201,18 +201,6 @@ pub enum Command {
     Operate(Operation, Vec<NodeId>),
 }
 
-impl From<Operation> for Command {
-    fn from(operation: Operation) -> Self {
-        match operation {
-            Operation::Remove(id) => Self::Remove(id, Removal::Requested),
-            Operation::SetRole(id, role) => Self::SetRole(id, role),
-            Operation::Replace { spare, replaced } => Self::Replace(spare, replaced, Removal::Requested),
-            Operation::SetLeadership(id, leadership) => Self::SetLeadership(id, leadership),
-            Operation::Upgrade(version) => Self::Upgrade(version),
-        }
-    }
-}
-
 /// Why the table was not changed, or why a node is not admitted.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Rejection {
@@ -242,6 +230,10 @@ pub enum Rejection {
     Undecodable(NodeId),
     /// After the change, the voters would have no majority without this node, which is down or cannot write.
     CostsMajority(NodeId),
+    /// The node belongs to a cluster, by its data or its settings, so it initializes none.
+    Initialized,
+    /// The node hears a member at this address, so it initializes no cluster.
+    ClusterExists(String),
 }
 
 impl fmt::Display for Rejection {
@@ -249,6 +241,10 @@ impl fmt::Display for Rejection {
         match self {
             Self::NotMember(id) => write!(f, "node {} is not a member: see the list of members", id.get()),
             Self::NotSpare(id) => write!(f, "node {} is not a spare that has all data", id.get()),
+            Self::Initialized => f.write_str("this node already belongs to a cluster; nothing was changed"),
+            Self::ClusterExists(address) => {
+                write!(f, "a cluster already exists, with a member at {address}; nothing was changed")
+            }
             Self::LastVoter => f.write_str("the last voter has to stay: add or promote another node first"),
             Self::CostsMajority(id) => write!(
                 f,
@@ -396,7 +392,7 @@ impl Table {
             }
             Command::Operate(operation, ref failed) => {
                 let before = self.voter_ids();
-                self.change(&Command::from(operation))?;
+                self.operate(operation)?;
                 // Rule cluster.operation.concurrent: The majority is checked in the order of the log.
                 check_majority(&before, &self.voter_ids(), failed)?;
             }
@@ -406,6 +402,17 @@ impl Table {
             }
         }
         Ok(())
+    }
+
+    fn operate(&mut self, operation: Operation) -> Result<(), Rejection> {
+        self.change(&match operation {
+            Operation::Remove(id) => Command::Remove(id, Removal::Requested),
+            Operation::SetRole(id, role) => Command::SetRole(id, role),
+            Operation::Replace { spare, replaced } => Command::Replace(spare, replaced, Removal::Requested),
+            Operation::SetLeadership(id, leadership) => Command::SetLeadership(id, leadership),
+            Operation::Upgrade(version) => Command::Upgrade(version),
+            Operation::Init => return Err(Rejection::Initialized),
+        })
     }
 
     /// Gives a joiner the next ID, and adds its row. The active members that the joiner replaces are not

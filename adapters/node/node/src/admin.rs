@@ -201,6 +201,7 @@ impl fmt::Display for Request {
             Self::Drain(machines) => write!(f, "drain {machines:?}"),
             Self::Status | Self::Shards => f.write_str("status"),
             Self::Members => f.write_str("members"),
+            Self::Change(Operation::Init) => f.write_str("init"),
             Self::Change(Operation::Remove(node)) => write!(f, "members remove {}", node.get()),
             Self::Change(Operation::SetRole(node, quorate::cluster::Role::Voter)) => {
                 write!(f, "members promote {}", node.get())

@@ -94,7 +94,7 @@ async fn run(command: Command, screen: Option<LiveText>) -> Result<ExitCode, Box
         Command::Serve(arguments) => return serve::run(arguments).await,
         Command::Export(arguments) => export::export(&arguments).await?,
         Command::Import(arguments) => export::import(&arguments).await?,
-        Command::Init(arguments) => prepare::init(&arguments)?,
+        Command::Init(arguments) => prepare::init(arguments).await?,
         Command::Inspect(arguments) => return inspect::run(&arguments),
         Command::Join(arguments) => prepare::join(arguments).await?,
         Command::Lock(arguments) => return Ok(lock::run(arguments).await),

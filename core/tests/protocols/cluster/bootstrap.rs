@@ -2,7 +2,7 @@
 
 use super::hosts::{Disk, Hosts, address, id, joining, listed};
 use quorate::ClusterId;
-use quorate::cluster::{Config, Loss, Problem, Role, Start};
+use quorate::cluster::{Config, Loss, Operation, Problem, Rejection, Role, Start};
 
 const THREE: [u64; 3] = [1, 2, 3];
 
@@ -372,4 +372,18 @@ fn damaged_log_is_kept_beside_emptied_disks() {
     hosts.swap_disk(1, Disk { is_damaged: true, ..disk });
     hosts.run_seconds(10);
     assert_eq!(hosts.problems(1), [Problem::AwaitsId(Loss::Damaged)]);
+}
+
+#[test]
+fn init_changes_nothing_where_a_cluster_exists() {
+    let mut hosts = Hosts::three();
+    assert_eq!(hosts.operate(1, Operation::Init), Err(Rejection::Initialized));
+
+    hosts.kill(2);
+    hosts.swap_disk(3, Disk::default());
+    assert_eq!(hosts.operate(3, Operation::Init), Err(Rejection::ClusterExists(address(1))));
+
+    hosts.kill(1);
+    hosts.swap_disk(3, Disk { is_damaged: true, ..Disk::default() });
+    assert_eq!(hosts.operate(3, Operation::Init), Err(Rejection::Initialized));
 }

@@ -107,7 +107,12 @@ impl<S: Service> Handle<S> {
             return Err(Reason::NotMember);
         }
 
-        result.await.unwrap_or(Err(Reason::Rejected(Rejection::Unconfirmed)))
+        result.await.unwrap_or(Err(Reason::Rejected(Rejection::Unconfirmed)))?;
+        if operation == Operation::Init {
+            // The node has an ID once its identity is durable.
+            self.joined().await.or(Err(Reason::NotMember))?;
+        }
+        Ok(())
     }
 
     /// Tells the cluster about the state of this node.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use quorate::NodeId;
-use quorate::cluster::Operation;
+use quorate::cluster::{Operation, Rejection};
 use quorate::placement::shards::{Assignment, Command};
 
 use super::machine::Machine;
@@ -80,12 +80,16 @@ impl Extension for Machine {
             ) => {
                 refuse(&format!("this machine hosts shards: use `quorate drain {}`", self.machine_with(*id)?))
             }
+            // The machine may have lost only the directory of its assignment.
+            Request::Change(Operation::Init) if self.view().assignment.is_placed() => {
+                refuse(&Rejection::Initialized.to_string())
+            }
             Request::Locks(_) | Request::BreakLock(_) => {
                 refuse("each shard has its own locks: connect to a machine of shard N, at its port + 1 + N")
             }
             Request::Status
             | Request::Members
-            | Request::Change(Operation::SetLeadership(..))
+            | Request::Change(Operation::Init | Operation::SetLeadership(..))
             | Request::Transfer(_)
             | Request::Transactions
             | Request::Resolve(..)

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 use super::Shards;
 use super::launch::launch;
-use super::layout::ENGINE;
+use super::layout::{self, ENGINE};
 use crate::error::Error;
 use crate::replica::{Query, ReplicaBuilder, ReplicaRuntime, StateMachine};
 use crate::start::{Builder, NodeKind};
@@ -27,6 +27,7 @@ pub struct ShardsSettings<S: StateMachine, R: ReplicaRuntime> {
     pub(super) memory_bytes: usize,
     pub(super) version: u8,
     pub(super) rejoins: bool,
+    pub(super) initializes: bool,
     #[cfg(feature = "http")]
     pub(super) http: Option<String>,
     pub(super) configure: Vec<Configure<S, R>>,
@@ -38,14 +39,15 @@ impl<S: StateMachine, R: Spawn> Shards<S, R> {
     /// `directory`. **The machine also uses the next `count` ports**, one for each shard, and keeps its
     /// address for life. Set `cluster` and `count`, and end with [`start`](Builder::start).
     ///
-    /// The list in `cluster` works as for a replica: three or more listed machines bootstrap, and a machine
-    /// that is not listed joins them.
+    /// The list in `cluster` works as for a replica: an empty machine joins the listed ones. A new cluster
+    /// needs `init` once, and places its shards when three machines have joined.
     pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> ShardsBuilder<S, R> {
         let own = ShardsSettings {
             count: 0,
             memory_bytes: 1 << 30,
             version: S::VERSION,
             rejoins: false,
+            initializes: false,
             #[cfg(feature = "http")]
             http: None,
             configure: Vec::new(),
@@ -99,6 +101,17 @@ impl<S: StateMachine, R: Spawn> Builder<Shards<S, R>> {
     pub fn max_version(mut self, version: u8) -> Self {
         self.own.version = version.clamp(1, S::VERSION);
         self
+    }
+
+    /// Bootstraps a new cluster at the start of this machine, as `quorate init` does for a running one. Call
+    /// this when a person asks for it, and not at each start.
+    ///
+    /// # Errors
+    /// The directory has the data of a machine, or cannot be read.
+    pub fn init(mut self) -> Result<Self, Error> {
+        layout::check_unused(&self.settings.directory)?;
+        self.own.initializes = true;
+        Ok(self)
     }
 
     /// Lets a drained machine join again with its directory. Do not leave this set where stopped machines

@@ -88,7 +88,9 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
         if let Some(address) = &self.own.http {
             builder = builder.http(address);
         }
-        self.with_storage(builder)
+
+        let builder = self.with_storage(builder)?;
+        if self.own.initializes { builder.init() } else { Ok(builder) }
     }
 
     /// The settings of a shard's replica. This may block on files.

@@ -12,15 +12,18 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use quorate::ClusterId;
+use quorate::cluster::IdentityFile;
 use quorate::placement::shards::Assignment;
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
+use crate::storage::read_identity;
 
 /// The prefix of the application's name in the cluster of the assignment.
 pub(super) const ENGINE: &str = "Shards";
 const MACHINE_FILE: &str = "machine.json";
 const FORMAT: u32 = 1;
+const ASSIGNMENT_DIRECTORY: &str = "assignment";
 
 #[derive(Clone, Debug)]
 pub(super) struct Layout {
@@ -44,7 +47,7 @@ pub(super) struct Stored {
 
 impl Layout {
     pub(super) fn assignment_directory(&self) -> PathBuf {
-        self.directory.join("assignment")
+        self.directory.join(ASSIGNMENT_DIRECTORY)
     }
 
     pub(super) fn shard_directory(&self, shard: usize) -> PathBuf {
@@ -89,6 +92,17 @@ impl Layout {
     pub(super) fn check_count(&self, assignment: &Assignment) -> Result<(), Error> {
         assignment.check_count(self.count).map_err(Error::setup_from)
     }
+}
+
+/// Refuses the directory of a machine that has belonged to a cluster.
+pub(super) fn check_unused(directory: &Path) -> Result<(), Error> {
+    let has_shards = quorate_disk::exists(&directory.join(MACHINE_FILE)).map_err(Error::setup_from)?;
+    let identity = read_identity(&directory.join(ASSIGNMENT_DIRECTORY))?;
+    if has_shards || matches!(identity, Some(IdentityFile::Member(_))) {
+        let directory = directory.display();
+        return Err(Error::setup(format!("{directory} has the data of a machine: start it without `init`")));
+    }
+    Ok(())
 }
 
 pub(super) fn assignment_name(name: &str) -> String {

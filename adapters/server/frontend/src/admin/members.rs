@@ -82,6 +82,8 @@ pub(crate) async fn collect_reports(node: &Node) -> Value {
 /// Executes a membership change, and returns the reply for the client.
 pub(crate) async fn operate(node: &Node, operation: Operation) -> Value {
     match node.operate(operation).await {
+        // The node has an ID once its identity is durable.
+        Ok(()) if operation == Operation::Init => node.joined().await.map_or_else(Value::from, |_| Value::OK),
         Ok(()) => Value::OK,
         Err(Reason::NotMember) => not_member_error(&node.cluster()),
         Err(Reason::Busy) => Value::from(Unavailable::Busy),

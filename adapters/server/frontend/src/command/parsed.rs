@@ -205,7 +205,7 @@ pub(crate) enum NodeCommand {
     Nodes,
     /// `QUORATE.JOIN`.
     Join,
-    /// `QUORATE.REMOVE`, `QUORATE.PROMOTE`, `QUORATE.DEMOTE` or `QUORATE.LEADERSHIP`.
+    /// `QUORATE.INIT`, `QUORATE.REMOVE`, `QUORATE.PROMOTE`, `QUORATE.DEMOTE` or `QUORATE.LEADERSHIP`.
     Operate(quorate::cluster::Operation),
     /// `QUORATE.UPGRADE`.
     Upgrade,

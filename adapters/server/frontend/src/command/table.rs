@@ -149,6 +149,7 @@ pub(crate) static ROWS: &[Row] = &[
     row("quorate.members", (1, 1), NONE, ADMIN | DANGEROUS, LOCAL, |_, _| Ok(Node(N::Members))),
     row("quorate.nodes", (1, 1), NONE, ADMIN | DANGEROUS, LOCAL, |_, _| Ok(Node(N::Nodes))),
     row("quorate.join", (1, 1), NONE, ADMIN | DANGEROUS, LOCAL | AUDITED, |_, _| Ok(Node(N::Join))),
+    row("quorate.init", (1, 1), NONE, ADMIN | DANGEROUS, LOCAL | AUDITED, server::init),
     row("quorate.upgrade", (1, 1), NONE, ADMIN | DANGEROUS, AUDITED, |_, _| Ok(Node(N::Upgrade))),
     row("quorate.remove", (2, 2), NONE, ADMIN | DANGEROUS, AUDITED, server::remove),
     row("quorate.promote", (2, 3), NONE, ADMIN | DANGEROUS, AUDITED, server::promote),

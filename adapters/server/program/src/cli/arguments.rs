@@ -84,9 +84,13 @@ pub(crate) enum Command {
     /// Exit status: 0 after SIGINT or SIGTERM; 5 if the node was removed from the cluster; 2 if the command
     /// line is wrong; 1 for any other failure.
     Serve(ServeArgs),
-    /// Prepare the first node of a new cluster.
+    /// Bootstrap a new cluster. Run it once, for one node.
     ///
-    /// Other nodes join it, so a cluster can also grow from one node.
+    /// With --connect, a running, empty node becomes the first node: one of the lock server, or of a service
+    /// on the library. With --data, the command prepares the directory of a lock server that does not run.
+    /// The other nodes join. The cluster serves once a majority of the listed nodes votes in it.
+    ///
+    /// Exit status: 1 if a cluster exists already, and nothing was changed.
     Init(InitArgs),
     /// Prepare a node that joins a running cluster.
     ///

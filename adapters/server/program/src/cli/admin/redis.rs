@@ -16,6 +16,7 @@ pub(super) async fn call(client: &mut Client, endpoint: &Endpoint, request: &Req
     let (name, arguments) = match request {
         Request::Status => ("QUORATE.STATUS", vec!["ALL".into()]),
         Request::Members => ("QUORATE.NODES", vec![]),
+        Request::Change(Operation::Init) => ("QUORATE.INIT", vec![]),
         Request::Change(Operation::Remove(node)) => ("QUORATE.REMOVE", vec![id(node)]),
         Request::Change(Operation::SetRole(node, Role::Voter)) => ("QUORATE.PROMOTE", vec![id(node)]),
         Request::Change(Operation::SetRole(node, Role::Learner | Role::Spare)) => {

@@ -1,7 +1,7 @@
 //! Arguments of the commands that prepare and run nodes.
 
 use super::{ClusterMembers, host_port, id, peer_address, plan};
-use crate::cli::endpoint::DEFAULT_ENDPOINT;
+use crate::cli::endpoint::{DEFAULT_ENDPOINT, Endpoint, NodeParser};
 use crate::cli::security::Security;
 use clap::{Args, Subcommand, ValueEnum};
 use quorate::NodeId;
@@ -124,7 +124,15 @@ pub(crate) struct ServeArgs {
 }
 
 #[derive(Debug, Args)]
+// `NodeArgs` needs some directory, which `--connect` does not use.
+#[command(mut_arg("data", |data| {
+    data.required(false).required_unless_present("connect").default_value(".").hide_default_value(true)
+}))]
 pub(crate) struct InitArgs {
+    /// Address of a running, empty node. With --tls, name the directory of an operator's certificate.
+    #[arg(long, value_name = "HOST:PORT", value_parser = NodeParser)]
+    #[arg(conflicts_with_all = ["data", "listen", "peer_address", "advertise", "password_file"])]
+    pub(crate) connect: Option<Endpoint>,
     #[command(flatten)]
     pub(crate) node: NodeArgs,
 }

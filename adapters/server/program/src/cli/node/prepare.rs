@@ -1,22 +1,54 @@
 //! `quorate init` and `quorate join` prepare the data directory of a node. A node that joins looks up its
 //! cluster first.
 
-use crate::cli::arguments::{InitArgs, JoinArgs};
+use crate::cli::admin::Admin;
+use crate::cli::arguments::{InitArgs, JoinArgs, NodeArgs};
 use crate::cli::client::{Client, Protocol, REQUEST_TIMEOUT, reply_code, text, with_timeout};
 use crate::cli::endpoint::{Endpoint, is_loopback};
 use crate::cli::error::BoxError;
 use crate::cli::node::settings::{JoinSettings, NodeSettings, SETTINGS_FILE};
-use quorate::cluster::{Identity, IdentityFile};
+use crate::cli::terminal::spinner;
+use quorate::cluster::{Identity, IdentityFile, Operation};
 use quorate::{ClusterId, NodeId};
 use quorate_frontend::SeedNodes;
+use quorate_node::admin::Request;
 use quorate_node::{IDENTITY_FILE, read_identity};
 use quorate_server::create_node;
 use serde::de::DeserializeOwned;
 use std::io::{self, ErrorKind};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
-/// Prepares the first node of a new cluster.
-pub(crate) fn init(InitArgs { node }: &InitArgs) -> Result<(), BoxError> {
+/// Time for which `init` waits for a node that is still starting.
+const START_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Bootstraps a new cluster, on a running node or in a directory.
+pub(crate) async fn init(InitArgs { connect, node }: InitArgs) -> Result<(), BoxError> {
+    match connect {
+        Some(endpoint) => init_running(&endpoint.with_certificates(node.security.tls.as_deref())?).await,
+        None => init_directory(&node),
+    }
+}
+
+async fn init_running(endpoint: &Endpoint) -> Result<(), BoxError> {
+    let progress = spinner("waiting for the node");
+    let started = Instant::now();
+    let mut admin = loop {
+        match Admin::connect(endpoint).await {
+            Err(error) if error.is_unanswered() && started.elapsed() < START_TIMEOUT => {}
+            connected => break connected?,
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    };
+
+    admin.change(&Request::Change(Operation::Init)).await?;
+    drop(progress);
+    println!("the cluster is initialized; it serves once a majority of its list has joined");
+    Ok(())
+}
+
+fn init_directory(node: &NodeArgs) -> Result<(), BoxError> {
     check_unused(&node.data)?;
 
     let id = NodeId::new(1);
