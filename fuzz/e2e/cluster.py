@@ -388,9 +388,20 @@ class Cluster(contextlib.ExitStack):
     def serve(self, *options, **where):
         """Adds and starts servers, and returns them once they have a leader."""
         servers = self.add_servers(*options, **where)
-        self.start(*servers)
-        self.leader()
+        self.bootstrap(*servers)
         return servers
+
+    def bootstrap(self, *servers):
+        """Starts a new cluster. Each server joins before the next one starts, so its ID is its number."""
+        self.quorate("init", *servers[0].location)
+        for node in servers:
+            node.start()
+            until(lambda: node.id)
+
+        for node in servers:
+            until(lambda: [one["state"] for one in node.members().values()] == ["member"] * len(servers))
+            node.wait_until_serving()
+        self.leader()
 
     def start(self, *nodes):
         return [node.start() for node in nodes]

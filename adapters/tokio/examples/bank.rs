@@ -100,9 +100,17 @@ async fn perform(
 /// Starts the shards of one machine, its node of the saga table, and a worker.
 async fn start_machine(number: usize, data: &Path) -> Result<(Shards<Accounts>, Sagas), Error> {
     let bank = Shards::<Accounts>::at(MACHINES[number], data.join(format!("bank-{number}")));
-    let bank = bank.cluster(MACHINES).count(4).serve_query::<Balances>().start().await?;
-    let sagas = Sagas::at(COORDINATORS[number], data.join(format!("sagas-{number}")));
-    let sagas = sagas.cluster(COORDINATORS).start().await?;
+    let mut bank = bank.cluster(MACHINES).count(4).serve_query::<Balances>();
+    let mut sagas =
+        Sagas::at(COORDINATORS[number], data.join(format!("sagas-{number}"))).cluster(COORDINATORS);
+    // Each run has new directories. A real deployment runs `quorate init` once instead.
+    if number == 0 {
+        bank = bank.init()?;
+        sagas = sagas.init()?;
+    }
+
+    let bank = bank.start().await?;
+    let sagas = sagas.start().await?;
     bank.ready().await?;
     sagas.ready().await?;
 

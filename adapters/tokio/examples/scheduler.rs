@@ -3,6 +3,7 @@
 //!
 //! ```sh
 //! scheduler DIRECTORY HTTP_ADDRESS HOOK_ADDRESS NODE_ADDRESS FIRST_NODES...
+//! quorate init --connect NODE_ADDRESS  # once, for one node
 //! curl HTTP_ADDRESS/jobs --json '{"key": "order-17", "delay_ms": 5000, "payload": "hello"}'  # prints the ID
 //! curl HTTP_ADDRESS/jobs/ID HTTP_ADDRESS/jobs/ID/wait  # the job now, and once it is delivered or after 30 s
 //! ```

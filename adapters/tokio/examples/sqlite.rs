@@ -2,6 +2,7 @@
 //!
 //! ```sh
 //! cargo run -p quorate-tokio --example sqlite -- data-1 127.0.0.1:7501 127.0.0.1:750{1,2,3}
+//! quorate init --connect 127.0.0.1:7501  # once, for one node
 //! ```
 //!
 //! The arguments are the directory and the address of this node, and the addresses of the cluster. `.status`

@@ -57,6 +57,7 @@ async fn main() -> Result<(), ResourceError> {
     let mut nodes = Vec::new();
     for (address, (name, server)) in addresses.iter().zip([("a", first), ("b", second), ("c", second)]) {
         let node = Node::at(address, logs.path().join(name), Postgres::new(name, server, NoTls)?);
+        let node = if nodes.is_empty() { node.init()? } else { node };
         nodes.push(node.cluster(addresses).start().await?);
     }
     try_join_all(nodes.iter().map(Node::ready)).await?;

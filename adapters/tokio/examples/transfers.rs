@@ -7,6 +7,7 @@
 //! nodes='127.0.0.1:7501 127.0.0.1:7502 127.0.0.1:7503'
 //! transfers 'host=localhost user=postgres' log-1 0 127.0.0.1:7501 $nodes &
 //! transfers two.db log-2 0 127.0.0.1:7502 $nodes &
+//! quorate init --connect 127.0.0.1:7501
 //! transfers three.db log-3 1000 127.0.0.1:7503 $nodes    # also makes 1,000 transfers
 //! ```
 //!

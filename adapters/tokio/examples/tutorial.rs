@@ -1,7 +1,7 @@
 //! The nodes and the client of `docs/library/tutorial.md`.
 
 use quorate::{EntryMeta, State, Timestamp};
-use quorate_tokio::{Client, Error, Query, Replica, StateError};
+use quorate_tokio::{Client, Error, Query, Replica, ReplicaBuilder, StateError, Tokio};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -33,9 +33,13 @@ impl Query<Seats> for Show {
     }
 }
 
+fn settings(port: &str) -> ReplicaBuilder<Seats, Tokio> {
+    let node = Replica::at(format!("127.0.0.1:{port}"), format!("data-{port}"));
+    node.cluster(FIRST_NODES).serve_clients().serve_query::<Show>()
+}
+
 async fn serve(port: &str, replaced: Option<&str>) -> Result<(), Error> {
-    let node = Replica::<Seats>::at(format!("127.0.0.1:{port}"), format!("data-{port}"));
-    let node = node.cluster(FIRST_NODES).serve_clients().serve_query::<Show>().start().await?;
+    let node = settings(port).start().await?;
     node.ready().await?;
     if let Some(address) = replaced {
         node.remove(address).await?;
@@ -49,6 +53,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let connect = || Client::<Seats>::of(FIRST_NODES).connect();
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        ["init", port] => drop(settings(port).init()?),
         ["node", port] => serve(port, None).await?,
         ["node", port, "replaces", address] => serve(port, Some(address)).await?,
         ["reserve", seat, guest] => {
@@ -56,7 +61,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             println!("reserved: {is_reserved}");
         }
         ["show"] => println!("{:?}", connect().await?.query(Show).await?),
-        _ => return Err("usage: node PORT [replaces ADDRESS] | reserve SEAT GUEST | show".into()),
+        _ => return Err("usage: init PORT | node PORT [replaces ADDRESS] | reserve SEAT GUEST | show".into()),
     }
     Ok(())
 }

@@ -272,8 +272,8 @@ impl fmt::Display for Problem {
                 nodes.iter().try_for_each(|node| write!(f, "; waiting for node {}", node.get()))
             }
             Self::NoCluster => f.write_str(
-                "this node is empty and waits for its cluster (is the volume mounted?); a new cluster needs \
-                 three listed nodes, or has to be created explicitly",
+                "this node is empty and waits for its cluster (is the volume mounted?); only if the cluster \
+                 is new, run `quorate init --connect HOST:PORT` once, for one of its nodes",
             ),
             Self::Unanswered => f.write_str(
                 "no member has accepted this node: check that they run the same application, and that they \

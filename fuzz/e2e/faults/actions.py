@@ -266,6 +266,10 @@ class Operator:
         self.members += [self.site.add_node() for _ in range(count)]
         for node in self.members:
             node.listed = list(self.members)
+            node.switch_on()
+
+        first = self.any_member()
+        self.insist("`quorate init`", lambda: first.id or first.operate("init"))
         self.start(*self.members)
         self.settle()
 

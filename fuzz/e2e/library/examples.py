@@ -19,6 +19,19 @@ def add_replicas(cluster, example, arguments=lambda node: [node.data], count=3):
     return nodes
 
 
+def bootstrap(*nodes, options=()):
+    """Starts a new cluster, and returns its processes."""
+    cluster = nodes[0].cluster
+    processes = cluster.start(*nodes)
+    cluster.quorate("init", "--connect", nodes[0].peer_address, *options)
+    return processes
+
+
+def bootstrap_ready(*nodes, options=()):
+    for process in bootstrap(*nodes, options=options):
+        assert process.line().endswith("ready")
+
+
 def start_ready(*nodes):
     for process in [node.start() for node in nodes]:
         assert process.line().endswith("ready")
@@ -39,6 +52,9 @@ class Deployment:
         self.has_tls = has_tls
         if has_tls:
             self.quorate("certificates issue 127.0.0.1 --user web --operator ann")
+
+    def bootstrap(self, *nodes):
+        bootstrap_ready(*nodes, options=["--tls", "certificates/operator-ann"] * self.has_tls)
 
     def environment(self, certificate):
         return {"RELEASE": "1"} | ({"TLS": f"certificates/{certificate}"} if self.has_tls else {})

@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from library.examples import add_replicas
+from library.examples import add_replicas, bootstrap
 
 pytestmark = pytest.mark.smoke
 
@@ -14,6 +14,7 @@ def test_steps_of_the_tutorial(cluster, tmp_path):
     def run(words):
         return cluster.spawn(cluster.program("examples/tutorial"), *words.split())
 
+    assert run("init 7501").wait() == 0
     one, two, three = [run(f"node {port}") for port in (7501, 7502, 7503)]
     assert [one.line(), two.line(), three.line()] == ["7501 is ready", "7502 is ready", "7503 is ready"]
     assert run("reserve 7 Ann").line() == "reserved: true"
@@ -31,9 +32,10 @@ def test_steps_of_the_tutorial(cluster, tmp_path):
 
 
 def test_program_of_the_readme_gives_a_seat_to_one_node(cluster):
-    cluster.quorate("certificates", "issue", "127.0.0.1")
+    cluster.quorate("certificates", "issue", "127.0.0.1", "--operator", "ann")
     nodes = add_replicas(cluster, "seats", lambda node: [node.data, "certificates/127.0.0.1"])
-    outcomes, holders = zip(*(process.line().split("; ") for process in cluster.start(*nodes)))
+    processes = bootstrap(*nodes, options=["--tls", "certificates/operator-ann"])
+    outcomes, holders = zip(*(process.line().split("; ") for process in processes))
     assert sorted(outcomes) == [f"seat 7 is mine: {outcome}" for outcome in ("false", "false", "true")]
     assert len(set(holders)) == 1
 
@@ -48,7 +50,7 @@ def test_saga_transfers_between_shards_and_refunds(cluster):
 
 def test_nodes_on_smol_count_and_heal(cluster):
     nodes = add_replicas(cluster, "smol")
-    assert sorted(process.line() for process in cluster.start(*nodes)) == ["Ok(1)", "Ok(2)", "Ok(3)"]
+    assert sorted(process.line() for process in bootstrap(*nodes)) == ["Ok(1)", "Ok(2)", "Ok(3)"]
 
     nodes[0].wipe()
     assert nodes[0].start().line() == "Ok(4)"

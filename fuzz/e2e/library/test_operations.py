@@ -20,7 +20,8 @@ class Seats(Deployment):
         self.program = cluster.program("examples/drill" if has_tls else "examples/tutorial")
         self.nodes = [self.add(port) for port in (7501, 7502, 7503)]
         self.guests = {}
-        start_ready(*self.nodes)
+        self.bootstrap(*self.nodes[:2])
+        start_ready(self.nodes[2])
         self.reserve()
 
     def add(self, port):
@@ -44,10 +45,9 @@ class Seats(Deployment):
         until(lambda: self.client(f"reserve {seat} guest{seat}").line() == "reserved: true")
         self.guests[seat] = f"guest{seat}"
 
-    def resume_from(self, first):
-        """Starts a restored node and then the empty ones, which must have all guests."""
-        start_ready(first)
-        start_ready(*(node for node in self.nodes if node is not first))
+    def resume(self):
+        """Starts a restored node and the empty ones, which must have all guests."""
+        start_ready(*self.nodes)
         self.reserve()
         assert self.client("show").line() == str(self.guests).replace("'", '"')
 
@@ -101,7 +101,7 @@ def test_read_replica_transfers_the_leadership_and_makes_a_backup(seats, tmp_pat
     assert "not empty" in seats.quorate("restore all --data old-1", status=1)
 
     seats.quorate("restore all --data data-7502")
-    seats.resume_from(seats.nodes[1])
+    seats.resume()
 
 
 def test_last_node_is_recovered_and_its_directory_stays_unchanged(seats, tmp_path):
@@ -121,7 +121,7 @@ def test_last_node_is_recovered_and_its_directory_stays_unchanged(seats, tmp_pat
     assert json.loads(seats.quorate("inspect old-3 -o json"))["application"] == "Seats"
     assert "nothing was changed" in seats.quorate("recover --from old-3 --data data-7501", status=1)
     seats.quorate("recover --from old-3 --data data-7501 --accept-data-loss")
-    seats.resume_from(one)
+    seats.resume()
     assert files_in(tmp_path / "old-3") == before
 
     for snapshot in tmp_path.glob("old-3/*.snapshot"):
@@ -180,4 +180,4 @@ def test_recovery_skips_a_command_that_panics(seats):
     one.wipe()
     assert "has no command" in seats.quorate(f"{recover} --skip {index}:0", status=1)
     seats.quorate(f"{recover} --skip {name}")
-    seats.resume_from(one)
+    seats.resume()

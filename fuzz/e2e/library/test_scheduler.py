@@ -7,7 +7,7 @@ import time
 import pytest
 
 from cluster import until
-from library.examples import add_replicas, try_request
+from library.examples import add_replicas, bootstrap, try_request
 
 DAY_MILLIS = 86_400_000
 DELIVERED = (200, '"Delivered"')
@@ -30,7 +30,7 @@ def posts(cluster):
     def arguments(node):
         return [node.data, node.address, cluster.serve_http(functools.partial(respond, node))]
 
-    cluster.start(*add_replicas(cluster, "scheduler", arguments))
+    bootstrap(*add_replicas(cluster, "scheduler", arguments))
     yield posts
     assert len({(post.token, post.sender) for post in posts}) == len({post.token for post in posts})
 

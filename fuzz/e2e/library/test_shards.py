@@ -28,7 +28,7 @@ class Site(Deployment):
         for node in self.machines:
             role = ["machine", node.peer_port, shards] if shards else ["replica", node.peer_port]
             node.command = [self.program, *role, *self.contacts]
-        start_ready(*self.machines[:founders])
+        self.bootstrap(*self.machines[:founders])
 
     def client(self, *words):
         environment = self.environment("user-web")
@@ -111,8 +111,7 @@ def test_backup_without_one_machine_is_restored(site, tmp_path):
     assert not one.data.exists()
 
     site.quorate(f"restore all {location}")
-    start_ready(one)
-    start_ready(two, three)
+    start_ready(one, two, three)
     site.settle(3)
     assert site.total() == total
 
@@ -179,10 +178,11 @@ def test_work_of_the_busiest_machine(cluster, record_property, machines, shards,
     site = Site(cluster, shards, machines, founders=machines)
     if shards:
         time.sleep(4)  # the leaders move to their machines first
-    contact = 1 if shards else json.loads(site.insist("status -o json", site.machines[0]))["leader"]
+    leader = None if shards else json.loads(site.insist("status -o json", site.machines[0]))["leader"]
+    contact = next(machine for machine in site.machines if shards or machine.id == leader)
 
     before = [work(machine) for machine in site.machines]
-    load = ["load", "sharded" if shards else "unsharded", in_flight, writes, site.contacts[contact - 1]]
+    load = ["load", "sharded" if shards else "unsharded", in_flight, writes, contact.peer_address]
     cluster.run(site.program, *load, timeout=None)
     after = [work(machine) for machine in site.machines]
     for unit in before[0]:

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from cluster import until
-from library.examples import add_replicas, start_ready
+from library.examples import add_replicas, bootstrap_ready, start_ready
 
 ROW_BYTES = 400_000
 MAX_MEMORY_MIB = 286
@@ -116,7 +116,7 @@ def restart_seconds(node):
 
 def test_no_statement_stops_a_node_or_differs_when_applied_later(cluster):
     one, two, three = add_replicas(cluster, "sqlite")
-    start_ready(one, two, three)
+    bootstrap_ready(one, two, three)
     three.kill()
     insist(one, "SELECT 1")
     for line, expected in STATEMENTS:
@@ -135,7 +135,7 @@ def test_no_statement_stops_a_node_or_differs_when_applied_later(cluster):
 @pytest.mark.parametrize("mib", [8, pytest.param(2048, marks=pytest.mark.release)])
 def test_new_node_copies_the_database_while_writes_continue(cluster, record_property, mib):
     *founders, new = add_replicas(cluster, "sqlite", count=4)
-    start_ready(*founders)
+    bootstrap_ready(*founders)
     writer = founders[0]
     rows = range(mib * 2**20 // ROW_BYTES + 1)
 

@@ -12,7 +12,7 @@ import pytest
 
 from cluster import ROOT, TIMEOUT, until
 from databases import Postgres
-from library.examples import add_replicas
+from library.examples import add_replicas, bootstrap
 
 
 def start_bank(cluster, accounts=10, balance=100, **options):
@@ -83,6 +83,7 @@ def test_total_stays_the_same_under_faults(cluster, tmp_path, seed, record_prope
         time.sleep(rng.uniform(0.05, 0.4))
         assert all(node.is_running() for node in nodes)
 
+    bootstrap(*nodes)
     heal()
     faults = (["kill"] * 10 + ["wipe", "old copy", "stay away", "postgres"]) * rounds
     for fault in rng.sample(faults, len(faults)):

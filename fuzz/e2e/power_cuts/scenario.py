@@ -11,7 +11,7 @@ import time
 
 from cluster import until
 from power_cuts.machines import Machine, cut_power
-from power_cuts.programs import PAUSE
+from power_cuts.programs import PAUSE, Server
 
 # For each phase: a pattern for the call with which it begins, one for the calls that belong to it, and about
 # their number.
@@ -94,11 +94,18 @@ class Scenario:
         return self.cluster.add(Machine).install(self)
 
     def run(self):
+        self.initialize()
         self.cut_starts("bootstrap")
-        self.verify()
+        self.verify(may_copy=self.nodes)
         self.cut_load()
         getattr(self, self.story)()
         self.cut_load()
+
+    def initialize(self):
+        first = self.nodes[0]
+        self.program.start(first)
+        address = first.address if isinstance(self.program, Server) else first.peer_address
+        self.cluster.quorate("init", "--connect", address)
 
     def cut_starts(self, phase):
         """The power fails again and again, each time while a node recovers from the last cut."""

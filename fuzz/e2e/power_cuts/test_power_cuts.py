@@ -50,7 +50,8 @@ def test_no_acknowledged_write_is_lost(cluster, seed, pytestconfig, record_prope
 def test_loss_is_noticed_without_syncs(cluster, seed, program, file_system):
     scenario = Scenario(cluster, PROGRAMS[program], file_system, seed, may_write_directly=False)
     # The cluster bootstraps with syncs, so that it loses writes and not its whole directories.
-    scenario.verify()
+    scenario.initialize()
+    scenario.verify(may_copy=scenario.nodes)
 
     scenario.has_syncs = False
     with pytest.raises(Lost):

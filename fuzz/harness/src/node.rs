@@ -116,7 +116,7 @@ impl Program for Run<SumNode> {
         let builder = self.builder(at).storage(self.open_storage(at)?);
         let builder =
             if self.source == Source::Peer { builder.cluster(addresses(self)) } else { builder.alone() };
-        builder.start().await
+        if self.is_first_start(at) { builder.init()? } else { builder }.start().await
     }
 
     async fn shutdown(node: &SumNode) -> Result<(), Error> {

@@ -102,7 +102,7 @@ impl Program for World {
             .replicas(move |replica| replica.snapshot_entries(40).election_timeout(election_timeout))
             .storages(move |directory| open_storage(&nodes::current::<Self>(), at, directory));
         let builder = if self.rejoins(at) { builder.rejoin() } else { builder };
-        builder.start().await
+        if self.is_first_start(at) { builder.init()? } else { builder }.start().await
     }
 
     async fn shutdown(machine: &Machine) -> Result<(), Error> {

@@ -1,5 +1,5 @@
 //! Adds smol as a runtime, and runs a replicated counter on it. `smol DIRECTORY OWN_ADDRESS ADDRESS...` adds
-//! one, and continues to serve.
+//! one, and continues to serve. A new cluster needs `quorate init --connect ADDRESS` once.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, TcpStream};

@@ -52,8 +52,8 @@ struct Cluster<S: Checkable> {
 
 /// What all nodes of a run are started with.
 struct Settings {
-    /// The first node bootstraps the cluster, and the others join it.
-    is_initialized: bool,
+    /// The list of each node includes its own address.
+    lists_itself: bool,
     /// The release with which all hosts begin.
     first_version: u8,
     /// The size of the largest command.
@@ -89,7 +89,7 @@ pub(super) fn run<S: Checkable>(
         command_bytes,
         first_version: earliest_version + rng.below((S::VERSION - earliest_version + 1).into()) as u8,
         leases,
-        is_initialized: nodes < 3 || rng.below(3) == 0,
+        lists_itself: nodes >= 3 && rng.below(3) > 0,
         timeout_micros: rng.choose(&[SECOND, 2 * SECOND]),
         election_micros: rng.choose(&[150_000, 300_000]),
         snapshot_entries: rng.choose(&[8, 16, 48]),

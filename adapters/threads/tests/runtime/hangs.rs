@@ -7,6 +7,7 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::Duration;
 
+use quorate::cluster::NodeState;
 use quorate::cluster::Problem;
 use quorate::machine::group::Stall;
 use quorate::{EntryMeta, State};
@@ -61,8 +62,12 @@ macro_rules! node {
     ($runtime:ident $(, $wait:tt)?) => {
         impl Node for $runtime::Replica<Hangs> {
             async fn start(listener: TcpListener, directory: &TempDir, cluster: &[String]) -> Self {
-                let builder = Self::at(address_of(&listener), directory.path()).listener(listener);
-                builder.cluster(cluster).timeout(TIMEOUT).start()$(.$wait)?.expect("it starts")
+                let address = address_of(&listener);
+                let mut builder = Self::at(&address, directory.path()).listener(listener).cluster(cluster);
+                if address == cluster[0] {
+                    builder = builder.init().expect("it is empty");
+                }
+                builder.timeout(TIMEOUT).start()$(.$wait)?.expect("it starts")
             }
 
             async fn look<T: Send + 'static>(&self, read: fn(&Hangs) -> T) -> Result<T, Error> {
@@ -141,7 +146,10 @@ fn try_hangs<N: Node>(runtime: &mut Builder, runs_in_place: bool) {
         for (listener, directory) in listeners.into_iter().zip(&directories) {
             nodes.push(N::start(listener, directory, &cluster).await);
         }
-        until(|| nodes.iter().all(|node| node.current_status().leader.is_some())).await;
+        let sees_all = |node: &N| {
+            node.current_status().members.iter().map(|member| member.state).eq([NodeState::Active; 3])
+        };
+        until(|| nodes.iter().all(sees_all)).await;
 
         leader_hands_over(&nodes, runs_in_place).await;
         all_nodes_report_their_hang(&nodes, runs_in_place).await;

@@ -42,12 +42,15 @@ fn blocking_nodes_and_one_on_tokio_share_a_cluster_with_tls() {
             .cluster(&addresses[..3])
             .listener(listener(at))
     };
+    drop(node(0).init().expect("it is empty"));
     let [one, two] = [0, 1].map(|at| node(at).tls(&ours).timeout(TIMEOUT).start().expect("it starts"));
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let three =
         quorate_tokio::Replica::<Text>::at(&addresses[2], root.path().join("2")).cluster(&addresses[..3]);
     let three =
         runtime.block_on(three.listener(listener(2)).tls(&ours).timeout(TIMEOUT).start()).expect("it starts");
+
+    two.ready().and(runtime.block_on(three.ready())).expect("they join");
 
     let mut changes = two.changes();
     assert_eq!(one.command("x".repeat(500_000)), Ok(500_000));
@@ -77,6 +80,7 @@ fn cluster_with_tls_survives_a_restart_and_is_restored_from_its_backup() {
             .tls(&certificates)
             .timeout(TIMEOUT)
     };
+    drop(node(0).init().expect("it is empty"));
     // The second backup replaces the first one.
     for (more, length) in [("a", 1), ("b", 2)] {
         let nodes = [0, 1, 2].map(|at| node(at).cluster(&addresses[..3]).start().expect("it starts"));

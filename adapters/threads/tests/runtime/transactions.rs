@@ -64,7 +64,11 @@ fn call_that_blocks_delays_no_other_transaction() -> Result<(), ResourceError> {
     let mut nodes = Vec::new();
     for (at, listener) in listeners.into_iter().enumerate() {
         let node = Transactions::at(&addresses[at], root.path().join(at.to_string()), open(at)?);
-        nodes.push(node.cluster(&addresses).listener(listener).timeout(Duration::from_secs(60)).start()?);
+        let node = node.cluster(&addresses).listener(listener).timeout(Duration::from_secs(60));
+        nodes.push(if at == 0 { node.init()? } else { node }.start()?);
+    }
+    for node in &nodes {
+        node.ready()?;
     }
     let everywhere = |text: &str| addresses.clone().map(|address| (address, text.to_owned()));
 

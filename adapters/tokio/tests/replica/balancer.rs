@@ -74,9 +74,10 @@ impl Haproxy {
         Self { process, root, public, control, advertised, listening }
     }
 
-    async fn start_node(&self, at: usize) -> Replica<List> {
+    async fn start_node(&self, at: usize, initializes: bool) -> Replica<List> {
         let node = Replica::at(&self.advertised[at], self.root.path().join(at.to_string()));
-        let node = ready(node.listen(&self.listening[at]).cluster(&self.advertised).serve_clients()).await;
+        let node = node.listen(&self.listening[at]).cluster(&self.advertised).serve_clients();
+        let node = ready(if initializes { node.init().expect("it is empty") } else { node }).await;
         self.order(&format!("set server nodes/node{at} health up")).await;
         node
     }
@@ -139,7 +140,7 @@ impl Progress {
 
 async fn assert_client_outlasts_faults(node_count: usize) {
     let haproxy = Haproxy::start(node_count);
-    let mut nodes = join_all((0..node_count).map(|at| haproxy.start_node(at))).await;
+    let mut nodes = join_all((0..node_count).map(|at| haproxy.start_node(at, at == 0))).await;
     let direct = Client::<List>::of(&haproxy.advertised).timeout(MAX_PAUSE).connect().await;
     assert!(direct.is_err(), "the firewall keeps clients out");
 
@@ -166,7 +167,7 @@ async fn assert_client_outlasts_faults(node_count: usize) {
         for at in 0..node_count {
             nodes.remove(0).shutdown().await.expect("it ran");
             progress.await_commands(50).await;
-            nodes.push(haproxy.start_node(at).await);
+            nodes.push(haproxy.start_node(at, false).await);
         }
         is_over.set(true);
         closing_pause

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate::{EntryMeta, State};
+use quorate_node::replica::ReplicaKind;
 use quorate_tokio::replica::Builder;
 use quorate_tokio::{ErrorKind, Replica, ReplicaBuilder, Sagas, StateMachine, Status, Tokio};
 use tempfile::TempDir;
@@ -77,15 +78,24 @@ impl Machines {
         &self,
         configure: impl Fn(ReplicaBuilder<S, Tokio>) -> ReplicaBuilder<S, Tokio>,
     ) -> Vec<Replica<S>> {
+        let is_new = !self.directory(0).join(quorate_node::IDENTITY_FILE).exists();
         let mut nodes = Vec::new();
         for at in 0..3 {
-            nodes.push(configure(self.builder(at)).start().await.expect("it starts"));
+            let builder = configure(self.builder(at));
+            nodes.push(
+                if is_new { init_first(at, builder) } else { builder }.start().await.expect("it starts"),
+            );
         }
         for node in &nodes {
             within(node.ready()).await.expect("it runs");
         }
         nodes
     }
+}
+
+/// Bootstraps the cluster in the directory of node 0.
+pub fn init_first<N: ReplicaKind>(at: usize, builder: Builder<N>) -> Builder<N> {
+    if at == 0 { builder.init().expect("it is empty") } else { builder }
 }
 
 /// Starts a node, and waits until it is ready.

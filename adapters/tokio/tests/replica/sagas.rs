@@ -8,7 +8,7 @@ use quorate_tokio::sagas::{Failure, Queue, Saga, SagaStatus};
 use quorate_tokio::{ErrorKind, Sagas};
 use tokio::sync::{mpsc, watch};
 
-use crate::nodes::{Machines, TIMEOUT, within};
+use crate::nodes::{Machines, TIMEOUT, init_first, within};
 
 const SEATS: Queue<u8, String> = Queue::new("seats").lease(TIMEOUT.saturating_mul(10));
 const CARS: Queue<()> = Queue::new("cars").lease(Duration::from_secs(2));
@@ -24,7 +24,7 @@ async fn ready(builder: Builder<Sagas>) -> Sagas {
 }
 
 async fn three(machines: &Machines) -> Vec<Sagas> {
-    futures_util::future::join_all((0..3).map(|at| ready(listed(machines, at)))).await
+    futures_util::future::join_all((0..3).map(|at| ready(init_first(at, listed(machines, at))))).await
 }
 
 /// Stops a node as in a crash, and waits until its files are closed.

@@ -7,7 +7,7 @@ use quorate::{EntryMeta, State};
 use quorate_tokio::{Change, ErrorKind, Replica, ReplicaBuilder, StateMachine, Tokio};
 use serde::{Deserialize, Serialize};
 
-use crate::nodes::{Machines, kill, leader, ready, status_where, within};
+use crate::nodes::{Machines, init_first, kill, leader, ready, status_where, within};
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Old(u64);
@@ -111,9 +111,11 @@ async fn new_command_is_refused_until_all_nodes_know_it_and_nodes_can_go_back_un
 #[tokio::test]
 async fn node_that_cannot_decode_a_command_stops_with_the_reason_and_continues_after_its_upgrade() {
     let machines = Machines::new();
-    let first = machines.builder::<New<1>>(0).name("Sum").start().await.expect("it starts");
-    let _second = machines.builder::<New<1>>(1).name("Sum").start().await.expect("it starts");
-    let old = ready(machines.builder::<Old>(2).name("Sum")).await;
+    let first = init_first(0, machines.builder::<New<1>>(0).name("Sum")).start().await.expect("it starts");
+    let (_second, old) = tokio::join!(
+        ready(machines.builder::<New<1>>(1).name("Sum")),
+        ready(machines.builder::<Old>(2).name("Sum"))
+    );
     first.command(NewCommand::Add(4)).await.expect("a majority runs");
     first.command(NewCommand::Double).await.expect("nothing guards it");
     let stopped = within(old.stopped()).await.expect_err("it cannot follow");
@@ -260,7 +262,7 @@ async fn corrected_program_replays_the_command_on_which_all_nodes_differ() {
     let machines = Machines::new();
     let timeout = Duration::from_secs(10);
     let (first, second, third) = tokio::join!(
-        ready(machines.builder::<Erring<1>>(0).name("Sum").timeout(timeout)),
+        ready(init_first(0, machines.builder::<Erring<1>>(0).name("Sum").timeout(timeout))),
         ready(machines.builder::<Erring<2>>(1).name("Sum").timeout(timeout)),
         ready(machines.builder::<Erring<3>>(2).name("Sum").timeout(timeout)),
     );

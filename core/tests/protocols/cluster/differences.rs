@@ -1,6 +1,6 @@
 //! Replicas report digests that differ.
 
-use super::hosts::{Hosts, id, joining, listed};
+use super::hosts::{Hosts, id, joining};
 use quorate::cluster::{Digest, Fact, Problem, Request, Role};
 use quorate::{GroupId, Index, NodeId};
 
@@ -196,12 +196,8 @@ fn node_that_returns_decides_a_dispute() {
 
 #[test]
 fn replicas_that_differ_again_keep_voting_and_serve_nothing() {
-    let mut hosts = Hosts::default();
     let all = [1, 2, 3, 4, 5];
-    for host in all {
-        hosts.launch(host, listed(host, &all));
-    }
-    hosts.settle(1, &all);
+    let mut hosts = Hosts::founders(&all, |config| config);
     let hashes = [(1, RIGHT), (2, RIGHT), (3, RIGHT), (4, WRONG_STATE), (5, WRONG_REPLY)];
     for _ in 0..2 {
         let index = hosts.next_entry(1);

@@ -98,9 +98,20 @@ impl Envelope {
 impl Hosts {
     /// Three listed nodes that have bootstrapped a cluster.
     pub fn three() -> Self {
+        Self::founders(&[1, 2, 3], |config| config)
+    }
+
+    /// A settled cluster whose first voters have the IDs of their hosts, and list each other.
+    pub fn founders(all: &[u64], configure: impl Fn(Config) -> Config) -> Self {
         let mut hosts = Self::default();
-        (1..=3).for_each(|host| hosts.launch(host, listed(host, &[1, 2, 3])));
-        hosts.settle(1, &[1, 2, 3]);
+        let nodes = all.iter().map(|&host| (id(host), address(host))).collect();
+        for &host in all {
+            let identity = Identity::first(ClusterId::new(1), id(host), &nodes, 1);
+            hosts.app(host).identity = Some(IdentityFile::Member(identity));
+            hosts.launch(host, configure(listed(host, all)));
+        }
+
+        hosts.settle(1, all);
         hosts
     }
 

@@ -75,8 +75,7 @@ fn cluster_shrinks_to_one_voter_and_no_further() {
 
 #[test]
 fn full_cluster_accepts_a_node_only_as_a_replacement() {
-    let mut hosts = Hosts::default();
-    (1..=3).for_each(|host| hosts.launch(host, Config { max_members: 3, ..listed(host, &[1, 2, 3]) }));
+    let mut hosts = Hosts::founders(&[1, 2, 3], |config| Config { max_members: 3, ..config });
     hosts.launch(4, joining(4, 1, Role::Voter, None));
     hosts.until(|hosts| hosts.has_stopped(4, &Stop::Rejected(Rejection::TooManyMembers(3))));
     hosts.launch(4, joining(4, 1, Role::Voter, Some(2)));
@@ -85,8 +84,8 @@ fn full_cluster_accepts_a_node_only_as_a_replacement() {
 
 #[test]
 fn spare_replaces_a_silent_voter_which_returns_as_a_spare() {
-    let (mut hosts, replace_after) = (Hosts::default(), Duration::from_secs(30));
-    (1..=3).for_each(|host| hosts.launch(host, Config { replace_after, ..listed(host, &[1, 2, 3]) }));
+    let replace_after = Duration::from_secs(30);
+    let mut hosts = Hosts::founders(&[1, 2, 3], |config| Config { replace_after, ..config });
     hosts.launch(4, joining(4, 1, Role::Spare, None));
     hosts.run_seconds(5);
     hosts.kill(3);
@@ -102,8 +101,8 @@ fn spare_replaces_a_silent_voter_which_returns_as_a_spare() {
 
 #[test]
 fn time_in_which_the_leader_is_frozen_is_no_silence_of_a_voter() {
-    let (mut hosts, replace_after) = (Hosts::default(), Duration::from_secs(30));
-    (1..=3).for_each(|host| hosts.launch(host, Config { replace_after, ..listed(host, &[1, 2, 3]) }));
+    let replace_after = Duration::from_secs(30);
+    let mut hosts = Hosts::founders(&[1, 2, 3], |config| Config { replace_after, ..config });
     hosts.launch(4, joining(4, 1, Role::Spare, None));
     hosts.run_seconds(5);
     hosts.kill(3);
@@ -193,16 +192,6 @@ fn version_rises_only_when_all_nodes_can_run_it() {
     hosts.run_seconds(3);
     assert!([2, 4].into_iter().all(|host| hosts.has_stopped(host, &Stop::Rejected(Rejection::TooOld(2)))));
     assert_eq!(hosts.node(1).status().nodes.len(), 3);
-}
-
-#[test]
-fn new_cluster_uses_the_latest_version_that_all_its_nodes_can_run() {
-    let mut hosts = Hosts::default();
-    (1..)
-        .zip([3, 2, 3])
-        .for_each(|(host, version)| hosts.launch(host, release(listed(host, &[1, 2, 3]), version)));
-    hosts.settle(3, &[1, 2, 3]);
-    assert_eq!(hosts.node(3).status().version, 2);
 }
 
 #[test]
@@ -373,9 +362,8 @@ fn row_stays_until_its_node_has_left_and_32_others_have_followed() {
 #[test]
 fn spare_does_not_replace_a_voter_that_only_the_leader_cannot_hear() {
     for unheard in 1..=3 {
-        let (mut hosts, replace_after) = (Hosts::default(), Duration::from_secs(2));
-        let config = |host| Config { replace_after, ..listed(host, &[1, 2, 3]) };
-        (1..=3).for_each(|host| hosts.launch(host, config(host)));
+        let replace_after = Duration::from_secs(2);
+        let mut hosts = Hosts::founders(&[1, 2, 3], |config| Config { replace_after, ..config });
         hosts.launch(4, joining(4, 1, Role::Spare, None));
         hosts.run_seconds(5);
         hosts.cuts = vec![(unheard, unheard % 3 + 1), (unheard % 3 + 1, unheard)];
@@ -387,9 +375,7 @@ fn spare_does_not_replace_a_voter_that_only_the_leader_cannot_hear() {
 
 #[test]
 fn node_that_may_rejoin_stops_at_its_removal_and_returns_at_its_next_start() {
-    let mut hosts = Hosts::default();
-    (1..=3).for_each(|host| hosts.launch(host, Config { rejoins: true, ..listed(host, &[1, 2, 3]) }));
-    hosts.settle(1, &[1, 2, 3]);
+    let mut hosts = Hosts::founders(&[1, 2, 3], |config| Config { rejoins: true, ..config });
     for (removed, voters) in [(3, &[1, 2][..]), (2, &[1])] {
         hosts.operate(1, Operation::Remove(id(removed))).expect("it is a member");
         hosts.until(|hosts| hosts.has_stopped(removed, &Stop::Rejected(Rejection::Removed)));

@@ -15,6 +15,7 @@ where
     let start = |at: usize, count| {
         let builder = Shards::<S>::at(&addresses[at], root.path().join(at.to_string()));
         let builder = builder.cluster(&addresses[..3]).count(count).serve_query::<Balance>();
+        let builder = if at == 0 { builder.init()? } else { builder };
         wait(builder.timeout(SCENARIO_TIMEOUT / 10).start())
     };
     let [old, first, second] = [0, 1, 2].map(|at| start(at, 2).expect("it starts"));

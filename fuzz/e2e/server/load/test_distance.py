@@ -32,7 +32,7 @@ def test_distance(cluster, record_property, round_trip_millis, sync_millis):
         link = Link(cluster, cluster.port(), node.peer_port, delay=round_trip_millis / 2000)
         node.command += ["--peer-listen", f"{LOOPBACK}:{link.target}"]
         node.host.environment = {"LD_PRELOAD": library}
-        node.start()
+    cluster.bootstrap(*cluster.nodes)
     leader = cluster.leader()
 
     with writing(*cluster.nodes):

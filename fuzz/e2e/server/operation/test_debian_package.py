@@ -76,6 +76,7 @@ def test_service_is_installed_restarted_upgraded_and_removed(cluster, programs, 
         )
         node.shell("install -o quorate -m 600 /mnt/password /etc/quorate/password")
         node.shell("systemctl enable --now quorate")
+    one.shell(f"quorate init --connect {one.address} --tls /etc/quorate/tls")
     for node in cluster.nodes:
         node.wait_until_healthy()
 

@@ -18,8 +18,7 @@ def small_disks(cluster, private_mounts):
         node.data.mkdir()
         cluster.run("mount", "-t", "tmpfs", "-o", "size=192m", "tmpfs", node.data)
         cluster.callback(cluster.run, "umount", "--lazy", node.data)
-        node.start()
-    cluster.leader()
+    cluster.bootstrap(*cluster.nodes)
 
     yield
     assert all(node.is_running() for node in cluster.nodes)

@@ -17,7 +17,7 @@ def nodes(cluster):
         port = cluster.port()
         node.http = f"{LOOPBACK}:{port}"
         node.command += ["--http", port]
-        node.start()
+    cluster.bootstrap(*cluster.nodes)
     until(lambda: all(http_request(node.http, "/readyz") == (200, "ok\n") for node in cluster.nodes))
     return cluster.nodes
 

@@ -26,8 +26,7 @@ def nodes(cluster, tmp_path, monkeypatch):
 
     for node in cluster.add_servers("--password-file", "password", hosts=hosts):
         node.command += ["--tls", f"certificates/{node.host.address}"]
-        node.start()
-    cluster.leader()
+    cluster.bootstrap(*cluster.nodes)
     return cluster.nodes
 
 

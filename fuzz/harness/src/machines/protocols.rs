@@ -39,8 +39,12 @@ impl Protocol for Cluster<ReplicatedChain> {
     fn settings(id: NodeId) -> Self::Settings {
         let nodes = NODES.map(|id| (id, address(id).to_owned())).into();
         let machine = replicated::Settings { snapshot_entries: 4, ..replicated::Settings::new(id, &NODES) };
+        let identity = cluster::Identity::first(quorate::ClusterId::new(1), id, &nodes, 1);
         let config = cluster::Config::new(address(id), Start::Listed { id, nodes });
-        cluster::Settings::managed(config, machine)
+
+        // The last node is empty, and asks for an ID.
+        let identity = (NODES.last() != Some(&id)).then_some(cluster::IdentityFile::Member(identity));
+        cluster::Settings { identity, ..cluster::Settings::managed(config, machine) }
     }
 
     fn generate_request(tape: &mut Tape<'_>) -> Self::Request {

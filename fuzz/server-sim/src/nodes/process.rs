@@ -1,11 +1,11 @@
 //! The program on a host. It uses the service of the frontend as `quorate serve` does.
 
 use super::{Path, World, name};
-use quorate::NodeId;
-use quorate::cluster::NodeState;
+use quorate::cluster::{Identity, NodeState};
+use quorate::{ClusterId, NodeId};
 use quorate_frontend::{Config, Frontend, FrontendService, Frontends, Host, Job, NodeHandle, Time, Worker};
 use quorate_node::replica::Error;
-use quorate_node::{Node, StopReason};
+use quorate_node::{Node, StopReason, Storage};
 use quorate_sim::nodes::{self, Program, SECOND, Simulated, address_of};
 use quorate_sim::{Check, ensure};
 use std::cell::{Cell, RefCell};
@@ -45,7 +45,13 @@ impl Process {
         let service = FrontendService::new(host.clone(), config, &secret, move || time_of_day(at, clock()));
         let frontends = service.frontends();
 
-        let storage = world.open_storage(at)?;
+        let mut storage = world.open_storage(at)?;
+        if world.is_first_start(at) {
+            let id = NodeId::new(1);
+            let founders = [(id, address_of(at).to_string())].into();
+            storage.init(Identity::first(ClusterId::new(world.seed), id, &founders, release.version))?;
+        }
+
         let node = service.into_builder::<Simulated>(world.cluster_settings(at)).start(storage).await?;
         host.node.get_or_init(|| node.handle().clone()).wake();
         Ok(Rc::new(Self { at, node, frontends, listening: RefCell::default(), connections: Cell::new(0) }))

@@ -122,10 +122,7 @@ impl Program for Succession {
         let builder =
             if self.stranger.get() == Some(at) { self.builder(at).alone() } else { self.listed(at) };
         let builder = builder.storage(self.open_storage(at)?);
-
-        // Fewer than three nodes cannot bootstrap from a list.
-        let is_first = self.now() == 0 && at == 0 && self.members().len() < 3;
-        if is_first { builder.init()? } else { builder }.start().await
+        if self.is_first_start(at) { builder.init()? } else { builder }.start().await
     }
 
     async fn shutdown(node: &Node) -> Result<(), Error> {

@@ -54,10 +54,9 @@ impl Program for Benchmark {
     async fn build(&self, at: usize) -> Result<Machine, Error> {
         let directory = self.host(at).directory.clone();
         let builder = Machine::at(address(at), directory).cluster(self.all().map(address)).count(SHARDS);
-        builder
-            .storages(move |directory| open_storage(&nodes::current::<Self>(), at, directory))
-            .start()
-            .await
+        let builder =
+            builder.storages(move |directory| open_storage(&nodes::current::<Self>(), at, directory));
+        if self.is_first_start(at) { builder.init()? } else { builder }.start().await
     }
 
     async fn shutdown(machine: &Machine) -> Result<(), Error> {

@@ -261,6 +261,10 @@ impl Bank {
         for (at, disk) in disks.into_iter().enumerate() {
             self.restart_with(at, disk)?;
         }
+        if is_empty && self.hosts.len() > 1 {
+            let initialized = self.operate(self.any_host(), Request::Change(Operation::Init)).await;
+            expect(initialized, "an operator initializes empty nodes", Result::is_ok)?;
+        }
         self.reach(Path::AllLogsLost);
         self.repair_databases();
         self.heal().await?;

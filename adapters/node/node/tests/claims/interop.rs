@@ -60,7 +60,9 @@ fn tokio_and_thread_nodes_bootstrap_one_managed_cluster() {
     };
     let one = runtime.block_on(starting).expect("the node starts");
     let [two, three] = [second, third].map(|host| host.start(&MemoryDisk::default()));
+    runtime.block_on(one.handle().operate(quorate::cluster::Operation::Init)).expect("no cluster exists");
     wait_for_members(two.handle(), &ALL);
+    super::wait_until("the node serves", || two.handle().status().can_serve());
     assert_eq!(runtime.block_on(one.handle().joined()).expect("the node runs").1, ONE);
     // Each majority now has a node of both drivers.
     three.shutdown();

@@ -91,7 +91,7 @@ pub fn wait_for_members(handle: &Handle<Store>, ids: &[NodeId]) {
 }
 
 #[test]
-fn listed_nodes_serve_once_all_have_met() {
+fn listed_nodes_serve_once_one_is_initialized() {
     let hosts = Host::listed();
     let start = |at: usize| hosts[at].start(&MemoryDisk::default());
     let (one, two) = (start(0), start(1));
@@ -103,9 +103,12 @@ fn listed_nodes_serve_once_all_have_met() {
     );
     assert!(matches!(one.handle().inspect(|_| ()), Err(StopReason::NotMember)));
 
+    one.handle().operate(Operation::Init).expect("no cluster exists");
+    joined(two.handle());
     let nodes = [one, two, start(2)];
     let (cluster, _) = joined(nodes[0].handle());
     assert_eq!(nodes.each_ref().map(|node| joined(node.handle())), [ONE, TWO, THREE].map(|id| (cluster, id)));
+    wait_until("all nodes serve", || nodes.iter().all(|node| node.handle().status().can_serve()));
     let sums = nodes.each_ref().map(|node| count(node.handle()));
     assert!(sums.is_sorted_by(|earlier, later| earlier < later), "{sums:?}");
 }
@@ -221,7 +224,14 @@ struct Trio {
 impl Trio {
     fn start(start_third: impl FnOnce(&Host) -> Node<Store>) -> Self {
         let [first, second, third] = Host::listed();
-        let others = [first, second].map(|host| host.start(&MemoryDisk::default()));
+        let founders = [(ONE, &first), (TWO, &second)];
+        let addresses = founders.map(|(id, host)| (id, host.config.node.address.clone())).into();
+        let others = founders.map(|(id, host)| {
+            let mut storage = MemoryDisk::default().open();
+            storage.init(Identity::first(CLUSTER, id, &addresses, 1)).expect("the disk is empty");
+            host.builder().start(storage).expect("the node starts")
+        });
+
         let node = start_third(&third);
         let mut trio = Self { _others: others, third, sum: 0 };
         trio.serve_and_kill(node, THREE);

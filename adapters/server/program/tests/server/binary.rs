@@ -139,6 +139,16 @@ fn init(peer: &str, listen: &str, data: &Path) {
     assert!(run(&["init", "--peer-address", peer, "--listen", listen, "--data", data]).status.success());
 }
 
+/// Prepares the first voters in a list, under the IDs in the list. Node 1 has the directory `0`.
+fn create_voters(cluster: &str, data: &Path) {
+    let addresses = cluster.split(',').map(|entry| entry.split_once('=').expect("an entry").1.to_owned());
+    let listed: std::collections::BTreeMap<_, _> = (1..).map(NodeId::new).zip(addresses).collect();
+    for (at, &id) in listed.keys().enumerate() {
+        let identity = Identity::first(ClusterId::new(7), id, &listed, quorate_kv::VERSION);
+        quorate_server::create_node(&data.join(at.to_string()), identity).expect("a new directory");
+    }
+}
+
 /// A command that holds a lock for the duration of two leases.
 fn spawn_lock_command(connect: &str) -> Child {
     let script = "echo $QUORATE_TOKEN; sleep 20; echo still $QUORATE_TOKEN";
@@ -156,6 +166,7 @@ fn cluster_survives_leader_kill_and_readmits_it() {
         let (id, data) = ((node + 1).to_string(), data.path().join(node.to_string()));
         Process::start(&serve(&id, &cluster, &clients[node], &data))
     };
+    create_voters(&cluster, data.path());
     let mut nodes: Vec<_> = (0..3).map(start).collect();
 
     let leader = wait_for_status(&clients[0], 3)["leader"].as_u64().expect("a number") as usize - 1;
@@ -199,6 +210,7 @@ fn idle_clients_leave_files_for_snapshots() {
         arguments.extend(["--log-on-disk", "256"]);
         Process::started(start_limited(FILES, &arguments))
     };
+    create_voters(&cluster, data.path());
     let mut nodes: Vec<_> = (0..3).map(start).collect();
     wait_for_status(&clients[0], 3);
     let mut writer = TcpStream::connect(&clients[0]).expect("it listens");
@@ -348,16 +360,16 @@ fn single_listed_node_does_not_bootstrap_until_it_is_initialized() {
     let (peer, client) = (free_address(), free_address());
     let cluster = format!("1={peer}");
     let arguments = serve("1", &cluster, &client, data.path());
-    let mut node = Process::start(&arguments);
-    let said = run_failing(&["status", "--connect", &client]);
-    assert!(said.contains("not a member of a cluster yet"), "{said}");
-    assert!(node.terminate());
-    let mut log = String::new();
-    node.0.stderr.take().expect("piped").read_to_string(&mut log).expect("text");
-    assert!(log.contains("run `quorate init --data"), "{log}");
-    init(&peer, &client, data.path());
     let _node = Process::start(&arguments);
+    let started = Instant::now();
+    while !run_failing(&["status", "--connect", &client]).contains("`quorate init") {
+        assert!(started.elapsed() < TIMEOUT, "the status does not name the command");
+    }
+
+    assert!(run_failing(&["init"]).contains("--data <DIR>"));
+    assert!(run(&["init", "--connect", &client]).status.success());
     wait_for_status(&client, 1);
+    assert!(run_failing(&["init", "--connect", &client]).contains("nothing was changed"));
 }
 
 #[test]

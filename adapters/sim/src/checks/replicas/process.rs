@@ -24,7 +24,7 @@ impl<S: Checkable> Program for Cluster<S> {
     async fn build(&self, at: usize) -> Result<Node<S>, Error> {
         let (settings, directory) = (&self.settings, self.host(at).directory.clone());
         let release = self.host(at).process.release;
-        let listed = (0..self.hosts.len()).filter(|other| *other != at || !settings.is_initialized);
+        let listed = (0..self.hosts.len()).filter(|other| *other != at || settings.lists_itself);
         let builder = Node::at(address_of(at).to_string(), directory)
             .cluster(listed.map(|host| address_of(host).to_string()))
             .storage(self.open_storage(at)?)
@@ -43,8 +43,7 @@ impl<S: Checkable> Program for Cluster<S> {
                 limits.outgoing_bytes = settings.outgoing_bytes;
             });
         let builder = settings.leases.of(at as u64).into_iter().fold(builder, ReplicaBuilder::lease_reads);
-        let is_first = settings.is_initialized && at == 0 && self.now() == 0;
-        if is_first { builder.init()? } else { builder }.start().await
+        if self.is_first_start(at) { builder.init()? } else { builder }.start().await
     }
 
     async fn shutdown(node: &Node<S>) -> Result<(), Error> {

@@ -37,6 +37,7 @@ impl Service for OnQuorate {
 async fn main() -> Result<(), Error> {
     let arguments = Arguments::parse();
     let builder = Replica::<Store>::at(arguments.own_address(), &arguments.directory);
+    let builder = if arguments.id == 1 { builder.init()? } else { builder };
     let replica = builder.cluster(&arguments.addresses).start().await?;
     replica.ready().await?;
     comparison::serve(OnQuorate(replica)).await;

@@ -7,8 +7,8 @@ use std::task::Waker;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use quorate::cluster::{Config, Settings, Start};
-use quorate::{Instant, NodeId, WallTime};
+use quorate::cluster::{Config, Identity, Settings, Start};
+use quorate::{ClusterId, Instant, NodeId, WallTime};
 
 use super::{List, WALK, Walk};
 use crate::event_loop::Clock;
@@ -220,7 +220,8 @@ impl Host {
         };
         let service = StateService::new(config, &limits, Publisher(Arc::clone(&published)));
         let mut storage = MemoryDisk::default().open();
-        let contents = storage.load().expect("it is empty");
+        storage.init(Identity::first(ClusterId::new(1), id(at), &nodes.into(), 1)).expect("it is empty");
+        let contents = storage.load().expect("the disk works");
         let node = RawNode::new(setup, service, (Box::new(storage), contents), at as u64, Instant::default())
             .expect("it is new");
 

@@ -12,6 +12,7 @@ fn node_with_emptied_or_outdated_directory_rejoins_under_a_new_id() {
     let start = |node: usize| {
         Process::start(&serve(&(node + 1).to_string(), &cluster, &clients[node], &directory(node)))
     };
+    create_voters(&cluster, data.path());
     let mut nodes: Vec<_> = (0..3).map(start).collect();
     wait_for_status(&clients[0], 3);
     nodes.remove(1);
@@ -58,6 +59,7 @@ fn node_without_data_finds_its_peers_if_they_advertise_addresses_for_others() {
         arguments.extend(["--advertise", &advertised]);
         Process::start(&arguments)
     };
+    create_voters(&cluster, data.path());
     let mut nodes: Vec<_> = (0..3).map(start).collect();
     assert_eq!(request_until_available(&clients[2], "SET k acknowledged", 5), "+OK\r\n");
     nodes.pop();
@@ -133,13 +135,7 @@ fn node_with_other_data_than_a_majority_gets_a_copy() {
         let start = |node: usize| {
             Process::start(&serve(&(node + 1).to_string(), &cluster, &clients[node], &directory(node)))
         };
-        if size == 2 {
-            let listed = (1..).map(NodeId::new).zip(peers.clone()).collect();
-            for node in 0..size {
-                let identity = Identity::first(ClusterId::new(7), NodeId::new(node as u64 + 1), &listed, 1);
-                quorate_server::create_node(&directory(node), identity).expect("a new directory");
-            }
-        }
+        create_voters(&cluster, data.path());
         let mut nodes: Vec<_> = (0..size).map(start).collect();
         let last = size - 1;
         assert_eq!(request_until_available(&clients[0], "SET k original", 5), "+OK\r\n");
