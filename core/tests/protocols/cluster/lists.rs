@@ -18,8 +18,7 @@ impl Hosts {
 
     /// Four hosts with one list, of which the last was removed.
     fn after_removal() -> Self {
-        let mut hosts = Self::default();
-        hosts.roll(&FOUR, &FOUR);
+        let mut hosts = Self::founders(&FOUR, |config| config);
         hosts.remove_host(4);
         hosts
     }

@@ -90,7 +90,7 @@ impl Site {
     /// Acts like a driver, and checks that the node has a reason to stop.
     pub(super) fn on_stopped(&mut self, at: At, stop: Stop, context: &mut Context) -> Check {
         context.restart(at.node, Duration::from_millis(1));
-        let has_visitors = self.hosts.iter().any(|host| host.directory.is_foreign) || !self.lists.is_empty();
+        let has_visitors = self.hosts.iter().any(|host| host.directory.is_foreign);
         let host = &mut self.hosts[node_index(at.node)];
         if host.own_config.is_some() {
             // A visitor that would get an ID is switched off.
@@ -185,32 +185,17 @@ impl Site {
                 is_dismissed.then(|| self.hit(Path::Rejoined));
                 self.on_id_given(at, identity, context)
             }
-            IdentityFile::Empty { .. } => {
-                if let Some(id) = self.host(at.node).directory.id() {
-                    self.limit.lose(id);
-                    self.hit(Path::StartedOver);
-                }
-                Ok(())
-            }
+            IdentityFile::Empty { .. } => Ok(()),
         }
     }
 
     fn on_id_given(&mut self, at: At, identity: &Identity, context: &mut Context) -> Check {
         // A new node cannot tell a copy from an original that it has never met.
         self.dismiss_visitors(context);
-        if self.cluster.is_none() && self.healed_at.is_none() {
-            self.disturb_bootstrap(context);
-        }
-        self.hit(if identity.founders.is_empty() { Path::Joined } else { Path::Bootstrapped });
+        self.hit(Path::Joined);
         self.critical_node = Some(at.node);
-        let host = self.host(at.node);
-        if !identity.founders.is_empty() && context.rng.below(2) == 0 {
-            // A copy from before the invitation has the nonce.
-            host.backup = Some((host.directory.clone(), Disk::default()));
-        }
+
         let is_new = self.given_ids.insert((identity.cluster, identity.id));
-        let members = self.given_ids.iter().filter(|(cluster, _)| *cluster == identity.cluster).count();
-        self.most_members = self.most_members.max(members);
         self.ensure_within_limit(is_new, "no ID is given to two directories", || {
             format!("host {} gets {} again", at.node, identity.id)
         })
@@ -234,13 +219,8 @@ impl Site {
         let may_crash = self.healed_at.is_none() && !self.acts.is_empty() && self.keeper != Some(node);
         let crashes = may_crash && self.rng.below(6) == 0;
         let steps = if crashes { self.rng.below(RESTART_STEPS) } else { RESTART_STEPS };
-        match &file {
-            // The directory keeps its nonce, so it may be invited again.
-            IdentityFile::Member(new) if crashes && !new.founders.is_empty() => {
-                self.given_ids.remove(&(new.cluster, new.id));
-            }
-            IdentityFile::Member(new) if !crashes => self.limit.on_found(new.id, false),
-            IdentityFile::Member(_) | IdentityFile::Empty { .. } => {}
+        if !crashes && let IdentityFile::Member(new) = &file {
+            self.limit.on_found(new.id, false);
         }
         if crashes {
             self.hit(Path::RestartInterrupted);

@@ -6,7 +6,7 @@ use super::workload::{Context, Site};
 use quorate::cluster::{DiskSpace, Fact, Leadership, Operation, Rejection, Request, Role, Start, address_id};
 use quorate::{Instant, NodeId};
 use quorate_sim::{Disk, excused, node_id, node_index};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::mem::{replace, take};
 use std::time::Duration;
 
@@ -37,8 +37,6 @@ pub(super) enum Act {
     SetLeadership,
     Move,
     Swap,
-    /// A host changes to the other list, before there is a cluster.
-    Relist,
     /// Copies of all directories run elsewhere, or come back from there.
     Drill,
     Duplicate,
@@ -51,7 +49,7 @@ pub(super) enum Act {
 
 impl Act {
     /// Each run draws some of these. Frequent ones are repeated.
-    pub(super) const ALL: [Self; 28] = [
+    pub(super) const ALL: [Self; 27] = [
         Self::Mishap(Mishap::Emptied),
         Self::Mishap(Mishap::Emptied),
         Self::Mishap(Mishap::MountToggled),
@@ -71,7 +69,6 @@ impl Act {
         Self::SetLeadership,
         Self::Move,
         Self::Swap,
-        Self::Relist,
         Self::Drill,
         Self::Drill,
         Self::Duplicate,
@@ -84,7 +81,7 @@ impl Act {
 
     /// Returns true if the act starts nodes that do not belong to the cluster.
     pub(super) const fn needs_visitors(self) -> bool {
-        matches!(self, Self::Relist | Self::Drill | Self::Duplicate)
+        matches!(self, Self::Drill | Self::Duplicate)
     }
 
     /// Returns true if the act is possible with fixed members, which have no table and no file of identity.
@@ -100,10 +97,7 @@ pub(super) const LATEST_VERSION: u8 = 2;
 
 impl Site {
     pub(super) fn act(&mut self, now: Instant, context: &mut Context) {
-        if self.cluster.is_some() {
-            self.settle_on_one_list(context);
-        }
-        let act = if self.lists.is_empty() { context.rng.choose(&self.acts) } else { Act::Relist };
+        let act = context.rng.choose(&self.acts);
         let (mut node, asked) = (self.any_host(context), self.any_host(context));
         // The operator often returns to the same host.
         node = self.last_victim.filter(|_| context.rng.below(3) == 0).unwrap_or(node);
@@ -143,7 +137,6 @@ impl Site {
                 self.relocate(node, down, context)
             }
             Act::Swap if is_bootstrapped => self.swap_addresses([node, asked], down, context),
-            Act::Relist => self.relist(node, context),
             Act::Drill if self.drill.is_over() => self.bring_back_copies(node, context),
             Act::Drill if is_bootstrapped => self.begin_drill(context),
             Act::Duplicate if host.backup.as_ref().is_none_or(|(copy, _)| copy.record.is_none()) => {
@@ -285,71 +278,6 @@ impl Site {
         context.restart(node, down);
     }
 
-    /// Lets a free host take the place of the first one in a second list, which some hosts use.
-    pub(super) fn list_twice(&mut self, list: BTreeMap<NodeId, String>) {
-        let (Some(host), first) = (self.hosts.iter_mut().rfind(|host| host.is_free()), node_id(0)) else {
-            return;
-        };
-        let mut other = list.clone();
-        other.insert(first, host.config.node.address.clone());
-        (host.is_in_use, host.role, host.config.rejoins) = (true, Some(Role::Voter), false);
-        host.config.start = Start::Listed { id: first, nodes: other.clone() };
-        for &id in list.keys().skip(1).filter(|_| self.rng.below(2) == 0) {
-            self.hosts[node_index(id)].config.start = Start::Listed { id, nodes: other.clone() };
-        }
-        self.host(first).config.rejoins = false;
-        // Its data would prevent no second cluster of the other list.
-        self.keeper.take_if(|keeper| *keeper == first);
-        self.lists = vec![list, other];
-        self.hit(Path::ListsDiffer);
-    }
-
-    /// Restarts a host that is in both lists with one of them.
-    fn relist(&mut self, node: NodeId, context: &mut Context) {
-        if node != node_id(0) && self.lists.first().is_some_and(|list| list.contains_key(&node)) {
-            let nodes = self.lists[context.rng.below(2) as usize].clone();
-            self.host(node).config.start = Start::Listed { id: node, nodes };
-            context.restart(node, Duration::ZERO);
-        }
-    }
-
-    /// Gives all hosts the list of the attempt that has got furthest, and switches off the one that it lacks.
-    pub(super) fn settle_on_one_list(&mut self, context: &mut Context) {
-        let progress = |list: &BTreeMap<NodeId, String>| {
-            let first = self.hosts.iter().find(|host| host.config.node.address == list[&node_id(0)]);
-            let cluster = first.and_then(|host| host.directory.cluster());
-            self.hosts.iter().filter(|host| cluster.is_some() && host.directory.cluster() == cluster).count()
-        };
-        let Some(nodes) = self.lists.iter().max_by_key(|list| progress(list)).cloned() else { return };
-        self.lists.clear();
-        for (index, host) in self.hosts.iter_mut().enumerate().filter(|(_, host)| host.is_in_use) {
-            let id =
-                nodes.iter().find(|(_, address)| **address == host.config.node.address).map(|(id, _)| *id);
-            let start = id.map(|id| Start::Listed { id, nodes: nodes.clone() });
-            // Its nonce may be void.
-            id.filter(|_| host.directory.id().is_none()).into_iter().for_each(|id| self.limit.lose(id));
-            if start.as_ref() != Some(&host.config.start) {
-                (host.is_in_use, host.config.start) = (start.is_some(), start.unwrap_or(Start::Wait));
-                context.restart(node_id(index), Duration::ZERO);
-            }
-        }
-    }
-
-    /// Interferes in the moment in which a first voter gets its ID.
-    pub(super) fn disturb_bootstrap(&mut self, context: &mut Context) {
-        for node in self.used_hosts() {
-            match context.rng.below(8) {
-                0..=2 if !self.lists.is_empty() => self.relist(node, context),
-                0 if self.acts.contains(&Act::Relist) && self.lists.is_empty() => {
-                    self.host(node).mishap =
-                        Some(context.rng.choose(&[Mishap::Emptied, Mishap::Emptied, Mishap::LogLost]));
-                    context.restart(node, Duration::from_millis(1));
-                }
-                _ => {}
-            }
-        }
-    }
-
     pub(super) fn addresses(&self) -> Vec<String> {
         self.hosts.iter().filter(|host| host.is_in_use).map(|host| host.config.node.address.clone()).collect()
     }
@@ -376,7 +304,7 @@ impl Site {
                 Some(Rejection::Removed) => {
                     (host.is_in_use, host.unmounted, host.backup, host.mishap) = (false, None, None, None);
                 }
-                Some(Rejection::UnknownAddress) if self.lists.is_empty() => self.rejoin(node),
+                Some(Rejection::UnknownAddress) => self.rejoin(node),
                 Some(Rejection::Alone) => self.host(node).config.seeds = self.addresses(),
                 Some(_) => {}
             }
@@ -412,7 +340,7 @@ impl Site {
             }
             Mishap::FileLost | Mishap::LogLost => return,
             Mishap::Emptied | Mishap::MountToggled => {
-                if !(mishap == Mishap::Emptied && self.lose_early(node) || self.try_lose(node)) {
+                if !self.try_lose(node) {
                     return;
                 }
                 // With fixed members, an emptied directory is an old copy that all peers notice.
@@ -428,10 +356,7 @@ impl Site {
                     (Mishap::MountToggled, Some(real)) => {
                         (host.directory, *disk) = real;
                         let found = host.directory.id().filter(|_| host.directory.is_intact());
-                        // It may have the same ID in a cluster that never had a majority.
-                        let own = host.directory.record.as_ref().map(|record| record.identity.cluster);
-                        let is_foreign = own.zip(self.cluster).is_some_and(|(own, cluster)| own != cluster);
-                        if let Some(id) = found.filter(|_| !is_foreign) {
+                        if let Some(id) = found {
                             self.limit.on_found(id, removed.0.id().is_some());
                         }
                         Path::MountedLate
@@ -447,7 +372,7 @@ impl Site {
     fn put_back_copy(&mut self, node: NodeId, disk: &mut Disk) {
         let copy = self.host(node).backup.as_ref().map(|(copy, _)| copy.clone());
         let Some(Directory { record: Some(record), was_alone, .. }) = copy else {
-            return self.put_back_nonce(node, disk);
+            return;
         };
         let (id, copied) = (record.identity.id, record.lineage.incarnation().get());
         let others =
@@ -465,7 +390,7 @@ impl Site {
                 None => {}
             }
         }
-        // A first voter that has not got its ID yet remembers nothing.
+        // A host that has not got its ID yet remembers nothing.
         let are_all_members = self.hosts.iter().all(|host| !host.is_in_use || host.directory.id().is_some());
         // A member that has missed the removal still counts the vote of the copy.
         let has_no_vote = self.limit.is_removed(id) && (is_noticed || !self.is_contact_of_a_member(node));
@@ -488,39 +413,6 @@ impl Site {
         identities.any(|identity| !self.limit.is_removed(identity.id) && identity.contacts.contains(address))
     }
 
-    /// Puts back a copy from before the invitation, once all other first voters remember that it was used.
-    fn put_back_nonce(&mut self, node: NodeId, disk: &mut Disk) {
-        let identity = self.host(node).directory.record.as_ref().map(|record| &record.identity);
-        let Some(id) = identity.filter(|it| !it.founders.is_empty()).map(|it| it.id) else { return };
-        let remembers = |directory: &Directory| {
-            directory
-                .record
-                .as_ref()
-                .is_some_and(|record| record.identity.id == id || record.lineage.remembered(id).is_some())
-        };
-        let is_known =
-            self.hosts.iter().filter(|host| host.is_in_use).all(|host| {
-                host.directory.is_intact() && remembers(&host.directory) && host.unmounted.is_none()
-            });
-        if is_known && self.host(node).backup.is_some() && self.try_lose(node) {
-            self.hosts
-                .iter_mut()
-                .filter(|host| host.directory.id() != Some(id))
-                .for_each(|host| host.backup = None);
-            (self.host(node).directory, *disk) = self.host(node).backup.take().unwrap_or_default();
-        }
-    }
-
-    /// Returns true if no majority has an ID yet, so that any number of directories may be emptied, and notes
-    /// that this one is.
-    fn lose_early(&mut self, node: NodeId) -> bool {
-        let is_plain = self.hosts.iter().all(|host| host.unmounted.is_none() && !host.directory.lacks_log);
-        let is_early =
-            self.cluster.is_none() && !self.is_fixed && 2 * self.most_members <= self.used_hosts().len();
-        let id = self.host(node).claimed_id().filter(|_| is_early && is_plain);
-        id.map(|id| self.limit.lose(id)).is_some()
-    }
-
     /// Returns true if the directory of a host may be lost, and notes that it is.
     pub(super) fn try_lose(&mut self, node: NodeId) -> bool {
         if self.is_fixed && !self.have_all_met {
@@ -531,8 +423,7 @@ impl Site {
             || self.exceed_limit(node)
     }
 
-    /// Returns true if this run may go beyond the limit. One of the first hosts keeps its data even then,
-    /// because listed nodes that are all empty cannot know of their cluster.
+    /// Returns true if this run may go beyond the limit. One of the first hosts keeps its data even then.
     fn exceed_limit(&mut self, node: NodeId) -> bool {
         let is_possible = |keeper| {
             let directory = &self.hosts[node_index(keeper)].directory;

@@ -3,8 +3,6 @@
 quorate_sim::paths! {
     /// Rare paths that many seeds together must reach.
     pub enum Path {
-        /// Listed nodes met empty, and bootstrapped a cluster.
-        Bootstrapped = "cluster: bootstrapped by listed nodes",
         /// A directory was emptied.
         Emptied = "cluster: directory emptied",
         /// All hosts were stopped at once.
@@ -25,10 +23,6 @@ quorate_sim::paths! {
         Swapped = "cluster: addresses swapped",
         /// Another cluster runs at the former address of a member.
         OtherCluster = "cluster: address passed to another cluster",
-        /// The hosts began with two lists.
-        ListsDiffer = "cluster: lists differ",
-        /// A first voter gave up an attempt without a majority.
-        StartedOver = "cluster: bootstrap started over",
         /// The run began with a full table, high IDs and many incarnations.
         Aged = "cluster: old cluster",
         /// A copy that had run elsewhere was started beside its original.

@@ -39,8 +39,6 @@ pub struct Site {
     /// The cluster that has committed an entry.
     pub(super) cluster: Option<ClusterId>,
     pub(super) given_ids: BTreeSet<(ClusterId, NodeId)>,
-    /// The greatest number of IDs that any cluster has given.
-    pub(super) most_members: usize,
     /// The latest version that a node has shown.
     pub(super) version: u8,
     pub(super) health: Health,
@@ -56,8 +54,6 @@ pub struct Site {
     pub(super) table_leader: NodeId,
     /// The incarnations of each first voter before the run, if the cluster is old.
     age: Option<u64>,
-    /// The two lists of a run in which they differ, until the operator has settled on one.
-    pub(super) lists: Vec<BTreeMap<NodeId, String>>,
     pub(super) limit: Limit,
     /// Set if the operator may exceed the limit: the host that keeps its data then.
     pub(super) keeper: Option<NodeId>,
@@ -78,7 +74,7 @@ pub struct Site {
 }
 
 impl Site {
-    /// The workload for scripts: all hosts are listed and empty, and the operator does only what is asked.
+    /// The workload for scripts: all hosts are first voters, and the operator does only what is asked.
     #[must_use]
     pub fn scripted() -> Self {
         Self { acts: Vec::new(), is_fixed: false, ..Self::new(0) }
@@ -110,7 +106,6 @@ impl Site {
             history: History::default(),
             cluster: None,
             given_ids: BTreeSet::new(),
-            most_members: 0,
             version: 0,
             health: Health::default(),
             connected_since: None,
@@ -121,7 +116,6 @@ impl Site {
             cut: Cut::default(),
             table_leader: node_id(0),
             age: None,
-            lists: Vec::new(),
             limit: Limit::default(),
             keeper: None,
             acts,
@@ -208,9 +202,9 @@ impl Workload<Node> for Site {
         let first = if self.acts.is_empty() { nodes } else { first };
         let address = |node: NodeId| format!("host{}", node.get());
         let listed: BTreeMap<_, _> = first.iter().map(|node| (*node, address(*node))).collect();
-        let is_explicit = !self.is_fixed && (first.len() < 3 || rng.below(3) == 0 && !self.acts.is_empty());
         let replace_after = Duration::from_secs(rng.choose(&[1, 3, 600]));
-        self.age = (is_explicit && rng.below(3) > 0).then(|| rng.choose(&[3, 250, 1000]));
+        self.age = (!self.is_fixed && !self.acts.is_empty() && rng.below(3) == 0)
+            .then(|| rng.choose(&[3, 250, 1000]));
         let first_id = |node: NodeId| {
             if self.age.is_some() && first.last() == Some(&node) { past::LAST_ID } else { node }
         };
@@ -228,16 +222,12 @@ impl Workload<Node> for Site {
                 let identity =
                     Identity::first(ClusterId::new(1), first_id(id), &founders, LATEST_VERSION - 1);
                 self.given_ids.insert((identity.cluster, identity.id));
-                host.directory.file = is_explicit.then_some(IdentityFile::Member(identity));
+                host.directory.file = (!self.is_fixed).then_some(IdentityFile::Member(identity));
             }
             self.hosts.push(host);
         }
-        (self.limit, self.most_members) =
-            (Limit::new(&Vec::from_iter(founders.into_keys())), if is_explicit { usize::MAX / 2 } else { 0 });
+        self.limit = Limit::new(&Vec::from_iter(founders.into_keys()));
         self.keeper = (rng.below(6) == 0 && !self.is_fixed).then(|| rng.choose(first));
-        if !is_explicit && self.acts.contains(&Act::Relist) && rng.below(2) == 0 {
-            self.list_twice(listed);
-        }
         if self.age.is_some() {
             self.roster.dismissed.extend(past::removed_ids());
             self.hit(Path::Aged);
@@ -503,7 +493,6 @@ impl Workload<Node> for Site {
     fn on_heal(&mut self, now: Instant, _: &[NodeId], context: &mut Context) {
         self.healed_at = Some(now);
         self.dismiss_visitors(context);
-        self.settle_on_one_list(context);
         for host in &mut self.hosts {
             (host.mishap, host.process.miscomputes) = (None, false);
             host.has_served = false;
