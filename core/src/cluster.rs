@@ -8,8 +8,7 @@
 //! **Guarantees.**
 //!
 //! - A healthy majority serves, whatever the other nodes claim.
-//! - A cluster is bootstrapped either explicitly, or when three or more nodes with the same list of addresses
-//!   reach each other and are all empty.
+//! - Only an operator bootstraps a cluster. An empty node only joins.
 //! - An ID is given only once, to one data directory.
 //! - A node ignores the messages of a peer that it knows to have lost data.
 //! - A node discards its data only for a new ID that a majority has committed.
@@ -19,7 +18,7 @@
 //! **Assumes** what [`raft`](crate::raft) assumes, except that a minority of the nodes may lose its data.
 //!
 //! ```text
-//!            bootstrap: explicit, or all listed nodes are empty
+//!                        init, restore or recover
 //!        +------------------------------------------------------+
 //!        |                                                      v
 //!      joiner ----------------> Joining ---------------------> Active ---------> Leaving ----> Removed
@@ -64,8 +63,6 @@ pub use lineage::{Claim, Finding, Incarnation, Lineage};
 mod admin;
 #[cfg(feature = "alloc")]
 mod admission;
-#[cfg(feature = "alloc")]
-mod bootstrap;
 #[cfg(feature = "alloc")]
 mod comparison;
 #[cfg(feature = "alloc")]

@@ -44,7 +44,7 @@ const ADMIN_MESSAGE: u8 = 4;
 /// The first byte of a record. A machine that ran without a cluster has its format version there instead.
 const MACHINE_TAG: u8 = 0xC0;
 const TABLE_TAG: u8 = 0xC1;
-const NODE_TAG: u8 = 0xC5;
+const NODE_TAG: u8 = 0xC6;
 
 /// A record in the log of a node, for programs that read the data of a stopped node.
 #[derive(Debug)]
@@ -165,12 +165,7 @@ impl<M: HostedMachine> Settings<M> {
             |directory| Ok(State::Joiner(Joiner::new(config.clone(), directory, process, now)));
         let identity_in_file = match &self.identity {
             Some(IdentityFile::Member(identity)) => Some(identity),
-            Some(IdentityFile::Empty { .. }) | None => None,
-        };
-        let nonce = match &self.identity {
-            // Rule cluster.bootstrap.relisted: A directory is not counted as empty under two lists.
-            Some(IdentityFile::Empty { nonce, list }) if Some(*list) == config.list_hash() => Some(*nonce),
-            Some(_) | None => None,
+            Some(IdentityFile::Empty) | None => None,
         };
 
         let is_damaged = self.is_log_damaged || is_damage(read_result)?;
@@ -179,7 +174,7 @@ impl<M: HostedMachine> Settings<M> {
         let record = match contents.node.or_else(|| identity_in_file.cloned().map(NodeRecord::new)) {
             Some(record) => record,
             None if has_log => return start_as_joiner(Directory::Unusable(None, Loss::Damaged)),
-            None => return start_as_joiner(Directory::Empty(nonce)),
+            None => return start_as_joiner(Directory::Empty),
         };
 
         let identity = record.identity.clone();

@@ -41,8 +41,6 @@ impl Controller {
         Some(JoinRequest {
             start: self.config.start.clone(),
             previous: Some((cluster, id)),
-            nonce: None,
-            knows_cluster: true,
             rejoins,
             listed_role: self.config.listed_role,
         })
@@ -183,26 +181,14 @@ impl Controller {
         })
     }
 
-    /// The identity that was granted to a joiner, if any. The joiner either is one of the first voters of the
-    /// cluster, or has a row in the table.
+    /// The identity that the table has granted to a joiner, if any.
     fn invitation(&self, node: &LocalNode, peer: &Peer) -> Option<Identity> {
-        let identity = &node.record.identity;
-        let lineage = &node.record.lineage;
         let process = peer.process()?;
-        let nonce = self.request_of(node, peer)?.nonce;
-        let contacts = identity.contacts.iter().chain([&self.config.node.address]).cloned().collect();
-
-        // Rule cluster.bootstrap.nonce: A first voter's ID goes only to the directory that was found empty.
-        let founder = identity.founders.iter().find(|founder| nonce.is_some() && founder.nonce == nonce);
-        // Rule cluster.bootstrap.once: A first voter's ID is not given out again after it has been used.
-        let is_unused =
-            |id| lineage.remembered(id).is_none() && id != identity.id && !self.has_left(node, id);
-        if let Some(founder) = founder.filter(|founder| is_unused(founder.id)) {
-            return Some(Identity { id: founder.id, contacts, ..identity.clone() });
-        }
-
         // Rule cluster.join.process: An ID goes only to the process that has asked for it.
         let row = self.table().members().find(|row| row.joining == Some(process))?;
+
+        let identity = node.identity();
+        let contacts = identity.contacts.iter().chain([&self.config.node.address]).cloned().collect();
         Some(Identity { id: row.id, founders: Vec::new(), contacts, ..identity.clone() })
     }
 

@@ -1,9 +1,8 @@
-//! A node without usable data. It bootstraps a cluster with the other listed nodes, or asks an existing
-//! cluster for an ID.
+//! A node without usable data. It asks a cluster for an ID, unless an operator initializes it.
 
 use super::message::{Answer, JoinRequest, MemberGreeting};
 use super::peers::{LIVE_TIME, Peer, Peers};
-use super::settings::{Config, Identity, IdentityFile, Start};
+use super::settings::{Config, Identity, Start};
 use super::status::{Loss, Problem, Stop};
 use super::table::Rejection;
 use crate::rng::mix;
@@ -19,22 +18,10 @@ pub(super) const REPORT_WAIT_AFTER: Duration = Duration::from_secs(3);
 /// The content of a data directory that no member can use.
 #[derive(Debug)]
 pub(super) enum Directory {
-    /// There is no log. The identity file may hold a nonce for the list in the settings.
-    Empty(Option<u64>),
+    /// There is no log.
+    Empty,
     /// The log is unusable. It stays untouched until a cluster has granted a new ID.
     Unusable(Option<Identity>, Loss),
-}
-
-/// Evidence that a cluster with entries exists. The joiner keeps this evidence for the rest of its run. The
-/// member that reported the entries may lose them later, and the joiner would then bootstrap a second
-/// cluster.
-#[derive(Debug, PartialEq, Eq)]
-enum KnownData {
-    /// A member with entries runs at this address, but nothing shows that this node is meant to join its
-    /// cluster.
-    Unlisted(String),
-    /// A member with entries belongs to the cluster that this node is meant to join.
-    Cluster,
 }
 
 #[derive(Debug)]
@@ -43,71 +30,32 @@ pub(super) struct Joiner {
     config: Config,
     directory: Directory,
     started_at: Instant,
-    known_data: Option<KnownData>,
 }
 
 impl Joiner {
     pub(super) fn new(config: Config, directory: Directory, process: u64, now: Instant) -> Self {
         let peers = Peers::new(config.node.clone(), config.list_hash(), process);
-        Self { peers, config, directory, started_at: now, known_data: None }
+        Self { peers, config, directory, started_at: now }
     }
 
     /// The request for an ID that this node sends in its greetings.
     pub(super) fn greeting(&self) -> JoinRequest {
-        // Rule cluster.bootstrap.empty: A node with a log, even a damaged one, bootstraps no cluster.
-        let stored_nonce = if let Directory::Empty(nonce) = self.directory { nonce } else { None };
-        let founder_id = self.config.founder_id().map(|id| id.get());
-
         JoinRequest {
             start: self.config.start.clone(),
             rejoins: self.config.rejoins,
             listed_role: self.config.listed_role,
             previous: self.identity().map(|identity| (identity.cluster, identity.id)),
-            // Rule cluster.bootstrap.distinct: Copies of one empty directory do not share an ID.
-            nonce: stored_nonce.zip(founder_id).map(|(nonce, id)| mix(nonce) ^ id),
-            // Rule cluster.bootstrap.met: A process that has met a cluster with entries bootstraps no other.
-            knows_cluster: self.known_data.is_some() || self.peers.members().next().is_some(),
         }
     }
 
-    /// Processes the latest greetings. Returns a reason to stop once this node has a new identity or a new
-    /// nonce, or is rejected.
+    /// Processes the latest greetings. Returns a reason to stop once this node has an ID, or is rejected.
     pub(super) fn decide(&mut self, now: Instant) -> Option<Stop> {
-        if self.needs_new_nonce(now) {
-            return Some(self.peers.start_over());
-        }
-
         self.update_contacts(now);
-        let own_request = self.greeting();
-        // Another listed joiner has just appeared. All joiners have to be empty at the same time, so the
-        // earlier joiners are asked to greet again.
-        if self.peers.last_met_at(&own_request) == now {
-            self.peers.greet(|peer| peer.as_joiner().is_some() && peer.heard_at < now);
-        }
 
         let trusted = self.trusted_members(now);
-        let final_answer =
-            trusted.iter().filter_map(|(_, member)| member.answer.as_ref()).find_map(Answer::stop);
-
-        let has_data = |(_, member): &(&Peer, &MemberGreeting)| {
-            member.condition.has_entries && own_request.may_join(member.cluster)
-        };
-        if trusted.iter().any(has_data) {
-            self.known_data = Some(KnownData::Cluster);
-        } else if self.known_data.is_none()
-            && let Some((caller, _)) = self.peers.members().find(has_data)
-        {
-            self.known_data = Some(KnownData::Unlisted(caller.address.clone()));
-        }
-
-        if final_answer.is_some() {
-            return final_answer;
-        }
-        if let Some(identity) = self.peers.bootstrap(&own_request) {
-            return Some(Stop::Restart(IdentityFile::Member(identity)));
-        }
+        let answer = trusted.iter().filter_map(|(_, member)| member.answer.as_ref()).find_map(Answer::stop);
         let is_alone = self.identity().is_some() && self.peers.iter().next().is_none();
-        is_alone.then_some(Stop::Rejected(Rejection::Alone))
+        answer.or(is_alone.then_some(Stop::Rejected(Rejection::Alone)))
     }
 
     /// The identity of a new cluster, for an operator's `init`. `None` while a listed node may still answer.
@@ -126,23 +74,6 @@ impl Joiner {
         let cluster = ClusterId::new(mix(!self.peers.process));
         let founders = [(id, self.config.node.address.clone())].into();
         Some(Ok(Identity::first(cluster, id, &founders, self.config.node.version)))
-    }
-
-    /// Returns true if this node has to store a new nonce, and restart as an empty founder.
-    fn needs_new_nonce(&self, now: Instant) -> bool {
-        match &self.directory {
-            // A founder's ID goes only to the holder of its nonce. If a power cut erased the nonces, no
-            // majority of the founders could get their IDs. So a node stores its nonce before it greets.
-            Directory::Empty(None) => self.config.founder_id().is_some(),
-            // This node has lost its log. If half of the first voters still wait for their IDs with their
-            // original nonces, the cluster never had a majority. The lost log was then empty, so this node
-            // may start over. A first voter with a new nonce may have lost entries itself, so it is not
-            // counted.
-            Directory::Unusable(Some(identity), _) => {
-                self.peers.has_failed(identity, now, |has_nonce| has_nonce)
-            }
-            Directory::Empty(Some(_)) | Directory::Unusable(None, _) => false,
-        }
     }
 
     /// Dials the known addresses, the trusted members, and the peers that those members report.
@@ -217,22 +148,21 @@ impl Joiner {
                         cluster: member.cluster,
                     });
                 }
-            } else if let Some(peer_request) = peer.as_joiner() {
-                let are_both_founders = own_request.nonce.is_some() && peer_request.nonce.is_some();
-                if are_both_founders && own_request.listed_id(peer_request).is_none() {
-                    problems.push(Problem::ListsDiffer { address: peer.address.clone() });
-                }
             }
         }
 
         let has_waited_long = now >= self.started_at.after(REPORT_WAIT_AFTER);
-        if has_waited_long && let Some(KnownData::Unlisted(address)) = &self.known_data {
-            problems.push(Problem::Unlisted { address: address.clone() });
+        let caller = self.peers.members().find(|(_, member)| own_request.may_join(member.cluster));
+        if has_waited_long
+            && trusted_clusters.is_empty()
+            && let Some((caller, _)) = caller
+        {
+            problems.push(Problem::Unlisted { address: caller.address.clone() });
         }
         match self.directory {
             Directory::Unusable(_, loss) => problems.push(Problem::AwaitsId(loss)),
-            Directory::Empty(_) if has_waited_long => problems.push(self.reason_to_wait(now, &own_request)),
-            Directory::Empty(_) => {}
+            Directory::Empty if has_waited_long => problems.push(self.reason_to_wait(now, &own_request)),
+            Directory::Empty => {}
         }
         problems
     }
@@ -245,16 +175,11 @@ impl Joiner {
             }
         }
 
-        let has_found_cluster = self.known_data == Some(KnownData::Cluster);
+        let has_found_cluster = !self.trusted_members(now).is_empty();
         match &own_request.start {
             Start::Join { .. } if has_found_cluster => Problem::AwaitsMajority,
             Start::Join { .. } => Problem::Unanswered,
             Start::Wait | Start::Listed { .. } if has_found_cluster => Problem::AwaitsId(Loss::Empty),
-            Start::Listed { id, nodes } if nodes.len() >= 3 => {
-                let is_missing =
-                    |listed: &NodeId| listed != id && self.peers.founder(own_request, *listed).is_none();
-                Problem::AwaitsNodes(nodes.keys().copied().filter(is_missing).collect())
-            }
             Start::Wait | Start::Listed { .. } => Problem::NoCluster,
         }
     }

@@ -371,10 +371,7 @@ impl<M: HostedMachine> Cluster<M> {
         let now = self.now;
         let Some(peers) = self.peers() else { return };
         let is_news = peers.on_greeting(now, from, greeting);
-
-        // A joiner ticks even after an unchanged greeting, because a bootstrap waits until each first voter
-        // has confirmed again that it is empty.
-        if is_news || matches!(self.state, State::Joiner(_)) {
+        if is_news {
             self.tick();
         }
     }

@@ -206,7 +206,6 @@ impl Member {
         if let Some(controller) = controller.as_mut()
             && let Some(machine) = machine.as_deref_mut()
         {
-            node.abandon_failed_bootstrap();
             controller.tick(node, machine);
         }
 
@@ -451,17 +450,6 @@ impl LocalNode {
             && self.group.as_ref().is_none_or(|group| !group.lacks_state)
             // A node whose state is not trusted cannot serve.
             && !self.condition.differs;
-    }
-
-    /// Restarts this node as an empty node if it is a first voter of a new cluster that can never get a
-    /// majority.
-    fn abandon_failed_bootstrap(&mut self) {
-        // Rule cluster.bootstrap.abandon: Only a node without any entry gives up its cluster.
-        let is_empty = !self.condition.has_entries;
-        // A first voter that has lost its nonce can no longer get its ID, so it counts as unavailable.
-        if is_empty && self.peers.has_failed(self.identity(), self.now, |has_nonce| !has_nonce) {
-            self.stop(self.peers.start_over());
-        }
     }
 
     /// Stores a later version from the table in the identity, or stops the node if it cannot run that

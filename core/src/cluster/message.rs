@@ -84,12 +84,6 @@ pub(super) struct JoinRequest {
     pub(super) start: Start,
     /// The cluster and the node ID in the sender's data, if it has any.
     pub(super) previous: Option<(ClusterId, NodeId)>,
-    /// Set if the sender is empty and may become a founder. The value is derived from the nonce in the
-    /// sender's identity file and from the sender's listed ID.
-    pub(super) nonce: Option<u64>,
-    /// The sender has received a greeting from a member of a cluster, and so will not bootstrap a new
-    /// cluster.
-    pub(super) knows_cluster: bool,
     /// The sender wants a new ID even if it was removed.
     pub(super) rejoins: bool,
     /// The role of the sender if its list adds it to the cluster.

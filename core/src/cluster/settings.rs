@@ -145,16 +145,6 @@ impl Config {
         listed.into_iter().flatten().chain(&self.seeds)
     }
 
-    /// The ID with which this node may become a first voter. `None` unless enough nodes are listed, and this
-    /// node runs at the address that is listed for that ID.
-    pub(super) fn founder_id(&self) -> Option<NodeId> {
-        let Start::Listed { id, nodes } = &self.start else { return None };
-        // Rule cluster.bootstrap.three: Only three or more nodes bootstrap a cluster by themselves.
-        let is_enough = nodes.len() >= 3;
-        let is_founder = is_enough && nodes.get(id) == Some(&self.node.address);
-        is_founder.then_some(*id)
-    }
-
     /// A hash of the addresses with which this node was started. A cluster uses the hash to recognise the
     /// empty nodes that are meant for it. The hash covers the listed nodes, or else the lookups, or else the
     /// seeds. `None` if none of these lists names another node.
@@ -195,8 +185,7 @@ impl Config {
 pub enum Start {
     /// The node waits for the cluster that knows its address.
     Wait,
-    /// Like `Wait`. But if three or more nodes are listed and all of them are empty, they bootstrap a
-    /// cluster. If the list names all voters of a cluster that exists, the node joins that cluster instead.
+    /// Like `Wait`. But if the list names all voters of a cluster that exists, the node joins that cluster instead.
     Listed {
         /// The ID of this node in a new cluster.
         id: NodeId,
@@ -217,13 +206,8 @@ pub enum Start {
 /// The content of the identity file, which a store keeps beside the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum IdentityFile {
-    /// The node has no log, and may become one of the first voters of a cluster.
-    Empty {
-        /// A random number. A first voter's ID goes only to the directory with this nonce.
-        nonce: u64,
-        /// The hash of the listed addresses. The nonce is valid only for this list.
-        list: u64,
-    },
+    /// The node has no log.
+    Empty,
     /// The node has a log. The log holds a copy of the identity, from which a lost identity file is written
     /// again.
     Member(Identity),
@@ -247,20 +231,17 @@ pub struct Identity {
 /// One of the first voters of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Founder {
-    /// The founder's ID in the list of nodes.
+    /// The ID that the bootstrap has given to the founder.
     pub id: NodeId,
     /// The founder's address at bootstrap.
     pub address: String,
-    /// Derived from the founder's ID and its [`IdentityFile::Empty`]. `None` if the cluster was bootstrapped
-    /// explicitly.
-    pub nonce: Option<u64>,
 }
 
 impl Identity {
-    /// Bootstraps a cluster explicitly. Call this for each of `nodes`, and store each result once, in a new
+    /// Bootstraps a cluster. Call this for each of `nodes`, and store each result once, in a new
     /// directory. Choose a random `cluster`.
     pub fn first(cluster: ClusterId, id: NodeId, nodes: &BTreeMap<NodeId, String>, version: u8) -> Self {
-        let founder = |(&id, address): (_, &String)| Founder { id, address: address.clone(), nonce: None };
+        let founder = |(&id, address): (_, &String)| Founder { id, address: address.clone() };
         let others = nodes.iter().filter(|(other, _)| **other != id);
         let contacts = others.map(|(_, address)| address.clone()).collect();
         Self { cluster, id, version, founders: nodes.iter().map(founder).collect(), contacts }

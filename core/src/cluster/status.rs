@@ -148,7 +148,7 @@ impl fmt::Display for Loss {
 pub enum Problem {
     /// This node is empty, and waits for these listed nodes.
     AwaitsNodes(Vec<NodeId>),
-    /// This node is empty, no cluster knows it, and its settings do not allow it to bootstrap a cluster.
+    /// This node is empty, and no cluster answers. A new cluster needs [`Operation::Init`].
     NoCluster,
     /// This node should join, and no member has answered it.
     Unanswered,
@@ -156,11 +156,6 @@ pub enum Problem {
     AwaitsMajority,
     /// This node needs a new ID, and the cluster has not given it one.
     AwaitsId(Loss),
-    /// A listed node was started with another list.
-    ListsDiffer {
-        /// The address of that node.
-        address: String,
-    },
     /// This node is empty, and no listed node answers. An unlisted member has dialled this node, but no node
     /// of that member's cluster was started with the same list.
     Unlisted {
@@ -240,7 +235,6 @@ impl Problem {
             | Self::Unanswered
             | Self::AwaitsMajority
             | Self::AwaitsId(_)
-            | Self::ListsDiffer { .. }
             | Self::Unlisted { .. }
             | Self::TooOld { .. }
             | Self::Stalled { .. }
@@ -281,9 +275,6 @@ impl fmt::Display for Problem {
             ),
             Self::AwaitsMajority => write!(f, "waiting for an ID, {MAJORITY}"),
             Self::AwaitsId(loss) => write!(f, "{loss}; waiting for a new ID, {MAJORITY}"),
-            Self::ListsDiffer { address } => {
-                write!(f, "the node at {address} lists other nodes: start all with the same list")
-            }
             Self::Unlisted { address } => write!(
                 f,
                 "the node at {address} has called this one, but is not listed: list it to join its cluster, \
@@ -364,7 +355,7 @@ impl fmt::Display for Problem {
 pub enum Stop {
     /// The node has a new identity. The driver takes these steps, and then starts the node again:
     ///
-    /// 1. Delete the identity file, unless that file is `Empty`.
+    /// 1. Delete the identity file.
     /// 2. Move the log aside, if there is one.
     /// 3. Create an empty log, if the new identity is that of a member.
     /// 4. Write the new identity file.

@@ -83,7 +83,6 @@ impl Action {
     /// `quorate-sim --with` switches one on. A test compares this list with `docs/defects.md`.
     pub const LEFT_OUT: &[(Self, &[&str])] = &[
         (Self::RestoreOnEachNode, &["replica"]),
-        (Self::StartWithoutVolumes, &["replica", "server-nodes", "shards"]),
         (Self::RemoveAndShutDown, &["replica", "server-nodes"]),
         (Self::ReplaceDisksInTurn, &["shards"]),
     ];

@@ -7,6 +7,20 @@ use quorate::cluster::{Config, Loss, Operation, Problem, Rejection, Role, Start}
 const THREE: [u64; 3] = [1, 2, 3];
 
 #[test]
+fn emptied_nodes_wait_until_an_operator_initializes_one() {
+    let mut hosts = Hosts::three();
+    for host in THREE {
+        hosts.swap_disk(host, Disk::default());
+    }
+    hosts.run_seconds(60);
+    assert!(THREE.iter().all(|host| hosts.problems(*host) == [Problem::NoCluster]));
+
+    assert_eq!(hosts.operate(2, Operation::Init), Ok(()));
+    hosts.until(|hosts| THREE.iter().all(|host| hosts.node(*host).status().can_serve()));
+    assert_eq!(hosts.add(3, 7), Some(7));
+}
+
+#[test]
 fn first_node_waits_after_a_power_cut_without_its_volume() {
     let mut hosts = Hosts::default();
     hosts.init(1, 7);

@@ -185,7 +185,7 @@ impl Site {
                 is_dismissed.then(|| self.hit(Path::Rejoined));
                 self.on_id_given(at, identity, context)
             }
-            IdentityFile::Empty { .. } => Ok(()),
+            IdentityFile::Empty => Ok(()),
         }
     }
 

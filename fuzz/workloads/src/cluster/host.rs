@@ -38,11 +38,12 @@ impl Directory {
     /// Takes the first `steps` of the four that follow a `Stop::Restart`.
     pub(super) fn replace(&mut self, disk: &mut Disk, file: IdentityFile, steps: u64) {
         if steps >= 1 {
-            self.file.take_if(|file| matches!(file, IdentityFile::Member(_)));
+            self.file = None;
             self.lacks_log = false;
         }
         if steps >= 2 {
-            (*self, *disk) = (Self { file: self.file.take(), ..Self::default() }, Disk::default());
+            *self = Self::default();
+            *disk = Disk::default();
         }
         // The third step creates an empty log, which a node cannot tell from none.
         if steps >= RESTART_STEPS {
@@ -53,7 +54,7 @@ impl Directory {
     pub(super) fn identity(&self) -> Option<&Identity> {
         match &self.file {
             Some(IdentityFile::Member(identity)) => Some(identity),
-            Some(IdentityFile::Empty { .. }) | None => self.record.as_ref().map(|record| &record.identity),
+            Some(IdentityFile::Empty) | None => self.record.as_ref().map(|record| &record.identity),
         }
     }
 

@@ -31,7 +31,7 @@ pub(super) fn removed_ids() -> impl Iterator<Item = NodeId> {
 /// Gives the directory of a first voter a full table with high IDs, and `starts` incarnations.
 pub(super) fn age(settings: &Settings<ReplicatedChain>, starts: u64, disk: &mut Disk) {
     let Some(IdentityFile::Member(identity)) = &settings.identity else { return };
-    let former = removed_ids().map(|id| Founder { id, address: format!("former{}", id.get()), nonce: None });
+    let former = removed_ids().map(|id| Founder { id, address: format!("former{}", id.get()) });
     let mut founders: Vec<_> = identity.founders.iter().cloned().chain(former).collect();
     founders.sort_by_key(|founder| founder.id);
     let found = Command::Found(founders, identity.version);

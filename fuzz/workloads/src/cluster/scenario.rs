@@ -7,7 +7,7 @@ use super::operator::Mishap;
 use super::path::Path;
 use super::scaling::Scaling;
 use super::workload::{Context, Site};
-use quorate::cluster::{DiskSpace, Fact, Loss, NodeState, Operation, Problem, Removal, Request, Role, Start};
+use quorate::cluster::{DiskSpace, Fact, NodeState, Operation, Problem, Removal, Request, Role};
 use quorate::{Instant, NodeId};
 use quorate_sim::{At, BrokenInvariant, ensure, node_index};
 use std::collections::BTreeMap;
@@ -44,8 +44,7 @@ pub(super) enum Scenario {
     WrongStates(NodeId, BTreeMap<NodeId, Skew>),
     /// Disks are almost full since this time. The nodes have to refuse data, or not.
     FullDisks(Instant, bool),
-    /// A host is empty and waits, because only one member runs. Then all others are emptied too.
-    Witness(NodeId),
+    /// All directories are empty since this time.
     AllEmpty(Instant),
     /// Hosts are added, removed and added again by changes of one list.
     Scaling(Scaling),
@@ -97,11 +96,6 @@ impl Site {
         let victim = context.rng.choose(&voters);
         let others: Vec<_> = used.iter().copied().filter(|node| *node != victim).collect();
         let Host { config, .. } = &self.hosts[node_index(victim)];
-        let is_listed = |node: &NodeId| {
-            let host = &self.hosts[node_index(*node)];
-            !host.has_moved
-                && matches!(&host.config.start, Start::Listed { nodes, .. } if nodes.len() == used.len())
-        };
         let (replaces_soon, rejoins) = (config.replace_after < FAULT_TIME, config.rejoins);
         self.scenario = match context.rng.below(12) {
             0..=2 if replaces_soon && !spares.is_empty() => {
@@ -152,11 +146,12 @@ impl Site {
                 let with_space = voters.iter().filter(|voter| !full.contains(voter)).count();
                 Scenario::FullDisks(now, 2 * with_space <= voters.len())
             }
-            4 if used.iter().all(is_listed) => {
+            4 => {
                 self.limit.is_exceeded = true;
-                self.switch_off(&others[1..], context);
-                self.empty(victim, context);
-                Scenario::Witness(victim)
+                for node in used {
+                    self.empty(node, context);
+                }
+                Scenario::AllEmpty(now)
             }
             9 | 10 => Scenario::Idle(victim, now),
             _ => return false,
@@ -226,16 +221,6 @@ impl Site {
                 true
             }
             Scenario::FullDisks(..) => false,
-            Scenario::Witness(witness) => {
-                let mut problems =
-                    machines.iter().filter(|(node, _)| *node == witness).map(|it| &it.1.status().problems);
-                if problems.any(|problems| problems.contains(&Problem::AwaitsId(Loss::Empty))) {
-                    let others = self.used_hosts().into_iter().filter(|node| *node != witness);
-                    others.for_each(|node| self.empty(node, context));
-                    self.scenario = Scenario::AllEmpty(now);
-                }
-                false
-            }
             Scenario::AllEmpty(since) if now.since(since) > BOOTSTRAP_TIME => return Ok(None),
             Scenario::Scaling(ref scaling) => {
                 self.continue_scaling(scaling.clone(), now, machines, context)?

@@ -17,14 +17,19 @@ fn assert_violates(name: &str, action: Action, invariant: &str) {
     assert!(violations.any(|violation| violation.invariant == invariant));
 }
 
+#[track_caller]
+fn assert_survives(action: Action) {
+    assert_passes_path(action.name(), 3, runs("replica", action));
+}
+
 #[test]
 fn restore_on_each_node_is_seen_to_make_several_clusters() {
     assert_violates("replica", Action::RestoreOnEachNode, "a cluster has one history");
 }
 
 #[test]
-fn start_without_volumes_is_seen_to_lower_tokens() {
-    assert_violates("replica", Action::StartWithoutVolumes, "fencing tokens rise");
+fn start_without_volumes_makes_no_cluster() {
+    assert_survives(Action::StartWithoutVolumes);
 }
 
 #[test]
@@ -72,6 +77,6 @@ fn actions_that_are_left_out_are_those_in_the_list_of_defects() {
 fn clients_outlive_their_cluster() {
     use Action::*;
     for action in [Restore, Recover, Panic, OldMachinesReturn, ReuseAddress] {
-        assert_passes_path(action.name(), 3, runs("replica", action));
+        assert_survives(action);
     }
 }

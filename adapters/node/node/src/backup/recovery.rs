@@ -217,7 +217,7 @@ pub(super) fn read_node<M: DurableMachine<Settings: Configure>>(
     // The copy of the identity in the log takes precedence over the identity file.
     let mut identity = match identity {
         Some(IdentityFile::Member(identity)) => Some(identity),
-        Some(IdentityFile::Empty { .. }) | None => None,
+        Some(IdentityFile::Empty) | None => None,
     };
     let mut machine_records = Vec::new();
     let mut is_trusted = true;

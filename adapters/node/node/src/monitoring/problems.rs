@@ -23,7 +23,6 @@ pub(crate) fn log_problem(problem: &Problem) {
         | Problem::NoCluster
         | Problem::Unanswered
         | Problem::AwaitsMajority
-        | Problem::ListsDiffer { .. }
         | Problem::Unlisted { .. } => warn!(code = "Q108", "{problem}"),
     }
 }

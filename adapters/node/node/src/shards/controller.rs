@@ -96,6 +96,7 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
 
         if self.machine.replica.status().is_leader
             && members.can_serve()
+            && (assignment.is_placed() || !members.nodes.iter().any(is_arriving))
             && let Some(step) = plan(&assignment, &roster, now)
         {
             self.carry_out(assignment.epoch, step, &members).await?;
@@ -225,4 +226,9 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
         }
         Ok(())
     }
+}
+
+/// Returns true for a machine that is about to vote. The first placement waits for it, which saves moves.
+fn is_arriving(cluster::NodeStatus { row, is_live, .. }: &cluster::NodeStatus) -> bool {
+    row.role != Role::Voter && row.removal.is_none() && (*is_live || row.joining.is_some())
 }

@@ -37,7 +37,7 @@ pub(super) struct Factory<S: StateMachine, R: ReplicaRuntime> {
 /// How an empty replica becomes a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Entrance {
-    /// The only cluster that the replica joins. `None` if it bootstraps the shard with the other `machines`.
+    /// The only cluster that the replica joins. `None` until the assignment has recorded one.
     pub(super) cluster: Option<ClusterId>,
     pub(super) machines: Vec<String>,
 }
@@ -62,14 +62,12 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
         let directory = self.layout.assignment_directory();
 
         let mut machines = listed.clone();
-        // A machine that is not listed never bootstraps.
+        // The listed machines may have been drained.
         if let Some(stored) = stored
-            // A machine that knows an assignment bootstraps no second one.
             && self.read_member(&directory)?.is_none()
         {
             machines
                 .extend(stored.assignment.machines.keys().filter(|known| !listed.contains(known)).cloned());
-            machines.retain(|machine| machine != address);
         }
 
         let mut builder = self
@@ -135,7 +133,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
         };
         Ok(match identity {
             Some(IdentityFile::Member(identity)) => Some((identity.cluster, identity.id)),
-            Some(IdentityFile::Empty { .. }) | None => None,
+            Some(IdentityFile::Empty) | None => None,
         })
     }
 

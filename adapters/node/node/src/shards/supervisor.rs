@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use quorate::cluster::{Problem, Rejection};
+use quorate::cluster::{Operation, Problem, Rejection};
 use quorate::machine::group::Stall;
 use quorate::placement::shards::{ReplicaCondition, Shard};
 use quorate::{ClusterId, Instant, NodeId};
@@ -122,12 +122,27 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
             debug!(shard = self.number, "cannot follow the assignment: {error}");
         }
 
+        if let (Some(Running { replica, .. }), Some(shard)) = (&self.running, shard)
+            && self.should_initialize(view, shard)
+            && let Err(reason) = replica.node().operate(Operation::Init).await
+        {
+            debug!(shard = self.number, "not initialized: {reason}");
+        }
+
         let is_needed = shard.is_some_and(|shard| shard.needs(&self.machine.layout.address));
         if is_needed || self.disk_bytes.is_some() {
             return self.machine.pause().await;
         }
         let has_changed = |latest: &View| !Arc::ptr_eq(&latest.assignment, &view.assignment);
         self.machine.view.until(|latest| has_changed(latest).then_some(())).await;
+    }
+
+    /// The first machine of a new shard bootstraps it, and the others join.
+    fn should_initialize(&self, view: &View, shard: &Shard) -> bool {
+        // A restored shard has only one machine. If its directory is missing, no empty shard may replace it.
+        let is_new = shard.cluster.is_none() && shard.machines.len() >= REPLICAS;
+        let is_first = shard.machines.first() == Some(&self.machine.layout.address);
+        view.is_confirmed && is_new && is_first
     }
 
     /// Makes the replica match the assignment.
@@ -188,9 +203,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
                 return Verdict::Superseded;
             }
 
-            // A founder keeps its list, in case the bootstrap has to start over.
-            let is_founder = shard.cluster.is_none() && shard.needs(address);
-            return Verdict::Run(Entrance { cluster: (!is_founder).then_some(cluster), machines });
+            return Verdict::Run(Entrance { cluster: Some(cluster), machines });
         }
 
         // An old assignment may date from before the bootstrap.

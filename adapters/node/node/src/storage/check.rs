@@ -266,7 +266,7 @@ impl<S: Storage> Checker<'_, S> {
         self.storage()?.sync()?;
         expect(self.reopen()?.identity == Some(file), "it has lost the file of identity")?;
 
-        for file in [IdentityFile::Empty { nonce: 7, list: 8 }, IdentityFile::Member(identity(4))] {
+        for file in [IdentityFile::Empty, IdentityFile::Member(identity(4))] {
             self.storage()?.reset(&file)?;
             let before_restart = self.storage()?.load()?;
             let after_restart = self.reopen()?;

@@ -172,15 +172,10 @@ fn set_data_aside(directory: &dyn DataDirectory) -> Result<(), StorageError> {
         None => "damaged".to_owned(),
     };
 
-    // The identity file is moved first, so that a crash cannot leave a node ID without its log. The exception
-    // is an identity file that marks the directory as empty. That file stays, because its nonce has to
-    // survive a crash during the reset.
-    let is_empty = matches!(identity_file, Some(IdentityFile::Empty { .. }));
-    let moves_first = if is_empty { None } else { Some(IDENTITY_FILE) };
-
+    // The identity file is moved first, so that a crash cannot leave a node ID without its log.
     let failed =
         |error| explain(format_args!("cannot set the log in {} aside", directory.path().display()), error);
-    let moved = directory.set_aside(&name, moves_first).map_err(failed)?;
+    let moved = directory.set_aside(&name, Some(IDENTITY_FILE)).map_err(failed)?;
     if let Some(moved) = moved {
         info!("the data of the previous ID are in {}; delete them when you like", moved.display());
     }
@@ -418,7 +413,7 @@ const fn to_owner(cluster: ClusterId, node: NodeId) -> Identity {
 const fn named_owner(file: &IdentityFile) -> Option<Identity> {
     match file {
         IdentityFile::Member(identity) => Some(to_owner(identity.cluster, identity.id)),
-        IdentityFile::Empty { .. } => None,
+        IdentityFile::Empty => None,
     }
 }
 
@@ -493,7 +488,7 @@ mod tests {
     fn directory_without_a_log_is_locked_too() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let mut storage = open(directory.path());
-        storage.reset(&IdentityFile::Empty { nonce: 5, list: 6 }).expect("the disk works");
+        storage.reset(&IdentityFile::Empty).expect("the disk works");
         assert!(DiskStorage::open_managed(directory.path(), options()).is_err());
     }
 

@@ -48,7 +48,6 @@ fn observe(number: usize, members: &cluster::Status, committed: Index) -> Option
 
     let member = |node: &NodeStatus| {
         let stage = match node.state {
-            // A founder is active from the start, even if it has never received its ID.
             NodeState::Active if node.row.role == Role::Voter && node.can_serve => Stage::Voter,
             NodeState::Active | NodeState::Joining => Stage::Joining,
             NodeState::Leaving => Stage::Leaving,

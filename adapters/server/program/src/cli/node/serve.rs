@@ -185,15 +185,6 @@ impl Process {
         let identity = stored_identity(data)?;
         if let (Some(id), Some(cluster)) = (id, cluster) {
             config.start = Start::Listed { id: *id, nodes: cluster.0.clone() };
-            if cluster.0.len() < 3 && identity.is_none() {
-                tracing::warn!(
-                    code = "Q108",
-                    "fewer than three listed nodes do not bootstrap a cluster, since a lost disk would \
-                     start a second one; if this is a new cluster, stop this node, run `quorate init --data \
-                     {}`, and let any other node join",
-                    data.display()
-                );
-            }
         } else if let Some(join) = &settings.join {
             match &identity {
                 None => self.configure_new_node(&mut config, join).await?,
