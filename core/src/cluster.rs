@@ -70,8 +70,6 @@ mod controller;
 #[cfg(feature = "alloc")]
 mod durable_machine;
 #[cfg(feature = "alloc")]
-mod growth;
-#[cfg(feature = "alloc")]
 mod health;
 #[cfg(feature = "alloc")]
 mod invitation;

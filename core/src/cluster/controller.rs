@@ -251,7 +251,6 @@ impl Controller {
         let lists = node.live_members().filter_map(|(peer, _)| peer.list());
         let lists = lists.chain(node.peers.list);
         commands.extend(lists.filter(|hash| !table.lists.contains(hash)).map(Command::AddList));
-        commands.extend(self.delisting(node));
         commands
     }
 

@@ -4,7 +4,6 @@
 
 use super::admission::{Relation, Standing};
 use super::controller::Controller;
-use super::growth::Growth;
 use super::member::LocalNode;
 use super::message::{Answer, JoinRequest};
 use super::peers::{LIVE_TIME, Peer};
@@ -136,7 +135,7 @@ impl Controller {
             previous.is_some() || self.table().rows.iter().any(|row| row.node.address == peer.address);
         let rejoins_as =
             (request.rejoins && is_known_to_cluster).then(|| role.unwrap_or(request.listed_role));
-        let listed_as = (self.growth(node, peer) == Some(Growth::Admitted)).then_some(request.listed_role);
+        let listed_as = previous.is_none().then_some(request.listed_role);
 
         // The instruction to join applies only to the first start, when the node has no data.
         let is_empty = previous.is_none();
@@ -173,10 +172,7 @@ impl Controller {
         Some(match self.decide(node, peer) {
             // Any member rejects a duplicate, because the copied node may be the leader itself.
             Some(Err(rejection @ Rejection::Duplicate(_))) => Answer::Rejected(rejection),
-            Some(Err(rejection)) if may_reject => match self.growth(node, peer) {
-                Some(Growth::Awaits(absent)) => Answer::AwaitsNodes(absent),
-                Some(Growth::Admitted) | None => Answer::Rejected(rejection),
-            },
+            Some(Err(rejection)) if may_reject => Answer::Rejected(rejection),
             Some(_) | None => Answer::Pending,
         })
     }

@@ -169,12 +169,6 @@ impl Joiner {
 
     /// Why this empty node has no ID yet.
     fn reason_to_wait(&self, now: Instant, own_request: &JoinRequest) -> Problem {
-        for (_, member) in self.trusted_members(now) {
-            if let Some(Answer::AwaitsNodes(absent)) = &member.answer {
-                return Problem::AwaitsNodes(absent.clone());
-            }
-        }
-
         let has_found_cluster = !self.trusted_members(now).is_empty();
         match &own_request.start {
             Start::Join { .. } if has_found_cluster => Problem::AwaitsMajority,

@@ -175,8 +175,6 @@ pub(super) enum Answer {
     Pending,
     /// The joiner may be looking for another cluster that had this address.
     Unlisted,
-    /// The cluster grows once the nodes with these IDs in the joiner's list ask too.
-    AwaitsNodes(Vec<NodeId>),
 }
 
 impl Answer {
@@ -186,7 +184,7 @@ impl Answer {
         match self {
             Self::Invitation(identity) => Some(Stop::Restart(IdentityFile::Member(identity.clone()))),
             Self::Rejected(rejection) => Some(Stop::Rejected(rejection.clone())),
-            Self::Pending | Self::Unlisted | Self::AwaitsNodes(_) => None,
+            Self::Pending | Self::Unlisted => None,
         }
     }
 }

@@ -146,7 +146,7 @@ impl fmt::Display for Loss {
 /// Something that an operator should know, and may have to correct.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Problem {
-    /// This node is empty, and waits for these listed nodes.
+    /// The members are fixed, and this new node waits for these others.
     AwaitsNodes(Vec<NodeId>),
     /// This node is empty, and no cluster answers. A new cluster needs [`Operation::Init`].
     NoCluster,
@@ -260,9 +260,7 @@ impl fmt::Display for Problem {
             without a new `VERSION`, or faulty hardware";
         match self {
             Self::AwaitsNodes(nodes) => {
-                f.write_str(
-                    "this node is empty, and a cluster bootstraps or grows once all listed nodes have met",
-                )?;
+                f.write_str("this node is new, and takes part once it has met all listed nodes")?;
                 nodes.iter().try_for_each(|node| write!(f, "; waiting for node {}", node.get()))
             }
             Self::NoCluster => f.write_str(

@@ -194,8 +194,6 @@ pub enum Command {
     AddList(u64),
     /// Deletes the row of a node that has left both groups.
     Forget(NodeId),
-    /// No voter lists this removed node any more, so a later list may add its address again.
-    Delist(NodeId),
     /// The change of an operator, unless it leaves no majority without these nodes, which were down or could
     /// not write. Two concurrent changes may cost the majority although neither does alone.
     Operate(Operation, Vec<NodeId>),
@@ -218,8 +216,6 @@ pub enum Rejection {
     TooOld(u8),
     /// The node was removed.
     Removed,
-    /// The node has no data, the cluster has no member at its address, and the node does not list all voters.
-    UnknownAddress,
     /// A node with the same ID runs at this address.
     Duplicate(String),
     /// The data of the node are unusable, and its cluster has no other node.
@@ -264,10 +260,6 @@ impl fmt::Display for Rejection {
             Self::Removed => f.write_str(
                 "this node was removed: let it rejoin with its directory, or let it join with an empty one",
             ),
-            Self::UnknownAddress => f.write_str(
-                "the cluster has no member at the address of this node: correct the address, list all \
-                 voters beside it, or let it join",
-            ),
             Self::Duplicate(address) => write!(
                 f,
                 "a node with the same ID runs at {address}, so one of the two is a copy: keep the copy off \
@@ -302,8 +294,6 @@ pub struct Table {
     pub(super) removed: Vec<NodeId>,
     /// The hashes of the lists with which members were started, the oldest one first.
     pub(super) lists: Vec<u64>,
-    /// The removed rows whose address a list may add again.
-    pub(super) delisted: BTreeSet<NodeId>,
 }
 
 impl Table {
@@ -388,17 +378,12 @@ impl Table {
             Command::Forget(id) => {
                 self.rows.retain(|row| row.id != id);
                 self.removed.retain(|removed| *removed != id);
-                self.delisted.remove(&id);
             }
             Command::Operate(operation, ref failed) => {
                 let before = self.voter_ids();
                 self.operate(operation)?;
                 // Rule cluster.operation.concurrent: The majority is checked in the order of the log.
                 check_majority(&before, &self.voter_ids(), failed)?;
-            }
-            Command::Delist(id) => {
-                self.row(id).ok_or(Rejection::NotMember(id))?;
-                self.delisted.insert(id);
             }
         }
         Ok(())
@@ -494,14 +479,14 @@ impl Table {
             // The joiner replaces a member, and takes that member's role. The joiner's settings may still
             // name the role of its first start, which an operator may have changed since.
             (Some((None, role)), _) => (predecessor, role),
-            // An empty node that was told to join inherits nothing from a removed node.
+            // A spare has taken the vote of this machine.
+            (Some((Some(Removal::Silent), _)), _) if join.relieves.is_none() => (predecessor, Role::Spare),
+            // An empty node inherits nothing from any other removed node.
             (_, Some(role)) if join.previous.is_none() => (None, role),
             (Some((Some(Removal::Withdrawn), role)), _) => (predecessor, role),
-            (Some((Some(Removal::Silent), _)), _) => (predecessor, Role::Spare),
             (_, Some(role)) => (None, role),
-            (None, None) if join.previous.is_none() => return Err(Rejection::UnknownAddress),
-            // Rule cluster.join.removed: A node that was removed returns only if it is told to join.
-            (Some((Some(Removal::Requested | Removal::Replaced), _)) | None, None) => {
+            // Rule cluster.join.removed: A node that was removed returns with its data only if it may rejoin.
+            (_, None) => {
                 return Err(Rejection::Removed);
             }
         };

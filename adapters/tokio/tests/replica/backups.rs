@@ -48,23 +48,6 @@ async fn cluster_with_tls_survives_a_restart_and_is_restored_from_its_backup() {
 }
 
 #[tokio::test]
-async fn listed_node_joins_a_new_cluster_if_it_lists_all_voters() {
-    let machines = Machines::new();
-    let first = ready(machines.builder::<List>(0).init().expect("it is empty")).await;
-    first.command(1).await.expect("it runs");
-    let second = ready(machines.builder(1)).await;
-    assert_eq!(numbers(&second).await, [1]);
-
-    let third =
-        |list: std::ops::Range<usize>| machines.unlisted::<List>(2).cluster(&machines.addresses[list]);
-    let refused = third(1..3).start().await.expect("it starts");
-    let error = within(refused.stopped()).await.expect_err("its list lacks a voter");
-    assert!(error.to_string().contains("leaving its own address out"), "{error}");
-    kill(ready(third(1..2)).await).await;
-    assert_eq!(numbers(&ready(machines.builder(2)).await).await, [1]);
-}
-
-#[tokio::test]
 async fn unusable_backup_is_refused_and_leaves_nothing_behind() {
     let machines = Machines::new();
     let (node, file) =

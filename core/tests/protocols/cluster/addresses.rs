@@ -60,13 +60,6 @@ fn copy_beside_its_original_is_rejected() {
 }
 
 #[test]
-fn empty_node_at_an_unknown_address_is_rejected() {
-    let mut hosts = Hosts::three();
-    hosts.launch(4, listed(4, &[1, 2, 4]));
-    hosts.until(|hosts| hosts.has_stopped(4, &Stop::Rejected(Rejection::UnknownAddress)));
-}
-
-#[test]
 fn new_address_for_clients_reaches_all_nodes() {
     let mut hosts = Hosts::three();
     let mut config = listed(3, &[1, 2, 3]);
@@ -90,33 +83,6 @@ fn healed_node_moves_and_heals_again() {
     hosts.set_disk(5, Disk::default());
     hosts.launch(5, Config::new(address(5), Start::Listed { id: id(3), nodes }));
     hosts.settle(1, &[1, 2, 5]);
-}
-
-#[test]
-fn emptied_node_is_known_by_its_first_list_after_all_listed_peers_were_replaced() {
-    let mut hosts = Hosts::three();
-    for (host, replaced, voters) in [(4, 1, [2, 3, 4]), (5, 2, [3, 4, 5])] {
-        hosts.launch(host, joining(host, 3, Role::Voter, Some(replaced)));
-        hosts.settle(3, &voters);
-        hosts.kill(replaced);
-    }
-    hosts.launch(3, joining(3, 4, Role::Voter, None));
-    hosts.settle(3, &[3, 4, 5]);
-    hosts.set_disk(3, Disk::default());
-    hosts.launch(3, listed(3, &[1, 2, 3]));
-    hosts.settle(4, &[4, 5, 6]);
-}
-
-#[test]
-fn emptied_node_is_known_by_its_seed_after_that_was_replaced() {
-    let mut hosts = Hosts::three();
-    hosts.launch(4, joining(4, 1, Role::Voter, None));
-    hosts.settle(2, &[1, 2, 3, 4]);
-    hosts.launch(5, joining(5, 2, Role::Voter, Some(1)));
-    hosts.settle(2, &[2, 3, 4, 5]);
-    hosts.kill(1);
-    hosts.swap_disk(4, Disk::default());
-    hosts.settle(2, &[2, 3, 5, 6]);
 }
 
 #[test]

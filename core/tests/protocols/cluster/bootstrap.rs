@@ -104,25 +104,6 @@ fn empty_node_waits_for_its_silent_list_although_another_cluster_had_its_address
 }
 
 #[test]
-fn empty_node_without_seeds_is_known_by_its_lookups() {
-    let looking_up = |place: &str| Config {
-        seeds: Vec::new(),
-        lookups: vec![place.into()],
-        ..joining(4, 1, Role::Voter, None)
-    };
-    let mut hosts = Hosts::three();
-    hosts.launch(4, Config { seeds: vec![address(1)], ..looking_up("ours") });
-    hosts.settle(1, &[1, 2, 3, 4]);
-    hosts.kill(4);
-    hosts.set_disk(4, Disk::default());
-    hosts.launch(4, looking_up("theirs"));
-    hosts.run_seconds(5);
-    assert_eq!(hosts.id(4), None);
-    hosts.launch(4, looking_up("ours"));
-    hosts.settle(1, &[1, 2, 3, 5]);
-}
-
-#[test]
 fn node_that_nobody_can_reach_gets_no_row() {
     let mut hosts = Hosts::three();
     hosts.cuts = THREE.map(|host| (host, 4)).into();

@@ -39,14 +39,14 @@ fn node_that_vanishes_while_it_joins_is_withdrawn_and_may_return() {
 }
 
 #[test]
-fn removed_node_returns_only_if_it_is_told_to_join() {
+fn removed_node_returns_only_with_an_empty_directory() {
     let mut hosts = Hosts::three();
     hosts.operate(3, Operation::Remove(id(3))).expect("it is a member");
     hosts.until(|hosts| hosts.has_stopped(3, &Stop::Rejected(Rejection::Removed)));
-    hosts.swap_disk(3, Disk::default());
+    hosts.relaunch(3);
     hosts.run_seconds(5);
     assert!(hosts.host(3).machine.is_none());
-    hosts.launch(3, joining(3, 2, Role::Voter, None));
+    hosts.swap_disk(3, Disk::default());
     hosts.settle(1, &[1, 2, 4]);
 }
 

@@ -90,7 +90,6 @@ impl Site {
     /// Acts like a driver, and checks that the node has a reason to stop.
     pub(super) fn on_stopped(&mut self, at: At, stop: Stop, context: &mut Context) -> Check {
         context.restart(at.node, Duration::from_millis(1));
-        let has_visitors = self.hosts.iter().any(|host| host.directory.is_foreign);
         let host = &mut self.hosts[node_index(at.node)];
         if host.own_config.is_some() {
             // A visitor that would get an ID is switched off.
@@ -108,15 +107,10 @@ impl Site {
                     Rejection::TooOld(version) => {
                         (self.version >= *version || host.has_run_latest, Some(Path::TooOld))
                     }
-                    Rejection::Removed | Rejection::UnknownAddress => {
+                    Rejection::Removed => {
                         let is_removed =
                             host.directory.id().is_some_and(|id| self.roster.removed.contains_key(&id));
-                        let is_astray =
-                            host.directory.id().is_none() && (has_visitors || host.is_listed_late);
-                        (
-                            host.is_dismissed || host.has_moved || is_astray,
-                            is_removed.then_some(Path::Removed),
-                        )
+                        (host.is_dismissed || host.has_moved, is_removed.then_some(Path::Removed))
                     }
                     // An empty host at a new address joins as a further member, until the operator tidies up.
                     Rejection::TooManyMembers(_) => (self.hosts.iter().any(|host| host.has_moved), None),
@@ -164,11 +158,9 @@ impl Site {
         self.ensure_unambiguous(old.is_none() || is_removed, "a healthy member keeps its data", || {
             format!("host {} gives up {old:?} for {file:?}", at.node)
         })?;
-        self.ensure_within_limit(
-            !is_dismissed || rejoins || self.is_regrowing(),
-            "a removed node stays out",
-            || format!("host {} returns with {file:?}", at.node),
-        )?;
+        self.ensure_within_limit(!is_dismissed || rejoins, "a removed node stays out", || {
+            format!("host {} returns with {file:?}", at.node)
+        })?;
         let has_data = self.host(at.node).directory.id().is_some();
         self.host(at.node).has_had_mishap |= has_data;
         if let Some(id) = old.filter(|_| !is_removed) {

@@ -304,7 +304,6 @@ impl Site {
                 Some(Rejection::Removed) => {
                     (host.is_in_use, host.unmounted, host.backup, host.mishap) = (false, None, None, None);
                 }
-                Some(Rejection::UnknownAddress) => self.rejoin(node),
                 Some(Rejection::Alone) => self.host(node).config.seeds = self.addresses(),
                 Some(_) => {}
             }

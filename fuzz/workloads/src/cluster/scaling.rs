@@ -11,7 +11,7 @@ use quorate_sim::{BrokenInvariant, ensure, node_id, node_index};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The time in which a restarted pod asks for an ID, or a cluster notices a new list.
+/// The time in which a restarted pod asks for an ID.
 const REACTION_TIME: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ enum Stage {
     Removing(Vec<NodeId>),
     /// The new pods are off, and the old pods have the short list.
     Shrunk,
-    /// The new pods have returned.
+    /// The new pods have returned with empty directories.
     Regrowing,
 }
 
@@ -117,14 +117,8 @@ impl Site {
                 Some(Stage::Shrunk)
             }
             Stage::Shrunk => {
-                let keeps_volumes = context.rng.below(2) == 0;
-                if keeps_volumes {
-                    self.restart_with_list(old_pods, &self.used_hosts(), context);
-                    self.switch_on(context);
-                } else {
-                    for pod in new_pods {
-                        self.empty(*pod, context);
-                    }
+                for pod in new_pods {
+                    self.empty(*pod, context);
                 }
                 Some(Stage::Regrowing)
             }
@@ -135,22 +129,11 @@ impl Site {
         }
     }
 
-    /// Returns true while the operator wants the removed pods back.
-    pub(super) const fn is_regrowing(&self) -> bool {
-        matches!(self.scenario, Scenario::Scaling(Scaling { stage: Stage::Regrowing, .. }))
-    }
-
-    /// Restarts the pods that have stopped, now and then without their volumes.
+    /// Restarts the pods that have stopped.
     fn restart_rejected(&mut self, pods: &[NodeId], context: &mut Context) {
         for &pod in pods {
             let rejection = self.host(pod).rejection.take();
-            if rejection.is_none() || self.host(pod).is_lost {
-                continue;
-            }
-
-            if context.rng.below(4) == 0 {
-                self.empty(pod, context);
-            } else {
+            if rejection.is_some() && !self.host(pod).is_lost {
                 context.restart(pod, Duration::ZERO);
             }
         }

@@ -128,9 +128,6 @@ fn listen_advice(error: &io::Error) -> &'static str {
 impl From<StopReason> for Error {
     fn from(reason: StopReason) -> Self {
         let message = match reason {
-            StopReason::Rejected(Rejection::UnknownAddress) => {
-                format!("{reason} by leaving its own address out of `cluster`")
-            }
             // A cluster is limited to one member only if its node was started with `alone`.
             StopReason::Rejected(Rejection::TooManyMembers(1)) => {
                 "the listed node runs `alone`, so no other can join it: restart it without that setting"

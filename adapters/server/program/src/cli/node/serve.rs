@@ -65,15 +65,8 @@ pub(crate) async fn run(arguments: ServeArgs) -> Result<ExitCode, BoxError> {
     };
 
     match reason {
-        StopReason::Rejected(Rejection::UnknownAddress) => {
-            tracing::info!(
-                "to add this node, list it and all voters in `--cluster`, or use `--join` instead"
-            );
-            // The cluster may have removed this node long ago, and a restart would not help.
-            Ok(ExitCode::from(REMOVED_STATUS))
-        }
         StopReason::Rejected(Rejection::Removed) => {
-            tracing::info!("to take part again, start this node with `--rejoin`, or empty and with `--join`");
+            tracing::info!("to take part again, start this node with `--rejoin`, or with an empty directory");
             Ok(ExitCode::from(REMOVED_STATUS))
         }
         StopReason::Rejected(Rejection::Alone) => Err(format!(

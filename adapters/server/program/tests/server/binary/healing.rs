@@ -37,10 +37,9 @@ fn node_with_emptied_or_outdated_directory_rejoins_under_a_new_id() {
     assert_eq!(request_until_available(&clients[2], "GET k", 19), "$12\r\nacknowledged\r\n");
     assert!(directory(2).join("node-3").join("identity.json").exists(), "its data are kept");
 
-    // A service manager does not restart a node that was removed, also if its data are lost.
+    // A service manager does not restart a node that was removed.
     assert!(run(&["members", "remove", "5", "--connect", &clients[0]]).status.success());
     assert_eq!(back.0.wait().expect("a child").code(), Some(5));
-    std::fs::remove_dir_all(directory(2)).expect("it is there");
     assert_eq!(start(2).0.wait().expect("a child").code(), Some(5));
 }
 
