@@ -8,7 +8,8 @@
 //! **Guarantees.**
 //!
 //! - A healthy majority serves, whatever the other nodes claim.
-//! - Only an operator bootstraps a cluster. An empty node only joins.
+//! - Only an operator bootstraps a cluster. An empty node only joins, and only a cluster that it has itself
+//!   reached at a listed address.
 //! - An ID is given only once, to one data directory.
 //! - A node ignores the messages of a peer that it knows to have lost data.
 //! - A node discards its data only for a new ID that a majority has committed.
@@ -86,6 +87,8 @@ mod peers;
 #[cfg(feature = "alloc")]
 mod request;
 #[cfg(feature = "alloc")]
+mod rivalry;
+#[cfg(feature = "alloc")]
 mod settings;
 #[cfg(feature = "alloc")]
 mod status;
@@ -106,7 +109,7 @@ pub use {
     message::{Greeting, Message},
     peers::address_id,
     request::{Event, Fact, Operation, Outcome, Reason, Record, Refusal, Request, Ticket},
-    settings::{Config, Configure, Founder, Identity, IdentityFile, Members, Settings, Start},
+    settings::{Config, Configure, Founder, Identity, IdentityFile, Members, Settings},
     status::{Loss, NodeState, NodeStatus, Problem, Status, Stop},
     table::{Command, Join, Leadership, NodeInfo, Proposal, Rejection, Removal, Role, Row, Table},
 };

@@ -92,6 +92,11 @@ impl AddressHistory {
         }
     }
 
+    /// Returns true if this history has recorded a peer at an address.
+    pub(super) fn has_peer_at(&self, address: &str) -> bool {
+        self.peers.values().any(|hash| *hash == address_hash(address))
+    }
+
     /// Returns true if this history has recorded the node `id` at an address where that node, according to
     /// its `node_history`, has never run. The process at that address must have been a copy of the node.
     fn has_met_copy(&self, id: NodeId, node_history: &Self) -> bool {

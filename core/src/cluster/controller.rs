@@ -26,7 +26,7 @@ use core::time::Duration;
 /// A joining node is removed from the table if nobody hears from it for this long. If the node returns, it
 /// asks for a new ID.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
-/// After this long without a leader, a node tries its seeds, and asks whether it is still a member.
+/// After this long without a leader, a node tries its list, and asks whether it is still a member.
 const ISOLATED_AFTER: Duration = Duration::from_secs(2);
 
 pub(super) type TableSpace = Heap<{ 2 * MAX_MEMBERS + 2 }, 256, { 16 << 10 }, 32>;
@@ -193,8 +193,8 @@ impl Controller {
     fn follow_answers(&self, node: &mut LocalNode) {
         // An answer can make this node discard its ID. So the answer of a peer is ignored unless this node is
         // currently asking that peer for an ID.
-        let asked_peers = node.peers.members().filter(|(peer, _)| self.own_request(node, peer).is_some());
-        let stop = asked_peers.filter_map(|(_, greeting)| greeting.answer.as_ref()).find_map(Answer::stop);
+        let mut asked_peers = node.peers.members().filter(|(peer, _)| self.own_request(node, peer).is_some());
+        let stop = asked_peers.find_map(|(_, greeting)| greeting.answer.as_ref()).map(Answer::stop);
         if let Some(stop) = stop {
             node.stop(stop);
         }
@@ -247,10 +247,6 @@ impl Controller {
 
         commands.extend(node.peers.iter().filter_map(|peer| self.decide(node, peer)?.ok()));
         commands.extend(self.replacement(node));
-
-        let lists = node.live_members().filter_map(|(peer, _)| peer.list());
-        let lists = lists.chain(node.peers.list);
-        commands.extend(lists.filter(|hash| !table.lists.contains(hash)).map(Command::AddList));
         commands
     }
 
@@ -365,7 +361,7 @@ impl Controller {
         let is_any_member_silent =
             self.table().members().any(|row| node.heard_addresses(row.id).next().is_none());
         if is_first_node || is_any_member_silent || !self.has_had_leader || self.is_isolated() {
-            dialled.extend(self.config.first_contacts().cloned());
+            dialled.extend(self.config.list.iter().cloned());
         }
 
         if !contacts.iter().eq(stored_addresses) {

@@ -208,7 +208,7 @@ impl<M: HostedMachine> Settings<M> {
         };
         group.require_version(identity.version);
 
-        let peers = Peers::new(config.node.clone(), config.list_hash(), process);
+        let peers = Peers::new(config.node.clone(), process);
         let controller = Controller::new(config.clone(), table);
         let mut member = Member::new(record, peers, Some(controller), now);
         member.node.is_file_due = identity_in_file != Some(&identity);

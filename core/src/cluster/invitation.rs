@@ -7,7 +7,7 @@ use super::controller::Controller;
 use super::member::LocalNode;
 use super::message::{Answer, JoinRequest};
 use super::peers::{LIVE_TIME, Peer};
-use super::settings::{Identity, Start};
+use super::settings::Identity;
 use super::table::{Command, Join, Rejection, Row};
 use crate::{NodeId, raft};
 use alloc::vec::Vec;
@@ -38,10 +38,11 @@ impl Controller {
             // Rule cluster.join.running: A node that is removed while it runs does not rejoin.
             && !self.has_had_leader;
         Some(JoinRequest {
-            start: self.config.start.clone(),
-            previous: Some((cluster, id)),
+            cluster: Some(cluster),
+            previous: Some(id),
+            role: self.config.role,
+            replaces: None,
             rejoins,
-            listed_role: self.config.listed_role,
         })
     }
 
@@ -51,14 +52,8 @@ impl Controller {
         match peer.relation {
             _ if !peer.is_live(node.now) => None,
             Relation::Outsider => peer.as_joiner().filter(|request| {
-                // The address of a member may now belong to an empty node that is meant for another cluster.
-                // Rule cluster.join.meant: An empty node has to dial this cluster, or to list the same nodes
-                // as a member once did.
-                let knows_list = peer.list().is_none_or(|hash| self.table().lists.contains(&hash));
-                let is_meant_for_this_cluster = knows_list || peer.caller == peer.process();
-                request
-                    .cluster()
-                    .map_or(is_meant_for_this_cluster, |cluster| cluster == node.identity().cluster)
+                // Rule cluster.join.meant: An empty node at a member's address may want another cluster.
+                request.cluster == Some(node.identity().cluster)
             }),
             // Both the peer and this node are accused of having outdated data. The accuser may be the node
             // with the wrong data, so the peer is not given a new ID.
@@ -84,7 +79,7 @@ impl Controller {
         if self.invitation(node, peer).is_some() {
             return None;
         }
-        let previous_id = request.previous.map(|(_, id)| id);
+        let previous_id = request.previous;
 
         // A joiner that is granted an ID restarts under that ID. This node may still store the joiner's last
         // request, while another peer already receives greetings from the new member. That request is
@@ -109,7 +104,7 @@ impl Controller {
             return Some(Err(Rejection::Duplicate(original.address.clone())));
         }
 
-        let command = Command::Join(self.join_for(node, peer, request)?);
+        let command = Command::Join(self.join_for(peer, request)?);
         Some(self.table().after(&command).map(|_| command))
     }
 
@@ -122,39 +117,25 @@ impl Controller {
 
     /// Builds the `Join` command for a peer's request: whether the peer may become an additional member, with
     /// which role, and which member it replaces. `None` if the peer has not greeted.
-    fn join_for(&self, node: &LocalNode, peer: &Peer, request: &JoinRequest) -> Option<Join> {
-        let previous = request.previous.map(|(_, id)| id);
-        let (role, replaces) = match request.start {
-            Start::Join { role, replaces, .. } => (Some(role), replaces),
-            Start::Wait | Start::Listed { .. } => (None, None),
-        };
-
-        // An empty node may have been configured with this cluster's addresses by mistake. So a node may
-        // rejoin only if it has data of this cluster, or if the table lists its address.
-        let is_known_to_cluster =
-            previous.is_some() || self.table().rows.iter().any(|row| row.node.address == peer.address);
-        let rejoins_as =
-            (request.rejoins && is_known_to_cluster).then(|| role.unwrap_or(request.listed_role));
-        let listed_as = previous.is_none().then_some(request.listed_role);
-
-        // The instruction to join applies only to the first start, when the node has no data.
-        let is_empty = previous.is_none();
-        let (first_role, relieves) = if is_empty { (role, replaces) } else { (None, None) };
+    fn join_for(&self, peer: &Peer, request: &JoinRequest) -> Option<Join> {
+        let is_empty = request.previous.is_none();
         Some(Join {
             node: peer.info().clone(),
             process: peer.process()?,
-            previous,
-            as_new: first_role.or(rejoins_as).or(listed_as),
-            relieves,
+            previous: request.previous,
+            as_new: (is_empty || request.rejoins).then_some(request.role),
+            // The instruction to replace a member applies only to the first start.
+            relieves: request.replaces.filter(|_| is_empty),
             max_members: self.config.max_members,
         })
     }
 
-    /// This node's reply to a peer's request for an ID: a new identity, a rejection, or that the request is
-    /// pending. A joiner whose request this node does not handle gets `Unlisted`, and a member gets no reply.
+    /// This node's reply to a peer's request for an ID: a new identity, or a rejection. `None` while the
+    /// request is pending.
     pub(super) fn answer(&self, node: &LocalNode, peer: &Peer) -> Option<Answer> {
-        if self.request_of(node, peer).is_none() || node.condition.standing == Standing::Suspended {
-            return peer.as_joiner().map(|_| Answer::Unlisted);
+        let request = self.request_of(node, peer)?;
+        if node.condition.standing == Standing::Suspended {
+            return None;
         }
         if let Some(identity) = self.invitation(node, peer) {
             return Some(Answer::Invitation(identity));
@@ -163,18 +144,15 @@ impl Controller {
         // A rejection stops the peer, so it has to be based on a current table. Only the table's leader knows
         // that its table is current, and only while it has no change pending.
         let is_current_leader = self.table_group().status().role == raft::Role::Leader && self.is_current();
-        let previous = self.request_of(node, peer)?.previous;
         // Rule cluster.answer.behind: A leader whose table has not reached the ID of a node was deposed.
-        let is_table_behind = previous.is_some_and(|(_, id)| id > self.table().last_id);
+        let is_table_behind = request.previous.is_some_and(|id| id > self.table().last_id);
         let may_reject =
             is_current_leader && !is_table_behind && self.proposal.is_none() && !self.table().rows.is_empty();
 
-        Some(match self.decide(node, peer) {
-            // Any member rejects a duplicate, because the copied node may be the leader itself.
-            Some(Err(rejection @ Rejection::Duplicate(_))) => Answer::Rejected(rejection),
-            Some(Err(rejection)) if may_reject => Answer::Rejected(rejection),
-            Some(_) | None => Answer::Pending,
-        })
+        let rejection = self.decide(node, peer)?.err()?;
+        // Any member rejects a duplicate, because the copied node may be the leader itself.
+        let is_duplicate = matches!(rejection, Rejection::Duplicate(_));
+        (may_reject || is_duplicate).then_some(Answer::Rejected(rejection))
     }
 
     /// The identity that the table has granted to a joiner, if any.

@@ -2,12 +2,12 @@
 
 use super::message::{Answer, JoinRequest, MemberGreeting};
 use super::peers::{LIVE_TIME, Peer, Peers};
-use super::settings::{Config, Identity, Start};
+use super::rivalry::{Contender, Rivalry};
+use super::settings::{Config, Identity};
 use super::status::{Loss, Problem, Stop};
 use super::table::Rejection;
 use crate::rng::mix;
 use crate::{ClusterId, Instant, NodeId};
-use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -30,37 +30,39 @@ pub(super) struct Joiner {
     config: Config,
     directory: Directory,
     started_at: Instant,
+    /// The last tick at which no listed member answered.
+    unanswered_at: Instant,
+    /// The cluster that this node asks for an ID.
+    chosen: Option<ClusterId>,
 }
 
 impl Joiner {
     pub(super) fn new(config: Config, directory: Directory, process: u64, now: Instant) -> Self {
-        let peers = Peers::new(config.node.clone(), config.list_hash(), process);
-        Self { peers, config, directory, started_at: now }
+        let peers = Peers::new(config.node.clone(), process);
+        Self { peers, config, directory, started_at: now, unanswered_at: now, chosen: None }
     }
 
     /// The request for an ID that this node sends in its greetings.
     pub(super) fn greeting(&self) -> JoinRequest {
-        JoinRequest {
-            start: self.config.start.clone(),
-            rejoins: self.config.rejoins,
-            listed_role: self.config.listed_role,
-            previous: self.identity().map(|identity| (identity.cluster, identity.id)),
-        }
+        let Config { role, replaces, rejoins, .. } = self.config;
+        let previous = self.identity().map(|identity| identity.id);
+        JoinRequest { cluster: self.chosen, previous, role, replaces, rejoins }
     }
 
     /// Processes the latest greetings. Returns a reason to stop once this node has an ID, or is rejected.
     pub(super) fn decide(&mut self, now: Instant) -> Option<Stop> {
+        self.choose_cluster(now);
         self.update_contacts(now);
 
         let trusted = self.trusted_members(now);
-        let answer = trusted.iter().filter_map(|(_, member)| member.answer.as_ref()).find_map(Answer::stop);
+        let answer = trusted.iter().find_map(|(_, member)| member.answer.as_ref()).map(Answer::stop);
         let is_alone = self.identity().is_some() && self.peers.iter().next().is_none();
         answer.or(is_alone.then_some(Stop::Rejected(Rejection::Alone)))
     }
 
     /// The identity of a new cluster, for an operator's `init`. `None` while a listed node may still answer.
     pub(super) fn init(&self, now: Instant) -> Option<Result<Identity, Rejection>> {
-        if matches!(self.directory, Directory::Unusable(..)) || self.greeting().cluster().is_some() {
+        if matches!(self.directory, Directory::Unusable(..)) || self.config.cluster.is_some() {
             return Some(Err(Rejection::Initialized));
         }
         if let Some((peer, _)) = self.peers.members().find(|(peer, _)| peer.is_live(now)) {
@@ -76,6 +78,24 @@ impl Joiner {
         Some(Ok(Identity::first(cluster, id, &founders, self.config.node.version)))
     }
 
+    /// Chooses among the clusters that answer at the known addresses, and tells the peers of a new choice.
+    fn choose_cluster(&mut self, now: Instant) {
+        if self.reached_members(now).next().is_none() {
+            self.unanswered_at = now;
+        }
+
+        let have_all_answered = self.known_addresses().all(|address| self.peers.at(address, now).is_some());
+        // Rule cluster.join.listen: The first cluster that answers may be the wrong one.
+        let has_listened = have_all_answered || now >= self.unanswered_at.after(LIVE_TIME);
+        let may_choose = has_listened || self.required_cluster().is_some();
+
+        let chosen = self.rivalry(now).and_then(|rivalry| rivalry.winner()).filter(|_| may_choose);
+        if chosen != self.chosen {
+            self.chosen = chosen;
+            self.peers.greet(|_| true);
+        }
+    }
+
     /// Dials the known addresses, the trusted members, and the peers that those members report.
     fn update_contacts(&mut self, now: Instant) {
         let gossip = self.trusted_members(now).into_iter().flat_map(|(peer, member)| {
@@ -85,97 +105,106 @@ impl Joiner {
         self.peers.want(now, addresses);
     }
 
-    /// The members whose answers this joiner follows: the members at its configured or stored addresses, and
-    /// their contacts. If none of those members has log entries after `LIVE_TIME`, the joiner also follows
-    /// any member that is handling its request.
+    /// The running members that answer at the known addresses, and whose clusters this node may join.
+    fn reached_members(&self, now: Instant) -> impl Iterator<Item = (&Peer, &MemberGreeting)> {
+        self.peers.members().filter(move |(peer, member)| {
+            // A member that only dials this node may belong to a cluster that once had this address, or to a
+            // copy for staging.
+            // Rule cluster.join.listed: A node joins only a cluster that it has reached at a known address.
+            let is_reached = self.known_addresses().any(|address| peer.answers_at(address));
+            is_reached && peer.is_live(now) && self.may_join(member.cluster)
+        })
+    }
+
+    fn rivalry(&self, now: Instant) -> Option<Rivalry<'_>> {
+        Rivalry::among(self.reached_members(now).map(Contender::of))
+    }
+
+    /// The members whose answers count: the reached members of the chosen cluster, and their contacts.
     fn trusted_members(&self, now: Instant) -> Vec<(&Peer, &MemberGreeting)> {
-        let own_request = self.greeting();
-        // Members of other clusters are excluded, so that a node never discards the data of one cluster for
-        // an ID in another cluster.
-        let members = self
-            .peers
-            .members()
-            .filter(|(peer, member)| peer.is_live(now) && own_request.may_join(member.cluster));
-        let listed = members
-            .clone()
-            .filter(|(peer, _)| self.known_addresses().any(|address| *address == peer.address));
-        let is_listed_or_reported = |peer: &Peer| {
-            listed.clone().any(|(listed_peer, member)| {
-                listed_peer.address == peer.address
-                    || member.contacts().any(|(_, address)| address == peer.address)
+        let is_chosen = |(peer, member): &(&Peer, &MemberGreeting)| {
+            peer.is_live(now) && Some(member.cluster) == self.chosen
+        };
+        let reached = Vec::from_iter(self.reached_members(now).filter(is_chosen));
+        let is_vouched_for = |address: &str| {
+            reached.iter().any(|(peer, member)| {
+                peer.address == address || member.contacts().any(|(_, contact)| contact == address)
             })
         };
 
-        let has_waited_for_listed =
-            self.known_addresses().next().is_none() || now >= self.started_at.after(LIVE_TIME);
-        // A member that only dials this node may belong to another cluster that once had this address, or may
-        // be a copy.
-        // Rule cluster.join.listed: Unlisted members do not count while a member with entries answers at a
-        // known address.
-        let trusts_callers =
-            has_waited_for_listed && !listed.clone().any(|(_, member)| member.condition.has_entries);
-        let expects_this_node =
-            |member: &MemberGreeting| !matches!(member.answer, Some(Answer::Unlisted) | None);
-
-        members
-            .filter(|(peer, member)| {
-                is_listed_or_reported(peer) || (trusts_callers && expects_this_node(member))
-            })
-            .collect()
+        self.peers.members().filter(is_chosen).filter(|(peer, _)| is_vouched_for(&peer.address)).collect()
     }
 
     /// The addresses of other nodes in the settings, and in the unusable data.
     fn known_addresses(&self) -> impl Iterator<Item = &String> {
         let stored = self.identity().into_iter().flat_map(|identity| &identity.contacts);
-        self.config.first_contacts().chain(stored).filter(|address| **address != self.config.node.address)
+        self.config.list.iter().chain(stored).filter(|address| **address != self.config.node.address)
     }
 
     /// The reasons why this node still waits.
     pub(super) fn problems(&self, now: Instant) -> Vec<Problem> {
-        let own_request = self.greeting();
-        let trusted_clusters: BTreeSet<_> =
-            self.trusted_members(now).iter().map(|(_, member)| member.cluster).collect();
+        let wanted = self.chosen.or(self.required_cluster());
+        let is_stranger = |member: &MemberGreeting| wanted.is_some_and(|cluster| cluster != member.cluster);
 
         let mut problems = Vec::new();
-        for peer in self.peers.iter() {
-            if let Some(member) = peer.as_member() {
-                // While no member is trusted, this member's cluster may be the right one: its listed nodes
-                // may only be slow or down. So the member is not reported.
-                let may_be_right = trusted_clusters.is_empty() && own_request.may_join(member.cluster);
-                if !may_be_right && !trusted_clusters.contains(&member.cluster) {
-                    problems.push(Problem::OtherCluster {
-                        address: peer.address.clone(),
-                        cluster: member.cluster,
-                    });
-                }
+        let mut caller = None;
+        for (peer, member) in self.peers.members().filter(|(peer, _)| peer.is_live(now)) {
+            let address = peer.address.clone();
+            if is_stranger(member) {
+                problems.push(Problem::OtherCluster { address, cluster: member.cluster });
+            } else {
+                caller.get_or_insert(Problem::Unlisted { address });
             }
         }
 
-        let has_waited_long = now >= self.started_at.after(REPORT_WAIT_AFTER);
-        let caller = self.peers.members().find(|(_, member)| own_request.may_join(member.cluster));
-        if has_waited_long
-            && trusted_clusters.is_empty()
-            && let Some((caller, _)) = caller
-        {
-            problems.push(Problem::Unlisted { address: caller.address.clone() });
+        let has_waited = |since: Instant| now >= since.after(REPORT_WAIT_AFTER);
+        match (self.rivalry(now), &self.directory) {
+            (None, _) if has_waited(self.started_at) => {
+                problems.extend(caller.or(self.reason_for_silence(now)))
+            }
+            (Some(rivalry), _) if rivalry.winner().is_none() => problems.extend(rivalry.problem()),
+            (Some(_), Directory::Empty) if has_waited(self.unanswered_at) => {
+                problems.push(self.reason_for_no_id(now));
+            }
+            (_, _) => {}
         }
-        match self.directory {
-            Directory::Unusable(_, loss) => problems.push(Problem::AwaitsId(loss)),
-            Directory::Empty if has_waited_long => problems.push(self.reason_to_wait(now, &own_request)),
-            Directory::Empty => {}
+        if let Directory::Unusable(_, loss) = self.directory {
+            problems.push(Problem::AwaitsId(loss));
         }
         problems
     }
 
-    /// Why this empty node has no ID yet.
-    fn reason_to_wait(&self, now: Instant, own_request: &JoinRequest) -> Problem {
-        let has_found_cluster = !self.trusted_members(now).is_empty();
-        match &own_request.start {
-            Start::Join { .. } if has_found_cluster => Problem::AwaitsMajority,
-            Start::Join { .. } => Problem::Unanswered,
-            Start::Wait | Start::Listed { .. } if has_found_cluster => Problem::AwaitsId(Loss::Empty),
-            Start::Wait | Start::Listed { .. } => Problem::NoCluster,
+    /// Why no member answers this node, if the node is empty.
+    fn reason_for_silence(&self, now: Instant) -> Option<Problem> {
+        let Directory::Empty = self.directory else { return None };
+        let hears_empty_node = self.peers.iter().any(|peer| peer.is_live(now) && peer.as_joiner().is_some());
+        let may_be_new = self.config.is_listed() || self.config.list.is_empty() || hears_empty_node;
+        Some(if may_be_new && self.config.cluster.is_none() {
+            Problem::NoCluster
+        } else {
+            Problem::Unanswered
+        })
+    }
+
+    /// Why the chosen cluster has given this empty node no ID.
+    fn reason_for_no_id(&self, now: Instant) -> Problem {
+        let was_member =
+            |(_, member): &(&Peer, &MemberGreeting)| member.addresses.has_peer_at(&self.config.node.address);
+        if self.trusted_members(now).iter().any(was_member) {
+            Problem::AwaitsId(Loss::Empty)
+        } else {
+            Problem::AwaitsMajority
         }
+    }
+
+    /// The cluster in the unusable data, or else in the settings. A node never discards the data of one
+    /// cluster for an ID in another one.
+    fn required_cluster(&self) -> Option<ClusterId> {
+        self.identity().map(|identity| identity.cluster).or(self.config.cluster)
+    }
+
+    fn may_join(&self, cluster: ClusterId) -> bool {
+        self.required_cluster().is_none_or(|required| required == cluster)
     }
 
     const fn identity(&self) -> Option<&Identity> {

@@ -40,14 +40,14 @@ const HAND_OVER_TIMEOUTS: u32 = 6;
 /// and otherwise [`address_id`](super::address_id) of its address.
 ///
 /// ```
-/// use quorate::cluster::{Cluster, Config, Identity, IdentityFile, Settings, Start};
+/// use quorate::cluster::{Cluster, Config, Identity, IdentityFile, Settings};
 /// use quorate::{ClusterId, DurableMachine, Instant, NodeId, Replicated, StoredState};
 /// use quorate::{cluster::Table as Application, replicated, space::Heap};
 ///
 /// let id = NodeId::new(1);
 /// let address = "host1:7511";
 /// let mut settings = Settings::<Replicated<Application, Heap<8, 64>>>::managed(
-///     Config::new(address, Start::Wait),
+///     Config::new(address),
 ///     replicated::Settings::new(id, &[id]),
 /// );
 /// let start = |settings: &Settings<_>| {

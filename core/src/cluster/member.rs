@@ -413,7 +413,6 @@ impl LocalNode {
         let all_groups = || self.group.iter().chain(table);
         let waits_for_disk = self.group.as_ref().is_some_and(|group| group.stall == Some(Stall::Disk));
         self.condition = Condition {
-            has_entries: all_groups().any(|group| group.has_entries),
             is_ready: all_groups().all(|group| group.role_of(self.id()).is_member()),
             has_diverged: all_groups().any(|group| group.has_diverged),
             is_disk_hung: waits_for_disk && self.stalled >= STALL_TIME,

@@ -4,7 +4,7 @@ use super::admin::AdminMessage;
 use super::admission::{AddressHistory, Standing};
 use super::comparison::{Digest, Verdict};
 use super::lineage::Claim;
-use super::settings::{Identity, IdentityFile, Start};
+use super::settings::{Identity, IdentityFile};
 use super::status::Stop;
 use super::table::{MAX_MEMBERS, NodeInfo, Proposal, Rejection, Role};
 use crate::{ClusterId, NodeId, replicated};
@@ -59,8 +59,10 @@ pub struct Greeting {
     pub(super) echo: Option<Stamp>,
     /// The sender wants a greeting in return.
     pub(super) asks: bool,
-    /// The hash of the list of addresses in the sender's settings.
-    pub(super) list: Option<u64>,
+    /// The address ID that the sender has dialled.
+    pub(super) to: NodeId,
+    /// An address ID under which the receiver has reached the sender, other than the sender's own.
+    pub(super) alias: Option<NodeId>,
     pub(super) sender: Sender,
 }
 
@@ -81,26 +83,16 @@ pub(super) enum Sender {
 /// The request of a node for an ID in a cluster, as sent in its greetings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct JoinRequest {
-    pub(super) start: Start,
-    /// The cluster and the node ID in the sender's data, if it has any.
-    pub(super) previous: Option<(ClusterId, NodeId)>,
+    /// The cluster that the sender asks. `None` until the sender has chosen one.
+    pub(super) cluster: Option<ClusterId>,
+    /// The ID in the sender's data, if it has any.
+    pub(super) previous: Option<NodeId>,
+    /// The role of the sender if it becomes an additional member.
+    pub(super) role: Role,
+    /// A member that leaves once the sender has the data.
+    pub(super) replaces: Option<NodeId>,
     /// The sender wants a new ID even if it was removed.
     pub(super) rejoins: bool,
-    /// The role of the sender if its list adds it to the cluster.
-    pub(super) listed_role: Role,
-}
-
-impl JoinRequest {
-    /// Returns true unless the joiner has data of another cluster, or was told to join another cluster.
-    pub(super) fn may_join(&self, cluster: ClusterId) -> bool {
-        self.cluster().is_none_or(|own_cluster| own_cluster == cluster)
-    }
-
-    /// The cluster in the joiner's data, or else the cluster that it was told to join.
-    pub(super) fn cluster(&self) -> Option<ClusterId> {
-        let wanted = if let Start::Join { cluster, .. } = self.start { cluster } else { None };
-        self.previous.map(|(cluster, _)| cluster).or(wanted)
-    }
 }
 
 /// The part of a greeting that only a node with an ID sends.
@@ -134,8 +126,6 @@ impl MemberGreeting {
 /// The state of a member's groups and disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Condition {
-    /// Some log of the member has an entry.
-    pub(super) has_entries: bool,
     /// The member has the data of both groups.
     pub(super) is_ready: bool,
     pub(super) has_diverged: bool,
@@ -171,20 +161,14 @@ pub(super) enum Answer {
     Invitation(Identity),
     /// The node has to stop.
     Rejected(Rejection),
-    /// The request is for this cluster, which has not decided yet.
-    Pending,
-    /// The joiner may be looking for another cluster that had this address.
-    Unlisted,
 }
 
 impl Answer {
-    /// The reason to stop that a final answer gives the joiner: a restart under the new identity, or a
-    /// rejection. `None` if the joiner has to keep waiting.
-    pub(super) fn stop(&self) -> Option<Stop> {
+    /// The reason to stop that the answer gives the joiner.
+    pub(super) fn stop(&self) -> Stop {
         match self {
-            Self::Invitation(identity) => Some(Stop::Restart(IdentityFile::Member(identity.clone()))),
-            Self::Rejected(rejection) => Some(Stop::Rejected(rejection.clone())),
-            Self::Pending | Self::Unlisted => None,
+            Self::Invitation(identity) => Stop::Restart(IdentityFile::Member(identity.clone())),
+            Self::Rejected(rejection) => Stop::Rejected(rejection.clone()),
         }
     }
 }

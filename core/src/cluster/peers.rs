@@ -4,7 +4,6 @@ use super::admission::Relation;
 use super::message::{Greeting, JoinRequest, MemberGreeting, Sender, Stamp};
 use super::table::NodeInfo;
 use crate::codec::continue_digest;
-use crate::rng::mix;
 use crate::{Instant, NodeId};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -28,11 +27,6 @@ pub fn address_id(address: &str) -> NodeId {
     NodeId::new(continue_digest(0, address.as_bytes()) | 1 << 63)
 }
 
-/// A hash of a list of addresses. Their order does not matter.
-pub(super) fn hash_list<'a>(addresses: impl Iterator<Item = &'a String>) -> u64 {
-    addresses.map(|address| mix(address_id(address).get())).fold(0, u64::wrapping_add)
-}
-
 /// The process at an address. A peer is *inbound* if this node knows it only because the peer has dialled.
 #[derive(Debug, Default)]
 pub(super) struct Peer {
@@ -44,9 +38,8 @@ pub(super) struct Peer {
     /// The stamp and the arrival time of the last greeting from this address, even if that greeting was not
     /// accepted.
     seen: Option<(Stamp, Instant)>,
-    /// The last process at this address that has dialled this node of its own accord. It may have dialled any
-    /// address of this node.
-    pub(super) caller: Option<u64>,
+    /// An address ID under which the peer's process has dialled this node, other than this node's own.
+    dialled_alias: Option<NodeId>,
     /// The peer's latest accepted greeting. A greeting is accepted only if it echoes a greeting of this
     /// process.
     pub(super) greeting: Option<Greeting>,
@@ -83,9 +76,10 @@ impl Peer {
         Some(self.greeting.as_ref()?.stamp.process)
     }
 
-    /// The hash of the list of addresses in the peer's settings.
-    pub(super) fn list(&self) -> Option<u64> {
-        self.greeting.as_ref()?.list
+    /// Returns true if the peer has this address, or has answered a greeting that was sent there.
+    pub(super) fn answers_at(&self, address: &str) -> bool {
+        let alias = self.greeting.as_ref().and_then(|greeting| greeting.alias);
+        self.address == address || alias == Some(address_id(address))
     }
 
     /// What the peer reports about itself. Empty before its first greeting.
@@ -101,8 +95,6 @@ pub(super) struct Peers {
     pub(super) own: NodeInfo,
     /// A random number for this start of the node. Unlike an incarnation, it needs no storage.
     pub(super) process: u64,
-    /// The hash of the list of addresses in the settings of this node.
-    pub(super) list: Option<u64>,
     sequence: u64,
     /// The members are fixed, and their node IDs serve as address IDs.
     pub(super) is_fixed: bool,
@@ -113,11 +105,10 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    pub(super) const fn new(own: NodeInfo, list: Option<u64>, process: u64) -> Self {
+    pub(super) const fn new(own: NodeInfo, process: u64) -> Self {
         Self {
             own,
             process,
-            list,
             sequence: 0,
             is_fixed: false,
             by_address: BTreeMap::new(),
@@ -133,11 +124,16 @@ impl Peers {
             (address_id, Peer { address: address.clone(), address_id, is_wanted: true, ..Peer::default() })
         });
         let own = NodeInfo { version: u8::MAX, ..NodeInfo::default() };
-        Self { is_fixed: true, by_address: others.collect(), ..Self::new(own, None, process) }
+        Self { is_fixed: true, by_address: others.collect(), ..Self::new(own, process) }
     }
 
     pub(super) fn get(&self, address_id: NodeId) -> Option<&Peer> {
         self.by_address.get(&address_id)
+    }
+
+    /// A running peer that answers at an address.
+    pub(super) fn at(&self, address: &str, now: Instant) -> Option<&Peer> {
+        self.iter().find(|peer| peer.is_live(now) && peer.answers_at(address))
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &Peer> + Clone {
@@ -210,13 +206,14 @@ impl Peers {
     /// change.
     pub(super) fn on_greeting(&mut self, now: Instant, from: NodeId, greeting: Greeting) -> bool {
         let own_process = self.process;
+        let alias = Some(greeting.to).filter(|to| !self.is_fixed && *to != address_id(&self.own.address));
         let Some(peer) = self.sender_of(from, &greeting) else { return false };
         let Greeting { stamp, echo, asks, .. } = greeting;
 
         let is_new_process = peer.seen.is_none_or(|(seen_stamp, _)| seen_stamp.process != stamp.process);
         peer.seen = Some((stamp, now));
-        if asks {
-            peer.caller = Some(stamp.process);
+        if is_new_process || alias.is_some() {
+            peer.dialled_alias = alias;
         }
 
         // Two greetings of the same process are ordered by their sequence numbers. The numbers of different
@@ -287,6 +284,7 @@ impl Peers {
     pub(super) fn take_greeting(&mut self, to: NodeId, mut sender: Sender) -> Greeting {
         let peer = self.by_address.get_mut(&to);
         let echo = peer.as_ref().and_then(|peer| peer.seen).map(|(stamp, _)| stamp);
+        let alias = peer.as_ref().and_then(|peer| peer.dialled_alias);
         // The answer to a request for an ID is meant for the process whose greeting is stored. It is omitted
         // if a new process has appeared at the address, which must not receive its predecessor's ID or
         // rejection.
@@ -305,7 +303,7 @@ impl Peers {
         let asks = kind == Some(GreetingKind::Request);
         self.sequence += 1;
         let stamp = Stamp { process: self.process, sequence: self.sequence };
-        Greeting { node: self.own.clone(), stamp, echo, asks, list: self.list, sender }
+        Greeting { node: self.own.clone(), stamp, echo, asks, to, alias, sender }
     }
 
     /// All addresses by their address IDs, if they have changed since the last call.

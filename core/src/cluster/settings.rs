@@ -1,6 +1,6 @@
 //! How a node is started, and what it stores about itself.
 
-use super::peers::{MAX_ADDRESS_BYTES, MAX_PEERS, hash_list};
+use super::peers::{MAX_ADDRESS_BYTES, MAX_PEERS};
 use super::table::{MAX_MEMBERS, NodeInfo, Role};
 use crate::{ClusterId, HostedMachine, NodeId, RestoreError, Space, raft, replicated};
 use alloc::collections::BTreeMap;
@@ -100,16 +100,15 @@ impl Members {
 pub struct Config {
     /// The addresses and the version of this node.
     pub node: NodeInfo,
-    /// What the node does without data.
-    pub start: Start,
-    /// The role in which [`Start::Listed`] adds this node to a cluster that exists. First nodes always vote.
-    pub listed_role: Role,
-    /// Addresses of nodes that may belong to the cluster. The node tries them until it knows a leader.
-    pub seeds: Vec<String>,
-    /// The names from which the application resolves the seeds, if it uses a lookup. The node does not dial
-    /// these names. A cluster recognises the empty nodes that are meant for it by a hash of their settings.
-    /// That hash covers these names, because the seeds may change with each lookup.
-    pub lookups: Vec<String>,
+    /// Addresses of nodes of the cluster, with or without this one. An empty node joins the cluster that
+    /// answers at them, and replaces the member at its own address if there is one.
+    pub list: Vec<String>,
+    /// If set, an empty node joins no other cluster.
+    pub cluster: Option<ClusterId>,
+    /// The role in which this node joins as an additional member.
+    pub role: Role,
+    /// A member that leaves once this node has joined with an empty directory, and has the data.
+    pub replaces: Option<NodeId>,
     /// A cluster with this many members admits a node only as a replacement. The maximum is 15. If all
     /// members may be replaced at once, the value must also be at most half the [`Space::PEERS`] of the
     /// machine.
@@ -125,13 +124,13 @@ pub struct Config {
 
 impl Config {
     /// Defaults for a node that its peers reach at `address`.
-    pub fn new(address: impl Into<String>, start: Start) -> Self {
+    pub fn new(address: impl Into<String>) -> Self {
         Self {
             node: NodeInfo { address: address.into(), client_address: String::new(), version: 1 },
-            start,
-            listed_role: Role::Voter,
-            seeds: Vec::new(),
-            lookups: Vec::new(),
+            list: Vec::new(),
+            cluster: None,
+            role: Role::Voter,
+            replaces: None,
             max_members: 9,
             replace_after: Duration::from_secs(600),
             rejoins: false,
@@ -139,68 +138,22 @@ impl Config {
         }
     }
 
-    /// The addresses with which the search for the cluster begins.
-    pub(super) fn first_contacts(&self) -> impl Iterator<Item = &String> {
-        let listed = if let Start::Listed { nodes, .. } = &self.start { Some(nodes.values()) } else { None };
-        listed.into_iter().flatten().chain(&self.seeds)
-    }
-
-    /// A hash of the addresses with which this node was started. A cluster uses the hash to recognise the
-    /// empty nodes that are meant for it. The hash covers the listed nodes, or else the lookups, or else the
-    /// seeds. `None` if none of these lists names another node.
-    pub(super) fn list_hash(&self) -> Option<u64> {
-        match &self.start {
-            Start::Listed { nodes, .. } if nodes.len() > 1 => Some(hash_list(nodes.values())),
-            Start::Listed { .. } | Start::Wait | Start::Join { .. } => {
-                let names_others = |list: &&Vec<String>| list.iter().any(|other| *other != self.node.address);
-                [&self.lookups, &self.seeds].into_iter().find(names_others).map(|list| hash_list(list.iter()))
-            }
-        }
+    /// Returns true if the list has the address of this node.
+    pub(super) fn is_listed(&self) -> bool {
+        self.list.contains(&self.node.address)
     }
 
     /// The first invalid setting, if any.
     fn problem(&self) -> Option<&'static str> {
-        let mut addresses = self.first_contacts().chain([&self.node.address]);
+        let mut addresses = self.list.iter().chain([&self.node.address]);
         if addresses.any(|address| !(1..=MAX_ADDRESS_BYTES).contains(&address.len())) || !self.node.fits() {
             return Some("an address is empty or has more than 255 bytes");
         }
         if !(1..=MAX_MEMBERS).contains(&self.max_members) {
             return Some("`max_members` is not between 1 and 15");
         }
-
-        let Start::Listed { id, nodes } = &self.start else { return None };
-        let is_valid_id = |id: &NodeId| (1..=u64::from(u16::MAX)).contains(&id.get());
-        if !nodes.contains_key(id) || nodes.len() > self.max_members || !nodes.keys().all(is_valid_id) {
-            return Some("the list of nodes lacks this one, is too long, or has an ID outside of 1 to 65535");
-        }
-
-        let is_shared = |address| nodes.values().filter(|other| *other == address).count() > 1;
-        nodes.values().any(is_shared).then_some("two listed nodes have the same address")
+        None
     }
-}
-
-/// What a node does if it starts without data. In every case, the node replaces a member that the cluster has
-/// at the node's address.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub enum Start {
-    /// The node waits for the cluster that knows its address.
-    Wait,
-    /// Like `Wait`. But if the list names all voters of a cluster that exists, the node joins that cluster instead.
-    Listed {
-        /// The ID of this node in a new cluster.
-        id: NodeId,
-        /// The nodes of the cluster, with their addresses.
-        nodes: BTreeMap<NodeId, String>,
-    },
-    /// The node joins as an additional member.
-    Join {
-        /// If set, the node joins no other cluster.
-        cluster: Option<ClusterId>,
-        /// The role that the node gets once it has the data.
-        role: Role,
-        /// A member that leaves once this node has the data.
-        replaces: Option<NodeId>,
-    },
 }
 
 /// The content of the identity file, which a store keeps beside the log.

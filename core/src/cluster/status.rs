@@ -156,8 +156,14 @@ pub enum Problem {
     AwaitsMajority,
     /// This node needs a new ID, and the cluster has not given it one.
     AwaitsId(Loss),
-    /// This node is empty, and no listed node answers. An unlisted member has dialled this node, but no node
-    /// of that member's cluster was started with the same list.
+    /// The listed addresses belong to several clusters, and this node waits until an operator has chosen one.
+    SeveralClusters {
+        /// The address of a member of the cluster that is best kept.
+        best: String,
+        /// The addresses of the members of the other clusters.
+        rivals: Vec<String>,
+    },
+    /// This node has no ID, and no listed member answers. An unlisted member has dialled this node.
     Unlisted {
         /// The address of that node.
         address: String,
@@ -235,6 +241,7 @@ impl Problem {
             | Self::Unanswered
             | Self::AwaitsMajority
             | Self::AwaitsId(_)
+            | Self::SeveralClusters { .. }
             | Self::Unlisted { .. }
             | Self::TooOld { .. }
             | Self::Stalled { .. }
@@ -273,10 +280,17 @@ impl fmt::Display for Problem {
             ),
             Self::AwaitsMajority => write!(f, "waiting for an ID, {MAJORITY}"),
             Self::AwaitsId(loss) => write!(f, "{loss}; waiting for a new ID, {MAJORITY}"),
+            Self::SeveralClusters { best, rivals } => write!(
+                f,
+                "the listed nodes belong to several clusters: to keep the one at {best}, restart with empty \
+                 directories at {}; to keep another one, empty all directories but its own",
+                rivals.join(", ")
+            ),
             Self::Unlisted { address } => write!(
                 f,
-                "the node at {address} has called this one, but is not listed: list it to join its cluster, \
-                 or else remove the member at this address from that cluster; then restart this node"
+                "the node at {address} has called this one, but is not listed: to join its cluster, restart \
+                 this node with that address in its list; or else remove the member at this address from \
+                 that cluster"
             ),
             Self::OtherCluster { address, cluster } => write!(
                 f,

@@ -1,6 +1,6 @@
 //! The table of nodes: the replicated state of a cluster, apart from that of its application.
 
-use super::peers::{MAX_ADDRESS_BYTES, hash_list};
+use super::peers::MAX_ADDRESS_BYTES;
 use super::request::Operation;
 use super::settings::Founder;
 use crate::codec::{BufferFull, Malformed, Sink, decode_exact, encode};
@@ -16,8 +16,6 @@ use serde::{Deserialize, Serialize};
 pub(super) const MAX_MEMBERS: usize = 15;
 /// The number of removed nodes that the table keeps after they have left both groups.
 pub(super) const MAX_REMOVED: usize = 32;
-/// The number of hashes of address lists that the table keeps.
-const MAX_LISTS: usize = 128;
 
 /// What a node reports about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -190,8 +188,6 @@ pub enum Command {
     SetLeadership(NodeId, Leadership),
     /// Raises the version of the cluster.
     Upgrade(u8),
-    /// A member was started with the list of addresses that has this hash.
-    AddList(u64),
     /// Deletes the row of a node that has left both groups.
     Forget(NodeId),
     /// The change of an operator, unless it leaves no majority without these nodes, which were down or could
@@ -292,8 +288,6 @@ pub struct Table {
     pub(super) rows: Vec<Row>,
     /// The IDs of the removed rows, in the order of their removal.
     pub(super) removed: Vec<NodeId>,
-    /// The hashes of the lists with which members were started, the oldest one first.
-    pub(super) lists: Vec<u64>,
 }
 
 impl Table {
@@ -332,7 +326,6 @@ impl Table {
             Command::Found(ref founders, version) => {
                 self.rows = founders.iter().map(|founder| Row::of_founder(founder, version)).collect();
                 self.last_id = founders.iter().map(|founder| founder.id).max().unwrap_or_default();
-                self.lists.push(hash_list(founders.iter().map(|founder| &founder.address)));
                 self.version = version;
             }
             Command::Join(ref join) => self.join(join)?,
@@ -370,10 +363,6 @@ impl Table {
                     return Err(Rejection::Outdated(row.id));
                 }
                 self.version = self.version.max(version);
-            }
-            Command::AddList(hash) => {
-                self.lists.push(hash);
-                self.lists.drain(..self.lists.len().saturating_sub(MAX_LISTS));
             }
             Command::Forget(id) => {
                 self.rows.retain(|row| row.id != id);

@@ -81,8 +81,6 @@ pub struct GroupStatus {
     pub term: Term,
     /// The leader of `term`, if this node knows it.
     pub leader: Option<NodeId>,
-    /// At least one entry was ever appended to the log of this node.
-    pub has_entries: bool,
     /// The highest commit index that this node has learned. The log of this node may end before that index.
     pub commit: Index,
     /// The last entry that this node has applied.

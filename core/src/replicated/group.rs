@@ -78,7 +78,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         GroupStatus {
             term: status.term,
             leader: status.leader,
-            has_entries: status.last > Index::default(),
             commit: self.raft.announced_commit(),
             applied: status.applied,
             members: members.to_vec(),

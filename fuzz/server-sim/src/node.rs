@@ -1,6 +1,6 @@
 //! A server as a machine. Its requests and events are what happens on the sockets of its clients.
 
-use quorate::cluster::{self, Cluster, Config, Fact, Identity, IdentityFile, Start};
+use quorate::cluster::{self, Cluster, Config, Fact, Identity, IdentityFile};
 use quorate::codec::{BufferFull, Malformed, Sink};
 use quorate::{
     ClusterId, DurableMachine, GroupId, Input, Instant, Machine, NodeId, Output, OutputOf, Position,
@@ -44,7 +44,7 @@ impl Settings {
         nodes: &[NodeId],
         frontend: quorate_frontend::Config,
     ) -> Self {
-        let mut config = Config::new(address(id), Start::Wait);
+        let mut config = Config::new(address(id));
         config.node.client_address = format!("localhost:{}", 6378 + id.get());
         let addresses = nodes.iter().map(|node| (*node, address(*node))).collect();
         let identity = Identity::first(cluster, id, &addresses, quorate_kv::VERSION);

@@ -15,7 +15,7 @@ pub use scenarios::Scenario;
 
 use crate::node::shorten_log;
 use process::Process;
-use quorate::cluster::{self, Fact, NodeState, Rejection, Role, Start};
+use quorate::cluster::{self, Fact, NodeState, Rejection};
 use quorate::{ClusterId, NodeId};
 use quorate_frontend::{Release, cluster_settings};
 use quorate_node::StopReason;
@@ -219,18 +219,10 @@ impl Deployed for World {
 impl World {
     fn cluster_settings(&self, at: usize) -> cluster::Settings<quorate_frontend::Machine> {
         let settings = self.settings(at).clone();
-        let id_of = |at: usize| NodeId::new(at as u64 + 1);
-        let listed = settings.list.iter().map(|at| (id_of(*at), address_of(*at).to_string()));
-
-        let mut config = cluster::Config::new(address_of(at).to_string(), Start::Wait);
+        let mut config = cluster::Config::new(address_of(at).to_string());
         config.rejoins = self.rejoins(at);
-        if settings.list.contains(&at) {
-            config.start = Start::Listed { id: id_of(at), nodes: listed.collect() };
-        } else {
-            let replaces = settings.replaces.and_then(|old| self.latest_ids[old].get());
-            config.start = Start::Join { cluster: None, role: Role::Voter, replaces };
-            config.seeds = listed.map(|(_, address)| address).collect();
-        }
+        config.list = settings.list.iter().map(|at| address_of(*at).to_string()).collect();
+        config.replaces = settings.replaces.and_then(|old| self.latest_ids[old].get());
 
         let log_bytes = [4 << 10, 64 << 10, 8 << 30][at % 3];
         let mut settings = cluster_settings(config, self.release_of(at), log_bytes);

@@ -1,7 +1,7 @@
 //! Nodes change their addresses, and addresses change their nodes.
 
 use super::hosts::{Disk, Hosts, NO_LEADER, address, id, joining, listed};
-use quorate::cluster::{Config, Operation, Problem, Rejection, Role, Start, Stop, address_id};
+use quorate::cluster::{Config, Operation, Problem, Rejection, Role, Stop, address_id};
 
 #[test]
 fn node_at_a_new_address_keeps_its_id() {
@@ -20,14 +20,14 @@ fn silent_member_is_found_at_a_listed_address() {
     let disk = hosts.kill(3);
     for (from, to) in [(1, 4), (2, 5)] {
         hosts.relocate(from, to);
-        hosts.launch(to, Config { seeds: vec![address(6)], ..Config::new(address(to), Start::Wait) });
+        hosts.launch(to, Config { list: vec![address(6)], ..Config::new(address(to)) });
         hosts.run_seconds(10);
     }
     assert_eq!(hosts.add(4, 1), Some(1));
 
     // The member knows only the former addresses of its peers.
     hosts.set_disk(6, disk);
-    hosts.launch(6, Config::new(address(6), Start::Wait));
+    hosts.launch(6, Config::new(address(6)));
     hosts.run_seconds(10);
     assert_eq!(hosts.node(4).status().nodes[2].row.node.address, address(6));
 }
@@ -54,7 +54,7 @@ fn copy_beside_its_original_is_rejected() {
     let mut hosts = Hosts::three();
     hosts.run_seconds(1);
     hosts.set_disk(4, hosts.disk(3));
-    hosts.launch(4, Config::new(address(4), Start::Wait));
+    hosts.launch(4, Config::new(address(4)));
     hosts.until(|hosts| hosts.has_stopped(4, &Stop::Rejected(Rejection::Duplicate(address(3)))));
     assert_eq!((hosts.add(3, 1), hosts.id(3)), (Some(1), Some(3)));
 }
@@ -79,9 +79,8 @@ fn healed_node_moves_and_heals_again() {
     hosts.settle(1, &[1, 2, 4]);
     hosts.relocate(3, 5);
     hosts.run_seconds(2);
-    let nodes = [(id(1), address(1)), (id(2), address(2)), (id(3), address(5))].into();
     hosts.set_disk(5, Disk::default());
-    hosts.launch(5, Config::new(address(5), Start::Listed { id: id(3), nodes }));
+    hosts.launch(5, listed(5, &[1, 2, 5]));
     hosts.settle(1, &[1, 2, 5]);
 }
 
@@ -115,10 +114,9 @@ fn nodes_that_move_together_find_each_other_by_their_lists() {
     hosts.swap_disk(3, Disk::default());
     hosts.settle(3, &[1, 2, 4]);
     for host in 1..=3 {
-        let nodes = (1..=3).map(|host| (id(host), address(host + 3))).collect();
         let disk = hosts.kill(host);
         hosts.set_disk(host + 3, disk);
-        hosts.launch(host + 3, Config::new(address(host + 3), Start::Listed { id: id(host), nodes }));
+        hosts.launch(host + 3, listed(host + 3, &[4, 5, 6]));
     }
     assert_eq!((hosts.add(6, 1), hosts.id(6)), (Some(1), Some(4)));
 }

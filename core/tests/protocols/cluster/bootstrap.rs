@@ -2,7 +2,7 @@
 
 use super::hosts::{Disk, Hosts, address, id, joining, listed};
 use quorate::ClusterId;
-use quorate::cluster::{Config, Loss, Operation, Problem, Rejection, Role, Start};
+use quorate::cluster::{Config, Loss, Operation, Problem, Rejection, Role};
 
 const THREE: [u64; 3] = [1, 2, 3];
 
@@ -33,6 +33,8 @@ fn first_node_waits_after_a_power_cut_without_its_volume() {
     hosts.run_seconds(60);
     assert_eq!((hosts.add(1, 1), hosts.problems(1)), (None, &[Problem::NoCluster][..]));
     [2, 3].into_iter().for_each(|host| hosts.relaunch(host));
+    hosts.until(|hosts| matches!(hosts.problems(1), [Problem::Unlisted { .. }]));
+    hosts.launch(1, listed(1, &THREE));
     hosts.settle(2, &[2, 3, 4]);
     assert_eq!(hosts.add(1, 1), Some(6));
 }
@@ -49,6 +51,7 @@ fn two_clusters_report_each_other_and_keep_their_data() {
     assert!(matches!(hosts.problems(3), [Problem::OtherCluster { .. }, Problem::OtherCluster { .. }]));
     assert_eq!((hosts.add(2, 1), hosts.add(3, 1)), (Some(6), Some(101)));
     // The way out.
+    hosts.launch(3, listed(3, &THREE));
     hosts.swap_disk(3, Disk::default());
     hosts.settle(2, &[1, 2, 4]);
     assert_eq!(hosts.problems(2), []);
@@ -57,8 +60,7 @@ fn two_clusters_report_each_other_and_keep_their_data() {
 #[test]
 fn node_does_not_join_another_cluster_than_the_one_named() {
     let mut hosts = Hosts::three();
-    let start = Start::Join { cluster: Some(ClusterId::new(7)), role: Role::Voter, replaces: None };
-    hosts.launch(4, Config { start, ..joining(4, 1, Role::Voter, None) });
+    hosts.launch(4, Config { cluster: Some(ClusterId::new(7)), ..joining(4, 1, Role::Voter, None) });
     hosts.run_seconds(5);
     assert!(matches!(hosts.problems(4), [Problem::OtherCluster { .. }, Problem::Unanswered]));
     assert_eq!(hosts.node(1).status().nodes.len(), 3);
@@ -67,9 +69,6 @@ fn node_does_not_join_another_cluster_than_the_one_named() {
 #[test]
 fn empty_node_joins_the_cluster_that_it_lists_and_not_one_that_had_its_address() {
     let mut hosts = Hosts::three();
-    // The other cluster even knows the list.
-    hosts.launch(3, joining(3, 4, Role::Voter, None));
-    hosts.run_seconds(2);
     hosts.kill(3);
     hosts.set_disk(3, Disk::default());
     hosts.init(4, 7);
@@ -96,7 +95,7 @@ fn empty_node_waits_for_its_silent_list_although_another_cluster_had_its_address
     hosts.launch(3, joining(3, 4, Role::Voter, None));
     hosts.run_seconds(10);
     assert_eq!((hosts.id(3), hosts.node(1).status().nodes.len()), (None, 3));
-    assert!(matches!(hosts.problems(3), [Problem::Unlisted { .. }, Problem::Unanswered]));
+    assert!(matches!(hosts.problems(3), [Problem::Unlisted { .. }]));
     assert_eq!(hosts.problems(1), [], "its member is down, and has lost nothing");
     hosts.relaunch(4);
     hosts.settle(4, &[1, 2]);
@@ -107,7 +106,7 @@ fn empty_node_waits_for_its_silent_list_although_another_cluster_had_its_address
 fn node_that_nobody_can_reach_gets_no_row() {
     let mut hosts = Hosts::three();
     hosts.cuts = THREE.map(|host| (host, 4)).into();
-    hosts.launch(4, Config { seeds: THREE.map(address).into(), ..joining(4, 1, Role::Voter, None) });
+    hosts.launch(4, Config { list: THREE.map(address).into(), ..joining(4, 1, Role::Voter, None) });
     hosts.run_seconds(5);
     assert_eq!(hosts.problems(4), [Problem::Unanswered]);
     assert_eq!(hosts.node(1).status().nodes.len(), 3);

@@ -3,8 +3,7 @@
 use super::hosts::{Disk, Hosts, NO_LEADER, address, id, joining};
 use crate::driver::Envelope;
 use quorate::cluster::{
-    Config, DiskSpace, Fact, Identity, IdentityFile, Loss, Operation, Problem, Rejection, Request, Role,
-    Start, Stop,
+    Config, DiskSpace, Fact, Identity, IdentityFile, Loss, Operation, Problem, Rejection, Request, Role, Stop,
 };
 use quorate::raft::Stall;
 
@@ -180,7 +179,7 @@ fn leader_does_not_reject_an_id_that_its_table_has_not_reached() {
         4,
         Disk { identity: Some(IdentityFile::Member(identity)), is_damaged: true, ..Disk::default() },
     );
-    hosts.launch(4, Config::new(address(4), Start::Wait));
+    hosts.launch(4, Config::new(address(4)));
     hosts.run_seconds(5);
     assert_eq!(hosts.app(4).stops, []);
 }
@@ -319,7 +318,7 @@ fn damaged_log_stays_until_a_majority_grants_a_new_id() {
     hosts.kill(2);
     let disk = hosts.kill(3);
     hosts.set_disk(3, Disk { is_damaged: true, ..disk });
-    hosts.launch(3, Config::new(address(3), Start::Wait));
+    hosts.launch(3, Config::new(address(3)));
     hosts.run_seconds(10);
     assert!(hosts.id(3).is_none() && !hosts.disk(3).store.log.is_empty());
     hosts.relaunch(2);

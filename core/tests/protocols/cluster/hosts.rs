@@ -5,7 +5,7 @@ use crate::driver::{self, Driver, Envelope, disk};
 use crate::sum::{Sum, SumCommand};
 use quorate::cluster::{
     Cluster, Config, Event, Identity, IdentityFile, Members, Message, NodeState, Operation, Outcome, Problem,
-    Reason, Refusal, Rejection, Request, Role, Settings, Start, Stop, address_id,
+    Reason, Refusal, Rejection, Request, Role, Settings, Stop, address_id,
 };
 use quorate::{ClusterId, DurableMachine, Input, Machine, NodeId, Replicated, replicated, space::Heap};
 use std::time::Duration;
@@ -27,14 +27,12 @@ pub const fn id(number: u64) -> NodeId {
 
 /// The command line `--id host --cluster hosts`.
 pub fn listed(host: u64, hosts: &[u64]) -> Config {
-    let nodes = hosts.iter().map(|&host| (id(host), address(host))).collect();
-    Config::new(address(host), Start::Listed { id: id(host), nodes })
+    Config { list: hosts.iter().copied().map(address).collect(), ..Config::new(address(host)) }
 }
 
 /// The command line `--join seed`.
 pub fn joining(host: u64, seed: u64, role: Role, replaces: Option<u64>) -> Config {
-    let start = Start::Join { cluster: None, role, replaces: replaces.map(id) };
-    Config { seeds: vec![address(seed)], ..Config::new(address(host), start) }
+    Config { role, replaces: replaces.map(id), ..listed(host, &[seed]) }
 }
 
 /// A copy of a data directory.
@@ -131,7 +129,7 @@ impl Hosts {
     pub fn init(&mut self, host: u64, cluster: u64) {
         let identity = Identity::first(ClusterId::new(cluster), id(1), &[(id(1), address(host))].into(), 1);
         self.set_disk(host, Disk { identity: Some(IdentityFile::Member(identity)), ..Disk::default() });
-        self.launch(host, Config::new(address(host), Start::Wait));
+        self.launch(host, Config::new(address(host)));
     }
 
     pub fn launch(&mut self, host: u64, config: Config) {
@@ -152,7 +150,7 @@ impl Hosts {
         let disk = self.kill(from);
         self.set_disk(from, Disk::default());
         self.set_disk(to, disk);
-        self.launch(to, Config::new(address(to), Start::Wait));
+        self.launch(to, Config::new(address(to)));
     }
 
     /// Starts a node with its last command line.

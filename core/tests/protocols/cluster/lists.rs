@@ -1,7 +1,7 @@
 //! Nodes that share one list, as the pods of a set do.
 
-use super::hosts::{Disk, Hosts, joining, listed};
-use quorate::cluster::{Config, Role};
+use super::hosts::{Hosts, address, joining, listed};
+use quorate::cluster::{Config, Problem, Role};
 
 const THREE: [u64; 3] = [1, 2, 3];
 const FOUR: [u64; 4] = [1, 2, 3, 4];
@@ -33,22 +33,30 @@ fn new_nodes_join_while_the_members_have_the_old_list() {
 #[test]
 fn listed_node_joins_in_its_own_role() {
     let mut hosts = Hosts::three();
-    hosts.launch(4, Config { listed_role: Role::Learner, ..listed(4, &FOUR) });
+    hosts.launch(4, Config { role: Role::Learner, ..listed(4, &FOUR) });
     hosts.settle(4, &THREE);
 }
 
 #[test]
-fn emptied_node_does_not_grow_a_restored_copy_while_the_original_answers() {
+fn empty_node_waits_and_names_two_clusters_that_serve() {
     let mut hosts = Hosts::three();
-    hosts.init(1, 7);
-    hosts.roll(&[1], &THREE);
-    hosts.swap_disk(3, Disk::default());
+    hosts.init(4, 7);
+    hosts.run_seconds(1);
+
+    // The wrong cluster answers first.
+    hosts.cuts = THREE.map(|host| (host, 5)).into();
+    hosts.launch(5, listed(5, &FIVE));
+    hosts.run_seconds(1);
+    hosts.cuts.clear();
     hosts.run_seconds(10);
-    assert_eq!((hosts.id(3), hosts.node(1).status().nodes.len()), (None, 1));
+    assert_eq!(hosts.problems(5), [Problem::SeveralClusters { best: address(1), rivals: vec![address(4)] }]);
+
+    hosts.kill(4);
+    hosts.settle(5, &FOUR);
 }
 
 #[test]
-fn listed_nodes_bootstrap_nothing_beside_a_restored_node_that_they_do_not_list() {
+fn empty_nodes_do_not_join_a_cluster_that_only_calls_them() {
     let mut hosts = Hosts::default();
     hosts.init(4, 7);
     hosts.launch(4, joining(4, 1, Role::Voter, None));

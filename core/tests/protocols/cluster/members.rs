@@ -2,7 +2,7 @@
 
 use super::hosts::{Disk, Hosts, address, id, joining, listed};
 use crate::sum::SumCommand;
-use quorate::cluster::{Command, Fact, Identity, IdentityFile, Problem, Proposal, Start, Table};
+use quorate::cluster::{Command, Fact, Identity, IdentityFile, Problem, Proposal, Table};
 use quorate::cluster::{Config, Leadership, NodeState, Operation, Reason, Rejection, Request, Role, Stop};
 use quorate::raft::{Member, MemberRole};
 use quorate::{Application, ClusterId, CommandIndex, EntryMeta, Index, Timestamp, replicated};
@@ -290,7 +290,7 @@ fn node_that_goes_back_during_an_upgrade_stops() {
 #[test]
 fn node_that_goes_back_with_an_upgrade_in_its_log_stops_without_a_peer() {
     let mut hosts = Hosts::default();
-    let config = Config::new(address(1), Start::Wait);
+    let config = Config::new(address(1));
     hosts.init(1, 7);
     hosts.launch(1, release(config.clone(), 2));
     hosts.run_seconds(3);

@@ -2,7 +2,7 @@
 
 use super::NODES;
 use crate::tape::Tape;
-use quorate::cluster::{self, Cluster, Start};
+use quorate::cluster::{self, Cluster};
 use quorate::codec::decode;
 use quorate::paxos::{Change, Registers, register};
 use quorate::space::Heap;
@@ -40,7 +40,10 @@ impl Protocol for Cluster<ReplicatedChain> {
         let nodes = NODES.map(|id| (id, address(id).to_owned())).into();
         let machine = replicated::Settings { snapshot_entries: 4, ..replicated::Settings::new(id, &NODES) };
         let identity = cluster::Identity::first(quorate::ClusterId::new(1), id, &nodes, 1);
-        let config = cluster::Config::new(address(id), Start::Listed { id, nodes });
+        let config = cluster::Config {
+            list: NODES.map(|id| address(id).into()).into(),
+            ..cluster::Config::new(address(id))
+        };
 
         // The last node is empty, and asks for an ID.
         let identity = (NODES.last() != Some(&id)).then_some(cluster::IdentityFile::Member(identity));

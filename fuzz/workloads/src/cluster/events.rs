@@ -141,9 +141,9 @@ impl Site {
             return Ok(());
         }
         if matches!(&file, IdentityFile::Member(identity) if identity.cluster == OTHER_CLUSTER) {
-            let has_reason = self.looks_like_growth(at.node);
+            let has_reason = self.lists_other_cluster(at.node);
             self.dismiss_visitors(context);
-            return ensure(has_reason, "a list is not split between two clusters", || {
+            return ensure(has_reason, "a node joins only a cluster that it lists", || {
                 format!("host {} gets {file:?}", at.node)
             });
         }

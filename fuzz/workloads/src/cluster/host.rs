@@ -1,7 +1,7 @@
 //! A computer: its command line, its data directory, and the driver of its process.
 
 use super::operator::Mishap;
-use quorate::cluster::{Config, Identity, IdentityFile, NodeRecord, Rejection, Role, Start, address_id};
+use quorate::cluster::{Config, Identity, IdentityFile, NodeRecord, Rejection, Role, address_id};
 use quorate::raft::Member;
 use quorate::{ClusterId, Index, Instant, NodeId, Term, replicated};
 use quorate_sim::Disk;
@@ -125,6 +125,8 @@ pub(super) struct Host {
     pub(super) config: Config,
     /// The address ID of the address in `config`.
     pub(super) address_id: NodeId,
+    /// Its ID, if the members are fixed.
+    pub(super) fixed_id: Option<NodeId>,
     /// The operator wants it to run.
     pub(super) is_in_use: bool,
     /// It stays down until the operator has dealt with this.
@@ -141,10 +143,6 @@ pub(super) struct Host {
     pub(super) has_moved: bool,
     /// Its address still resolves to another machine, so nobody gets a connection to it.
     pub(super) is_name_stale: bool,
-    /// It was added by a longer list, which may be outdated by now.
-    pub(super) is_listed_late: bool,
-    /// It has run without an ID since another cluster took over an address.
-    pub(super) has_been_joiner: bool,
     pub(super) has_run_latest: bool,
     pub(super) has_had_mishap: bool,
     /// Set while it is lent to a node that does not belong to the cluster: its own command line.
@@ -172,6 +170,7 @@ impl Host {
         Self {
             address_id: address_id(&config.node.address),
             config,
+            fixed_id: None,
             is_in_use: false,
             rejection: None,
             is_lost: false,
@@ -180,8 +179,6 @@ impl Host {
             is_dismissed: false,
             has_moved: false,
             is_name_stale: false,
-            is_listed_late: false,
-            has_been_joiner: false,
             has_run_latest: false,
             has_had_mishap: false,
             own_config: None,
@@ -210,9 +207,8 @@ impl Host {
         self.process.hears.get(&id).filter(|heard| heard.until.is_none()).map(|heard| heard.since)
     }
 
-    /// The ID of its directory, or the one that a new cluster may have reserved for it.
+    /// The ID of its directory, or of its settings.
     pub(super) fn claimed_id(&self) -> Option<NodeId> {
-        let listed = if let Start::Listed { id, .. } = self.config.start { Some(id) } else { None };
-        self.directory.id().or(listed)
+        self.directory.id().or(self.fixed_id)
     }
 }

@@ -5,7 +5,7 @@ use super::host::Host;
 use super::path::Path;
 use super::workload::{Context, Site};
 use quorate::NodeId;
-use quorate::cluster::{NodeState, Operation, Problem, Request, Role, Start, Status};
+use quorate::cluster::{NodeState, Operation, Problem, Request, Role, Status};
 use quorate::raft::MemberRole;
 use quorate_sim::{excused, node_id, node_index};
 use std::time::Duration;
@@ -142,7 +142,7 @@ impl Site {
         let host = &self.hosts[node_index(node)];
         let knows = |from: &Host, to: &Host| {
             from.process.dialled.contains(&to.address_id)
-                || from.config.seeds.contains(&to.config.node.address)
+                || from.config.list.contains(&to.config.node.address)
         };
         let is_peer = |peer: &&Host| {
             peer.is_in_use && peer.address_id != host.address_id && peer.directory.record.is_some()
@@ -151,14 +151,21 @@ impl Site {
         host.has_moved && self.hosts.iter().filter(is_peer).all(is_out_of_reach)
     }
 
-    /// Does what only an operator can do: tells an empty host at a new address to join, and removes the
+    /// Returns true if a host has no ID, and no host in its list has one.
+    fn lists_no_member(&self, node: NodeId) -> bool {
+        let host = &self.hosts[node_index(node)];
+        let mut listed =
+            self.hosts.iter().filter(|peer| host.config.list.contains(&peer.config.node.address));
+        !host.process.is_member && !listed.any(|peer| peer.is_in_use && peer.process.is_member)
+    }
+
+    /// Does what only an operator can do: updates a list that names no member any more, and removes the
     /// members at addresses that no host has any more. Also sends a command through each host.
     pub(super) fn tidy(&mut self, machines: &[(NodeId, &Node)], context: &mut Context) {
         self.attend(context);
         let is_copying = machines.iter().any(|(node, machine)| self.is_under_repair(*node, machine.status()));
         let addresses = self.addresses();
         for &(node, machine) in machines {
-            let is_bootstrapped = self.cluster.is_some();
             let host = self.host(node);
             for problem in &machine.status().problems {
                 if let Problem::TooOld { version, .. } = *problem {
@@ -176,26 +183,15 @@ impl Site {
                 self.empty(node, context);
             }
             let host = self.host(node);
-            let knows_all = addresses.iter().all(|address| host.config.seeds.contains(address));
-            let is_joining = matches!(host.config.start, Start::Join { .. }) && knows_all;
-            // The addresses in its command line may all be out of use, and the table may lack its own.
-            let may_be_unknown = host.has_moved || host.is_dismissed || host.is_listed_late;
-            let is_astray = may_be_unknown || matches!(host.config.start, Start::Join { .. });
-            if is_bootstrapped && machine.status().member.is_none() && is_astray && !is_joining {
-                if may_be_unknown {
-                    self.rejoin(node);
-                } else {
-                    host.config.seeds.clone_from(&addresses);
-                }
-                context.restart(node, Duration::ZERO);
-            }
+            let knows_all = addresses.iter().all(|address| host.config.list.contains(address));
             // A removed node that has moved is not dialled, and all peers that it knows may have moved too.
             let host = &self.hosts[node_index(node)];
             let is_forgotten =
                 host.has_moved && host.directory.id().is_some_and(|id| self.limit.is_removed(id));
-            let is_out_of_reach = is_forgotten || self.has_lost_all_contacts(node);
+            let is_out_of_reach =
+                is_forgotten || self.has_lost_all_contacts(node) || self.lists_no_member(node);
             if !knows_all && excused(is_out_of_reach, "new addresses: an operator updates a list") {
-                self.host(node).config.seeds.clone_from(&addresses);
+                self.host(node).config.list.clone_from(&addresses);
                 context.restart(node, Duration::ZERO);
             }
             for row in machine.status().nodes.iter().map(|node| &node.row).filter(|row| row.removal.is_none())

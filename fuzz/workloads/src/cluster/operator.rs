@@ -3,7 +3,7 @@
 use super::host::{Directory, Host};
 use super::path::Path;
 use super::workload::{Context, Site};
-use quorate::cluster::{DiskSpace, Fact, Leadership, Operation, Rejection, Request, Role, Start, address_id};
+use quorate::cluster::{DiskSpace, Fact, Leadership, Operation, Rejection, Request, Role, address_id};
 use quorate::{Instant, NodeId};
 use quorate_sim::{Disk, excused, node_id, node_index};
 use std::collections::BTreeSet;
@@ -227,10 +227,12 @@ impl Site {
         let Some(index) = self.hosts.iter().position(Host::is_free) else { return };
         let replaces = replaced.and_then(|node| self.dismiss(node));
         self.has_spares |= role == Role::Spare;
-        let seeds = self.addresses();
+        let list = self.addresses();
         let host = &mut self.hosts[index];
-        host.config.start = Start::Join { cluster: self.cluster, role, replaces };
-        (host.config.seeds, host.is_in_use) = (seeds, true);
+        host.config.cluster = self.cluster;
+        host.config.role = role;
+        host.config.replaces = replaces;
+        (host.config.list, host.is_in_use) = (list, true);
         host.role = (!host.is_dismissed).then_some(role);
         context.restart(node_id(index), Duration::ZERO);
     }
@@ -258,8 +260,8 @@ impl Site {
             let [first, second] = nodes.map(|node| self.host(node).config.node.address.clone());
             // In a pair, the only stored contact of each node becomes its own address.
             if self.addresses().len() == 2 {
-                self.host(nodes[0]).config.seeds.push(first.clone());
-                self.host(nodes[1]).config.seeds.push(second.clone());
+                self.host(nodes[0]).config.list.push(first.clone());
+                self.host(nodes[1]).config.list.push(second.clone());
             }
 
             self.move_to(nodes[0], second, down, context);
@@ -270,9 +272,9 @@ impl Site {
 
     fn move_to(&mut self, node: NodeId, address: String, down: Duration, context: &mut Context) {
         // A node finds the others by its stored contacts, unless these have moved too.
-        let seeds = self.hosts.iter().any(|host| host.has_moved).then(|| self.addresses());
+        let list = self.hosts.iter().any(|host| host.has_moved).then(|| self.addresses());
         let host = self.host(node);
-        host.config.seeds.extend(seeds.into_iter().flatten());
+        host.config.list.extend(list.into_iter().flatten());
         (host.address_id, host.config.node.address) = (address_id(&address), address);
         (host.has_moved, host.is_name_stale) = (true, context.rng.below(2) == 0);
         context.restart(node, down);
@@ -304,19 +306,11 @@ impl Site {
                 Some(Rejection::Removed) => {
                     (host.is_in_use, host.unmounted, host.backup, host.mishap) = (false, None, None, None);
                 }
-                Some(Rejection::Alone) => self.host(node).config.seeds = self.addresses(),
+                Some(Rejection::Alone) => self.host(node).config.list = self.addresses(),
                 Some(_) => {}
             }
             context.restart(node, Duration::ZERO);
         }
-    }
-
-    /// Tells a host to join as a further member, with the addresses of today.
-    pub(super) fn rejoin(&mut self, node: NodeId) {
-        let (seeds, cluster) = (self.addresses(), self.cluster);
-        let host = self.host(node);
-        host.config.start = Start::Join { cluster, role: Role::Voter, replaces: None };
-        (host.config.seeds, host.role) = (seeds, None);
     }
 
     /// Changes the directory of a host that is down, as far as the limit allows.

@@ -6,7 +6,7 @@ use super::operator::Mishap;
 use super::path::Path;
 use super::workload::{Context, Site};
 use quorate::cluster::{
-    Cluster, Command, Config, Founder, Identity, IdentityFile, Proposal, Record, Removal, Settings, Start,
+    Cluster, Command, Config, Founder, Identity, IdentityFile, Proposal, Record, Removal, Settings,
     address_id,
 };
 use quorate::raft::{self, Content, Entry};
@@ -15,9 +15,8 @@ use quorate::{Batch, ClusterId, DurableMachine, Index, Instant, Machine, NodeId,
 use quorate_sim::{Disk, Faults, World, node_id, node_index};
 use std::time::Duration;
 
-/// The removed nodes and the lists that fill the table.
+/// The removed nodes that fill the table.
 const REMOVED_NODES: u64 = 32;
-const LISTS: u64 = 128;
 /// The ID of the voter that has joined after those nodes.
 pub(super) const LAST_ID: NodeId = NodeId::new(1 << 24);
 /// The cluster that takes over an address which a member has left.
@@ -36,7 +35,7 @@ pub(super) fn age(settings: &Settings<ReplicatedChain>, starts: u64, disk: &mut 
     founders.sort_by_key(|founder| founder.id);
     let found = Command::Found(founders, identity.version);
     let removals = removed_ids().map(|id| Command::Remove(id, Removal::Requested));
-    let commands = [found].into_iter().chain(removals).chain((0..LISTS).map(Command::AddList));
+    let commands = [found].into_iter().chain(removals);
     let operations = (1..).zip(commands).map(|(sequence, command)| LogOperation::Apply {
         session: SessionId::new(1),
         sequence: Sequence::new(sequence),
@@ -121,10 +120,10 @@ impl Site {
     fn run_drill(&mut self) -> Option<Vec<(NodeId, Directory, Disk)>> {
         let copies = std::mem::take(&mut self.drill.copies);
         let originals: Vec<_> = copies.iter().map(|(node, ..)| *node).collect();
-        let seeds: Vec<_> = originals.iter().map(|node| self.copy_config(*node).node.address).collect();
+        let list: Vec<_> = originals.iter().map(|node| self.copy_config(*node).node.address).collect();
         let mut site = self.sibling();
         for (node, directory, disk) in copies {
-            let mut host = Host::new(Config { seeds: seeds.clone(), ..self.copy_config(node) });
+            let mut host = Host::new(Config { list: list.clone(), ..self.copy_config(node) });
             (host.is_in_use, host.has_moved, host.next_directory) = (true, true, Some((directory, disk)));
             site.hosts.push(host);
         }
@@ -143,7 +142,7 @@ impl Site {
     }
 
     fn copy_config(&self, node: NodeId) -> Config {
-        let mut config = Config { start: Start::Wait, ..self.hosts[node_index(node)].config.clone() };
+        let mut config = Config { list: Vec::new(), ..self.hosts[node_index(node)].config.clone() };
         if !self.drill.is_in_place {
             config.node.address = format!("copy{}", node.get());
         }
@@ -160,7 +159,7 @@ impl Site {
             return;
         }
         for (original, directory, disk) in std::mem::take(&mut self.drill.copies) {
-            let config = Config { seeds: self.addresses(), ..self.copy_config(original) };
+            let config = Config { list: self.addresses(), ..self.copy_config(original) };
             if self.start_visitor(config, directory, disk, context).is_some() {
                 self.hit(Path::CopyBeside);
             }
@@ -195,8 +194,7 @@ impl Site {
                     .is_some_and(|since| since.after(self.handshake_time()) < now)
         };
         if used.iter().all(is_heard) && directory.id() == original.directory.id() && !directory.was_alone {
-            let mut config =
-                Config { start: Start::Wait, seeds: self.addresses(), ..original.config.clone() };
+            let mut config = Config { list: self.addresses(), ..original.config.clone() };
             config.node.address = format!("duplicate{}", self.submitted);
             let (directory, disk) = (Directory { is_foreign: true, ..directory.clone() }, disk.copy());
             if let Some(duplicate) = self.start_visitor(config, directory, disk, context) {
@@ -208,13 +206,8 @@ impl Site {
 
     /// Starts another cluster of one node at an address that a member has left.
     pub(super) fn start_other_cluster(&mut self, address: String, context: &mut Context) {
-        if self.hosts.iter().all(|host| host.directory.cluster() != Some(OTHER_CLUSTER)) {
-            for host in &mut self.hosts {
-                host.has_been_joiner = !host.process.is_member;
-            }
-        }
-
-        let (id, config) = (NodeId::new(1), Config::new(&address, Start::Wait));
+        self.other_addresses.insert(address.clone());
+        let (id, config) = (NodeId::new(1), Config::new(&address));
         let identity = Identity::first(OTHER_CLUSTER, id, &[(id, address)].into(), 1);
         let directory = Directory {
             file: Some(IdentityFile::Member(identity)),
@@ -226,12 +219,9 @@ impl Site {
         }
     }
 
-    /// Returns true if the other cluster may take the list of a host for its own growth, because no listed
-    /// host has always had an ID.
-    pub(super) fn looks_like_growth(&self, node: NodeId) -> bool {
-        let Start::Listed { nodes, .. } = &self.hosts[node_index(node)].config.start else { return false };
-        let is_listed = |host: &&Host| nodes.values().any(|address| *address == host.config.node.address);
-        self.hosts.iter().filter(is_listed).all(|host| host.own_config.is_some() || host.has_been_joiner)
+    /// Returns true if the list of a host names an address of the other cluster.
+    pub(super) fn lists_other_cluster(&self, node: NodeId) -> bool {
+        self.hosts[node_index(node)].config.list.iter().any(|address| self.other_addresses.contains(address))
     }
 
     /// Lends an unused host to a node that does not belong to the cluster.
@@ -249,19 +239,6 @@ impl Site {
             (Some(std::mem::replace(&mut host.config, config)), Some((directory, disk)));
         context.restart(node, Duration::ZERO);
         Some(node)
-    }
-
-    /// Switches off the copies before an empty node, whose listed peers are silent, follows one that calls
-    /// it.
-    pub(super) fn protect_joiners(&mut self, now: Instant, context: &mut Context) {
-        let is_copy = |host: &Host| host.own_config.is_some() && host.directory.cluster() == self.cluster;
-        let has_waited = |host: &Host| {
-            let waited = host.process.started_at.map(|at| now.since(at));
-            host.is_in_use && !host.process.is_member && waited > Some(Duration::from_secs(1))
-        };
-        if self.hosts.iter().any(is_copy) && self.hosts.iter().any(has_waited) {
-            self.dismiss_visitors(context);
-        }
     }
 
     /// Switches off all visitors, empties the copies that are in the place of an original, and forgets the

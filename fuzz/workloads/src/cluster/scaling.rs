@@ -5,10 +5,9 @@ use super::operator::LATEST_VERSION;
 use super::path::Path;
 use super::scenario::Scenario;
 use super::workload::{Context, Site};
-use quorate::cluster::{NodeState, Operation, Request, Start};
+use quorate::cluster::{NodeState, Operation, Request};
 use quorate::{Instant, NodeId};
 use quorate_sim::{BrokenInvariant, ensure, node_id, node_index};
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The time in which a restarted pod asks for an ID.
@@ -47,7 +46,6 @@ impl Site {
         for &pod in &pods {
             let host = self.host(pod);
             host.is_in_use = true;
-            host.is_listed_late = true;
             host.config.rejoins = false;
             host.config.node.version = LATEST_VERSION;
         }
@@ -140,10 +138,9 @@ impl Site {
     }
 
     fn restart_with_list(&mut self, pods: &[NodeId], listed: &[NodeId], context: &mut Context) {
-        let nodes: BTreeMap<_, _> =
-            listed.iter().map(|node| (*node, self.host(*node).config.node.address.clone())).collect();
+        let list: Vec<_> = listed.iter().map(|node| self.host(*node).config.node.address.clone()).collect();
         for &pod in pods {
-            self.host(pod).config.start = Start::Listed { id: pod, nodes: nodes.clone() };
+            self.host(pod).config.list.clone_from(&list);
             context.restart(pod, Duration::ZERO);
         }
     }

@@ -12,7 +12,7 @@ use super::scenario::{Cut, Scenario};
 use super::service::{PROBE_INTERVAL, Service};
 use quorate::cluster::{
     Config, Configure, DiskSpace, DiskState, Event, Fact, Identity, IdentityFile, Loss, Message, NodeRecord,
-    Problem, Record, Request, Role, Settings, Start, Status, Ticket,
+    Problem, Record, Request, Role, Settings, Status, Ticket,
 };
 use quorate::{ClusterId, Index, Instant, Machine, NodeId, raft, replicated};
 use quorate_sim::{
@@ -48,6 +48,8 @@ pub struct Site {
     /// `None` if the availability is not checked.
     pub(super) service: Option<Service>,
     pub(super) drill: Drill,
+    /// The addresses at which an unrelated cluster has run.
+    pub(super) other_addresses: BTreeSet<String>,
     pub(super) scenario: Scenario,
     pub(super) cut: Cut,
     /// The host that has last sent a heartbeat of the table's group.
@@ -112,6 +114,7 @@ impl Site {
             roster: Roster::default(),
             service: Some(Service::new()),
             drill: Drill::default(),
+            other_addresses: BTreeSet::new(),
             scenario: Scenario::NotBegun,
             cut: Cut::default(),
             table_leader: node_id(0),
@@ -168,9 +171,10 @@ impl Site {
 
     /// The settings of a host for its next start.
     fn settings_of(&self, host: &Host) -> Settings<ReplicatedChain> {
-        if let (true, Start::Listed { id, nodes }) = (self.is_fixed, &host.config.start) {
-            let identity = Identity::first(ClusterId::new(1), *id, nodes, LATEST_VERSION);
-            return Settings::fixed(identity.cluster, *id, nodes.clone(), self.machine.for_node(&identity));
+        if let Some(id) = host.fixed_id {
+            let nodes = (0..).map(node_id).zip(host.config.list.iter().cloned()).collect();
+            let identity = Identity::first(ClusterId::new(1), id, &nodes, LATEST_VERSION);
+            return Settings::fixed(identity.cluster, id, nodes, self.machine.for_node(&identity));
         }
         Settings {
             identity: host.directory.file.clone(),
@@ -189,7 +193,7 @@ impl Debug for Site {
 impl Workload<Node> for Site {
     /// [`prepare_start`](Self::prepare_start) replaces these.
     fn settings(&self, _: NodeId, _: &[NodeId]) -> Settings<ReplicatedChain> {
-        Settings::managed(Config::new("", Start::Wait), self.machine.clone())
+        Settings::managed(Config::new(""), self.machine.clone())
     }
 
     fn on_start(&mut self, nodes: &[NodeId]) {
@@ -201,7 +205,7 @@ impl Workload<Node> for Site {
         let first = &nodes[..rng.choose(&[3, 3, 5, any_count]).min(nodes.len() - 1).max(1)];
         let first = if self.acts.is_empty() { nodes } else { first };
         let address = |node: NodeId| format!("host{}", node.get());
-        let listed: BTreeMap<_, _> = first.iter().map(|node| (*node, address(*node))).collect();
+        let list: Vec<_> = first.iter().copied().map(address).collect();
         let replace_after = Duration::from_secs(rng.choose(&[1, 3, 600]));
         self.age = (!self.is_fixed && !self.acts.is_empty() && rng.below(3) == 0)
             .then(|| rng.choose(&[3, 250, 1000]));
@@ -210,12 +214,13 @@ impl Workload<Node> for Site {
         };
         let founders: BTreeMap<_, _> = first.iter().map(|node| (first_id(*node), address(*node))).collect();
         for &id in nodes {
-            let start = Start::Listed { id, nodes: listed.clone() };
-            let mut host = Host::new(Config { replace_after, ..Config::new(address(id), start) });
+            let mut host =
+                Host::new(Config { list: list.clone(), replace_after, ..Config::new(address(id)) });
             host.config.node.version = LATEST_VERSION - u8::from(id.get() == 1);
             host.config.rejoins = !self.acts.is_empty() && rng.below(4) == 0;
             if self.is_fixed {
                 host.address_id = id;
+                host.fixed_id = Some(id);
             }
             if first.contains(&id) {
                 (host.is_in_use, host.role) = (true, Some(Role::Voter));
@@ -247,7 +252,6 @@ impl Workload<Node> for Site {
     fn on_timer(&mut self, now: Instant, timer: u64, context: &mut Context) -> Check {
         if timer == PROBE_TIMER {
             context.set_timer(PROBE_INTERVAL, PROBE_TIMER);
-            self.protect_joiners(now, context);
             return self.check_service(now, context);
         }
         if self.healed_at.is_some() {
@@ -299,8 +303,7 @@ impl Workload<Node> for Site {
     }
 
     fn on_restored(&mut self, at: At, machine: &Node) -> Check {
-        let Host { process, directory, has_been_joiner, .. } = self.host(at.node);
-        *has_been_joiner |= machine.machine().is_none();
+        let Host { process, directory, .. } = self.host(at.node);
         (process.started_at, process.is_member) = (Some(at.now), machine.machine().is_some());
         ensure(!process.is_member || !directory.is_given_up, "a known loss outlasts a restart", || {
             format!("host {} starts as {:?}", at.node, machine.status().member)

@@ -66,7 +66,6 @@ pub trait Runbook: Deployed {
         let has = |standing| !self.deployment().hosts(standing).is_empty();
         match action {
             Add | Replace => has(Standing::Spare),
-            // The list has to name all voters, and no node that has left.
             Grow => has(Standing::Spare) && !has(Standing::Leaving),
             Remove | Drain | RemoveAndShutDown => members > Self::MIN_MEMBERS,
             ReplaceDisk | ReplaceDisksInTurn | WrongPath | StartWithoutVolumes => {

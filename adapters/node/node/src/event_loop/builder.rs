@@ -123,15 +123,15 @@ impl<S: Service, R: Runtime> Builder<S, R> {
     }
 
     /// Adds the addresses of the nodes, as `host:port`. A managed cluster assigns IDs itself, so it ignores
-    /// the IDs given here. With [`Membership::Open`], the list needs only the nodes to contact first. An
+    /// the IDs given here, and adds the addresses to its [list](quorate::cluster::Config::list).
+    ///
+    /// With [`Membership::Open`], the list needs only the nodes to contact first. An
     /// entry with this node's own ID sets the address that the node advertises. With open membership, that
     /// address defaults to the address of the listener.
     pub fn peers(mut self, addresses: impl IntoIterator<Item = (NodeId, String)>) -> Self {
         match &mut self.setup.settings.members {
             Members::Fixed { peers, .. } => peers.extend(addresses),
-            Members::Managed(config) => {
-                config.seeds.extend(addresses.into_iter().map(|(_, address)| address))
-            }
+            Members::Managed(config) => config.list.extend(addresses.into_iter().map(|(_, address)| address)),
         }
         self
     }

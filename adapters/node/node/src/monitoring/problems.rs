@@ -14,7 +14,9 @@ pub(crate) fn log_problem(problem: &Problem) {
         | Problem::Outvoted { .. }
         | Problem::Quarantined { .. }
         | Problem::Disputed { .. } => error!(code = "Q402", "{problem}"),
-        Problem::OtherCluster { .. } | Problem::OtherHistory { .. } => error!(code = "Q404", "{problem}"),
+        Problem::OtherCluster { .. } | Problem::OtherHistory { .. } | Problem::SeveralClusters { .. } => {
+            error!(code = "Q404", "{problem}")
+        }
         Problem::TooOld { .. } => error!(code = "Q409", "{problem}"),
         Problem::Stalled { .. } => warn!(code = "Q101", "{problem}"),
         Problem::HungDisk(_) => warn!(code = "Q102", "{problem}"),

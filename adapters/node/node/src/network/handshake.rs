@@ -347,7 +347,7 @@ impl Head {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate::cluster::{Config, Start};
+    use quorate::cluster::Config;
 
     #[derive(Debug)]
     struct Certificate(&'static str);
@@ -367,7 +367,7 @@ mod tests {
     }
 
     fn managed(address: &str) -> LocalNode {
-        LocalNode::new(&Members::Managed(Config::new(address, Start::Wait)), Membership::Voters, 0)
+        LocalNode::new(&Members::Managed(Config::new(address)), Membership::Voters, 0)
     }
 
     fn fixed(id: u64) -> LocalNode {

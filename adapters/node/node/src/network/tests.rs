@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use quorate::Membership;
-use quorate::cluster::{Config, Members, Start, address_id};
+use quorate::cluster::{Config, Members, address_id};
 
 use super::handshake::Hello;
 use super::*;
 
 fn local(address: &str) -> LocalNode {
-    LocalNode::new(&Members::Managed(Config::new(address, Start::Wait)), Membership::Voters, 0)
+    LocalNode::new(&Members::Managed(Config::new(address)), Membership::Voters, 0)
 }
 
 fn host(last: u8) -> SocketAddr {

@@ -248,7 +248,7 @@ mod tests {
     use crate::network::handshake::LocalNode;
     use crate::node::snapshots::tests::Empty;
     use crate::storage::MemoryDisk;
-    use quorate::cluster::{Config, Members, Start};
+    use quorate::cluster::{Config, Members};
     use quorate::{GroupId, Instant, Membership, Position};
 
     /// Counts the copies of its state.
@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn state_is_not_copied_for_a_snapshot_that_waits_for_another_one() {
-        let local = LocalNode::new(&Members::Managed(Config::new("a:1", Start::Wait)), Membership::Voters, 0);
+        let local = LocalNode::new(&Members::Managed(Config::new("a:1")), Membership::Voters, 0);
         let network = Network::new(local, Limits::default(), Arc::default(), None, 1);
         let store = Store::new(Box::new(MemoryDisk::default().open()), Arc::default(), Instant::default());
         let mut outputs = Outputs::new(Copies(0), network, store, Arc::default());

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
-use quorate::cluster::{Config, Identity, NodeState, Operation, Rejection, Role, Start, address_id};
+use quorate::cluster::{Config, Identity, NodeState, Operation, Rejection, address_id};
 use quorate::codec::{self, FrameHeader};
 use quorate::replicated::Settings;
 use quorate::space::Heap;
@@ -24,7 +24,6 @@ use super::{
 pub type Store = Replicated<Counter, Heap<8, 64>>;
 
 const FOUR: NodeId = NodeId::new(4);
-const JOIN: Start = Start::Join { cluster: None, role: Role::Voter, replaces: None };
 /// Keeps the tests short. The timeout grows on a busy computer.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -35,22 +34,16 @@ pub struct Host {
 }
 
 impl Host {
-    fn new(start: Start) -> Self {
+    fn new() -> Self {
         let (listener, address) = bind();
-        Self {
-            listener,
-            config: Config { election_timeout: ELECTION_TIMEOUT, ..Config::new(address, start) },
-        }
+        Self { listener, config: Config { election_timeout: ELECTION_TIMEOUT, ..Config::new(address) } }
     }
 
     /// Three hosts that list each other.
     pub fn listed() -> [Self; 3] {
-        let hosts = [ONE, TWO, THREE].map(|id| (id, Self::new(Start::Wait)));
-        let nodes = hosts.each_ref().map(|(id, host)| (*id, host.config.node.address.clone()));
-        hosts.map(|(id, mut host)| {
-            host.config.start = Start::Listed { id, nodes: nodes.clone().into() };
-            host
-        })
+        let hosts = [(); 3].map(|()| Self::new());
+        let list = hosts.each_ref().map(|host| host.config.node.address.clone());
+        hosts.map(|host| Self { config: Config { list: list.to_vec(), ..host.config }, ..host })
     }
 
     fn builder(&self) -> Builder<Store> {
@@ -115,8 +108,8 @@ fn listed_nodes_serve_once_one_is_initialized() {
 
 #[test]
 fn node_leaves_an_address_at_which_another_node_answers() {
-    let ((listener, seed), mut host) = (bind(), Host::new(JOIN));
-    host.config.seeds = vec![seed.clone()];
+    let ((listener, seed), mut host) = (bind(), Host::new());
+    host.config.list = vec![seed.clone()];
     let (node, own) = (host.start(&MemoryDisk::default()), address_id(&host.config.node.address));
     run_with_timeout("the attempts", move || {
         let answer = |from| {
@@ -144,7 +137,7 @@ fn node_leaves_an_address_at_which_another_node_answers() {
 
 #[test]
 fn applicant_shuts_down_and_ends_the_wait_for_its_id() {
-    let node = Host::new(Start::Wait).start(&MemoryDisk::default());
+    let node = Host::new().start(&MemoryDisk::default());
     let handle = node.handle().clone();
     let waiting = std::thread::spawn(move || handle.joined());
     assert!(matches!(run_with_timeout("shutdown", || node.shutdown()), StopReason::Shutdown));
@@ -153,10 +146,10 @@ fn applicant_shuts_down_and_ends_the_wait_for_its_id() {
 
 #[test]
 fn node_joins_through_an_alias_and_stops_when_it_is_removed() {
-    let (first, mut second) = (Host::new(Start::Wait), Host::new(JOIN));
+    let (first, mut second) = (Host::new(), Host::new());
     let one = first.builder().start(first.first_storage()).expect("the node starts");
     let before = count(one.handle());
-    second.config.seeds.push(first.config.node.address.replace("127.0.0.1", "localhost"));
+    second.config.list.push(first.config.node.address.replace("127.0.0.1", "localhost"));
     let two = second.start(&MemoryDisk::default());
     assert_eq!(joined(two.handle()), (CLUSTER, TWO));
     wait_for_members(two.handle(), &[ONE, TWO]);
@@ -173,11 +166,11 @@ fn node_joins_through_an_alias_and_stops_when_it_is_removed() {
 
 #[test]
 fn node_does_not_join_under_an_address_that_nobody_reaches() {
-    let (first, mut second) = (Host::new(Start::Wait), Host::new(JOIN));
+    let (first, mut second) = (Host::new(), Host::new());
     let one = first.builder().start(first.first_storage()).expect("the node starts");
     // The port is right, and the node does not listen on that host.
     second.config.node.address = second.config.node.address.replace("127.0.0.1", "[::1]");
-    second.config.seeds.push(first.config.node.address.clone());
+    second.config.list.push(first.config.node.address.clone());
     let two = second.start(&MemoryDisk::default());
     wait_until("the node has greeted for a while", || one.handle().counters().frames_in > 2);
     assert_eq!(two.handle().counters().frames_in, 0, "it was dialled where it connects from");
@@ -185,14 +178,14 @@ fn node_does_not_join_under_an_address_that_nobody_reaches() {
 
 #[test]
 fn greeting_from_an_address_with_a_zero_byte_does_not_stop_the_node() {
-    let (host, address) = (Host::new(Start::Wait), "stranger\0:1");
+    let (host, address) = (Host::new(), "stranger\0:1");
     let node = host.start(&MemoryDisk::default());
     let mut hello = head(VERSION, ClusterId::new(0), address_id(address), ONE);
     hello.extend([URGENT, address.len() as u8].into_iter().chain(address.bytes()));
     hello.resize(HELLO_BYTES, 0);
-    // The tag, the node, its stamp, no echo, no question, no list, and a joiner that waits.
+    // The tag, the node, its stamp, no echo, no question, a receiver, no alias, and a joiner that waits.
     let mut greeting = Vec::new();
-    codec::encode(&(0_u8, (address, "", 1_u8), [1_u8, 1, 0, 0, 0], [0_u8; 7]), &mut greeting)
+    codec::encode(&(0_u8, (address, "", 1_u8), [1_u8, 1, 0, 0, 0, 0], [0_u8; 6]), &mut greeting)
         .expect("it fits");
     let header = FrameHeader { cluster: ClusterId::new(0), from: address_id(address), to: NodeId::default() };
     let mut stream = connect(&host.config.node.address);
@@ -203,7 +196,7 @@ fn greeting_from_an_address_with_a_zero_byte_does_not_stop_the_node() {
 
 #[test]
 fn request_of_a_later_version_is_refused_until_the_upgrade() {
-    let mut host = Host::new(Start::Wait);
+    let mut host = Host::new();
     host.config.node.version = 2;
     let node = host.builder().version_of(|_| 2).start(host.first_storage()).expect("the node starts");
     let refused = node.handle().request(addition());

@@ -396,6 +396,10 @@ impl FromStr for ClusterMembers {
             let (number, address) =
                 entry.split_once('=').ok_or_else(|| format!("'{entry}' is not of the form 1=HOST:PORT"))?;
             let address = peer_address(address)?;
+            if nodes.values().any(|listed| *listed == address) {
+                return Err(format!("{address} is listed twice; give each node its own address"));
+            }
+
             let previous = nodes.insert(id(number)?, address);
             if previous.is_some() {
                 return Err(format!("node {number} is listed twice"));

@@ -1,7 +1,7 @@
 //! Binds the library's [backups and recovery](quorate_node::backup) to the machine of the server.
 
 use quorate::NodeId;
-use quorate::cluster::{Config, Start};
+use quorate::cluster::Config;
 use quorate_frontend::{APPLICATION, LOG_BYTES, Machine, Release, cluster_settings};
 use quorate_kv::VERSION;
 use quorate_kv::keyspace::Stats;
@@ -14,7 +14,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 const LAYOUT: Layout<Machine> = Layout {
-    settings: || cluster_settings(Config::new("", Start::Wait), Release::THIS, LOG_BYTES).machine,
+    settings: || cluster_settings(Config::new(""), Release::THIS, LOG_BYTES).machine,
     // The keys, and all other tables.
     max_head_bytes: 4 * STATE_BYTES,
     has_body: false,

@@ -1,6 +1,6 @@
 //! Servers in this process, and a client that returns replies as text.
 
-use quorate::cluster::{Config, Identity, Start};
+use quorate::cluster::{Config, Identity};
 use quorate::{ClusterId, NodeId};
 use quorate_server::{NodeConfig, Server, ServerNode, create_node, open_disk};
 use redis_protocol::resp2::decode::decode;
@@ -77,7 +77,7 @@ pub(crate) async fn cluster(nodes: u64, data: &TempDir) -> Vec<(Arc<ServerNode>,
         let directory = data.path().join(id.to_string());
         create_node(&directory, Identity::first(cluster, id, &peers, quorate_kv::VERSION))
             .expect("a new log");
-        let (cluster, disk) = (Config::new(address, Start::Wait), open_disk(&directory).expect("it is free"));
+        let (cluster, disk) = (Config::new(address), open_disk(&directory).expect("it is free"));
         let plan = NodeConfig::new(cluster, listener, disk);
         let node = Arc::new(ServerNode::start(plan).await.expect("a new node"));
         let served = serve(Arc::clone(&node), 100).await;

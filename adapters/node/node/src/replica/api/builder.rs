@@ -39,8 +39,7 @@ impl<N: ReplicaKind> Builder<N> {
         self
     }
 
-    /// Makes an empty node join the cluster with this ID, and no other. The node never bootstraps a cluster,
-    /// even if [`cluster`](Self::cluster) lists its own address.
+    /// Makes an empty node join the cluster with this ID, and no other.
     pub fn join(mut self, cluster: ClusterId) -> Self {
         self.replica().joins = Some(cluster);
         self

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_channel::mpsc::{self, UnboundedReceiver};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use quorate::cluster::{self, Config, Identity, IdentityFile, Role, Start};
+use quorate::cluster::{self, Config, Identity, IdentityFile, Role};
 use quorate::{ClusterId, NodeId};
 
 use super::admin::{self, Extension};
@@ -291,24 +291,15 @@ impl ReplicaLaunch {
         }
     }
 
-    /// Decides how the node enters its cluster. A node whose address is in the list of nodes bootstraps or
-    /// grows their cluster, and its ID as a founder is its position in the list. An unlisted node joins the
-    /// listed ones, and so does a node that knows its cluster ID. Without a list, the node waits.
+    /// The settings with which the node finds its cluster, and joins it.
     fn membership(&self) -> Config {
-        let Self { settings: Settings { address, nodes, .. }, replica } = self;
-        let listed = (1..).map(NodeId::new).zip(nodes.iter().cloned());
-        let own_id = listed.clone().find(|(_, listed_address)| listed_address == address).map(|(id, _)| id);
-        let start = match (replica.joins, own_id) {
-            (None, Some(id)) => Start::Listed { id, nodes: listed.collect() },
-            (None, None) if nodes.is_empty() => Start::Wait,
-            (cluster, _) => Start::Join { cluster, role: replica.role, replaces: None },
-        };
-
-        let mut config = Config::new(address, start);
-        config.seeds = nodes.iter().filter(|other| *other != address).cloned().collect();
+        let Self { settings, replica } = self;
+        let mut config = Config::new(&settings.address);
+        config.list.clone_from(&settings.nodes);
+        config.cluster = replica.joins;
         config.node.version = replica.version;
         config.election_timeout = replica.election_timeout;
-        config.listed_role = replica.role;
+        config.role = replica.role;
         config.rejoins = replica.rejoins;
         config.max_members = if replica.is_alone { 1 } else { MAX_MEMBERS };
         config

@@ -7,7 +7,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use quorate::cluster::{Config, Identity, Settings, Start};
+use quorate::cluster::{Config, Identity, Settings};
 use quorate::{ClusterId, Instant, NodeId, WallTime};
 
 use super::{List, WALK, Walk};
@@ -199,8 +199,7 @@ impl Nodes {
 impl Host {
     fn new(at: usize) -> Self {
         let nodes = [0, 1, 2].map(|at| (id(at), address(at).to_string()));
-        let mut config = Config::new(&nodes[at].1, Start::Listed { id: id(at), nodes: nodes.clone().into() });
-        config.seeds = (0..3).filter(|peer| *peer != at).map(|peer| address(peer).to_string()).collect();
+        let config = Config::new(&nodes[at].1);
         let mut machine = log::settings(Duration::from_millis(300), false);
         machine.snapshot_entries = SNAPSHOT_ENTRIES as usize;
         machine.raft.trailing_entries = 0;

@@ -176,7 +176,7 @@ mod tests {
     use super::super::store::{Request, Store};
     use super::*;
     use futures_util::future::join_all;
-    use quorate::cluster::{Config, Identity, Start};
+    use quorate::cluster::{Config, Identity};
     use quorate::paxos::lock::Lease;
     use quorate::paxos::synod::Ballot;
     use quorate::{ClusterId, NodeId};
@@ -201,11 +201,8 @@ mod tests {
         create_node(data.path(), Identity::first(cluster, NodeId::new(1), &nodes, quorate_kv::VERSION))
             .expect("it is empty");
 
-        let config = NodeConfig::new(
-            Config::new(address, Start::Wait),
-            peers,
-            open_disk(data.path()).expect("it is free"),
-        );
+        let config =
+            NodeConfig::new(Config::new(address), peers, open_disk(data.path()).expect("it is free"));
         let server_node = ServerNode::start(config).await.expect("a new node");
         let (stop, stopped) = watch::channel(false);
         server_node.frontend().confirm_read().await.expect("it elects itself");

@@ -15,7 +15,7 @@ use crate::cli::node::stop;
 use crate::cli::terminal::{Colour, Key, Keyboard, LiveText, paint};
 use events::Events;
 use quorate::NodeId;
-use quorate::cluster::{Config, Identity, Start};
+use quorate::cluster::{Config, Identity};
 use quorate::raft::Status;
 use quorate_frontend::Frontend;
 use quorate_node::admin::LogStatus;
@@ -452,8 +452,8 @@ async fn start_node(
 
     let Listeners { peers: listener, clients: socket } = listeners;
     // The peer ports change at each start of `quorate dev`, so the stored addresses are useless.
-    let seeds = peer_addresses.values().map(SocketAddr::to_string).collect();
-    let mut cluster = Config { seeds, ..Config::new(listener.local_addr()?.to_string(), Start::Wait) };
+    let list = peer_addresses.values().map(SocketAddr::to_string).collect();
+    let mut cluster = Config { list, ..Config::new(listener.local_addr()?.to_string()) };
     cluster.node.client_address = socket.local_addr()?.to_string();
     let node = Arc::new(ServerNode::start(NodeConfig::new(cluster, listener, disk)).await?);
 

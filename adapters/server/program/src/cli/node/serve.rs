@@ -7,7 +7,7 @@ use crate::cli::node::prepare::{Lookup, check_no_foreign_file, look_up, stored_i
 use crate::cli::node::settings::{JoinSettings, NodeSettings};
 use crate::cli::node::stop;
 use crate::cli::security;
-use quorate::cluster::{Config, Identity, Problem, Rejection, Role, Start};
+use quorate::cluster::{Config, Identity, Rejection, Role};
 use quorate_frontend::{Frontend, MAX_MEMBERS};
 use quorate_server::{NodeConfig, Server, ServerNode, open_disk};
 use quorate_tokio::node::{StartError, StopReason};
@@ -131,7 +131,7 @@ impl Process {
             cluster = self.cluster_config() => cluster?,
             () = self.stop_requested() => return Ok(End::Requested),
         };
-        let has_no_contact = matches!(cluster.start, Start::Join { cluster: None, .. });
+        let has_no_contact = self.settings.join.is_some() && cluster.list.is_empty();
 
         let disk = open_disk(&self.arguments.data)?;
         self.settings.store(&self.arguments.data)?;
@@ -161,24 +161,23 @@ impl Process {
         }
     }
 
-    /// Builds the cluster configuration of the node: its addresses, and whether it bootstraps a cluster,
-    /// joins a cluster or waits while it has no data.
+    /// Builds the cluster configuration of the node: its addresses, and how it finds its cluster.
     async fn cluster_config(&self) -> Result<Config, BoxError> {
-        let ServeArgs { id, cluster, data, .. } = &self.arguments;
+        let ServeArgs { cluster, data, .. } = &self.arguments;
         let settings = &self.settings;
 
-        let mut config = Config::new(&settings.peer_address, Start::Wait);
+        let mut config = Config::new(&settings.peer_address);
         let reachable = reachable_address(self.clients.local_addr()?, &settings.peer_address);
         config.node.client_address = settings.advertise.clone().unwrap_or(reachable);
         config.replace_after = settings.replace_after.unwrap_or(config.replace_after);
         config.rejoins = self.arguments.rejoin;
         config.election_timeout = settings.election_timeout.unwrap_or(config.election_timeout);
-        config.lookups = settings.join.iter().flat_map(|join| join.contacts.clone()).collect();
 
         let identity = stored_identity(data)?;
-        if let (Some(id), Some(cluster)) = (id, cluster) {
-            config.start = Start::Listed { id: *id, nodes: cluster.0.clone() };
+        if let Some(cluster) = cluster {
+            config.list = cluster.0.values().cloned().collect();
         } else if let Some(join) = &settings.join {
+            config.role = if join.options.spare { Role::Spare } else { Role::Voter };
             match &identity {
                 None => self.configure_new_node(&mut config, join).await?,
                 Some(identity) => self.configure_member(&mut config, join, identity).await?,
@@ -189,20 +188,15 @@ impl Process {
 
     /// Configures a node without data to join the cluster that its contacts report.
     async fn configure_new_node(&self, config: &mut Config, join: &JoinSettings) -> Result<(), BoxError> {
-        let cluster = match look_up(join, &self.settings).await? {
+        config.replaces = join.options.replace;
+        match look_up(join, &self.settings).await? {
             Lookup::Found(found) => {
-                config.seeds = found.peers;
-                Some(found.cluster)
+                config.list = found.peers;
+                config.cluster = Some(found.cluster);
             }
-            // The node starts although no contact has answered. If the cluster already knows the node's
-            // address and these contacts, the node can still rejoin and copy the data.
-            Lookup::Unanswered(error) => {
-                tracing::warn!(code = "Q108", "cannot join yet: {error}");
-                None
-            }
-        };
-
-        config.start = Start::Join { cluster, role: role(join), replaces: join.options.replace };
+            // The node starts meanwhile, so that it can tell its operator and its clients why it waits.
+            Lookup::Unanswered(error) => tracing::warn!(code = "Q108", "cannot join yet: {error}"),
+        }
         Ok(())
     }
 
@@ -213,7 +207,7 @@ impl Process {
         join: &JoinSettings,
         identity: &Identity,
     ) -> Result<(), BoxError> {
-        config.start = Start::Join { cluster: Some(identity.cluster), role: role(join), replaces: None };
+        config.cluster = Some(identity.cluster);
         if self.arguments.join.is_none() {
             return Ok(());
         }
@@ -234,7 +228,7 @@ impl Process {
             .into());
         }
 
-        config.seeds = found.peers;
+        config.list = found.peers;
         Ok(())
     }
 
@@ -288,10 +282,6 @@ impl Process {
     }
 }
 
-const fn role(join: &JoinSettings) -> Role {
-    if join.options.spare { Role::Spare } else { Role::Voter }
-}
-
 /// Refuses arguments that were meant for another directory.
 fn check_identity(arguments: &ServeArgs, identity: &Identity) -> Result<(), String> {
     let data = arguments.data.display();
@@ -307,10 +297,10 @@ fn check_identity(arguments: &ServeArgs, identity: &Identity) -> Result<(), Stri
     Ok(())
 }
 
-/// Completes if no member has answered a joining node within [`LOOK_UP_PAUSE`]. Otherwise never completes.
+/// Completes if the node still has no ID after [`LOOK_UP_PAUSE`]. Otherwise never completes.
 async fn stays_unanswered(frontend: &Frontend) {
     sleep(LOOK_UP_PAUSE).await;
-    if !frontend.cluster().problems.contains(&Problem::Unanswered) {
+    if frontend.cluster().member.is_some() {
         std::future::pending().await
     }
 }
