@@ -10,6 +10,7 @@
 //! - A healthy majority serves, whatever the other nodes claim.
 //! - Only an operator bootstraps a cluster. An empty node only joins, and only a cluster that it has itself
 //!   reached at a listed address.
+//! - A new cluster first serves when a majority of its list votes in it.
 //! - An ID is given only once, to one data directory.
 //! - A node ignores the messages of a peer that it knows to have lost data.
 //! - A node discards its data only for a new ID that a majority has committed.
@@ -65,6 +66,8 @@ mod admin;
 #[cfg(feature = "alloc")]
 mod admission;
 #[cfg(feature = "alloc")]
+mod bootstrap;
+#[cfg(feature = "alloc")]
 mod comparison;
 #[cfg(feature = "alloc")]
 mod controller;
@@ -109,7 +112,7 @@ pub use {
     message::{Greeting, Message},
     peers::address_id,
     request::{Event, Fact, Operation, Outcome, Reason, Record, Refusal, Request, Ticket},
-    settings::{Config, Configure, Founder, Identity, IdentityFile, Members, Settings},
+    settings::{Config, Configure, Founder, Identity, IdentityFile, Members, Settings, Stage},
     status::{Loss, NodeState, NodeStatus, Problem, Status, Stop},
     table::{Command, Join, Leadership, NodeInfo, Proposal, Rejection, Removal, Role, Row, Table},
 };

@@ -140,6 +140,7 @@ impl Controller {
         node.follow_version(self.table().version);
         // Rule cluster.version.machine: The machine activates the version that the cluster uses.
         machine.require_version(node.record.identity.version);
+        machine.set_timers_paused(node.awaits_list());
 
         let has_leader = self.table.status().leader.is_some();
         self.leaderless = if has_leader { Duration::ZERO } else { self.leaderless + node.elapsed };
@@ -156,6 +157,10 @@ impl Controller {
         if self.is_current() && !self.table().rows.is_empty() {
             self.steer_members(node, machine);
             self.steer_leaders(node, machine);
+        }
+
+        if node.awaits_list() {
+            self.continue_bootstrap(node);
         }
 
         if self.table.status().role != raft::Role::Leader {
@@ -326,7 +331,7 @@ impl Controller {
         }
     }
 
-    fn propose(&mut self, now: Instant, proposal: Proposal) -> Option<replicated::Ticket> {
+    pub(super) fn propose(&mut self, now: Instant, proposal: Proposal) -> Option<replicated::Ticket> {
         self.table_mut().request(now, replicated::Request::Command(proposal)).ok()
     }
 
@@ -354,13 +359,10 @@ impl Controller {
             dialled.extend(greeting.contacts().map(|(_, address)| address.into()));
         }
         dialled.extend(contacts.iter().cloned());
-        // Empty nodes may not list a restored node, and would bootstrap a second cluster beside it.
-        // Rule cluster.bootstrap.restored: A node dials its list until its cluster has had another member.
-        let is_first_node = self.table().rows.len() <= 1;
         // A silent member may have moved to a listed address, and may know none of the current ones.
         let is_any_member_silent =
             self.table().members().any(|row| node.heard_addresses(row.id).next().is_none());
-        if is_first_node || is_any_member_silent || !self.has_had_leader || self.is_isolated() {
+        if node.awaits_list() || is_any_member_silent || !self.has_had_leader || self.is_isolated() {
             dialled.extend(self.config.list.iter().cloned());
         }
 

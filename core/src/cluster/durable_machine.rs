@@ -11,7 +11,7 @@ use super::member::{Member, NodeRecord};
 use super::message::Message;
 use super::peers::Peers;
 use super::request::{Event, Outcome, Record, Refusal, Ticket};
-use super::settings::{Config, Identity, IdentityFile, Members, Settings};
+use super::settings::{Config, Identity, IdentityFile, Members, Settings, Stage};
 use super::status::{Loss, Stop};
 use super::table::Rejection;
 use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode_exact, encode, without_version};
@@ -171,11 +171,16 @@ impl<M: HostedMachine> Settings<M> {
         let is_damaged = self.is_log_damaged || is_damage(read_result)?;
         let has_log =
             is_damaged || !contents.machine.records.is_empty() || !contents.table.records.is_empty();
-        let record = match contents.node.or_else(|| identity_in_file.cloned().map(NodeRecord::new)) {
+        let mut record = match contents.node.or_else(|| identity_in_file.cloned().map(NodeRecord::new)) {
             Some(record) => record,
             None if has_log => return start_as_joiner(Directory::Unusable(None, Loss::Damaged)),
             None => return start_as_joiner(Directory::Empty),
         };
+
+        // A founder without a list has nobody to wait for.
+        if record.identity.is_founder() && config.other_addresses().next().is_none() {
+            record.identity.stage = Stage::Established;
+        }
 
         let identity = record.identity.clone();
         // Rule cluster.version.start: A node does not start on data of a version that it cannot run.

@@ -122,8 +122,9 @@ impl Joiner {
 
     /// The members whose answers count: the reached members of the chosen cluster, and their contacts.
     fn trusted_members(&self, now: Instant) -> Vec<(&Peer, &MemberGreeting)> {
+        let Some(rivalry) = self.rivalry(now) else { return Vec::new() };
         let is_chosen = |(peer, member): &(&Peer, &MemberGreeting)| {
-            peer.is_live(now) && Some(member.cluster) == self.chosen
+            peer.is_live(now) && Some(member.cluster) == self.chosen && !rivalry.has_rival_at(&peer.address)
         };
         let reached = Vec::from_iter(self.reached_members(now).filter(is_chosen));
         let is_vouched_for = |address: &str| {

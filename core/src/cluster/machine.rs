@@ -57,7 +57,7 @@ const HAND_OVER_TIMEOUTS: u32 = 6;
 /// // An empty node waits for its cluster.
 /// assert_eq!(start(&settings)?.status().member, None);
 ///
-/// // Storing a first identity bootstraps a cluster explicitly.
+/// // Storing a first identity bootstraps a cluster.
 /// let identity = Identity::first(ClusterId::new(0x7f3a), id, &[(id, address.into())].into(), 1);
 /// settings.identity = Some(IdentityFile::Member(identity));
 /// assert_eq!(start(&settings)?.status().member, Some((ClusterId::new(0x7f3a), id)));
@@ -611,6 +611,10 @@ impl<M: HostedMachine> Machine for Cluster<M> {
             // Closing the node's sessions would not stop it from serving. If its outdated data name it as the
             // only voter, it can answer requests without any peer.
             (request, Some((member, _))) if member.node.condition.standing == Standing::Suspended => {
+                refuse(request, Reason::NotMember)
+            }
+            // Rule cluster.bootstrap.requests: A new cluster serves nothing while it waits for its list.
+            (request @ Request::Machine(_), Some((member, _))) if member.node.awaits_list() => {
                 refuse(request, Reason::NotMember)
             }
             // Rule cluster.differs.requests: A node whose state a quorum has rejected serves no request.

@@ -9,7 +9,7 @@ use super::joiner::REPORT_WAIT_AFTER;
 use super::lineage::Lineage;
 use super::message::{Condition, MemberGreeting};
 use super::peers::{INTERVAL, LIVE_TIME, MAX_PEERS, Peers};
-use super::settings::Identity;
+use super::settings::{Identity, Stage};
 use super::status::{Loss, Problem, Status, Stop};
 use super::table::{NodeInfo, Rejection};
 use crate::machine::durable::{Gated, Ledger};
@@ -249,7 +249,7 @@ impl Member {
     pub(super) fn greeting(&self, to: NodeId) -> Option<MemberGreeting> {
         let Self { node, controller, .. } = self;
         let peer = node.peers.get(to)?;
-        let &Identity { cluster, id, version, .. } = node.identity();
+        let &Identity { cluster, id, version, stage, .. } = node.identity();
 
         // The contacts list only the peers that have greeted within half of `LIVE_TIME`, because the receiver
         // relies on the list for some time after it arrives. An outdated entry does harm: a node that has
@@ -259,6 +259,7 @@ impl Member {
             cluster,
             id,
             version,
+            stage,
             claim: node.claim_for(peer),
             condition: node.condition,
             verdict: node.record.verdict,
@@ -284,6 +285,7 @@ impl Member {
         Status {
             member: Some((identity.cluster, identity.id)),
             version: identity.version,
+            awaits_list: node.awaits_list(),
             nodes: controller.as_ref().map(|controller| controller.nodes(node)).unwrap_or_default(),
             admitted: node.settled_peers(),
             disk: node.disk,
@@ -369,7 +371,7 @@ impl Member {
         })
     }
 
-    /// Adds what this node is waiting for: an answer from its peers, or a commit.
+    /// Adds what this node is waiting for: an answer from its peers, its list, or a commit.
     fn report_waits(&self, problems: &mut Vec<Problem>) {
         let Self { node, controller, .. } = self;
         let is_joining = controller.is_some() && !node.condition.is_ready;
@@ -378,6 +380,11 @@ impl Member {
             problems.push(Problem::Unanswered);
         }
 
+        if node.awaits_list()
+            && let Some(controller) = controller
+        {
+            problems.extend(controller.bootstrap_problem(node));
+        }
         if node.record.lineage.is_new() {
             let silent = node.peers.iter().filter(|peer| node.claim_of(peer).is_none());
             problems.push(Problem::AwaitsNodes(silent.map(|peer| peer.address_id).collect()));
@@ -398,6 +405,10 @@ impl LocalNode {
 
     pub(super) const fn identity(&self) -> &Identity {
         &self.record.identity
+    }
+
+    pub(super) fn awaits_list(&self) -> bool {
+        self.identity().stage != Stage::Established
     }
 
     /// The machine's group, if this node leads it.
@@ -443,7 +454,7 @@ impl LocalNode {
     /// recent, trusted state.
     fn update_can_serve(&mut self) {
         let is_fresh = self.group.as_ref().is_none_or(|group| self.freshness.update(self.now, group));
-        self.condition.can_serve = is_fresh
+        self.condition.can_serve = is_fresh && !self.awaits_list()
             && self.condition.is_ready
             && self.condition.standing != Standing::Suspended
             && self.group.as_ref().is_none_or(|group| !group.lacks_state)

@@ -4,7 +4,7 @@ use super::admin::AdminMessage;
 use super::admission::{AddressHistory, Standing};
 use super::comparison::{Digest, Verdict};
 use super::lineage::Claim;
-use super::settings::{Identity, IdentityFile};
+use super::settings::{Identity, IdentityFile, Stage};
 use super::status::Stop;
 use super::table::{MAX_MEMBERS, NodeInfo, Proposal, Rejection, Role};
 use crate::{ClusterId, NodeId, replicated};
@@ -102,6 +102,7 @@ pub(super) struct MemberGreeting {
     pub(super) id: NodeId,
     /// The version that the cluster uses.
     pub(super) version: u8,
+    pub(super) stage: Stage,
     /// The ID under which the receiver has greeted, and the sender's claim for that node.
     pub(super) claim: Option<(NodeId, Claim)>,
     pub(super) condition: Condition,

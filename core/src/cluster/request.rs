@@ -127,7 +127,8 @@ pub enum Refusal<R, F> {
 /// Why the cluster has refused a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// This node has no ID yet, is suspended, has been outvoted by a majority, or is stopping.
+    /// This node has no ID yet, is suspended, has been outvoted by a majority, or is stopping. Or its new
+    /// cluster [waits for its list](Status::awaits_list).
     NotMember,
     /// The request needs this version, which the cluster does not use yet: see [`Operation::Upgrade`].
     Version(u8),

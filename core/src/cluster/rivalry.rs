@@ -2,21 +2,25 @@
 
 use super::message::MemberGreeting;
 use super::peers::Peer;
+use super::settings::{Identity, Stage};
 use super::status::Problem;
-use crate::ClusterId;
+use crate::{ClusterId, NodeId};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::cmp::Reverse;
 
 /// A member of any cluster, at a listed address.
+#[derive(Clone, Copy)]
 pub(super) struct Contender<'a> {
-    pub(super) address: &'a str,
-    pub(super) cluster: ClusterId,
-    pub(super) can_serve: bool,
+    address: &'a str,
+    cluster: ClusterId,
+    id: NodeId,
+    stage: Stage,
+    can_serve: bool,
 }
 
-/// The listed members, divided into the best cluster and its *rivals*. All nodes that hear the same members
-/// divide them alike, so their advice agrees.
+/// The listed members, divided into the best cluster and its *rivals*. A cluster is better if it serves, or
+/// else if it has more to lose. All nodes that hear the same members give the same advice.
 pub(super) struct Rivalry<'a> {
     best: Contender<'a>,
     rivals: Vec<Contender<'a>>,
@@ -24,18 +28,33 @@ pub(super) struct Rivalry<'a> {
 
 impl<'a> Contender<'a> {
     pub(super) fn of((peer, member): (&'a Peer, &MemberGreeting)) -> Self {
-        Self { address: &peer.address, cluster: member.cluster, can_serve: member.condition.can_serve }
+        let MemberGreeting { cluster, id, stage, condition, .. } = *member;
+        Self { address: &peer.address, cluster, id, stage, can_serve: condition.can_serve }
+    }
+
+    /// A member that waits for its list.
+    pub(super) const fn of_waiting(address: &'a str, identity: &Identity) -> Self {
+        Self { address, cluster: identity.cluster, id: identity.id, stage: identity.stage, can_serve: false }
     }
 }
 
 impl<'a> Rivalry<'a> {
     /// `None` if there is no member.
     pub(super) fn among(members: impl Iterator<Item = Contender<'a>>) -> Option<Self> {
-        let mut rivals = Vec::from_iter(members);
-        rivals.sort_by_key(|member| (member.can_serve, Reverse(member.address)));
+        let mut members = Vec::from_iter(members);
+        members.sort_by_key(|member| (Reverse((member.can_serve, member.stage)), member.address));
+        let best = *members.first()?;
 
-        let best = rivals.pop()?;
-        rivals.retain(|member| member.cluster != best.cluster);
+        // A restored directory that is copied to each node makes several clusters with one cluster ID.
+        let is_copy = |member: &Contender<'_>| {
+            let first = members.iter().find(|other| (other.cluster, other.id) == (member.cluster, member.id));
+            member.stage != Stage::Established && first.is_some_and(|first| first.address != member.address)
+        };
+        let rivals = members
+            .iter()
+            .copied()
+            .filter(|member| member.cluster != best.cluster || is_copy(member))
+            .collect();
         Some(Self { best, rivals })
     }
 
@@ -46,9 +65,23 @@ impl<'a> Rivalry<'a> {
         is_clear.then_some(self.best.cluster)
     }
 
+    pub(super) fn has_rival_at(&self, address: &str) -> bool {
+        self.rivals.iter().any(|rival| rival.address == address)
+    }
+
     /// `None` if there is only one cluster.
     pub(super) fn problem(&self) -> Option<Problem> {
+        let is_doubtful = self.rivals.iter().any(|rival| match rival.stage {
+            Stage::Initialized => false,
+            // The rival may have been restored to replace a cluster that has lost its majority.
+            Stage::Restored => self.best.stage == Stage::Established && !self.best.can_serve,
+            Stage::Established => true,
+        });
         let rivals: Vec<String> = self.rivals.iter().map(|rival| rival.address.into()).collect();
-        (!rivals.is_empty()).then(|| Problem::SeveralClusters { best: self.best.address.into(), rivals })
+        (!rivals.is_empty()).then(|| Problem::SeveralClusters {
+            best: self.best.address.into(),
+            rivals,
+            is_doubtful,
+        })
     }
 }

@@ -101,7 +101,8 @@ pub struct Config {
     /// The addresses and the version of this node.
     pub node: NodeInfo,
     /// Addresses of nodes of the cluster, with or without this one. An empty node joins the cluster that
-    /// answers at them, and replaces the member at its own address if there is one.
+    /// answers at them, and replaces the member at its own address if there is one. A new cluster first
+    /// serves when a majority of these nodes votes in it.
     pub list: Vec<String>,
     /// If set, an empty node joins no other cluster.
     pub cluster: Option<ClusterId>,
@@ -143,6 +144,11 @@ impl Config {
         self.list.contains(&self.node.address)
     }
 
+    /// The listed addresses, without that of this node.
+    pub(super) fn other_addresses(&self) -> impl Iterator<Item = &String> {
+        self.list.iter().filter(|address| **address != self.node.address)
+    }
+
     /// The first invalid setting, if any.
     fn problem(&self) -> Option<&'static str> {
         let mut addresses = self.list.iter().chain([&self.node.address]);
@@ -175,10 +181,23 @@ pub struct Identity {
     pub id: NodeId,
     /// The version of the application that the cluster uses, as far as this node knows.
     pub version: u8,
+    /// Whether the cluster may serve, as far as this node knows.
+    pub stage: Stage,
     /// The first voters of the cluster, if this node is one of them. Empty if this node has joined later.
     pub founders: Vec<Founder>,
     /// The latest addresses of the other nodes.
     pub contacts: Vec<String>,
+}
+
+/// The progress of a cluster's bootstrap. A cluster in a later stage has more data to lose.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Stage {
+    /// The cluster is empty, and waits for a majority of its [list](Config::list).
+    Initialized,
+    /// The cluster has the data of a backup or of survivors, and waits for a majority of its list.
+    Restored,
+    /// The wait is over, whatever the list is from now on.
+    Established,
 }
 
 /// One of the first voters of a cluster.
@@ -192,12 +211,18 @@ pub struct Founder {
 
 impl Identity {
     /// Bootstraps a cluster. Call this for each of `nodes`, and store each result once, in a new
-    /// directory. Choose a random `cluster`.
+    /// directory. Choose a random `cluster`. A single founder waits for a majority of its list, and several
+    /// founders need only a majority among themselves.
     pub fn first(cluster: ClusterId, id: NodeId, nodes: &BTreeMap<NodeId, String>, version: u8) -> Self {
         let founder = |(&id, address): (_, &String)| Founder { id, address: address.clone() };
         let others = nodes.iter().filter(|(other, _)| **other != id);
         let contacts = others.map(|(_, address)| address.clone()).collect();
-        Self { cluster, id, version, founders: nodes.iter().map(founder).collect(), contacts }
+        let stage = if nodes.len() == 1 { Stage::Initialized } else { Stage::Established };
+        Self { cluster, id, version, stage, founders: nodes.iter().map(founder).collect(), contacts }
+    }
+
+    pub(super) const fn is_founder(&self) -> bool {
+        !self.founders.is_empty()
     }
 }
 

@@ -20,6 +20,9 @@ pub struct Status {
     pub member: Option<(ClusterId, NodeId)>,
     /// The version of the application that the cluster uses.
     pub version: u8,
+    /// The cluster is new, and no majority of its list has joined it yet. Meanwhile the node refuses
+    /// requests, runs no timers, and must have no effect outside the cluster.
+    pub awaits_list: bool,
     /// The rows of the table, sorted by ID. Empty if the members are fixed.
     pub nodes: Vec<NodeStatus>,
     /// The peers that this node admits, and that have recorded its incarnation. They may have stopped since.
@@ -148,6 +151,8 @@ impl fmt::Display for Loss {
 pub enum Problem {
     /// The members are fixed, and this new node waits for these others.
     AwaitsNodes(Vec<NodeId>),
+    /// The cluster is new, and waits for a majority of its list. The nodes at these addresses do not vote.
+    AwaitsList(Vec<String>),
     /// This node is empty, and no cluster answers. A new cluster needs [`Operation::Init`].
     NoCluster,
     /// This node should join, and no member has answered it.
@@ -162,6 +167,8 @@ pub enum Problem {
         best: String,
         /// The addresses of the members of the other clusters.
         rivals: Vec<String>,
+        /// A rival may have the data that count, so `best` is only a guess.
+        is_doubtful: bool,
     },
     /// This node has no ID, and no listed member answers. An unlisted member has dialled this node.
     Unlisted {
@@ -237,6 +244,7 @@ impl Problem {
             Self::Differs { .. } | Self::OtherCluster { .. } | Self::OtherHistory { .. } => true,
             Self::LostData(node) | Self::Diverged(node) | Self::HungDisk(node) => *node != own_id,
             Self::AwaitsNodes(_)
+            | Self::AwaitsList(_)
             | Self::NoCluster
             | Self::Unanswered
             | Self::AwaitsMajority
@@ -270,6 +278,15 @@ impl fmt::Display for Problem {
                 f.write_str("this node is new, and takes part once it has met all listed nodes")?;
                 nodes.iter().try_for_each(|node| write!(f, "; waiting for node {}", node.get()))
             }
+            Self::AwaitsList(absent) if absent.is_empty() => {
+                f.write_str("this cluster is new, and waits for the list of its first node: see that node")
+            }
+            Self::AwaitsList(absent) => write!(
+                f,
+                "this cluster is new, and serves once a majority of its list votes in it: start voters with \
+                 empty directories at {}; if those hosts are gone for good, restart with a shorter list",
+                absent.join(", ")
+            ),
             Self::NoCluster => f.write_str(
                 "this node is empty and waits for its cluster (is the volume mounted?); only if the cluster \
                  is new, run `quorate init --connect HOST:PORT` once, for one of its nodes",
@@ -280,10 +297,17 @@ impl fmt::Display for Problem {
             ),
             Self::AwaitsMajority => write!(f, "waiting for an ID, {MAJORITY}"),
             Self::AwaitsId(loss) => write!(f, "{loss}; waiting for a new ID, {MAJORITY}"),
-            Self::SeveralClusters { best, rivals } => write!(
+            Self::SeveralClusters { best, rivals, is_doubtful: true } => write!(
+                f,
+                "the listed nodes belong to several clusters with data, one at {best} and the others at {}: \
+                 decide which one counts, then correct the list, or stop the other nodes and move their \
+                 directories away",
+                rivals.join(", ")
+            ),
+            Self::SeveralClusters { best, rivals, is_doubtful: false } => write!(
                 f,
                 "the listed nodes belong to several clusters: to keep the one at {best}, restart with empty \
-                 directories at {}; to keep another one, empty all directories but its own",
+                 directories at {}; nobody has written to the clusters there",
                 rivals.join(", ")
             ),
             Self::Unlisted { address } => write!(

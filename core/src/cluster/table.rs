@@ -170,6 +170,8 @@ pub(super) fn check_majority(
 pub enum Command {
     /// Enters the first voters and the first version.
     Found(Vec<Founder>, u8),
+    /// A majority of the list votes, so the new cluster may serve.
+    Establish,
     /// Gives a joiner an ID.
     Join(Join),
     /// A joining node has the data of both groups. It gets its role, and its predecessors leave.
@@ -282,6 +284,8 @@ impl core::error::Error for Rejection {}
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Table {
     pub(super) version: u8,
+    /// Set by [`Command::Establish`]. A cluster that never had to wait for a list has no such entry.
+    pub(super) is_established: bool,
     /// The greatest ID so far.
     pub(super) last_id: NodeId,
     /// Sorted by ID.
@@ -328,6 +332,7 @@ impl Table {
                 self.last_id = founders.iter().map(|founder| founder.id).max().unwrap_or_default();
                 self.version = version;
             }
+            Command::Establish => self.is_established = true,
             Command::Join(ref join) => self.join(join)?,
             Command::Activate(id) => {
                 let row = self.member_mut(id)?;

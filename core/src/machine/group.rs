@@ -37,6 +37,9 @@ pub trait Group {
     /// As [`set_deadline`](Self::set_deadline), for the next deadline at a time of day.
     fn set_wall_deadline(&mut self, deadline: Option<WallTime>);
 
+    /// While timers are paused, this node appends no tick. Only a machine on the heap acts on this call.
+    fn set_timers_paused(&mut self, is_paused: bool);
+
     /// Reports that an application which stores its own state has lost that state. The node keeps its log and
     /// its vote, and applies nothing until a leader has sent it a snapshot.
     fn lose_state(&mut self);

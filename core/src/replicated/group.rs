@@ -117,6 +117,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
         }
     }
 
+    fn set_timers_paused(&mut self, is_paused: bool) {
+        if let Some(timer) = self.host_timer.get_mut() {
+            timer.is_paused = is_paused;
+        }
+    }
+
     fn lose_state(&mut self) {
         if self.is_state_durable() {
             self.request_copy();

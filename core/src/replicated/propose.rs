@@ -112,6 +112,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if let Some(time) = self.clock.unlogged_time()
             && has_applied_all_timestamps
             && self.has_deadline()
+            && !self.are_timers_paused()
         {
             self.last_stamp = self.last_stamp.max(time);
             self.propose(LogOperation::Tick);

@@ -29,6 +29,8 @@ pub(super) struct HostTimer {
     pub(super) wall_deadline: Option<WallTime>,
     /// The time of the last tick that this node has appended in its present leadership.
     pub(super) last_tick: Timestamp,
+    /// The host allows no ticks, not even those for the application.
+    pub(super) is_paused: bool,
 }
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
@@ -38,6 +40,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     pub(super) fn has_deadline(&self) -> bool {
         let host_deadline = self.host_timer.get().and_then(|timer| timer.deadline);
         self.application.deadline().is_some() || host_deadline.is_some() || self.wall_deadline().is_some()
+    }
+
+    pub(super) fn are_timers_paused(&self) -> bool {
+        self.host_timer.get().is_some_and(|timer| timer.is_paused)
     }
 
     /// The earliest time of day for which the application or the host waits. The compact profile has none.
@@ -71,6 +77,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         // No tick is scheduled while the log cannot accept it. The next call of `poll` or `deadline` checks
         // again.
         let may_tick = self.clock.is_running()
+            && !self.are_timers_paused()
             && self.raft.accepts_command(ENVELOPE_BYTES)
             && !self.is_tick_waiting_for_snapshot_transfer();
         if !may_tick {

@@ -337,13 +337,19 @@ class Operator:
         for node in self.members:
             node.wipe()
             node.listed = list(self.members)
-            if self.site.subject == "server":
-                node.listed = [] if node in firsts else list(firsts)
 
         for node in firsts:
             self.insist(f"`quorate {command[0]}`", prepare, node)
-        self.start(*firsts)
-        self.start(*[node for node in self.members if node not in firsts])
+        for node in self.members:
+            node.switch_on()
+
+        # The nodes tell the operator to keep one of several clusters.
+        if len(firsts) > 1:
+            self.overlook()
+        for node in firsts[1:]:
+            node.switch_off()
+            node.wipe()
+        self.start(*self.members)
         self.settle()
 
     def use_wrong_path(self, nodes, folder):

@@ -169,7 +169,7 @@ class Scenario:
         self.nodes = [node]
         begin = lambda: node.execute("quorate", verb, *node.location, *options)
         has_ended = lambda: not node.is_running()
-        refuses = lambda: has_ended() or "waiting for an ID" in node.process.output()
+        refuses = lambda: has_ended() or "waits for its cluster" in node.process.output()
         for _ in range(4):
             self.cut(verb, begin, has_ended)
             if node.process.poll() == 0:

@@ -1,12 +1,16 @@
 //! Backups, and new clusters from them or from surviving nodes.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use quorate::cluster::Problem;
+use quorate::{EntryMeta, State, Timestamp};
 use quorate_tokio::Replica;
 use quorate_tokio::tls::Authority;
 
 use crate::durable::{Sum, add};
-use crate::nodes::{List, Machines, kill, numbers, ready, within};
+use crate::nodes::{List, Machines, kill, numbers, ready, status_where, within};
 
 const KEY: [u8; 32] = [7; 32];
 
@@ -45,6 +49,58 @@ async fn cluster_with_tls_survives_a_restart_and_is_restored_from_its_backup() {
     let joining = |at| new.unlisted(at).cluster([&new.addresses[0]]).tls(&tls);
     let (_first, second, third) = (ready(restored).await, ready(joining(1)).await, ready(joining(2)).await);
     assert_eq!([numbers(&second).await, numbers(&third).await], [[1, 2], [1, 2]]);
+}
+
+/// Rings two seconds after its command. The test sees that without a read.
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+struct Alarm(Option<Timestamp>);
+
+static HAS_RUNG: AtomicBool = AtomicBool::new(false);
+
+impl State for Alarm {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, entry: EntryMeta, (): &()) {
+        self.0 = Some(entry.time.after(Duration::from_secs(2)));
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        self.0
+    }
+
+    fn tick(&mut self, entry: EntryMeta) {
+        if self.0.is_some_and(|due| due <= entry.time) {
+            HAS_RUNG.store(true, Ordering::SeqCst);
+        }
+    }
+}
+
+#[tokio::test]
+async fn restored_node_has_no_effect_until_a_majority_of_its_list_has_joined() {
+    let machines = Machines::new();
+    let file = machines.root.path().join("backup");
+    let old = ready(machines.unlisted::<Alarm>(4).alone()).await;
+    old.command(()).await.expect("it runs");
+    old.backup(&file, None).await.expect("there is space");
+    old.shutdown().await.expect("it ran");
+    HAS_RUNG.store(false, Ordering::SeqCst);
+
+    // The list names four nodes, and one of them twice.
+    let alias = machines.addresses[1].replace("127.0.0.1", "localhost");
+    let node = |at| machines.unlisted::<Alarm>(at).cluster(machines.addresses[..4].iter().chain([&alias]));
+    let first = node(0).restore(&file, None).expect("it is intact").start().await.expect("it starts");
+    let _second = node(1).start().await.expect("it starts");
+    let lacks_two = |problem: &Problem| matches!(problem, Problem::AwaitsList(absent) if absent.len() == 2);
+    status_where(&first, |status| status.problems.iter().any(lacks_two)).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+
+    let refusal = first.read_stale(|_| ()).await.expect_err("it waits");
+    assert!(refusal.to_string().contains("shorter list"), "{refusal}");
+    assert!(!HAS_RUNG.load(Ordering::SeqCst));
+
+    let _third = ready(node(2)).await;
+    within(first.wait_for(|_| HAS_RUNG.load(Ordering::SeqCst).then_some(()))).await.expect("it runs");
 }
 
 #[tokio::test]

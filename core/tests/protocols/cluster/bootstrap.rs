@@ -2,7 +2,7 @@
 
 use super::hosts::{Disk, Hosts, address, id, joining, listed};
 use quorate::ClusterId;
-use quorate::cluster::{Config, Loss, Operation, Problem, Rejection, Role};
+use quorate::cluster::{Config, Loss, Operation, Problem, Rejection, Request, Role, Stage};
 
 const THREE: [u64; 3] = [1, 2, 3];
 
@@ -15,8 +15,8 @@ fn emptied_nodes_wait_until_an_operator_initializes_one() {
     hosts.run_seconds(60);
     assert!(THREE.iter().all(|host| hosts.problems(*host) == [Problem::NoCluster]));
 
-    assert_eq!(hosts.operate(2, Operation::Init), Ok(()));
-    hosts.until(|hosts| THREE.iter().all(|host| hosts.node(*host).status().can_serve()));
+    hosts.submit(2, Request::Operation(Operation::Init)).expect("the node is empty");
+    hosts.until(|hosts| THREE.iter().all(|host| hosts.serves(*host)));
     assert_eq!(hosts.add(3, 7), Some(7));
 }
 
@@ -171,4 +171,79 @@ fn init_changes_nothing_where_a_cluster_exists() {
     hosts.kill(1);
     hosts.swap_disk(3, Disk { is_damaged: true, ..Disk::default() });
     assert_eq!(hosts.operate(3, Operation::Init), Err(Rejection::Initialized));
+}
+
+#[test]
+fn new_cluster_serves_once_a_majority_of_its_list_votes() {
+    let mut hosts = Hosts::default();
+    hosts.bootstrap(1, 7, Stage::Initialized, &[1, 2, 3, 4, 5]);
+    // Neither a shorter list, nor a learner, nor an unlisted voter ends the wait.
+    hosts.launch(2, listed(2, &[1, 2]));
+    hosts.launch(3, joining(3, 1, Role::Learner, None));
+    hosts.launch(6, joining(6, 1, Role::Voter, None));
+    hosts.run_seconds(10);
+    assert_eq!(hosts.problems(1), [Problem::AwaitsList([3, 4, 5].map(address).into())]);
+    assert!([1, 2, 3, 6].into_iter().all(|host| !hosts.serves(host) && hosts.add(host, 1).is_none()));
+
+    hosts.launch(4, joining(4, 1, Role::Voter, None));
+    hosts.until(|hosts| hosts.serves(6));
+    assert_eq!(hosts.add(6, 1), Some(1));
+}
+
+#[test]
+fn shorter_list_ends_the_wait_and_no_longer_one_resumes_it() {
+    for shorter in [&[1][..], &[1, 2, 3]] {
+        let mut hosts = Hosts::default();
+        let five = [1, 2, 3, 4, 5];
+        hosts.bootstrap(1, 7, Stage::Restored, &five);
+        hosts.launch(2, listed(2, &five));
+        hosts.settle(1, &[1, 2]);
+
+        hosts.launch(1, listed(1, shorter));
+        hosts.until(|hosts| hosts.serves(1) && hosts.serves(2));
+        hosts.launch(1, listed(1, &five));
+        hosts.relaunch(2);
+        assert_eq!(hosts.add(1, 1), Some(1));
+    }
+}
+
+#[test]
+fn several_founders_wait_and_agree_on_the_directories_to_empty() {
+    // Copies of one restored directory have the same cluster ID.
+    for (stage, second) in [(Stage::Initialized, 8), (Stage::Restored, 8), (Stage::Restored, 7)] {
+        let mut hosts = Hosts::default();
+        hosts.bootstrap(1, 7, stage, &THREE);
+        hosts.bootstrap(2, second, stage, &THREE);
+        hosts.launch(3, listed(3, &THREE));
+        hosts.run_seconds(10);
+        let advice =
+            Problem::SeveralClusters { best: address(1), rivals: vec![address(2)], is_doubtful: false };
+        assert!(THREE.into_iter().all(|host| hosts.problems(host).contains(&advice) && !hosts.serves(host)));
+
+        hosts.swap_disk(2, Disk::default());
+        hosts.until(|hosts| THREE.into_iter().all(|host| hosts.serves(host)));
+    }
+}
+
+#[test]
+fn initialized_node_yields_to_a_cluster_with_data() {
+    let mut hosts = Hosts::three();
+    assert_eq!(hosts.add(1, 5), Some(5));
+    hosts.bootstrap(1, 7, Stage::Initialized, &THREE);
+    hosts.settle(2, &[2, 3, 4]);
+    assert_eq!(hosts.add(1, 1), Some(6));
+}
+
+#[test]
+fn restored_node_keeps_its_data_and_takes_no_empty_node_from_a_serving_cluster() {
+    let five = [1, 2, 3, 4, 5];
+    let mut hosts = Hosts::founders(&five, |config| config);
+    hosts.bootstrap(1, 7, Stage::Restored, &five);
+    hosts.swap_disk(2, Disk::default());
+    hosts.settle(3, &[1, 3, 4, 5, 6]);
+    hosts.run_seconds(10);
+
+    assert_eq!(hosts.node(1).status().member, Some((ClusterId::new(7), id(1))));
+    let advice = Problem::SeveralClusters { best: address(2), rivals: vec![address(1)], is_doubtful: false };
+    assert!(hosts.problems(1).contains(&advice));
 }

@@ -21,8 +21,8 @@ fn greeting_and_node_record_have_these_bytes() {
         [hex(&hosts.in_flight[0].bytes), hex(&record.expect("the first record").bytes)],
         [
             "000a686f7374323a373531310001e5c6f3e6a8dee9e0df01\
-             01000101cfb5bf94b0d9c2c5ed0100020001000000000000",
-            "c50107010101010a686f7374313a3735313100000101dfc48aa212000199a6e7c30500000000"
+             01000199a6e7c3c580bfb2bd0100000000010000",
+            "c6010701010201010a686f7374313a37353131000101dfc48aa212000199a6e7c30500000000"
         ]
     );
 }

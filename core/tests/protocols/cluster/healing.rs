@@ -1,6 +1,6 @@
 //! Nodes lose their data, and return.
 
-use super::hosts::{Disk, Hosts, NO_LEADER, address, id, joining};
+use super::hosts::{Disk, Hosts, NO_LEADER, address, id, joining, listed};
 use crate::driver::Envelope;
 use quorate::cluster::{
     Config, DiskSpace, Fact, Identity, IdentityFile, Loss, Operation, Problem, Rejection, Request, Role, Stop,
@@ -63,9 +63,10 @@ fn request_of_a_dead_process_does_not_displace_its_successor() {
     // A node that has resigned refuses to lead for a while.
     hosts.run_seconds(10);
     // Only node 2 hears the first process, and only node 1, the leader, hears the second one.
-    for deaf in [1, 2] {
+    for (deaf, contact) in [(1, 2), (2, 1)] {
         hosts.cuts = [(3, deaf), (deaf, 3)].into();
         hosts.swap_disk(3, Disk::default());
+        hosts.launch(3, listed(3, &[contact, 3]));
         run_half_a_second(&mut hosts);
     }
     assert_eq!(hosts.id(3), Some(4));

@@ -5,7 +5,7 @@ use crate::driver::{self, Driver, Envelope, disk};
 use crate::sum::{Sum, SumCommand};
 use quorate::cluster::{
     Cluster, Config, Event, Identity, IdentityFile, Members, Message, NodeState, Operation, Outcome, Problem,
-    Reason, Refusal, Rejection, Request, Role, Settings, Stop, address_id,
+    Reason, Refusal, Rejection, Request, Role, Settings, Stage, Stop, address_id,
 };
 use quorate::{ClusterId, DurableMachine, Input, Machine, NodeId, Replicated, replicated, space::Heap};
 use std::time::Duration;
@@ -125,11 +125,21 @@ impl Hosts {
         host.app.unreadable = is_damaged.then(|| std::mem::take(&mut host.disk));
     }
 
-    /// Bootstraps a cluster of one node explicitly.
+    /// Starts a new cluster of one node, without a list.
     pub fn init(&mut self, host: u64, cluster: u64) {
+        self.bootstrap(host, cluster, Stage::Initialized, &[]);
+    }
+
+    /// Starts the only founder of a new cluster.
+    pub fn bootstrap(&mut self, host: u64, cluster: u64, stage: Stage, list: &[u64]) {
         let identity = Identity::first(ClusterId::new(cluster), id(1), &[(id(1), address(host))].into(), 1);
-        self.set_disk(host, Disk { identity: Some(IdentityFile::Member(identity)), ..Disk::default() });
-        self.launch(host, Config::new(address(host)));
+        let identity = Some(IdentityFile::Member(Identity { stage, ..identity }));
+        self.set_disk(host, Disk { identity, ..Disk::default() });
+        self.launch(host, listed(host, list));
+    }
+
+    pub fn serves(&self, host: u64) -> bool {
+        self.node(host).status().can_serve()
     }
 
     pub fn launch(&mut self, host: u64, config: Config) {

@@ -49,7 +49,10 @@ fn empty_node_waits_and_names_two_clusters_that_serve() {
     hosts.run_seconds(1);
     hosts.cuts.clear();
     hosts.run_seconds(10);
-    assert_eq!(hosts.problems(5), [Problem::SeveralClusters { best: address(1), rivals: vec![address(4)] }]);
+    assert_eq!(
+        hosts.problems(5),
+        [Problem::SeveralClusters { best: address(1), rivals: vec![address(4)], is_doubtful: true }]
+    );
 
     hosts.kill(4);
     hosts.settle(5, &FOUR);

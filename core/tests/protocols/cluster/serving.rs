@@ -2,7 +2,7 @@
 
 use super::hosts::{Disk, Hosts, Node, id, joining};
 use crate::driver::Envelope;
-use quorate::cluster::{Message, NodeState, Operation, Role};
+use quorate::cluster::{Message, NodeState, Operation, Request, Role};
 use quorate::{raft, replicated};
 
 impl Hosts {
@@ -85,7 +85,7 @@ fn voter_serves_while_its_demotion_waits() {
     hosts.kill(5);
     hosts.run_seconds(5);
     for change in [Operation::SetRole(id(5), Role::Voter), Operation::SetRole(id(4), Role::Learner)] {
-        hosts.operate(1, change).expect("a majority runs");
+        hosts.submit(1, Request::Operation(change)).expect("a majority runs");
     }
     hosts.run_seconds(5);
 

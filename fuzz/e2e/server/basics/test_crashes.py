@@ -90,11 +90,11 @@ def test_node_behind_the_compacted_log_receives_a_snapshot(cluster):
             for number in range(first_number, first_number + 100):
                 pipeline.set(f"key:{number % 500}", str(number).rjust(16_000))
             pipeline.execute()
-    assert not any(late.data.glob("*.snapshot"))
+    since_joining = set(late.data.glob("*.snapshot"))
 
     late.start()
     until(lambda: have_caught_up(first))
-    assert any(late.data.glob("*.snapshot"))
+    assert set(late.data.glob("*.snapshot")) - since_joining
     assert int(late.client().getset("key:499", 0)) == 4999
 
 

@@ -1,7 +1,7 @@
 """The first nodes of a cluster start with empty directories, while later ones have the data."""
 
 from cluster import until
-from server.actions import REMOVED, join, wait_for_state
+from server.actions import join, wait_for_state
 
 
 def test_emptied_first_nodes_start_no_second_cluster(cluster):
@@ -13,11 +13,12 @@ def test_emptied_first_nodes_start_no_second_cluster(cluster):
     for node in first_nodes:
         node.wipe()
         node.start()
-        until(lambda: "waiting for a new ID" in node.process.output())
+        until(lambda: "but is not listed" in node.process.output())
+    assert "a cluster already exists" in first_nodes[0].quorate("init", status=1).stderr
     assert [node.id for node in first_nodes] == [0, 0, 0]
 
 
-def test_only_listed_node_waits_without_its_volume_and_heals(cluster):
+def test_only_listed_node_waits_without_its_volume_and_joins_by_a_longer_list(cluster):
     [first] = cluster.add_servers(hosts=[None])
     cluster.quorate("init", *first.location)
     first.start()
@@ -30,15 +31,15 @@ def test_only_listed_node_waits_without_its_volume_and_heals(cluster):
     until(lambda: "waits for its cluster" in first.quorate("status", status=None).stderr)
 
     cluster.start(*others)
-    wait_for_state(first, first)
+    until(lambda: "but is not listed" in first.process.output())
+    first.kill()
+    join(others[0], node=first)
     assert (first.id, first.client().get("kept")) == (4, b"yes")
 
 
-def test_joined_learner_heals_although_its_contact_is_gone(cluster):
+def test_joined_learner_heals_as_a_learner(cluster):
     contact, other, _ = cluster.serve()
     joined = join(contact)
-    other.quorate("members", "remove", contact.id)
-    assert contact.process.wait() == REMOVED
     other.quorate("members", "demote", joined.id)
 
     joined.wipe()

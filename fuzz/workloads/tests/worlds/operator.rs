@@ -23,8 +23,8 @@ fn assert_survives(action: Action) {
 }
 
 #[test]
-fn restore_on_each_node_is_seen_to_make_several_clusters() {
-    assert_violates("replica", Action::RestoreOnEachNode, "a cluster has one history");
+fn restore_on_each_node_makes_one_cluster() {
+    assert_survives(Action::RestoreOnEachNode);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quorate::cluster::{self, Cluster, Identity, IdentityFile};
+use quorate::cluster::{self, Cluster, Identity, IdentityFile, Stage};
 use quorate::replicated::{DetachedState, WallClock};
 use quorate::{
     Application, ClusterId, DurableMachine, GroupId, Index, NodeId, Replicated, Snapshot, SnapshotId, Space,
@@ -71,7 +71,7 @@ impl<'t> FirstNode<'t> {
         let id = old.highest_node.next();
         let founders = [(id, target.address.to_owned())].into();
         let identity = Identity::first(old.cluster.successor(first_index), id, &founders, old.version);
-        Ok(Self { identity, clock, target })
+        Ok(Self { identity: Identity { stage: Stage::Restored, ..identity }, clock, target })
     }
 
     /// Writes the state of a log that is applied to its end: a snapshot with this node as its only member,

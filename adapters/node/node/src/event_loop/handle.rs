@@ -167,6 +167,11 @@ impl<S: Service> Handle<S> {
         self.0.state.until(outcome).await
     }
 
+    /// Waits while a new cluster [waits for its list](Status::awaits_list).
+    pub(crate) async fn wait_for_list(&self) {
+        self.0.state.until(|state| (!state.view.status.awaits_list).then_some(())).await;
+    }
+
     /// The members, the version and the problems of the cluster, as this node sees them.
     #[must_use]
     pub fn status(&self) -> Status {

@@ -22,6 +22,7 @@ pub(crate) fn log_problem(problem: &Problem) {
         Problem::HungDisk(_) => warn!(code = "Q102", "{problem}"),
         Problem::CertificateExpired => error!(code = "Q304", "{problem}"),
         Problem::AwaitsNodes(_)
+        | Problem::AwaitsList(_)
         | Problem::NoCluster
         | Problem::Unanswered
         | Problem::AwaitsMajority

@@ -142,6 +142,8 @@ struct LogView {
     last_command: Index,
     /// The version that all members have agreed on.
     cluster_version: u8,
+    /// See [`cluster::Status::awaits_list`].
+    awaits_list: bool,
     /// The cluster time at which the application has work to do.
     state_deadline: Option<Timestamp>,
     /// The time of day at which the application has work to do.
@@ -370,6 +372,7 @@ impl Service for StateService {
         self.follow_verdict(machine);
         self.release_snapshot(machine);
         self.log.cluster_version = machine.status().version;
+        self.log.awaits_list = machine.status().awaits_list;
         // Facts are never refused.
         let _ = machine.request(now, cluster::Request::Fact(Fact::Deadline(self.log.state_deadline)));
         let _ = machine.request(now, cluster::Request::Fact(Fact::WallDeadline(self.log.wall_deadline)));

@@ -122,7 +122,7 @@ async fn first_routes<R: Runtime>(
     let failure = async {
         source.index().await?;
         source.tasks().sleep(timeout).await;
-        Err(Error::new(ErrorKind::Unavailable, "the shards are not bootstrapped: start all listed machines"))
+        Err(Error::new(ErrorKind::Unavailable, "the shards are not bootstrapped: see `quorate status`"))
     };
     select(pin!(source.announcement()), pin!(failure)).await.factor_first().0
 }

@@ -85,6 +85,11 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
         // address.
         let members = self.machine.node.status();
         let Some((cluster, own_id)) = members.member else { return Ok(()) };
+        // Nothing can be read or registered until a majority of the first machines votes.
+        if members.awaits_list {
+            return self.claim_vote(&members, own_id).await;
+        }
+
         let last_id = members.nodes.last().map(|node| node.row.id).unwrap_or_default();
         let roster = Roster { voters: self.measure_silence(&members), last_id };
 
@@ -178,7 +183,7 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
     }
 
     /// A machine joins as a learner, and votes only once it has registered. So a machine that is refused does
-    /// not weaken the majority.
+    /// not weaken the majority. Only the first machines of a new cluster vote earlier.
     async fn claim_vote(&self, members: &cluster::Status, own_id: NodeId) -> Result<(), Error> {
         let own = members.nodes.iter().find(|node| node.row.id == own_id);
         if own.is_some_and(|own| own.state == NodeState::Active && own.row.role != Role::Voter) {

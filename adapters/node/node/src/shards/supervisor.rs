@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use quorate::cluster::{Operation, Problem, Rejection};
 use quorate::machine::group::Stall;
-use quorate::placement::shards::{ReplicaCondition, Shard};
+use quorate::placement::shards::{REPLICAS, ReplicaCondition, Shard};
 use quorate::{ClusterId, Instant, NodeId};
 use tracing::{debug, error, info};
 
@@ -175,12 +175,16 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
 
     fn has_to_stop(&self, running: &Running<S, R>, view: &View) -> bool {
         let has_stopped = running.replica.stopped().now_or_never().is_some();
-        let member = running.replica.node().status().member;
+        let status = running.replica.node().status();
 
         has_stopped
-            || match self.verdict(view, member) {
+            || match self.verdict(view, status.member) {
                 // A replica that is still empty must not bootstrap any more, or has to ask other machines.
-                Verdict::Run(entrance) => member.is_none() && entrance != running.entrance,
+                Verdict::Run(entrance) if status.member.is_none() => entrance != running.entrance,
+                // A list from an old assignment may name machines that never join.
+                Verdict::Run(entrance) => {
+                    status.awaits_list && entrance.machines != running.entrance.machines
+                }
                 Verdict::Delete | Verdict::Superseded => true,
                 Verdict::Wait => false,
             }
@@ -203,6 +207,16 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
                 return Verdict::Superseded;
             }
 
+            // A restored shard waits with its assignment, because several machines may have been restored.
+            let is_restored = shard.cluster.is_none() && shard.machines.len() == 1;
+            if is_restored && !view.is_confirmed {
+                return Verdict::Wait;
+            }
+
+            // A recovered shard waits for no list: nobody joins it until the assignment has adopted it.
+            let is_recovered =
+                shard.cluster.is_some_and(|old| old != cluster && old.family() == cluster.family());
+            let machines = if is_recovered { Vec::new() } else { machines };
             return Verdict::Run(Entrance { cluster: Some(cluster), machines });
         }
 

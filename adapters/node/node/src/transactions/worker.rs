@@ -213,6 +213,8 @@ impl Worker {
         spawn: Spawner,
         call: impl Future<Output = Result<T, ResourceError>> + Send + 'static,
     ) -> Result<T, Failure> {
+        self.node.wait_for_list().await;
+
         let (sender, result) = oneshot::channel();
         let node = self.node.clone();
         let timeout = self.timeout;

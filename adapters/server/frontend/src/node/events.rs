@@ -51,7 +51,7 @@ impl View {
 
     /// Returns true if the machine accepts commands of this version.
     pub(super) fn accepts(&self, version: u8) -> bool {
-        self.id().is_ok() && version <= self.status.version
+        self.id().is_ok() && !self.status.awaits_list && version <= self.status.version
     }
 }
 

@@ -22,7 +22,7 @@ pub enum Unavailable {
     Outdated(NodeId),
     /// No quorum confirmed the request in time. A command may still take effect, once.
     Unconfirmed,
-    /// The node has no ID yet, or its data differ from those of other nodes. The request had no effect.
+    /// The node has no ID yet, waits for its list, or differs from its peers. The request had no effect.
     NotMember,
     /// The node is stopping, or has discarded its data. A command may still take effect, once.
     Stopped,
@@ -54,8 +54,9 @@ impl fmt::Display for Unavailable {
                 "CLUSTERDOWN no quorum confirmed the request in time; a write may still take effect"
             }
             Self::NotMember => {
-                "CLUSTERDOWN this node is not a member of a cluster yet, or its data differ from those of \
-                 others; nothing was changed; `quorate status` says what it waits for"
+                "CLUSTERDOWN this node is not a member of a cluster yet, its new cluster waits for more \
+                 nodes, or its data differ from those of others; nothing was changed; `quorate status` says \
+                 what it waits for"
             }
             Self::Stopped => {
                 "CLUSTERDOWN this node is stopping; a write may still take effect; use another node"

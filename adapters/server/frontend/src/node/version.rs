@@ -35,11 +35,14 @@ fn version_of(request: &Request<Service>) -> u8 {
 }
 
 impl Node {
-    /// Waits briefly until this node is a member, then raises the cluster to `version` if it is below.
+    /// Waits briefly until this node is a member of an established cluster, then raises the cluster to
+    /// `version` if it is below.
     pub(super) fn prepare_for(&self, version: u8) -> BoxFuture<'_, Result<(), Unavailable>> {
         async move {
-            let joined = self.timers.timeout(REQUEST_TIMEOUT, self.joined()).await;
-            joined.ok_or(Unavailable::NotMember)??;
+            let wait = self.wait_for(|view| view.status.member.is_some() && !view.status.awaits_list);
+            let waited = self.timers.timeout(REQUEST_TIMEOUT, wait).await;
+            self.id()?;
+            waited.ok_or(Unavailable::NotMember)?;
 
             let is_active = self.view.lock().accepts(version);
             if is_active { Ok(()) } else { self.use_version(version).await }

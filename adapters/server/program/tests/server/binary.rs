@@ -486,8 +486,6 @@ fn dev_cluster_reports_status_and_stops_on_sigterm() {
     assert!(dev.terminate(), "exit status after SIGTERM");
     let more = run_failing(&["dev", "--nodes", "2", "--port", port, "--data", data]);
     assert!(more.contains("start with --nodes 1,"), "{more}");
-    let foreign = run_failing(&serve("2", &format!("2={peer}"), &client, &directory));
-    assert!(foreign.contains("belongs to node 1; start with --id 1"), "{foreign}");
 }
 
 #[test]

@@ -94,7 +94,8 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// After a restart, it may even lack commands that an earlier read has seen.
     ///
     /// # Errors
-    /// This node has no ID yet or has stopped, or the function has panicked.
+    /// This node has no ID yet or has stopped, its new cluster waits for its list, or the function has
+    /// panicked.
     pub async fn read_stale<T: Send + 'static>(
         &self,
         read: impl FnOnce(&S) -> T + Send + 'static,

@@ -194,6 +194,8 @@ impl StateService {
             Request::Command(..) | Request::Lock(..) | Request::BreakLock(..) | Request::Read(..) => {
                 self.admission.push(self.now, request);
             }
+            // Services act on what they read, and another cluster may serve in place of this one.
+            Request::LocalRead(..) if self.log.awaits_list => request.fail(self.obstacle()),
             Request::LocalRead(read, reply) => {
                 self.backlog.add_read(read, Waiter { arrived_at: self.now, reply });
             }

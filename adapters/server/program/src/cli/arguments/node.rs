@@ -43,14 +43,13 @@ pub(crate) struct ServeArgs {
     /// TOML file with other options of this command, such as `data = "/var/lib/quorate"`.
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
-    /// ID of this node; one of those in --cluster.
+    /// Entry of this node in --cluster. It is no member ID: `quorate members` shows those.
     #[arg(long, value_parser = id, value_name = "N")]
     pub(crate) id: Option<NodeId>,
     /// The nodes of the cluster, each with its peer address.
     ///
-    /// The cluster is bootstrapped when all listed nodes have met and none has data. This needs three or more
-    /// nodes. Use `quorate init` for a smaller cluster. A list of all voters and some new nodes adds the new
-    /// ones to the cluster that exists.
+    /// An empty node joins the cluster that answers at these addresses. A new cluster needs `quorate init` or
+    /// `quorate restore` on one node, and serves once a majority of these nodes has joined it.
     #[arg(long, value_name = "1=HOST:PORT,2=HOST:PORT,...")]
     pub(crate) cluster: Option<ClusterMembers>,
     /// Client addresses of a running cluster that this new node joins.

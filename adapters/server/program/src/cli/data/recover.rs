@@ -161,7 +161,9 @@ pub(crate) fn bootstrap_server(
         );
     }
     println!(
-        "\nThe new cluster has one node, {id}, with its data in {data}. Start it, then let new nodes join:\n\
+        "\nThe new cluster has one node, {id}, with its data in {data}.\n\
+         Start all nodes of --cluster with their usual options, the others with empty\n\
+         directories. Without such a list, start this node, and let new nodes join:\n\
          \n  quorate serve --data {data}{serve_option}\
          \n  quorate serve --join {contact} --peer-address HOST:PORT --listen HOST:PORT --data \
          NEW_DIR{join_option}{password}",

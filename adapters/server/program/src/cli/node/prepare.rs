@@ -56,7 +56,10 @@ fn init_directory(node: &NodeArgs) -> Result<(), BoxError> {
     create_node(&node.data, Identity::first(new_cluster_id(), id, &nodes, quorate_kv::VERSION))?;
     NodeSettings::prepared(node).store(&node.data)?;
 
-    println!("node 1 is prepared; start it with:\nquorate serve --data {}", node.data.display());
+    println!(
+        "node 1 is prepared; start it with its usual options, or alone with:\nquorate serve --data {}",
+        node.data.display()
+    );
     Ok(())
 }
 

@@ -88,9 +88,6 @@ impl Process {
     async fn new(arguments: ServeArgs) -> Result<Self, BoxError> {
         check_no_foreign_file(&arguments.data)?;
         let settings = NodeSettings::of(&arguments)?;
-        if let Some(identity) = stored_identity(&arguments.data)? {
-            check_identity(&arguments, &identity)?;
-        }
 
         let NodeSettings { security, insecure, .. } = &settings;
         let has_password = security.password()?.is_some();
@@ -163,7 +160,6 @@ impl Process {
 
     /// Builds the cluster configuration of the node: its addresses, and how it finds its cluster.
     async fn cluster_config(&self) -> Result<Config, BoxError> {
-        let ServeArgs { cluster, data, .. } = &self.arguments;
         let settings = &self.settings;
 
         let mut config = Config::new(&settings.peer_address);
@@ -172,11 +168,10 @@ impl Process {
         config.replace_after = settings.replace_after.unwrap_or(config.replace_after);
         config.rejoins = self.arguments.rejoin;
         config.election_timeout = settings.election_timeout.unwrap_or(config.election_timeout);
+        config.list.clone_from(&settings.list);
 
-        let identity = stored_identity(data)?;
-        if let Some(cluster) = cluster {
-            config.list = cluster.0.values().cloned().collect();
-        } else if let Some(join) = &settings.join {
+        let identity = stored_identity(&self.arguments.data)?;
+        if let Some(join) = &settings.join {
             config.role = if join.options.spare { Role::Spare } else { Role::Voter };
             match &identity {
                 None => self.configure_new_node(&mut config, join).await?,
@@ -280,21 +275,6 @@ impl Process {
         // The wait cannot fail early, because the sender is dropped only after a signal has arrived.
         let _ = self.is_stop_requested.clone().wait_for(|is_requested| *is_requested).await;
     }
-}
-
-/// Refuses arguments that were meant for another directory.
-fn check_identity(arguments: &ServeArgs, identity: &Identity) -> Result<(), String> {
-    let data = arguments.data.display();
-
-    // `--id` is checked only for a node that bootstrapped the cluster. A node that has lost its data and
-    // rejoined has a different ID than at its first start.
-    if arguments.id.is_some_and(|id| id != identity.id && !identity.founders.is_empty()) {
-        return Err(format!(
-            "{data} belongs to node {0}; start with --id {0} or choose another --data",
-            identity.id.get()
-        ));
-    }
-    Ok(())
 }
 
 /// Completes if the node still has no ID after [`LOOK_UP_PAUSE`]. Otherwise never completes.

@@ -34,6 +34,9 @@ pub(crate) struct NodeSettings {
     pub(crate) election_timeout: Option<Duration>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) join: Option<JoinSettings>,
+    /// The addresses of `--cluster`. A node that forgot them would stop waiting for their majority.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) list: Vec<String>,
 }
 
 /// The cluster that a node joins while it has no data.
@@ -53,7 +56,7 @@ impl NodeSettings {
             (Some(cluster), Some(id)) => Some(
                 cluster.0.get(id).ok_or_else(|| format!("--id {} is not listed in --cluster", id.get()))?,
             ),
-            (Some(_), None) => return Err("--cluster needs --id, the ID of this node in that list".into()),
+            (Some(_), None) => return Err("--cluster needs --id, the entry of this node in that list".into()),
             (None, _) => None,
         };
         let peer_address = listed_address.or(arguments.peer_address.as_ref());
@@ -79,7 +82,13 @@ impl NodeSettings {
             })
         };
         let join = join.clone().map(|contacts| JoinSettings { contacts, options: arguments.joining });
+        let list = match cluster {
+            Some(cluster) => cluster.0.values().cloned().collect(),
+            None if join.is_some() => Vec::new(),
+            None => stored.list,
+        };
         Ok(Self {
+            list,
             listen: required(arguments.listen.as_ref(), stored.listen, "--listen")?,
             peer_address: required(
                 peer_address,
@@ -165,6 +174,7 @@ mod tests {
             "--id 1 --cluster 1=a:1,2=b:1 --listen a:2 --password-file /password --http 7611 --insecure";
         let first = start(data.path(), options);
         assert!(first.insecure && first.security.password_file.is_some() && first.http.is_some());
+        assert_eq!(first.list, ["a:1", "b:1"]);
         assert_eq!(start(data.path(), ""), first);
         let moved = NodeSettings { insecure: false, peer_address: "c:1".to_owned(), ..first };
         assert_eq!(start(data.path(), "--insecure=false --peer-address c:1"), moved);

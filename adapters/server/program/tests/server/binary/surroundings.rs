@@ -43,6 +43,8 @@ fn backup_waits_for_a_cluster_that_starts() {
     let (peers, clients): (Vec<_>, Vec<_>) = (0..3).map(|_| (free_address(), free_address())).unzip();
     let cluster = format!("1={},2={},3={}", peers[0], peers[1], peers[2]);
     let start = |at: usize, id| Process::start(&serve(id, &cluster, &clients[at], &data.path().join(id)));
+    init(&peers[0], &clients[0], &data.path().join("1"));
+
     for file in ["first-start", "restart"] {
         let _first = start(0, "1");
         let backup = quorate(&["backup", &path(&data, file), "--connect", &clients[0]]).spawn();
