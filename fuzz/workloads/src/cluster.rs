@@ -9,6 +9,7 @@
 
 mod application;
 mod events;
+mod founding;
 mod harm;
 mod history;
 mod host;

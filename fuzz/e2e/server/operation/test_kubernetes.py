@@ -1,4 +1,4 @@
-"""Processes with the settings of the manifest for Kubernetes scale as its guide says.
+"""Processes with the settings of the manifests for Kubernetes and Compose do what their guide says.
 
 Each pod gets an address of loopback in place of its name, and a directory in place of its volume.
 """
@@ -7,6 +7,7 @@ import json
 import random
 import re
 
+import pytest
 import yaml
 
 from cluster import ROOT, Server, http_request, until
@@ -70,10 +71,16 @@ class StatefulSet:
 
     def probe(self, pod):
         """Starts a pod that does not run, and returns whether the pod is ready."""
-        if not pod.is_running():
-            pod.host.environment = self.environment(pod)
-            pod.start()
+        self.start(pod)
+        return self.is_ready(pod)
 
+    def start(self, *pods):
+        for pod in pods:
+            if not pod.is_running():
+                pod.host.environment = self.environment(pod)
+                pod.start()
+
+    def is_ready(self, pod):
         probe = self.container["readinessProbe"]["httpGet"]
         return http_request(f"{pod.host.address}:{self.ports[probe['port']]}", probe["path"])[0] == 200
 
@@ -95,6 +102,21 @@ class StatefulSet:
         return re.sub(rf"{self.name}-(\d+)\.{self.spec['serviceName']}", rf"{self.network}.\1", value)
 
 
+class Compose(StatefulSet):
+    """The same containers, with the variables of the services for Compose."""
+
+    def environment(self, pod):
+        services = yaml.safe_load((PACKAGING / "compose.yaml").read_text())["services"]
+        values = self.defaults | services[f"node{pod.number}"]["environment"]
+        return {name: self.localize(pod, str(value)) for name, value in values.items()}
+
+    def localize(self, pod, value):
+        return re.sub(r"node(\d)", rf"{self.network}.\1", super().localize(pod, value))
+
+    def is_ready(self, pod):
+        return pod.quorate("locks", status=None).returncode == 0
+
+
 def assert_voters(pods):
     """Waits until exactly these pods vote, and checks that the last one has the data."""
 
@@ -112,14 +134,33 @@ def remove(contact, pods):
         assert pod.process.wait() == REMOVED
 
 
-def test_manifest_bootstraps_and_a_pod_without_its_volume_heals(cluster):
-    manifest = StatefulSet(cluster)
-    manifest.apply(manifest.spec["replicas"])
-    assert manifest.pods[0].client().set("kept", "yes")
+@pytest.mark.parametrize("kind", [StatefulSet, Compose])
+def test_manifest_is_initialized_heals_and_is_restored(cluster, kind):
+    manifest = kind(cluster)
+    pods = manifest.pods[:3]
+    manifest.start(*pods)
+    pods[0].quorate("init")
+    manifest.apply(3)
+    assert pods[0].client().set("kept", "yes")
+    assert_voters(pods)
 
-    manifest.pods[2].wipe()
-    manifest.apply(manifest.spec["replicas"])
-    assert_voters(manifest.pods[:3])
+    pods[0].wipe()
+    manifest.apply(3)
+    assert_voters(pods)
+    pods[0].quorate("backup", "all.backup")
+
+    cluster.kill(*pods)
+    for pod in pods:
+        pod.wipe()
+    manifest.start(*pods)
+    until(lambda: all("`quorate init" in pod.quorate("status", status=None).stderr for pod in pods))
+    assert not manifest.is_ready(pods[0])
+
+    # The directory stays as the waiting node has left it.
+    manifest.delete(pods[1])
+    cluster.quorate("restore", "all.backup", "--data", pods[1].data)
+    manifest.apply(3)
+    assert_voters(pods)
 
 
 def test_pods_grow_and_shrink(cluster):
@@ -132,19 +173,12 @@ def test_pods_grow_and_shrink(cluster):
     manifest.scale(3)
     manifest.scale(5)
 
-    # Removed pods stay out when they restart, with or without their volumes.
+    # Removed pods stay out when they restart with their volumes.
     remove(first, [fourth, fifth])
-    fifth.wipe()
     assert [process.wait() for process in cluster.start(fourth, fifth)] == [REMOVED, REMOVED]
     assert_voters(manifest.pods[:3])
 
     manifest.scale(3)
     fourth.wipe()
+    fifth.wipe()
     manifest.scale(5)
-
-    # Pods return with their old volumes if the list changes first.
-    remove(first, manifest.pods[1:])
-    manifest.scale(1)
-    manifest.set_list(3)
-    manifest.apply(1)
-    manifest.scale(3)

@@ -5,15 +5,22 @@ use super::operator::LATEST_VERSION;
 use super::past::OTHER_CLUSTER;
 use super::path::Path;
 use super::workload::{Context, Site};
+use quorate::NodeId;
 use quorate::cluster::{
     DiskState, Identity, IdentityFile, Incarnation, Loss, Problem, Rejection, Removal, Role, Status, Stop,
 };
-use quorate::{ClusterId, NodeId};
 use quorate_sim::{At, Check, Disk, ensure, node_index};
 use std::time::Duration;
 
 impl Site {
     pub(super) fn on_status(&mut self, at: At, status: &Status) -> Check {
+        if let Some((cluster, _)) = status.member.filter(|_| !status.awaits_list) {
+            self.on_established(at, cluster)?;
+        }
+        if self.is_rival(at.node) {
+            return Ok(());
+        }
+
         let Host { process, directory, .. } = &mut self.hosts[node_index(at.node)];
         for node in &status.nodes {
             match (process.hears.get_mut(&node.row.id), node.is_live) {
@@ -177,7 +184,10 @@ impl Site {
                 is_dismissed.then(|| self.hit(Path::Rejoined));
                 self.on_id_given(at, identity, context)
             }
-            IdentityFile::Empty => Ok(()),
+            IdentityFile::Empty => {
+                self.hit(Path::Yielded);
+                Ok(())
+            }
         }
     }
 
@@ -191,19 +201,6 @@ impl Site {
         self.ensure_within_limit(is_new, "no ID is given to two directories", || {
             format!("host {} gets {} again", at.node, identity.id)
         })
-    }
-
-    /// Counts the first voters that have not got their ID as lost, until they have.
-    pub(super) fn on_first_commit(&mut self, node: NodeId, cluster: ClusterId) {
-        self.cluster = Some(cluster);
-        let record = self.hosts[node_index(node)].directory.record.as_ref();
-        // An attempt that has failed may have had a later one.
-        self.version = record.map_or(self.version, |record| record.identity.version);
-        for id in record.into_iter().flat_map(|record| &record.identity.founders).map(|founder| founder.id) {
-            if self.host_of(id).is_none() && !self.is_fixed {
-                self.limit.lose(id);
-            }
-        }
     }
 
     /// Stores the file of a `Stop::Restart` as a driver does, which may crash between two steps.

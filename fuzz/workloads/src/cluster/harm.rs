@@ -7,7 +7,7 @@ use super::workload::Site;
 use quorate::cluster::{Command, NodeState, Proposal, Removal, Role, Status};
 use quorate::raft::{Content, Entry, Member, MemberRole, Message};
 use quorate::replicated::{LogOperation, StampedOperation};
-use quorate::{Batch, Index, Instant, NodeId, Term};
+use quorate::{Batch, ClusterId, Index, Instant, NodeId, Term};
 use quorate_sim::{At, Check, node_id, node_index};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,8 +34,8 @@ pub(super) struct Roster {
     gone: BTreeSet<NodeId>,
     /// IDs that a table has shown without their data.
     joining: BTreeSet<NodeId>,
-    /// IDs whose replica has listed them as a member.
-    ready: BTreeSet<NodeId>,
+    /// IDs whose replica has listed them as a member, also before their cluster was established.
+    ready: BTreeSet<(ClusterId, NodeId)>,
     /// The latest entry at each index of the table's log.
     entries: BTreeMap<Index, (Term, Vec<Threat>)>,
     /// The latest members that a replica has applied.
@@ -169,7 +169,7 @@ impl Site {
         for row in status.nodes.iter().map(|node| &node.row) {
             let is_new = row.joining.is_none() && self.roster.joining.remove(&row.id);
             self.ensure_within_limit(
-                !is_new || self.roster.ready.contains(&row.id),
+                !is_new || self.cluster.is_some_and(|cluster| self.roster.ready.contains(&(cluster, row.id))),
                 "a node gets its role only with all data",
                 || format!("{} has not loaded the state", row.id),
             )?;
@@ -203,9 +203,9 @@ impl Site {
     }
 
     /// Notes a node that has the application's data.
-    pub(super) fn note_readiness(&mut self, id: NodeId, replica: &ReplicatedChain) {
+    pub(super) fn note_readiness(&mut self, cluster: ClusterId, id: NodeId, replica: &ReplicatedChain) {
         let is_member = replica.members().iter().any(|it| it.id == id && it.role.is_member());
-        self.roster.ready.extend(is_member.then_some(id));
+        self.roster.ready.extend(is_member.then_some((cluster, id)));
     }
 
     /// Checks the members of the replica on a host.

@@ -97,13 +97,17 @@ pub(super) const LATEST_VERSION: u8 = 2;
 
 impl Site {
     pub(super) fn act(&mut self, now: Instant, context: &mut Context) {
+        // The IDs of several clusters would confuse the operator. The faults of the hosts continue.
+        if self.is_founding() {
+            return;
+        }
+
         let act = context.rng.choose(&self.acts);
         let (mut node, asked) = (self.any_host(context), self.any_host(context));
         // The operator often returns to the same host.
         node = self.last_victim.filter(|_| context.rng.below(3) == 0).unwrap_or(node);
         self.last_victim = Some(node);
         let down = Duration::from_micros(context.rng.choose(&[1_000, 100_000, 1_500_000]));
-        let is_bootstrapped = self.cluster.is_some();
         let id = self.hosts[node_index(node)].directory.id();
         let has_duplicate = self.hosts.iter().any(|host| host.is_duplicate && host.directory.id() == id);
         let host = &mut self.hosts[node_index(node)];
@@ -125,25 +129,21 @@ impl Site {
             }
             Act::Backup => context.copy_disk(node),
             Act::SwitchOff if self.has_spares => context.restart(node, Duration::from_secs(6)),
-            Act::SwitchOff if is_bootstrapped => self.grow(Role::Spare, None, context),
-            Act::Grow if is_bootstrapped && context.rng.below(4) == 0 => _ = self.grow_by_list(context),
-            Act::Grow if is_bootstrapped => {
-                match context.rng.choose(&[Role::Voter, Role::Voter, Role::Learner]) {
-                    Role::Voter if context.rng.below(2) == 0 => self.grow(Role::Voter, Some(node), context),
-                    role => self.grow(role, None, context),
-                }
-            }
-            Act::Move if is_bootstrapped && host.directory.record.is_some() => {
-                self.relocate(node, down, context)
-            }
-            Act::Swap if is_bootstrapped => self.swap_addresses([node, asked], down, context),
+            Act::SwitchOff => self.grow(Role::Spare, None, context),
+            Act::Grow if context.rng.below(4) == 0 => _ = self.grow_by_list(context),
+            Act::Grow => match context.rng.choose(&[Role::Voter, Role::Voter, Role::Learner]) {
+                Role::Voter if context.rng.below(2) == 0 => self.grow(Role::Voter, Some(node), context),
+                role => self.grow(role, None, context),
+            },
+            Act::Move if host.directory.record.is_some() => self.relocate(node, down, context),
+            Act::Swap => self.swap_addresses([node, asked], down, context),
             Act::Drill if self.drill.is_over() => self.bring_back_copies(node, context),
-            Act::Drill if is_bootstrapped => self.begin_drill(context),
+            Act::Drill => self.begin_drill(context),
             Act::Duplicate if host.backup.as_ref().is_none_or(|(copy, _)| copy.record.is_none()) => {
                 context.copy_disk(node)
             }
             Act::Duplicate => self.start_duplicate(node, now, context),
-            Act::SwitchOff | Act::Grow | Act::Move | Act::Swap | Act::Drill => {}
+            Act::Move => {}
             Act::Upgrade => {
                 match self.hosts.iter().position(|host| host.config.node.version < LATEST_VERSION) {
                     Some(index) => {

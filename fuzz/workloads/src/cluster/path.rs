@@ -3,6 +3,10 @@
 quorate_sim::paths! {
     /// Rare paths that many seeds together must reach.
     pub enum Path {
+        /// Several hosts were initialized, and the operator emptied those that a status named.
+        AdviceFollowed = "cluster: all clusters but one emptied as advised",
+        /// A host was initialized beside a cluster with data, and gave up its own.
+        Yielded = "cluster: initialized node yielded",
         /// A directory was emptied.
         Emptied = "cluster: directory emptied",
         /// All hosts were stopped at once.

@@ -44,6 +44,8 @@ pub(super) enum Scenario {
     WrongStates(NodeId, BTreeMap<NodeId, Skew>),
     /// Disks are almost full since this time. The nodes have to refuse data, or not.
     FullDisks(Instant, bool),
+    /// A script has run `init` for this host after the loss of its disk, which had this ID.
+    Initialized(NodeId, NodeId),
     /// All directories are empty since this time.
     AllEmpty(Instant),
     /// Hosts are added, removed and added again by changes of one list.
@@ -154,7 +156,14 @@ impl Site {
                 Scenario::AllEmpty(now)
             }
             9 | 10 => Scenario::Idle(victim, now),
-            _ => return false,
+            _ => {
+                let Some(id) = self.host(victim).directory.id() else { return false };
+                self.limit.lose(id);
+                self.host(victim).config.list = self.addresses();
+                self.initialize(victim);
+                context.restart(victim, Duration::ZERO);
+                Scenario::Initialized(victim, id)
+            }
         };
         self.hit(Path::Scenario);
         true
@@ -221,6 +230,7 @@ impl Site {
                 true
             }
             Scenario::FullDisks(..) => false,
+            Scenario::Initialized(node, id) => self.host(node).directory.id() > Some(id),
             Scenario::AllEmpty(since) if now.since(since) > BOOTSTRAP_TIME => return Ok(None),
             Scenario::Scaling(ref scaling) => {
                 self.continue_scaling(scaling.clone(), now, machines, context)?

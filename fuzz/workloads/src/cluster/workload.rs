@@ -36,8 +36,10 @@ pub struct Site {
     pub(super) submitted: u64,
     pub(super) hosts: Vec<Host>,
     pub(super) history: History,
-    /// The cluster that has committed an entry.
+    /// The cluster that has been established.
     pub(super) cluster: Option<ClusterId>,
+    /// The operator has emptied directories as a status has advised. Once has to be enough.
+    pub(super) has_followed_advice: bool,
     pub(super) given_ids: BTreeSet<(ClusterId, NodeId)>,
     /// The latest version that a node has shown.
     pub(super) version: u8,
@@ -107,6 +109,7 @@ impl Site {
             hosts: Vec::new(),
             history: History::default(),
             cluster: None,
+            has_followed_advice: false,
             given_ids: BTreeSet::new(),
             version: 0,
             health: Health::default(),
@@ -209,6 +212,7 @@ impl Workload<Node> for Site {
         let replace_after = Duration::from_secs(rng.choose(&[1, 3, 600]));
         self.age = (!self.is_fixed && !self.acts.is_empty() && rng.below(3) == 0)
             .then(|| rng.choose(&[3, 250, 1000]));
+        let uses_init = !self.is_fixed && !self.acts.is_empty() && self.age.is_none() && rng.below(3) > 0;
         let first_id = |node: NodeId| {
             if self.age.is_some() && first.last() == Some(&node) { past::LAST_ID } else { node }
         };
@@ -227,12 +231,21 @@ impl Workload<Node> for Site {
                 let identity =
                     Identity::first(ClusterId::new(1), first_id(id), &founders, LATEST_VERSION - 1);
                 self.given_ids.insert((identity.cluster, identity.id));
-                host.directory.file = (!self.is_fixed).then_some(IdentityFile::Member(identity));
+                host.directory.file =
+                    (!self.is_fixed && !uses_init).then_some(IdentityFile::Member(identity));
             }
             self.hosts.push(host);
         }
-        self.limit = Limit::new(&Vec::from_iter(founders.into_keys()));
         self.keeper = (rng.below(6) == 0 && !self.is_fixed).then(|| rng.choose(first));
+        if uses_init {
+            for _ in 0..self.rng.choose(&[1, 1, 1, 2, 5]) {
+                let node = self.rng.choose(first);
+                self.initialize(node);
+            }
+        } else {
+            self.cluster = Some(ClusterId::new(1));
+            self.limit = Limit::new(&Vec::from_iter(founders.into_keys()));
+        }
         if self.age.is_some() {
             self.roster.dismissed.extend(past::removed_ids());
             self.hit(Path::Aged);
@@ -360,7 +373,7 @@ impl Workload<Node> for Site {
         )?;
         match message {
             Message::Greeting(_) => return Ok(()),
-            _ if host.directory.is_foreign => return Ok(()),
+            _ if self.is_outside(at.node) => return Ok(()),
             Message::Table { message: replicated::Message::Raft(message), .. } => {
                 self.on_table_message(at, message)
             }
@@ -376,7 +389,7 @@ impl Workload<Node> for Site {
 
     fn on_record(&mut self, at: At, record: &<Node as Machine>::Record<'_>) -> Check {
         match record {
-            _ if self.host(at.node).directory.is_foreign => {}
+            _ if self.is_outside(at.node) => {}
             Record::Table(raft::Record::Append { after, entries, .. }) => {
                 self.on_table_entries(at, *after, entries)
             }
@@ -413,6 +426,10 @@ impl Workload<Node> for Site {
         let is_foreign = self.host(at.node).directory.is_foreign;
         match event {
             Event::Machine(_) | Event::Status(_) | Event::Problem(_) if is_foreign => {}
+            Event::Machine(replicated::Event::RequestCompleted { outcome, .. }) if self.cluster.is_none() => {
+                let detail = format!("host {} has {outcome:?}", at.node);
+                return Err(BrokenInvariant::new("a new cluster accepts no request", detail));
+            }
             Event::Machine(event) => return self.on_machine_event(at, event, context),
             Event::Stopped(stop) => return self.on_stopped(at, stop, context),
             Event::Dial(addresses) => self.host(at.node).process.dialled = addresses.into_keys().collect(),
@@ -456,10 +473,14 @@ impl Workload<Node> for Site {
         let (Some(replica), Some((cluster, id))) = (machine.machine(), machine.status().member) else {
             return Ok(());
         };
-        let directory = &mut self.hosts[node_index(at.node)].directory;
-        if directory.is_foreign {
+        if !self.host(at.node).directory.is_foreign {
+            self.note_readiness(cluster, id, replica);
+        }
+        if self.is_outside(at.node) {
             return Ok(());
         }
+
+        let directory = &mut self.hosts[node_index(at.node)].directory;
         directory.has_data |= replica.applied() > Index::default();
         let (last, members) = &mut directory.log;
         *last = replica.status().last;
@@ -471,7 +492,6 @@ impl Workload<Node> for Site {
             }
         }
 
-        self.note_readiness(id, replica);
         if machine.deadline().is_some() {
             self.note_withheld_copy(at, replica, &machine.status().problems);
             self.check_report(at, replica, &machine.status().problems)?;
@@ -479,13 +499,6 @@ impl Workload<Node> for Site {
         if replica.status().commit == Index::default() {
             return Ok(());
         }
-        if self.cluster.is_none() {
-            self.on_first_commit(at.node, cluster);
-        }
-        let first = self.cluster.unwrap_or(cluster);
-        ensure(first == cluster, "at most one cluster commits", || {
-            format!("host {} commits in {cluster:?}, after {first:?}", at.node)
-        })?;
         self.check_members(at, replica)
     }
 
@@ -515,8 +528,12 @@ impl Workload<Node> for Site {
             let space = DiskSpace { free_bytes: u64::MAX, ..DiskSpace::default() };
             context.submit(*node, 0, Request::Fact(Fact::DiskSpace(space)));
         }
-        self.tidy(machines, context);
         let waited = now.since(self.healed_at.unwrap_or(now));
+        if self.is_founding() {
+            self.follow_advice(waited, machines, context)?;
+        } else {
+            self.tidy(machines, context);
+        }
         let missing = self.missing(waited, machines);
         let has_operator = !self.acts.is_empty() && !self.is_fixed;
         let may_begin = missing.is_none()
