@@ -68,6 +68,8 @@ mod admission;
 #[cfg(feature = "alloc")]
 mod bootstrap;
 #[cfg(feature = "alloc")]
+mod changes;
+#[cfg(feature = "alloc")]
 mod comparison;
 #[cfg(feature = "alloc")]
 mod controller;

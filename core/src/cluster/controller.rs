@@ -5,12 +5,13 @@
 //! correction at a time, and derives the next one from the result.
 
 use super::admission::{Relation, Standing};
+use super::changes::Changes;
 use super::member::LocalNode;
 use super::message::Answer;
 use super::peers::MAX_PEERS;
-use super::request::{Operation, Reason};
+use super::request::Reason;
 use super::settings::{Config, Configure, Identity};
-use super::status::NodeState;
+use super::status::{NodeState, Stop};
 use super::steering::Steering;
 use super::table::{Command, MAX_MEMBERS, MAX_REMOVED, Proposal, Rejection, Removal, Role, Row, Table};
 use crate::machine::group::{Group, GroupStatus};
@@ -49,6 +50,7 @@ pub(super) struct Controller {
     /// The Raft status of the table's group at the last tick. A change triggers another tick.
     pub(super) raft_status: Option<raft::Status>,
     pub(super) steering: Steering,
+    pub(super) changes: Changes,
     /// The ticket of the change to the table that this node has proposed, until its outcome arrives.
     pub(super) proposal: Option<replicated::Ticket>,
     /// For how long each silent member has not been heard. Only the leader of the table's group tracks this.
@@ -72,7 +74,7 @@ impl Controller {
         replicated::Settings { request_timeout, ..replicated::Settings::with_raft(raft.for_node(identity)) }
     }
 
-    pub(super) const fn new(config: Config, table: TableGroup) -> Self {
+    pub(super) fn new(config: Config, table: TableGroup) -> Self {
         Self {
             config,
             table,
@@ -81,6 +83,7 @@ impl Controller {
             group: None,
             raft_status: None,
             steering: Steering::Allowed(None),
+            changes: Changes::default(),
             proposal: None,
             silence: BTreeMap::new(),
             leaderless: Duration::ZERO,
@@ -105,13 +108,8 @@ impl Controller {
         self.group.insert(self.table.group_status()).clone()
     }
 
-    /// Processes the outcome of a request to the table. Returns the result if an operator made the request,
-    /// and `None` for this node's own reads and corrections.
-    pub(super) fn on_outcome(
-        &mut self,
-        ticket: replicated::Ticket,
-        outcome: replicated::Outcome<Table>,
-    ) -> Option<Result<(), Rejection>> {
+    /// Processes the outcome of a request to the table.
+    pub(super) fn on_outcome(&mut self, ticket: replicated::Ticket, outcome: replicated::Outcome<Table>) {
         // Clearing the cached status makes `poll` run a tick as soon as the table's group has no more
         // outputs.
         self.raft_status = None;
@@ -121,17 +119,13 @@ impl Controller {
         {
             let has_succeeded = matches!(outcome, replicated::Outcome::Queried(()));
             self.steering = Steering::Allowed(has_succeeded.then_some(term));
-            return None;
-        }
-        if self.proposal == Some(ticket) {
+        } else if self.proposal == Some(ticket) {
             self.proposal = None;
-            return None;
+        } else if let replicated::Outcome::Applied { reply, .. } = outcome {
+            self.changes.on_committed(ticket, reply);
+        } else {
+            self.changes.on_committed(ticket, Err(Rejection::Unconfirmed));
         }
-
-        let replicated::Outcome::Applied { reply, .. } = outcome else {
-            return Some(Err(Rejection::Unconfirmed));
-        };
-        Some(reply)
     }
 
     /// Makes each group that this node leads match the table of nodes, in its members and its leader. If this
@@ -149,6 +143,7 @@ impl Controller {
         self.update_recalled_table(node);
         self.update_contacts(node);
         self.forget_departed(node);
+        self.continue_changes(node);
         self.follow_answers(node);
 
         if node.condition.standing == Standing::Suspended {
@@ -195,12 +190,20 @@ impl Controller {
     }
 
     /// Stops the node if a peer has answered its request with a new ID (an *invitation*) or with a rejection.
-    fn follow_answers(&self, node: &mut LocalNode) {
+    fn follow_answers(&mut self, node: &mut LocalNode) {
         // An answer can make this node discard its ID. So the answer of a peer is ignored unless this node is
         // currently asking that peer for an ID.
-        let mut asked_peers = node.peers.members().filter(|(peer, _)| self.own_request(node, peer).is_some());
-        let stop = asked_peers.find_map(|(_, greeting)| greeting.answer.as_ref()).map(Answer::stop);
-        if let Some(stop) = stop {
+        let asked_peers = node.peers.members().filter(|(peer, _)| self.own_request(node, peer).is_some());
+        let Some(stop) =
+            asked_peers.filter_map(|(_, greeting)| greeting.answer.as_ref()).map(Answer::stop).next()
+        else {
+            return;
+        };
+
+        if stop == Stop::Rejected(Rejection::Removed) {
+            self.changes.on_removed(node);
+        }
+        if !self.changes.delays_stop(node.now) {
             node.stop(stop);
         }
     }
@@ -300,22 +303,7 @@ impl Controller {
         is_nothing_in_progress.then_some(Command::Replace(spare.id, silent_voter.id, Removal::Silent))
     }
 
-    /// Turns the request of an operator into a command, and proposes it.
-    pub(super) fn request(
-        &mut self,
-        node: &LocalNode,
-        operation: Operation,
-        failed: Vec<NodeId>,
-    ) -> Result<replicated::Ticket, Reason> {
-        if let Operation::Upgrade(version) = operation {
-            self.check_upgrade(node, version)?;
-        }
-
-        let command = Command::Operate(operation, failed);
-        self.propose(node.now, Proposal { command, after: None }).ok_or(Reason::Busy)
-    }
-
-    fn check_upgrade(&self, node: &LocalNode, version: u8) -> Result<(), Reason> {
+    pub(super) fn check_upgrade(&self, node: &LocalNode, version: u8) -> Result<(), Reason> {
         // Without a table, this node cannot check the versions of the members.
         if self.table().rows.is_empty() {
             return Err(Reason::Busy);

@@ -2,6 +2,7 @@
 
 use super::admin::AdminMessage;
 use super::admission::{PeerSession, Standing};
+use super::changes::Changes;
 use super::comparison::Digest;
 use super::health::DiskState;
 use super::joiner::Joiner;
@@ -222,6 +223,11 @@ impl<M: HostedMachine> Cluster<M> {
         }
     }
 
+    fn changes(&mut self) -> Option<&mut Changes> {
+        let State::Member(member, _) = &mut self.state else { return None };
+        Some(&mut member.controller.as_mut()?.changes)
+    }
+
     /// Runs the periodic work of a joiner or a member: processes the latest greetings and the state of the
     /// groups, schedules greetings, continues a transfer of the leaderships, and updates the status.
     pub(super) fn tick(&mut self) {
@@ -371,7 +377,7 @@ impl<M: HostedMachine> Cluster<M> {
         let now = self.now;
         let Some(peers) = self.peers() else { return };
         let is_news = peers.on_greeting(now, from, greeting);
-        if is_news {
+        if is_news || self.changes().is_some_and(|changes| changes.awaits_greetings()) {
             self.tick();
         }
     }
@@ -471,6 +477,10 @@ impl<M: HostedMachine> Cluster<M> {
             self.is_status_due = false;
             return Some(Plan::Status);
         }
+        // An outcome follows the status that shows it.
+        if let Some((number, result)) = self.changes().and_then(Changes::take_outcome) {
+            return Some(Plan::Completed(Ticket::Operation(number), result));
+        }
         if let Some(problem) = self.unreported.pop() {
             return Some(Plan::Problem(problem));
         }
@@ -503,7 +513,7 @@ impl<M: HostedMachine> Cluster<M> {
         Some(Plan::Greeting(to, Box::new(greeting)))
     }
 
-    /// The next output of the table's group that the driver has to see. The outcomes of this node's own
+    /// The next output of the table's group that the driver has to see. The outcomes of
     /// requests are handled here, and messages to peers without a session are dropped.
     fn plan_table(&mut self) -> Option<Plan<M::Ticket>> {
         loop {
@@ -521,9 +531,7 @@ impl<M: HostedMachine> Cluster<M> {
             let lacks_session = |to| node.sessions.iter().all(|session| session.id != to);
             match plan {
                 ReplicatedPlan::RequestCompleted { ticket, outcome } => {
-                    if let Some(result) = controller.on_outcome(ticket, outcome) {
-                        return Some(Plan::Completed(Ticket::Operation(ticket), result));
-                    }
+                    controller.on_outcome(ticket, outcome);
                 }
                 _ if recipient.is_some_and(lacks_session) => {}
                 plan => return Some(Plan::Table(plan)),
@@ -629,17 +637,15 @@ impl<M: HostedMachine> Machine for Cluster<M> {
                 _ => machine.request(now, request).map(Ticket::Machine).map_err(Refusal::Machine),
             },
             (Request::Operation(operation), Some((member, _))) => {
-                let status = member.status();
-                let failed = status.failed_nodes();
-                let checked = status.check_majority(operation).map_err(Reason::Rejected);
+                let checked = member.status().check_majority(operation).map_err(Reason::Rejected);
                 let result = match &mut member.controller {
                     Some(controller) => {
-                        checked.and_then(|()| controller.request(&member.node, operation, failed))
+                        checked.and_then(|()| controller.request(&mut member.node, operation))
                     }
                     None => Err(Reason::Fixed),
                 };
                 match result {
-                    Ok(ticket) => Ok(Ticket::Operation(ticket)),
+                    Ok(number) => Ok(Ticket::Operation(number)),
                     Err(reason) => refuse(Request::Operation(operation), reason),
                 }
             }

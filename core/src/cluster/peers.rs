@@ -90,6 +90,17 @@ impl Peer {
     }
 }
 
+/// A greeting to all peers, known by the last greeting that this node has sent before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Round(u64);
+
+impl Round {
+    /// Returns true if the peer has run since the round began.
+    pub(super) fn is_answered_by(self, peer: &Peer) -> bool {
+        peer.greeting.as_ref().and_then(|greeting| greeting.echo).is_some_and(|echo| echo.sequence > self.0)
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Peers {
     pub(super) own: NodeInfo,
@@ -267,6 +278,11 @@ impl Peers {
             peer.due = Some(GreetingKind::Request);
             self.has_due = true;
         }
+    }
+
+    pub(super) fn begin_round(&mut self) -> Round {
+        self.greet(|_| true);
+        Round(self.sequence)
     }
 
     /// The next peer that is owed a greeting.

@@ -7,7 +7,7 @@ use super::member::NodeRecord;
 use super::settings::Identity;
 use super::status::{Problem, Status, Stop};
 use super::table::{Leadership, Proposal, Rejection, Role};
-use crate::replicated::{self, StampedOperation};
+use crate::replicated::StampedOperation;
 use crate::{NodeId, Timestamp, WallTime, raft};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 pub enum Request<R> {
     /// A request to the wrapped machine.
     Machine(R),
-    /// Changes the table. The outcome arrives when the change is committed. The groups adopt the change
-    /// afterwards.
+    /// Changes the table. The outcome of a change of members arrives when both groups have applied it, or
+    /// after 30 s.
     Operation(Operation),
     /// Asks the leader to transfer its leadership to a voter, if that voter is ready. Nothing is retried:
     /// repeat the request until the voter leads.
@@ -96,8 +96,8 @@ pub enum Fact {
 pub enum Ticket<T> {
     /// A ticket of the wrapped machine.
     Machine(T),
-    /// A change of the table.
-    Operation(replicated::Ticket),
+    /// An [`Operation`], by its number.
+    Operation(u64),
     /// An [`Operation::Init`]. Concurrent ones share their outcome.
     Init,
     /// A [`Request::HandOver`]. At most one is pending.

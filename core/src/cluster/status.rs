@@ -67,7 +67,7 @@ impl Status {
     }
 
     /// The nodes that are down or cannot write.
-    pub(super) fn failed_nodes(&self) -> Vec<NodeId> {
+    fn failed_nodes(&self) -> Vec<NodeId> {
         let hung_node = |problem: &Problem| match problem {
             Problem::HungDisk(id) => Some(*id),
             Problem::Stalled { stall: Stall::Disk, .. } => self.member.map(|(_, id)| id),

@@ -220,6 +220,8 @@ pub enum Rejection {
     Alone,
     /// No majority has confirmed the change in time. It may still take effect.
     Unconfirmed,
+    /// The table has the change, but a group has not applied it in time. It may still complete.
+    Incomplete,
     /// This leader sends entries that the node cannot decode.
     Undecodable(NodeId),
     /// After the change, the voters would have no majority without this node, which is down or cannot write.
@@ -269,6 +271,10 @@ impl fmt::Display for Rejection {
             Self::Unconfirmed => {
                 f.write_str("no majority has confirmed the change, which may still take effect")
             }
+            Self::Incomplete => f.write_str(
+                "the change has begun and may still complete: keep all members running, and repeat it to \
+                 wait longer",
+            ),
             Self::Undecodable(leader) => write!(
                 f,
                 "its leader, node {}, sends commands that this release cannot decode: upgrade it",

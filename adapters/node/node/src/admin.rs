@@ -43,7 +43,7 @@ pub enum Request {
     Status,
     /// Lists the [`Answer::Members`] that the node knows. Needs no majority.
     Members,
-    /// Changes the members. The answer comes when a majority has stored the change.
+    /// Changes the members. The answer comes when the change is complete.
     Change(Operation),
     /// Asks the leader to hand over to this voter, without waiting for that.
     Transfer(NodeId),

@@ -226,6 +226,9 @@ impl From<Reason> for Error {
                 let error = Self::new(ErrorKind::Unavailable, "no majority has confirmed the change");
                 return error.with_source(reason).in_doubt();
             }
+            Reason::Rejected(Rejection::Incomplete) => {
+                return Self::caused_by(ErrorKind::Unavailable, reason).in_doubt();
+            }
             Reason::NotMember | Reason::Busy => ErrorKind::Unavailable,
             Reason::Version(_) | Reason::Rejected(Rejection::Outdated(_)) => ErrorKind::Outdated,
             Reason::Fixed | Reason::Rejected(_) => ErrorKind::Refused,

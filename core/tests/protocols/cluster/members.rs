@@ -2,7 +2,7 @@
 
 use super::hosts::{Disk, Hosts, address, id, joining, listed};
 use crate::sum::SumCommand;
-use quorate::cluster::{Command, Fact, Identity, IdentityFile, Problem, Proposal, Table};
+use quorate::cluster::{Command, Fact, Identity, IdentityFile, Outcome, Problem, Proposal, Table};
 use quorate::cluster::{Config, Leadership, NodeState, Operation, Reason, Rejection, Request, Role, Stop};
 use quorate::raft::{Member, MemberRole};
 use quorate::{Application, ClusterId, CommandIndex, EntryMeta, Index, Timestamp, replicated};
@@ -442,4 +442,39 @@ fn follower_relays_a_request_for_the_leadership() {
     let follower = hosts.leader(1).expect("one is elected") % 3 + 1;
     hosts.submit(follower, Request::Transfer(id(follower))).expect("it runs");
     hosts.until(|hosts| hosts.leader(1) == Some(follower));
+}
+
+#[test]
+fn member_may_be_switched_off_once_its_change_has_returned() {
+    let changes = [Operation::Remove, |id| Operation::SetRole(id, Role::Learner)];
+    for change in changes {
+        for (asked, changed) in [(1, 1), (1, 2), (2, 1), (2, 2)] {
+            let mut hosts = Hosts::founders(&[1, 2], |config| config);
+            assert_eq!(hosts.operate(asked, change(id(changed))), Ok(()));
+            hosts.kill(changed);
+            assert_eq!(hosts.add(3 - changed, 1), Some(1), "node {asked} has changed node {changed}");
+        }
+    }
+}
+
+#[test]
+fn removal_just_after_a_crash_is_refused() {
+    let mut hosts = Hosts::three();
+    hosts.run_seconds(1);
+    hosts.kill(3);
+    assert_eq!(hosts.operate(1, Operation::Remove(id(2))), Err(Rejection::CostsMajority(id(3))));
+    assert_eq!(hosts.add(1, 1), Some(1));
+}
+
+#[test]
+fn removal_that_a_group_cannot_follow_times_out_and_can_be_repeated() {
+    let mut hosts = Hosts::three();
+    hosts.submit(1, Request::Operation(Operation::Remove(id(3)))).expect("it runs");
+    for _ in 0..3100 {
+        hosts.in_flight.retain(|packet| !packet.is_of_machine());
+        hosts.step();
+    }
+
+    assert!(matches!(hosts.await_outcome(1), Outcome::Cluster(Err(Rejection::Incomplete))));
+    assert_eq!(hosts.operate(1, Operation::Remove(id(3))), Ok(()));
 }

@@ -3,7 +3,7 @@
 use super::operator::Mishap;
 use quorate::cluster::{Config, Identity, IdentityFile, NodeRecord, Rejection, Role, address_id};
 use quorate::raft::Member;
-use quorate::{ClusterId, Index, Instant, NodeId, Term, replicated};
+use quorate::{ClusterId, Index, Instant, NodeId, Term};
 use quorate_sim::Disk;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -100,7 +100,7 @@ pub(super) struct Process {
     /// The peers that its status has shown as admitted.
     pub(super) admitted: Vec<NodeId>,
     /// The changes of the table that it has accepted, and has not completed.
-    pub(super) operations: BTreeSet<replicated::Ticket>,
+    pub(super) operations: BTreeSet<u64>,
     /// The next digest is wrong.
     pub(super) miscomputes: bool,
     /// It leads with a disputed state, and too few voters can decide without a copy.

@@ -186,7 +186,7 @@ pub trait Runbook: Deployed {
         .await
     }
 
-    /// Waits as `quorate members remove` does.
+    /// Waits until the status no longer shows a member, as is needed after a drain.
     async fn await_removal(&self, asked: usize, at: usize) -> Check {
         self.retry("a removed node leaves", async || self.has_forgotten(asked, at).await.then_some(())).await
     }

@@ -34,8 +34,8 @@ fn start_without_volumes_makes_no_cluster() {
 
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
-fn shutdown_after_remove_is_seen_to_cost_the_majority() {
-    assert_violates("replica", Action::RemoveAndShutDown, "a new node joins");
+fn shutdown_after_remove_keeps_the_majority() {
+    assert_survives(Action::RemoveAndShutDown);
 }
 
 #[test]

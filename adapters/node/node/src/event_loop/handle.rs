@@ -94,8 +94,8 @@ impl<S: Service> Handle<S> {
         self.control(Control::FreeStorage);
     }
 
-    /// Changes the members of a managed cluster, or its version. Returns when a majority has stored the
-    /// change. The members apply the change later, and [`status`](Self::status) shows their progress.
+    /// Changes the members of a managed cluster, or its version. Returns when the change is complete, so a
+    /// removed member may then be switched off.
     ///
     /// # Errors
     /// The change is not allowed, or no majority has confirmed it. After [`Rejection::Unconfirmed`], the

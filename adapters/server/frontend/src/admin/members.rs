@@ -87,7 +87,7 @@ pub(crate) async fn operate(node: &Node, operation: Operation) -> Value {
         Ok(()) => Value::OK,
         Err(Reason::NotMember) => not_member_error(&node.cluster()),
         Err(Reason::Busy) => Value::from(Unavailable::Busy),
-        Err(reason @ Reason::Rejected(Rejection::Unconfirmed)) => {
+        Err(reason @ Reason::Rejected(Rejection::Unconfirmed | Rejection::Incomplete)) => {
             Value::error(format!("CLUSTERDOWN {reason}"))
         }
         Err(reason) => Value::error(format!("ERR {reason}")),

@@ -195,16 +195,19 @@ impl<S: StateMachine> ReplicaHandle<S> {
         self.port.finish_upgrade().await
     }
 
-    /// Removes the member at an address, whether or not it runs. Returns when a majority has stored the
-    /// removal. The member then leaves, and stops.
+    /// Removes the member at an address, whether or not it runs. Returns when the member has left, and may be
+    /// switched off. A member that runs then stops by itself.
     ///
     /// # Errors
-    /// The address belongs to no member or to the last voter, or no majority has answered in time.
+    /// - The address belongs to no member or to the last voter.
+    /// - The voters that answer now would be no majority afterwards.
+    /// - No majority has answered in time, or the change takes more than 30 s. It may still complete, so keep
+    ///   the member running, and repeat the call.
     pub async fn remove(&self, address: &str) -> Result<(), Error> {
         self.port.operate(Operation::Remove(self.member_at(address).await?)).await
     }
 
-    /// Gives the member at an address a vote, or takes it away.
+    /// Gives the member at an address a vote, or takes it away. Returns when the member has its role.
     ///
     /// # Errors
     /// As [`remove`](Self::remove).

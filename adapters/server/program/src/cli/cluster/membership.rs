@@ -5,14 +5,11 @@ use crate::cli::arguments::{MembersArgs, MembersCommand, Output, StatusArgs};
 use crate::cli::endpoint::Contact;
 use crate::cli::error::BoxError;
 use crate::cli::terminal::spinner;
-use futures_util::future::join_all;
 use quorate::NodeId;
 use quorate::cluster::{Operation, Role};
-use quorate_node::admin::{ClusterReport, Request, leadership_name};
+use quorate_node::admin::{Request, leadership_name};
 use std::time::{Duration, Instant};
 
-/// Time that a command waits for the cluster to apply a change.
-const COMPLETION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that `transfer` waits for the elections.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -85,7 +82,7 @@ async fn list(arguments: &StatusArgs) -> Result<(), BoxError> {
     Ok(())
 }
 
-/// Sends a request that changes a node, and waits until the node has the state `goal`. Prints the progress.
+/// Sends a change, whose answer comes when the `changed` node has the state `goal`.
 async fn change(
     contact: &Contact,
     operation: Operation,
@@ -93,70 +90,13 @@ async fn change(
     goal: &str,
 ) -> Result<(), BoxError> {
     let mut admin = Admin::connect(&contact.node()?).await?;
-    // This also waits until the node has noticed a member that has just stopped, so that it can refuse a
-    // change that costs the majority.
-    let cluster = admin.status().await?;
+
+    let progress = spinner("changing the members");
     admin.change(&Request::Change(operation)).await?;
+    drop(progress);
 
-    let mut printed_state = String::new();
-    let started = Instant::now();
-    while started.elapsed() < COMPLETION_TIMEOUT {
-        let nodes = match admin.members().await {
-            Ok(nodes) => nodes,
-            Err(error) => match reconnect(&admin, &cluster, changed).await {
-                Some(other) => {
-                    admin = other;
-                    continue;
-                }
-                // The only node that can be reached from here stops once it has left.
-                None if cluster.node == changed && goal == REMOVED => {
-                    println!("node {} has accepted to be removed, and no longer answers.", changed.get());
-                    println!(
-                        "Before you switch it off, confirm that with `quorate members` at another node."
-                    );
-                    return Ok(());
-                }
-                None => {
-                    return Err(format!(
-                        "the change continues, and `quorate members` shows how far it is: {error}"
-                    )
-                    .into());
-                }
-            },
-        };
-
-        // A removed node is no longer listed after a while.
-        let node = nodes.iter().find(|node| node.id == changed.get());
-        let state = node.map_or_else(|| REMOVED.to_owned(), |node| node.state.clone());
-        if state != printed_state {
-            println!("node {}: {state}", changed.get());
-            printed_state = state;
-        }
-
-        if printed_state == goal {
-            return Ok(());
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-
-    Err("the change is not complete: there is no majority for it, or a new node is still copying \
-         its data; it continues, and `quorate members` shows the progress"
-        .into())
-}
-
-/// Connects to the cluster again, after the end of a connection. The address that has worked comes first,
-/// because it may be a load balancer.
-async fn reconnect(lost: &Admin, cluster: &ClusterReport, changed: NodeId) -> Option<Admin> {
-    tokio::time::sleep(POLL_INTERVAL).await;
-    if let Ok(mut admin) = Admin::connect(&lost.endpoint).await
-        && admin.status().await.is_ok_and(|status| status.cluster == cluster.cluster)
-    {
-        return Some(admin);
-    }
-
-    let others = cluster.members.iter().filter(|member| member.id != changed);
-    let reached = join_all(others.map(|member| lost.connect_to_member(cluster, member))).await;
-    reached.into_iter().flatten().next().map(|(admin, _)| admin)
+    println!("node {}: {goal}", changed.get());
+    Ok(())
 }
 
 /// Asks for the leadership for the node `to`, until it leads or the time limit has passed.
