@@ -1,6 +1,6 @@
 """The first nodes of a cluster start with empty directories, while later ones have the data."""
 
-from cluster import until
+from cluster import Server, until
 from server.actions import join, wait_for_state
 
 
@@ -46,3 +46,16 @@ def test_joined_learner_heals_as_a_learner(cluster):
     joined.start()
     wait_for_state(joined, other, "learner")
     assert joined.id == 5
+
+
+def test_node_with_contacts_in_two_clusters_waits_and_names_them(cluster):
+    one, other, new = [cluster.add(Server) for _ in range(3)]
+    for node in (one, other):
+        cluster.quorate("init", *node.location)
+        node.serve("--data", node.data)
+        node.wait_until_serving()
+
+    new.serve("--join", f"{other.address},{one.address}", *new.location)
+    until(lambda: "belong to several clusters" in new.process.output())
+    other.kill()
+    wait_for_state(new, one)

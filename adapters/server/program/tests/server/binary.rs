@@ -379,6 +379,12 @@ fn member_of_one_cluster_does_not_join_another() {
     let [ours, other] = ["ours", "other"].map(|name| data.path().join(name).display().to_string());
     init(&peer, &client, Path::new(&ours));
     init(&other_peer, &other_client, Path::new(&other));
+    let unanswered = run_failing(&["serve", "--join", &other_client, "--data", &ours]);
+    assert!(unanswered.contains("has a new cluster, and no contact"), "{unanswered}");
+
+    let mut own = Process::start(&["serve", "--data", &ours]);
+    wait_for_status(&client, 1);
+    assert!(own.terminate());
     let _other = Process::start(&["serve", "--data", &other]);
     wait_for_status(&other_client, 1);
     // A busy machine may not answer the check in time. Then the node starts in its own cluster.

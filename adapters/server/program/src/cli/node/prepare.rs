@@ -8,6 +8,7 @@ use crate::cli::endpoint::{Endpoint, is_loopback};
 use crate::cli::error::BoxError;
 use crate::cli::node::settings::{JoinSettings, NodeSettings, SETTINGS_FILE};
 use crate::cli::terminal::spinner;
+use futures_util::future::join_all;
 use quorate::cluster::{Identity, IdentityFile, Operation};
 use quorate::{ClusterId, NodeId};
 use quorate_frontend::SeedNodes;
@@ -119,6 +120,20 @@ pub(crate) async fn look_up(join: &JoinSettings, settings: &NodeSettings) -> Res
 
     let errors = errors.join("; ");
     if is_refused { Err(format!("cannot join: {errors}").into()) } else { Ok(Lookup::Unanswered(errors)) }
+}
+
+/// The peer addresses of any further clusters that answer at the contacts, besides the one that was `found`.
+pub(crate) async fn look_up_rivals(
+    join: &JoinSettings,
+    settings: &NodeSettings,
+    found: ClusterId,
+) -> Vec<String> {
+    let answers = join.contacts.iter().map(async |contact| {
+        let contact = settings.security.contact(contact, settings.insecure).ok()?;
+        with_timeout(REQUEST_TIMEOUT, ask_for_seeds(&contact)).await.ok()
+    });
+    let rivals = join_all(answers).await.into_iter().flatten().filter(|seeds| seeds.cluster != found);
+    rivals.flat_map(|seeds| seeds.peers).collect()
 }
 
 async fn ask_for_seeds(contact: &Endpoint) -> io::Result<SeedNodes> {

@@ -3,11 +3,11 @@
 use crate::cli::arguments::ServeArgs;
 use crate::cli::error::BoxError;
 use crate::cli::node::open_files;
-use crate::cli::node::prepare::{Lookup, check_no_foreign_file, look_up, stored_identity};
+use crate::cli::node::prepare::{Lookup, check_no_foreign_file, look_up, look_up_rivals, stored_identity};
 use crate::cli::node::settings::{JoinSettings, NodeSettings};
 use crate::cli::node::stop;
 use crate::cli::security;
-use quorate::cluster::{Config, Identity, Rejection, Role};
+use quorate::cluster::{Config, Identity, Rejection, Role, Stage};
 use quorate_frontend::{Frontend, MAX_MEMBERS};
 use quorate_server::{NodeConfig, Server, ServerNode, open_disk};
 use quorate_tokio::node::{StartError, StopReason};
@@ -175,6 +175,9 @@ impl Process {
             config.role = if join.options.spare { Role::Spare } else { Role::Voter };
             match &identity {
                 None => self.configure_new_node(&mut config, join).await?,
+                Some(identity) if identity.stage != Stage::Established && !identity.founders.is_empty() => {
+                    self.configure_founder(&mut config, join).await?;
+                }
                 Some(identity) => self.configure_member(&mut config, join, identity).await?,
             }
         }
@@ -186,12 +189,30 @@ impl Process {
         config.replaces = join.options.replace;
         match look_up(join, &self.settings).await? {
             Lookup::Found(found) => {
-                config.list = found.peers;
-                config.cluster = Some(found.cluster);
+                // The node chooses among several clusters as it does for `--cluster`.
+                let rivals = look_up_rivals(join, &self.settings, found.cluster).await;
+                config.cluster = rivals.is_empty().then_some(found.cluster);
+                config.list = [found.peers, rivals].concat();
             }
             // The node starts meanwhile, so that it can tell its operator and its clients why it waits.
             Lookup::Unanswered(error) => tracing::warn!(code = "Q108", "cannot join yet: {error}"),
         }
+        Ok(())
+    }
+
+    /// Configures the first node of a cluster that has not served yet. Its list is the cluster at its
+    /// contacts. The node fails without one, because it would then serve at once, maybe beside others.
+    async fn configure_founder(&self, config: &mut Config, join: &JoinSettings) -> Result<(), BoxError> {
+        let Lookup::Found(found) = look_up(join, &self.settings).await? else {
+            return Err(format!(
+                "{} has a new cluster, and no contact of --join answers; to bootstrap that cluster, start \
+                 this node once with --id and --cluster instead; to join another one, empty the directory",
+                self.arguments.data.display()
+            )
+            .into());
+        };
+
+        config.list = found.peers;
         Ok(())
     }
 
