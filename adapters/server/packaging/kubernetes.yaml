@@ -1,4 +1,5 @@
 # Three nodes, each on a machine of its own: kubectl apply -f kubernetes.yaml
+# Bootstrap a new cluster once: kubectl exec quorate-1 -- quorate init --connect 127.0.0.1:7411
 # Clients use quorate:7411. There is no authentication: restrict who can connect with a NetworkPolicy.
 # A node whose volume is lost gets a new ID, and copies the data from the others. Needs Kubernetes 1.31.
 apiVersion: v1
@@ -38,7 +39,7 @@ spec:
   # Change QUORATE_CLUSTER with this number, and remove nodes before you lower it: see the section "Kubernetes"
   # in docs/server/guides/deployment.md.
   replicas: 3
-  # IDs of nodes begin with 1.
+  # The entries of QUORATE_CLUSTER begin with 1.
   ordinals: {start: 1}
   # New nodes wait for each other.
   podManagementPolicy: Parallel

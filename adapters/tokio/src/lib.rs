@@ -23,7 +23,7 @@
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let directory = tempfile::tempdir()?;
-//! // With `.cluster([..])` in the place of `.alone()`, the node bootstraps or joins a cluster.
+//! // With `.cluster([..])` in the place of `.alone()`, the node joins the listed nodes.
 //! let counter = Replica::<Counter>::at("127.0.0.1:0", directory.path()).alone().start().await?;
 //! assert_eq!(counter.command(5).await?, 5);
 //! assert_eq!(counter.read(|counter| counter.0).await?, 5);

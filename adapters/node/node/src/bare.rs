@@ -126,7 +126,7 @@ impl<M: Driven, R: Runtime> Node<Bare<M>, R> {
         Builder::new(Settings::fixed(cluster, id, [].into(), settings))
     }
 
-    /// Configures a node of a cluster that manages its members. The node bootstraps or joins a cluster
+    /// Configures a node of a cluster that manages its members. The node joins a cluster
     /// according to `config`. A node that loses its data receives a new ID, and a copy of the data from its
     /// peers. The ID and the voters in `settings` are ignored. The node starts at once, and refuses requests
     /// until it has [joined](Handle::joined).

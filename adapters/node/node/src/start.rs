@@ -24,18 +24,13 @@ pub(crate) use settings::{Settings, application_id, check_address, check_reachab
 ///
 /// # Replicas
 ///
-/// If the directory has data, the node resumes from these data. What a node with an **empty** directory does
-/// depends on the list in [`cluster`](Self::cluster):
+/// If the directory has data, the node resumes from these data. A node with an **empty** directory joins
+/// the cluster that answers at the addresses in [`cluster`](Self::cluster), and replaces the member at its
+/// own address if there is one. So the same settings work for the first start, for a restart, and after the
+/// loss of the disk.
 ///
-/// | the list | the node |
-/// |---|---|
-/// | has three or more addresses, and its own | bootstraps a cluster once all of them have met empty |
-/// | lacks its own address | joins the cluster of these nodes |
-/// | is not given | has to be [`alone`](Self::alone), or needs [`init`](Self::init) once |
-///
-/// If the cluster already has a member at the node's address, the empty node replaces that member. So the
-/// same settings work for the first start, for a restart, and after the loss of the disk. They never create a
-/// second cluster.
+/// No start creates a cluster, unless the node is [`alone`](Self::alone). Bootstrap a new cluster once, on
+/// one node: by `quorate init`, or by [`init`](Self::init). It serves when a majority of its list has joined.
 ///
 /// [`Transactions`](crate::transactions::Transactions) and [`Sagas`](crate::services::sagas::Sagas) run on
 /// replicas, and have the same settings.
@@ -66,8 +61,8 @@ pub trait NodeKind: Sized + Send + 'static {
 impl<N: NodeKind> Builder<N> {
     /// Lists nodes of the cluster, each once and in any order.
     ///
-    /// - A replica needs the first nodes of its cluster, or any running members. A list of all voters and
-    ///   some new nodes adds the new ones. A cluster has up to 15 nodes.
+    /// - A replica needs the voters of a new cluster, and later at least one running member. A cluster has
+    ///   up to 15 nodes.
     /// - A fleet needs one running member. The first member of a fleet needs no list.
     /// - Any other service needs all its nodes, including this node. A service has up to 16 nodes.
     pub fn cluster(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {

@@ -1,7 +1,7 @@
 //! Writes the first node of a new cluster so that no node ever starts from a part of it.
 //!
 //! The files are written to a subdirectory, and then move up. While the subdirectory exists, nodes refuse to
-//! start: they would take the directory for an empty one, and bootstrap a cluster without the data.
+//! start: they would take the directory for an empty one, and could join another cluster.
 
 use std::ffi::OsString;
 use std::fs;

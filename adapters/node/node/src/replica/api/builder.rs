@@ -155,9 +155,12 @@ impl<N: ReplicaKind> Builder<N> {
         self
     }
 
-    /// Bootstraps a new cluster in the directory, with this node as its only member. Others can then join it.
-    /// Call this when a person asks for it, and not at each start: a node that has lost its disk would
-    /// bootstrap a second cluster. Call it after the other settings.
+    /// Bootstraps a new cluster in the directory, with this node as its first member. The cluster serves once
+    /// a majority of the [listed](Self::cluster) nodes votes in it, or at once without a list. If a listed
+    /// node belongs to a cluster with data, this node joins that cluster instead.
+    ///
+    /// Call this after the other settings, and only when a person asks for it. At each start, it would turn
+    /// the loss of all disks into an empty cluster that serves.
     ///
     /// # Errors
     /// The directory has data or cannot be written, the port is in use, or a certificate or a setting is not

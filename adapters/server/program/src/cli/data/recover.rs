@@ -124,10 +124,9 @@ fn assess<A: Application + 'static, S: Space, const SESSIONS: usize, const REPLI
 /// Prints the next steps for the first node of a recovered or restored service on the library.
 pub(crate) fn print_replica_steps(application: &str, data: &Path) {
     let steps = format!(
-        "Start one node of '{application}' with the directory {}, which you may move but must not duplicate. \
-         Its address must be in the list of nodes that the program has, or the listed nodes bootstrap an \
-         empty cluster. Once it is ready, start the other listed nodes with empty directories, and then \
-         the rest.",
+        "Start one node of '{application}' with the directory {}, and the other nodes with empty \
+         directories, all with their usual settings. The cluster serves once a majority of its list has \
+         joined.",
         data.display()
     );
     println!("\n{}", wrap(&steps));
