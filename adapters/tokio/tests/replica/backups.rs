@@ -89,6 +89,8 @@ async fn restored_node_has_no_effect_until_a_majority_of_its_list_has_joined() {
     // The list names four nodes, and one of them twice.
     let alias = machines.addresses[1].replace("127.0.0.1", "localhost");
     let node = |at| machines.unlisted::<Alarm>(at).cluster(machines.addresses[..4].iter().chain([&alias]));
+    // A node has already waited in the directory of the restore.
+    kill(node(0).start().await.expect("it starts")).await;
     let first = node(0).restore(&file, None).expect("it is intact").start().await.expect("it starts");
     let _second = node(1).start().await.expect("it starts");
     let lacks_two = |problem: &Problem| matches!(problem, Problem::AwaitsList(absent) if absent.len() == 2);

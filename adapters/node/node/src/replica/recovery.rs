@@ -27,7 +27,9 @@ use crate::backup::{Body, Survivor, Survivors, Target, all_or_nothing, check_not
 use crate::error::Error;
 use crate::event_loop::Runtime;
 use crate::node::reason::panic_message;
-use crate::start::directory::{check_directory, check_exists, claim_directory, state_directory};
+use crate::start::directory::{
+    check_directory, check_exists, claim_directory, is_left_by_empty_node, state_directory,
+};
 use crate::start::{Builder, Settings};
 use crate::storage::body;
 
@@ -142,6 +144,7 @@ pub(crate) fn fill_empty_directory(
     write: impl FnOnce(&Path) -> Result<(), StateError>,
 ) -> Result<(), Error> {
     check_empty(directory)?;
+    check_directory(directory, application)?;
     let filled = all_or_nothing(directory, |target| {
         claim_directory(target, application)?;
         write(target)
@@ -149,9 +152,10 @@ pub(crate) fn fill_empty_directory(
     filled.map_err(|error| Error::setup_from(error).context("no cluster was bootstrapped"))
 }
 
+/// A directory in which a node has only waited for its cluster counts as empty.
 fn check_empty(directory: &Path) -> Result<(), Error> {
     check_not_interrupted(directory).map_err(Error::setup_from)?;
-    if files_in(directory).map_err(Error::setup_from)?.is_empty() {
+    if files_in(directory).map_err(Error::setup_from)?.iter().all(|name| is_left_by_empty_node(name)) {
         return Ok(());
     }
     Err(Error::setup(format!("{} is not empty: choose a new directory", directory.display())))

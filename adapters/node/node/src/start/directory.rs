@@ -1,5 +1,6 @@
 //! The data directory of a node: the names of its files, and the check that it belongs to the application.
 
+use std::ffi::OsStr;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -73,6 +74,12 @@ fn foreign_file(directory: &Path, content: &[u8]) -> Option<PathBuf> {
 fn is_reserved(name: &str) -> bool {
     let final_name = name.strip_suffix(".new").unwrap_or(name);
     [IDENTITY_FILE, JOURNAL_FILE].contains(&final_name) || name == PREVIOUS_STATE || is_state(name)
+}
+
+/// Returns true for a file that a node writes before it has any data.
+pub(crate) fn is_left_by_empty_node(name: &OsStr) -> bool {
+    let spare = format!("{NAME_FILE}.new");
+    [NAME_FILE, &spare, quorate_disk::DirectoryLock::FILE].iter().any(|known| name == *known)
 }
 
 /// Checks that a path leads to a directory.
