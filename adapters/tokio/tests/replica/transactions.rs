@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use quorate::TxId;
-use quorate::two_phase::xa::{Decision, Outcome};
+use quorate::two_phase::xa::{Command, Coordinator, Decision, Outcome, Report};
 use quorate_tokio::tls::Authority;
 use quorate_tokio::transactions::Builder;
-use quorate_tokio::{ErrorKind, Refusal, Resource, ResourceError, Transactions};
+use quorate_tokio::{Client, ErrorKind, Refusal, Resource, ResourceError, Transactions};
 
 use crate::nodes::{List, Machines, TIMEOUT, within};
 
@@ -205,6 +205,29 @@ async fn backup_from_before_a_decision_leaves_it_in_doubt() -> Result<(), Resour
     two.resolve(tx, Decision::Commit).await?;
     one.applied(tx).await?;
     assert_eq!(bank.balances(), [-30, 30, 0]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn client_takes_locks_but_cannot_vote_or_decide() -> Result<(), ResourceError> {
+    let bank = Bank::new();
+    let address = bank.machines.addresses[0].clone();
+    let node = bank.unlisted(0).name("shop").alone().serve_clients().start().await?;
+    let certificates = Authority::open(bank.machines.root.path().join("tls"), "bank")?.issue_client("eve")?;
+    let client = Client::<Coordinator>::of([&address]).name("Transactions: shop").tls(certificates);
+    let client = client.connect().await?;
+
+    let _vote = bank.accounts[0].vote.lock().await;
+    let tx = node.begin(None, [(&address, 5)]).await?;
+    let registration = node.replica().read(move |coordinator| coordinator.registration(&address)).await?;
+    let (incarnation, _) = registration.expect("it has a branch");
+
+    let vote = Command::Report(incarnation, vec![(tx, Report::Prepared)]);
+    for forged in [vote, Command::Resolve(tx, Decision::Abort, Vec::new())] {
+        assert_eq!(client.command(forged).await.map_err(|error| error.kind()), Err(ErrorKind::Refused));
+    }
+    assert_eq!(node.outcome(tx).await?.map(|status| status.outcome), Some(Outcome::Undecided));
+    drop(client.lock("report").await?);
     Ok(())
 }
 

@@ -113,6 +113,8 @@ pub(super) struct Config {
 pub(crate) enum ClientAccess {
     None,
     ReadOnly,
+    /// Reads and locks, but no commands.
+    Locks,
     Full,
 }
 

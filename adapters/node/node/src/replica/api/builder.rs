@@ -25,6 +25,10 @@ pub trait ReplicaKind: NodeKind<Settings: BorrowMut<ReplicaSettings>> {
     /// The replicated state.
     type State: StateMachine;
 
+    /// False for a service, whose commands are votes and decisions.
+    #[doc(hidden)]
+    const ACCEPTS_CLIENT_COMMANDS: bool = false;
+
     /// Tells a recovered state up to which index its log is known to be committed.
     #[doc(hidden)]
     fn on_recovery(_state: &mut Self::State, _committed: CommandIndex) {}
@@ -67,11 +71,12 @@ impl<N: ReplicaKind> Builder<N> {
     }
 
     /// Lets clients connect to the port of this node. They can send commands, take locks and watch events,
-    /// and have no rights of a member. With `tls` they need a certificate.
+    /// and have no rights of a member. With `tls` they need a certificate. `Transactions` and `Sagas` refuse
+    /// the commands of clients.
     pub fn serve_clients(mut self) -> Self {
         let clients = &mut self.replica().clients;
         if *clients == ClientAccess::None {
-            *clients = ClientAccess::Full;
+            *clients = if N::ACCEPTS_CLIENT_COMMANDS { ClientAccess::Full } else { ClientAccess::Locks };
         }
         self
     }
@@ -187,6 +192,8 @@ impl<N: ReplicaKind> Builder<N> {
 
 impl<S: StateMachine, R: ReplicaRuntime> ReplicaKind for Replica<S, R> {
     type State = S;
+
+    const ACCEPTS_CLIENT_COMMANDS: bool = true;
 }
 
 impl<S: StateMachine, R: ReplicaRuntime> NodeKind for Replica<S, R> {

@@ -163,10 +163,15 @@ impl StateService {
         let lacks_space = total_bytes >= self.config.client_bytes && !is_lock_call;
         // A client that may only read changes neither state nor locks.
         let is_forbidden = self.config.clients == ClientAccess::ReadOnly && call.is_write();
+        // Rule replica.clients.commands: A client of a service neither votes nor decides.
+        let is_internal = self.config.clients == ClientAccess::Locks && matches!(call, Call::Command(_));
         if self.phase != Phase::Running {
             reply.answer(Err(StopReason::Shutdown.into()));
         } else if is_forbidden {
             reply.answer(Err(Error::new(ErrorKind::Refused, "clients of this cluster may only read")));
+        } else if is_internal {
+            let message = "only the nodes of this service send commands: call its methods on a node";
+            reply.answer(Err(Error::new(ErrorKind::Refused, message)));
         } else if lacks_space || !self.has_capacity_for_client(is_lock_call) {
             reply.answer(Err(Error::overloaded()));
         } else {
