@@ -125,6 +125,22 @@ fn new_cluster_doubts_each_decision_that_is_not_known_to_be_committed() {
 }
 
 #[test]
+fn doubt_without_a_branch_is_kept_and_listed_until_it_is_decided() {
+    let listed = |world: &World| world.participant.in_doubt(NOW, WallTime::default(), &world.coordinator);
+    let mut world = World::new();
+    for number in [8, 9] {
+        world.report(&[A], number, Report::Found);
+        world.report(&[A], number, Report::Ended);
+    }
+    assert_eq!(Vec::from_iter(listed(&world).iter().map(|status| status.id)), [tx(8), tx(9)]);
+
+    world.resolve(8, Decision::Abort);
+    world.resolve(9, Decision::Commit);
+    assert_eq!(listed(&world), []);
+    assert_eq!(world.coordinator.outcome(tx(8)), None, "only one outcome is kept");
+}
+
+#[test]
 fn prepare_of_an_aborted_transaction_is_cancelled_and_then_undone() {
     for result in [Ok(()), Err(Failure::new("cancelled", None))] {
         let mut world = World::new();
@@ -294,7 +310,7 @@ fn bytes_are_golden() {
         b"\x02\x01a\x01a\x01\x01\x07\0\x02\x01\x01\x07\x01\0\x03\x01+",
         b"\x01b\x01b\x01\x02\x07\0\x02\x01\x01\x07\x01\0\x03\x01-",
         b"\x01\x07\x01\0\x01\x01k\0\0\0",
-        b"\x01\x01k\x07\x01\x8c\xf9\xca\xd7\xba\x9f\xab\x98\x1c",
+        b"\x01\x01k\x07\x01\x8c\xf9\xca\xd7\xba\x9f\xab\x98\x1c\0",
     ];
     assert_eq!(bytes(&World::new().coordinator), snapshot.concat());
 }

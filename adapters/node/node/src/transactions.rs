@@ -318,8 +318,7 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     }
 
     /// Checks three things: that the [replica is healthy](replica::ReplicaHandle::health), that this node's
-    /// resource answers and [can prepare](Resource::health), and that no transaction of the resource waits
-    /// for an operator.
+    /// resource answers and [can prepare](Resource::health), and that no transaction waits for an operator.
     ///
     /// # Errors
     /// The first of these checks that fails, with its cause.

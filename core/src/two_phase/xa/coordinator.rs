@@ -13,6 +13,8 @@ use serde::{Deserialize, Serialize};
 
 /// Limit on the resources of current and former members together.
 const MAX_RESOURCES: usize = 32;
+/// With this many doubts, a further orphan is not recorded. Only its own node lists it then.
+const MAX_DOUBTS: usize = MAX_RESOURCES * MAX_BRANCHES;
 
 /// Collects the votes on transactions, and keeps each decision until all its resources have applied it.
 ///
@@ -37,13 +39,15 @@ const MAX_RESOURCES: usize = 32;
 pub struct Coordinator {
     /// In the order of their latest registration.
     pub(super) resources: Vec<Resource>,
-    /// The transactions with a branch, and those in `finished`.
+    /// The transactions with a branch, and those in `doubts` and `finished`.
     records: BTreeMap<TxId, Record>,
     /// The most recently finished transactions, oldest first. The first queue has those without a key, and
     /// the second those with one.
     finished: [VecDeque<TxId>; 2],
     /// The latest transaction with each key, and the hash of its writes.
     keys: BTreeMap<String, (TxId, u64)>,
+    /// The transactions in doubt, with or without a branch.
+    pub(super) doubts: BTreeSet<TxId>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -138,11 +142,16 @@ impl Coordinator {
     /// The survivor may be a deposed leader. A last vote or timeout may then decide a transaction in the
     /// survivor's log, although the lost majority has told some resources the opposite.
     pub fn doubt_decisions_after(&mut self, committed: CommandIndex) {
-        for record in self.records.values_mut() {
+        for (tx, record) in &mut self.records {
             // Rule xa.recovered.tail: Only an entry that is known to be committed decides for a new cluster.
             if record.decided_in > committed {
                 record.outcome = Outcome::InDoubt;
+                self.doubts.insert(*tx);
             }
+        }
+
+        for finished in &mut self.finished {
+            finished.retain(|tx| !self.doubts.contains(tx));
         }
     }
 
@@ -166,6 +175,9 @@ impl Coordinator {
         if is_new_cluster {
             for tx in self.unfinished() {
                 self.decide(entry, tx, Outcome::InDoubt);
+                if self.outcome(tx) == Some(&Outcome::InDoubt) {
+                    self.doubts.insert(tx);
+                }
             }
             for resource in &mut self.resources {
                 resource.access = Access::Silent;
@@ -268,6 +280,9 @@ impl Coordinator {
             return;
         };
         let must_apply_decision = !is_undecided && resource.branches.get(&tx) == Some(&BranchState::Pending);
+        let is_known = self.records.contains_key(&tx);
+        let has_capacity =
+            resource.branches.len() < MAX_BRANCHES && (is_known || self.doubts.len() < MAX_DOUBTS);
 
         match report {
             Report::Prepared if resource.owes_vote(tx) => {
@@ -289,9 +304,9 @@ impl Coordinator {
             Report::Mixed if must_apply_decision => {
                 resource.branches.insert(tx, BranchState::Mixed);
             }
-            Report::Found if !is_undecided && resource.branches.len() < MAX_BRANCHES => {
+            Report::Found if !is_undecided && has_capacity => {
                 resource.branches.insert(tx, BranchState::Pending);
-                if !was_unfinished && self.records.contains_key(&tx) {
+                if !was_unfinished && is_known {
                     // The transaction has a branch again, so its record must not be evicted.
                     for finished in &mut self.finished {
                         finished.retain(|listed| *listed != tx);
@@ -302,7 +317,10 @@ impl Coordinator {
                 // other resources may have committed the transaction.
                 // Rule xa.orphan: A missing record is no proof of an abort.
                 let outcome = Outcome::InDoubt;
-                self.records.entry(tx).or_insert(Record::new(outcome, None, entry));
+                if !is_known {
+                    self.records.insert(tx, Record::new(outcome, None, entry));
+                    self.doubts.insert(tx);
+                }
             }
             Report::Prepared | Report::Ended | Report::Mixed | Report::Found => {}
         }
@@ -344,7 +362,8 @@ impl Coordinator {
             (Outcome::Committed | Outcome::Aborted(_), _) => return Err(Rejection::Decided),
         }
 
-        if self.is_unfinished(tx) {
+        let was_in_doubt = self.doubts.remove(&tx);
+        if was_in_doubt || self.is_unfinished(tx) {
             // Several resources may have registered at one address. All but the latest of them are treated as
             // departed.
             let mut seen_addresses = BTreeSet::new();
@@ -375,11 +394,15 @@ impl Coordinator {
         }
     }
 
-    /// Marks a transaction as finished once its last branch has ended. Evicts the oldest finished
-    /// transactions beyond the limit.
+    /// Marks a transaction as finished once it is decided and its last branch has ended. Evicts the oldest
+    /// finished transactions beyond the limit.
     fn on_branch_ended(&mut self, tx: TxId) {
         // Rule xa.decision.kept: A decision is kept until all its resources have applied it.
         if self.is_unfinished(tx) {
+            return;
+        }
+        // Rule xa.doubt.kept: A doubt is kept until it is decided. Otherwise its key could commit twice.
+        if self.doubts.contains(&tx) {
             return;
         }
 

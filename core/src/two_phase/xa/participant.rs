@@ -48,7 +48,7 @@ pub struct Counters {
     pub failures: u64,
     /// Branches that the resource has now.
     pub unfinished: u64,
-    /// Branches that wait for an operator.
+    /// Transactions that wait for an operator: all that are in doubt, and those that are mixed here.
     pub in_doubt: u64,
 }
 
@@ -220,7 +220,7 @@ impl Participant {
         }
 
         let queued_through = self.requested_through;
-        let mut in_doubt_count = 0;
+        let mut in_doubt_count = coordinator.doubts.len() as u64;
         for (&tx, state) in &own_resource.branches {
             // If all resources prepared at once, two transactions could each lock a row at one resource, and
             // wait for each other at another. No database can detect that deadlock. With one order for all,
@@ -246,9 +246,6 @@ impl Participant {
                     continue;
                 }
             };
-            if demand == Demand::Keep {
-                in_doubt_count += 1;
-            }
             let branch = self.branches.entry(tx).or_insert(Branch::new(initial_step));
             branch.demand = Some(demand);
         }
@@ -477,7 +474,8 @@ impl Participant {
     /// list includes orphans, which only the resource knows.
     pub fn in_doubt(&self, now: Instant, wall_time: WallTime, coordinator: &Coordinator) -> Vec<Status> {
         let mut waiting = BTreeMap::new();
-        for (&tx, &seen_at) in self.unfinished.iter().chain(&self.orphans) {
+        let doubts = coordinator.doubts.iter().map(|tx| (tx, &now));
+        for (&tx, &seen_at) in self.unfinished.iter().chain(&self.orphans).chain(doubts) {
             let waited = now.since(seen_at);
             let mut status = coordinator.status(tx, wall_time).unwrap_or(Status {
                 id: tx,
@@ -494,8 +492,10 @@ impl Participant {
             }
             status.age = status.age.max(waited);
 
-            let is_stuck = coordinator.outcome(tx) == Some(&Outcome::InDoubt) || status.age >= self.timeout;
-            if (is_stuck && !status.pending.is_empty()) || !status.mixed.is_empty() {
+            let is_stuck = status.age >= self.timeout && !status.pending.is_empty();
+            // Rule xa.doubt.listed: A doubt blocks its key, so it is listed even if no resource has it.
+            let is_in_doubt = coordinator.doubts.contains(&tx);
+            if is_in_doubt || is_stuck || !status.mixed.is_empty() {
                 waiting.entry(tx).or_insert(status);
             }
         }

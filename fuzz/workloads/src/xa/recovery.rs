@@ -5,7 +5,7 @@ use super::database::{END, PREPARE};
 use super::{Bank, Path, SECOND};
 use futures_util::future::{join, join_all};
 use quorate::TxId;
-use quorate::two_phase::xa::{Command, Decision, Outcome};
+use quorate::two_phase::xa::{Command, Coordinator, Decision, Outcome};
 use quorate_node::admin::{Answer, Request};
 use quorate_sim::nodes::{Harness, Origin, Program};
 use quorate_sim::{Check, ensure};
@@ -37,6 +37,7 @@ impl Bank {
         }
         self.check_doubts().await?;
         self.resolve_doubts().await?;
+        self.check_keys().await?;
         self.check_atomicity()?;
         self.commit(self.all()).await
     }
@@ -141,7 +142,8 @@ impl Bank {
         let is_listed = async || {
             let listed = self.any_node().in_doubt().await;
             let in_doubt = listed.iter().filter(|status| status.outcome == Outcome::InDoubt);
-            self.all_prepared() == in_doubt.map(|status| status.id).collect()
+            let pending = in_doubt.filter(|status| !status.pending.is_empty());
+            self.all_prepared() == pending.map(|status| status.id).collect()
         };
         self.soon(5 * SECOND, "a new cluster lists what stays prepared", is_listed).await?;
 
@@ -168,6 +170,18 @@ impl Bank {
             listed.is_empty() && self.all_prepared().is_empty()
         };
         self.soon(10 * SECOND, "an operator resolves all doubts", is_resolved).await
+    }
+
+    /// No key stays blocked after an operator has decided all that is listed.
+    async fn check_keys(&self) -> Check {
+        let keys = Vec::from_iter(self.orders.borrow().iter().filter_map(|order| order.key.clone()));
+        let find_blocked = move |coordinator: &Coordinator| {
+            let mut transactions = keys.iter().filter_map(|key| coordinator.find(key));
+            transactions.find(|tx| coordinator.outcome(*tx) == Some(&Outcome::InDoubt))
+        };
+
+        let blocked = self.any_node().replica().read(find_blocked).await;
+        ensure(blocked == Ok(None), "each doubt is listed until it is decided", || format!("{blocked:?}"))
     }
 
     fn check_atomicity(&self) -> Check {

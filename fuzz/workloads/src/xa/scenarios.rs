@@ -278,16 +278,12 @@ impl Bank {
             all.len() == 1
         })?;
         if self.below(2) == 0 {
-            self.reach(Path::Resolved);
-            expect(
-                self.any_node().resolve(tx, Decision::Commit).await,
-                "an operator decides",
-                Result::is_ok,
-            )?;
-        } else {
-            // The operator ends it in the database.
+            // The operator ends it in the database first.
             self.lose_prepared(at);
+            self.tasks.sleep(SECOND).await;
         }
+        self.reach(Path::Resolved);
+        expect(self.any_node().resolve(tx, Decision::Commit).await, "an operator decides", Result::is_ok)?;
         self.soon(2 * SECOND, "a doubt ends", async || self.running(at).in_doubt().await.is_empty()).await?;
         self.tasks.sleep(PROMPT_MICROS).await;
         Ok(())

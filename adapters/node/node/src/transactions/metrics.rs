@@ -41,13 +41,9 @@ static METRICS: &[Metric<Counters>] = &[
         "Transactions that the resource has not finished.",
         |all| one(all.unfinished),
     ),
-    Metric::new(
-        "quorate_resource_in_doubt",
-        "",
-        Gauge,
-        "Transactions of the resource that wait for an operator.",
-        |all| one(all.in_doubt),
-    ),
+    Metric::new("quorate_resource_in_doubt", "", Gauge, "Transactions that wait for an operator.", |all| {
+        one(all.in_doubt)
+    }),
 ];
 
 #[derive(Debug)]
