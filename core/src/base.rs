@@ -3,6 +3,7 @@
 pub(crate) mod batch;
 pub mod codec;
 pub(crate) mod command;
+pub(crate) mod decision;
 pub(crate) mod id;
 pub(crate) mod rng;
 pub mod space;

@@ -18,6 +18,8 @@
 //! - A saga that has neither ended nor started its pivot at its deadline is undone. If a worker holds a step
 //!   at the deadline, the compensation waits at most until that worker's lease expires.
 //! - A repeated command has no further effect, except [`Command::Claim`].
+//! - A restored or recovered cluster trusts only the decisions that were known to be committed. Any other
+//!   saga waits for an operator: see [`SagaTable::doubt_decisions_after`].
 //!
 //! # Assumptions
 //!
@@ -45,6 +47,7 @@ mod progress;
 mod query;
 mod table;
 
+pub use crate::base::decision::Decision;
 pub use command::{Answer, Command, Notification, Operation, Reply, Step, Task, Text, Work};
 pub use progress::STUCK_ATTEMPTS;
 pub use query::{PAGE_LEN, Query, QueryReply, SagaStatus, SagaSummary, StepState, StepStatus};

@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use pollster::block_on;
 use quorate_node::Start;
 use quorate_node::services::sagas;
-pub use quorate_node::services::sagas::{Failure, Progress, Queue, Saga, SagaStatus, Table, Task, Value};
+pub use quorate_node::services::sagas::{
+    Decision, Failure, Progress, Queue, Saga, SagaStatus, Table, Task, Value,
+};
 use quorate_node::start::Builder;
 
 use crate::runtime::Starting;
@@ -34,7 +36,7 @@ impl Sagas {
         block_on(self.sagas.start(name, saga))
     }
 
-    /// Undoes a saga. Returns false if it is completed, has started its pivot, or does not exist.
+    /// Undoes a saga. Returns false if it is completed or in doubt, has started its pivot, or does not exist.
     pub fn abort(&self, name: &str) -> Result<bool, Error> {
         block_on(self.sagas.abort(name))
     }
@@ -48,6 +50,16 @@ impl Sagas {
     /// cluster.
     pub fn ended(&self, name: &str) -> Result<Progress, Error> {
         block_on(self.sagas.ended(name))
+    }
+
+    /// The names of the sagas that wait for an operator after a restore or a recovery.
+    pub fn in_doubt(&self) -> Result<Vec<String>, Error> {
+        block_on(self.sagas.in_doubt())
+    }
+
+    /// [Decides a saga](sagas::Sagas::resolve) that is in doubt. **Look at its services first.**
+    pub fn resolve(&self, name: &str, decision: Decision) -> Result<bool, Error> {
+        block_on(self.sagas.resolve(name, decision))
     }
 
     /// [Performs the steps of a queue](sagas::Sagas::work) on this thread, until the node is shut down. A

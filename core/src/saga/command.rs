@@ -1,5 +1,6 @@
 //! Commands, replies and notifications.
 
+use super::Decision;
 use crate::lock_service::{Name, Token, Ttl};
 use core::fmt::Debug;
 use core::ops::Deref;
@@ -64,6 +65,15 @@ pub enum Command<T = Name, const LENGTH: usize = 4> {
     Abort {
         /// The name under which the saga was started.
         saga: T,
+    },
+    /// Decides a saga that is [in doubt](super::SagaStatus::InDoubt), for an operator. The reply is
+    /// [`Reply::Accepted`] if the saga has this decision afterwards, and otherwise [`Reply::Stale`].
+    Resolve {
+        /// The name under which the saga was started.
+        saga: T,
+        /// A commit repeats each remaining action until it succeeds. An abort compensates all steps before
+        /// the pivot, because the old cluster may have performed any of them.
+        decision: Decision,
     },
 }
 
@@ -138,10 +148,12 @@ pub enum Reply<T = Name> {
     Idle,
     /// The command took effect, now or before.
     Accepted,
-    /// The token is not valid any more, or the saga does not exist. The command had no effect.
+    /// The token is not valid any more, or the saga does not exist or is not in doubt. The command had no
+    /// effect.
     Stale,
-    /// The command had no effect. An abort is too late if the saga is completed, or its pivot was started. A
-    /// renewal is too late if the saga has timed out; the action then has to answer within its current lease.
+    /// The command had no effect. An abort is too late if the saga is completed or in doubt, or its pivot was
+    /// started. A renewal is too late if the saga has timed out; the action then has to answer within its
+    /// current lease.
     TooLate,
     /// The table has no capacity for these steps. The command had no effect.
     Full,

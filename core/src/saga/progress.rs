@@ -1,6 +1,7 @@
 //! Rules for a single saga.
 
 use super::{Answer, Operation, Reply, SagaStatus, SagaSummary, Step, StepState, StepStatus, Task, Text};
+use crate::base::decision::{Decision, is_in_doubt};
 use crate::codec::{self, BufferFull, Malformed, Sink};
 use crate::lock_service::snapshot::SnapshotRow;
 use crate::lock_service::{Token, Ttl};
@@ -32,6 +33,9 @@ pub(super) struct Saga<S: Space, T: Text, const LENGTH: usize> {
     /// Token of the last attempt that was answered, so that a repeated answer gets the same reply.
     answered: Option<Token>,
     pub(super) state: State<T>,
+    /// The index of the entry that decided the saga, or zero. Snapshots omit the index, because they cover
+    /// only committed entries.
+    pub(super) decided_in: CommandIndex,
 }
 
 /// The time limit of a saga.
@@ -41,6 +45,8 @@ enum Deadline {
     At(Timestamp),
     /// The deadline has aborted the saga.
     Missed,
+    /// An operator has committed the saga, so neither time nor anything else undoes it.
+    Waived,
 }
 
 /// State of a saga, by the event that it waits for.
@@ -55,6 +61,8 @@ pub(super) enum State<T> {
     Paused { until: Timestamp },
     /// The saga has ended, and is removed at this time.
     Ended { until: Timestamp },
+    /// The saga waits for an operator.
+    InDoubt,
 }
 
 impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
@@ -76,6 +84,7 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
             attempts: 0,
             answered: None,
             state: State::Paused { until: now.time },
+            decided_in: CommandIndex::default(),
         };
         saga.await_worker(now);
         saga
@@ -91,6 +100,10 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
     pub(super) fn claim(&mut self, now: EntryMeta, worker: &T, ttl: Ttl) -> Option<Task<T>> {
         // Rule saga.exclusive: A step that is running is not given to a second worker.
         if matches!(self.state, State::Running { .. }) {
+            return None;
+        }
+        // Rule saga.doubt.claim: No step of a saga in doubt runs.
+        if self.state == State::InDoubt {
             return None;
         }
 
@@ -132,9 +145,11 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
                 *expires_at = now.time.after(ttl.duration()).max(*expires_at);
                 Reply::Accepted
             }
-            State::Running { .. } | State::Ready { .. } | State::Paused { .. } | State::Ended { .. } => {
-                Reply::Stale
-            }
+            State::Running { .. }
+            | State::Ready { .. }
+            | State::Paused { .. }
+            | State::Ended { .. }
+            | State::InDoubt => Reply::Stale,
         }
     }
 
@@ -149,13 +164,72 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
         self.answered == Some(token)
     }
 
+    /// The way in which the saga ends, once that cannot change any more.
+    pub(super) fn decision(&self) -> Option<Decision> {
+        if self.state == State::InDoubt {
+            return None;
+        }
+        if self.operation == Operation::Compensation {
+            return Some(Decision::Abort);
+        }
+
+        let decisive_step = self.pivot_step().or(self.steps.last());
+        let is_done = decisive_step.is_none_or(|step| step.status == StepStatus::Done);
+        (is_done || self.deadline == Deadline::Waived).then_some(Decision::Commit)
+    }
+
+    /// Puts the saga in doubt, unless an entry up to `committed` has decided it.
+    pub(super) fn doubt_decision_after(&mut self, committed: CommandIndex) {
+        if is_in_doubt(self.decision().map(|_| self.decided_in), committed) {
+            self.state = State::InDoubt;
+            self.operation = Operation::Action;
+            self.deadline = Deadline::Never;
+            self.attempts = 0;
+        }
+    }
+
+    /// Applies the decision of an operator. Returns true if the saga has this decision afterwards.
+    pub(super) fn resolve(&mut self, now: EntryMeta, decision: Decision) -> bool {
+        // Rule saga.resolve.final: An operator decides only a saga that is in doubt.
+        if self.state == State::InDoubt {
+            match decision {
+                Decision::Commit => {
+                    // Rule saga.resolve.commit: The old cluster may have passed the pivot, so nothing undoes
+                    // the saga any more.
+                    self.deadline = Deadline::Waived;
+                }
+                Decision::Abort => self.compensate_all(),
+            }
+            self.await_worker(now);
+        }
+        self.decision() == Some(decision)
+    }
+
+    /// Undoes all steps before the pivot. The operator has found that the pivot has had no effect.
+    fn compensate_all(&mut self) {
+        self.operation = Operation::Compensation;
+
+        for (position, step) in (0..).zip(self.steps.iter_mut()) {
+            let can_be_undone = self.pivot.is_none_or(|pivot| position < pivot);
+            if can_be_undone && !step.may_have_effect() {
+                // Rule saga.doubt.steps: The old cluster may have performed steps that these data lack.
+                step.status = StepStatus::Started;
+            } else if !can_be_undone && step.may_have_effect() {
+                step.status = StepStatus::Failed;
+            }
+        }
+    }
+
+    fn pivot_step(&self) -> Option<&StepState<T>> {
+        self.steps.get(usize::try_from(self.pivot?).ok()?)
+    }
+
     /// Returns true if the saga is performing its actions, and can still be undone.
     fn can_abort(&self) -> bool {
-        let pivot = self.pivot.and_then(|pivot| self.steps.get(usize::try_from(pivot).ok()?));
         // Rule saga.abort.pivot: A pivot that may have taken effect is never undone.
-        let is_pivot_started = pivot.is_some_and(StepState::may_have_effect);
-        let is_ended = matches!(self.state, State::Ended { .. });
-        self.operation == Operation::Action && !is_pivot_started && !is_ended
+        let is_pivot_started = self.pivot_step().is_some_and(StepState::may_have_effect);
+        let is_active = !matches!(self.state, State::Ended { .. } | State::InDoubt);
+        is_active && self.decision().is_none() && !is_pivot_started
     }
 
     /// Switches the saga to compensation. Returns true if the saga is being undone or has been undone, also
@@ -191,7 +265,7 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
         match self.state {
             State::Running { .. } => self.end_attempt(now, None),
             State::Paused { .. } => self.await_worker(now),
-            State::Ready { .. } | State::Ended { .. } => {}
+            State::Ready { .. } | State::Ended { .. } | State::InDoubt => {}
         }
     }
 
@@ -201,6 +275,7 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
         let State::Running { operation, .. } = self.state else { return };
         let Some(position) = self.current_position() else { return };
         let pivot = self.pivot.and_then(|pivot| usize::try_from(pivot).ok());
+        let decision = self.decision();
         let Some(step) = self.steps.get_mut(position) else { return };
 
         match answer {
@@ -214,7 +289,7 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
             Some(Answer::Failed(reason)) => {
                 step.error = Some(reason.clone());
                 // Rule saga.pivot: After the pivot, a saga only goes forward.
-                let can_be_undone = pivot.is_none_or(|pivot| position <= pivot);
+                let can_be_undone = decision != Some(Decision::Commit);
                 // Rule saga.repeat: A compensation is repeated until it is done.
                 let is_action = operation == Operation::Action;
                 if is_action && can_be_undone {
@@ -269,13 +344,14 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
         let status = match (&self.state, self.operation) {
             (State::Ended { .. }, Operation::Action) => SagaStatus::Done,
             (State::Ended { .. }, Operation::Compensation) => SagaStatus::Undone,
+            (State::InDoubt, _) => SagaStatus::InDoubt,
             _ if self.attempts >= STUCK_ATTEMPTS => SagaStatus::Stuck,
             (_, Operation::Action) => SagaStatus::Running,
             (_, Operation::Compensation) => SagaStatus::Compensating,
         };
         let worker = match &self.state {
             State::Running { worker, .. } => Some(worker.clone()),
-            State::Ready { .. } | State::Paused { .. } | State::Ended { .. } => None,
+            State::Ready { .. } | State::Paused { .. } | State::Ended { .. } | State::InDoubt => None,
         };
         let has_timed_out = self.deadline == Deadline::Missed;
         SagaSummary { saga: self.name.clone(), status, attempts: self.attempts, worker, has_timed_out }
@@ -288,6 +364,7 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
             State::Ready { queue, .. } => current_step.is_some_and(|state| state.step.queue == *queue),
             State::Running { .. } | State::Paused { .. } => current_step.is_some(),
             State::Ended { .. } => current_step.is_none(),
+            State::InDoubt => self.operation == Operation::Action && self.deadline == Deadline::Never,
         };
         if is_consistent {
             Ok(())
@@ -299,7 +376,8 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
 
 impl<S: Space, T: Text, const LENGTH: usize> SnapshotRow for Saga<S, T, LENGTH> {
     fn encode(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        let Self { name, steps, pivot, deadline, keep, operation, attempts, answered, state } = self;
+        let Self { name, steps, pivot, deadline, keep, operation, attempts, answered, state, decided_in: _ } =
+            self;
         codec::encode(&(name, pivot, deadline, keep, operation, attempts, answered, state, &**steps), sink)
     }
 
@@ -308,6 +386,7 @@ impl<S: Space, T: Text, const LENGTH: usize> SnapshotRow for Saga<S, T, LENGTH> 
             codec::decode(input)?;
         let steps: heapless::Vec<_, LENGTH> = steps;
         let steps = S::Items::from_items(steps);
-        Ok(Self { name, steps, pivot, deadline, keep, operation, attempts, answered, state })
+        let decided_in = CommandIndex::default();
+        Ok(Self { name, steps, pivot, deadline, keep, operation, attempts, answered, state, decided_in })
     }
 }

@@ -70,6 +70,9 @@ pub enum SagaStatus {
     Done,
     /// All actions that may have taken effect were compensated.
     Undone,
+    /// The cluster was restored or recovered, and the old one may have completed or undone the saga. No step
+    /// runs until an operator [decides](super::Command::Resolve).
+    InDoubt,
 }
 
 /// Step of a saga with its progress.

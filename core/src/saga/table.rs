@@ -57,8 +57,8 @@ pub struct SagaTable<
 > {
     /// Sorted by name.
     sagas: S::Items<Saga<S, T, LENGTH>, STEPS>,
-    /// The event that each saga waits for: a time or a worker. The list has one item for each saga, and is
-    /// sorted.
+    /// The event that each saga waits for: a time, a worker or an operator. The list has one item for each
+    /// saga, and is sorted.
     agenda: S::Items<AgendaItem<T>, STEPS>,
     /// Deadlines and names of the sagas that can still time out, sorted.
     deadlines: S::Items<(Timestamp, T), STEPS>,
@@ -70,10 +70,12 @@ pub struct SagaTable<
 
 /// The event that a saga waits for. The derived order puts the sagas that wait for a time first, sorted by
 /// that time. The sagas that wait for a worker follow, sorted by queue and then by how long they have waited.
+/// The sagas in doubt come last.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum AgendaItem<T> {
     Due { at: Timestamp, saga: T },
     Ready { queue: T, since: CommandIndex, saga: T },
+    InDoubt { saga: T },
 }
 
 impl<T: Text> AgendaItem<T> {
@@ -87,6 +89,7 @@ impl<T: Text> AgendaItem<T> {
             State::Running { expires_at: at, .. }
             | State::Paused { until: at }
             | State::Ended { until: at } => Self::Due { at: *at, saga: name.clone() },
+            State::InDoubt => Self::InDoubt { saga: name.clone() },
         }
     }
 }
@@ -115,7 +118,7 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
     pub fn due(&self, now: Timestamp) -> impl Iterator<Item = &T> {
         let scheduled = self.agenda.iter().map_while(move |item| match item {
             AgendaItem::Due { at, saga } => (*at <= now).then_some(saga),
-            AgendaItem::Ready { .. } => None,
+            AgendaItem::Ready { .. } | AgendaItem::InDoubt { .. } => None,
         });
         let timed_out = self.deadlines.iter().map_while(move |(at, saga)| (*at <= now).then_some(saga));
         scheduled.chain(timed_out)
@@ -126,6 +129,23 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
     pub fn remove(&mut self, now: EntryMeta, name: &T) -> bool {
         let updated = self.update(now, name, |saga| saga.state = State::Ended { until: now.time });
         updated.is_some()
+    }
+
+    /// Prepares the table for a new cluster: puts each saga [in doubt](super::Decision), unless an entry up
+    /// to `committed` has decided it. A restore or a recovery calls this before the first new entry.
+    ///
+    /// A saga is decided when it begins to compensate, or when its pivot is done. Without a pivot, its last
+    /// step counts.
+    pub fn doubt_decisions_after(&mut self, committed: CommandIndex) {
+        for saga in self.sagas.iter_mut() {
+            saga.doubt_decision_after(committed);
+        }
+        self.rebuild_schedule();
+    }
+
+    /// Returns true if any saga is in doubt.
+    pub fn has_doubts(&self) -> bool {
+        matches!(self.agenda.last(), Some(AgendaItem::InDoubt { .. }))
     }
 
     /// Checks all invariants. The check reads all sagas, so the table itself runs it only after restoring a
@@ -202,8 +222,13 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
         let saga = self.sagas.get_mut(saga_index)?;
         let old_item = AgendaItem::of(saga);
         let old_deadline = deadline_of(saga);
+        let old_decision = saga.decision();
 
         let result = change(saga);
+        if saga.decision() != old_decision {
+            // Rule saga.doubt.tail: A recovery has to know which entry has decided a saga.
+            saga.decided_in = now.index;
+        }
 
         // A change can only remove a deadline. It never adds or moves one.
         if let Some(old_deadline) = old_deadline
@@ -232,6 +257,15 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
         Some(result)
     }
 
+    /// Derives the agenda and the deadlines from the sagas.
+    fn rebuild_schedule(&mut self) {
+        self.ready.clear();
+        self.agenda = S::Items::from_items(self.sagas.iter().map(AgendaItem::of));
+        self.agenda.sort_unstable();
+        self.deadlines = S::Items::from_items(self.sagas.iter().filter_map(deadline_of));
+        self.deadlines.sort_unstable();
+    }
+
     /// Adds an item to the agenda. Queues a notification if the step waits for a worker.
     fn schedule(&mut self, item: AgendaItem<T>) {
         if let AgendaItem::Ready { queue, .. } = &item {
@@ -249,10 +283,11 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> SagaTable<S, T,
         let first = self.agenda.partition_point(|item| match item {
             AgendaItem::Due { .. } => true,
             AgendaItem::Ready { queue: item_queue, .. } => item_queue < queue,
+            AgendaItem::InDoubt { .. } => false,
         });
         match self.agenda.get(first)? {
             AgendaItem::Ready { queue: item_queue, saga, .. } if item_queue == queue => Some(saga),
-            AgendaItem::Ready { .. } | AgendaItem::Due { .. } => None,
+            AgendaItem::Ready { .. } | AgendaItem::Due { .. } | AgendaItem::InDoubt { .. } => None,
         }
     }
 
@@ -335,6 +370,12 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
                 Some(false) => Reply::TooLate,
                 None => Reply::Stale,
             },
+            Command::Resolve { saga, decision } => {
+                match self.update(now, saga, |saga| saga.resolve(now, *decision)) {
+                    Some(true) => Reply::Accepted,
+                    Some(false) | None => Reply::Stale,
+                }
+            }
         }
     }
 
@@ -346,7 +387,7 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
     fn deadline(&self) -> Option<Timestamp> {
         let next_timer = match self.agenda.first()? {
             AgendaItem::Due { at, .. } => Some(*at),
-            AgendaItem::Ready { .. } => None,
+            AgendaItem::Ready { .. } | AgendaItem::InDoubt { .. } => None,
         };
         let next_timeout = self.deadlines.first().map(|(deadline, _)| *deadline);
         next_timer.into_iter().chain(next_timeout).min()
@@ -382,12 +423,8 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
             return Err(Malformed::Trailing);
         }
 
-        self.ready.clear();
         self.step_count = self.sagas.iter().map(|saga| saga.steps.len()).sum();
-        self.agenda = S::Items::from_items(self.sagas.iter().map(AgendaItem::of));
-        self.agenda.sort_unstable();
-        self.deadlines = S::Items::from_items(self.sagas.iter().filter_map(deadline_of));
-        self.deadlines.sort_unstable();
+        self.rebuild_schedule();
 
         self.check_invariants().map_err(|_| Malformed::Content)
     }

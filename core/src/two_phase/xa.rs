@@ -54,10 +54,11 @@ mod coordinator;
 mod participant;
 mod status;
 
+pub use crate::base::decision::Decision;
 pub use command::{Begin, Command, Failure, Incarnation, Limits, Rejection, Reply, Report};
 pub use coordinator::Coordinator;
 pub use participant::{Call, Counters, Participant};
-pub use status::{Abort, Decision, Outcome, Status};
+pub use status::{Abort, Outcome, Status};
 
 /// The largest encoded write of one resource.
 pub const MAX_WRITE_BYTES: usize = 64 << 10;

@@ -5,8 +5,8 @@ use quickcheck::{Arbitrary, Gen};
 use quorate::codec::{self, Malformed};
 use quorate::lock_service::{Name, Token, Ttl};
 use quorate::saga::{
-    Answer, Command, Operation, Query, QueryReply, Reply, STUCK_ATTEMPTS, SagaStatus, SagaTable, Step,
-    StepStatus, Task, Work,
+    Answer, Command, Decision, Operation, Query, QueryReply, Reply, STUCK_ATTEMPTS, SagaStatus, SagaTable,
+    Step, StepStatus, Task, Work,
 };
 use quorate::space::{Fixed, Heap};
 use quorate::{Application, Command as _, CommandIndex, EntryMeta, Timestamp};
@@ -116,6 +116,16 @@ impl Script {
 
     fn abort(&mut self) -> Reply {
         self.apply(Command::Abort { saga: text("s") })
+    }
+
+    fn resolve(&mut self, decision: Decision) -> Reply {
+        self.apply(Command::Resolve { saga: text("s"), decision })
+    }
+
+    /// Continues in a new cluster. This many of the last entries are not known to be committed.
+    fn recover(&mut self, uncommitted: u64) {
+        self.table.doubt_decisions_after(CommandIndex::new(self.entry - uncommitted));
+        self.table = Table::restore(&snapshot(&self.table)).expect("its own state");
     }
 
     fn state(&self) -> Option<(SagaStatus, Vec<StepStatus>)> {
@@ -390,7 +400,7 @@ fn command_and_reply_bytes_are_stable() {
     let (saga, token) = (text("s"), Token::new(300));
     let ttl = Ttl::new(Duration::from_millis(1)).expect("within the limits");
     let worker = text("w");
-    let commands: [(SagaCommand, &[u8]); 7] = [
+    let commands: [(SagaCommand, &[u8]); 8] = [
         (
             start_with("s", &["a"], Some(0), Some(TIMEOUT)),
             &[0, 1, b's', 1, 1, b'a', 2, b'i', b'n', 1, 0, 1, 4, 0, 60, 0],
@@ -410,6 +420,7 @@ fn command_and_reply_bytes_are_stable() {
             &[3, 1, b's', 0xAC, 2, 2, 0],
         ),
         (Command::Abort { saga: saga.clone() }, &[4, 1, b's']),
+        (Command::Resolve { saga: saga.clone(), decision: Decision::Abort }, &[5, 1, b's', 1]),
     ];
     for (command, golden) in commands {
         assert_eq!(encoded(&command), golden, "{command:?}");
@@ -475,6 +486,84 @@ fn snapshot_bytes_are_stable_and_damage_is_detected() {
     assert_eq!(Table::restore(&ended).err(), Some(Malformed::Content), "it has ended before its steps");
     let twice = [&[1, 2], &STATE[2..], &STATE[2..]].concat();
     assert_eq!(Table::restore(&twice).err(), Some(Malformed::Content), "two have one name");
+}
+
+#[test]
+fn bytes_of_a_doubt_and_of_its_commit_are_stable() {
+    let mut script = Script::of(&["a"], None);
+    script.recover(0);
+    assert_eq!(snapshot(&script.table)[5..12], [0, 60, 0, 0, 0, 0, 4], "from the deadline to the state");
+
+    script.resolve(Decision::Commit);
+    assert_eq!(snapshot(&script.table)[5..12], [3, 60, 0, 0, 0, 0, 0]);
+}
+
+#[test]
+fn removed_saga_leaves_no_deadline() {
+    let mut script = Script::with_timeout(&["a"], None);
+    assert!(script.table.remove(EntryMeta::default(), &text("s")));
+    assert_eq!(script.table.check_invariants(), Ok(()));
+}
+
+#[test]
+fn only_an_operator_moves_a_saga_in_doubt() {
+    let mut script = Script::with_timeout(&["a", "b"], Some(1));
+    let token = script.claimed("a", Operation::Action);
+    script.recover(0);
+
+    assert_eq!(script.answer(token, Answer::Failed(text("no"))), Reply::Stale);
+    assert_eq!(script.abort(), Reply::TooLate);
+    assert_eq!(script.wait(PAUSE).claim("a"), None);
+    assert_eq!(script.apply(claim(Work::Saga(text("s")))), Reply::Idle);
+    assert_eq!((script.status(), script.table.deadline()), (Some(SagaStatus::InDoubt), None));
+}
+
+#[test]
+fn nothing_undoes_a_saga_that_an_operator_has_committed() {
+    let mut script = Script::with_timeout(&["a", "b"], Some(1));
+    script.recover(0);
+    assert_eq!(script.resolve(Decision::Commit), Reply::Accepted);
+    script.recover(0);
+
+    assert_eq!((script.abort(), script.resolve(Decision::Abort)), (Reply::TooLate, Reply::Stale));
+    let token = script.claimed("a", Operation::Action);
+    script.failed(token);
+    script.wait(PAUSE).claimed("a", Operation::Action);
+}
+
+#[test]
+fn abort_of_a_doubt_compensates_each_step_before_the_pivot() {
+    let mut script = Script::of(&["a", "b", "c"], Some(2));
+    script.recover(0);
+    assert_eq!(script.resolve(Decision::Abort), Reply::Accepted);
+
+    for queue in ["b", "a"] {
+        let token = script.claimed(queue, Operation::Compensation);
+        script.done(token);
+    }
+    assert_eq!(script.status(), Some(SagaStatus::Undone));
+}
+
+#[test]
+fn new_cluster_trusts_only_the_committed_decision_of_a_saga() {
+    for (answer, opposite, status) in [
+        (Answer::Done(text("out")), Decision::Abort, SagaStatus::Running),
+        (Answer::Failed(text("no")), Decision::Commit, SagaStatus::Compensating),
+    ] {
+        let [mut committed, mut uncommitted] = [0, 1].map(|uncommitted| {
+            let mut script = Script::of(&["a", "b", "c"], Some(1));
+            let token = script.claimed("a", Operation::Action);
+            script.done(token);
+            let token = script.claimed("b", Operation::Action);
+            script.answer(token, answer.clone());
+            script.recover(uncommitted);
+            script
+        });
+
+        assert_eq!((committed.resolve(opposite), committed.status()), (Reply::Stale, Some(status)));
+        assert_eq!(uncommitted.status(), Some(SagaStatus::InDoubt));
+        assert_eq!(uncommitted.resolve(opposite), Reply::Accepted);
+    }
 }
 
 /// A random entry: its command, and the time since the last entry.

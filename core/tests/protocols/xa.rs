@@ -89,6 +89,7 @@ impl World {
 #[test]
 fn new_cluster_doubts_what_the_old_one_had_not_decided() {
     let mut world = World::new();
+    world.coordinator.doubt_decisions_after(CommandIndex::new(world.index));
     world.register(incarnation(2, 3), "a");
     world.report(&[incarnation(2, 3)], 1, Report::Overdue);
     assert_eq!(world.coordinator.outcome(tx(1)), Some(&Outcome::InDoubt));

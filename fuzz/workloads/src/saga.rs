@@ -5,6 +5,7 @@ mod attempts;
 mod clients;
 mod erratic;
 mod model;
+mod recovery;
 mod services;
 mod workload;
 

@@ -23,7 +23,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use quorate::cluster::Operation;
-use quorate::two_phase::xa::Decision;
+use quorate::two_phase::xa::{Decision, Outcome};
 use quorate::{NodeId, TxId, codec};
 use serde::{Deserialize, Serialize};
 
@@ -33,6 +33,10 @@ use crate::network::operators::{MAX_REQUEST_BYTES, append_refusal};
 
 /// The most locks in one answer.
 pub const MAX_LISTED_LOCKS: usize = 1000;
+/// The most transactions or sagas in one answer.
+pub(crate) const MAX_LISTED_TRANSACTIONS: usize = 1000;
+/// Precedes the name of a saga in a list of transactions, since the name alone could look like an ID.
+pub const SAGA_PREFIX: &str = "saga:";
 /// The refusal of a [`Request::Drain`] by a cluster without shards.
 pub const NOT_SHARDED: &str = "only `Shards` has machines to drain: connect to the first port of a machine";
 
@@ -53,7 +57,7 @@ pub enum Request {
     Locks(String),
     /// Takes a lock from its holders. [`Answer::Found`] tells whether it was held.
     BreakLock(String),
-    /// Lists the [`Answer::Transactions`] that are in doubt or overdue. Needs no majority.
+    /// Lists the [`Answer::Transactions`] that are in doubt or overdue, sagas included. Needs no majority.
     Transactions,
     /// Decides a transaction for all its resources. [`Answer::Found`] tells whether it was listed.
     Resolve(TxId, Decision),
@@ -68,6 +72,9 @@ pub enum Request {
     Shards,
     /// Begins to move all shards off the machines at these addresses.
     Drain(Vec<String>),
+    /// Decides the saga with this name if it is in doubt. [`Answer::Found`] tells whether the saga has this
+    /// decision afterwards.
+    ResolveSaga(String, Decision),
 }
 
 /// The result of a [`Request`] that has succeeded.
@@ -121,14 +128,14 @@ pub struct LockRequest {
     pub age_ms: Option<u64>,
 }
 
-/// A transaction over several resources that waits for an operator, or takes longer than the timeout.
+/// A transaction or saga that waits for an operator, or a transaction that takes longer than the timeout.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingTransaction {
-    /// The ID, such as `n1.17`.
+    /// The ID, such as `n1.17` or `saga:trip`.
     pub transaction: String,
     /// The caller's idempotency key.
     pub key: Option<String>,
-    /// The time since the transaction began.
+    /// The time since the transaction began. Zero for a saga, whose start is not recorded.
     pub since_ms: u64,
     /// `undecided`, `in doubt`, `committed` or `aborted`.
     pub state: String,
@@ -138,12 +145,27 @@ pub struct PendingTransaction {
     pub mixed: Vec<String>,
 }
 
+impl PendingTransaction {
+    /// The entry for a saga in doubt.
+    #[must_use]
+    pub fn of_saga(name: &str) -> Self {
+        Self {
+            transaction: format!("{SAGA_PREFIX}{name}"),
+            key: None,
+            since_ms: 0,
+            state: Outcome::InDoubt.name().into(),
+            pending: Vec::new(),
+            mixed: Vec::new(),
+        }
+    }
+}
+
 impl Request {
     /// The frame of this request. `user` is the caller's login name, which the node logs without verifying
     /// it.
     ///
     /// # Errors
-    /// The names in the request exceed 1 KiB.
+    /// The names in the request exceed 2 KiB.
     pub fn encode(&self, user: &str) -> io::Result<Vec<u8>> {
         let mut frame = Vec::new();
         let fits = append_message(&mut frame, MAX_REQUEST_BYTES, &(user, self));
@@ -220,6 +242,9 @@ impl fmt::Display for Request {
             Self::Transactions => f.write_str("transactions"),
             Self::Resolve(tx, decision) => write!(f, "transactions force {tx} {}", verb(decision)),
             Self::ResolveHere(tx, decision) => write!(f, "transactions force {tx} {} --here", verb(decision)),
+            Self::ResolveSaga(name, decision) => {
+                write!(f, "transactions force {SAGA_PREFIX}{name:?} {}", verb(decision))
+            }
             Self::Backup | Self::NextBlock => f.write_str("backup"),
         }
     }
@@ -254,12 +279,13 @@ mod tests {
             Request::NextBlock,
             Request::Shards,
             Request::Drain(vec!["a".into()]),
+            Request::ResolveSaga("a".into(), Decision::Abort),
         ];
         assert_eq!(
             bytes_of(&requests),
             [
                 0, 1, 2, 0, 3, 3, 3, 4, 5, 1, b'a', 6, 1, b'a', 7, 8, 3, 17, 0, 9, 3, 17, 1, 10, 11, 12, 13,
-                1, 1, b'a'
+                1, 1, b'a', 14, 1, b'a', 1
             ]
         );
 

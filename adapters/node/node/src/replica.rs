@@ -45,6 +45,7 @@ use quorate_state::internals::{find_cause, short_name};
 pub use quorate_state::{
     DamagedState, EncodingCheck, Refusal, SnapshotCost, StateError, StateMachine, StateWriter,
 };
+pub(crate) use recovery::doubts;
 pub(crate) use recovery::fill_empty_directory;
 pub use recovery::{CommandRef, offline};
 pub use remote::Remote;

@@ -155,7 +155,7 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
         let replica = ReplicaSettings::of::<Self>();
         let limits = xa::Limits { branches: 100, outcomes: 1 << 16 };
         let settings = TransactionSettings { replica, resource: Arc::new(resource), limits };
-        Builder::new(Some("Transactions"), address, directory, settings)
+        Builder::new(Some(replica::doubts::TRANSACTIONS), address, directory, settings)
     }
 
     /// Runs a transaction. `writes` pairs the address of each resource with its write. Either all resources

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use quorate::swim::{self, Status, Swim};
 use quorate::{ClusterId, NodeId, space::Heap};
 use quorate_threads::node::Node;
+use quorate_threads::sagas::{Decision, Queue, Saga};
 use quorate_threads::services::{Builder, NodeKind};
 use quorate_threads::tls::Authority;
 use quorate_threads::{
@@ -117,6 +118,20 @@ fn replica_refuses_the_directory_of_sagas_with_the_same_name() -> Outcome {
 
     let replica = Replica::<Locks>::at("127.0.0.1:0", hosts.directory(0)).name("shop").alone().start();
     assert_fails(replica, "has the data of the application 'Sagas: shop'");
+    Ok(())
+}
+
+#[test]
+fn recovered_saga_waits_for_an_operator() -> Outcome {
+    let hosts = Hosts::new(2);
+    let old = Sagas::at("127.0.0.1:0", hosts.directory(0)).alone().start()?;
+    old.start("letter", Saga::default().step(Queue::<()>::new("mail"), ()))?;
+    old.shutdown()?;
+
+    let new = Sagas::at("127.0.0.1:0", hosts.directory(1)).alone().recover([hosts.directory(0)])?.start()?;
+    assert_eq!(new.in_doubt()?, ["letter"]);
+    assert!(new.resolve("letter", Decision::Commit)?);
+    assert!(new.in_doubt()?.is_empty());
     Ok(())
 }
 

@@ -4,7 +4,7 @@ use std::future::{pending, ready as at_once};
 use std::time::Duration;
 
 use quorate_tokio::replica::Builder;
-use quorate_tokio::sagas::{Failure, Queue, Saga, SagaStatus};
+use quorate_tokio::sagas::{Decision, Failure, Queue, Saga, SagaStatus};
 use quorate_tokio::{ErrorKind, Sagas};
 use tokio::sync::{mpsc, watch};
 
@@ -158,6 +158,33 @@ async fn saga_can_be_aborted_until_its_pivot_starts() {
     assert_eq!(node.ended("early").await.expect_err("it is not kept").kind(), ErrorKind::Refused);
     within(hang_on_cars(&node).recv()).await;
     assert_eq!(node.abort("late").await, Ok(false));
+}
+
+#[tokio::test]
+async fn each_new_cluster_doubts_only_the_undecided_sagas() -> Result<(), quorate_tokio::Error> {
+    let machines = Machines::new();
+    let file = machines.root.path().join("backup");
+    let plan = Saga::default().step(SEATS, 1);
+    let first = ready(machines.sagas(0).alone()).await;
+    first.start("first", plan.clone()).await?;
+    first.shutdown().await?;
+
+    let second = ready(machines.sagas(1).recover([machines.directory(0)])?).await;
+    second.start("second", plan).await?;
+    assert_eq!(second.in_doubt().await?, ["first"]);
+    assert!(second.resolve("first", Decision::Commit).await?);
+    second.backup(&file, None).await?;
+    second.shutdown().await?;
+
+    let third = ready(machines.sagas(2).restore(&file, None)?).await;
+    assert!(!third.resolve("first", Decision::Abort).await?);
+    let mut cancelled = book_seats(&third);
+    assert_eq!(within(third.ended("first")).await?.status, SagaStatus::Done);
+    assert_eq!(third.in_doubt().await?, ["second"]);
+
+    assert!(third.resolve("second", Decision::Abort).await?);
+    assert_eq!(within(cancelled.recv()).await, Some(None));
+    Ok(())
 }
 
 #[tokio::test]

@@ -4,6 +4,7 @@ use super::{
     Abort, Begin, Command, Decision, Incarnation, Limits, MAX_BRANCHES, Outcome, Rejection, Reply, Report,
     Status,
 };
+use crate::base::decision::is_in_doubt;
 use crate::{CommandIndex, EntryMeta, Position, SnapshotId, State, TxId, WallTime, codec};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::string::String;
@@ -135,16 +136,13 @@ impl State for Coordinator {
 }
 
 impl Coordinator {
-    /// Puts each transaction in doubt that was decided by an entry after `committed`. Recovery calls this
-    /// after applying the whole log of a surviving node. That log is [known to be
-    /// committed](crate::replicated::DetachedState::known_commit) only up to that index.
-    ///
-    /// The survivor may be a deposed leader. A last vote or timeout may then decide a transaction in the
-    /// survivor's log, although the lost majority has told some resources the opposite.
+    /// Prepares the state for a new cluster: puts each transaction [in doubt](Decision), unless an entry up
+    /// to `committed` has decided it. A restore or a recovery calls this before the first new entry, with the
+    /// index up to which the old log is [known to be
+    /// committed](crate::replicated::DetachedState::known_commit).
     pub fn doubt_decisions_after(&mut self, committed: CommandIndex) {
         for (tx, record) in &mut self.records {
-            // Rule xa.recovered.tail: Only an entry that is known to be committed decides for a new cluster.
-            if record.decided_in > committed {
+            if is_in_doubt(record.outcome.decision().map(|_| record.decided_in), committed) {
                 record.outcome = Outcome::InDoubt;
                 self.doubts.insert(*tx);
             }
@@ -153,12 +151,21 @@ impl Coordinator {
         for finished in &mut self.finished {
             finished.retain(|tx| !self.doubts.contains(tx));
         }
+
+        // The participants of the old cluster are gone, and no vote is needed any more.
+        for resource in &mut self.resources {
+            resource.access = Access::Silent;
+            for branch in resource.branches.values_mut() {
+                if matches!(branch, BranchState::Requested(..)) {
+                    *branch = BranchState::Pending;
+                }
+            }
+        }
     }
 
     /// Registers an incarnation as the participant of the resource at `address`. If the node or the address
     /// was registered before, the incarnation takes over that resource's branches, and the transactions in
-    /// which a different, earlier incarnation has not voted are aborted. In a new cluster, the undecided
-    /// transactions of the old one are put in doubt instead.
+    /// which a different, earlier incarnation has not voted are aborted.
     fn register(
         &mut self,
         entry: EntryMeta,
@@ -166,24 +173,6 @@ impl Coordinator {
         address: &str,
         limits: Limits,
     ) -> Result<(), Rejection> {
-        // A cluster that was bootstrapped from a backup or from survivors may lack the last decisions. The
-        // old cluster may have committed a transaction that looks undecided here, so that transaction must
-        // not be aborted.
-        // Rule xa.recovered: A new cluster puts the undecided transactions of the old one in doubt.
-        let is_new_cluster =
-            self.resources.last().is_some_and(|latest| latest.incarnation.cluster != incarnation.cluster);
-        if is_new_cluster {
-            for tx in self.unfinished() {
-                self.decide(entry, tx, Outcome::InDoubt);
-                if self.outcome(tx) == Some(&Outcome::InDoubt) {
-                    self.doubts.insert(tx);
-                }
-            }
-            for resource in &mut self.resources {
-                resource.access = Access::Silent;
-            }
-        }
-
         let is_same_node = |resource: &Resource| {
             resource.incarnation.cluster == incarnation.cluster
                 && resource.incarnation.node == incarnation.node

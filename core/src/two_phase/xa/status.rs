@@ -1,6 +1,6 @@
 //! The outcome of a transaction, and the progress of its resources.
 
-use super::Failure;
+use super::{Decision, Failure};
 use crate::TxId;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -53,15 +53,6 @@ pub enum Abort {
     Restarted(String),
     /// An operator has decided so.
     Resolved,
-}
-
-/// The end of a prepared transaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Decision {
-    /// Applies the writes of the transaction.
-    Commit,
-    /// Discards the writes of the transaction.
-    Abort,
 }
 
 impl Outcome {

@@ -150,6 +150,7 @@ impl SagaModel {
                 accepted(self.0.get_mut(saga).is_some_and(|saga| saga.answer(now, *token, answer)))
             }
             Command::Abort { saga } => self.0.get_mut(saga).map_or(Reply::Stale, |saga| saga.abort(now)),
+            Command::Resolve { .. } => unreachable!("only the operator of a new cluster decides"),
         }
     }
 
@@ -169,6 +170,7 @@ impl SagaModel {
             | Command::Start { saga, .. }
             | Command::Renew { saga, .. }
             | Command::Answer { saga, .. }
+            | Command::Resolve { saga, .. }
             | Command::Abort { saga } => saga,
         };
         let found = self.0.get(name).map(|saga| (saga.summary(name), saga.steps.iter().cloned().collect()));

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 type StepId = (Name, u32);
 
 /// All services.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Services {
     /// The barrier: steps whose action, and whose compensation, may not run any more.
     actions: BTreeSet<StepId>,
@@ -65,6 +65,10 @@ impl Services {
             self.started.remove(step);
         }
         refuses
+    }
+
+    pub(super) fn is_in_effect(&self, step: &StepId) -> bool {
+        self.effects.contains(step)
     }
 
     /// A worker has received an operation.

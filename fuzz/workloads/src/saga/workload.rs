@@ -4,6 +4,7 @@ use super::attempts::AttemptChecker;
 use super::clients::{Client, Job, PendingCommand, Role, random_saga};
 use super::erratic::random_request;
 use super::model::SagaModel;
+use super::recovery::Backup;
 use super::services::{Effect, Services};
 use crate::checks::replicated::{Checked, Liveness, ModelledClients, Node, NodeSpace, Replicas};
 use quorate::NodeId;
@@ -81,6 +82,7 @@ pub struct Clients {
     sagas: BTreeMap<Name, (u32, Option<u32>)>,
     attempts: AttemptChecker,
     services: Services,
+    backup: Backup,
     /// In the liveness phase, all sagas have ended, so workers stop looking for steps.
     is_finished: bool,
 }
@@ -99,6 +101,7 @@ impl Clients {
             sagas: BTreeMap::new(),
             attempts: AttemptChecker::default(),
             services: Services::default(),
+            backup: Backup::new(seed),
             is_finished: false,
         })
     }
@@ -302,6 +305,8 @@ impl ModelledClients<16> for Clients {
         context: &mut WorkloadContext<Machine>,
     ) -> Check {
         let now = at.now.as_micros();
+        self.backup.take_turn(&self.replicas.reference.application, &self.services, &self.sagas)?;
+
         let is_current = |client: &Client| client.pending.as_ref().is_some_and(|pending| pending.id == id);
         let Some(client) = self.clients.iter().position(is_current) else { return Ok(()) };
         match outcome {
@@ -345,7 +350,7 @@ impl ModelledClients<16> for Clients {
                 SagaStatus::Undone if saga.has_timed_out => self.hit(Path::TimedOut),
                 SagaStatus::Undone => self.hit(Path::Undone),
                 SagaStatus::Stuck => self.hit(Path::Stuck),
-                SagaStatus::Running | SagaStatus::Compensating => {}
+                SagaStatus::Running | SagaStatus::Compensating | SagaStatus::InDoubt => {}
             }
         }
         Ok(None)

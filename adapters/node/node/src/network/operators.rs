@@ -19,8 +19,8 @@ use crate::error::{Error, ErrorKind};
 pub const HELLO: &[u8] = b"PING quorate-operator-2\r\n";
 /// The first bytes from a node. No Redis reply begins like this.
 pub const WELCOME: &[u8] = b"quorate";
-/// The largest frame from an operator.
-pub(crate) const MAX_REQUEST_BYTES: usize = 1024;
+/// The largest frame from an operator. The name of a saga alone may have 1 KiB.
+pub(crate) const MAX_REQUEST_BYTES: usize = 2048;
 /// The most operators that a node serves at a time. Clients do not count, so they cannot keep operators out.
 const MAX_OPERATORS: usize = 16;
 /// A connection is closed if no request follows an answer within this time.

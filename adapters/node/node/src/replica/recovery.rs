@@ -5,6 +5,7 @@
 //! part.
 
 pub(super) mod backup;
+pub(crate) mod doubts;
 pub mod offline;
 pub(super) mod plan;
 
@@ -91,8 +92,8 @@ impl<N: ReplicaKind> Builder<N> {
     ///
     /// The most up-to-date log is used, with all its commands. **Commands that only the lost nodes had are
     /// lost**, although they were answered. The last commands of that log take effect although the old
-    /// cluster may have discarded them. If such a command decides a transaction, `Transactions` lists the
-    /// transaction as in doubt.
+    /// cluster may have discarded them. If such a command decides a transaction or a saga, the new cluster
+    /// lists it as in doubt.
     ///
     /// # Errors
     /// As [`init`](Self::init), or the directory of this node is not empty, or the directory of a survivor is

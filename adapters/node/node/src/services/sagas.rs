@@ -3,6 +3,8 @@
 //! [`Sagas`] runs on a [`Replica`] of the [saga table](quorate::saga), which makes all decisions. Its nodes
 //! join, leave and heal as those of any replica. `docs/protocols/reference/sagas.md` begins with a program.
 
+mod admin;
+
 use std::fmt;
 use std::marker::PhantomData;
 use std::ops::Deref;
@@ -15,25 +17,23 @@ use futures_channel::oneshot;
 use futures_util::future::{BoxFuture, Either, select};
 use quorate::lock_service::Ttl;
 use quorate::saga::{self, Answer, Command, Operation, Query, QueryReply, Reply, Step, StepState, Work};
-use quorate::{Application, Timestamp, codec, space::Heap};
+use quorate::{Application, CommandIndex, Timestamp, codec};
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::refused;
 use crate::error::{Error, ErrorKind};
+use crate::replica::doubts::{MAX_STEPS, SAGAS};
 use crate::replica::{
     Replica, ReplicaHandle, ReplicaKind, ReplicaLaunch, ReplicaRuntime, ReplicaSettings, StateService,
     unless_shut_down,
 };
 use crate::start::{Builder, NodeKind};
 
-pub use quorate::saga::SagaStatus;
+pub use crate::replica::doubts::Table;
+pub use quorate::saga::{Decision, SagaStatus};
 
-const MAX_STEPS: usize = 16;
 const MAX_TEXT_BYTES: usize = 1024;
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-
-/// The replicated state. It has capacity for 16,384 steps, including those of ended sagas that are kept.
-pub type Table = saga::SagaTable<Heap<1, 1>, Bytes, 16_384, MAX_STEPS>;
 
 /// One node of a cluster that runs sagas. Create it with [`at`](Self::at). It also has the methods of its
 /// [`Replica`], such as `ready` and `shutdown`.
@@ -167,19 +167,26 @@ impl<R: ReplicaRuntime> NodeKind for Sagas<R> {
 
     fn launch(builder: Builder<Self>) -> BoxFuture<'static, Result<Self, Error>> {
         let launch = ReplicaLaunch::new(builder.settings, builder.own);
-        Box::pin(async { Replica::launch_with(launch).await.map(Self) })
+        Box::pin(async {
+            let (replica, _) = Replica::launch_extended(launch, admin::Doubts::start).await?;
+            Ok(Self(replica))
+        })
     }
 }
 
 impl<R: ReplicaRuntime> ReplicaKind for Sagas<R> {
     type State = Table;
+
+    fn on_recovery(table: &mut Table, committed: CommandIndex) {
+        table.doubt_decisions_after(committed);
+    }
 }
 
 impl<R: ReplicaRuntime> Sagas<R> {
     /// Configures the node that the others reach at `address`, as `host:port`, with its data in `directory`.
     /// End with [`start`](Builder::start).
     pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> Builder<Self> {
-        Builder::new(Some("Sagas"), address, directory, ReplicaSettings::of::<Self>())
+        Builder::new(Some(SAGAS), address, directory, ReplicaSettings::of::<Self>())
     }
 
     /// Starts a saga. Repeating the call is safe, on any node, for as long as the saga is [kept](Saga::keep).
@@ -206,7 +213,7 @@ impl<R: ReplicaRuntime> Sagas<R> {
         })
     }
 
-    /// Undoes a saga. Returns false if it is completed, has started its pivot, or does not exist.
+    /// Undoes a saga. Returns false if it is completed or in doubt, has started its pivot, or does not exist.
     ///
     /// If the future is dropped, the saga may still be undone. Repeating the call is safe.
     pub fn abort(&self, name: &str) -> BoxFuture<'static, Result<bool, Error>> {
@@ -247,6 +254,21 @@ impl<R: ReplicaRuntime> Sagas<R> {
                 }
             }
         })
+    }
+
+    /// The names of the sagas that wait for an operator after a restore or a recovery. This is linearizable.
+    pub fn in_doubt(&self) -> BoxFuture<'static, Result<Vec<String>, Error>> {
+        let table = self.table();
+        Box::pin(async move { table.read(admin::names_in_doubt).await })
+    }
+
+    /// Decides a saga that is [in doubt](Self::in_doubt). **Look at its services first.** Commit the saga if
+    /// its pivot is in effect, or its last step if it has no pivot. Otherwise abort it.
+    ///
+    /// Returns true if the saga has this decision afterwards. A saga that is not in doubt never changes. If
+    /// the future is dropped, the saga may still be decided. Repeating the call is safe.
+    pub fn resolve(&self, name: &str, decision: Decision) -> BoxFuture<'static, Result<bool, Error>> {
+        Box::pin(admin::resolve(self.table(), name.into(), decision))
     }
 
     /// Performs the steps of a queue, one at a time, until this node is shut down. `compensation` receives

@@ -94,6 +94,7 @@ impl Extension for Machine {
             | Request::Transactions
             | Request::Resolve(..)
             | Request::ResolveHere(..)
+            | Request::ResolveSaga(..)
             | Request::Backup
             | Request::NextBlock => return None,
         })

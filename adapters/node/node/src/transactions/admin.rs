@@ -9,12 +9,9 @@ use quorate::cluster::Operation;
 use quorate::two_phase::xa::{Decision, Status};
 
 use super::worker::Worker;
-use crate::admin::{Answer, PendingTransaction, Request};
+use crate::admin::{Answer, MAX_LISTED_TRANSACTIONS, PendingTransaction, Request};
 use crate::error::Error;
 use crate::replica::api::admin::{Extension, millis};
-
-/// The most transactions in one answer.
-const MAX_LISTED: usize = 1000;
 
 impl Extension for Worker {
     fn serve(self: Arc<Self>, request: &Request) -> Option<BoxFuture<'static, Result<Answer, Error>>> {
@@ -54,7 +51,9 @@ impl Worker {
             pending: status.pending,
             mixed: status.mixed,
         };
-        Ok(Answer::Transactions(self.in_doubt().await.into_iter().take(MAX_LISTED).map(describe).collect()))
+        Ok(Answer::Transactions(
+            self.in_doubt().await.into_iter().take(MAX_LISTED_TRANSACTIONS).map(describe).collect(),
+        ))
     }
 
     /// Decides a transaction only if it is listed, so that a mistyped ID aborts no healthy transaction.

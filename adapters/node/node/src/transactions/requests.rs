@@ -115,8 +115,7 @@ impl Worker {
     /// Waits until this node may begin another transaction. Fails at the deadline, or if the node is shutting
     /// down.
     async fn permit(self: &Arc<Self>, deadline: Instant) -> Result<Permit, Error> {
-        // The participant has to register with the coordinator first. In a cluster that was restored from a
-        // backup, a transaction that began before the first registration would be in doubt.
+        // A node that has not reached the coordinator yet sends nothing, so its error is certain.
         if !self.wait_for_participant(deadline, Participant::is_registered).await {
             return Err(self.handle.unavailable());
         }

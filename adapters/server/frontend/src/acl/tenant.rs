@@ -38,7 +38,7 @@ pub(super) fn limit_times(mut command: ParsedCommand) -> ParseResult {
             Command::Claim { ttl, .. } | Command::Renew { ttl, .. } => {
                 check("a TTL", ttl.duration(), MAX_LEASE)?
             }
-            Command::Answer { .. } | Command::Abort { .. } => {}
+            Command::Answer { .. } | Command::Abort { .. } | Command::Resolve { .. } => {}
         },
         _ => {}
     }

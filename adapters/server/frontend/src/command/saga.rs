@@ -236,6 +236,7 @@ const fn status_name(status: SagaStatus) -> &'static str {
         SagaStatus::Stuck => "stuck",
         SagaStatus::Done => "done",
         SagaStatus::Undone => "undone",
+        SagaStatus::InDoubt => "in-doubt",
     }
 }
 

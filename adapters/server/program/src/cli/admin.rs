@@ -95,7 +95,8 @@ impl Admin {
             | Request::FinishUpgrade
             | Request::BreakLock(_)
             | Request::Resolve(..)
-            | Request::ResolveHere(..) => (CHANGE_TIMEOUT, true),
+            | Request::ResolveHere(..)
+            | Request::ResolveSaga(..) => (CHANGE_TIMEOUT, true),
         };
 
         let answer = match self.protocol {

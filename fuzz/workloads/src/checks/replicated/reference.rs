@@ -100,7 +100,7 @@ type WrittenEntry<C> = (StampedOperation<C>, Stamp);
 pub(crate) struct Reference<A: Application, M, const SESSIONS: usize, const REPLIES: usize> {
     pub(crate) model: M,
     sessions: SessionModel<SESSIONS, REPLIES>,
-    application: A,
+    pub(crate) application: A,
     /// Indexed by log index. The first one is the initial state.
     log: Vec<AppliedEntry<A>>,
     /// The entries that any node has written, and that are not applied.

@@ -123,7 +123,9 @@ impl Session {
             Request::Locks(prefix) => locks(port, prefix.clone()).await.map(Answer::Locks),
             Request::BreakLock(name) => break_lock(port, name).await.map(Answer::Found),
             Request::Transactions => Ok(Answer::Transactions(Vec::new())),
-            Request::Resolve(..) | Request::ResolveHere(..) => Ok(Answer::Found(false)),
+            Request::Resolve(..) | Request::ResolveHere(..) | Request::ResolveSaga(..) => {
+                Ok(Answer::Found(false))
+            }
             Request::Shards => Ok(Answer::Done),
             Request::Drain(_) => Err(Error::new(ErrorKind::Refused, NOT_SHARDED)),
             Request::Backup => {

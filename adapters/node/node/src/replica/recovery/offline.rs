@@ -4,11 +4,10 @@
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use quorate::State;
 use quorate::exactly_once::sequencer::{Delivery, Operation, TurnRequest};
 use quorate::lock_service::lease_holder::Action;
 
-use super::plan;
+use super::{doubts, plan};
 use crate::backup::{
     BackupHeader, BlockReader, Inspection, LoggedCommand, Selection, Survivors, Target,
     check_not_interrupted, explain, write_state,
@@ -20,6 +19,8 @@ use crate::start::directory;
 
 /// The services that have fixed members, and no log of commands.
 const LOGLESS_SERVICES: [&str; 5] = ["Fleet: ", "Mutex: ", "Quota: ", "Registers: ", "SharedCounter: "];
+/// The limit for a state that is edited in memory.
+const MAX_EDITED_BYTES: u64 = 4 << 30;
 
 /// The name of the application whose replica has this directory. `None` for any other directory, such as one
 /// of the lock server.
@@ -147,22 +148,22 @@ pub(crate) fn restore_part(
 
     // The program checks the version when it starts.
     let release = u8::MAX;
-    log::LAYOUT.restore(file, header, blocks, Target::new(address, directory, release)).map(drop)
+    doubts::restore(file, header, blocks, Target::new(address, directory, release))
 }
 
-/// Reads the blocks after the header of a backup, and lets `edit` change their state, which may have up to
-/// 64 MiB. Returns the blocks of the changed backup.
+/// Reads the blocks after the header of a backup, and lets `edit` change their state, which has to be one in
+/// memory, of up to 4 GiB. Returns the blocks of the changed backup.
 ///
 /// # Errors
 /// The backup is truncated or damaged, or has another state.
-pub fn edit_backup<S: State + StateMachine>(
+pub fn edit_backup<S: StateMachine>(
     blocks: &mut BlockReader<impl Read>,
     edit: impl FnOnce(&mut S),
 ) -> io::Result<BlockReader<io::Cursor<Vec<u8>>>> {
     let mut head = Vec::new();
     let mut body = Vec::new();
     blocks.copy_state(log::LAYOUT.max_head_bytes, &mut head)?;
-    blocks.copy_state(log::LAYOUT.max_head_bytes, &mut body)?;
+    blocks.copy_state(MAX_EDITED_BYTES, &mut body)?;
 
     // A state in memory needs no directory.
     let state = OpenState::<S>::restore(Path::new(""), &body[..]).map_err(io::Error::other)?;

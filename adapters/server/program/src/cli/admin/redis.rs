@@ -35,7 +35,10 @@ pub(super) async fn call(client: &mut Client, endpoint: &Endpoint, request: &Req
         Request::Locks(prefix) => return list_locks(endpoint, prefix).await.map(Answer::Locks),
         Request::Shards => return Ok(Answer::Done),
         Request::Drain(_) => return Err(Error::other(NOT_SHARDED)),
-        Request::Transactions | Request::Resolve(..) | Request::ResolveHere(..) => {
+        Request::Transactions
+        | Request::Resolve(..)
+        | Request::ResolveHere(..)
+        | Request::ResolveSaga(..) => {
             return Err(Error::other("this is a lock server, whose transactions are never in doubt"));
         }
     };

@@ -10,8 +10,7 @@ use super::{THREAD_NAME, take};
 use crate::backup::{self, BackupKey, NewBackup, Target};
 use crate::error::Error;
 use crate::event_loop::Runtime;
-use crate::replica::log::LAYOUT;
-use crate::replica::{ReplicaHandle, ReplicaKind, StateMachine};
+use crate::replica::{ReplicaHandle, ReplicaKind, StateMachine, doubts};
 use crate::start::Builder;
 
 impl<S: StateMachine> ReplicaHandle<S> {
@@ -68,7 +67,7 @@ impl<N: ReplicaKind> Builder<N> {
                 now: N::Runtime::clock().wall_time().as_unix(),
                 release: N::State::VERSION,
             };
-            LAYOUT.restore(path, &header, &mut blocks, target)?;
+            doubts::restore(path, &header, &mut blocks, target)?;
             Ok(blocks.finish().map_err(explain)?)
         })
     }

@@ -1,0 +1,44 @@
+//! Puts the undecided transactions and sagas of a backup in doubt, before they reach a new cluster.
+//!
+//! The command line restores a backup without the type of its state, so the name of the application selects
+//! the type here. A recovery runs in the program, and uses `ReplicaKind::on_recovery`.
+
+use std::io::Read;
+use std::path::Path;
+
+use bytes::Bytes;
+use quorate::two_phase::xa::Coordinator;
+use quorate::{CommandIndex, saga::SagaTable, space::Heap};
+
+use super::offline::edit_backup;
+use crate::backup::{BackupHeader, BlockReader, Target, explain};
+use crate::error::Error;
+use crate::replica::log::LAYOUT;
+
+pub(crate) const SAGAS: &str = "Sagas";
+pub(crate) const TRANSACTIONS: &str = "Transactions";
+pub(crate) const MAX_STEPS: usize = 16;
+
+/// The replicated state. It has capacity for 16,384 steps, including those of ended sagas that are kept.
+pub type Table = SagaTable<Heap<1, 1>, Bytes, 16_384, MAX_STEPS>;
+
+/// Writes the first node of a new cluster from the `blocks` after the header of the backup `file`.
+pub(super) fn restore(
+    file: &Path,
+    header: &BackupHeader,
+    blocks: &mut BlockReader<impl Read>,
+    target: Target<'_>,
+) -> Result<(), Error> {
+    // A backup has only committed entries.
+    let committed = CommandIndex::new(u64::MAX);
+    let edited = match header.application.split_once(": ") {
+        Some((SAGAS, _)) => edit_backup(blocks, |table: &mut Table| table.doubt_decisions_after(committed)),
+        Some((TRANSACTIONS, _)) => {
+            edit_backup(blocks, |coordinator: &mut Coordinator| coordinator.doubt_decisions_after(committed))
+        }
+        Some(_) | None => return LAYOUT.restore(file, header, blocks, target).map(drop),
+    };
+
+    let mut edited = edited.map_err(|error| explain(file, error))?;
+    LAYOUT.restore(file, header, &mut edited, target).map(drop)
+}
