@@ -232,6 +232,12 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         claims_in_log.map(|claim| claim.index).fold(node.last_known_committed().index, Index::max)
     }
 
+    /// The state of a node whose [log is applied](Self::apply_log), for a change before it becomes the first
+    /// state of a new cluster. The node must not run afterwards.
+    pub const fn application_mut(node: &mut Replicated<A, S, SESSIONS, REPLIES>) -> &mut A {
+        &mut node.application
+    }
+
     /// The state after the whole log, and after the commands since.
     pub const fn application(&self) -> &A {
         self.0.application()

@@ -52,6 +52,9 @@ pub struct Layout<M: DurableMachine> {
     pub has_body: bool,
     /// An upper bound of the fencing tokens that the machine has issued. A new cluster starts above it.
     pub highest_token: fn(&M) -> Index,
+    /// Puts in doubt what the old cluster may have decided otherwise. The log of the machine is applied, and
+    /// is known to be committed up to the index.
+    pub doubt_decisions_after: fn(&mut M, Index),
 }
 
 /// Reads the blocks of a backup. Pass an error to [`explain`] to get a message for the user.

@@ -96,7 +96,7 @@ fn invalid_saga_requests_get_precise_errors() {
         ("SAGA.CLAIM q w 0", "ERR lease TTL must be between 1 and 86400000 milliseconds"),
         ("SAGA.CLAIM q w soon", "ERR lease TTL must be an integer from 0 to 9223372036854775807"),
         ("SAGA.FAIL s 1 MAYBE", "ERR syntax error"),
-        ("SAGA.LIST late", "ERR status must be running, compensating, stuck, done or undone"),
+        ("SAGA.LIST late", "ERR status must be running, compensating, stuck, in-doubt, done or undone"),
         ("SAGA.START s STEP q x", "OK"),
         ("SAGA.START s STEP q y", "ERR a saga with this name and other steps exists"),
         ("SAGA.ABORT unknown", "0"),

@@ -161,6 +161,7 @@ impl<A: Application + 'static, S: Space, const SESSIONS: usize, const REPLIES: u
 
         let first_node = self.first_node(target)?;
         self.chosen.apply_log(&mut self.log, |_| {})?;
+        (layout.doubt_decisions_after)(&mut self.log, self.known_commit);
         first_node.write(layout, self.log, None)
     }
 
@@ -285,6 +286,7 @@ mod tests {
         max_head_bytes: 0,
         has_body: false,
         highest_token: Log::applied,
+        doubt_decisions_after: |_, _| {},
     };
 
     fn target(directory: &Path, second: u64) -> Target<'_> {

@@ -31,7 +31,8 @@ impl<A: Application + 'static, S: Space, const SESSIONS: usize, const REPLIES: u
         target: Target<'_>,
     ) -> Result<NodeId, Error> {
         let explain = |error| explain(file, error);
-        let log = self.read_head(header, blocks).map_err(explain)?;
+        let mut log = self.read_head(header, blocks).map_err(explain)?;
+        (self.doubt_decisions_after)(&mut log, header.last.index);
 
         let old = Predecessor {
             cluster: header.cluster,

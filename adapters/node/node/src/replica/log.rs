@@ -39,6 +39,8 @@ pub(super) const LAYOUT: Layout<CommandLog> = Layout {
     max_head_bytes: 64 << 20,
     has_body: true,
     highest_token: |log| log.application().last_assigned().to_log(),
+    // The decisions of a service are in the body.
+    doubt_decisions_after: |_, _| {},
 };
 
 /// Encodes a command of the application for the log.

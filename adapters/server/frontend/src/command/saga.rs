@@ -5,7 +5,8 @@ use super::{Context, NodeCommand, ParseResult, ParsedCommand, syntax_error};
 use crate::resp::{Request, Value};
 use quorate::lock_service::{Token, Ttl};
 use quorate::saga::{
-    Answer, Command, Operation, Reply, SagaStatus, SagaSummary, Step, StepState, StepStatus, Task, Work,
+    Answer, Command, Decision, Operation, Reply, SagaStatus, SagaSummary, Step, StepState, StepStatus, Task,
+    Work,
 };
 use quorate_kv::Account;
 use quorate_kv::keyspace::Blob;
@@ -132,6 +133,16 @@ pub(super) fn abort(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     change(request, |saga| Command::Abort { saga })
 }
 
+/// `SAGA.RESOLVE saga COMMIT|ABORT`
+pub(super) fn resolve(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
+    let decision = match (request.is(2, "commit"), request.is(2, "abort")) {
+        (true, _) => Decision::Commit,
+        (_, true) => Decision::Abort,
+        _ => return Err(syntax_error()),
+    };
+    change(request, |saga| Command::Resolve { saga, decision })
+}
+
 /// `SAGA.GET saga`
 pub(super) fn get(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
     Ok(ParsedCommand::Saga(SagaRequest::Get(name(request, 1, "saga name")?)))
@@ -144,7 +155,7 @@ pub(super) fn delete(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
 
 /// `SAGA.LIST [status] [AFTER saga]`
 pub(super) fn list(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
-    use SagaStatus::{Compensating, Done, Running, Stuck, Undone};
+    use SagaStatus::{Compensating, Done, InDoubt, Running, Stuck, Undone};
     let after = find_after(request)?.map(|at| name(request, at, "saga name")).transpose()?;
     // `SAGA.LIST` has one part, and `SAGA.LIST AFTER saga` has three.
     let has_status = !matches!(request.len(), 1 | 3);
@@ -152,9 +163,10 @@ pub(super) fn list(request: &Request<'_>, _: &Context<'_>) -> ParseResult {
         return Ok(ParsedCommand::Saga(SagaRequest::List(None, after)));
     }
 
-    let statuses = [Running, Compensating, Stuck, Done, Undone];
+    let statuses = [Running, Compensating, Stuck, InDoubt, Done, Undone];
     let status = statuses.into_iter().find(|status| request.is(1, status_name(*status)));
-    let unknown = || Value::error("ERR status must be running, compensating, stuck, done or undone");
+    let unknown =
+        || Value::error("ERR status must be running, compensating, stuck, in-doubt, done or undone");
     Ok(ParsedCommand::Saga(SagaRequest::List(Some(status.ok_or_else(unknown)?), after)))
 }
 

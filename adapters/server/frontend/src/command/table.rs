@@ -144,6 +144,7 @@ pub(crate) static ROWS: &[Row] = &[
     row("lock.sessions", (1, 3), NONE, ADMIN | DANGEROUS, USUAL, lock::sessions),
     row("lock.break", (2, 2), ALL_KEYS, ADMIN | DANGEROUS, AUDITED, lock::break_lock),
     row("saga.delete", (2, 2), ALL_KEYS, ADMIN | DANGEROUS, AUDITED, saga::delete),
+    row("saga.resolve", (3, 3), ALL_KEYS, ADMIN | DANGEROUS, AUDITED, saga::resolve),
     row("quorate.usage", (1, 1), NONE, ADMIN | DANGEROUS, USUAL, |_, _| Ok(Node(N::Usage))),
     row("quorate.status", (1, 2), NONE, ADMIN | DANGEROUS, LOCAL, server::status),
     row("quorate.members", (1, 1), NONE, ADMIN | DANGEROUS, LOCAL, |_, _| Ok(Node(N::Members))),

@@ -262,6 +262,7 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 
         if let saga::Command::Start { saga, .. }
         | saga::Command::Answer { saga, .. }
+        | saga::Command::Resolve { saga, .. }
         | saga::Command::Abort { saga } = command
         {
             self.refund_saga(saga);

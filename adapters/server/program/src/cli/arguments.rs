@@ -20,7 +20,7 @@ use certificates::CertificatesArgs;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use quorate::cluster::Leadership;
 use quorate::{NodeId, TxId};
-use quorate_node::admin::leadership_name;
+use quorate_node::admin::{SAGA_PREFIX, leadership_name};
 use quorate_node::replica::CommandRef;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -186,10 +186,9 @@ pub(crate) enum Command {
     /// All nodes must run this release. Afterwards, earlier releases cannot read the data, so a downgrade is
     /// no longer possible. The first use of a command that is new in this release also finishes the upgrade.
     Upgrade(Contact),
-    /// List in-doubt transactions, or force-resolve one.
+    /// List in-doubt transactions and sagas, or force-resolve one.
     ///
-    /// For `Transactions` of the library. Lists the transactions that wait for an operator or exceed their
-    /// timeout.
+    /// Lists the first 1,000 that wait for an operator, including transactions that exceed their timeout.
     ///
     /// Exit status: 0 if no transaction is in doubt, or the named one was resolved; 3 if there are some; 4 if
     /// the named one is not in doubt; 2 if the command line is wrong; 1 for any other failure.
@@ -350,14 +349,14 @@ pub(crate) struct TransactionsArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TransactionsCommand {
-    /// Force-resolve an in-doubt transaction.
+    /// Force-resolve an in-doubt transaction or saga.
     ///
     /// Look at the databases first: commit if any of them has committed. Otherwise the transaction takes
-    /// effect in part.
+    /// effect in part. Commit a saga if its pivot is in effect, or its last step if it has no pivot.
     Force {
-        /// Transaction ID as listed, such as n1.17.
+        /// Transaction ID as listed, such as n1.17 or saga:trip.
         #[arg(value_parser = transaction, value_name = "TRANSACTION")]
-        transaction: TxId,
+        transaction: Doubt,
         /// Outcome to force.
         outcome: Decision,
         /// Decide only in the database of this node of `Transactions`, while there is no majority. The
@@ -367,6 +366,13 @@ pub(crate) enum TransactionsCommand {
         #[command(flatten)]
         contact: Contact,
     },
+}
+
+/// An entry in the list of `quorate transactions`.
+#[derive(Clone, Debug)]
+pub(crate) enum Doubt {
+    Transaction(TxId),
+    Saga(String),
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -439,8 +445,12 @@ fn peer_address(address: &str) -> Result<String, String> {
     host_port(address)
 }
 
-fn transaction(name: &str) -> Result<TxId, String> {
-    name.parse().map_err(|_| format!("'{name}' is not of the form n1.17"))
+fn transaction(name: &str) -> Result<Doubt, String> {
+    if let Some(saga) = name.strip_prefix(SAGA_PREFIX) {
+        return Ok(Doubt::Saga(saga.into()));
+    }
+    let malformed = |_| format!("'{name}' is not of the form n1.17 or {SAGA_PREFIX}NAME");
+    name.parse().map(Doubt::Transaction).map_err(malformed)
 }
 
 fn leadership(name: &str) -> Result<Leadership, String> {

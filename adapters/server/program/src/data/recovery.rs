@@ -1,7 +1,8 @@
 //! Binds the library's [backups and recovery](quorate_node::backup) to the machine of the server.
 
-use quorate::NodeId;
 use quorate::cluster::Config;
+use quorate::replicated::DetachedState;
+use quorate::{CommandIndex, NodeId};
 use quorate_frontend::{APPLICATION, LOG_BYTES, Machine, Release, cluster_settings};
 use quorate_kv::VERSION;
 use quorate_kv::keyspace::Stats;
@@ -20,6 +21,10 @@ const LAYOUT: Layout<Machine> = Layout {
     has_body: false,
     // A token is the index of the entry that has granted the lock.
     highest_token: Machine::applied,
+    doubt_decisions_after: |machine, committed| {
+        let service = DetachedState::application_mut(machine);
+        service.sagas.doubt_decisions_after(CommandIndex::from_log(committed));
+    },
 };
 
 /// Describes the directory of a node that has stopped. Changes nothing.
@@ -77,7 +82,7 @@ pub fn check_backup(header: &BackupHeader, blocks: &mut BlockReader<impl Read>) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate::replicated::{DetachedState, WallClock};
+    use quorate::replicated::WallClock;
     use quorate_kv::keyspace::{self, WriteOperation};
     use quorate_kv::{Account, service};
     use quorate_node::backup::open_blocks;

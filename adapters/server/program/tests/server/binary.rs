@@ -467,6 +467,39 @@ fn status_refuses_a_report_that_lacks_its_log() {
 }
 
 #[test]
+fn saga_of_an_old_cluster_is_listed_until_it_is_decided() {
+    let root = TempDir::new().expect("a directory");
+    let path = |name: &str| root.path().join(name).to_str().expect("a plain name").to_owned();
+    let [peer, address] = [(); 2].map(|()| free_address());
+    let start = |origin: &[&str]| {
+        let data = path(origin[0]);
+        let made = run(&[origin, &["--peer-address", &peer, "--listen", &address, "--data", &data]].concat());
+        assert!(made.status.success(), "{made:?}");
+
+        let node = Process::start(&["serve", "--data", &data]);
+        assert_eq!(request_until_available(&address, "SAGA.START trip STEP seats 2", 5), "+OK\r\n");
+        node
+    };
+    let operate = |words: &[&str]| run(&[words, &["--connect", &address]].concat());
+
+    let old = start(&["init"]);
+    assert!(operate(&["backup", &path("backup")]).status.success());
+    drop(old);
+
+    for origin in
+        [&["restore", &path("backup")][..], &["recover", "--from", &path("init"), "--accept-data-loss"]]
+    {
+        let _new = start(origin);
+        let listed = String::from_utf8(operate(&["transactions"]).stdout).expect("text");
+        assert!(listed.contains("saga:trip"), "{listed}");
+
+        assert_eq!(operate(&["transactions", "force", "saga:trip", "commit"]).status.code(), Some(0));
+        assert_eq!(operate(&["transactions", "force", "saga:trip", "abort"]).status.code(), Some(4));
+        assert_eq!(operate(&["transactions"]).status.code(), Some(0));
+    }
+}
+
+#[test]
 fn dev_cluster_reports_status_and_stops_on_sigterm() {
     let data = TempDir::new().expect("a directory");
     let (address, data) = (free_address(), data.path().to_str().expect("a plain name"));
@@ -480,7 +513,7 @@ fn dev_cluster_reports_status_and_stops_on_sigterm() {
     assert!(log["term"].is_u64() && log["commit"].is_u64() && log["applied"].is_u64(), "{status}");
     let table = String::from_utf8(run(&["status", "--connect", &address]).stdout).expect("text");
     assert!(table.starts_with("node  role          term"), "{table}");
-    let said = run_failing(&["transactions", "--connect", &address]);
+    let said = run_failing(&["transactions", "force", "n1.17", "abort", "--connect", &address]);
     assert!(said.contains("this is a lock server"), "{said}");
 
     let directory = Path::new(data).join("node-1");

@@ -5,7 +5,10 @@ use crate::cli::client::Client;
 use crate::cli::endpoint::Endpoint;
 use quorate::NodeId;
 use quorate::cluster::{Operation, Role};
-use quorate_node::admin::{Answer, HeldLock, LockRequest, NOT_SHARDED, Request, leadership_name};
+use quorate::saga::Decision;
+use quorate_node::admin::{
+    Answer, HeldLock, LockRequest, NOT_SHARDED, PendingTransaction, Request, leadership_name,
+};
 use quorate_server_client::Participant;
 use redis_protocol::resp2::types::OwnedFrame;
 use serde::de::DeserializeOwned;
@@ -35,11 +38,11 @@ pub(super) async fn call(client: &mut Client, endpoint: &Endpoint, request: &Req
         Request::Locks(prefix) => return list_locks(endpoint, prefix).await.map(Answer::Locks),
         Request::Shards => return Ok(Answer::Done),
         Request::Drain(_) => return Err(Error::other(NOT_SHARDED)),
-        Request::Transactions
-        | Request::Resolve(..)
-        | Request::ResolveHere(..)
-        | Request::ResolveSaga(..) => {
-            return Err(Error::other("this is a lock server, whose transactions are never in doubt"));
+        Request::Transactions => ("SAGA.LIST", vec!["in-doubt".into()]),
+        Request::ResolveSaga(name, Decision::Commit) => ("SAGA.RESOLVE", vec![name.clone(), "COMMIT".into()]),
+        Request::ResolveSaga(name, Decision::Abort) => ("SAGA.RESOLVE", vec![name.clone(), "ABORT".into()]),
+        Request::Resolve(..) | Request::ResolveHere(..) => {
+            return Err(Error::other("this is a lock server, where only sagas can be in doubt"));
         }
     };
 
@@ -47,11 +50,24 @@ pub(super) async fn call(client: &mut Client, endpoint: &Endpoint, request: &Req
     match (request, reply) {
         (Request::Status, OwnedFrame::BulkString(json)) => parse(&json).map(Answer::Status),
         (Request::Members, OwnedFrame::BulkString(json)) => parse(&json).map(Answer::Members),
+        (Request::Transactions, OwnedFrame::Array(sagas)) => {
+            sagas.iter().map(pending_saga).collect::<Result<_>>().map(Answer::Transactions)
+        }
         (_, OwnedFrame::BulkString(block)) => Ok(Answer::Block(block.into())),
         (_, OwnedFrame::Integer(count)) => Ok(Answer::Found(count > 0)),
         (_, OwnedFrame::SimpleString(_) | OwnedFrame::Null) => Ok(Answer::Done),
         (_, OwnedFrame::Array(_) | OwnedFrame::Error(_)) => Err(Error::other(UNEXPECTED)),
     }
+}
+
+/// Converts an element of the reply to `SAGA.LIST`.
+fn pending_saga(summary: &OwnedFrame) -> Result<PendingTransaction> {
+    if let OwnedFrame::Array(fields) = summary
+        && let Some(OwnedFrame::BulkString(name)) = fields.first()
+    {
+        return Ok(PendingTransaction::of_saga(&String::from_utf8_lossy(name)));
+    }
+    Err(Error::other(UNEXPECTED))
 }
 
 fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T> {

@@ -1,13 +1,11 @@
-//! `quorate transactions`: lists the in-doubt transactions of the library's `Transactions`, and
-//! force-resolves them.
+//! `quorate transactions`: lists the in-doubt transactions and sagas, and force-resolves them.
 
 use crate::cli::admin::{Admin, UNEXPECTED};
-use crate::cli::arguments::{Decision, Output, StatusArgs, TransactionsArgs, TransactionsCommand};
+use crate::cli::arguments::{Decision, Doubt, Output, StatusArgs, TransactionsArgs, TransactionsCommand};
 use crate::cli::error::BoxError;
 use crate::cli::terminal::table;
-use quorate::TxId;
 use quorate::two_phase::xa;
-use quorate_node::admin::{Answer, PendingTransaction, Request};
+use quorate_node::admin::{Answer, PendingTransaction, Request, SAGA_PREFIX};
 use serde::Serialize;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -28,7 +26,7 @@ pub(crate) async fn run(arguments: &TransactionsArgs) -> Result<ExitCode, BoxErr
     match &arguments.command {
         None => list(&arguments.list).await,
         Some(TransactionsCommand::Force { transaction, outcome, here, contact }) => {
-            force(Admin::connect(&contact.node()?).await?, *transaction, *outcome, *here).await
+            force(Admin::connect(&contact.node()?).await?, transaction, *outcome, *here).await
         }
     }
 }
@@ -58,6 +56,12 @@ async fn list(arguments: &StatusArgs) -> Result<ExitCode, BoxError> {
 /// One row for each resource that has not finished a transaction as decided.
 fn resource_rows(transaction: &PendingTransaction) -> Vec<[String; 4]> {
     let PendingTransaction { transaction, since_ms, state, pending, mixed, .. } = transaction;
+    if transaction.starts_with(SAGA_PREFIX) {
+        // A client has chosen the name, which must not control the terminal.
+        let name = transaction.replace(char::is_control, "\u{fffd}");
+        return vec![[name, "-".into(), state.clone(), "-".into()]];
+    }
+
     let age = humantime::format_duration(Duration::from_secs(since_ms / 1000));
 
     let pending = pending.iter().map(|address| format!("pending at {address}"));
@@ -73,14 +77,26 @@ fn resource_rows(transaction: &PendingTransaction) -> Vec<[String; 4]> {
 }
 
 /// Decides a transaction wherever it is in doubt, or only in the resource of the node.
-async fn force(mut admin: Admin, tx: TxId, outcome: Decision, is_local: bool) -> Result<ExitCode, BoxError> {
+async fn force(
+    mut admin: Admin,
+    doubt: &Doubt,
+    outcome: Decision,
+    is_local: bool,
+) -> Result<ExitCode, BoxError> {
     let (decision, verb) = match outcome {
         Decision::Commit => (xa::Decision::Commit, "commit"),
         Decision::Abort => (xa::Decision::Abort, "abort"),
     };
+    let (tx, request) = match (doubt, is_local) {
+        (Doubt::Transaction(tx), false) => (tx.to_string(), Request::Resolve(*tx, decision)),
+        (Doubt::Transaction(tx), true) => (tx.to_string(), Request::ResolveHere(*tx, decision)),
+        (Doubt::Saga(name), false) => {
+            (format!("{SAGA_PREFIX}{name}"), Request::ResolveSaga(name.clone(), decision))
+        }
+        (Doubt::Saga(_), true) => return Err("only a majority decides a saga: leave out --here".into()),
+    };
     eprintln!("quorate: forcing {tx} to {verb}; if it was decided otherwise, it takes effect in part");
 
-    let request = if is_local { Request::ResolveHere(tx, decision) } else { Request::Resolve(tx, decision) };
     let answer =
         admin.call(&request).await.map_err(|error| format!("{error}; see `quorate transactions`"))?;
     if answer == Answer::Found(false) {

@@ -18,11 +18,11 @@ const LAST_WRITTEN_FILE: &str = "mark";
 
 const MAJORITY: &str = "These nodes are a majority of the voters that their logs name. Unless the \
     directories are old copies, they have every write that was acknowledged. Their last entries also take \
-    effect if they were not: check the transactions in doubt and the running sagas afterwards.";
-const REPLICA_RISK: &str = "Commands that were acknowledged after this entry are lost. Transactions that the \
-    last entries decide are listed as in doubt, and a saga may lack steps that its services have performed.";
-const SERVER_RISK: &str = "Writes that were acknowledged after this entry are lost. A saga may lack steps \
-    that its services have performed: check the running ones before you start workers.";
+    effect if they were not: see `quorate transactions` afterwards.";
+const REPLICA_RISK: &str = "Commands that were acknowledged after this entry are lost. Transactions and \
+    sagas without a committed decision are in doubt: see `quorate transactions` afterwards.";
+const SERVER_RISK: &str = "Writes that were acknowledged after this entry are lost. Sagas without a \
+    committed decision are in doubt: see `quorate transactions` afterwards.";
 
 /// Shows what is left of a cluster. With `--accept-data-loss`, bootstraps a new cluster from those data.
 pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
