@@ -106,17 +106,32 @@ def test_authority_is_replaced_without_a_failed_request(cluster, nodes):
     assert served == list(range(1, len(served) + 1))
 
 
-def test_node_with_the_certificate_of_another_one_is_refused(cluster, nodes):
-    one, _, three = nodes
+def test_node_does_not_start_with_the_certificate_of_another_one(cluster, nodes):
+    three = nodes[2]
     cluster.stop(three)
-    shutil.move("certificates/127.0.0.3", "kept")
-    shutil.copytree("certificates/127.0.0.2", "certificates/127.0.0.3")
-    three.start()
-    until(lambda: f"the certificate of the peer is not valid for {three.peer_address}" in one.log.read_text())
+    shutil.copytree("certificates/127.0.0.2", "certificates/127.0.0.3", dirs_exist_ok=True)
 
-    # The right certificate needs no restart.
-    shutil.rmtree("certificates/127.0.0.3")
-    shutil.move("kept", "certificates/127.0.0.3")
+    three.start()
+    assert three.process.wait() == 1
+    assert f"tls.crt is not valid for {three.peer_address}" in three.process.output()
+
+
+def test_node_reports_each_bad_renewal_and_keeps_its_certificate(cluster, nodes):
+    one, _, three = nodes
+    # A renewal usually follows the warning of the expiry, which must not suppress the error.
+    cluster.quorate("certificates", "issue", "127.0.0.3", "--days", 5)
+    until(lambda: "Q304" in three.process.output())
+
+    cluster.quorate("certificates", "issue", "127.0.0.3", "--dir", "foreign", "--cluster", "other")
+    for source, defect in [
+        ("certificates/127.0.0.2", f"tls.crt is not valid for {three.peer_address}"),
+        ("foreign/127.0.0.3", "a change to the cluster 'other' needs a restart"),
+    ]:
+        shutil.copytree(source, "certificates/127.0.0.3", dirs_exist_ok=True)
+        until(lambda: defect in three.process.output())
+
+    cluster.stop(one)
+    one.start()
     cluster.leader()
 
 

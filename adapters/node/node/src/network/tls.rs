@@ -1,7 +1,8 @@
 //! Mutual TLS for the connections of a node to its peers and clients.
 //!
 //! The files are `ca.crt`, `tls.crt` and `tls.key` in one directory, as in Kubernetes. The node reloads them
-//! when they change. A connection keeps the certificates with which it was opened.
+//! when they change, unless its peers would refuse the new certificate. A connection keeps the certificates
+//! with which it was opened.
 //!
 //! The certificate of a node names its hosts and its cluster. A node accepts only nodes of the same cluster
 //! as peers, and only at addresses for which their certificates are valid. A client that presents the
@@ -11,6 +12,7 @@
 
 mod authority;
 mod certificate;
+mod self_check;
 
 pub use authority::{AUTHORITY_KEY_FILE, Authority, write_file};
 pub use certificate::{Certificate, Owner, Role};
@@ -54,6 +56,8 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
 pub struct Tls {
     directory: PathBuf,
     purpose: Purpose,
+    /// The address at which peers dial the node. `None` for a client.
+    address: Option<String>,
     current: RwLock<Arc<NodeTls>>,
 }
 
@@ -250,9 +254,9 @@ impl Files {
         Ok(Arc::new(config))
     }
 
-    /// Builds the TLS settings for both directions. Fails unless the certificate belongs to a node. A client
-    /// may also have the certificate of a user.
-    fn into_node(self, purpose: Purpose) -> Result<NodeTls, Error> {
+    /// Builds the TLS settings for both directions. Fails unless the certificate belongs to a node, and
+    /// peers would accept it at `address`. A client may also have the certificate of a user.
+    fn into_node(self, purpose: Purpose, address: Option<&str>) -> Result<NodeTls, Error> {
         let connector = self.connector()?;
         let for_peers = self.acceptor(ClientCertificate::Required)?;
         let for_clients = self.acceptor(ClientCertificate::Optional)?;
@@ -268,12 +272,17 @@ impl Files {
             other => {
                 let owner = other.map_or_else(|| leaf.subject, |owner| owner.to_string());
                 return Err(Error::setup(format!(
-                    "{CERTIFICATE_FILE} belongs to {owner}, and not to a node"
+                    "{CERTIFICATE_FILE} belongs to {owner}, and not to a node: it lacks the URI \
+                     quorate://CLUSTER/node among its alternative names"
                 )));
             }
         };
 
-        Ok(NodeTls { files: self, cluster, expires_at, connector, for_peers, for_clients })
+        let settings = NodeTls { files: self, cluster, expires_at, connector, for_peers, for_clients };
+        if let Some(address) = address {
+            settings.check_as_peer(address)?;
+        }
+        Ok(settings)
     }
 }
 
@@ -290,23 +299,28 @@ fn certificates(pem: &[u8], file: &str) -> Result<Vec<CertificateDer<'static>>, 
 }
 
 impl Tls {
-    /// Reads the certificates of a node. A thread reloads them when they change, and warns before the node's
-    /// certificate expires.
+    /// Reads the certificates of the node that peers dial at `address`. A thread reloads them when they
+    /// change, and warns before the node's certificate expires.
     ///
     /// # Errors
-    /// A file is missing or damaged, or the certificate is not that of a node.
-    pub fn open(directory: &Path) -> Result<Arc<Self>, Error> {
-        Self::open_for(directory, Purpose::Node)
+    /// A file is missing or damaged, or peers would refuse the certificate. The text names what it lacks.
+    pub fn open(directory: &Path, address: &str) -> Result<Arc<Self>, Error> {
+        Self::open_for(directory, Purpose::Node, Some(address))
     }
 
     /// Reads the certificates in a directory, and starts the thread that reloads them when they change.
-    pub(crate) fn open_for(directory: &Path, purpose: Purpose) -> Result<Arc<Self>, Error> {
-        let current = Files::read(directory)?.into_node(purpose).map_err(|error| {
+    pub(crate) fn open_for(
+        directory: &Path,
+        purpose: Purpose,
+        address: Option<&str>,
+    ) -> Result<Arc<Self>, Error> {
+        let current = Files::read(directory)?.into_node(purpose, address).map_err(|error| {
             error.context(format!("cannot use the certificates in {}", directory.display()))
         })?;
         let tls = Arc::new(Self {
             directory: directory.to_owned(),
             purpose,
+            address: address.map(str::to_owned),
             current: RwLock::new(Arc::new(current)),
         });
 
@@ -330,20 +344,27 @@ impl Tls {
         Arc::clone(&self.current.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Checks that the certificate is valid for the address of this node.
-    ///
-    /// # Errors
-    /// The certificate is not valid for the address, so all peers would refuse the node.
-    pub fn check_address(&self, address: &str) -> Result<(), Error> {
-        let leaf = self.current().files.chain_and_key()?.and_then(|(chain, _)| chain.into_iter().next());
-        if leaf.is_some_and(|leaf| PeerCertificate(leaf).covers(address)) {
-            return Ok(());
+    /// Switches to the files in the directory. Returns false if they have not changed. After an error, the
+    /// current certificates stay in use.
+    fn reload(&self) -> Result<bool, Error> {
+        let current = self.current();
+        let files = Files::read(&self.directory)?;
+        if files == current.files {
+            return Ok(false);
         }
 
-        let directory = self.directory.display();
-        Err(Error::setup(format!(
-            "the certificate in {directory} is not valid for {address}: issue one for this host"
-        )))
+        let new = files.into_node(self.purpose, self.address.as_deref())?;
+        // The handshake of a node with itself succeeds under any name, but its peers expect their own.
+        if self.purpose != Purpose::Client && new.cluster != current.cluster {
+            return Err(Error::setup(format!(
+                "{CERTIFICATE_FILE} lacks the URI quorate://{}/node: a change to the cluster '{}' needs a \
+                 restart",
+                current.cluster, new.cluster
+            )));
+        }
+
+        *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+        Ok(true)
     }
 }
 
@@ -448,44 +469,47 @@ fn watch(tls: &Weak<Tls>) {
 struct Watcher {
     /// Why the previous check could not use the files.
     last_error: Option<Error>,
+    /// The time at which `last_error` was logged.
+    error_logged_at: Option<Instant>,
+    /// The time of the last warning about the expiry.
     warned_at: Option<Instant>,
 }
 
 impl Watcher {
-    /// Switches to the new certificates if the files have changed. If they have not changed, warns if the
-    /// current certificate expires soon.
+    /// Switches to the new certificates if the files have changed, and warns if the certificate in use
+    /// expires soon.
     fn check(&mut self, tls: &Tls) {
-        let current = tls.current();
-        let last_error = self.last_error.take();
-        let files = Files::read(&tls.directory);
-        if files.as_ref() == Ok(&current.files) {
-            self.warn_of_expiry(&tls.directory, current.expires_at);
-            return;
+        match tls.reload() {
+            Ok(true) => {
+                tracing::info!("new certificates in {}", tls.directory.display());
+                *self = Self::default();
+            }
+            Ok(false) => self.last_error = None,
+            Err(error) => self.on_refused(&tls.directory, error),
         }
 
-        let directory = tls.directory.display();
-        match files.and_then(|files| files.into_node(tls.purpose)) {
-            Ok(new) => {
-                tracing::info!("new certificates in {directory}");
-                *tls.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
-                self.warned_at = None;
-            }
-            // An error is logged only if two checks in a row find it. The files are replaced one after the
-            // other, so the key and the certificate may not match for a moment.
-            Err(error) if last_error.as_ref() == Some(&error) && self.may_warn() => {
-                self.warned_at = Some(Instant::now());
-                tracing::error!(
-                    code = "Q305",
-                    "cannot use the new certificates in {directory}: {error}; using the old ones"
-                );
-            }
-            Err(error) => self.last_error = Some(error),
+        self.warn_of_expiry(&tls.directory, tls.expires_at());
+    }
+
+    /// Logs an error only if two checks in a row find it. The files are replaced one after the other, so the
+    /// key and the certificate may not match for a moment.
+    fn on_refused(&mut self, directory: &Path, error: Error) {
+        if self.last_error.as_ref() != Some(&error) {
+            self.last_error = Some(error);
+            self.error_logged_at = None;
+        } else if is_warning_due(self.error_logged_at) {
+            self.error_logged_at = Some(Instant::now());
+            tracing::error!(
+                code = "Q305",
+                "cannot use the new certificates in {}: {error}; using the old ones",
+                directory.display()
+            );
         }
     }
 
     /// Warns, at most once a day, if the certificate has expired or expires within `RENEWAL_TIME`.
     fn warn_of_expiry(&mut self, directory: &Path, expires_at: SystemTime) {
-        if !self.may_warn() {
+        if !is_warning_due(self.warned_at) {
             return;
         }
         let expiry = match expires_at.duration_since(SystemTime::now()) {
@@ -502,10 +526,10 @@ impl Watcher {
              certificates issue`)"
         );
     }
+}
 
-    fn may_warn(&self) -> bool {
-        self.warned_at.is_none_or(|warned_at| warned_at.elapsed() > WARNING_INTERVAL)
-    }
+fn is_warning_due(warned_at: Option<Instant>) -> bool {
+    warned_at.is_none_or(|warned_at| warned_at.elapsed() > WARNING_INTERVAL)
 }
 
 impl NodeTls {
@@ -596,7 +620,7 @@ mod tests {
         let authority = Authority::open(directory.path().join("ca"), "list").expect("it is new");
         let open = |host: &str, role, purpose| {
             let files = authority.issue(host, vec![host.into()], role, 365).expect("a host");
-            Tls::open_for(&files, purpose).expect("they are valid")
+            Tls::open_for(&files, purpose, None).expect("they are valid")
         };
         let node = open("a", Role::Node, Purpose::NodeWithClients);
 

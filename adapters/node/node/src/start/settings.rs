@@ -75,9 +75,7 @@ impl Settings {
     #[cfg(feature = "tls")]
     pub(crate) fn open_tls(&self, purpose: Purpose) -> Result<Option<std::sync::Arc<Tls>>, Error> {
         let Some(directory) = &self.certificates else { return Ok(None) };
-        let tls = Tls::open_for(directory, purpose)?;
-        tls.check_address(&self.address)?;
-        Ok(Some(tls))
+        Tls::open_for(directory, purpose, Some(&self.address)).map(Some)
     }
 }
 

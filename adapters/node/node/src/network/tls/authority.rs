@@ -36,7 +36,7 @@ type BoxError = Box<dyn Error + Send + Sync>;
 /// let directory = tempfile::tempdir()?;
 /// let authority = Authority::open(directory.path(), "seats")?;
 /// let for_node = authority.issue_node("10.0.0.1")?;
-/// assert!(Tls::open(&for_node)?.check_address("10.0.0.1:7501").is_ok());
+/// assert!(Tls::open(&for_node, "10.0.0.1:7501").is_ok());
 /// # Ok::<(), Box<dyn std::error::Error + Send + Sync>>(())
 /// ```
 pub struct Authority {

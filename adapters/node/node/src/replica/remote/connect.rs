@@ -192,7 +192,7 @@ impl<S: StateMachine, R: Runtime> ClientBuilder<S, R> {
         let remote = Remote::new(now, seed, S::VERSION, self.nodes, application_id(&self.name), self.timeout);
         #[cfg(feature = "tls")]
         if let Some(directory) = &self.certificates {
-            return Ok(remote.with_security(Tls::open_for(directory, Purpose::Client)?));
+            return Ok(remote.with_security(Tls::open_for(directory, Purpose::Client, None)?));
         }
         Ok(remote)
     }

@@ -108,7 +108,7 @@ impl Process {
                 MAX_MEMBERS,
                 settings.http.is_some(),
             )?,
-            tls: security.tls.as_deref().map(Tls::open).transpose()?,
+            tls: security.tls.as_deref().map(|path| Tls::open(path, &settings.peer_address)).transpose()?,
             peers: bind(settings.peer_listen.as_ref().unwrap_or(&settings.peer_address), refusal).await?,
             clients: bind(&settings.listen, refusal).await?,
             http: match &settings.http {
