@@ -264,7 +264,11 @@ impl<M: HostedMachine> Cluster<M> {
                         self.hand_over = Some(HandOver::Done);
                     }
                 }
-                member.status()
+
+                let status = member.status();
+                member.node.condition.has_problem =
+                    !status.problems.is_empty() || member.admin.application_problem.is_some();
+                status
             }
         };
 

@@ -140,6 +140,8 @@ pub(super) struct Condition {
     pub(super) has_lost_state: bool,
     /// A write to the member's disk has not completed for seconds.
     pub(super) is_disk_hung: bool,
+    /// The member or its application has a problem, which its report names.
+    pub(super) has_problem: bool,
 }
 
 impl Condition {

@@ -67,7 +67,7 @@ impl Status {
     }
 
     /// The nodes that are down or cannot write.
-    fn failed_nodes(&self) -> Vec<NodeId> {
+    pub fn failed_nodes(&self) -> Vec<NodeId> {
         let hung_node = |problem: &Problem| match problem {
             Problem::HungDisk(id) => Some(*id),
             Problem::Stalled { stall: Stall::Disk, .. } => self.member.map(|(_, id)| id),
@@ -101,6 +101,8 @@ pub struct NodeStatus {
     /// Clients may be sent to the node. It is a live member with all data, and reports that it is less
     /// than two seconds behind the leader. A new voter also has to have its vote.
     pub can_serve: bool,
+    /// The node is live, and its [`Report`] has a problem or a disk that is almost full.
+    pub has_problem: bool,
 }
 
 /// The progress of a node on its way into the cluster or out of it.

@@ -126,6 +126,9 @@ impl Controller {
                 is_live: info.is_some(),
                 can_serve: is_established
                     && node.condition_of(row.id).is_some_and(|condition| condition.can_serve),
+                has_problem: node
+                    .condition_of(row.id)
+                    .is_some_and(|condition| condition.has_problem || condition.is_disk_almost_full),
                 row: Row { node: info.cloned().unwrap_or(row.node), ..row },
             }
         };
