@@ -60,6 +60,7 @@ pub mod transactions;
 
 pub use client::{Client, ClientHandle, LockGuard};
 pub use quorate_node::MemoryDisk;
+pub use quorate_node::admin::{Health, Verdict};
 #[cfg(feature = "backup")]
 pub use quorate_node::backup;
 #[cfg(feature = "redb")]

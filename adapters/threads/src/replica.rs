@@ -16,7 +16,7 @@ pub use quorate_node::start::Builder;
 
 use crate::node::NodeHandle;
 use crate::runtime::Starting;
-use crate::{ClientHandle, Threads};
+use crate::{ClientHandle, Threads, Verdict};
 
 /// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it. It stores
 /// its data, finds or joins its cluster, and heals after the loss of its disk. [The front page](crate) has an
@@ -194,8 +194,8 @@ impl<S: StateMachine> ReplicaHandle<S> {
         block_on(self.handle.ready())
     }
 
-    /// Checks that this node can serve a read, and that nothing needs the attention of a person.
-    pub fn health(&self) -> Result<(), Error> {
+    /// Returns the [verdict](replica::ReplicaHandle::health) of this node.
+    pub fn health(&self) -> Result<Verdict, Error> {
         block_on(self.handle.health())
     }
 

@@ -9,7 +9,7 @@ use quorate::two_phase::xa::{self, Coordinator, Decision};
 use quorate_node::{Start, transactions};
 
 use crate::runtime::Starting;
-use crate::{Error, Replica, Resource, ResourceError, Status, Threads};
+use crate::{Error, Replica, Resource, ResourceError, Status, Threads, Verdict};
 
 /// One of several nodes that change their [`Resource`]s together or not at all.
 /// [`transactions::Transactions`] describes the methods and their errors.
@@ -114,7 +114,7 @@ impl<T: Resource> Transactions<T> {
 
     /// Checks that the replica is healthy, that the resource answers and can prepare, and that no transaction
     /// of the resource waits for an operator.
-    pub fn health(&self) -> Result<(), Error> {
+    pub fn health(&self) -> Result<Verdict, Error> {
         block_on(self.transactions.health())
     }
 

@@ -64,6 +64,7 @@ mod runtime;
 mod wall_clock;
 
 pub use quorate_node::MemoryDisk;
+pub use quorate_node::admin::{Health, Verdict};
 #[cfg(feature = "backup")]
 pub use quorate_node::backup;
 #[cfg(feature = "redb")]

@@ -12,12 +12,15 @@
 
 mod shards;
 mod status;
+mod verdict;
 
 pub use crate::network::operators::{HELLO, WELCOME};
 pub use shards::{MachineStatus, MoveStatus, ShardStatus, ShardsStatus};
 pub use status::{
     ClusterReport, LogStatus, MemberReport, NodeMembership, client_address, leadership_name, not_member,
 };
+pub(crate) use verdict::obstacles;
+pub use verdict::{Health, READ_TIMEOUT, Redundancy, Verdict};
 
 use std::{fmt, io};
 

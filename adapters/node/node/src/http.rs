@@ -8,7 +8,7 @@ mod observation;
 mod traffic;
 
 pub use locks::{MAX_LOCKS, ObservedLocks, ShownLock};
-pub use monitor::{Check, Monitored, READ_TIMEOUT};
+pub use monitor::Monitored;
 pub use observation::{Observation, PORT_METRICS};
 
 use http_body_util::Full;
@@ -19,7 +19,8 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use monitor::Monitor;
+use monitor::{Check, Monitor};
+use serde_json::json;
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -54,7 +55,7 @@ const PATHS: &str = "/         status page\n\
                      /livez    does this node work?\n\
                      /readyz   can it read and commit?\n\
                      /metrics  values for Prometheus\n\
-                     With ?verbose, /livez and /readyz list their checks.\n";
+                     With ?verbose, /livez lists its checks, and /readyz gives the verdict.\n";
 
 type Reply = Response<Full<Bytes>>;
 
@@ -123,10 +124,18 @@ async fn answer(
         // The names of locks are shown only to clients on this machine.
         "/status" => match monitor.page(is_local(from, request)).await {
             Ok(values) => reply(StatusCode::OK, JSON, values.to_string()),
-            Err(error) => reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, error.to_string()),
+            Err(verdict) => {
+                reply(StatusCode::SERVICE_UNAVAILABLE, JSON, json!({ "verdict": verdict }).to_string())
+            }
         },
         "/livez" => report(&monitor.liveness().await, is_verbose),
-        "/readyz" => report(&monitor.node.readiness().await, is_verbose),
+        "/readyz" => match monitor.verdict().await {
+            verdict if !verdict.is_ready() => {
+                reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{verdict}\n"))
+            }
+            verdict if is_verbose => reply(StatusCode::OK, TEXT, format!("{verdict}\n")),
+            _ => reply(StatusCode::OK, TEXT, "ok\n"),
+        },
         "/metrics" => match monitor.exposition().await {
             Ok(metrics) => reply(StatusCode::OK, OPEN_METRICS, metrics),
             Err(error) => reply(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{error}\n")),

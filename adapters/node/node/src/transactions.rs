@@ -30,6 +30,7 @@ use futures_util::future::BoxFuture;
 use quorate::two_phase::xa::{self, Coordinator, Decision, MAX_BRANCHES, Participant};
 use quorate::{CommandIndex, TxId};
 
+use crate::admin::Verdict;
 use crate::error::Error;
 use crate::replica::{self, Replica, ReplicaKind, ReplicaLaunch, ReplicaRuntime, ReplicaSettings, Status};
 use crate::start::{self, NodeKind};
@@ -321,8 +322,8 @@ impl<T: Resource, R: Spawn> Transactions<T, R> {
     /// resource answers and [can prepare](Resource::health), and that no transaction waits for an operator.
     ///
     /// # Errors
-    /// The first of these checks that fails, with its cause.
-    pub fn health(&self) -> BoxFuture<'static, Result<(), Error>> {
+    /// One of these checks fails. The text of the error is the verdict.
+    pub fn health(&self) -> BoxFuture<'static, Result<Verdict, Error>> {
         let worker = self.worker();
         Box::pin(async move { worker.health().await })
     }

@@ -12,12 +12,16 @@ use futures_util::future::{BoxFuture, FutureExt, join};
 use quorate::cluster::{self, Cluster};
 use quorate::replicated::Ticket;
 use quorate::{Instant, NodeId, raft};
+use quorate_node::admin::Verdict;
 use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
+
+/// The pause between two verdicts while a node is not ready.
+const READY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Settings of a [`Frontend`].
 #[derive(Clone, Copy, Debug)]
@@ -193,6 +197,26 @@ impl Frontend {
     /// The frontend has ended.
     pub async fn joined(&self) -> Result<NodeId, Unavailable> {
         self.node().joined().await
+    }
+
+    /// Waits until the node can serve, and returns its ID.
+    ///
+    /// # Errors
+    /// The frontend has ended.
+    pub async fn ready(&self) -> Result<NodeId, Unavailable> {
+        // Bounded by the life of the frontend.
+        loop {
+            let id = self.joined().await?;
+            if self.can_serve() && self.verdict().await.is_ready() {
+                return Ok(id);
+            }
+            self.node().timers.sleep(READY_INTERVAL).await;
+        }
+    }
+
+    /// Judges the node. This includes a read, and takes up to a second.
+    pub async fn verdict(&self) -> Verdict {
+        self.node().verdict().await
     }
 
     /// Waits until the node has stopped, or has discarded its data.

@@ -8,6 +8,7 @@ mod cost;
 mod database;
 mod events;
 mod expiry;
+pub(crate) mod health;
 mod host;
 mod issuer;
 pub(crate) mod machine;

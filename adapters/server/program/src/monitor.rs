@@ -4,17 +4,16 @@ pub(crate) mod metrics;
 
 use metrics::{ClientMetrics, SERVER_METRICS, ServerFigures};
 use prometheus_client::collector::Collector;
-use quorate::cluster::Problem;
 use quorate::raft::{FollowerStatus, Status};
 use quorate_frontend::{Frontend, FrontendService, Machine, NodeHandle};
 use quorate_kv::numbering::Numbering;
 use quorate_node::Durations;
-use quorate_node::http::{Check, MAX_LOCKS, Monitored, ObservedLocks, READ_TIMEOUT, ShownLock};
+use quorate_node::admin::Verdict;
+use quorate_node::http::{MAX_LOCKS, Monitored, ObservedLocks, ShownLock};
 use quorate_node::prometheus::{NodeFigures, collector};
 use quorate_tokio::tls::Tls;
 use serde_json::{Value, json};
 use std::sync::Arc;
-use tokio::time::timeout;
 
 /// Maximum number of keys that are searched for locks. The search blocks the machine.
 const MAX_KEYS: usize = 10_000;
@@ -57,25 +56,8 @@ impl Monitored for Pages {
         self.frontend.confirm_read().await.is_ok()
     }
 
-    async fn readiness(&self) -> Vec<Check> {
-        let is_readable = timeout(READ_TIMEOUT, self.confirm_read()).await.unwrap_or(false);
-        let read_failure = (!is_readable).then(|| "no majority confirmed a read within 1 s".to_owned());
-
-        // Reads are not enough: a node whose disk hangs still confirms reads of the entries that it has
-        // applied.
-        let problems = &self.frontend.cluster().problems;
-        let stall = problems.iter().find(|problem| matches!(problem, Problem::Stalled { .. }));
-        let write_failure = (!self.frontend.can_serve()).then(|| match stall {
-            Some(stall) => stall.to_string(),
-            None => "this node joins, leaves or is behind the others".to_owned(),
-        });
-
-        let expiry = problems.iter().find(|problem| **problem == Problem::CertificateExpired);
-        vec![
-            ("reads", read_failure),
-            ("writes", write_failure),
-            ("certificate", expiry.map(Problem::to_string)),
-        ]
+    async fn verdict(&self) -> Verdict {
+        self.frontend.verdict().await
     }
 
     async fn extend_page(&self, page: &mut Value) {
@@ -83,7 +65,6 @@ impl Monitored for Pages {
         let keyspace = figures.keyspace.unwrap_or_default();
         page["keys"] = json!(keyspace.keys);
         page["bytes"] = json!(keyspace.bytes);
-        page["refuses_data"] = json!(figures.refuses_data);
         page["longest_wait"] = json!(figures.frontend.longest_wait.as_secs_f64());
         page["connections"] = json!(self.clients.connected());
 

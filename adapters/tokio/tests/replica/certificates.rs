@@ -212,5 +212,5 @@ async fn node_is_unhealthy_until_its_certificate_is_renewed() {
     let renewed = Authority { directory: expired.directory, ..Authority::new() };
     renewed.issue("1", "quorate://a/node", "127.0.0.1", |_| {});
     status_where(&node, |status| status.problems.is_empty()).await;
-    assert_eq!(node.health().await, Ok(()));
+    assert_eq!(node.health().await.expect("it serves").health, quorate_tokio::Health::Healthy);
 }

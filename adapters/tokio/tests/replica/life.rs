@@ -21,7 +21,7 @@ async fn any_node_accepts_commands_and_reads_and_shows_all_changes() {
                 if (command, reply) == (number, index)));
     }
     assert_eq!(nodes[0].status().members.len(), 3);
-    assert_eq!(nodes[0].health().await, Ok(()));
+    nodes[0].health().await.expect("it serves");
     nodes[2].shutdown().await.expect("it ran");
     assert_eq!(changes.next().await, None);
     let error = nodes[2].command(9).await.expect_err("it has stopped");

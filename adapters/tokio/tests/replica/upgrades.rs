@@ -229,7 +229,8 @@ async fn node_whose_replay_differs_gives_up_its_state_in_an_idle_cluster() {
     old[1].shutdown().await.expect("it ran");
     within(old[0].ready()).await.expect("a majority runs");
     assert_eq!(old[0].command(OldCommand::Add(10)).await, Ok(30));
-    assert_eq!((old[0].health().await, careless.status().id), (Ok(()), id));
+    assert_eq!(old[0].health().await.expect("it serves").health, quorate_tokio::Health::Degraded);
+    assert_eq!(careless.status().id, id);
 
     // It has a command that the node 1 lacks, so a recovery from these two needs a decision.
     old[0].shutdown().await.expect("it ran");

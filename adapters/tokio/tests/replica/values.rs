@@ -68,7 +68,7 @@ async fn health_where<S: StateMachine>(
 ) -> Result<(), Error> {
     within(async {
         loop {
-            let health = node.health().await;
+            let health = node.health().await.map(drop);
             if holds(&health) {
                 return health;
             }

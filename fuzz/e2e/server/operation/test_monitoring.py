@@ -6,8 +6,9 @@ import json
 import re
 
 import pytest
+from redis.exceptions import OutOfMemoryError
 
-from cluster import LOOPBACK, TIMEOUT, http_request, until
+from cluster import LOOPBACK, ROOT, TIMEOUT, http_request, until
 from server.actions import LONG_MILLIS, acquire, open_session
 
 
@@ -38,6 +39,21 @@ def page_values(node):
 
 def logged(node, field):
     return [json.loads(line).get(field) for line in re.findall(r"^\{.*\n", node.log.read_text(), re.M)]
+
+
+def wait_for_verdict(node, health, reason=""):
+    """Waits until the command line, the page and the probe all show this verdict."""
+
+    def check():
+        verdict = node.status()["verdict"]
+        assert verdict["health"] == health and reason in " ".join(verdict["reasons"])
+        assert page_values(node)["verdict"] == verdict
+
+        exit_status, http_status = (3, 503) if health == "unavailable" else (0, 200)
+        assert f"node {node.number} is {health}" in node.quorate("status", status=exit_status).stdout
+        return http_request(node.http, "/readyz")[0] == http_status
+
+    until(check, ignore=AssertionError)
 
 
 def test_only_get_and_known_paths_are_answered(nodes):
@@ -86,11 +102,76 @@ def test_node_without_a_majority_is_live_but_not_ready(cluster, nodes):
     cluster.kill(*others)
 
     status, text = http_request(last.http, "/readyz?verbose")
-    assert (status, text.splitlines()[0]) == (503, "reads: no majority confirmed a read within 1 s")
+    assert (status, text.split(":")[0]) == (503, "unavailable")
     assert http_request(last.http, "/livez") == (200, "ok\n")
     assert metrics(last)["readable"] == 0
     assert metrics(last)["peer_silent_seconds"] > 0
     until(lambda: "Q101" in logged(last, "code"))
+
+
+def test_node_is_ready_with_a_dead_peer_and_not_without_a_majority(cluster, nodes):
+    one, two, _ = nodes
+    wait_for_verdict(one, "healthy")
+    cluster.kill(*nodes)
+
+    one.start()
+    until(lambda: "Q101" in one.process.output())
+    assert "ready" not in one.process.output()
+    wait_for_verdict(one, "unavailable", "1 of 3 voters work")
+
+    two.start()
+    wait_for_verdict(one, "degraded", "node 3 does not answer")
+    until(lambda: "node 1 ready" in one.process.output())
+
+
+def test_node_without_an_id_is_unavailable(cluster, nodes):
+    one = nodes[0]
+    cluster.kill(*nodes)
+    one.wipe()
+    one.start()
+
+    until(lambda: "listening" in one.process.output())
+    assert "ready" not in one.process.output()
+    assert page_values(one)["verdict"]["health"] == "unavailable"
+    assert "unavailable: this node is not a member" in one.quorate("status", status=1).stderr
+
+
+def test_nodes_whose_disks_hang_are_unavailable(cluster, nodes, tmp_path):
+    library = cluster.compile_library(ROOT / "fuzz/e2e/faults/slow_disk.c")
+    delay = tmp_path / "delay"
+    cluster.kill(*nodes)
+    for node in nodes:
+        node.host.environment.update(LD_PRELOAD=library, SYNC_DELAY=delay, DELAYED_SYNCS="/dev/null")
+        node.start()
+    leader = cluster.leader()
+    wait_for_verdict(leader, "healthy")
+
+    delay.write_bytes(bytes(1_000_000))
+    leader.send("SET", "key", "value")
+    for node in nodes:
+        wait_for_verdict(node, "unavailable", "check the disk")
+
+    delay.unlink()
+    wait_for_verdict(leader, "healthy")
+
+
+@pytest.mark.release
+def test_node_with_a_full_keyspace_is_degraded_and_ready(cluster):
+    [node] = cluster.add_servers(hosts=[None])
+    node.http = f"{LOOPBACK}:{cluster.port()}"
+    node.command += ["--http", node.http]
+    cluster.quorate("init", *node.location)
+    node.start()
+
+    client = node.wait_until_serving()
+    with pytest.raises(OutOfMemoryError, match="the keyspace is full"):
+        for key in range(2000):
+            client.set(key, bytes(500_000))
+    wait_for_verdict(node, "degraded", "the keyspace is full")
+    until(lambda: "Q206" in node.process.output())
+
+    client.delete(*range(10))
+    wait_for_verdict(node, "healthy")
 
 
 @pytest.mark.release
@@ -109,11 +190,11 @@ def test_page_shows_nodes_locks_and_failures_in_a_browser(cluster, nodes):
     value = "<i>web1</i>: lpr"
     acquire(one.client(), open_session(one.client()), name, 0, "VALUE", value)
     one.send("LOCK.ACQUIRE", open_session(one.client()), name, LONG_MILLIS)
-    until(lambda: shows(two, "quorate, node 2", "The cluster serves.", *cluster.addresses, name, value))
+    until(lambda: shows(two, "quorate, node 2", "healthy", *cluster.addresses, name, value))
     # Both charts of requests have a scale.
     until(lambda: page(one).count("0 to ") == 2)
 
     three.kill()
-    until(lambda: shows(one, "the next failure stops the cluster"))
+    until(lambda: shows(one, "degraded", "the next failure stops the cluster"))
     two.kill()
-    until(lambda: shows(one, "No majority", "explain Q101"))
+    until(lambda: shows(one, "unavailable", "no majority", "explain Q101"))

@@ -7,6 +7,8 @@ use quorate::ClusterId;
 use quorate::placement::shards::Phase;
 use serde::{Deserialize, Serialize};
 
+use super::{Health, Verdict};
+
 /// All machines and shards, as one machine sees them. It displays as tables.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -76,6 +78,28 @@ pub struct MoveStatus {
 }
 
 impl ShardsStatus {
+    /// Judges all shards together. They are unavailable while any shard has no leader.
+    #[must_use]
+    pub fn verdict(&self) -> Verdict {
+        let leaderless = self.shards.iter().enumerate().filter(|(_, shard)| shard.leader.is_none());
+        let leaderless = Vec::from_iter(leaderless.map(|(number, _)| number.to_string())).join(", ");
+
+        let mut verdict = Verdict::default();
+        if self.shards.is_empty() {
+            verdict.fail("this machine knows no shards yet");
+        } else if !leaderless.is_empty() {
+            verdict.fail(format!("no leader in shard {leaderless}: a shard needs two of its machines"));
+        }
+
+        for problem in &self.problems {
+            verdict.add(Health::Degraded, problem);
+        }
+        if !self.is_current {
+            verdict.add(Health::Degraded, "no majority of the machines has confirmed this status");
+        }
+        verdict
+    }
+
     /// The tables of the machines and of the moves. They fit 80 columns with any IPv4 addresses.
     #[must_use]
     pub fn tables(&self) -> String {

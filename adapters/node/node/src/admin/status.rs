@@ -7,6 +7,7 @@ use quorate::raft::{self, Member, MemberRole};
 use quorate::{ClusterId, Instant, NodeId};
 use serde::{Deserialize, Serialize};
 
+use super::Verdict;
 use crate::error::{Error, ErrorKind};
 
 /// The pause between two requests for reports.
@@ -26,6 +27,8 @@ pub struct ClusterReport {
     pub version: u8,
     /// The nodes that have not been removed, sorted by ID.
     pub members: Vec<MemberReport>,
+    /// The verdict of the node that was asked.
+    pub verdict: Verdict,
 }
 
 /// A member in a [`ClusterReport`].
@@ -47,13 +50,15 @@ pub struct MemberReport {
 
 impl ClusterReport {
     /// Collects reports that were made after `now`, from all members that run. This takes up to 2.5 s.
-    /// `ask` has to pass a fact to the cluster, sleep for a pause, and return the status.
+    /// `ask` has to pass a fact to the cluster, sleep for a pause, and return the status. `verdict` is
+    /// awaited afterwards, so that it agrees with the reports about a member that has just stopped.
     ///
     /// # Errors
     /// The node is no member. The text names what it waits for.
     pub async fn collect<F: Future<Output = Status>>(
         now: Instant,
         ask: impl Fn(Fact, Duration) -> F,
+        verdict: impl Future<Output = Verdict>,
     ) -> Result<Self, Error> {
         let mut status = Status::default();
         for _ in 0..REPORT_ATTEMPTS {
@@ -70,7 +75,7 @@ impl ClusterReport {
         let (cluster, node) = status
             .member
             .filter(|_| !status.nodes.is_empty())
-            .ok_or_else(|| Error::new(ErrorKind::Unavailable, not_member(&status)))?;
+            .ok_or_else(|| Error::new(ErrorKind::Unavailable, Verdict::of(&status).to_string()))?;
         let member = |node: &NodeStatus| MemberReport {
             id: node.row.id,
             address: client_address(node),
@@ -81,7 +86,7 @@ impl ClusterReport {
         };
         let members =
             status.nodes.iter().filter(|node| node.state != NodeState::Removed).map(member).collect();
-        Ok(Self { cluster, node, version: status.version, members })
+        Ok(Self { cluster, node, version: status.version, members, verdict: verdict.await })
     }
 }
 

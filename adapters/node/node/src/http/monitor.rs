@@ -17,23 +17,20 @@ use tokio::time::{sleep, timeout};
 use super::locks::ObservedLocks;
 use super::observation::{Observation, ObservedPeer, PORT_METRICS};
 use super::traffic::Traffic;
-use crate::admin::not_member;
-use crate::error::{Error, ErrorKind};
+use crate::admin::{Health, READ_TIMEOUT, Verdict};
 use crate::event_loop::Handle;
 use crate::monitoring::{Durations, Histogram};
 use crate::node::{Service, StopReason};
 use crate::prometheus::{NODE_METRICS, NodeFigures, collector};
 use crate::sync::lock;
 
-/// Time in which a majority has to confirm a read.
-pub const READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time within which a healthy node answers, and a healthy disk completes a sync.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between two samples of the peers. The round trips themselves come from heartbeats and reads.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The name of a health check, and the reason for its failure if it has failed.
-pub type Check = (&'static str, Option<String>);
+pub(super) type Check = (&'static str, Option<String>);
 
 type MachineOf<N> = <<N as Monitored>::Service as Service>::Machine;
 
@@ -60,8 +57,8 @@ pub trait Monitored: Send + Sync + 'static {
     /// Returns true once a majority has confirmed a read of this node, and false if the read fails.
     fn confirm_read(&self) -> impl Future<Output = bool> + Send;
 
-    /// Checks that new requests would succeed, within about [`READ_TIMEOUT`].
-    fn readiness(&self) -> impl Future<Output = Vec<Check>> + Send;
+    /// Judges the node, within [`READ_TIMEOUT`] of its own timers.
+    fn verdict(&self) -> impl Future<Output = Verdict> + Send;
 
     /// Adds the service's own values to those of the status page.
     fn extend_page(&self, page: &mut Value) -> impl Future<Output = ()> + Send;
@@ -128,14 +125,19 @@ impl<N: Monitored> Monitor<N> {
         }
     }
 
-    /// The values of the status page. The names and holders of locks are left out unless `shows_locks`.
-    pub(super) async fn page(&self, shows_locks: bool) -> Result<Value, Error> {
-        let (figures, Observation { is_readable, peers, locks }) = self.observe().await;
+    /// The verdict of the node, also if the node is too busy to run its timers.
+    pub(super) async fn verdict(&self) -> Verdict {
+        let busy = |_| Verdict { health: Health::Unavailable, reasons: vec!["the node is busy".into()] };
+        timeout(2 * READ_TIMEOUT, self.node.verdict()).await.unwrap_or_else(busy)
+    }
+
+    /// The values of the status page. The names and holders of locks are left out unless `shows_locks`. A
+    /// node that is no member, or is busy, has only a verdict.
+    pub(super) async fn page(&self, shows_locks: bool) -> Result<Value, Verdict> {
+        let (verdict, (figures, Observation { peers, locks, .. })) =
+            tokio::join!(self.verdict(), self.observe());
         let cluster = &figures.cluster;
-        if cluster.member.is_none() {
-            return Err(Error::new(ErrorKind::Unavailable, not_member(cluster)));
-        }
-        let locks = locks.ok_or_else(|| Error::new(ErrorKind::Unavailable, "the node is busy"))?;
+        let Some(locks) = locks.filter(|_| cluster.member.is_some()) else { return Err(verdict) };
 
         let voters =
             figures.members().filter(|node| node.row.role == Role::Voter && node.state != NodeState::Joining);
@@ -145,12 +147,11 @@ impl<N: Monitored> Monitor<N> {
             "version": cluster.version,
             "leader": figures.raft.and_then(|raft| raft.leader),
             "applied": figures.raft.map(|raft| raft.applied),
-            "is_readable": is_readable,
+            "verdict": verdict,
             "addresses": Vec::from_iter(figures.members().map(|node| (node.row.id, address(&node.row)))),
             "voters": Vec::from_iter(voters.map(|node| node.row.id)),
             "serving": Vec::from_iter(serving.map(|node| node.row.id)),
             "peers": peers,
-            "problems": Vec::from_iter(cluster.problems.iter().map(ToString::to_string)),
             "disk": figures.disk,
             "traffic": self.traffic,
             "locks_held": locks.held,

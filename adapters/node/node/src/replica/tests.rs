@@ -17,6 +17,7 @@ use quorate::machine::group::Stall;
 use quorate::{EntryMeta, Frozen, State};
 
 use super::{ReplicaHandle, SnapshotCost};
+use crate::admin::Health;
 use crate::error::ErrorKind;
 use crate::node::Control;
 use nodes::{BACKLOG_ENTRIES, Nodes, SNAPSHOT_ENTRIES, TIMEOUT};
@@ -238,9 +239,45 @@ fn replica_that_differs_twice_serves_nothing_and_fails_no_peer() {
         Err(ErrorKind::Unavailable)
     );
     assert!(matches!(healthy.status().problems[..], [Problem::Differs { .. }]));
-    assert_eq!(nodes.complete(healthy.health()), Ok(()));
+    assert_eq!(nodes.complete(healthy.health()).map(|verdict| verdict.health), Ok(Health::Degraded));
 
     nodes.set_cut(2, true);
     nodes.run_for(2 * TIMEOUT);
     assert_eq!(nodes.complete(healthy.command(8)), Ok(8));
+}
+
+#[test]
+fn hung_disk_makes_its_node_unavailable_and_the_others_degraded() {
+    let (mut nodes, [leader, _, hung]) = Nodes::start();
+    assert_eq!(nodes.complete(leader.health()).expect("it serves").to_string(), "healthy");
+
+    nodes.hung_log = Some(2);
+    assert_eq!(nodes.complete(leader.command(1)), Ok(1));
+    nodes.run_for(5 * TIMEOUT);
+
+    let verdict = nodes.complete(leader.health()).expect("it serves");
+    assert_eq!(verdict.health, Health::Degraded);
+    assert_eq!(verdict.reasons[0], "2 of 3 voters work: the next failure stops the cluster");
+
+    let verdict = nodes.complete(hung.port.verdict());
+    assert_eq!(verdict.health, Health::Unavailable);
+    assert_eq!(verdict.reasons[0], Problem::Stalled { stall: Stall::Disk }.to_string());
+    assert_eq!(nodes.complete(hung.health()).expect_err("it hangs").to_string(), verdict.to_string());
+}
+
+#[test]
+fn problem_of_one_service_degrades_all_nodes_while_it_lasts() {
+    let (mut nodes, [leader, troubled, _]) = Nodes::start();
+    troubled.set_service_problem(Some((Health::Degraded, "a doubt".into())));
+    nodes.run_for(TIMEOUT);
+
+    assert_eq!(
+        nodes.complete(leader.health()).expect("it serves").to_string(),
+        "degraded: node 2 reports a problem"
+    );
+    assert_eq!(nodes.complete(troubled.health()).expect_err("its own").to_string(), "degraded: a doubt");
+
+    troubled.set_service_problem(None);
+    nodes.run_for(TIMEOUT);
+    assert_eq!(nodes.complete(leader.health()).expect("it serves").health, Health::Healthy);
 }

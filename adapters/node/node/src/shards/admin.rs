@@ -101,13 +101,18 @@ impl Extension for Machine {
     }
 
     #[cfg(feature = "http")]
-    fn readiness(&self) -> Option<Vec<crate::http::Check>> {
-        let problem = "this machine has not joined, or a shard is not bootstrapped: see `quorate status`";
-        Some(vec![("shards", (!self.is_ready(&self.view())).then(|| problem.into()))])
+    fn readiness(&self) -> Option<crate::admin::Verdict> {
+        let mut verdict = crate::admin::Verdict::default();
+        if !self.is_ready(&self.view()) {
+            verdict.fail("this machine has not joined, or a shard is not bootstrapped: see `quorate status`");
+        }
+        Some(verdict)
     }
 
     #[cfg(feature = "http")]
     fn extend_page(&self, page: &mut serde_json::Value) {
-        page["sharding"] = serde_json::json!(self.status());
+        let status = self.status();
+        page["verdict"] = serde_json::json!(status.verdict());
+        page["sharding"] = serde_json::json!(status);
     }
 }

@@ -15,6 +15,7 @@ use tracing::{debug, info};
 use super::layout::Stored;
 use super::machine::{Machine, View};
 use super::router::{Router, Routes};
+use crate::admin::Health;
 use crate::error::{Error, ErrorKind};
 use crate::event_loop::Runtime;
 use crate::replica::{Query, StateError, StateMachine};
@@ -161,7 +162,7 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
         }
 
         let problem = result.err().map(|error| format!("cannot store the assignment: {error}"));
-        self.machine.replica.set_service_problem(problem);
+        self.machine.replica.set_service_problem(problem.map(|problem| (Health::Degraded, problem)));
     }
 
     /// Registers this machine, or reports its condition if that has changed.

@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use tracing::warn;
 
 use super::worker::{Permits, TICK, Worker};
+use crate::admin::{Health, Verdict};
 use crate::error::{Error, ErrorKind};
 use crate::node::StopReason;
 
@@ -255,21 +256,31 @@ impl Worker {
         }
     }
 
-    pub(super) async fn health(self: &Arc<Self>) -> Result<(), Error> {
-        self.handle.health().await?;
-        self.refresh().await;
-        // After the start of the node, this waits for the first check of the resource.
-        let first_check = self.resource_health.until(|latest| latest.clone());
-        self.node.tasks().until(self.after(self.timeout), first_check).await;
+    pub(super) async fn health(self: &Arc<Self>) -> Result<Verdict, Error> {
+        let check_resource = async {
+            self.refresh().await;
+            // After the start of the node, this waits for the first check of the resource.
+            let first_check = self.resource_health.until(|latest| latest.clone());
+            self.node.tasks().until(self.after(self.timeout), first_check).await;
+            self.publish_problem();
+        };
+        self.handle.health_after(check_resource).await
+    }
 
-        match self.participant.read(|participant| self.problem_of(participant)) {
-            Some(problem) => Err(Error::new(ErrorKind::Unavailable, problem)),
-            None => Ok(()),
-        }
+    /// Passes the problem of the participant to the verdict. A doubt alone stops no other transaction.
+    pub(super) fn publish_problem(&self) {
+        let can_prepare = self.resource_health.read(|health| matches!(health, Some(Ok(()))));
+        let problem = self.participant.read(|participant| {
+            let serves =
+                can_prepare && participant.is_open() && participant.failure(self.node.now()).is_none();
+            let health = if serves { Health::Degraded } else { Health::Unavailable };
+            Some((health, self.problem_of(participant)?))
+        });
+        self.handle.set_service_problem(problem);
     }
 
     /// Returns the first reason why the participant is not healthy, if there is any.
-    pub(super) fn problem_of(&self, participant: &Participant) -> Option<String> {
+    fn problem_of(&self, participant: &Participant) -> Option<String> {
         if let Some(failure) = participant.failure(self.node.now()) {
             return Some(format!("the resource of this node fails: {failure}"));
         }

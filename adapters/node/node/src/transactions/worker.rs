@@ -123,8 +123,7 @@ impl Worker {
                 );
             }
 
-            self.handle
-                .set_service_problem(self.participant.read(|participant| self.problem_of(participant)));
+            self.publish_problem();
             was_failing = failure.is_some();
             previous_in_doubt = in_doubt;
         }

@@ -1,7 +1,10 @@
 //! The background tasks of a node.
 
 use crate::acl::{FOLLOW_INTERVAL, Users};
+use crate::node::health::is_keyspace_full;
+use crate::node::machine::Machine;
 use crate::node::{Node, Unavailable};
+use quorate_kv::keyspace::limits::OperationError;
 use std::time::Duration;
 
 /// Time for which the cluster may be without a leader before the node logs a warning.
@@ -16,12 +19,20 @@ pub(crate) async fn follow_users(node: &Node, users: &Users) {
     }
 }
 
-/// Removes overdue keys, and warns if the cluster stays without a leader. Runs until the node ends.
+/// Removes overdue keys, and warns if the keyspace is full or the cluster stays without a leader. Runs until
+/// the node ends.
 pub(crate) async fn watch_cluster(node: &Node) {
     let mut had_leader_at = node.timers.now();
     let mut has_warned = false;
-    while let Ok(is_leaderless) = node.inspect_or_default(|machine| machine.status().leader.is_none()).await {
+    let mut was_full = false;
+    let observe = |machine: &Machine| (machine.status().leader.is_none(), is_keyspace_full(machine));
+    while let Ok((is_leaderless, is_full)) = node.inspect_or_default(observe).await {
         let _ = node.expire_overdue().await;
+
+        if is_full && !was_full {
+            tracing::warn!(code = "Q206", "{}", OperationError::Full);
+        }
+        was_full = is_full;
 
         if !is_leaderless {
             had_leader_at = node.timers.now();

@@ -71,11 +71,12 @@ pub(crate) async fn describe(node: &Node) -> Result<Value, Unavailable> {
 
 /// `QUORATE.STATUS ALL`.
 pub(crate) async fn collect_reports(node: &Node) -> Value {
-    let report = ClusterReport::collect(node.timers.now(), |fact, pause| async move {
+    let ask = |fact, pause| async move {
         node.report(fact);
         node.timers.sleep(pause).await;
         Status::clone(&node.cluster())
-    });
+    };
+    let report = ClusterReport::collect(node.timers.now(), ask, Box::pin(node.verdict()));
     report.await.map_or_else(cluster_down, |report| json(&report))
 }
 

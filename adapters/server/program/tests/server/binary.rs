@@ -457,7 +457,10 @@ fn status_refuses_a_report_that_lacks_its_log() {
     for (field, code, says) in [("log", 3, "no leader"), ("groups", 1, "missing field `log`")] {
         let report = json!({ field: null, "refuses_data": false, "problems": [] });
         let member = json!({ "id": 1, "peer_address": "a:1", "version": 1, "report": report });
-        let cluster = json!({ "cluster": 7, "node": 1, "version": 1, "members": [member] }).to_string();
+        let verdict = json!({ "health": "unavailable", "reasons": ["no leader"] });
+        let cluster =
+            json!({ "cluster": 7, "node": 1, "version": 1, "members": [member], "verdict": verdict });
+        let cluster = cluster.to_string();
         let answer = format!("${}\r\n{cluster}\r\n", cluster.len());
 
         let (status, said) = run_with_answer(&["status"], Duration::ZERO, &answer);

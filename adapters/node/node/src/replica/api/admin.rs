@@ -32,9 +32,9 @@ pub(crate) trait Extension: Send + Sync + 'static {
         None
     }
 
-    /// Replaces the checks of `/readyz`, for a service that works without the majority of its replica.
+    /// Replaces the verdict of `/readyz`, for a service that works without the majority of its replica.
     #[cfg(feature = "http")]
-    fn readiness(&self) -> Option<Vec<crate::http::Check>> {
+    fn readiness(&self) -> Option<crate::admin::Verdict> {
         None
     }
 
@@ -169,12 +169,12 @@ impl Session {
 
 async fn status(port: &NodePort) -> Result<ClusterReport, Error> {
     let node = &port.node;
-    let report = ClusterReport::collect(node.now(), |fact, pause| async move {
+    let ask = |fact, pause| async move {
         node.report(fact);
         node.tasks().sleep(pause).await;
         node.status()
-    });
-    let mut report = report.await?;
+    };
+    let mut report = ClusterReport::collect(node.now(), ask, port.verdict()).await?;
 
     // A replica has one port for peers, clients and operators.
     for member in &mut report.members {

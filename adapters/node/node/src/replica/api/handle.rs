@@ -10,6 +10,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::node_port::NodePort;
+use crate::admin::{Health, Verdict};
 use crate::error::{Error, ErrorKind};
 use crate::replica::apply::applier::Seen;
 use crate::replica::parcel::Parcel;
@@ -175,13 +176,22 @@ impl<S: StateMachine> ReplicaHandle<S> {
         }
     }
 
-    /// Checks that this node can serve, and that it needs no attention of a person. For a readiness probe.
-    /// The problems of other nodes do not count: [`status`](Self::status) has them.
+    /// Returns the verdict of this node, which `quorate status` and the status page show too. A problem of
+    /// another member, such as a dead peer, makes the verdict degraded, and is no error.
     ///
     /// # Errors
-    /// The node has a problem, such as a full disk. Or it has not caught up and served a read in time.
-    pub async fn health(&self) -> Result<(), Error> {
-        self.port.health().await
+    /// The node is unavailable: it has a problem such as a full disk, or has not served a read in time. Or it
+    /// is degraded by its own application, as by a refused tick. The text of the error is the verdict.
+    pub async fn health(&self) -> Result<Verdict, Error> {
+        self.health_after(async {}).await
+    }
+
+    /// The same for a service, which updates its problem in `check_service` once the replica has caught up.
+    pub(crate) async fn health_after(
+        &self,
+        check_service: impl Future<Output = ()>,
+    ) -> Result<Verdict, Error> {
+        self.port.health(check_service).await
     }
 
     /// Activates the [version](quorate::State::VERSION) of this release, and returns when this node has run
@@ -255,8 +265,8 @@ impl<S: StateMachine> ReplicaHandle<S> {
         crate::replica::unless_shut_down(reason)
     }
 
-    /// Sets a problem of the service on this replica, which `/readyz` and `quorate status` show.
-    pub(crate) fn set_service_problem(&self, problem: Option<String>) {
+    /// Sets a problem of the service on this replica, and its consequence for the verdict.
+    pub(crate) fn set_service_problem(&self, problem: Option<(Health, String)>) {
         *lock(&self.port.published.service_problem) = problem;
     }
 

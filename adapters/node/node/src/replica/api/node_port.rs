@@ -9,6 +9,7 @@ use quorate::cluster::Operation;
 use quorate::exactly_once::sequencer::Encoded;
 
 use super::updates::{Latest, Published};
+use crate::admin::{READ_TIMEOUT, Verdict};
 use crate::error::{Error, ErrorKind};
 use crate::event_loop::handle::reply;
 use crate::node::{Reply, StopReason};
@@ -16,6 +17,7 @@ use crate::replica::Status;
 use crate::replica::apply::applier::{Reader, Seen, Value, downcast};
 use crate::replica::service::request::{Executed, Request};
 use crate::replica::service::{Report, StateService};
+use crate::sync::lock;
 
 /// The longest time before a request is repeated.
 const MAX_PAUSE: Duration = Duration::from_millis(100);
@@ -128,12 +130,44 @@ impl NodePort {
         result.unwrap_or_else(|| Err(self.unavailable().in_doubt()))
     }
 
-    /// See `ReplicaHandle::health`.
-    pub(crate) async fn health(&self) -> Result<(), Error> {
-        if let Some(defect) = self.report(|report| report.defect.clone()) {
-            return Err(defect);
+    /// See `ReplicaHandle::health_after`.
+    pub(crate) async fn health(&self, check_service: impl Future<Output = ()>) -> Result<Verdict, Error> {
+        let read = self.probe().await;
+        match read {
+            Ok(()) => check_service.await,
+            Err(error) if self.node.stop_reason().is_some() => return Err(error),
+            Err(_) => {}
         }
 
+        let verdict = self.judge(&read);
+        let has_service_problem = lock(&self.published.service_problem).is_some();
+        let defect = self.report(|report| report.defect.as_ref().map(Error::kind));
+        match defect.or(read.err().map(|error| error.kind())) {
+            None if verdict.is_ready() && !has_service_problem => Ok(verdict),
+            kind => Err(Error::new(kind.unwrap_or(ErrorKind::Unavailable), verdict.to_string())),
+        }
+    }
+
+    /// Judges this node, within [`READ_TIMEOUT`].
+    pub(crate) async fn verdict(&self) -> Verdict {
+        let read = self.node.tasks().until(self.node.now().after(READ_TIMEOUT), self.probe()).await;
+        self.judge(&read.unwrap_or_else(|| Err(self.report(|report| report.unavailable(READ_TIMEOUT)))))
+    }
+
+    /// Completes the verdict of the last report with the service's problem, and the result of a probe.
+    fn judge(&self, read: &Result<(), Error>) -> Verdict {
+        let mut verdict = self.report(Report::verdict);
+        if let Err(error) = read {
+            verdict.fail(error);
+        }
+        if let Some((health, problem)) = &*lock(&self.published.service_problem) {
+            verdict.add(*health, problem);
+        }
+        verdict
+    }
+
+    /// Waits until the node serves, and has completed a read.
+    async fn probe(&self) -> Result<(), Error> {
         let problem = self.published.latest.until(|latest| latest.report.problem.clone());
         let read = async {
             self.within_timeout(self.until_serving()).await?;

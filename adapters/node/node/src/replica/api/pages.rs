@@ -9,20 +9,19 @@ use prometheus_client::encoding::DescriptorEncoder;
 use quorate::lock_service::SessionId;
 use quorate::raft::{self, FollowerStatus};
 use serde_json::{Value, json};
-use tokio::time::timeout;
 
 use super::admin::{Extension, process_of};
 use super::node_port::NodePort;
+use crate::admin::Verdict;
 use crate::error::Error;
 use crate::event_loop::Handle;
 use crate::event_loop::Runtime;
 use crate::event_loop::system::Listen;
-use crate::http::{self, Check, Monitored, ObservedLocks, READ_TIMEOUT};
+use crate::http::{self, Monitored, ObservedLocks};
 use crate::monitoring::Durations;
 use crate::prometheus::NodeFigures;
 use crate::replica::CommandLog;
 use crate::replica::service::StateService;
-use crate::sync::lock;
 
 #[derive(Clone)]
 struct Pages {
@@ -93,34 +92,20 @@ impl Monitored for Pages {
         self.port.catch_up().await.is_ok()
     }
 
-    async fn readiness(&self) -> Vec<Check> {
-        if let Some(checks) = self.extension.readiness() {
-            return checks;
+    async fn verdict(&self) -> Verdict {
+        match self.extension.readiness() {
+            Some(verdict) => verdict,
+            None => self.port.verdict().await,
         }
-
-        let health = timeout(READ_TIMEOUT, self.port.health()).await;
-        let health =
-            health.unwrap_or_else(|_| Err(self.port.report(|report| report.unavailable(READ_TIMEOUT))));
-        vec![("replica", health.err().map(|error| error.to_string())), ("service", self.service_problem())]
     }
 
     async fn extend_page(&self, page: &mut Value) {
-        let defect = self.port.report(|report| report.defect.as_ref().map(Error::to_string));
-        if let Some(problems) = page["problems"].as_array_mut() {
-            problems.extend(defect.into_iter().chain(self.service_problem()).map(Value::from));
-        }
         page["application"] = json!(self.port.shared.name);
         self.extension.extend_page(page);
     }
 
     async fn own_metrics(&self) -> Box<dyn Collector> {
         Box::new(self.clone())
-    }
-}
-
-impl Pages {
-    fn service_problem(&self) -> Option<String> {
-        lock(&self.port.published.service_problem).clone()
     }
 }
 

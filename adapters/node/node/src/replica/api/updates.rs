@@ -12,6 +12,7 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
 use quorate::{CommandIndex, EntryMeta, raft};
 
+use crate::admin::Health;
 use crate::monitoring::Histogram;
 use crate::replica::parcel::Parcel;
 use crate::replica::service::Report;
@@ -60,8 +61,8 @@ pub(crate) struct Published {
     receivers: Mutex<Option<Vec<Weak<Monitor<Changes>>>>>,
     pub(crate) progress: Mutex<Progress>,
     pub(crate) commits: Histogram,
-    /// A problem of the service that runs on the replica, such as a resource that fails.
-    pub(crate) service_problem: Mutex<Option<String>>,
+    /// A problem of the service that runs on the replica, such as a resource that fails, and its consequence.
+    pub(crate) service_problem: Mutex<Option<(Health, String)>>,
     /// An announcement that the node has yet to send to its clients.
     pub(crate) new_announcement: Mutex<Option<Parcel>>,
 }

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use quorate::cluster::{self, Cluster, DiskState, Problem};
+use quorate::cluster::{self, Cluster, Problem};
 use quorate::machine::group::Stall;
 use quorate::replicated::{self, Failure};
 use quorate::{Index, Instant, Machine};
 use tracing::{info, warn};
 
 use super::{PERIODS_PER_TIMEOUT, Phase, StateService};
+use crate::admin::{self, Verdict, obstacles};
 use crate::error::{Error, ErrorKind};
 use crate::node::{Conditions, StopReason};
 use crate::replica::api::updates::Publisher;
@@ -72,6 +73,8 @@ pub(crate) struct Report {
     pub(crate) problem: Option<String>,
     /// What is wrong with the state itself. The node may serve nevertheless.
     pub(crate) defect: Option<Error>,
+    /// The verdict on the status of the cluster alone. `None` before the first step of the node.
+    cluster_verdict: Option<Verdict>,
     connection_errors: Vec<(String, String)>,
 }
 
@@ -128,7 +131,8 @@ impl Health {
     fn application_problem(&self) -> Option<String> {
         let hang = self.is_hung.then(|| Stall::Application.to_string());
         let defect = || self.report.defect.as_ref().map(Error::to_string);
-        let mut problem = hang.or_else(defect).or_else(|| lock(&self.publisher.0.service_problem).clone())?;
+        let of_service = || lock(&self.publisher.0.service_problem).clone().map(|(_, problem)| problem);
+        let mut problem = hang.or_else(defect).or_else(of_service)?;
 
         problem.truncate(problem.floor_char_boundary(MAX_PROBLEM_BYTES));
         Some(problem)
@@ -145,6 +149,25 @@ impl Health {
 }
 
 impl Report {
+    /// Judges the node by its cluster and its application.
+    pub(crate) fn verdict(&self) -> Verdict {
+        let before_first_step = || Verdict::of(&cluster::Status::default());
+        let mut verdict = self.cluster_verdict.clone().unwrap_or_else(before_first_step);
+        if let Some(problem) = &self.problem {
+            verdict.add(admin::Health::Unavailable, problem);
+        }
+        if let Some(defect) = &self.defect {
+            verdict.add(admin::Health::Degraded, defect);
+        }
+
+        if !verdict.is_ready() {
+            for (peer, error) in &self.connection_errors {
+                verdict.add(admin::Health::Degraded, format!("cannot connect to {peer}: {error}"));
+            }
+        }
+        verdict
+    }
+
     /// The error for a request that has timed out, with its likely causes.
     pub(crate) fn unavailable(&self, after: Duration) -> Error {
         let problem =
@@ -276,10 +299,17 @@ impl StateService {
 
         let problems = self.problems(cluster);
         let is_busy = self.health.is_stalled && !self.health.is_hung;
-        let problem = own_problem(cluster, &problems, conditions).or_else(|| is_busy.then(|| BUSY.into()));
+        let problem = obstacles(cluster, &problems)
+            .next()
+            .or_else(|| conditions.snapshot_error().map(String::from))
+            .or_else(|| is_busy.then(|| BUSY.into()));
         let connection_errors = conditions.connection_errors();
         let shown_errors = if problems.is_empty() { Vec::new() } else { connection_errors.clone() };
         let report = Report {
+            cluster_verdict: Some(Verdict::of(&cluster::Status {
+                problems: problems.clone(),
+                ..cluster.clone()
+            })),
             status: Status::new(cluster, self.log.leader, problems, shown_errors),
             can_serve: self.can_serve(),
             problem,
@@ -375,23 +405,4 @@ impl StateService {
             report.unavailable(self.config.timeout)
         }
     }
-}
-
-/// The first problem that fails the health check of this node.
-fn own_problem(
-    cluster: &cluster::Status,
-    problems: &[Problem],
-    conditions: Conditions<'_>,
-) -> Option<String> {
-    if cluster.disk == DiskState::Full {
-        return Some("the disk of this node is full: make space".into());
-    }
-    if let Some(error) = conditions.snapshot_error() {
-        return Some(error.into());
-    }
-
-    let is_of_peer = |problem: &Problem| cluster.member.is_some_and(|(_, id)| problem.concerns_peer(id));
-    // The problem of a peer does not fail the health of this node.
-    let local_problem = problems.iter().find(|problem| !is_of_peer(problem));
-    local_problem.map(ToString::to_string)
 }
