@@ -73,7 +73,7 @@ def test_only_an_operator_is_served(cluster):
 
 def test_machine_is_replaced_and_the_log_names_the_operator(seats):
     one, _, three = seats.nodes
-    until(lambda: json.loads(seats.insist("status -o json", one))["redundancy"]["running"] == 3)
+    until(lambda: json.loads(seats.insist("status -o json", one))["verdict"]["health"] == "healthy")
     three.kill()
     assert "because node 3 is down" in seats.quorate("members remove 2", one, status=1)
 

@@ -136,10 +136,7 @@ def test_status_lists_role_and_progress_of_each_node(healthy, index):
         return status["leader"] and roles == expected and status
 
     status = until(steady_status)
-    assert " ".join(sorted(status)) == (
-        "differing_states diverged_nodes leader nodes other_clusters other_histories problems redundancy"
-        " refuses_data stalls version"
-    )
+    assert sorted(status) == ["leader", "nodes", "problems", "verdict", "version"]
     for node, shown in zip(healthy.nodes, status["nodes"]):
         assert sorted(shown) == ["address", "data_lost", "disk", "id", "log", "reachable"]
         assert (shown["id"], shown["address"], shown["reachable"]) == (node.number, node.address, True)
@@ -151,6 +148,6 @@ def test_status_lists_role_and_progress_of_each_node(healthy, index):
 def test_status_is_a_table_by_default(healthy):
     def table():
         lines = healthy.nodes[0].quorate("status", status=None).stdout.splitlines()
-        return len(lines) == 4 and lines
+        return lines[4:] == ["node 1 is healthy"] and lines
 
     assert until(table)[0].split() == ["node", "role", "term", "leader", "commit", "applied", "address"]

@@ -55,11 +55,7 @@ def test_key_kills_and_restarts_the_leader(cluster, dev):
     until(lambda: slot_owners(one) == slot_owners(two) == [one.port, two.port])
     assert one.client().set("dev", "written")
 
-    def warns_outside_the_table():
-        shown = two.quorate("status", status=None)
-        return "2 of 3 voters run" in shown.stderr and "\n\n" not in shown.stdout
-
-    until(warns_outside_the_table)
+    until(lambda: "is degraded\n- 2 of 3 voters work" in two.quorate("status", status=None).stdout)
     restart_killed(dev)
     assert killed.wait_until_serving().get("dev") == b"written"
 

@@ -42,7 +42,7 @@ def test_only_clients_with_tls_are_served(cluster, nodes):
 
     # A URL without a password takes that of the environment.
     command = ["status", "--connect", f"rediss://{nodes[0].address}", "--tls", "certificates"]
-    until(lambda: cluster.quorate(*command).stderr == "", ignore=AssertionError)
+    until(lambda: "is healthy" in cluster.quorate(*command).stdout, ignore=AssertionError)
 
 
 def test_permissions_of_a_user_hold_at_another_node(nodes):

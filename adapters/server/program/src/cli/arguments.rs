@@ -114,9 +114,11 @@ pub(crate) enum Command {
     /// `applied` the last one that the node has executed. For `Shards` of the library, this shows the shards
     /// of each machine, and the moves.
     ///
-    /// Exit status: 0 if the cluster accepts writes; 3 if it has no leader or cannot commit, or if disks are
-    /// too full; 1 if no member answers, or if the nodes have met another cluster or a diverged copy of their
-    /// own. For shards: 3 if a shard has no leader that can commit, 1 if the machine does not answer.
+    /// The verdict of the contacted node follows: healthy, degraded or unavailable, with the reasons.
+    ///
+    /// Exit status: 3 if that node is unavailable; 1 if no member answers, or if the nodes have met another
+    /// cluster or a diverged copy of their own; otherwise 0. For shards: 3 if a shard has no leader that can
+    /// commit, 1 if the machine does not answer.
     Status(StatusWatchArgs),
     /// List the members of a cluster, or change them.
     ///

@@ -7,18 +7,16 @@ use crate::cli::cluster::show::{NodeStatus, status_rows, table_heading};
 use crate::cli::error::BoxError;
 use crate::cli::terminal::{LiveText, wrap};
 use futures_util::future::join_all;
-use quorate::cluster::{self, Problem, Role};
-use quorate::raft;
-use quorate_node::admin::{ClusterReport, MemberReport};
+use quorate::cluster::Problem;
+use quorate_node::admin::{ClusterReport, MemberReport, Verdict};
 use quorate_node::shards::ShardsStatus;
 use serde::Serialize;
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// Exit status if writes fail.
-const NO_WRITES_STATUS: u8 = 3;
+/// Exit status if the verdict is "unavailable".
+const UNAVAILABLE_STATUS: u8 = 3;
 /// Pause between two refreshes of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -28,171 +26,38 @@ struct ClusterStatus {
     /// The leader of the latest term.
     leader: Option<u64>,
     nodes: Vec<NodeStatus>,
-    redundancy: Option<Redundancy>,
     /// The version of the application that the cluster uses.
     version: u8,
-    #[serde(flatten)]
-    findings: Findings,
-}
-
-/// What the nodes report about each other.
-#[derive(Debug, Default, Serialize)]
-struct Findings {
-    #[serde(skip)]
-    lost: BTreeSet<u64>,
-    #[serde(skip)]
-    voters: BTreeSet<u64>,
-    differing_states: BTreeSet<DifferingStates>,
-    /// Nodes that have committed entries that their leader lacks.
-    diverged_nodes: BTreeSet<u64>,
-    /// Peer addresses at which nodes of other clusters run.
-    other_clusters: BTreeSet<String>,
-    /// Peer addresses of nodes whose history has diverged, because they were started from copies of this
-    /// cluster's data directories.
-    other_histories: BTreeSet<String>,
-    stalls: BTreeSet<Stall>,
-    /// Writes that add data are refused, because disks are almost full.
-    refuses_data: bool,
-    /// The problems that have no field of their own.
+    /// The verdict of the contacted node.
+    verdict: Verdict,
     problems: Vec<NodeProblem>,
 }
 
+/// A problem in the report of a member.
 #[derive(Debug, Serialize)]
 struct NodeProblem {
     node: u64,
     cause: String,
 }
 
-impl Findings {
-    fn of(cluster: &ClusterReport) -> Self {
-        let mut findings = Self::default();
-        for member in &cluster.members {
-            if member.role == Some(Role::Voter) {
-                findings.voters.insert(member.id.get());
-            }
-            if let Some(report) = &member.report {
-                findings.add_report(member.id.get(), report);
-            }
-        }
-        findings
-    }
-
-    fn add_report(&mut self, node: u64, report: &cluster::Report) {
-        self.refuses_data |= report.refuses_data;
-        self.problems.extend(report.application_problem.clone().map(|cause| NodeProblem { node, cause }));
-
-        if let Some(stall) = report.log.and_then(|log| log.stall) {
-            self.stalls.insert(Stall { node, cause: stall.to_string() });
-        }
-        for problem in &report.problems {
-            self.add_problem(node, problem);
-        }
-    }
-
-    fn add_problem(&mut self, node: u64, problem: &Problem) {
-        match problem {
-            Problem::LostData(lost) => _ = self.lost.insert(lost.get()),
-            Problem::AwaitsId(_) => _ = self.lost.insert(node),
-            Problem::Diverged(diverged) => _ = self.diverged_nodes.insert(diverged.get()),
-            Problem::OtherCluster { address, .. } => _ = self.other_clusters.insert(address.clone()),
-            Problem::OtherHistory { address } => _ = self.other_histories.insert(address.clone()),
-            Problem::Differs { node: other } => {
-                let nodes = [node.min(other.get()), node.max(other.get())];
-                self.differing_states.insert(DifferingStates { nodes });
-            }
-            // A node with many writes queued behind a hung disk stops reading, and sends no report itself.
-            Problem::HungDisk(hung) => {
-                self.stalls.insert(Stall { node: hung.get(), cause: raft::Stall::Disk.to_string() });
-            }
-            // The log of the report shows a stall sooner.
-            Problem::Stalled { .. } => {}
-            other => self.problems.push(NodeProblem { node, cause: other.to_string() }),
-        }
-    }
-}
-
-/// A node that cannot commit.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-struct Stall {
-    node: u64,
-    cause: String,
-}
-
-/// How many voters run.
-#[derive(Clone, Copy, Debug, Serialize)]
-pub(crate) struct Redundancy {
-    voters: usize,
-    running: usize,
-    /// Further voters that can fail without stopping the cluster. `None` without a majority.
-    pub(crate) tolerated_failures: Option<usize>,
-}
-
-impl Redundancy {
-    /// Counts the voters that run. Returns `None` if no voters are known. A voter that answers does not count
-    /// as running if it has lost its data, or cannot store entries.
-    fn of(findings: &Findings, nodes: &[NodeStatus]) -> Option<Self> {
-        let Findings { voters, lost, stalls, .. } = findings;
-        let causes = [raft::Stall::Disk, raft::Stall::NoEntries].map(|stall| stall.to_string());
-        let is_stuck = |id| stalls.iter().any(|stall| stall.node == id && causes.contains(&stall.cause));
-
-        let answering = nodes.iter().filter(|node| node.reachable).map(|node| node.id);
-        let running =
-            answering.filter(|id| voters.contains(id) && !lost.contains(id) && !is_stuck(*id)).count();
-        (!voters.is_empty()).then(|| Self::new(voters.len(), running))
-    }
-
-    pub(crate) const fn new(voters: usize, running: usize) -> Self {
-        Self { voters, running, tolerated_failures: running.checked_sub(voters / 2 + 1) }
-    }
-
-    /// A sentence that says how many voters run and how many more can fail. `None` if all voters run.
-    pub(crate) fn summary(self) -> Option<String> {
-        let Self { voters, running, tolerated_failures } = self;
-        let consequence = match tolerated_failures {
-            None => "no majority".to_owned(),
-            Some(0) => "the next failure stops the cluster".to_owned(),
-            Some(count) => format!("{count} more can fail"),
-        };
-        (running < voters).then(|| format!("{running} of {voters} voters run: {consequence}"))
-    }
-
-    fn warning(self) -> Option<String> {
-        Some(format!("\n{}.\nSee `quorate explain Q102`.", self.summary()?))
-    }
-}
-
-/// Two nodes with different states after the same entry.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-struct DifferingStates {
-    nodes: [u64; 2],
-}
-
 /// The status as it is printed.
 struct Report {
     text: String,
-    /// A warning that some voters are down although the cluster works. The warning goes to standard error, so
-    /// that scripts read only the table.
-    warning: Option<String>,
-    /// Success if the cluster can be used.
     exit_code: ExitCode,
 }
 
 /// Prints the status of all members that the contacted node lists, once or until the command is stopped.
 pub(crate) async fn run(arguments: &StatusWatchArgs) -> Result<ExitCode, BoxError> {
     if !arguments.watch {
-        let Report { text, warning, exit_code } = report(&arguments.status).await?;
+        let Report { text, exit_code } = report(&arguments.status).await?;
         println!("{text}");
-        if let Some(warning) = warning {
-            eprintln!("{warning}");
-        }
         return Ok(exit_code);
     }
 
     let screen = LiveText::open();
     loop {
         let text = match report(&arguments.status).await {
-            Ok(Report { text, warning: Some(warning), .. }) => format!("{text}\n{warning}"),
-            Ok(Report { text, warning: None, .. }) => text,
+            Ok(report) => report.text,
             Err(error) => error.to_string(),
         };
         match &screen {
@@ -227,50 +92,51 @@ async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
     }
 
     let cluster = collect(admin).await?;
-    let findings = Findings::of(&cluster);
+    let reports = cluster.members.iter().flat_map(|member| &member.report);
+    let reported = Vec::from_iter(reports.flat_map(|report| &report.problems));
     let nodes = Vec::from_iter(cluster.members.iter().map(|member| NodeStatus {
-        data_lost: findings.lost.contains(&member.id.get()),
+        data_lost: reported.contains(&&Problem::LostData(member.id)) || awaits_id(member),
         ..NodeStatus::reported(member)
     }));
-    let leader = leader(&nodes);
-    let redundancy = Redundancy::of(&findings, &nodes);
+    let problems = Vec::from_iter(cluster.members.iter().flat_map(problems_of));
 
-    let has_two_histories = !findings.diverged_nodes.is_empty()
-        || !findings.other_clusters.is_empty()
-        || !findings.other_histories.is_empty();
-    let is_leader_stalled = findings.stalls.iter().any(|stall| leader == Some(stall.node));
-    let accepts_writes = leader.is_some() && !findings.refuses_data && !is_leader_stalled;
-    let exit_code = if !accepts_writes {
-        ExitCode::from(NO_WRITES_STATUS)
+    let has_two_histories = reported.iter().any(|problem| {
+        matches!(problem, Problem::Diverged(_) | Problem::OtherCluster { .. } | Problem::OtherHistory { .. })
+    });
+    let exit_code = if !cluster.verdict.is_ready() {
+        ExitCode::from(UNAVAILABLE_STATUS)
     } else if has_two_histories {
         ExitCode::FAILURE
     } else {
         ExitCode::SUCCESS
     };
 
-    let may_warn = output.is_none() && leader.is_some();
-    let warning = if may_warn { redundancy.and_then(Redundancy::warning) } else { None };
-    let lines = match output {
+    let text = match output {
         Some(Output::Json) => {
-            vec![serde_json::to_string(&ClusterStatus {
-                leader,
+            let ClusterReport { version, verdict, .. } = cluster;
+            serde_json::to_string(&ClusterStatus {
+                leader: leader(&nodes),
                 nodes,
-                redundancy,
-                version: cluster.version,
-                findings,
-            })?]
+                version,
+                verdict,
+                problems,
+            })?
         }
         None => {
-            let problems = problems(&nodes, &findings);
-            [table_heading()]
-                .into_iter()
-                .chain(status_rows(&nodes))
-                .chain(problems)
-                .chain(pending_upgrade(&cluster))
-                .collect()
+            let mut lines = vec![table_heading()];
+            lines.extend(status_rows(&nodes));
+            lines.push(format!("node {} is {}", cluster.node.get(), describe(&cluster.verdict)));
+
+            for NodeProblem { node, cause } in &problems {
+                if *node != cluster.node.get() || !cluster.verdict.reasons.contains(cause) {
+                    lines.push(wrap(&format!("node {node}: {cause}")));
+                }
+            }
+            lines.extend(pending_upgrade(&cluster));
+            lines.join("\n")
         }
     };
-    Ok(Report { text: lines.join("\n"), warning, exit_code })
+    Ok(Report { text, exit_code })
 }
 
 /// The same for the machines of shards.
@@ -287,28 +153,23 @@ async fn report_of_shards(
         shards::ask_for_leaders(&admin, &mut status).await;
     }
 
-    let leaderless = status.shards.iter().enumerate().filter(|(_, shard)| shard.leader.is_none());
-    let leaderless = Vec::from_iter(leaderless.map(|(number, _)| number.to_string()));
-    let accepts_writes = !status.shards.is_empty() && leaderless.is_empty();
-    let exit_code = if accepts_writes { ExitCode::SUCCESS } else { ExitCode::from(NO_WRITES_STATUS) };
-
-    if !leaderless.is_empty() {
-        let problem =
-            format!("no leader in shard {}: a shard needs two of its machines", leaderless.join(", "));
-        status.problems.insert(0, problem);
-    }
     status.problems.extend(cluster.iter().flat_map(shards::problems_of_members));
+    let verdict = status.verdict();
+    let exit_code = if verdict.is_ready() { ExitCode::SUCCESS } else { ExitCode::from(UNAVAILABLE_STATUS) };
 
     let text = match output {
-        Some(Output::Json) => serde_json::to_string(&status)?,
+        Some(Output::Json) => {
+            let mut values = serde_json::to_value(&status)?;
+            values["verdict"] = serde_json::to_value(&verdict)?;
+            values.to_string()
+        }
         None => {
-            let problems =
-                status.problems.iter().map(|problem| format!("\n{}", wrap(&format!("{problem}."))));
-            let upgrade = cluster.as_ref().and_then(pending_upgrade);
-            Vec::from_iter([status.tables()].into_iter().chain(problems).chain(upgrade)).join("\n")
+            let mut lines = vec![status.tables(), format!("the shards are {}", describe(&verdict))];
+            lines.extend(cluster.as_ref().and_then(pending_upgrade));
+            lines.join("\n")
         }
     };
-    Ok(Report { text, warning: None, exit_code })
+    Ok(Report { text, exit_code })
 }
 
 /// The next step of an upgrade that has begun.
@@ -324,84 +185,32 @@ fn pending_upgrade(cluster: &ClusterReport) -> Option<String> {
     })
 }
 
-/// Describes each problem of the cluster for an operator, with its remedy.
-fn problems(nodes: &[NodeStatus], findings: &Findings) -> Vec<String> {
-    let mut lines = Vec::new();
-    if leader(nodes).is_none() {
-        lines.push(format!(
-            "\nno leader: {} of {} nodes answer. A leader needs a majority of the voters.\n\
-             Until there is one, the data and locks cannot be used.",
-            nodes.iter().filter(|node| node.reachable).count(),
-            nodes.len()
-        ));
-    }
+/// The health, and a list of the reasons.
+fn describe(verdict: &Verdict) -> String {
+    let mut lines = vec![verdict.health.to_string()];
+    lines.extend(verdict.reasons.iter().map(|reason| wrap(&format!("- {reason}"))));
+    lines.join("\n")
+}
 
-    // Report only the first stall of each node. A missing leader was reported above.
-    let lacks_leader = raft::Stall::NoLeader.to_string();
-    let mut first_stalls = BTreeMap::new();
-    for stall in findings.stalls.iter().filter(|stall| stall.cause != lacks_leader) {
-        first_stalls.entry(stall.node).or_insert(stall);
-    }
-    for (node, Stall { cause, .. }) in first_stalls {
-        lines.push(format!("\nnode {node} cannot commit:\n{}.", cause.replace(": ", ":\n")));
-    }
+/// The problems that a member has reported. The verdict of another node may name only the member.
+fn problems_of(member: &MemberReport) -> Vec<NodeProblem> {
+    let Some(report) = &member.report else { return Vec::new() };
 
-    for NodeProblem { node, cause } in &findings.problems {
-        lines.push(format!("\n{}", wrap(&format!("node {node}: {cause}."))));
+    let mut causes = Vec::from_iter(report.problems.iter().map(ToString::to_string));
+    causes.extend(report.application_problem.clone());
+    if let Some(disk) = report.disk.filter(|disk| disk.almost_full) {
+        causes.push(format!(
+            "{} of {} MiB are left on its disk",
+            disk.free_bytes >> 20,
+            disk.total_bytes >> 20
+        ));
     }
+    causes.into_iter().map(|cause| NodeProblem { node: member.id.get(), cause }).collect()
+}
 
-    for node in nodes.iter().filter(|node| node.data_lost) {
-        lines.push(format!(
-            "\nnode {} restarted without its data: its data directory is empty or an old copy.\n\
-             It copies those of the others as soon as they are a majority without it. If its\n\
-             latest directory exists, start it with that (is the volume mounted?).",
-            node.id
-        ));
-    }
-    if leader(nodes).is_none() && nodes.iter().any(|node| node.data_lost) {
-        lines.push("\nIf a majority has lost its data for good, see `quorate recover --help`.".to_owned());
-    }
-
-    for node in &findings.diverged_nodes {
-        lines.push(format!(
-            "\nnode {node} has acknowledged data that the others have lost. To keep these,\n\
-             stop all nodes and run `quorate recover --from` with its directory. To keep\n\
-             what the others have done since, run `quorate members remove {node}`."
-        ));
-    }
-    for address in &findings.other_clusters {
-        lines.push(format!(
-            "\nthe node at {address} belongs to another cluster, with other data and\n\
-             locks. Stop the nodes of the cluster that should not exist, and empty their\n\
-             directories. If both should exist, correct their peer addresses."
-        ));
-    }
-    for address in &findings.other_histories {
-        lines.push(format!(
-            "\nthe node at {address} has another history: copies of data directories\n\
-             have run. Stop the nodes whose data should not count, and empty their\n\
-             directories or keep them off this network."
-        ));
-    }
-    for DifferingStates { nodes: [one, other] } in &findings.differing_states {
-        lines.push(format!(
-            "\nnodes {one} and {other} have different data: the memory of one may have\n\
-             failed. A node that differs from a majority gets a copy: start all nodes.\n\
-             If no majority agrees, replace the node that you trust less."
-        ));
-    }
-
-    for (id, disk) in nodes.iter().filter_map(|node| Some((node.id, node.disk.as_ref()?))) {
-        if disk.almost_full {
-            lines.push(format!(
-                "\nnode {id} has {} of {} MiB left on its disk: delete data, or free space.\n\
-                 The lock server refuses new data while half of the voters have too little.",
-                disk.free_bytes >> 20,
-                disk.total_bytes >> 20
-            ));
-        }
-    }
-    lines
+fn awaits_id(member: &MemberReport) -> bool {
+    let mut problems = member.report.iter().flat_map(|report| &report.problems);
+    problems.any(|problem| matches!(problem, Problem::AwaitsId(_)))
 }
 
 /// The node that claims to lead. Of several, the one with the latest term.
@@ -409,23 +218,4 @@ fn leader(nodes: &[NodeStatus]) -> Option<u64> {
     let logs = nodes.iter().filter_map(|node| Some((node.id, node.log.as_ref()?)));
     let leaders = logs.filter(|(_, log)| log.role == "leader");
     leaders.max_by_key(|(_, log)| log.term).map(|(id, _)| id)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn voter_that_answers_and_cannot_store_is_no_redundancy() {
-        let nodes =
-            [1, 2, 3, 4, 5].map(|id| NodeStatus { reachable: true, ..NodeStatus::unreachable(id, None) });
-        let stall = |node, cause: raft::Stall| Stall { node, cause: cause.to_string() };
-        let findings = Findings {
-            voters: (1..=5).collect(),
-            lost: [1].into(),
-            stalls: [stall(2, raft::Stall::Disk), stall(3, raft::Stall::NoLeader)].into(),
-            ..Findings::default()
-        };
-        assert_eq!(Redundancy::of(&findings, &nodes).and_then(|it| it.tolerated_failures), Some(0));
-    }
 }

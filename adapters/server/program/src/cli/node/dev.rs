@@ -7,7 +7,6 @@ mod events;
 
 use crate::cli::arguments::DevArgs;
 use crate::cli::cluster::show::{NodeStatus, status_rows, table_heading};
-use crate::cli::cluster::status::Redundancy;
 use crate::cli::error::BoxError;
 use crate::cli::node::open_files;
 use crate::cli::node::prepare::{new_cluster_id, stored_identity};
@@ -19,6 +18,7 @@ use quorate::cluster::{Config, Identity};
 use quorate::raft::Status;
 use quorate_frontend::Frontend;
 use quorate_node::admin::LogStatus;
+use quorate_node::admin::Redundancy;
 use quorate_node::http::ShownLock;
 use quorate_server::{MAX_CONNECTIONS, NodeConfig, Server, ServerNode, create_node, held_locks, open_disk};
 use std::collections::BTreeMap;
@@ -40,6 +40,8 @@ const PAGE_PORT_OFFSET: u16 = 200;
 const MAX_LOCKS: usize = 3;
 /// Length of the queue of connections that a node has not accepted yet.
 const BACKLOG: u32 = 1024;
+/// Time after which the status table appears although a node cannot serve.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Lines below the table; each fits 80 columns.
 const LEGEND: [&str; 4] = [
@@ -52,10 +54,15 @@ const LEGEND: [&str; 4] = [
 /// Runs a cluster until the user stops it or a node fails.
 pub(crate) async fn run(arguments: DevArgs, screen: Option<LiveText>) -> Result<(), BoxError> {
     let mut cluster = Cluster::start(&arguments).await?;
+    let is_ready = tokio::time::timeout(READY_TIMEOUT, cluster.ready()).await.unwrap_or(false);
 
+    let state = if is_ready { "ready" } else { "unavailable" };
     let plural = if arguments.nodes == 1 { "" } else { "s" };
     let data = arguments.data.display();
-    println!("quorate: cluster of {} node{plural} ready, data in {data}, stop with Ctrl-C", arguments.nodes);
+    println!(
+        "quorate: cluster of {} node{plural} {state}, data in {data}, stop with Ctrl-C",
+        arguments.nodes
+    );
     if cluster.settings.page.is_some() {
         println!("quorate: status page at http://127.0.0.1:{}", arguments.port + PAGE_PORT_OFFSET);
     }
@@ -229,6 +236,17 @@ impl Cluster {
         Ok(Self { settings, nodes, events: Events::new() })
     }
 
+    /// Waits until all nodes can serve. Returns false if a node stops first.
+    async fn ready(&self) -> bool {
+        for node in &self.nodes {
+            let NodeState::Running(running) = &node.state else { return false };
+            if running.frontend.ready().await.is_err() {
+                return false;
+            }
+        }
+        true
+    }
+
     /// Handles key presses and refreshes the status until the user stops the cluster or a node fails. Without
     /// a screen, prints only the rows that have changed.
     async fn run(
@@ -365,8 +383,8 @@ impl Cluster {
     /// the cluster, its locks and events, and the help for the keys.
     fn screen_lines(&self, nodes: &[NodeStatus], locks: &[ShownLock], has_keys: bool) -> Vec<String> {
         let running = self.nodes.iter().filter(|node| matches!(node.state, NodeState::Running(_))).count();
-        let redundancy = Redundancy::new(self.nodes.len(), running);
-        let health = match (redundancy.summary(), redundancy.tolerated_failures) {
+        let redundancy = Redundancy { voters: self.nodes.len(), working: running };
+        let health = match (redundancy.summary(), redundancy.tolerated_failures()) {
             (None, _) => paint(Colour::Green, "all nodes run"),
             (Some(summary), Some(_)) => paint(Colour::Yellow, &summary),
             (Some(summary), None) => paint(Colour::Red, &summary),

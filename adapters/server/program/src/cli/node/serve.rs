@@ -266,11 +266,9 @@ impl Process {
         let (stop, stopped) = watch::channel(false);
         let server = server.spawn(clone_listener(&self.clients)?, stopped)?;
 
-        if frontend.raft_status().await.is_ok_and(|status| status.is_none()) {
-            println!("quorate: node ready, listening on {listen}; waiting for an ID from its cluster");
-        }
+        println!("quorate: listening on {listen}; waiting for the cluster");
         let announce = async {
-            if let Ok(id) = frontend.joined().await {
+            if let Ok(id) = frontend.ready().await {
                 println!("quorate: node {} ready, listening on {listen}", id.get());
             }
         };

@@ -139,7 +139,7 @@ fn node_with_other_data_than_a_majority_gets_a_copy() {
         let last = size - 1;
         assert_eq!(request_until_available(&clients[0], "SET k original", 5), "+OK\r\n");
         write_for_an_interval(&clients[0]);
-        assert_eq!(wait_for_status(&clients[0], size)["differing_states"], json!([]));
+        assert_eq!(wait_for_status(&clients[0], size)["problems"], json!([]));
 
         nodes.pop();
         change_log(&directory(last), b"original", b"0riginal");
@@ -151,7 +151,7 @@ fn node_with_other_data_than_a_majority_gets_a_copy() {
             while request_until_available(&clients[last], "GET k", 14) != "$8\r\noriginal\r\n" {
                 assert!(started.elapsed() < TIMEOUT, "the node keeps its data");
             }
-            while wait_for_status(&clients[0], size)["differing_states"] != json!([]) {
+            while wait_for_status(&clients[0], size)["problems"] != json!([]) {
                 assert!(started.elapsed() < TIMEOUT, "the difference stays");
             }
             let (mut replaced, mut log) = (nodes.remove(last), String::new());
@@ -162,16 +162,14 @@ fn node_with_other_data_than_a_majority_gets_a_copy() {
         } else {
             // Nobody knows which of the two is right.
             let started = Instant::now();
-            let differing = loop {
-                let status = wait_for_status(&clients[0], size);
-                if status["differing_states"] != json!([]) {
-                    break status["differing_states"].clone();
+            loop {
+                let shown =
+                    String::from_utf8(run(&["status", "--connect", &clients[0]]).stdout).expect("text");
+                if shown.contains("node 1 is unavailable") && shown.contains("node 2 has other data") {
+                    break;
                 }
-                assert!(started.elapsed() < TIMEOUT, "the difference is not reported");
-            };
-            assert_eq!(differing[0]["nodes"], json!([1, 2]));
-            let shown = run(&["status", "--connect", &clients[0]]).stdout;
-            assert!(String::from_utf8_lossy(&shown).contains("nodes 1 and 2 have different data:"));
+                assert!(started.elapsed() < TIMEOUT, "the difference is not reported: {shown}");
+            }
         }
     }
 }
