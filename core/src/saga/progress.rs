@@ -191,7 +191,7 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
     /// Applies the decision of an operator. Returns true if the saga has this decision afterwards.
     pub(super) fn resolve(&mut self, now: EntryMeta, decision: Decision) -> bool {
         // Rule saga.resolve.final: An operator decides only a saga that is in doubt.
-        if self.state == State::InDoubt {
+        if self.state == State::InDoubt && !self.rules_out(decision) {
             match decision {
                 Decision::Commit => {
                     // Rule saga.resolve.commit: The old cluster may have passed the pivot, so nothing undoes
@@ -203,6 +203,15 @@ impl<S: Space, T: Text, const LENGTH: usize> Saga<S, T, LENGTH> {
             self.await_worker(now);
         }
         self.decision() == Some(decision)
+    }
+
+    /// Returns true if a worker has reported an effect that contradicts a decision. The effect is real,
+    /// whether or not the old cluster has committed the report.
+    fn rules_out(&self, decision: Decision) -> bool {
+        match decision {
+            Decision::Commit => self.steps.iter().any(|step| step.status == StepStatus::Undone),
+            Decision::Abort => self.pivot_step().is_some_and(|pivot| pivot.status == StepStatus::Done),
+        }
     }
 
     /// Undoes all steps before the pivot. The operator has found that the pivot has had no effect.

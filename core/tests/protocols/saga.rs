@@ -562,8 +562,33 @@ fn new_cluster_trusts_only_the_committed_decision_of_a_saga() {
 
         assert_eq!((committed.resolve(opposite), committed.status()), (Reply::Stale, Some(status)));
         assert_eq!(uncommitted.status(), Some(SagaStatus::InDoubt));
-        assert_eq!(uncommitted.resolve(opposite), Reply::Accepted);
+        assert_eq!(uncommitted.resolve(Decision::Commit), Reply::Accepted);
     }
+}
+
+#[test]
+fn operator_cannot_abort_a_saga_whose_pivot_is_done() {
+    let mut script = Script::of(&["a", "b"], Some(0));
+    let token = script.claimed("a", Operation::Action);
+    script.done(token);
+    script.recover(1);
+
+    assert_eq!(script.resolve(Decision::Abort), Reply::Stale);
+    assert_eq!(script.status(), Some(SagaStatus::InDoubt));
+}
+
+#[test]
+fn operator_cannot_commit_a_saga_with_a_compensated_step() {
+    let mut script = Script::of(&["a", "b"], Some(1));
+    let token = script.claimed("a", Operation::Action);
+    script.done(token);
+    script.abort();
+    let token = script.claimed("a", Operation::Compensation);
+    script.done(token);
+    script.recover(3);
+
+    assert_eq!(script.resolve(Decision::Commit), Reply::Stale);
+    assert_eq!(script.status(), Some(SagaStatus::InDoubt));
 }
 
 /// A random entry: its command, and the time since the last entry.

@@ -100,7 +100,8 @@ async fn force(
     let answer =
         admin.call(&request).await.map_err(|error| format!("{error}; see `quorate transactions`"))?;
     if answer == Answer::Found(false) {
-        eprintln!("quorate: {tx} is not in doubt on {}; nothing was changed", admin.endpoint);
+        let node = &admin.endpoint;
+        eprintln!("quorate: {tx} is not in doubt on {node}, or can no longer {verb}; nothing was changed");
         return Ok(ExitCode::from(NOT_IN_DOUBT_STATUS));
     }
     println!("{tx}: {verb}");
