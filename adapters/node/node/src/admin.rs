@@ -60,7 +60,8 @@ pub enum Request {
     Locks(String),
     /// Takes a lock from its holders. [`Answer::Found`] tells whether it was held.
     BreakLock(String),
-    /// Lists the [`Answer::Transactions`] that are in doubt or overdue, sagas included. Needs no majority.
+    /// Lists the [`Answer::Transactions`] that are in doubt or overdue, sagas included. Only the lock
+    /// server needs a majority for this.
     Transactions,
     /// Decides a transaction for all its resources. [`Answer::Found`] tells whether it was listed.
     Resolve(TxId, Decision),

@@ -43,6 +43,8 @@ impl Extension for Worker {
 
 impl Worker {
     async fn list(self: Arc<Self>) -> Result<Answer, Error> {
+        self.check_bootstrapped().await?;
+
         let describe = |status: Status| PendingTransaction {
             transaction: status.id.to_string(),
             key: status.key,

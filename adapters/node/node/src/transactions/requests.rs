@@ -203,6 +203,11 @@ impl Worker {
         .await
     }
 
+    /// Fails while a new cluster waits for its list. Its coordinator cannot be read yet, but is not empty.
+    pub(super) async fn check_bootstrapped(&self) -> Result<(), Error> {
+        if self.node.status().awaits_list { self.handle.read_stale(|_| ()).await } else { Ok(()) }
+    }
+
     /// Calls a function with the participant, and with this node's copy of the coordinator, which may be
     /// stale. If the node has no readable copy, the function receives an empty coordinator.
     async fn with_local_coordinator<T: Send + 'static>(
@@ -232,6 +237,8 @@ impl Worker {
     /// Applies an operator's decision to this node's resource only, and waits until the resource has carried
     /// it out.
     pub(super) async fn resolve_here(self: &Arc<Self>, tx: TxId, decision: Decision) -> Result<(), Error> {
+        self.check_bootstrapped().await?;
+
         let now = self.node.now();
         self.with_local_coordinator(move |participant, coordinator| {
             participant.decide(now, tx, decision, coordinator)

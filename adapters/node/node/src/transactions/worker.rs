@@ -134,6 +134,8 @@ impl Worker {
     async fn follow_health<T: Resource>(self: Arc<Self>, resource: Arc<T>, spawn: Spawner) {
         let mut was_failing = false;
         loop {
+            self.node.wait_for_list().await;
+
             let resource = Arc::clone(&resource);
             let health = self.run(spawn, async move { resource.health().await }).await;
             if !was_failing && let Err(failure) = &health {
@@ -162,6 +164,8 @@ impl Worker {
     /// Starts each call to the resource as soon as the participant asks for it.
     async fn make_calls<T: Resource>(self: Arc<Self>, resource: Arc<T>, spawn: Spawner) {
         loop {
+            self.node.wait_for_list().await;
+
             let next_calls = |participant: &mut Participant| {
                 Some(participant.calls(self.node.now())).filter(|calls| !calls.is_empty())
             };
@@ -212,8 +216,6 @@ impl Worker {
         spawn: Spawner,
         call: impl Future<Output = Result<T, ResourceError>> + Send + 'static,
     ) -> Result<T, Failure> {
-        self.node.wait_for_list().await;
-
         let (sender, result) = oneshot::channel();
         let node = self.node.clone();
         let timeout = self.timeout;
