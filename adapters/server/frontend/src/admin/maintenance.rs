@@ -1,7 +1,7 @@
 //! The background tasks of a node.
 
 use crate::acl::{FOLLOW_INTERVAL, Users};
-use crate::node::health::is_keyspace_full;
+use crate::node::health::{DataProblems, SAGAS_IN_DOUBT};
 use crate::node::machine::Machine;
 use crate::node::{Node, Unavailable};
 use quorate_kv::keyspace::limits::OperationError;
@@ -19,20 +19,23 @@ pub(crate) async fn follow_users(node: &Node, users: &Users) {
     }
 }
 
-/// Removes overdue keys, and warns if the keyspace is full or the cluster stays without a leader. Runs until
-/// the node ends.
+/// Removes overdue keys, and warns if the data have a problem or the cluster stays without a leader. Runs
+/// until the node ends.
 pub(crate) async fn watch_cluster(node: &Node) {
     let mut had_leader_at = node.timers.now();
     let mut has_warned = false;
-    let mut was_full = false;
-    let observe = |machine: &Machine| (machine.status().leader.is_none(), is_keyspace_full(machine));
-    while let Ok((is_leaderless, is_full)) = node.inspect_or_default(observe).await {
+    let mut logged = DataProblems::default();
+    let observe = |machine: &Machine| (machine.status().leader.is_none(), DataProblems::of(machine));
+    while let Ok((is_leaderless, problems)) = node.inspect_or_default(observe).await {
         let _ = node.expire_overdue().await;
 
-        if is_full && !was_full {
+        if problems.is_full && !logged.is_full {
             tracing::warn!(code = "Q206", "{}", OperationError::Full);
         }
-        was_full = is_full;
+        if problems.has_doubts && !logged.has_doubts {
+            tracing::warn!(code = "Q209", "{SAGAS_IN_DOUBT}");
+        }
+        logged = problems;
 
         if !is_leaderless {
             had_leader_at = node.timers.now();

@@ -1,23 +1,46 @@
-//! The server's additions to the [`Verdict`] of a node: a read, and the space in the keyspace.
+//! The server's additions to the [`Verdict`] of a node: a read, and the problems of its data.
 
 use super::Node;
 use super::machine::Machine;
 use quorate_kv::keyspace::limits::{COMMAND_BYTES, ITEM_BYTES, KEYS, OperationError, STATE_BYTES};
 use quorate_node::admin::{Health, READ_TIMEOUT, Verdict};
 
+pub(crate) const SAGAS_IN_DOUBT: &str = "sagas wait for an operator: see `quorate transactions`";
+
+/// The problems that the replicated data show.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct DataProblems {
+    pub(crate) is_full: bool,
+    pub(crate) has_doubts: bool,
+}
+
+impl DataProblems {
+    pub(crate) fn of(machine: &Machine) -> Self {
+        Self { is_full: is_keyspace_full(machine), has_doubts: machine.application().sagas.has_doubts() }
+    }
+
+    fn add_to(self, verdict: &mut Verdict) {
+        if self.is_full {
+            verdict.add(Health::Degraded, OperationError::Full);
+        }
+        if self.has_doubts {
+            verdict.add(Health::Degraded, SAGAS_IN_DOUBT);
+        }
+    }
+}
+
 impl Node {
     /// Judges this node, within [`READ_TIMEOUT`].
     pub(crate) async fn verdict(&self) -> Verdict {
         let read = async {
             self.catch_up().await?;
-            self.inspect(is_keyspace_full).await
+            self.inspect(DataProblems::of).await
         };
-        let is_full = self.timers.timeout(READ_TIMEOUT, read).await;
+        let problems = self.timers.timeout(READ_TIMEOUT, read).await;
 
         let mut verdict = Verdict::of(&self.cluster());
-        match is_full {
-            Some(Ok(false)) => {}
-            Some(Ok(true)) => verdict.add(Health::Degraded, OperationError::Full),
+        match problems {
+            Some(Ok(problems)) => problems.add_to(&mut verdict),
             Some(Err(_)) | None => verdict.fail("no majority confirmed a read within 1 s"),
         }
         verdict
@@ -25,7 +48,7 @@ impl Node {
 }
 
 /// Returns true if the largest command may not fit. Writes fail before the last byte is used.
-pub(crate) fn is_keyspace_full(machine: &Machine) -> bool {
+fn is_keyspace_full(machine: &Machine) -> bool {
     let largest_write_bytes = (COMMAND_BYTES + KEYS * ITEM_BYTES) as u64;
     machine.application().keyspace.stats().bytes + largest_write_bytes > STATE_BYTES
 }

@@ -495,6 +495,8 @@ fn saga_of_an_old_cluster_is_listed_until_it_is_decided() {
         let _new = start(origin);
         let listed = String::from_utf8(operate(&["transactions"]).stdout).expect("text");
         assert!(listed.contains("saga:trip"), "{listed}");
+        let status = wait_for_status(&address, 1).to_string();
+        assert!(status.contains("sagas wait for an operator"), "{status}");
 
         assert_eq!(operate(&["transactions", "force", "saga:trip", "commit"]).status.code(), Some(0));
         assert_eq!(operate(&["transactions", "force", "saga:trip", "abort"]).status.code(), Some(4));
