@@ -231,6 +231,20 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
         self.dropped_sagas.clear();
         while self.owners.deadline().is_some_and(|ends_at| ends_at <= now.time) {
             let Some((_, name)) = self.owners.saga_ends.pop_first() else { break };
+            self.expire_saga(now, name);
+        }
+    }
+
+    /// Deletes a saga at the end of its lifetime. One that waits for an operator gets another lifetime.
+    fn expire_saga(&mut self, now: EntryMeta, name: Blob) {
+        let found = self.sagas.query(now.time, &saga::Query::Saga { saga: name.clone() });
+        if let saga::QueryReply::Saga(Some((summary, _))) = found
+            && summary.status == SagaStatus::InDoubt
+            && let Some(owner) = self.owners.sagas.get_mut(&name)
+        {
+            owner.ends_at = now.time.after(SAGA_LIFETIME);
+            self.owners.saga_ends.insert((owner.ends_at, name));
+        } else {
             self.delete_saga(now, &name);
         }
     }

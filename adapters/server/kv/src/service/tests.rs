@@ -342,3 +342,19 @@ fn users_change_in_turn_also_beside_a_full_keyspace() {
     service.write_snapshot(&mut bytes).expect("a vector is never full");
     assert_eq!(<Service>::restore(&bytes).expect("a snapshot").users, users(2, "eve"));
 }
+
+#[test]
+fn saga_of_a_tenant_outlasts_its_lifetime_only_in_doubt() {
+    for is_in_doubt in [false, true] {
+        let mut service = service();
+        let Command::Saga(start, _) = start_saga("of a tenant") else { panic!("a saga") };
+        let started = meta(6, 0);
+        service.apply(started, &Command::Saga(start, Account(1)));
+        if is_in_doubt {
+            service.sagas.doubt_decisions_after(started.index);
+        }
+
+        service.tick(EntryMeta { time: started.time.after(SAGA_LIFETIME), ..meta(7, 0) });
+        assert_eq!(service.sagas.contains(&"of a tenant".into()), is_in_doubt);
+    }
+}
