@@ -106,6 +106,11 @@ impl Extension for Machine {
         if !self.is_ready(&self.view()) {
             verdict.fail("this machine has not joined, or a shard is not bootstrapped: see `quorate status`");
         }
+
+        // The machine still serves the shards that have a leader.
+        for reason in self.status().verdict().reasons {
+            verdict.add(crate::admin::Health::Degraded, reason);
+        }
         Some(verdict)
     }
 
