@@ -148,6 +148,9 @@ class Process(subprocess.Popen):
 
         line = until(complete_line, timeout)
         self.next_byte += len(line)
+        # These are the library's lines, and not the program's.
+        if line.startswith((b"quorate audit: ", b"quorate waits: ")):
+            return self.line(timeout)
         return line.decode(errors="replace").strip()
 
     def ask(self, line):

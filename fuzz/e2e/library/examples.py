@@ -24,7 +24,6 @@ def bootstrap(*nodes, options=()):
     cluster = nodes[0].cluster
     processes = cluster.start(*nodes)
     cluster.quorate("init", "--connect", nodes[0].peer_address, *options)
-    assert processes[0].line().endswith("init: requested")
     return processes
 
 

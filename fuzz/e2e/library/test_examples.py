@@ -4,6 +4,7 @@ import shutil
 
 import pytest
 
+from cluster import until
 from library.examples import add_replicas, bootstrap
 
 pytestmark = pytest.mark.smoke
@@ -46,6 +47,11 @@ def test_saga_transfers_between_shards_and_refunds(cluster):
     assert bank.line().split()[-1] != bank.line().split()[-1], "the accounts share a shard"
     assert bank.line() == '30 from ann to bob: Done, {"ann": 70, "bob": 130}'
     assert bank.line() == '50 from ann to nobody: Undone, {"ann": 70, "bob": 130}'
+
+
+def test_empty_node_without_a_logger_names_the_command(cluster):
+    process = add_replicas(cluster, "smol")[0].start()
+    until(lambda: "`quorate init" in process.output())
 
 
 def test_nodes_on_smol_count_and_heal(cluster):

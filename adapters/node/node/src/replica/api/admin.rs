@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_channel::mpsc::UnboundedReceiver;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
-use quorate::cluster::Operation;
+use quorate::cluster::{Operation, Problem};
 use quorate::exactly_once::sequencer::{LockName, MAX_NAME_BYTES, owner_of};
 use quorate::lock_service::{LockOptions, SessionId};
 use quorate::{NodeId, Timestamp, codec};
@@ -75,6 +75,33 @@ pub(super) fn serve(
         Session { operator, port, extension: Arc::clone(&extension), backup: None }.run()
     });
     port.node.tasks().spawn(Box::pin(sessions));
+
+    if lacks_logger(port) {
+        port.node.tasks().spawn(Box::pin(print_waits(Arc::clone(port))));
+    }
+}
+
+/// Returns true if nobody sees the log of a real node. A simulated node has no socket.
+fn lacks_logger(port: &NodePort) -> bool {
+    port.node.address().is_some() && tracing::dispatcher::get_default(|logger| logger.is::<NoSubscriber>())
+}
+
+/// Prints what an operator has to do to bootstrap the cluster, until this node first serves.
+async fn print_waits(port: Arc<NodePort>) {
+    let needs_operator = |problem: &&Problem| {
+        matches!(problem, Problem::NoCluster | Problem::AwaitsList(_) | Problem::SeveralClusters { .. })
+    };
+
+    let mut printed = Vec::new();
+    while !port.node.status().can_serve() {
+        port.node.tasks().sleep(Duration::from_secs(1)).await;
+
+        let problems = port.node.status().problems;
+        for problem in problems.iter().filter(needs_operator).filter(|problem| !printed.contains(*problem)) {
+            let _ = writeln!(io::stderr(), "quorate waits: {problem}");
+        }
+        printed = problems;
+    }
 }
 
 impl Session {
@@ -158,9 +185,8 @@ impl Session {
         let user = verified_name.clone().unwrap_or_else(|| format!("{claimed_user:.64} (unverified)"));
         tracing::info!(target: "audit", user, %address, "{request}: {outcome}");
 
-        // A change must leave a trace even in a program that has no logger. A simulated node has no socket.
-        let has_no_logger = tracing::dispatcher::get_default(|logger| logger.is::<NoSubscriber>());
-        if has_no_logger && self.port.node.address().is_some() {
+        // A change must leave a trace even in a program that has no logger.
+        if lacks_logger(&self.port) {
             let _ =
                 writeln!(io::stderr(), "quorate audit: user={user:?} address={address} {request}: {outcome}");
         }
