@@ -50,8 +50,10 @@ def test_saga_transfers_between_shards_and_refunds(cluster):
 
 
 def test_empty_node_without_a_logger_names_the_command(cluster):
-    process = add_replicas(cluster, "smol")[0].start()
+    node = add_replicas(cluster, "smol")[0]
+    process = node.start()
     until(lambda: "`quorate init" in process.output())
+    assert "`quorate init" in cluster.quorate("status", "--connect", node.peer_address, status=3).stderr
 
 
 def test_nodes_on_smol_count_and_heal(cluster):

@@ -133,7 +133,7 @@ def test_node_without_an_id_is_unavailable(cluster, nodes):
     until(lambda: "listening" in one.process.output())
     assert "ready" not in one.process.output()
     assert page_values(one)["verdict"]["health"] == "unavailable"
-    assert "unavailable: this node is not a member" in one.quorate("status", status=1).stderr
+    assert "unavailable: this node is not a member" in one.quorate("status", status=3).stderr
 
 
 def test_nodes_whose_disks_hang_are_unavailable(cluster, nodes, tmp_path):

@@ -10,6 +10,7 @@ use crate::cli::client::{Client, Protocol, reply_code, with_timeout};
 use crate::cli::endpoint::Endpoint;
 use bytes::Bytes;
 use quorate_node::admin::{Answer, ClusterReport, MemberReport, NodeMembership, Request};
+use quorate_node::replica;
 use quorate_node::shards::ShardsStatus;
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
@@ -152,6 +153,14 @@ impl AdminError {
             Self::Connect { source, .. } | Self::Request { source, .. } => reply_code(source),
             Self::Unexpected => None,
         }
+    }
+
+    /// Returns true if the node has answered that it cannot serve.
+    pub(crate) fn is_unavailable(&self) -> bool {
+        let Self::Request { source, .. } = self else { return false };
+        let refusal = source.get_ref().and_then(|cause| cause.downcast_ref::<replica::Error>());
+        self.code() == Some("CLUSTERDOWN")
+            || refusal.is_some_and(|refusal| refusal.kind() == replica::ErrorKind::Unavailable)
     }
 
     /// Returns true if no node answers at the address.

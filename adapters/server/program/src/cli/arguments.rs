@@ -116,7 +116,7 @@ pub(crate) enum Command {
     ///
     /// The verdict of the contacted node follows: healthy, degraded or unavailable, with the reasons.
     ///
-    /// Exit status: 3 if that node is unavailable; 1 if no member answers, or if the nodes have met another
+    /// Exit status: 3 if that node is unavailable; 1 if it does not answer, or if the nodes have met another
     /// cluster or a diverged copy of their own; otherwise 0. For shards: 3 if a shard has no leader that can
     /// commit, 1 if the machine does not answer.
     Status(StatusWatchArgs),

@@ -1,6 +1,6 @@
 //! `quorate status`: requests the status of each node and prints it.
 
-use crate::cli::admin::Admin;
+use crate::cli::admin::{Admin, AdminError};
 use crate::cli::arguments::{Output, StatusArgs, StatusWatchArgs};
 use crate::cli::cluster::shards;
 use crate::cli::cluster::show::{NodeStatus, status_rows, table_heading};
@@ -49,7 +49,14 @@ struct Report {
 /// Prints the status of all members that the contacted node lists, once or until the command is stopped.
 pub(crate) async fn run(arguments: &StatusWatchArgs) -> Result<ExitCode, BoxError> {
     if !arguments.watch {
-        let Report { text, exit_code } = report(&arguments.status).await?;
+        let Report { text, exit_code } = match report(&arguments.status).await {
+            // A node that is no member has a verdict, but no table.
+            Err(error) if error.downcast_ref().is_some_and(AdminError::is_unavailable) => {
+                eprintln!("quorate: {error}");
+                return Ok(ExitCode::from(UNAVAILABLE_STATUS));
+            }
+            report => report?,
+        };
         println!("{text}");
         return Ok(exit_code);
     }
@@ -69,7 +76,7 @@ pub(crate) async fn run(arguments: &StatusWatchArgs) -> Result<ExitCode, BoxErro
 }
 
 /// Requests the reports of all members from a node. A member that this node cannot reach is asked directly.
-async fn collect(mut admin: Admin) -> Result<ClusterReport, BoxError> {
+async fn collect(mut admin: Admin) -> Result<ClusterReport, AdminError> {
     let cluster = admin.status().await?;
 
     let ask_directly = async |member: &MemberReport| {
