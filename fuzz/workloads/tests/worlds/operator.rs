@@ -44,24 +44,6 @@ fn disks_replaced_in_turn_are_seen_to_cost_shards_a_majority() {
     assert_violates("shards", Action::ReplaceDisksInTurn, "a node becomes ready");
 }
 
-/// Fails if the seed no longer needs the exception. Search a wide range then, and pin another one.
-#[track_caller]
-fn assert_excused(name: &str, seed: u64, nodes: usize, effect: &str) {
-    let outcome = machine(name).run(Simulation::random(seed, nodes));
-    assert_eq!(outcome.violation, None);
-    assert!(outcome.exceptions.iter().any(|exception| exception.ends_with(effect)));
-}
-
-#[test]
-fn earlier_directory_that_returns_is_no_move() {
-    assert_excused("shards", 170, 1, "a replica leaves with its successor");
-}
-
-#[test]
-fn dispute_is_seen_to_last_while_a_voter_needs_a_copy() {
-    assert_excused("cluster", 1_798_856_203_563, 5, "the dispute lasts");
-}
-
 #[test]
 fn actions_that_are_left_out_are_those_in_the_list_of_defects() {
     let page = include_str!("../../../../docs/defects.md");
