@@ -99,9 +99,12 @@ fn command_times_out_while_the_last_write_of_a_damaged_node_hangs() {
 #[ignore = "slow: .ci/deep runs it"]
 fn entries_wait_in_the_log_while_the_backlog_is_full() {
     let (mut nodes, [leader, follower, _]) = Nodes::start();
+    // The first entry of a leader has an index, but takes no room in the backlog.
+    nodes.complete(append(&follower, 1));
+
     let before = nodes.progress(1).delivered;
     nodes.job_times[1] = Duration::MAX;
-    for _ in 0..100 {
+    for _ in 1..100 {
         nodes.complete(append(&leader, 1));
     }
     nodes.run_for(TIMEOUT);
