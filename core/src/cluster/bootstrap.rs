@@ -1,4 +1,4 @@
-//! How a new cluster waits for a majority of its list.
+//! A new cluster waits for a majority of its list.
 //!
 //! `init`, `restore` and `recover` each make a cluster with one voter, its *founder*. An operator may run
 //! them on several nodes. A directory belongs to one cluster, so only one of those clusters gets the votes of
@@ -89,7 +89,7 @@ impl Controller {
         Tally { voters, absent }
     }
 
-    /// Why the cluster is not established. `None` during the first seconds of an ordinary start.
+    /// The reason why the cluster is not established. `None` in the first seconds of an ordinary start.
     pub(super) fn bootstrap_problem(&self, node: &LocalNode) -> Option<Problem> {
         let own = Contender::of_waiting(&self.config.node.address, node.identity());
         let rivalry = Rivalry::among(self.listed_members(node).map(Contender::of).chain([own]))?;

@@ -28,7 +28,7 @@ const COMPLETION_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Changes {
     pending: Vec<Change>,
     last_number: u64,
-    /// When a caller first learned that this node itself has left.
+    /// The time at which a caller first learned that this node itself has left.
     left_at: Option<Instant>,
 }
 

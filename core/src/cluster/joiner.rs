@@ -175,7 +175,7 @@ impl Joiner {
         problems
     }
 
-    /// Why no member answers this node, if the node is empty.
+    /// The reason why no member answers this node, if the node is empty.
     fn reason_for_silence(&self, now: Instant) -> Option<Problem> {
         let Directory::Empty = self.directory else { return None };
         let hears_empty_node = self.peers.iter().any(|peer| peer.is_live(now) && peer.as_joiner().is_some());
@@ -187,7 +187,7 @@ impl Joiner {
         })
     }
 
-    /// Why the chosen cluster has given this empty node no ID.
+    /// The reason why the chosen cluster has given this empty node no ID.
     fn reason_for_no_id(&self, now: Instant) -> Problem {
         let was_member =
             |(_, member): &(&Peer, &MemberGreeting)| member.addresses.has_peer_at(&self.config.node.address);

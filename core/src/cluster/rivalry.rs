@@ -1,4 +1,4 @@
-//! What a node concludes if the addresses in its list belong to several clusters.
+//! The choice among several clusters that answer at the addresses in one list.
 
 use super::message::MemberGreeting;
 use super::peers::Peer;

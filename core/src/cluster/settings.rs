@@ -181,7 +181,7 @@ pub struct Identity {
     pub id: NodeId,
     /// The version of the application that the cluster uses, as far as this node knows.
     pub version: u8,
-    /// Whether the cluster may serve, as far as this node knows.
+    /// The progress of the cluster's bootstrap, as far as this node knows.
     pub stage: Stage,
     /// The first voters of the cluster, if this node is one of them. Empty if this node has joined later.
     pub founders: Vec<Founder>,

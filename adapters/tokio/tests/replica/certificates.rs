@@ -158,7 +158,8 @@ fn certificate_of_a_user_is_not_that_of_a_node() {
 
 /// The error of a node that is dialled by a program which does not check its own certificate.
 fn refusal(directory: &Path, node: &Tls) -> String {
-    let (settings, host) = (tls::client_config(directory).expect("valid"), tls::server_name("127.0.0.1:1"));
+    let settings = tls::client_config(directory).expect("valid");
+    let host = tls::server_name("127.0.0.1:1");
     let mut client = rustls::ClientConnection::new(settings, host.expect("a host")).expect("valid");
     let mut server = node.accept().expect("valid");
     let exchange = |_| {
@@ -179,7 +180,8 @@ fn refusal(directory: &Path, node: &Tls) -> String {
 async fn new_certificate_is_used_without_a_restart() {
     let ours = Authority::new();
     let files = ours.issue("1", "quorate://a/node", "127.0.0.1", |_| {});
-    let (node, peer) = (open(&files), ours.issue("2", "quorate://a/node", "127.0.0.2", |_| {}));
+    let node = open(&files);
+    let peer = ours.issue("2", "quorate://a/node", "127.0.0.2", |_| {});
     let peer = open(&peer);
     assert_eq!(connect(&peer, &node), ["", ""]);
     assert_eq!(connect(&node, &node), ["", "another address"]);

@@ -207,7 +207,8 @@ impl Site {
     /// Starts another cluster of one node at an address that a member has left.
     pub(super) fn start_other_cluster(&mut self, address: String, context: &mut Context) {
         self.other_addresses.insert(address.clone());
-        let (id, config) = (NodeId::new(1), Config::new(&address));
+        let id = NodeId::new(1);
+        let config = Config::new(&address);
         let identity = Identity::first(OTHER_CLUSTER, id, &[(id, address)].into(), 1);
         let directory = Directory {
             file: Some(IdentityFile::Member(identity)),

@@ -1,4 +1,4 @@
-//! Whether a node is healthy, degraded or unavailable, and why.
+//! The verdict of a node: healthy, degraded or unavailable, with its reasons.
 //!
 //! The rules here hold for replicas and for the lock server. Each of them adds what only it can see, such as
 //! a read that has failed. Probes, the status page and the command line show the result.
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// The time in which a majority has to confirm the read of a probe or a status.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How well a node works, from best to worst.
+/// The health of a node, from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Health {
@@ -155,7 +155,7 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// How many voters count towards a majority.
+/// The number of voters that count towards a majority.
 #[derive(Clone, Copy, Debug)]
 pub struct Redundancy {
     /// The size of the cluster, without learners and spares.

@@ -108,7 +108,8 @@ fn listed_nodes_serve_once_one_is_initialized() {
 
 #[test]
 fn node_leaves_an_address_at_which_another_node_answers() {
-    let ((listener, seed), mut host) = (bind(), Host::new());
+    let (listener, seed) = bind();
+    let mut host = Host::new();
     host.config.list = vec![seed.clone()];
     let (node, own) = (host.start(&MemoryDisk::default()), address_id(&host.config.node.address));
     run_with_timeout("the attempts", move || {
@@ -146,7 +147,8 @@ fn applicant_shuts_down_and_ends_the_wait_for_its_id() {
 
 #[test]
 fn node_joins_through_an_alias_and_stops_when_it_is_removed() {
-    let (first, mut second) = (Host::new(), Host::new());
+    let first = Host::new();
+    let mut second = Host::new();
     let one = first.builder().start(first.first_storage()).expect("the node starts");
     let before = count(one.handle());
     second.config.list.push(first.config.node.address.replace("127.0.0.1", "localhost"));
@@ -166,7 +168,8 @@ fn node_joins_through_an_alias_and_stops_when_it_is_removed() {
 
 #[test]
 fn node_does_not_join_under_an_address_that_nobody_reaches() {
-    let (first, mut second) = (Host::new(), Host::new());
+    let first = Host::new();
+    let mut second = Host::new();
     let one = first.builder().start(first.first_storage()).expect("the node starts");
     // The port is right, and the node does not listen on that host.
     second.config.node.address = second.config.node.address.replace("127.0.0.1", "[::1]");
@@ -178,7 +181,8 @@ fn node_does_not_join_under_an_address_that_nobody_reaches() {
 
 #[test]
 fn greeting_from_an_address_with_a_zero_byte_does_not_stop_the_node() {
-    let (host, address) = (Host::new(), "stranger\0:1");
+    let host = Host::new();
+    let address = "stranger\0:1";
     let node = host.start(&MemoryDisk::default());
     let mut hello = head(VERSION, ClusterId::new(0), address_id(address), ONE);
     hello.extend([URGENT, address.len() as u8].into_iter().chain(address.bytes()));

@@ -77,7 +77,8 @@ pub(crate) async fn cluster(nodes: u64, data: &TempDir) -> Vec<(Arc<ServerNode>,
         let directory = data.path().join(id.to_string());
         create_node(&directory, Identity::first(cluster, id, &peers, quorate_kv::VERSION))
             .expect("a new log");
-        let (cluster, disk) = (Config::new(address), open_disk(&directory).expect("it is free"));
+        let cluster = Config::new(address);
+        let disk = open_disk(&directory).expect("it is free");
         let plan = NodeConfig::new(cluster, listener, disk);
         let node = Arc::new(ServerNode::start(plan).await.expect("a new node"));
         let served = serve(Arc::clone(&node), 100).await;
