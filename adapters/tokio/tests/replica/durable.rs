@@ -163,6 +163,8 @@ async fn only_a_node_that_is_far_behind_or_new_gets_the_state() {
         .await
         .expect("it votes");
     crate::nodes::status_where(&nodes[0], |status| status.is_leader).await;
+    let copies_for_bootstrap = look(&nodes[0], |state| state.copies).await;
+
     add(&nodes[0], 370).await;
     look(&nodes[2], |_| ()).await;
     kill(nodes.remove(2)).await;
@@ -173,7 +175,7 @@ async fn only_a_node_that_is_far_behind_or_new_gets_the_state() {
     kill(behind).await;
     add_until_snapshot(&nodes[0]).await;
     let sum = add_until_snapshot(&nodes[0]).await;
-    assert_eq!(look(&nodes[0], |state| state.copies).await, 0);
+    assert_eq!(look(&nodes[0], |state| state.copies).await, copies_for_bootstrap);
     for at in [2, 3] {
         assert_eq!(look(&start(at).await, |state| (state.sum, state.is_restored)).await, (sum, true));
     }

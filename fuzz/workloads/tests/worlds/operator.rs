@@ -1,4 +1,4 @@
-//! Each action of the operator alone, without faults.
+//! Each action of the operator alone. Only the search for an open defect adds faults.
 
 use crate::support::{assert_passes_path, machine};
 use quorate_sim::{Faults, Outcome, Simulation};
@@ -13,7 +13,8 @@ fn runs(name: &str, action: Action) -> impl Iterator<Item = Outcome> {
 /// Fails when the defect is fixed. Take the action out of [`Action::LEFT_OUT`] then.
 #[track_caller]
 fn assert_violates(name: &str, action: Action, invariant: &str) {
-    let mut violations = runs(name, action).filter_map(|outcome| outcome.violation);
+    let simulations = (0..20).map(|seed| Simulation::random(seed, 3).with_actions(&[action.name()]));
+    let mut violations = simulations.filter_map(|simulation| machine(name).run(simulation).violation);
     assert!(violations.any(|violation| violation.invariant == invariant));
 }
 
