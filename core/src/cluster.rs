@@ -114,7 +114,7 @@ pub use {
     message::{Greeting, Message},
     peers::address_id,
     request::{Event, Fact, Operation, Outcome, Reason, Record, Refusal, Request, Ticket},
-    settings::{Config, Configure, Founder, Identity, IdentityFile, Members, Settings, Stage},
+    settings::{Config, Configure, Identity, IdentityFile, Members, Settings, Stage},
     status::{Loss, NodeState, NodeStatus, Problem, Status, Stop},
     table::{Command, Join, Leadership, NodeInfo, Proposal, Rejection, Removal, Role, Row, Table},
 };

@@ -10,7 +10,6 @@ use super::peers::{LIVE_TIME, Peer};
 use super::settings::Identity;
 use super::table::{Command, Join, Rejection, Row};
 use crate::{NodeId, raft};
-use alloc::vec::Vec;
 
 impl Controller {
     /// The request for a new ID that this node sends to a peer, if any.
@@ -163,7 +162,7 @@ impl Controller {
 
         let identity = node.identity();
         let contacts = identity.contacts.iter().chain([&self.config.node.address]).cloned().collect();
-        Some(Identity { id: row.id, founders: Vec::new(), contacts, ..identity.clone() })
+        Some(Identity { id: row.id, founders: [].into(), contacts, ..identity.clone() })
     }
 
     /// Returns true if the member `id` does not run, and a joiner or a successor has taken its address.

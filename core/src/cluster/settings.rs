@@ -183,8 +183,8 @@ pub struct Identity {
     pub version: u8,
     /// The progress of the cluster's bootstrap, as far as this node knows.
     pub stage: Stage,
-    /// The first voters of the cluster, if this node is one of them. Empty if this node has joined later.
-    pub founders: Vec<Founder>,
+    /// The first voters, with their addresses at the bootstrap. Empty if this node has joined later.
+    pub founders: BTreeMap<NodeId, String>,
     /// The latest addresses of the other nodes.
     pub contacts: Vec<String>,
 }
@@ -200,28 +200,18 @@ pub enum Stage {
     Established,
 }
 
-/// One of the first voters of a cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Founder {
-    /// The ID that the bootstrap has given to the founder.
-    pub id: NodeId,
-    /// The founder's address at bootstrap.
-    pub address: String,
-}
-
 impl Identity {
     /// Bootstraps a cluster. Call this for each of `nodes`, and store each result once, in a new
     /// directory. Choose a random `cluster`. A single founder waits for a majority of its list, and several
     /// founders need only a majority among themselves.
     pub fn first(cluster: ClusterId, id: NodeId, nodes: &BTreeMap<NodeId, String>, version: u8) -> Self {
-        let founder = |(&id, address): (_, &String)| Founder { id, address: address.clone() };
         let others = nodes.iter().filter(|(other, _)| **other != id);
         let contacts = others.map(|(_, address)| address.clone()).collect();
         let stage = if nodes.len() == 1 { Stage::Initialized } else { Stage::Established };
-        Self { cluster, id, version, stage, founders: nodes.iter().map(founder).collect(), contacts }
+        Self { cluster, id, version, stage, founders: nodes.clone(), contacts }
     }
 
-    pub(super) const fn is_founder(&self) -> bool {
+    pub(super) fn is_founder(&self) -> bool {
         !self.founders.is_empty()
     }
 }
@@ -236,7 +226,7 @@ pub trait Configure {
 
 impl<S: Space> Configure for raft::Config<S> {
     fn for_node(&self, identity: &Identity) -> Self {
-        let founders: Vec<_> = identity.founders.iter().map(|founder| founder.id).collect();
+        let founders = Vec::from_iter(identity.founders.keys().copied());
         let Self { id, voters, .. } = Self::new(identity.id, &founders);
         Self { id, voters, joins: founders.is_empty(), ..self.clone() }
     }

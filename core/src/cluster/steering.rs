@@ -103,8 +103,8 @@ impl Controller {
     pub(super) fn nodes(&self, node: &LocalNode) -> Vec<NodeStatus> {
         let identity = &node.record.identity;
         let table = self.recalled_table.as_ref().unwrap_or(self.table());
-        let founders: &[_] = if table.rows.is_empty() { &identity.founders } else { &[] };
-        let founders = founders.iter().map(|founder| Row::of_founder(founder, identity.version));
+        let founders = identity.founders.iter().filter(|_| table.rows.is_empty());
+        let founders = founders.map(|founder| Row::of_founder(founder, identity.version));
 
         let status = |row: Row| {
             let info = node.info_of(row.id);

@@ -2,10 +2,9 @@
 
 use super::peers::MAX_ADDRESS_BYTES;
 use super::request::Operation;
-use super::settings::Founder;
 use crate::codec::{BufferFull, Malformed, Sink, decode_exact, encode};
 use crate::{Application, EntryMeta, Index, NodeId, Timestamp};
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
@@ -93,10 +92,10 @@ pub struct Row {
 }
 
 impl Row {
-    pub(super) fn of_founder(founder: &Founder, version: u8) -> Self {
+    pub(super) fn of_founder((&id, address): (&NodeId, &String), version: u8) -> Self {
         Self {
-            id: founder.id,
-            node: NodeInfo { address: founder.address.clone(), client_address: String::new(), version },
+            id,
+            node: NodeInfo { address: address.clone(), client_address: String::new(), version },
             role: Role::Voter,
             leadership: Leadership::Normal,
             joining: None,
@@ -168,8 +167,8 @@ pub(super) fn check_majority(
 /// A change of the table.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
-    /// Enters the first voters and the first version.
-    Found(Vec<Founder>, u8),
+    /// Enters the first voters with their addresses, and the first version.
+    Found(BTreeMap<NodeId, String>, u8),
     /// A majority of the list votes, so the new cluster may serve.
     Establish,
     /// Gives a joiner an ID.
@@ -335,7 +334,7 @@ impl Table {
         match *command {
             Command::Found(ref founders, version) => {
                 self.rows = founders.iter().map(|founder| Row::of_founder(founder, version)).collect();
-                self.last_id = founders.iter().map(|founder| founder.id).max().unwrap_or_default();
+                self.last_id = founders.keys().copied().max().unwrap_or_default();
                 self.version = version;
             }
             Command::Establish => self.is_established = true,

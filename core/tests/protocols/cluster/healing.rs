@@ -174,7 +174,7 @@ fn accused_node_keeps_its_data_while_a_group_needs_its_vote() {
 fn leader_does_not_reject_an_id_that_its_table_has_not_reached() {
     let mut hosts = Hosts::three();
     let Some(IdentityFile::Member(third)) = hosts.app(3).identity.clone() else { panic!("a member") };
-    let mut identity = Identity { id: id(4), founders: Vec::new(), ..third };
+    let mut identity = Identity { id: id(4), founders: [].into(), ..third };
     identity.contacts.push(address(3));
     hosts.set_disk(
         4,

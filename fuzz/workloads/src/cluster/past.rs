@@ -6,8 +6,7 @@ use super::operator::Mishap;
 use super::path::Path;
 use super::workload::{Context, Site};
 use quorate::cluster::{
-    Cluster, Command, Config, Founder, Identity, IdentityFile, Proposal, Record, Removal, Settings,
-    address_id,
+    Cluster, Command, Config, Identity, IdentityFile, Proposal, Record, Removal, Settings, address_id,
 };
 use quorate::raft::{self, Content, Entry};
 use quorate::replicated::{LogOperation, Sequence, SessionId, StampedOperation};
@@ -30,9 +29,8 @@ pub(super) fn removed_ids() -> impl Iterator<Item = NodeId> {
 /// Gives the directory of a first voter a full table with high IDs, and `starts` incarnations.
 pub(super) fn age(settings: &Settings<ReplicatedChain>, starts: u64, disk: &mut Disk) {
     let Some(IdentityFile::Member(identity)) = &settings.identity else { return };
-    let former = removed_ids().map(|id| Founder { id, address: format!("former{}", id.get()) });
-    let mut founders: Vec<_> = identity.founders.iter().cloned().chain(former).collect();
-    founders.sort_by_key(|founder| founder.id);
+    let mut founders = identity.founders.clone();
+    founders.extend(removed_ids().map(|id| (id, format!("former{}", id.get()))));
     let found = Command::Found(founders, identity.version);
     let removals = removed_ids().map(|id| Command::Remove(id, Removal::Requested));
     let commands = [found].into_iter().chain(removals);
