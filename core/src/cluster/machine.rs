@@ -641,11 +641,8 @@ impl<M: HostedMachine> Machine for Cluster<M> {
                 _ => machine.request(now, request).map(Ticket::Machine).map_err(Refusal::Machine),
             },
             (Request::Operation(operation), Some((member, _))) => {
-                let checked = member.status().check_majority(operation).map_err(Reason::Rejected);
                 let result = match &mut member.controller {
-                    Some(controller) => {
-                        checked.and_then(|()| controller.request(&mut member.node, operation))
-                    }
+                    Some(controller) => controller.request(&mut member.node, operation),
                     None => Err(Reason::Fixed),
                 };
                 match result {

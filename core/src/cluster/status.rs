@@ -2,7 +2,6 @@
 
 use super::admin::Report;
 use super::health::DiskState;
-use super::request::Operation;
 use super::settings::IdentityFile;
 use super::table::{Rejection, Role, Row, check_majority};
 use crate::machine::group::Stall;
@@ -47,22 +46,15 @@ impl Status {
         self.nodes.iter().any(|node| node.can_serve && Some(node.row.id) == own)
     }
 
-    /// Checks that the voters which work stay a majority after a change. A cluster refuses any other change.
+    /// Predicts whether the voters that work stay a majority without a member. The removal itself checks
+    /// that against a fresh round.
     ///
     /// # Errors
     /// [`Rejection::CostsMajority`].
-    pub fn check_majority(&self, operation: Operation) -> Result<(), Rejection> {
-        let votes_now = |row: &Row| row.is_active(Role::Voter);
-        let votes_then = |row: &Row| match operation {
-            Operation::Remove(id) | Operation::Replace { replaced: id, .. } if id == row.id => false,
-            Operation::Replace { spare, .. } if spare == row.id => row.is_active(row.role),
-            Operation::SetRole(id, role) if id == row.id => row.is_active(row.role) && role == Role::Voter,
-            _ => votes_now(row),
-        };
-
-        let rows = self.nodes.iter().map(|node| &node.row);
-        let before = Vec::from_iter(rows.clone().filter(|row| votes_now(row)).map(|row| row.id));
-        let after = Vec::from_iter(rows.filter(|row| votes_then(row)).map(|row| row.id));
+    pub fn check_removal(&self, id: NodeId) -> Result<(), Rejection> {
+        let voters = self.nodes.iter().filter(|node| node.row.is_active(Role::Voter));
+        let before = Vec::from_iter(voters.map(|node| node.row.id));
+        let after = Vec::from_iter(before.iter().copied().filter(|voter| *voter != id));
         check_majority(&before, &after, &self.failed_nodes())
     }
 
@@ -155,7 +147,7 @@ pub enum Problem {
     AwaitsNodes(Vec<NodeId>),
     /// The cluster is new, and waits for a majority of its list. The nodes at these addresses do not vote.
     AwaitsList(Vec<String>),
-    /// This node is empty, and no cluster answers. A new cluster needs [`Operation::Init`].
+    /// This node is empty, and no cluster answers. A new cluster needs [`Init`](super::Operation::Init).
     NoCluster,
     /// This node should join, and no member has answered it.
     Unanswered,

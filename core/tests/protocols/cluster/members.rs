@@ -414,8 +414,7 @@ fn change_that_costs_the_majority_is_refused() {
     hosts.run_seconds(5);
 
     for change in [Operation::Remove(id(2)), Operation::SetRole(id(1), Role::Learner)] {
-        let refusal = quorate::cluster::Reason::Rejected(Rejection::CostsMajority(id(3)));
-        assert_eq!(hosts.submit(1, Request::Operation(change)), Err(refusal));
+        assert_eq!(hosts.operate(1, change), Err(Rejection::CostsMajority(id(3))));
     }
     hosts.operate(1, Operation::Remove(id(3))).expect("the others are a majority");
     hosts.settle(1, &[1, 2]);

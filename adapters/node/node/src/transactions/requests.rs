@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use quorate::cluster::{NodeState, Operation, Reason, Role};
+use quorate::cluster::{NodeState, Reason, Role};
 use quorate::two_phase::xa::{
     Begin, Command, Coordinator, Decision, Outcome, Participant, Rejection, Status,
 };
@@ -315,7 +315,7 @@ impl Worker {
     pub(super) async fn remove(self: &Arc<Self>, address: String) -> Result<(), Error> {
         // A removal that the cluster would refuse must not close the resource.
         if let Some(member) = self.handle.status().members.iter().rfind(|member| member.address == address) {
-            self.node.status().check_majority(Operation::Remove(member.id)).map_err(Reason::Rejected)?;
+            self.node.status().check_removal(member.id).map_err(Reason::Rejected)?;
         }
 
         let members = self.handle.status().members;
