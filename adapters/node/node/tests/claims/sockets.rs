@@ -117,7 +117,7 @@ fn both_connections_are_redialled_after_one_is_closed(runtime: Runtime) {
 
 fn stalled_peer_blocks_neither_node_nor_shutdown(runtime: Runtime) {
     // So long that the system keeps the stalled connection.
-    let tcp_user_timeout = Duration::from_secs(60);
+    let tcp_user_timeout = Duration::from_secs(3600);
     let limits = Limits { outgoing_bytes: 1 << 16, tcp_user_timeout, ..limits_without_timeouts() };
     let (node, peer) = RawPeer::start(runtime, &[], limits);
     // The node acknowledges each addition. The acknowledgements fill all buffers towards the stalled peer.
