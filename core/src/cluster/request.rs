@@ -82,7 +82,8 @@ pub enum Fact {
     /// The node keeps its log and its vote. It applies no entry, confirms no read and writes no snapshot
     /// until it has asked the driver to load a snapshot from a leader. That snapshot includes all entries
     /// that the node has applied. Report the loss again after a restart. Only a single
-    /// [`Replicated`](crate::Replicated) with [`is_state_durable`](replicated::Settings::is_state_durable)
+    /// [`Replicated`](crate::Replicated) with
+    /// [`is_state_durable`](crate::replicated::Settings::is_state_durable)
     /// acts on this fact.
     LostState,
     /// Whether the certificate of this node has expired. Peers and clients then cannot open connections.
