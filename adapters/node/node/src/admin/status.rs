@@ -149,6 +149,10 @@ impl NodeMembership {
         if status.member.is_none() {
             return Err(Error::new(ErrorKind::Unavailable, not_member(status)));
         }
+        if status.nodes.is_empty() {
+            let message = "this node has not received the list of members yet: retry, or name another node";
+            return Err(Error::new(ErrorKind::Unavailable, message));
+        }
         Ok(status.nodes.iter().map(|node| membership(node, members)).collect())
     }
 }
@@ -204,4 +208,17 @@ pub fn client_address(node: &NodeStatus) -> Option<String> {
 pub fn not_member(status: &Status) -> String {
     let problems: String = status.problems.iter().map(|problem| format!("; {problem}")).collect();
     format!("this node is not a member of a cluster yet{problems}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_without_a_table_refuses_to_list_the_members() {
+        let member = Some((quorate::ClusterId::new(1), NodeId::new(2)));
+        let listed = NodeMembership::list(&Status { member, ..Status::default() }, &[]);
+
+        assert_eq!(listed.expect_err("an empty list would be wrong").kind(), ErrorKind::Unavailable);
+    }
 }
