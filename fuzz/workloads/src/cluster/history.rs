@@ -6,7 +6,7 @@ use super::scenario::Scenario;
 use super::workload::{Context, Site};
 use quorate::cluster::{Digest, Fact, Request};
 use quorate::{NodeId, replicated};
-use quorate_sim::{At, Check};
+use quorate_sim::{At, Check, ensure};
 use std::collections::BTreeMap;
 
 /// Replicas compare their states after every so many commands.
@@ -90,7 +90,15 @@ impl Site {
                 if link.count > history.acknowledged.count {
                     history.acknowledged = link;
                 }
-                self.host(at.node).has_served = true;
+                let host = self.host(at.node);
+                host.has_served = true;
+                // A single node sends nothing, so only its replies show this.
+                ensure(
+                    host.process.is_incarnation_durable,
+                    "a node replies only in a durable incarnation",
+                    || format!("host {} acknowledges {link:?}", at.node),
+                )?;
+
                 if let Some(service) = &mut self.service {
                     service.on_write(at.now);
                 }
