@@ -350,7 +350,10 @@ impl<M: HostedMachine> Cluster<M> {
     }
 
     fn on_digest(&mut self, from: NodeId, digest: Digest) {
-        let Some((member, _)) = self.running(self.now) else { return };
+        let Some((member, machine)) = self.running(self.now) else { return };
+        // A replica that catches up may have applied changes of the voters since the last tick.
+        member.node.group = machine.as_group().map(|group| group.group_status());
+
         let has_new_verdict = member.node.on_digest(from, digest);
         if has_new_verdict {
             self.tick();

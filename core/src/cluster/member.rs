@@ -75,7 +75,7 @@ pub(super) struct LocalNode {
     pub(super) record: NodeRecord,
     pub(super) peers: Peers,
     pub(super) sessions: Vec<PeerSession>,
-    /// The group of the machine at the last tick.
+    /// The group of the machine at the last tick or digest.
     pub(super) group: Option<GroupStatus>,
     pub(super) condition: Condition,
     pub(super) disk: DiskState,

@@ -2,6 +2,7 @@
 
 use super::hosts::{Hosts, id, joining};
 use quorate::cluster::{Digest, Fact, Problem, Request, Role};
+use quorate::raft::MemberRole;
 use quorate::{GroupId, Index, NodeId};
 
 /// The hashes of the state and of the replies.
@@ -250,4 +251,31 @@ fn learner_and_other_scheme_cause_no_dispute() {
     hosts.report(index, &[(3, RIGHT)]);
     hosts.until(|hosts| matches!(hosts.verdict(4), Some(Problem::Outvoted { .. })));
     hosts.until_healthy(&[1, 2, 3, 4]);
+}
+
+/// The founder is a majority only until the second voter has joined. The delays move that moment between two
+/// ticks of the new voter.
+#[test]
+fn founder_alone_does_not_outvote_a_new_voter() {
+    for delay in 0..10 {
+        let mut hosts = Hosts::default();
+        hosts.init(1, 1);
+        hosts.until(|hosts| hosts.serves(1));
+        (0..delay).for_each(|_| hosts.step());
+        hosts.launch(2, joining(2, 1, Role::Voter, None));
+        hosts.until(|hosts| hosts.id(2).is_some() && hosts.leader(2).is_some());
+
+        let index = Index::new(100);
+        let has_vote = (0..1000).any(|_| {
+            hosts.report(index, &[(1, WRONG_STATE)]);
+            hosts.step();
+            let members = hosts.node(2).machine().expect("a member").applied_members();
+            members.iter().any(|member| member.id == id(2) && member.role != MemberRole::Learner)
+        });
+        assert!(has_vote);
+        hosts.report(index, &[(2, RIGHT)]);
+
+        hosts.until(|hosts| hosts.verdict(2).is_some());
+        assert_eq!(hosts.verdict(2), Some(&Problem::Disputed { index }), "after {delay} steps");
+    }
 }
