@@ -46,9 +46,11 @@ impl Controller {
     fn should_yield(&self, node: &LocalNode) -> bool {
         // Rule cluster.bootstrap.restored: A node never discards restored data by itself.
         let is_empty = node.identity().stage == Stage::Initialized;
-        // With another voter, the cluster may have served without this node's knowledge.
+        // With another voter, the cluster may have served without this node's knowledge. A restarted node
+        // knows the voters only once it has loaded the table.
         let mut others = self.table_group().members().iter().filter(|member| member.id != node.id());
         let is_only_voter = node.identity().is_founder()
+            && self.is_current()
             && others.all(|member| member.role == MemberRole::Learner || !member.role.is_member());
 
         let has_other_data = |member: &MemberGreeting| {

@@ -235,6 +235,22 @@ fn initialized_node_yields_to_a_cluster_with_data() {
 }
 
 #[test]
+fn founder_does_not_yield_before_it_has_loaded_its_voters() {
+    let five = [1, 2, 3, 4, 5];
+    let mut hosts = Hosts::default();
+    hosts.bootstrap(1, 7, Stage::Initialized, &five);
+    hosts.launch(2, listed(2, &five));
+    hosts.settle(1, &[1, 2]);
+
+    hosts.host(1).ignores_snapshots = true;
+    hosts.relaunch(1);
+    hosts.bootstrap(3, 8, Stage::Restored, &five);
+    hosts.run_seconds(3);
+
+    assert_eq!(hosts.node(1).status().member, Some((ClusterId::new(7), id(1))));
+}
+
+#[test]
 fn restored_node_keeps_its_data_and_takes_no_empty_node_from_a_serving_cluster() {
     let five = [1, 2, 3, 4, 5];
     let mut hosts = Hosts::founders(&five, |config| config);
