@@ -261,7 +261,10 @@ fn founder_alone_does_not_outvote_a_new_voter() {
         let mut hosts = Hosts::default();
         hosts.init(1, 1);
         hosts.until(|hosts| hosts.serves(1));
-        (0..delay).for_each(|_| hosts.step());
+        for _ in 0..delay {
+            hosts.step();
+        }
+
         hosts.launch(2, joining(2, 1, Role::Voter, None));
         hosts.until(|hosts| hosts.id(2).is_some() && hosts.leader(2).is_some());
 
