@@ -222,6 +222,29 @@ fn move_to_a_disk_that_fills_is_followed_by_a_move_back() {
 }
 
 #[test]
+fn drain_needs_the_space_for_all_its_shards_together() {
+    let mut site = Site::new(4);
+    site.add([3]);
+    let replica_bytes = site.assignment.needed_bytes(0);
+
+    site.apply(Command::Report(name(3), with_space(3 * replica_bytes))).expect("it is registered");
+    assert_eq!(site.drain([0]), Err(Refusal::NoSpace(3)));
+    site.apply(Command::Report(name(3), with_space(4 * replica_bytes))).expect("it is registered");
+    assert_eq!(site.drain([0]), Ok(()));
+}
+
+#[test]
+fn second_drain_counts_the_space_of_the_first() {
+    let mut site = Site::new(2);
+    site.add([3, 4]);
+    let replica_bytes = site.assignment.needed_bytes(0);
+    site.apply(Command::Report(name(4), with_space(replica_bytes))).expect("it is registered");
+
+    assert_eq!(site.drain([0]), Ok(()));
+    assert_eq!(site.drain([1]), Err(Refusal::NoSpace(1)));
+}
+
+#[test]
 fn drain_passes_over_a_target_that_does_not_start() {
     let mut site = Site::new(1);
     site.add([3, 4]);

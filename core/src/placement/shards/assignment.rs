@@ -5,6 +5,7 @@ use crate::{EntryMeta, NodeId, State, Timestamp};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::cmp::Reverse;
 use core::fmt;
 use serde::{Deserialize, Serialize};
 
@@ -138,7 +139,7 @@ pub enum Refusal {
     UnknownMachine(String),
     /// A drain would leave only this many machines.
     TooFewMachines(usize),
-    /// No remaining machine has the disk space for this shard.
+    /// The remaining machines lack the disk space for this shard, beside the others that have to move.
     NoSpace(usize),
     /// This shard still needs its first machines.
     NotBootstrapped(usize),
@@ -224,19 +225,29 @@ impl Assignment {
             return Err(Refusal::TooFewMachines(remaining.len()));
         }
 
-        for (number, shard) in self.shards.iter().enumerate() {
-            if shard.machines.is_disjoint(drained) {
-                continue;
-            }
-            if shard.cluster.is_none() {
-                return Err(Refusal::NotBootstrapped(number));
-            }
+        let needs_drained = |shard: &Shard| shard.cluster.is_none() && !shard.machines.is_disjoint(drained);
+        if let Some(number) = self.shards.iter().position(needs_drained) {
+            return Err(Refusal::NotBootstrapped(number));
+        }
+        self.check_space(&remaining)
+    }
 
-            let can_host = |machine: &&&str| {
-                shard.needs(machine) || self.spare_bytes(machine) >= self.needed_bytes(number)
-            };
-            if remaining.iter().filter(can_host).count() < REPLICAS {
-                return Err(Refusal::NoSpace(number));
+    /// Checks that the `remaining` machines can take all replicas of the others together. The largest shard
+    /// comes first, and goes to the emptiest disks.
+    fn check_space(&self, remaining: &[&str]) -> Result<(), Refusal> {
+        let mut disks = Vec::from_iter(remaining.iter().map(|machine| (*machine, self.free_bytes(machine))));
+        let mut moved = Vec::from_iter(self.shards.iter().enumerate());
+        moved.retain(|(_, shard)| shard.machines.iter().any(|machine| !remaining.contains(&&**machine)));
+        moved.sort_by_key(|(number, _)| Reverse(self.needed_bytes(*number)));
+
+        for (number, shard) in moved {
+            let kept = remaining.iter().filter(|machine| shard.needs(machine)).count();
+            let needed_bytes = self.needed_bytes(number);
+            disks.sort_by_key(|(_, free_bytes)| Reverse(*free_bytes));
+
+            let targets = disks.iter_mut().filter(|(machine, _)| !shard.needs(machine));
+            for (_, free_bytes) in targets.take(REPLICAS.saturating_sub(kept)) {
+                *free_bytes = free_bytes.checked_sub(needed_bytes).ok_or(Refusal::NoSpace(number))?;
             }
         }
         Ok(())
@@ -302,7 +313,7 @@ impl Assignment {
     /// which takes the fewest moves.
     pub(super) fn shares(&self) -> BTreeMap<&str, usize> {
         let mut machines = Vec::from_iter(self.staying());
-        machines.sort_by_key(|machine| core::cmp::Reverse(self.load(machine)));
+        machines.sort_by_key(|machine| Reverse(self.load(machine)));
 
         let count = machines.len();
         let total = self.shards.len() * REPLICAS.min(count);
@@ -322,6 +333,15 @@ impl Assignment {
 
     pub(super) fn spare_bytes(&self, machine: &str) -> u64 {
         self.machines.get(machine).map_or(0, |machine| machine.condition.spare_bytes)
+    }
+
+    /// The spare disk space of a machine, without that for the replicas that it is still copying.
+    pub(super) fn free_bytes(&self, machine: &str) -> u64 {
+        let shards = self.shards.iter().enumerate();
+        let incoming = shards.filter(|(_, shard)| shard.machines.contains(machine) && !shard.votes(machine));
+        incoming
+            .map(|(number, _)| self.needed_bytes(number))
+            .fold(self.spare_bytes(machine), u64::saturating_sub)
     }
 
     /// The disk space for a new replica of a shard: twice that of its smallest complete replica, because the

@@ -188,14 +188,8 @@ impl<'p> Planner<'p> {
 
     /// Returns true if a machine runs, and has the space for a shard beside those that it is still copying.
     fn can_host(&self, machine: &str, number: usize) -> bool {
-        let incoming =
-            self.shards().filter(|(_, shard)| shard.machines.contains(machine) && !shard.votes(machine));
-        let numbers = incoming.map(|(number, _)| number).chain([number]);
-        let needed_bytes =
-            numbers.map(|number| self.assignment.needed_bytes(number)).fold(0, u64::saturating_add);
-
         // No replica moves to a disk that it would fill.
-        let has_space = self.assignment.spare_bytes(machine) >= needed_bytes;
+        let has_space = self.assignment.free_bytes(machine) >= self.assignment.needed_bytes(number);
         has_space && !self.is_silent(machine)
     }
 
