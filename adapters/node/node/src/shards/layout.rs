@@ -22,7 +22,7 @@ use crate::storage::read_identity;
 /// The prefix of the application's name in the cluster of the assignment.
 pub(super) const ENGINE: &str = "Shards";
 const MACHINE_FILE: &str = "machine.json";
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 const ASSIGNMENT_DIRECTORY: &str = "assignment";
 
 #[derive(Clone, Debug)]
@@ -35,14 +35,50 @@ pub(super) struct Layout {
     pub(super) listed: Vec<String>,
 }
 
-/// The content of [`MACHINE_FILE`]. A restarted replica applies nothing until it has a leader, so without
+/// The content of [`MACHINE_FILE`].
+#[derive(Serialize, Deserialize)]
+struct MachineFile {
+    format: u32,
+    /// The CRC-32 of `stored` as JSON.
+    checksum: u32,
+    stored: Stored,
+}
+
+/// A machine's copy of the assignment. A restarted replica applies nothing until it has a leader, so without
 /// this copy no shard could be found while the assignment lacks its majority.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Stored {
-    format: u32,
     address: String,
     pub(super) cluster: ClusterId,
     pub(super) assignment: Assignment,
+}
+
+impl Stored {
+    /// Reads the copy in the directory of a machine, if there is one.
+    fn read(directory: &Path) -> Result<Option<Self>, Error> {
+        let path = directory.join(MACHINE_FILE);
+        let bytes = match fs::read(&path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => {
+                return Err(Error::setup_from(error).context(format!("cannot read {}", path.display())));
+            }
+        };
+
+        match serde_json::from_slice::<MachineFile>(&bytes) {
+            Ok(file) if file.format == FORMAT && file.stored.checksum().ok() == Some(file.checksum) => {
+                Ok(Some(file.stored))
+            }
+            Ok(_) | Err(_) => Err(Error::setup(format!(
+                "{} is damaged, or belongs to another release: delete it, and the machine writes it again",
+                path.display()
+            ))),
+        }
+    }
+
+    fn checksum(&self) -> serde_json::Result<u32> {
+        Ok(crc32fast::hash(&serde_json::to_vec(self)?))
+    }
 }
 
 impl Layout {
@@ -56,22 +92,7 @@ impl Layout {
 
     /// Reads the stored assignment, and checks that it belongs to this machine.
     pub(super) fn load(&self) -> Result<Option<Stored>, Error> {
-        let path = self.directory.join(MACHINE_FILE);
-        let bytes = match fs::read(&path) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => {
-                return Err(Error::setup_from(error).context(format!("cannot read {}", path.display())));
-            }
-        };
-
-        let stored = serde_json::from_slice::<Stored>(&bytes).ok().filter(|stored| stored.format == FORMAT);
-        let Some(stored) = stored else {
-            return Err(Error::setup(format!(
-                "{} is damaged, or belongs to a later release: delete it, and the machine writes it again",
-                path.display()
-            )));
-        };
+        let Some(stored) = Stored::read(&self.directory)? else { return Ok(None) };
         if stored.address != self.address {
             return Err(Error::setup(format!(
                 "{} belongs to the machine {}, and a machine cannot change its address: use that address, or \
@@ -85,8 +106,9 @@ impl Layout {
     }
 
     pub(super) fn store(&self, cluster: ClusterId, assignment: Assignment) -> io::Result<()> {
-        let stored = Stored { format: FORMAT, address: self.address.clone(), cluster, assignment };
-        quorate_disk::replace_file(&self.directory, MACHINE_FILE, &serde_json::to_vec(&stored)?)
+        let stored = Stored { address: self.address.clone(), cluster, assignment };
+        let file = MachineFile { format: FORMAT, checksum: stored.checksum()?, stored };
+        quorate_disk::replace_file(&self.directory, MACHINE_FILE, &serde_json::to_vec(&file)?)
     }
 
     pub(super) fn check_count(&self, assignment: &Assignment) -> Result<(), Error> {
@@ -158,4 +180,32 @@ pub(super) fn size_bytes(directory: &Path) -> u64 {
         Some(if metadata.is_dir() { size_bytes(&entry.path()) } else { metadata.len() })
     };
     fs::read_dir(directory).into_iter().flatten().flatten().filter_map(size_of).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_flipped_bit_changes_the_stored_assignment() {
+        let root = tempfile::tempdir().expect("a directory");
+        let directory = root.path().to_owned();
+        let layout =
+            Layout { name: "Sum".into(), count: 1, address: "a:1".into(), directory, listed: Vec::new() };
+        let assignment = Assignment::restored("a:1", 1);
+        layout.store(ClusterId::new(7), assignment.clone()).expect("there is space");
+
+        let path = root.path().join(MACHINE_FILE);
+        let intact = fs::read(&path).expect("it was written");
+        for bit in 0..8 * intact.len() {
+            let mut damaged = intact.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            fs::write(&path, damaged).expect("there is space");
+
+            match layout.load() {
+                Ok(stored) => assert_eq!(stored.expect("it exists").assignment, assignment),
+                Err(error) => assert!(error.to_string().contains("machine.json is damaged"), "{error}"),
+            }
+        }
+    }
 }

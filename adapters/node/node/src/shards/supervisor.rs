@@ -199,9 +199,8 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
 
         if let Some((cluster, id)) = member {
             // The files of a member stay until its shard has reported the removal.
-            let is_removed = shard.has_removed(cluster, id);
-            if is_removed {
-                return Verdict::Delete;
+            if shard.has_removed(cluster, id) {
+                return if view.is_confirmed { Verdict::Delete } else { Verdict::Wait };
             }
             if shard.superseded.contains(&cluster) {
                 return Verdict::Superseded;
