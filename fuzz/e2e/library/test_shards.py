@@ -173,7 +173,7 @@ def work(machine):
 
 @pytest.mark.benchmark
 @pytest.mark.parametrize(("in_flight", "writes"), [(1728, 345_600), (144, 86_400)])
-@pytest.mark.parametrize(("machines", "shards"), [(3, 0), (3, 12), (6, 12), (9, 12)])
+@pytest.mark.parametrize(("machines", "shards"), [(3, 0), (6, 2), (9, 3), (6, 12)])
 def test_work_of_the_busiest_machine(cluster, record_property, machines, shards, in_flight, writes):
     site = Site(cluster, shards, machines, founders=machines)
     if shards:

@@ -179,9 +179,9 @@ mod tests {
         };
 
         assert_eq!(plan("--rate 1000"), (3, 1, true));
-        assert_eq!(plan("--rate 1000 --state-gib 48"), (9, 18, true));
-        assert_eq!(plan("--rate 120000 --cores 64"), (6, 12, true));
-        assert_eq!(plan("--rate 120000 --cores 1"), (15, 30, false));
+        assert_eq!(plan("--rate 1000 --state-gib 48"), (9, 3, true));
+        assert_eq!(plan("--rate 120000 --cores 64"), (6, 2, true));
+        assert_eq!(plan("--rate 120000 --cores 1"), (15, 5, false));
     }
 
     #[test]

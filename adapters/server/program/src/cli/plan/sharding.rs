@@ -6,12 +6,11 @@ use serde::Serialize;
 use std::time::Duration;
 
 const REPLICAS: u32 = quorate::placement::shards::REPLICAS as u32;
-const MAX_MACHINES: u32 = 15;
-/// Each machine then has six replicas, so the loads stay even while the machines double.
-const SHARDS_PER_MACHINE: u32 = 2;
+/// A cluster has up to 15 machines.
+const MAX_SHARDS: u32 = 15 / REPLICAS;
 /// The processor time of a write in a shard, relative to one cluster, because batches are smaller. Measured
 /// under heavy load: see `docs/library/guides/shards.md`.
-const OVERHEAD: f64 = 2.3;
+const OVERHEAD: f64 = 1.4;
 
 #[derive(Debug, Serialize)]
 pub(super) struct Sharding {
@@ -19,25 +18,25 @@ pub(super) struct Sharding {
     /// 1 if the load needs no shards.
     pub(super) shards: u32,
     state_gib_per_machine: f64,
-    /// The part of the load that the shards of one machine get.
+    /// The part of the load that the shard of one machine gets.
     #[serde(skip)]
     pub(super) load: PlanArgs,
-    /// The estimate for a machine that leads all its shards.
+    /// The estimate for a machine that leads its shard.
     #[serde(flatten)]
     pub(super) estimate: Estimate,
 }
 
 impl Sharding {
-    /// The fewest machines that serve a load, or else the most that a cluster can have.
+    /// The fewest machines that serve a load, or else the most that a cluster can have. Each shard gets three
+    /// machines of its own, because further shards would only make the batches smaller.
     pub(super) fn new(load: &PlanArgs, sync_time: Duration) -> Self {
-        let on = |machines| Self::on(machines, load, sync_time);
-        (REPLICAS..MAX_MACHINES).map(on).find(|plan| plan.estimate.met).unwrap_or_else(|| on(MAX_MACHINES))
+        let with = |shards| Self::with(shards, load, sync_time);
+        (1..MAX_SHARDS).map(with).find(|plan| plan.estimate.met).unwrap_or_else(|| with(MAX_SHARDS))
     }
 
-    fn on(machines: u32, whole: &PlanArgs, sync_time: Duration) -> Self {
-        let part = f64::from(REPLICAS) / f64::from(machines);
-        let (shards, overhead) =
-            if machines == REPLICAS { (1, 1.0) } else { (SHARDS_PER_MACHINE * machines, OVERHEAD) };
+    fn with(shards: u32, whole: &PlanArgs, sync_time: Duration) -> Self {
+        let part = 1.0 / f64::from(shards);
+        let overhead = if shards == 1 { 1.0 } else { OVERHEAD };
         let load = PlanArgs {
             rate: whole.rate * part,
             write_time: whole.write_time.mul_f64(overhead),
@@ -53,7 +52,7 @@ impl Sharding {
             estimate.problems.push(format!("use machines that hold {} GiB", state_gib_per_machine.ceil()));
         }
         estimate.met = estimate.problems.is_empty();
-        Self { machines, shards, state_gib_per_machine, load, estimate }
+        Self { machines: REPLICAS * shards, shards, state_gib_per_machine, load, estimate }
     }
 
     /// The first rows of the table.
@@ -66,8 +65,8 @@ impl Sharding {
         let state = format!("{:.1} GiB", self.state_gib_per_machine);
         format!(
             "\
-machines   {machines:<15}  each has {REPLICAS}/{machines} of the load and of the state
-shards     {shards:<15}  {SHARDS_PER_MACHINE} a machine; a write costs {OVERHEAD} times as much
+machines   {machines:<15}  each has 1/{shards} of the load and of the state
+shards     {shards:<15}  one for {REPLICAS} machines; a write costs {OVERHEAD} times as much
 state      {state:<15}  on one machine, as are the rows below"
         )
     }
