@@ -7,6 +7,7 @@ use std::ops::Deref;
 use std::path::PathBuf;
 
 use pollster::block_on;
+use quorate_node::admin::Verdict;
 use quorate_node::replica::{Error, Query, StateMachine};
 pub use quorate_node::shards::{
     MachineStatus, MoveStatus, ShardStatus, ShardsBuilder, ShardsClientBuilder, ShardsStatus,
@@ -42,9 +43,14 @@ impl<S: StateMachine> Shards<S> {
         shards::Shards::at(address, directory)
     }
 
-    /// Waits without a limit until this machine has joined, and all shards are bootstrapped.
+    /// Waits without a limit until this machine has joined, and its replicas are ready.
     pub fn ready(&self) -> Result<(), Error> {
         block_on(self.machine.ready())
+    }
+
+    /// Returns the [verdict](shards::Shards::health) of this machine. Fails if the machine is not ready.
+    pub fn health(&self) -> Result<Verdict, Error> {
+        block_on(self.machine.health())
     }
 
     /// The machines, their shards and the moves, as this machine sees them.

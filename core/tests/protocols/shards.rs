@@ -291,6 +291,22 @@ fn source_leaves_after_the_target_votes() {
 }
 
 #[test]
+fn shard_relies_on_a_target_once_it_may_have_voted() {
+    let mut site = Site::new(1);
+    let relied_on = |site: &Site, is_first_copy| {
+        Vec::from_iter((0..5).filter(|at| site.assignment.shards[0].relies_on(&name(*at), is_first_copy)))
+    };
+
+    site.begin_move(0, 3);
+    assert_eq!(relied_on(&site, false), [0, 1, 2]);
+    site.advance(0);
+    assert_eq!(relied_on(&site, true), [0, 1, 2]);
+    assert_eq!(relied_on(&site, false), [0, 1, 2, 3]);
+    site.advance(0);
+    assert_eq!(relied_on(&site, true), [1, 2, 3]);
+}
+
+#[test]
 fn move_back_with_late_observations_keeps_three_voters() {
     let mut site = Site::new(1);
     let late = Command::Observe(0, site.shards[0].clone());

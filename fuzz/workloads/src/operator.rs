@@ -81,7 +81,7 @@ impl Action {
 
     /// The actions that meet open defects, each with its machines. No seed draws them, and
     /// `quorate-sim --with` switches one on. A test compares this list with `docs/defects.md`.
-    pub const LEFT_OUT: &[(Self, &[&str])] = &[(Self::ReplaceDisksInTurn, &["shards"])];
+    pub const LEFT_OUT: &[(Self, &[&str])] = &[];
 
     /// The name on the command line, and among the paths of a run.
     #[must_use]

@@ -50,6 +50,8 @@ pub struct NodeFigures {
     /// `None` without TLS.
     pub certificate_expires_at: Option<SystemTime>,
     pub(crate) cluster: Status,
+    /// Problems that `cluster` lacks.
+    pub(crate) other_problems: usize,
     pub(crate) raft: Option<raft::Status>,
     /// Committed work that a state outside the machine has not applied yet.
     pub(crate) backlog: u64,
@@ -110,7 +112,7 @@ pub static NODE_METRICS: &[Metric<NodeFigures>] = &[
         |all| one(all.members().filter(|member| !member.is_live).count() as u64)),
     Metric::new("quorate_problems", "", Gauge,
         "Problems in the status, which need the attention of a person.",
-        |all| one(all.cluster.problems.len() as u64)),
+        |all| one((all.cluster.problems.len() + all.other_problems) as u64)),
     Metric::new("quorate_state_differences", "", Gauge,
         "Those of the problems in which the data of nodes differ.",
         |all| one(all.state_differences())),
@@ -151,18 +153,32 @@ pub fn collector<T: fmt::Debug + Send + Sync>(
     metrics: &'static [Metric<T>],
     observation: T,
 ) -> Box<dyn Collector> {
-    Box::new(Scrape { metrics, observation })
+    collector_of_shards(metrics, vec![(None, observation)])
+}
+
+/// The same for several observations. Those of a shard get its number as the label `shard`.
+pub(crate) fn collector_of_shards<T: fmt::Debug + Send + Sync>(
+    metrics: &'static [Metric<T>],
+    observations: Vec<(Option<usize>, T)>,
+) -> Box<dyn Collector> {
+    Box::new(Scrape { metrics, observations })
 }
 
 #[derive(Debug)]
 struct Scrape<T: 'static> {
     metrics: &'static [Metric<T>],
-    observation: T,
+    observations: Vec<(Option<usize>, T)>,
 }
 
 impl<T: fmt::Debug + Send + Sync> Collector for Scrape<T> {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        self.metrics.iter().try_for_each(|metric| metric.encode(&self.observation, &mut encoder))
+        for metric in self.metrics {
+            let mut encoder = metric.describe(&mut encoder)?;
+            for (shard, observation) in &self.observations {
+                metric.encode_samples(*shard, observation, &mut encoder)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -189,15 +205,33 @@ impl<T> Metric<T> {
     /// # Errors
     /// The encoder fails.
     pub fn encode(&self, observation: &T, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        self.encode_samples(None, observation, &mut self.describe(encoder)?)
+    }
+
+    fn describe<'e>(
+        &'e self,
+        encoder: &'e mut DescriptorEncoder<'_>,
+    ) -> Result<MetricEncoder<'e>, fmt::Error> {
         // The encoder appends the suffix of counters.
         let name = self.name.strip_suffix("_total").unwrap_or(self.name);
-        let mut encoder = encoder.encode_descriptor(name, self.help, None, self.kind)?;
+        encoder.encode_descriptor(name, self.help, None, self.kind)
+    }
 
+    fn encode_samples(
+        &self,
+        shard: Option<usize>,
+        observation: &T,
+        encoder: &mut MetricEncoder<'_>,
+    ) -> fmt::Result {
         for (label_value, sample) in (self.read)(observation) {
-            if self.label.is_empty() {
-                sample.encode(self.kind, &mut encoder)?;
+            let mut labels = Vec::from_iter(shard.map(|shard| ("shard", shard.to_string())));
+            if !self.label.is_empty() {
+                labels.push((self.label, label_value));
+            }
+
+            if labels.is_empty() {
+                sample.encode(self.kind, encoder)?;
             } else {
-                let labels = [(self.label, label_value)];
                 sample.encode(self.kind, &mut encoder.encode_family(&labels)?)?;
             }
         }

@@ -20,6 +20,7 @@ mod builder;
 mod client;
 mod controller;
 mod factory;
+mod health;
 mod launch;
 mod layout;
 mod machine;
@@ -39,7 +40,8 @@ use std::sync::Arc;
 
 use futures_channel::oneshot;
 
-use crate::error::Error;
+use crate::admin::Verdict;
+use crate::error::{Error, ErrorKind};
 use crate::node::StopReason;
 use crate::replica::{ReplicaHandle, StateMachine};
 use crate::sync::lock;
@@ -61,15 +63,31 @@ pub struct Shards<S: StateMachine, R> {
 }
 
 impl<S: StateMachine, R: Spawn> Shards<S, R> {
-    /// Waits without a limit until this machine has joined, and all shards are bootstrapped. A restarted
-    /// machine knows that from its files, and waits for no other.
+    /// Waits without a limit until this machine has joined, and its replicas are
+    /// [ready](ReplicaHandle::ready). The next machine may then be restarted, or lose its disk.
+    ///
+    /// Shards of other machines do not count, nor does a replica that is being moved here. A restarted
+    /// machine needs no majority of all machines.
     ///
     /// # Errors
     /// The machine has stopped, for example because its cluster has another number of shards.
     pub async fn ready(&self) -> Result<(), Error> {
         match self.machine.unless_stopping(self.machine.until_ready()).await {
             Some(()) => Ok(()),
-            None => self.stopped().await.and(Err(StopReason::Shutdown.into())),
+            None => Err(self.stop_error().await),
+        }
+    }
+
+    /// Returns the verdict of this machine, which `/readyz` shows too. A problem of another machine, or of a
+    /// shard that is elsewhere, makes the verdict degraded, and is no error.
+    ///
+    /// # Errors
+    /// The machine is not [ready](Self::ready), or has stopped. The text of the error is the verdict.
+    pub async fn health(&self) -> Result<Verdict, Error> {
+        match self.machine.unless_stopping(self.machine.verdict()).await {
+            Some(verdict) if verdict.is_ready() => Ok(verdict),
+            Some(verdict) => Err(Error::new(ErrorKind::Unavailable, verdict.to_string())),
+            None => Err(self.stop_error().await),
         }
     }
 
@@ -119,12 +137,16 @@ impl<S: StateMachine, R: Spawn> Shards<S, R> {
     }
 
     /// Waits until the machine has stopped and closed its files. The failure of one shard's replica does not
-    /// stop the machine: that replica restarts, and the [`status`](Self::status) has its error.
+    /// stop the machine: that replica restarts, and the machine is not [ready](Self::ready) meanwhile.
     ///
     /// # Errors
     /// The machine was not shut down: it was drained or refused, or its disk has failed.
     pub async fn stopped(&self) -> Result<(), Error> {
         self.machine.stopped().await
+    }
+
+    async fn stop_error(&self) -> Error {
+        self.stopped().await.err().unwrap_or_else(|| StopReason::Shutdown.into())
     }
 }
 

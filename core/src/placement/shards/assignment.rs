@@ -309,6 +309,17 @@ impl Assignment {
         begun + missing.sum::<usize>()
     }
 
+    /// Returns true if a restored shard lacks a replica, and this machine could take it.
+    pub fn may_get_replica(&self, machine: &str) -> bool {
+        let could_move_here = |(number, shard): (usize, &Shard)| {
+            shard.machines.len() < REPLICAS
+                && !shard.machines.contains(machine)
+                && self.free_bytes(machine) >= self.needed_bytes(number)
+        };
+        self.staying().any(|staying| staying == machine)
+            && self.shards.iter().enumerate().any(could_move_here)
+    }
+
     /// The number of replicas that each staying machine should have. The fullest machines keep the remainder,
     /// which takes the fewest moves.
     pub(super) fn shares(&self) -> BTreeMap<&str, usize> {

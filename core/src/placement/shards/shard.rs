@@ -199,6 +199,16 @@ impl Shard {
         self.machines.contains(machine) || has_member(&self.members, machine, Stage::Voter)
     }
 
+    /// Returns true if a machine is not ready without its replica. The target of a move is, because the
+    /// source still votes. `is_first_copy` is false if the target may have lost a replica that has voted.
+    pub fn relies_on(&self, machine: &str, is_first_copy: bool) -> bool {
+        let is_target = self.moving.iter().any(|moving| moving.to == machine && moving.from.is_some());
+        let is_arriving = |member: &Member| is_first_copy && member.stage == Stage::Joining;
+        let mut own_members = self.members.values().filter(|member| member.machine == machine);
+
+        self.needs(machine) && !(is_target && own_members.all(is_arriving))
+    }
+
     /// Returns true if the shard has reported the removal of a member, so that its files may be deleted. The
     /// answer of an old assignment is safe too.
     pub fn has_removed(&self, cluster: ClusterId, id: NodeId) -> bool {

@@ -1,4 +1,4 @@
-//! Each action of the operator alone. Only the search for an open defect adds faults.
+//! Each action of the operator alone, mostly without faults.
 
 use crate::support::{assert_passes_path, machine};
 use quorate_sim::{Faults, Outcome, Simulation};
@@ -8,14 +8,6 @@ use std::time::Duration;
 fn runs(name: &str, action: Action) -> impl Iterator<Item = Outcome> {
     let faults = Faults { duration: Duration::from_secs(5), actions: vec![action.name()], ..Faults::none() };
     (0..20).map(move |seed| machine(name).run_exactly(Simulation::new(seed, 3, faults.clone())))
-}
-
-/// Fails when the defect is fixed. Take the action out of [`Action::LEFT_OUT`] then.
-#[track_caller]
-fn assert_violates(name: &str, action: Action, invariant: &str) {
-    let simulations = (0..20).map(|seed| Simulation::random(seed, 3).with_actions(&[action.name()]));
-    let mut violations = simulations.filter_map(|simulation| machine(name).run(simulation).violation);
-    assert!(violations.any(|violation| violation.invariant == invariant));
 }
 
 #[track_caller]
@@ -41,8 +33,10 @@ fn shutdown_after_remove_keeps_the_majority() {
 
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
-fn disks_replaced_in_turn_are_seen_to_cost_shards_a_majority() {
-    assert_violates("shards", Action::ReplaceDisksInTurn, "a node becomes ready");
+fn shards_survive_disks_that_are_replaced_in_turn() {
+    let action = Action::ReplaceDisksInTurn.name();
+    let runs = (0..20).map(|seed| machine("shards").run(Simulation::random(seed, 3).with_actions(&[action])));
+    assert_passes_path(action, 20, runs);
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text;
 use prometheus_client::registry::Registry;
@@ -21,7 +22,7 @@ use crate::admin::{Health, READ_TIMEOUT, Verdict};
 use crate::event_loop::Handle;
 use crate::monitoring::{Durations, Histogram};
 use crate::node::{Service, StopReason};
-use crate::prometheus::{NODE_METRICS, NodeFigures, collector};
+use crate::prometheus::{NODE_METRICS, NodeFigures, collector_of_shards};
 use crate::sync::lock;
 
 /// Time within which a healthy node answers, and a healthy disk completes a sync.
@@ -30,12 +31,12 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The name of a health check, and the reason for its failure if it has failed.
-pub(super) type Check = (&'static str, Option<String>);
+pub(super) type Check = (String, Option<String>);
 
 type MachineOf<N> = <<N as Monitored>::Service as Service>::Machine;
 
 /// A node that supplies metrics and health checks to its HTTP port.
-pub trait Monitored: Send + Sync + 'static {
+pub trait Monitored: Sized + Send + Sync + 'static {
     /// The service that the node runs.
     type Service: Service;
 
@@ -50,6 +51,12 @@ pub trait Monitored: Send + Sync + 'static {
 
     /// Adds the figures that the service measures itself.
     fn complete(&self, figures: &mut NodeFigures);
+
+    /// The replicas of shards that run beside this node, by number. Their metrics and their liveness count
+    /// too.
+    fn shards(&self) -> Vec<(usize, Self)> {
+        Vec::new()
+    }
 
     /// The cumulative durations of each kind of request.
     fn requests(&self) -> Vec<(&'static str, Durations)>;
@@ -71,7 +78,8 @@ pub trait Monitored: Send + Sync + 'static {
 pub(super) struct Monitor<N> {
     pub(super) node: N,
     traffic: Traffic,
-    peers: Mutex<BTreeMap<NodeId, PeerHistory>>,
+    /// The peers of the node itself, and those of each shard.
+    peers: Mutex<BTreeMap<Option<usize>, BTreeMap<NodeId, PeerHistory>>>,
 }
 
 struct PeerHistory {
@@ -91,21 +99,30 @@ impl<N: Monitored> Monitor<N> {
     pub(super) async fn measure(&self) {
         let sample_peers = async {
             loop {
-                let replication = self.node.handle().inspect(N::replication).await;
-                self.sample_peers(&replication.map(|(_, followers)| followers).unwrap_or_default());
+                let shards = self.node.shards();
+                join_all(self.with_shards(&shards).map(|(shard, node)| self.sample_peers(shard, node))).await;
                 sleep(SAMPLE_INTERVAL).await;
             }
         };
         tokio::join!(self.traffic.record(|| self.node.requests()), sample_peers);
     }
 
-    fn sample_peers(&self, followers: &[FollowerStatus]) {
-        let handle = self.node.handle();
+    /// The node itself, and then the replicas of these shards.
+    fn with_shards<'n>(&'n self, shards: &'n [(usize, N)]) -> impl Iterator<Item = (Option<usize>, &'n N)> {
+        [(None, &self.node)].into_iter().chain(shards.iter().map(|(shard, node)| (Some(*shard), node)))
+    }
+
+    async fn sample_peers(&self, shard: Option<usize>, node: &N) {
+        let handle = node.handle();
+        let replication = timeout(READ_TIMEOUT, handle.inspect(N::replication)).await;
+        let followers = if let Ok(Ok((_, followers))) = replication { followers } else { Vec::new() };
+
         let mut nodes = handle.status().nodes;
         nodes.retain(|node| node.state != NodeState::Removed && node.row.id != handle.id());
 
         let now = Instant::now();
-        let mut peers = lock(&self.peers);
+        let mut all_peers = lock(&self.peers);
+        let peers = all_peers.entry(shard).or_default();
         peers.retain(|id, _| nodes.iter().any(|node| node.row.id == *id));
         for node in nodes {
             let new = || PeerHistory { heard_at: now, round_trips: Histogram::default(), recorded: None };
@@ -135,7 +152,7 @@ impl<N: Monitored> Monitor<N> {
     /// node that is no member, or is busy, has only a verdict.
     pub(super) async fn page(&self, shows_locks: bool) -> Result<Value, Verdict> {
         let (verdict, (figures, Observation { peers, locks, .. })) =
-            tokio::join!(self.verdict(), self.observe());
+            tokio::join!(self.verdict(), self.observe(None, &self.node));
         let cluster = &figures.cluster;
         let Some(locks) = locks.filter(|_| cluster.member.is_some()) else { return Err(verdict) };
 
@@ -164,10 +181,17 @@ impl<N: Monitored> Monitor<N> {
 
     /// The metrics in the text format of OpenMetrics.
     pub(super) async fn exposition(&self) -> Result<String, fmt::Error> {
-        let (figures, observation) = self.observe().await;
+        let observe = async |(shard, node)| {
+            let (figures, observation) = self.observe(shard, node).await;
+            ((shard, figures), (shard, observation))
+        };
+        let shards = self.node.shards();
+        let (figures, observations) =
+            join_all(self.with_shards(&shards).map(observe)).await.into_iter().unzip();
+
         let mut registry = Registry::default();
-        registry.register_collector(collector(NODE_METRICS, figures));
-        registry.register_collector(collector(PORT_METRICS, observation));
+        registry.register_collector(collector_of_shards(NODE_METRICS, figures));
+        registry.register_collector(collector_of_shards(PORT_METRICS, observations));
         registry.register_collector(self.node.own_metrics().await);
 
         let mut text = String::new();
@@ -178,38 +202,35 @@ impl<N: Monitored> Monitor<N> {
     /// Checks that the node responds and that its disk does not hang. Liveness does not depend on other
     /// nodes, because a restart of this node would not bring back a majority.
     pub(super) async fn liveness(&self) -> Vec<Check> {
-        let handle = self.node.handle();
-        let node_failure = match timeout(LIVENESS_TIMEOUT, handle.inspect(|_| ())).await {
-            // A restart would not help a node that waits for its cluster.
-            Ok(Ok(()) | Err(StopReason::NotMember)) => None,
-            Ok(Err(reason)) => Some(reason.to_string()),
-            Err(_) => Some(format!("no answer within {} s", LIVENESS_TIMEOUT.as_secs())),
-        };
-
-        let sync_duration = handle.metrics().sync_timer.running_for();
-        let disk_failure = (sync_duration > LIVENESS_TIMEOUT)
-            .then(|| format!("a sync has taken {} s so far", sync_duration.as_secs()));
-        vec![("node", node_failure), ("disk", disk_failure)]
+        let shards = self.node.shards();
+        let checks = self.with_shards(&shards).map(|(shard, node)| check_liveness(shard, node.handle()));
+        join_all(checks).await.concat()
     }
 
     /// Performs a linearizable read, and collects the values. Those of the machine are missing if the node is
     /// not a member, or does not answer in time.
-    async fn observe(&self) -> (NodeFigures, Observation) {
-        let handle = self.node.handle();
-        let is_readable = timeout(READ_TIMEOUT, self.node.confirm_read()).await.unwrap_or(false);
+    async fn observe(&self, shard: Option<usize>, node: &N) -> (NodeFigures, Observation) {
+        let handle = node.handle();
+        let is_readable = timeout(READ_TIMEOUT, node.confirm_read()).await.unwrap_or(false);
         let inspected = handle.inspect(|machine| (N::replication(machine), N::locks(machine)));
         let (replication, locks) = timeout(READ_TIMEOUT, inspected).await.ok().and_then(Result::ok).unzip();
         let (raft, followers) = replication.unzip();
 
         let mut figures = NodeFigures { raft, ..NodeFigures::of(handle) };
-        self.node.complete(&mut figures);
-        let peers = self.observe_peers(&figures, &followers.unwrap_or_default());
+        node.complete(&mut figures);
+        let peers = self.observe_peers(shard, handle, &figures, &followers.unwrap_or_default());
         (figures, Observation { is_readable, peers, locks })
     }
 
-    fn observe_peers(&self, figures: &NodeFigures, followers: &[FollowerStatus]) -> Vec<ObservedPeer> {
-        let handle = self.node.handle();
-        let histories = lock(&self.peers);
+    fn observe_peers(
+        &self,
+        shard: Option<usize>,
+        handle: &Handle<N::Service>,
+        figures: &NodeFigures,
+        followers: &[FollowerStatus],
+    ) -> Vec<ObservedPeer> {
+        let mut all_histories = lock(&self.peers);
+        let histories = all_histories.entry(shard).or_default();
 
         let mut peers = Vec::new();
         for node in figures.members().filter(|node| node.row.id != handle.id()) {
@@ -233,6 +254,23 @@ impl<N: Monitored> Monitor<N> {
         }
         peers
     }
+}
+
+async fn check_liveness(shard: Option<usize>, handle: &Handle<impl Service>) -> [Check; 2] {
+    let node_failure = match timeout(LIVENESS_TIMEOUT, handle.inspect(|_| ())).await {
+        // A restart would not help a node that waits for its cluster.
+        Ok(Ok(()) | Err(StopReason::NotMember)) => None,
+        // The machine restarts the replica of a shard by itself, without disturbing the other shards.
+        Ok(Err(reason)) => shard.is_none().then(|| reason.to_string()),
+        Err(_) => Some(format!("no answer within {} s", LIVENESS_TIMEOUT.as_secs())),
+    };
+
+    let sync_duration = handle.metrics().sync_timer.running_for();
+    let disk_failure = (sync_duration > LIVENESS_TIMEOUT)
+        .then(|| format!("a sync has taken {} s so far", sync_duration.as_secs()));
+
+    let suffix = shard.map(|shard| format!(" of shard {shard}")).unwrap_or_default();
+    [(format!("node{suffix}"), node_failure), (format!("disk{suffix}"), disk_failure)]
 }
 
 /// The address for clients. A replica serves them at its address for peers.

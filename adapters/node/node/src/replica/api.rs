@@ -9,7 +9,7 @@ pub(super) mod launch;
 pub(super) mod locks;
 #[cfg(feature = "prometheus")]
 mod metrics;
-pub(super) mod node_port;
+pub(crate) mod node_port;
 #[cfg(feature = "http")]
 mod pages;
 pub(super) mod port;

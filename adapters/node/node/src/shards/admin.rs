@@ -81,7 +81,7 @@ impl Extension for Machine {
                 refuse(&format!("this machine hosts shards: use `quorate drain {}`", self.machine_with(*id)?))
             }
             // The machine may have lost only the directory of its assignment.
-            Request::Change(Operation::Init) if self.view().assignment.is_placed() => {
+            Request::Change(Operation::Init) if self.was_member || self.view().assignment.is_placed() => {
                 refuse(&Rejection::Initialized.to_string())
             }
             Request::Locks(_) | Request::BreakLock(_) => {
@@ -101,17 +101,19 @@ impl Extension for Machine {
     }
 
     #[cfg(feature = "http")]
-    fn readiness(&self) -> Option<crate::admin::Verdict> {
-        let mut verdict = crate::admin::Verdict::default();
-        if !self.is_ready(&self.view()) {
-            verdict.fail("this machine has not joined, or a shard is not bootstrapped: see `quorate status`");
-        }
+    fn readiness(self: Arc<Self>) -> Option<BoxFuture<'static, crate::admin::Verdict>> {
+        Some(async move { self.verdict().await }.boxed())
+    }
 
-        // The machine still serves the shards that have a leader.
-        for reason in self.status().verdict().reasons {
-            verdict.add(crate::admin::Health::Degraded, reason);
-        }
-        Some(verdict)
+    #[cfg(feature = "http")]
+    fn shards(&self) -> Vec<(usize, Arc<crate::replica::api::node_port::NodePort>)> {
+        let findings = crate::sync::lock(&self.findings);
+        findings.iter().filter_map(|(shard, finding)| Some((*shard, finding.port.clone()?))).collect()
+    }
+
+    #[cfg(feature = "http")]
+    fn problem_count(&self) -> usize {
+        self.condition().replicas.values().filter(|replica| replica.problem.is_some()).count()
     }
 
     #[cfg(feature = "http")]

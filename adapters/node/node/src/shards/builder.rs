@@ -122,7 +122,8 @@ impl<S: StateMachine, R: Spawn> Builder<Shards<S, R>> {
     }
 
     /// Serves the status page, which shows the shards of all machines, over plain HTTP at `address`.
-    /// `/readyz` passes once the machine is [ready](Shards::ready). The metrics are those of the assignment.
+    /// `/readyz` passes once the machine is [ready](Shards::ready). The metrics of each replica have
+    /// the label `shard`, and those without it are the assignment's.
     #[cfg(feature = "http")]
     pub fn http(mut self, address: impl Into<String>) -> Self {
         self.own.http = Some(address.into());

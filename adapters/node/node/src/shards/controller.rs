@@ -21,11 +21,19 @@ use crate::event_loop::Runtime;
 use crate::replica::{Query, StateError, StateMachine};
 use crate::sync::lock;
 
+/// The time for which a restarted machine waits for the current assignment, before it uses its stored copy.
+/// That copy may lack replicas that have moved here.
+const MAJORITY_TIMEOUT: Duration = Duration::from_secs(3);
+
 pub(super) struct Controller<S: StateMachine, R> {
     machine: Arc<Machine>,
     router: Router<S, R>,
     /// The cluster in the file of the machine when it started.
     former_cluster: Option<ClusterId>,
+    /// The content of that file, until the machine has published any assignment.
+    fallback: Option<Stored>,
+    /// The last time at which the replica of the assignment could serve, or else the time of the start.
+    served_at: Instant,
     /// The machines and the shards that this process has stored last.
     stored: Option<(Vec<String>, Vec<Shard>)>,
     /// The last time at which each voter could serve, or at which this process first saw the voter.
@@ -45,20 +53,16 @@ impl Query<Assignment> for Latest {
 }
 
 impl<S: StateMachine, R: Runtime> Controller<S, R> {
-    /// Publishes the stored assignment, if there is one.
-    pub(super) fn new(
-        machine: Arc<Machine>,
-        router: Router<S, R>,
-        stored: Option<Stored>,
-    ) -> Result<Self, Error> {
-        let former_cluster = stored.as_ref().map(|stored| stored.cluster);
-        let controller = Self { machine, router, former_cluster, stored: None, heard_at: BTreeMap::new() };
-
-        if let Some(Stored { cluster, assignment, .. }) = stored {
-            // A restarted machine finds the shards without the assignment's majority.
-            controller.publish(cluster, View { assignment: Arc::new(assignment), is_confirmed: false })?;
+    pub(super) fn new(machine: Arc<Machine>, router: Router<S, R>, stored: Option<Stored>) -> Self {
+        Self {
+            former_cluster: stored.as_ref().map(|stored| stored.cluster),
+            fallback: stored,
+            served_at: machine.node.now(),
+            stored: None,
+            heard_at: BTreeMap::new(),
+            machine,
+            router,
         }
-        Ok(controller)
     }
 
     /// Runs until the machine stops. Fails if the machine does not fit its cluster.
@@ -85,10 +89,19 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
         // The members are older than the assignment, so a release cannot remove a later machine at its
         // address.
         let members = self.machine.node.status();
+        if members.can_serve() {
+            self.served_at = self.machine.node.now();
+        } else if self.machine.node.now().since(self.served_at) >= MAJORITY_TIMEOUT {
+            self.continue_without_majority()?;
+        }
+
         let Some((cluster, own_id)) = members.member else { return Ok(()) };
         // Nothing can be read or registered until a majority of the first machines votes.
         if members.awaits_list {
             return self.claim_vote(&members, own_id).await;
+        }
+        if self.machine.replica.status().leader.is_none() {
+            return Ok(());
         }
 
         let last_id = members.nodes.last().map(|node| node.row.id).unwrap_or_default();
@@ -110,8 +123,14 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
         Ok(())
     }
 
+    /// Lets a restarted machine find its shards, which may have their majorities.
+    fn continue_without_majority(&mut self) -> Result<(), Error> {
+        let Some(Stored { cluster, assignment, .. }) = self.fallback.take() else { return Ok(()) };
+        self.publish(cluster, View { assignment: Arc::new(assignment), is_confirmed: false })
+    }
+
     /// Reads the assignment from a majority, and publishes it. Returns the cluster time.
-    async fn read(&self, cluster: ClusterId) -> Result<Timestamp, Error> {
+    async fn read(&mut self, cluster: ClusterId) -> Result<Timestamp, Error> {
         if self.former_cluster.is_some_and(|former| former.family() != cluster.family()) {
             return Err(Error::setup(format!(
                 "the shards in {} belong to another cluster than its assignment: restore the whole \
@@ -123,6 +142,7 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
         let known = self.machine.view.read(|view| view.is_confirmed.then_some(view.assignment.revision));
         let (now, changed) = self.machine.replica.query(Latest(known)).await?;
         *lock(&self.machine.time) = now;
+        self.fallback = None;
 
         if let Some(assignment) = changed {
             self.publish(cluster, View { assignment: Arc::new(assignment), is_confirmed: true })?;

@@ -37,15 +37,15 @@ pub(super) async fn launch<S: StateMachine, R: Spawn>(
 
     let layout = &factory.layout;
     let launch = ReplicaLaunch::new(builder.settings, builder.own);
-    let (assignment, machine) =
-        Replica::launch_extended(launch, |replica, node| Machine::new(layout.clone(), replica, node)).await?;
+    let extend = |replica: &_, node: &_| Machine::new(layout.clone(), stored.is_some(), replica, node);
+    let (assignment, machine) = Replica::launch_extended(launch, extend).await?;
     let options = factory.client_options();
     let router = Router::start(&layout.name, layout.count, |builder| options.apply(builder)).await?;
 
     let replicas = Arc::default();
     let supervisors = (0..layout.count).map(|shard| Supervisor::new(shard, &machine, &factory, &replicas));
     let tasks = Tasks {
-        controller: Controller::new(Arc::clone(&machine), router.clone(), stored)?,
+        controller: Controller::new(Arc::clone(&machine), router.clone(), stored),
         supervisors: supervisors.collect(),
         assignment,
         end: End(Arc::clone(&machine)),

@@ -23,7 +23,7 @@ use crate::storage::read_identity;
 pub(super) const ENGINE: &str = "Shards";
 const MACHINE_FILE: &str = "machine.json";
 const FORMAT: u32 = 2;
-const ASSIGNMENT_DIRECTORY: &str = "assignment";
+pub(super) const ASSIGNMENT_DIRECTORY: &str = "assignment";
 
 #[derive(Clone, Debug)]
 pub(super) struct Layout {
@@ -87,7 +87,7 @@ impl Layout {
     }
 
     pub(super) fn shard_directory(&self, shard: usize) -> PathBuf {
-        self.directory.join(format!("shard-{shard}"))
+        self.directory.join(shard_directory_name(shard))
     }
 
     /// Reads the stored assignment, and checks that it belongs to this machine.
@@ -125,6 +125,10 @@ pub(super) fn check_unused(directory: &Path) -> Result<(), Error> {
         return Err(Error::setup(format!("{directory} has the data of a machine: start it without `init`")));
     }
     Ok(())
+}
+
+pub(super) fn shard_directory_name(shard: usize) -> String {
+    format!("shard-{shard}")
 }
 
 pub(super) fn assignment_name(name: &str) -> String {

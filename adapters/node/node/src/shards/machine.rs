@@ -13,6 +13,7 @@ use quorate::placement::shards::{Assignment, Command, Condition, ReplicaConditio
 use super::layout::Layout;
 use crate::error::{Error, ErrorKind};
 use crate::event_loop::Handle;
+use crate::replica::api::node_port::NodePort;
 use crate::replica::{ReplicaHandle, StateService};
 use crate::sync::{Monitor, lock};
 
@@ -24,6 +25,8 @@ pub(super) struct Machine {
     /// The replica of the assignment, and its node.
     pub(super) replica: ReplicaHandle<Assignment>,
     pub(super) node: Handle<StateService>,
+    /// The directory had a copy of the assignment at the start.
+    pub(super) was_member: bool,
     pub(super) view: Monitor<View>,
     /// The cluster time at the last read of the assignment.
     pub(super) time: Mutex<Timestamp>,
@@ -36,13 +39,18 @@ pub(super) struct Machine {
 #[derive(Clone, Default)]
 pub(super) struct View {
     pub(super) assignment: Arc<Assignment>,
-    /// This process has read the assignment from a majority. Until then it is the stored copy, of any age.
+    /// This process has read the assignment from a majority. Otherwise it is empty, or the stored copy.
     pub(super) is_confirmed: bool,
 }
 
+/// What a supervisor has found about its replica.
+#[derive(Clone, Default)]
 pub(super) struct Finding {
     pub(super) condition: ReplicaCondition,
-    pub(super) spare_bytes: u64,
+    /// `None` unless the replica runs.
+    pub(super) port: Option<Arc<NodePort>>,
+    /// See [`Shard::relies_on`](quorate::placement::shards::Shard::relies_on).
+    pub(super) is_first_copy: bool,
 }
 
 enum Life {
@@ -54,6 +62,7 @@ enum Life {
 impl Machine {
     pub(super) fn new(
         layout: Layout,
+        was_member: bool,
         replica: &ReplicaHandle<Assignment>,
         node: &Handle<StateService>,
     ) -> Self {
@@ -61,6 +70,7 @@ impl Machine {
             layout,
             replica: replica.clone(),
             node: node.clone(),
+            was_member,
             view: Monitor::default(),
             time: Mutex::default(),
             findings: Mutex::default(),
@@ -79,20 +89,10 @@ impl Machine {
 
     pub(super) fn condition(&self) -> Condition {
         let findings = lock(&self.findings);
-        let spare_bytes =
-            findings.values().map(|finding| finding.spare_bytes).fold(spare_bytes(&self.node), u64::min);
+        let nodes = findings.values().flat_map(|finding| &finding.port).map(|port| &port.node);
+        let spare_bytes = nodes.map(spare_bytes).fold(spare_bytes(&self.node), u64::min);
         let replicas = findings.iter().map(|(shard, finding)| (*shard, finding.condition.clone())).collect();
         Condition { id: self.node.id(), spare_bytes: rounded(spare_bytes), replicas }
-    }
-
-    pub(super) async fn until_ready(&self) {
-        self.view.until(|view| self.is_ready(view).then_some(())).await;
-    }
-
-    pub(super) fn is_ready(&self, View { assignment, .. }: &View) -> bool {
-        assignment.is_placed()
-            && assignment.machines.contains_key(&self.layout.address)
-            && assignment.shards.iter().all(|shard| shard.cluster.is_some())
     }
 
     /// Waits for the next round. Never returns once the node has stopped, so that no loop spins.
@@ -141,7 +141,7 @@ impl Machine {
 }
 
 /// The free space that a node does not need for its own snapshots. A disk that is not measured has no limit.
-pub(super) fn spare_bytes(node: &Handle<StateService>) -> u64 {
+fn spare_bytes(node: &Handle<StateService>) -> u64 {
     if node.status().disk != DiskState::Ample {
         return 0;
     }

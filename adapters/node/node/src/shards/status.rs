@@ -2,18 +2,17 @@
 
 use std::collections::BTreeSet;
 
+use quorate::cluster::Problem;
 use quorate::placement::shards::{Assignment, REPLICAS, ReplicaCondition, Shard, Stage};
 use quorate::{Timestamp, cluster};
 
-use super::layout::replica_address;
+use super::layout::{ASSIGNMENT_DIRECTORY, replica_address};
 use super::machine::{Machine, View};
 use crate::admin::{MachineStatus, MoveStatus, ShardStatus, ShardsStatus};
 use crate::sync::lock;
 
 const NO_MAJORITY: &str = "the machines have no majority, so nothing moves, and these values may be old; if \
     most of them have lost their data, see `quorate recover --help`";
-const OUTDATED_LIST: &str = "the list in `cluster` names none of the present machines, so new ones cannot \
-    join, or would bootstrap a separate cluster: correct the list";
 
 impl Machine {
     pub(super) fn status(&self) -> ShardsStatus {
@@ -21,7 +20,13 @@ impl Machine {
         let members = self.node.status();
         let live =
             members.nodes.iter().filter(|node| node.is_live).map(|node| &*node.row.node.address).collect();
-        let facts = Facts { assignment: &view.assignment, live, now: *lock(&self.time) };
+
+        // This machine knows its own replicas, also if it cannot report them.
+        let mut assignment = Assignment::clone(&view.assignment);
+        if let Some(own) = assignment.machines.get_mut(&self.layout.address) {
+            own.condition = self.condition();
+        }
+        let facts = Facts { assignment: &assignment, live, now: *lock(&self.time) };
 
         let mut status = facts.status(view.is_confirmed && members.can_serve());
         let of_shards = std::mem::take(&mut status.problems);
@@ -32,14 +37,10 @@ impl Machine {
     /// The problems of the cluster of the assignment.
     fn problems_of_members(&self, view: &View, members: &cluster::Status) -> Vec<String> {
         let is_machine = |address: &String| view.assignment.machines.contains_key(address);
-        let listed = &self.layout.listed;
 
         let mut problems = Vec::new();
         if view.assignment.is_placed() && !members.can_serve() {
             problems.push(NO_MAJORITY.into());
-        }
-        if view.assignment.is_placed() && listed.len() >= REPLICAS && !listed.iter().any(is_machine) {
-            problems.push(OUTDATED_LIST.into());
         }
 
         let silent =
@@ -52,8 +53,23 @@ impl Machine {
                 row.id.get()
             ));
         }
-        problems.extend(members.problems.iter().map(|problem| format!("the assignment: {problem}")));
+        for problem in &members.problems {
+            problems.push(format!("the assignment: {}", describe(problem, ASSIGNMENT_DIRECTORY)));
+        }
         problems
+    }
+}
+
+/// The text of a replica's problem. Its advice to empty directories concerns only those called `directory`.
+pub(super) fn describe(problem: &Problem, directory: &str) -> String {
+    let advises_to_empty = matches!(
+        problem,
+        Problem::SeveralClusters { .. } | Problem::OtherCluster { .. } | Problem::OtherHistory { .. }
+    );
+    if advises_to_empty {
+        format!("{problem} (only `{directory}` in the directory of such a machine: keep its other shards)")
+    } else {
+        problem.to_string()
     }
 }
 
@@ -148,13 +164,20 @@ impl Facts<'_> {
             if Some(machine.condition.spare_bytes) < needed_bytes && !machine.is_draining {
                 problems.push(format!("{address} lacks the disk space for a further replica: free space"));
             }
-            for (shard, replica) in &machine.condition.replicas {
-                problems.extend(
-                    replica.problem.iter().map(|problem| format!("shard {shard} on {address}: {problem}")),
-                );
+            for (number, shard) in shards.iter().enumerate() {
+                let problem = self.problem_of_replica(address, number, shard);
+                problems.extend(problem.map(|problem| format!("shard {number} on {address}: {problem}")));
             }
         }
         problems
+    }
+
+    fn problem_of_replica(&self, machine: &str, number: usize, shard: &Shard) -> Option<&str> {
+        match self.condition(machine, number) {
+            Some(ReplicaCondition { problem: Some(problem), .. }) => Some(problem),
+            Some(ReplicaCondition { can_serve: true, .. }) => None,
+            Some(_) | None => shard.relies_on(machine, true).then_some("the replica cannot serve yet"),
+        }
     }
 
     fn condition(&self, machine: &str, shard: usize) -> Option<&ReplicaCondition> {

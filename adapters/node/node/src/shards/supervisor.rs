@@ -15,8 +15,9 @@ use quorate::{ClusterId, Instant, NodeId};
 use tracing::{debug, error, info};
 
 use super::factory::{Entrance, Factory};
-use super::layout;
-use super::machine::{Finding, Machine, View, rounded, spare_bytes};
+use super::layout::{self, shard_directory_name};
+use super::machine::{Finding, Machine, View, rounded};
+use super::status::describe;
 use crate::error::Error;
 use crate::node::StopReason;
 use crate::replica::{Replica, ReplicaHandle, ReplicaRuntime, StateMachine};
@@ -42,6 +43,8 @@ pub(super) struct Supervisor<S: StateMachine, R: ReplicaRuntime> {
     replicas: Arc<LocalReplicas<S>>,
     directory: PathBuf,
     running: Option<Running<S, R>>,
+    /// The shard had no other member on this machine when the replica last started.
+    is_first_copy: bool,
     /// The size of the directory, or `None` if it does not exist.
     disk_bytes: Option<u64>,
     measure_at: Instant,
@@ -82,6 +85,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
             replicas: Arc::clone(replicas),
             directory: machine.layout.shard_directory(number),
             running: None,
+            is_first_copy: false,
             disk_bytes: None,
             measure_at: Instant::default(),
             failure: None,
@@ -162,6 +166,11 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
 
         match self.verdict(view, member) {
             Verdict::Run(entrance) if self.machine.node.now() >= self.restart_at => {
+                let shard = view.assignment.shards.get(self.number);
+                let mut members = shard.iter().flat_map(|shard| &shard.members);
+                self.is_first_copy = members.all(|(id, known)| {
+                    known.machine != self.machine.layout.address || member.is_some_and(|(_, own)| own == *id)
+                });
                 self.start(entrance).await
             }
             Verdict::Delete => self.delete().await,
@@ -198,6 +207,9 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         let machines = shard.hosts().into_iter().map(String::from).collect();
 
         if let Some((cluster, id)) = member {
+            if !view.assignment.is_placed() {
+                return Verdict::Wait;
+            }
             // The files of a member stay until its shard has reported the removal.
             if shard.has_removed(cluster, id) {
                 return if view.is_confirmed { Verdict::Delete } else { Verdict::Wait };
@@ -314,12 +326,13 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         }
 
         let shard = view.assignment.shards.get(self.number);
-        let mut finding = match &self.running {
-            Some(running) => self.examine(&running.replica, shard),
-            None => Finding { condition: ReplicaCondition::default(), spare_bytes: u64::MAX },
-        };
-        finding.condition.disk_bytes = rounded(self.disk_bytes.unwrap_or_default());
-        finding.condition.problem = self.problem_to_report(finding.condition.problem.take());
+        let replica = self.running.as_ref().map(|running| &running.replica);
+        let port = replica.map(|replica| Arc::clone(&replica.port));
+        let mut condition = replica.map(|replica| self.examine(replica, shard)).unwrap_or_default();
+        condition.disk_bytes = rounded(self.disk_bytes.unwrap_or_default());
+        condition.problem = self.problem_to_report(condition.problem.take());
+
+        let finding = Finding { condition, port, is_first_copy: self.is_first_copy };
         lock(&self.machine.findings).insert(self.number, finding);
     }
 
@@ -336,7 +349,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         Some(problem)
     }
 
-    fn examine(&self, replica: &Replica<S, R>, shard: Option<&Shard>) -> Finding {
+    fn examine(&self, replica: &Replica<S, R>, shard: Option<&Shard>) -> ReplicaCondition {
         let node = replica.node();
         let members = node.status();
         let status = replica.status();
@@ -354,17 +367,18 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
             let is_expected = |problem: &&Problem| {
                 is_target && matches!(problem, Problem::Stalled { stall: Stall::NoEntries, .. })
             };
-            status.problems.iter().find(|problem| !is_expected(problem)).map(ToString::to_string)
+            let defect = || replica.port.report(|report| report.defect.as_ref().map(Error::to_string));
+            let problem = status.problems.iter().find(|problem| !is_expected(problem));
+            problem.map(|problem| describe(problem, &shard_directory_name(self.number))).or_else(defect)
         };
 
-        let condition = ReplicaCondition {
+        ReplicaCondition {
             is_leader: status.is_leader,
             can_serve: members.can_serve(),
             version: status.version,
             disk_bytes: 0,
             copied_bytes: if is_target { rounded(node.counters().bytes_in) } else { 0 },
             problem,
-        };
-        Finding { condition, spare_bytes: spare_bytes(node) }
+        }
     }
 }

@@ -34,8 +34,20 @@ pub(crate) trait Extension: Send + Sync + 'static {
 
     /// Replaces the verdict of `/readyz`, for a service that works without the majority of its replica.
     #[cfg(feature = "http")]
-    fn readiness(&self) -> Option<crate::admin::Verdict> {
+    fn readiness(self: Arc<Self>) -> Option<BoxFuture<'static, crate::admin::Verdict>> {
         None
+    }
+
+    /// The running replicas of shards, by number. Their metrics and their liveness count too.
+    #[cfg(feature = "http")]
+    fn shards(&self) -> Vec<(usize, Arc<NodePort>)> {
+        Vec::new()
+    }
+
+    /// The number of problems that the status of the replica lacks.
+    #[cfg(feature = "http")]
+    fn problem_count(&self) -> usize {
+        0
     }
 
     /// Adds values to the status page.

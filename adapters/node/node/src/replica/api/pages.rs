@@ -82,6 +82,12 @@ impl Monitored for Pages {
 
     fn complete(&self, figures: &mut NodeFigures) {
         super::metrics::complete(&self.port, figures);
+        figures.other_problems = self.extension.problem_count();
+    }
+
+    fn shards(&self) -> Vec<(usize, Self)> {
+        let pages = |(shard, port)| (shard, Self { port, extension: Arc::new(()) });
+        self.extension.shards().into_iter().map(pages).collect()
     }
 
     fn requests(&self) -> Vec<(&'static str, Durations)> {
@@ -93,8 +99,8 @@ impl Monitored for Pages {
     }
 
     async fn verdict(&self) -> Verdict {
-        match self.extension.readiness() {
-            Some(verdict) => verdict,
+        match Arc::clone(&self.extension).readiness() {
+            Some(verdict) => verdict.await,
             None => self.port.verdict().await,
         }
     }

@@ -1,0 +1,75 @@
+//! The verdict of a machine, which follows from those of its replicas.
+
+use futures_util::future::join_all;
+use quorate::cluster::{NodeState, NodeStatus, Role};
+use quorate::placement::shards::{Assignment, Shard};
+
+use super::machine::Machine;
+use crate::admin::{Health, Verdict};
+use crate::sync::lock;
+
+impl Machine {
+    /// Waits until the verdict lets an operator take the next machine down.
+    pub(super) async fn until_ready(&self) {
+        // Bounded by the life of the machine.
+        while !self.verdict().await.is_ready() {
+            self.pause().await;
+        }
+    }
+
+    /// The machine is unavailable while a replica that its shards rely on is. Any other problem only degrades
+    /// the machine, which still serves the other shards.
+    pub(super) async fn verdict(&self) -> Verdict {
+        let assignment = self.view().assignment;
+        let shards = assignment.shards.iter().enumerate();
+        let of_replicas = join_all(shards.map(|(number, shard)| self.obstacle_in(number, shard))).await;
+
+        let mut verdict = Verdict::default();
+        for obstacle in self.obstacle(&assignment).into_iter().chain(of_replicas.into_iter().flatten()) {
+            verdict.add(Health::Unavailable, obstacle);
+        }
+        for reason in self.status().verdict().reasons {
+            verdict.add(Health::Degraded, reason);
+        }
+        verdict
+    }
+
+    /// The reason why this machine has not taken its place in the assignment.
+    fn obstacle(&self, assignment: &Assignment) -> Option<String> {
+        let address = &self.layout.address;
+        let is_own_voter = |node: &NodeStatus| {
+            node.row.id == self.node.id() && node.row.role == Role::Voter && node.state == NodeState::Active
+        };
+
+        let has_joined = assignment.is_placed()
+            && assignment.machines.contains_key(address)
+            && self.node.status().nodes.iter().any(is_own_voter);
+        if !has_joined {
+            return Some("this machine has not joined its cluster, or knows no shards yet".into());
+        }
+        assignment
+            .may_get_replica(address)
+            .then(|| "this machine waits for replicas of restored shards".into())
+    }
+
+    /// The reason why a shard cannot count on this machine, if the shard has to.
+    async fn obstacle_in(&self, number: usize, shard: &Shard) -> Option<String> {
+        let local = lock(&self.findings).get(&number).cloned().unwrap_or_default();
+        if !shard.relies_on(&self.layout.address, local.is_first_copy) {
+            return None;
+        }
+
+        let reason = match local.port {
+            Some(_) if shard.cluster.is_none() => "it is not bootstrapped: start all its machines".into(),
+            Some(port) => {
+                let verdict = port.verdict().await;
+                if verdict.is_ready() {
+                    return None;
+                }
+                verdict.reasons.into_iter().next().unwrap_or_default()
+            }
+            None => local.condition.problem.unwrap_or_else(|| "its replica starts".into()),
+        };
+        Some(format!("shard {number}: {reason}"))
+    }
+}
