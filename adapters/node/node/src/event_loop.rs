@@ -27,7 +27,7 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use quorate::Instant;
-use tracing::warn;
+use tracing::{Span, warn};
 
 use crate::network::ConnectionId;
 use crate::node::{Action, Queue, StopReason, Work};
@@ -153,6 +153,7 @@ pub struct EventLoop<N: Drivable, I: Io> {
     buffer: Vec<u8>,
     inputs: Vec<Input<N>>,
     requests: Vec<N::Request>,
+    span: Span,
     end: End<N>,
 }
 
@@ -171,7 +172,7 @@ struct Timers {
 }
 
 impl<N: Drivable, I: Io> EventLoop<N, I> {
-    fn new(node: N, shared: Arc<Shared<N>>, io: I) -> Self {
+    fn new(node: N, shared: Arc<Shared<N>>, span: Span, io: I) -> Self {
         Self {
             node,
             sockets: BTreeMap::new(),
@@ -187,6 +188,7 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
             buffer: vec![0; READ_BYTES],
             inputs: Vec::new(),
             requests: Vec::new(),
+            span,
             end: End { shared, reason: None },
         }
     }
@@ -194,6 +196,7 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
     /// Runs one turn: reads the inputs, steps the node, and carries out its actions. Returns `Ready` when the
     /// node has stopped. Drop the driver then.
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let _context = self.span.clone().entered();
         let has_more = match catch_unwind(AssertUnwindSafe(|| self.turn(context))) {
             Ok(has_more) => has_more,
             Err(panic) => {
@@ -425,8 +428,9 @@ impl<N: Drivable, I: Io> EventLoop<N, I> {
     fn task_for(&self, queue: Queue, job: N::Job) -> Task {
         let shared = Arc::clone(&self.end.shared);
         let is_short = job.is_short();
+        let span = self.span.clone();
         let run = move || -> Box<dyn FnOnce()> {
-            let done = Input::Done(job.run());
+            let done = Input::Done(span.in_scope(|| job.run()));
             // If the driver has ended, the inbox returns the result. Dropping the result closes its files.
             Box::new(move || drop(shared.inbox.send(done)))
         };

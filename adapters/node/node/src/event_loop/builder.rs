@@ -12,6 +12,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use quorate::cluster::{Members, Settings};
 use quorate::{HostedMachine, Machine, Membership, NodeId};
+use tracing::Span;
 
 use super::clock::random_seed;
 use super::handle::Shared;
@@ -85,12 +86,14 @@ pub struct Launch<N: Drivable> {
     pub limits: Limits,
     pub(crate) node: Box<N>,
     pub(crate) shared: Arc<Shared<N>>,
+    /// The context of all that the driver and its jobs log.
+    pub(crate) span: Span,
 }
 
 impl<N: Drivable> Launch<N> {
     /// The driver, to be polled until it ends.
     pub fn event_loop<I: Io>(self, io: I) -> EventLoop<N, I> {
-        EventLoop::new(*self.node, self.shared, io)
+        EventLoop::new(*self.node, self.shared, self.span, io)
     }
 }
 
@@ -108,6 +111,7 @@ pub struct Builder<S: Service, R> {
     pub(crate) listen: Option<Listen>,
     /// Receives the connections of operators, if the node serves them.
     pub(crate) operators: Option<UnboundedSender<OperatorSession>>,
+    pub(crate) span: Span,
     runtime: PhantomData<fn() -> R>,
 }
 
@@ -119,7 +123,7 @@ impl<S: Service, R: Runtime> Builder<S, R> {
             Members::Fixed { .. } => None,
             Members::Managed(config) => Some(Listen::Address(config.node.address.clone())),
         };
-        Self { setup, service, listen, operators: None, runtime: PhantomData }
+        Self { setup, service, listen, operators: None, span: Span::none(), runtime: PhantomData }
     }
 
     /// Adds the addresses of the nodes, as `host:port`. A managed cluster assigns IDs itself, so it ignores
@@ -200,10 +204,12 @@ impl<S: Service, R: Runtime> Builder<S, R> {
         self,
         open: impl FnOnce() -> Result<Box<dyn Storage>, StorageError> + Send + 'static,
     ) -> Result<Node<S, R>, StartError> {
-        let Self { mut setup, service, listen, operators, .. } = self;
+        let Self { mut setup, service, listen, operators, span, .. } = self;
         let clock = R::clock();
 
         let restore = move || {
+            let _context = span.enter();
+
             // A runtime without real sockets has no listener, so the requested address stands in for it.
             let requested = if let Some(Listen::Address(text)) = &listen { text.parse().ok() } else { None };
             let listener = listen.map(Listen::open::<R>).transpose()?.flatten();
@@ -230,7 +236,7 @@ impl<S: Service, R: Runtime> Builder<S, R> {
             }
 
             let shared = Shared::new(node.view(), &limits, clock, Arc::clone(node.metrics()), address);
-            Ok(Launch { listener, limits, node, shared })
+            Ok(Launch { listener, limits, node, shared, span: span.clone() })
         };
 
         // Without the box, Rust 1.91 cannot prove that the future is `Send`.

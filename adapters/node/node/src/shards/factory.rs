@@ -1,5 +1,6 @@
 //! Derives the settings of each replica and client from those of their machine.
 
+use std::fmt::Display;
 use std::path::Path;
 #[cfg(feature = "tls")]
 use std::path::PathBuf;
@@ -8,10 +9,11 @@ use std::time::Duration;
 use quorate::cluster::{IdentityFile, Role};
 use quorate::placement::shards::Assignment;
 use quorate::{ClusterId, NodeId};
+use tracing::error_span;
 
 use super::builder::ShardsSettings;
 use super::client::ClientOptions;
-use super::layout::{Layout, Stored, assignment_name, replica_address, shard_name};
+use super::layout::{ASSIGNMENT_DIRECTORY, Layout, Stored, assignment_name, replica_address, shard_name};
 use crate::error::Error;
 use crate::limits::Limits;
 use crate::replica::{Replica, ReplicaBuilder, ReplicaRuntime, StateMachine};
@@ -71,7 +73,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
         }
 
         let mut builder = self
-            .with_shared_settings(Replica::at(address, directory))
+            .with_shared_settings(Replica::at(address, directory), &ASSIGNMENT_DIRECTORY)
             .name(assignment_name(name))
             .listen(&self.listen)
             .cluster(machines)
@@ -106,7 +108,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
         let Layout { name, count, address, .. } = &self.layout;
         let builder = Replica::at(replica_address(address, shard), self.layout.shard_directory(shard));
         let builder = self
-            .with_shared_settings(builder)
+            .with_shared_settings(builder, &shard)
             .name(shard_name(name, shard, *count))
             .listen(replica_address(&self.listen, shard))
             .limits(|limits| limit_memory(limits, self.own.memory_bytes / count))
@@ -137,7 +139,14 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
         })
     }
 
-    fn with_shared_settings<T: StateMachine>(&self, builder: ReplicaBuilder<T, R>) -> ReplicaBuilder<T, R> {
+    fn with_shared_settings<T: StateMachine>(
+        &self,
+        mut builder: ReplicaBuilder<T, R>,
+        shard: &dyn Display,
+    ) -> ReplicaBuilder<T, R> {
+        // A span of a lower level would be missing from warnings, if the logger shows only those.
+        builder.own.span = error_span!(parent: None, "replica", %shard);
+
         let builder =
             builder.timeout(self.timeout).election_timeout(ELECTION_TIMEOUT).max_version(self.own.version);
         #[cfg(feature = "tls")]

@@ -11,6 +11,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use quorate::cluster::{self, Config, Identity, IdentityFile, Role};
 use quorate::{ClusterId, NodeId};
+use tracing::Span;
 
 use super::admin::{self, Extension};
 use super::client::Access;
@@ -52,6 +53,8 @@ pub struct ReplicaSettings {
     pub(crate) snapshot_entries: Option<usize>,
     pub(crate) log_bytes: u64,
     pub(crate) limits: Limits,
+    /// The context of all that the node logs.
+    pub(crate) span: Span,
     #[cfg(feature = "http")]
     pub(crate) http: Option<String>,
 }
@@ -111,6 +114,7 @@ impl ReplicaSettings {
             lease_drift_percent: None,
             snapshot_entries: None,
             log_bytes: log::DISK_LOG_BYTES,
+            span: Span::none(),
             #[cfg(feature = "http")]
             http: None,
             limits: Limits {
@@ -201,6 +205,7 @@ impl ReplicaLaunch {
             let mut builder = event_loop::Builder::<_, R>::with_service(setup, service);
             builder.listen = Some(launch.settings.take_listen());
             builder.operators = Some(sessions);
+            builder.span = launch.replica.span.clone();
             let node = builder.launch(move || launch.open_storage(R::seed)).await?;
 
             let timeout = shared.timeout;
@@ -222,6 +227,7 @@ impl ReplicaLaunch {
     /// Does the blocking part of the start: checks the settings, loads the certificates, claims the
     /// directory, completes a pending recovery, and builds the service.
     fn prepare<R: Runtime>(mut self) -> Result<Prepared, Error> {
+        let _context = self.replica.span.clone().entered();
         self.replica.check(&self.settings)?;
         #[cfg(feature = "tls")]
         let tls = self.settings.open_tls(Purpose::NodeWithClients)?;

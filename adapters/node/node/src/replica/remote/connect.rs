@@ -12,6 +12,7 @@ use quorate::exactly_once::MAX_REQUESTS;
 use quorate::{ClusterId, CommandIndex, Rng};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tracing::Span;
 
 use super::{Remote, RemoteControl};
 use crate::error::Error;
@@ -172,7 +173,8 @@ impl<S: StateMachine, R: Runtime> ClientBuilder<S, R> {
             announcement: Arc::clone(&remote.announcement),
             runtime: PhantomData,
         };
-        R::spawn(Launch { listener: None, limits, node: remote, shared }).map_err(StartError::Thread)?;
+        let launch = Launch { listener: None, limits, node: remote, shared, span: Span::none() };
+        R::spawn(launch).map_err(StartError::Thread)?;
 
         if !is_lazy {
             client.index().await?;
