@@ -5,9 +5,11 @@
 //! *successor*: a cluster that was restored from the data of the first one. A successor may be a mere test
 //! copy while the original still runs. Before it switches, the client therefore looks for the original at all
 //! its addresses, for longer than an election takes.
+//!
+//! A client whose caller has named a cluster decides nothing by itself, and uses only that cluster.
 
 use super::Heartbeat;
-use crate::{ClusterId, CommandIndex, Index, Instant};
+use crate::{ClusterId, Index, Instant};
 use core::time::Duration;
 
 /// How long a client keeps looking for its cluster after it has connected to a restored copy of that cluster.
@@ -17,8 +19,8 @@ const SEARCH_TIME: Duration = Duration::from_secs(2);
 pub(super) struct Affiliation {
     /// The client's cluster, with the greatest version and index that its nodes have reported.
     own: Option<Heartbeat>,
-    /// No node of that cluster has answered yet.
-    is_only_expected: bool,
+    /// The cluster that the caller has named last.
+    named: Option<ClusterId>,
     search: Option<Search>,
     /// The number of consecutive addresses before the present one that have led to an unrelated cluster.
     unrelated_addresses: usize,
@@ -58,13 +60,13 @@ impl Affiliation {
         self.search.is_some()
     }
 
-    /// Determines the client's cluster, unless a node has served the client. Without the `committed` index,
-    /// an earlier restore would pass for a successor.
-    pub(super) const fn expect(&mut self, cluster: ClusterId, committed: CommandIndex) {
-        if self.own.is_none() || self.is_only_expected {
-            self.own = Some(Heartbeat { cluster, version: 0, index: committed });
-            self.is_only_expected = true;
-        }
+    /// The cluster that has served the client last, or else the one that the caller has named.
+    pub(super) fn cluster(&self) -> Option<ClusterId> {
+        self.own.map(|own| own.cluster).or(self.named)
+    }
+
+    pub(super) const fn name(&mut self, cluster: ClusterId) {
+        self.named = Some(cluster);
     }
 
     /// Decides from a node's heartbeat whether the client uses the node. The first heartbeat determines the
@@ -75,14 +77,22 @@ impl Affiliation {
         heartbeat: Heartbeat,
         address_count: usize,
     ) -> Verdict {
+        // Rule client.redirect.cluster: A redirected client uses no other cluster, not even a successor.
+        if self.named.is_some_and(|named| named != heartbeat.cluster) {
+            self.is_at_unrelated_cluster = true;
+            return Verdict::Leave;
+        }
+
         let own = self.own.get_or_insert(heartbeat);
         if own.cluster == heartbeat.cluster {
             own.version = own.version.max(heartbeat.version);
             own.index = own.index.max(heartbeat.index);
-            self.is_only_expected = false;
             self.search = None;
             self.unrelated_addresses = 0;
             return Verdict::Use;
+        }
+        if self.named.is_some() {
+            return self.follow(heartbeat);
         }
 
         // Rule client.cluster.unrelated: A client never continues in an unrelated cluster, or an earlier one.
@@ -98,7 +108,11 @@ impl Affiliation {
             return Verdict::Leave;
         }
 
-        *self = Self { own: Some(heartbeat), ..Self::default() };
+        self.follow(heartbeat)
+    }
+
+    fn follow(&mut self, heartbeat: Heartbeat) -> Verdict {
+        *self = Self { own: Some(heartbeat), named: self.named, ..Self::default() };
         Verdict::Follow
     }
 

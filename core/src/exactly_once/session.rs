@@ -315,25 +315,27 @@ impl<C: Clone, A, E> Session<C, A, E> {
 
     /// The cluster that the session belongs to, once a node has served it.
     pub fn cluster(&self) -> Option<ClusterId> {
-        self.affiliation.own().map(|own| own.cluster)
+        self.affiliation.cluster()
     }
 
-    /// Replaces the nodes that the session began with. A session that no node has served yet belongs to
-    /// `cluster` from now on, which has committed the index `committed`. Requests and the present connection
-    /// continue.
-    pub fn redirect(
-        &mut self,
-        now: Instant,
-        cluster: ClusterId,
-        committed: CommandIndex,
-        nodes: Vec<String>,
-    ) {
+    /// Replaces the nodes that the session began with, and binds the session to `cluster` alone.
+    ///
+    /// If that cluster has served the session, requests and the present connection continue. A session of
+    /// another cluster leaves it at once, and reports [`Cause::Restored`] when `cluster` has answered.
+    pub fn redirect(&mut self, now: Instant, cluster: ClusterId, nodes: Vec<String>) {
         if self.addresses.count() == 0 {
             self.link = Link::Paused { until: now };
         }
 
-        // Rule client.redirect.cluster: A redirected client uses no other cluster at the given addresses.
-        self.affiliation.expect(cluster, committed);
+        // Rule client.redirect.leave: A client sends nothing further to a cluster that was replaced.
+        if self.affiliation.own().is_some_and(|own| own.cluster != cluster) {
+            self.addresses.on_members(Vec::new());
+            if matches!(self.link, Link::Open { .. } | Link::Stalled { .. }) {
+                self.link = Link::Closing(Departure::Declined);
+            }
+        }
+
+        self.affiliation.name(cluster);
         self.addresses.set_seeds(nodes);
     }
 

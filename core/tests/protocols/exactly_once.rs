@@ -396,8 +396,8 @@ fn redirected_client_uses_only_the_named_cluster() {
     client.request(now, 7, 1, Kind::Command).expect("there is capacity");
     assert_eq!(client.poll(now), None);
 
-    client.redirect(now, ClusterId::new(u64::MAX), CommandIndex::new(1), vec!["a".into()]);
-    client.redirect(now, CLUSTER, CommandIndex::new(1), vec!["a".into(), "b".into()]);
+    client.redirect(now, ClusterId::new(u64::MAX), vec!["a".into()]);
+    client.redirect(now, CLUSTER, vec!["a".into(), "b".into()]);
     assert_eq!(client.poll(now), Some(Action::Connect("a".into())));
     let unrelated = Heartbeat { cluster: ClusterId::new(u64::MAX), ..heartbeat(1) };
     client.handle(now, Input::Response(Response::Ready(unrelated, Vec::new())));
@@ -410,10 +410,26 @@ fn redirected_client_uses_only_the_named_cluster() {
 }
 
 #[test]
-fn redirected_client_does_not_follow_an_earlier_restore() {
-    let later = CommandIndex::new(RESTORED_AT.get() + (1 << 20));
+fn redirected_client_leaves_a_replaced_cluster_that_serves() {
+    let now = Instant::default();
+    let mut client = Client::new(now, 1, 1, vec!["old".into()], TIMEOUT);
+    assert_eq!(client.poll(now), Some(Action::Connect("old".into())));
+    client.handle(now, ready(1, &["old"]));
+
+    client.redirect(now, successor().cluster, vec!["new".into()]);
+    client.request(now, 7, 1, Kind::Command).expect("there is capacity");
+    assert_eq!(client.poll(now), Some(Action::Disconnect));
+
+    let now = client.deadline();
+    assert_eq!(client.poll(now), Some(Action::Connect("new".into())));
+    client.handle(now, Input::Response(Response::Ready(successor(), Vec::new())));
+    assert_eq!(client.poll(now), Some(Action::Complete(1, failure(Cause::Restored, false))));
+}
+
+#[test]
+fn redirected_client_follows_no_restore_by_itself() {
     let mut script = Script::new();
-    script.0.redirect(script.1, CLUSTER.successor(later.to_log()), later, vec!["seed".into()]);
+    script.0.redirect(script.1, CLUSTER, vec!["seed".into()]);
     script.request(Kind::Command);
 
     let outcome = script.next_with(|_, _| Input::Response(Response::Ready(successor(), Vec::new())));

@@ -357,7 +357,7 @@ async fn announcement_of_another_cluster_is_ignored() {
     let client =
         Client::<List>::of(None::<String>).lazy().timeout(TIMEOUT).connect().await.expect("it starts");
     let (cluster, _) = own.node().joined().await.expect("it runs");
-    client.connection().redirect(cluster, CommandIndex::new(1), &machines.addresses[..2]);
+    client.connection().redirect(cluster, &machines.addresses[..2]);
     client.command(7).await.expect("the second address serves");
 
     assert_eq!(numbers(&own).await, [7]);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use quorate::exactly_once::{self, Cause, CommandName, Failure, Input, Kind, Session};
-use quorate::{ClusterId, CommandIndex, Instant, WallTime, codec};
+use quorate::{ClusterId, Instant, WallTime, codec};
 use tracing::debug;
 
 use super::MAX_COMMAND_BYTES;
@@ -72,7 +72,7 @@ pub struct RemoteRequest(pub(super) Call, pub(super) Reply<Result<Answer, Error>
 #[derive(Debug)]
 pub enum RemoteControl {
     /// See [`Client::redirect`](super::Client::redirect).
-    Redirect(ClusterId, CommandIndex, Vec<String>),
+    Redirect(ClusterId, Vec<String>),
     /// Fails all requests, and ends the driver.
     Stop,
 }
@@ -320,9 +320,7 @@ impl Drivable for Remote {
 
     fn control(&mut self, control: RemoteControl) {
         match control {
-            RemoteControl::Redirect(cluster, committed, nodes) => {
-                self.session.redirect(self.now, cluster, committed, nodes)
-            }
+            RemoteControl::Redirect(cluster, nodes) => self.session.redirect(self.now, cluster, nodes),
             RemoteControl::Stop => self.stop(StopReason::Shutdown),
         }
     }

@@ -136,7 +136,7 @@ async fn follow<S: StateMachine, R: Runtime>(
     loop {
         let announced = source.announcement::<Routes>().await;
         if let Some(routes) = announced.ok().filter(|routes| routes.are_newer_than(&known)) {
-            // A client finds a shard that has left all machines that it knew.
+            // All shards follow a restore together, whichever old machines still serve.
             router.follow(&routes);
             known = routes;
         }

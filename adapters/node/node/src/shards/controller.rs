@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use quorate::cluster::{self, NodeState, Operation, Role};
 use quorate::placement::shards::{Assignment, Command, Roster, Shard, Step, plan};
-use quorate::{ClusterId, Instant, NodeId, Timestamp};
+use quorate::{ClusterId, CommandIndex, Instant, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 use tracing::{debug, info};
 
@@ -32,6 +32,8 @@ pub(super) struct Controller<S: StateMachine, R> {
     former_cluster: Option<ClusterId>,
     /// The content of that file, until the machine has published any assignment.
     fallback: Option<Stored>,
+    /// The index at which the latest assignment was read, by this process or by an earlier one.
+    index: CommandIndex,
     /// The last time at which the replica of the assignment could serve, or else the time of the start.
     served_at: Instant,
     /// The machines and the shards that this process has stored last.
@@ -56,6 +58,7 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
     pub(super) fn new(machine: Arc<Machine>, router: Router<S, R>, stored: Option<Stored>) -> Self {
         Self {
             former_cluster: stored.as_ref().map(|stored| stored.cluster),
+            index: stored.as_ref().map(|stored| stored.index).unwrap_or_default(),
             fallback: stored,
             served_at: machine.node.now(),
             stored: None,
@@ -140,8 +143,9 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
         }
 
         let known = self.machine.view.read(|view| view.is_confirmed.then_some(view.assignment.revision));
-        let (now, changed) = self.machine.replica.query(Latest(known)).await?;
+        let ((now, changed), index) = self.machine.replica.query_with_index(Latest(known)).await?;
         *lock(&self.machine.time) = now;
+        self.index = index;
         self.fallback = None;
 
         if let Some(assignment) = changed {
@@ -157,7 +161,7 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
         if view.assignment.is_placed() && has_new_routes {
             self.machine.layout.check_count(&view.assignment)?;
 
-            let routes = Routes::of(cluster, &view.assignment);
+            let routes = Routes::of(cluster, self.index, &view.assignment);
             self.router.follow(&routes);
             self.machine.replica.announce(&routes)?;
         }
@@ -176,7 +180,8 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
 
         let layout = self.machine.layout.clone();
         let copy = assignment.clone();
-        let result = R::unblock(move || layout.store(cluster, copy)).boxed().await;
+        let index = self.index;
+        let result = R::unblock(move || layout.store(cluster, index, copy)).boxed().await;
         if result.is_ok() {
             self.stored = essentials;
         }

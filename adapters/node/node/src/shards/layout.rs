@@ -11,9 +11,9 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use quorate::ClusterId;
 use quorate::cluster::IdentityFile;
 use quorate::placement::shards::Assignment;
+use quorate::{ClusterId, CommandIndex};
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
@@ -49,7 +49,9 @@ struct MachineFile {
 #[derive(Serialize, Deserialize)]
 pub(super) struct Stored {
     address: String,
+    /// The cluster of the assignment, and the index at which the assignment was read.
     pub(super) cluster: ClusterId,
+    pub(super) index: CommandIndex,
     pub(super) assignment: Assignment,
 }
 
@@ -105,8 +107,13 @@ impl Layout {
         Ok(Some(stored))
     }
 
-    pub(super) fn store(&self, cluster: ClusterId, assignment: Assignment) -> io::Result<()> {
-        let stored = Stored { address: self.address.clone(), cluster, assignment };
+    pub(super) fn store(
+        &self,
+        cluster: ClusterId,
+        index: CommandIndex,
+        assignment: Assignment,
+    ) -> io::Result<()> {
+        let stored = Stored { address: self.address.clone(), cluster, index, assignment };
         let file = MachineFile { format: FORMAT, checksum: stored.checksum()?, stored };
         quorate_disk::replace_file(&self.directory, MACHINE_FILE, &serde_json::to_vec(&file)?)
     }
@@ -197,7 +204,7 @@ mod tests {
         let layout =
             Layout { name: "Sum".into(), count: 1, address: "a:1".into(), directory, listed: Vec::new() };
         let assignment = Assignment::restored("a:1", 1);
-        layout.store(ClusterId::new(7), assignment.clone()).expect("there is space");
+        layout.store(ClusterId::new(7), CommandIndex::new(9), assignment.clone()).expect("there is space");
 
         let path = root.path().join(MACHINE_FILE);
         let intact = fs::read(&path).expect("it was written");

@@ -6,6 +6,7 @@
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
+use quorate::CommandIndex;
 use quorate::placement::shards::{Assignment, MAX_SHARDS};
 
 use super::layout::{ENGINE, Layout, replica_address, shard_name};
@@ -71,7 +72,7 @@ pub fn restore(
         let layout =
             Layout { name, count, address: address.into(), directory: directory.into(), listed: Vec::new() };
         offline::restore_part(file, first, &mut edited, address, &layout.assignment_directory())?;
-        layout.store(first.cluster, Assignment::restored(address, count))?;
+        layout.store(first.cluster, CommandIndex::default(), Assignment::restored(address, count))?;
 
         for number in 0..count {
             let header = read_header(first, &old, number, &mut blocks).map_err(explain)?;

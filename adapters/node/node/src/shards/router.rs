@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures_util::future::{join_all, try_join_all};
 use quorate::placement::Partition;
 use quorate::placement::shards::{Assignment, MAX_SHARDS, Refusal, Shard};
-use quorate::{ClusterId, CommandIndex, Index};
+use quorate::{ClusterId, CommandIndex};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -29,9 +29,9 @@ pub struct Router<S: StateMachine, R> {
 /// Where the shards are. Each machine announces this to its clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Routes {
-    /// The cluster of the assignment, and the revision in that cluster.
+    /// The cluster of the assignment, and the index at which the assignment was read.
     cluster: ClusterId,
-    revision: u64,
+    index: CommandIndex,
     /// `None` for a shard that is not bootstrapped.
     pub(super) shards: Vec<Option<Route>>,
 }
@@ -39,7 +39,6 @@ pub(super) struct Routes {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Route {
     cluster: ClusterId,
-    committed: Index,
     replicas: Vec<String>,
 }
 
@@ -95,8 +94,8 @@ impl<S: StateMachine, R: Runtime> Router<S, R> {
 
     pub(super) fn follow(&self, routes: &Routes) {
         for (client, route) in self.clients.iter().zip(&routes.shards) {
-            if let Some(Route { cluster, committed, replicas }) = route {
-                client.redirect(*cluster, CommandIndex::from_log(*committed), replicas);
+            if let Some(Route { cluster, replicas }) = route {
+                client.redirect(*cluster, replicas);
             }
         }
     }
@@ -112,21 +111,22 @@ pub(super) fn partition(count: usize) -> Result<Partition, Error> {
 }
 
 impl Routes {
-    pub(super) fn of(cluster: ClusterId, assignment: &Assignment) -> Self {
+    pub(super) fn of(cluster: ClusterId, index: CommandIndex, assignment: &Assignment) -> Self {
         let route = |(number, shard): (usize, &Shard)| {
             // A request to the leader needs no forwarding.
             let mut hosts = Vec::from_iter(shard.hosts());
             hosts.sort_by_key(|host| Some(*host) != shard.preferred_leader.as_deref());
             let replicas = hosts.iter().map(|host| replica_address(host, number)).collect();
-            Some(Route { cluster: shard.cluster?, committed: shard.committed, replicas })
+            Some(Route { cluster: shard.cluster?, replicas })
         };
         let shards = assignment.shards.iter().enumerate().map(route).collect();
-        Self { cluster, revision: assignment.revision, shards }
+        Self { cluster, index, shards }
     }
 
-    /// Returns false for the routes of a machine that lags. The revisions of a restored cluster begin anew.
+    /// Returns false for the routes of a machine that lags, or whose cluster was replaced. The indexes of a
+    /// restored cluster exceed those of its predecessors.
     pub(super) fn are_newer_than(&self, known: &Self) -> bool {
-        self.cluster != known.cluster || self.revision > known.revision
+        self.cluster.family() == known.cluster.family() && self.index > known.index
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate::exactly_once::MAX_REQUESTS;
-use quorate::{ClusterId, CommandIndex, Rng};
+use quorate::{ClusterId, Rng};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tracing::Span;
@@ -75,18 +75,15 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
     }
 
     /// Replaces the nodes that the client began with, for a cluster whose members may all change while the
-    /// client is away. Requests, locks and watches continue. A client that no node has served yet tries the
-    /// nodes in this order, and uses only `cluster` and its successors. `committed` is any index that
-    /// `cluster` has committed, which tells its successors from its predecessors.
-    pub fn redirect(
-        &self,
-        cluster: ClusterId,
-        committed: CommandIndex,
-        nodes: impl IntoIterator<Item = impl Into<String>>,
-    ) {
+    /// client is away. From now on, the client uses only `cluster`, and follows no restore by itself.
+    ///
+    /// Requests, locks and watches continue if that cluster has served the client. A client of another
+    /// cluster leaves it at once, and reports [`Restored`](crate::error::ErrorKind::Restored) once. A client
+    /// that no node has served yet tries the nodes in this order.
+    pub fn redirect(&self, cluster: ClusterId, nodes: impl IntoIterator<Item = impl Into<String>>) {
         let nodes = nodes.into_iter().map(Into::into).collect();
         // This fails only if the client has stopped with its runtime.
-        drop(self.driver.inbox.send(Input::Control(RemoteControl::Redirect(cluster, committed, nodes))));
+        drop(self.driver.inbox.send(Input::Control(RemoteControl::Redirect(cluster, nodes))));
     }
 
     /// Waits for the next [announcement](crate::replica::ReplicaHandle::announce), or returns the latest one
