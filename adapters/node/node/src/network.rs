@@ -91,10 +91,10 @@ pub(crate) struct Network {
     reply_connections: BTreeMap<(NodeId, Lane), ConnectionId>,
     last_id: u64,
     handshakes: Handshakes,
-    /// The number of clients that the node accepts.
+    /// The node accepts clients while fewer than this many of `client_places` are taken.
     pub(crate) max_clients: usize,
-    /// The number of connections with [`Role::Client`].
-    clients: usize,
+    pub(crate) client_places: clients::Places,
+    reserved_places: clients::Places,
     intake: clients::Intake,
     /// The clients that have connected (`true`) or disconnected (`false`) since the service last asked.
     client_changes: Vec<(ConnectionId, bool)>,
@@ -129,7 +129,7 @@ enum Role {
     /// The connection carries messages from this caller, and the replies to them.
     Receiving(Caller),
     /// The connection carries the requests of a client, and the responses.
-    Client,
+    Client { _place: clients::Place },
     /// The connection carries the requests of an operator, and the answers.
     Operator(Operator),
     /// The driver makes one last attempt to send the buffered bytes, such as the reason for a refusal.
@@ -159,7 +159,8 @@ impl Network {
             last_id: 0,
             handshakes: Handshakes::default(),
             max_clients: 0,
-            clients: 0,
+            client_places: clients::Places::default(),
+            reserved_places: clients::Places::default(),
             intake: clients::Intake::default(),
             client_changes: Vec::new(),
             operators: None,
@@ -205,7 +206,7 @@ impl Network {
             // The bytes of handshakes and of clients are counted first, for admission control.
             Role::Closed => return,
             Role::Unknown => self.handshakes.on_received(id, bytes.len()),
-            Role::Client => self.intake.on_received(id, bytes.len()),
+            Role::Client { .. } => self.intake.on_received(id, bytes.len()),
             Role::Dialling { .. } | Role::Sending(..) | Role::Receiving(_) | Role::Operator(_) => {}
         }
 
@@ -239,7 +240,11 @@ impl Network {
         let handshake_bytes = match self.connection(id).role {
             Role::Dialling { peer, lane, .. } => self.read_reply(id, peer, lane, bytes)?,
             Role::Unknown => self.read_hello(id, bytes)?,
-            Role::Sending(..) | Role::Receiving(_) | Role::Client | Role::Operator(_) | Role::Closed => 0,
+            Role::Sending(..)
+            | Role::Receiving(_)
+            | Role::Client { .. }
+            | Role::Operator(_)
+            | Role::Closed => 0,
         };
 
         // The role is read again, because a completed handshake changes it.
@@ -249,7 +254,7 @@ impl Network {
                 self.connection(id).deadline = self.local.is_open.then(|| self.now.after(MAX_SILENCE));
                 Ok(handshake_bytes + self.read_frames(address_id, &bytes[handshake_bytes..], deliver)?)
             }
-            Role::Client => {
+            Role::Client { .. } => {
                 let deliver = |message: &[u8]| deliver(Sender::Client(id), message);
                 let unread = &bytes[handshake_bytes..];
                 Ok(handshake_bytes + clients::read_frames(unread, clients::MAX_REQUEST_BYTES, deliver)?)
@@ -313,7 +318,7 @@ impl Network {
             Role::Dialling { peer, .. } | Role::Sending(peer, _) => self.on_dialled_error(peer, id, error),
             Role::Unknown => self.log_refusal(address, error),
             Role::Receiving(caller) => self.log_end(&caller, address, error),
-            Role::Client | Role::Operator(_) => debug!(%address, "lost a client: {error}"),
+            Role::Client { .. } | Role::Operator(_) => debug!(%address, "lost a client: {error}"),
             Role::Closed => {}
         }
     }
@@ -453,11 +458,7 @@ impl Network {
     pub(crate) fn assert_invariants(&self) {
         let handshakes = self.handshakes.count();
         assert!(handshakes <= self.limits.handshakes.max(1), "the handshakes are limited");
-        assert!(self.clients <= self.max_clients, "the clients are limited");
-        assert!(
-            handshakes + self.clients <= self.connections.len(),
-            "each handshake and each client has its own connection"
-        );
+        assert!(handshakes <= self.connections.len(), "each handshake has its own connection");
     }
 
     fn add(&mut self, connection: Connection) -> ConnectionId {
@@ -476,8 +477,7 @@ impl Network {
         self.handshakes.remove(id);
         self.reply_connections.retain(|_, connection| *connection != id);
 
-        if matches!(role, Role::Client) {
-            self.clients -= 1;
+        if matches!(role, Role::Client { .. }) {
             self.client_changes.push((id, false));
         }
         if !matches!(role, Role::Closed) {

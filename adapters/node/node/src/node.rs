@@ -41,6 +41,7 @@ use tracing::warn;
 
 use crate::limits::Limits;
 use crate::monitoring::Metrics;
+use crate::network::clients::Places;
 use crate::network::handshake::LocalNode;
 use crate::network::operators::Operators;
 use crate::network::{ClientConnections, ConnectionId, Network, NetworkAction, Sender};
@@ -163,6 +164,11 @@ impl<S: Service> RawNode<S> {
             shrinking: Shrinking::new(now),
             disk: None,
         })
+    }
+
+    /// Makes the limit of clients count those of other nodes too.
+    pub(crate) fn share_client_places(&mut self, places: Places) {
+        self.outputs.network.client_places = places;
     }
 
     pub(crate) fn serve_operators(&mut self, operators: Operators) {

@@ -96,7 +96,7 @@ impl<N: NodeKind> Builder<N> {
     /// `directory`, and can create them. The node reloads changed files without a restart.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, directory: impl Into<PathBuf>) -> Self {
-        self.settings.certificates = Some(directory.into());
+        self.settings.certificates = Some(crate::network::tls::Certificates::Directory(directory.into()));
         self
     }
 

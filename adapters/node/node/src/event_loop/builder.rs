@@ -21,6 +21,7 @@ use super::{Clock, Drivable, EventLoop, Handle, Io};
 use crate::error::Error;
 use crate::limits::Limits;
 use crate::network::Security;
+use crate::network::clients::Places;
 use crate::network::operators::{OperatorSession, Operators};
 use crate::node::{Control, RawNode, Service, Setup, StartError, StopReason};
 use crate::storage::{DiskStorage, Storage, StorageError};
@@ -111,6 +112,7 @@ pub struct Builder<S: Service, R> {
     pub(crate) listen: Option<Listen>,
     /// Receives the connections of operators, if the node serves them.
     pub(crate) operators: Option<UnboundedSender<OperatorSession>>,
+    pub(crate) client_places: Places,
     pub(crate) span: Span,
     runtime: PhantomData<fn() -> R>,
 }
@@ -123,7 +125,15 @@ impl<S: Service, R: Runtime> Builder<S, R> {
             Members::Fixed { .. } => None,
             Members::Managed(config) => Some(Listen::Address(config.node.address.clone())),
         };
-        Self { setup, service, listen, operators: None, span: Span::none(), runtime: PhantomData }
+        Self {
+            setup,
+            service,
+            listen,
+            operators: None,
+            client_places: Places::default(),
+            span: Span::none(),
+            runtime: PhantomData,
+        }
     }
 
     /// Adds the addresses of the nodes, as `host:port`. A managed cluster assigns IDs itself, so it ignores
@@ -204,7 +214,7 @@ impl<S: Service, R: Runtime> Builder<S, R> {
         self,
         open: impl FnOnce() -> Result<Box<dyn Storage>, StorageError> + Send + 'static,
     ) -> Result<Node<S, R>, StartError> {
-        let Self { mut setup, service, listen, operators, span, .. } = self;
+        let Self { mut setup, service, listen, operators, client_places, span, .. } = self;
         let clock = R::clock();
 
         let restore = move || {
@@ -229,6 +239,7 @@ impl<S: Service, R: Runtime> Builder<S, R> {
             let contents = storage.load().map_err(StartError::Storage)?;
             let mut node =
                 Box::new(RawNode::new(setup, service, (storage, contents), R::seed(), clock.now())?);
+            node.share_client_places(client_places);
             if let Some(sessions) = operators {
                 let is_loopback =
                     address.or(requested).is_some_and(|bound| bound.ip().to_canonical().is_loopback());

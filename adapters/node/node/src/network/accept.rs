@@ -83,10 +83,9 @@ impl Network {
         }
 
         let Some(hello) = Hello::decode(bytes)? else { return Ok(0) };
-        if hello.is_client() {
-            self.admit_client(id, &hello)?;
-        } else {
-            self.admit_caller(id, &hello)?;
+        match hello.client_kind() {
+            Some(kind) => self.admit_client(id, &hello, kind)?,
+            None => self.admit_caller(id, &hello)?,
         }
         Ok(hello.size_bytes())
     }
@@ -210,7 +209,7 @@ impl Network {
             Role::Dialling { .. }
             | Role::Sending(..)
             | Role::Unknown
-            | Role::Client
+            | Role::Client { .. }
             | Role::Operator(_)
             | Role::Closed => None,
         })

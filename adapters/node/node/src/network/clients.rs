@@ -1,5 +1,8 @@
 //! Connections between a client and a node. They use the port for peers, and carry frames in both directions.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use quorate::codec::{self, FrameHeader, Malformed};
 use quorate::{ClusterId, NodeId};
 use serde::Serialize;
@@ -20,6 +23,40 @@ const HEADER: FrameHeader =
 
 /// Bytes that a node reads from all clients between two steps. The limit keeps its heartbeats on time.
 const MAX_STEP_BYTES: usize = 1 << 20;
+
+/// The places that a node reserves for the clients of other nodes: two for each machine of shards.
+const RESERVED_CLIENTS: usize = 32;
+
+/// The hello of a client has this byte instead of a lane.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ClientKind {
+    External = 2,
+    /// The client runs on a machine of the cluster, so external clients must not lock it out.
+    OfNode = 3,
+}
+
+/// Counts connections. Clones share the count, so the replicas of a machine can share one limit.
+#[derive(Clone, Default)]
+pub(crate) struct Places(Arc<AtomicUsize>);
+
+/// The place of one connection, which is free again when this value is dropped.
+pub(super) struct Place(Places);
+
+impl Places {
+    /// `None` if `limit` places are taken.
+    fn take(&self, limit: usize) -> Option<Place> {
+        let increment = |taken| (taken < limit).then_some(taken + 1);
+        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment).ok()?;
+        Some(Place(self.clone()))
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        let Self(Places(taken)) = self;
+        taken.fetch_sub(1, Ordering::Relaxed);
+    }
+}
 
 /// Serves clients round-robin when they send more than a node reads in one step.
 #[derive(Default)]
@@ -60,7 +97,7 @@ pub struct ClientConnections<'n>(pub(crate) &'n mut Network);
 
 impl Connection {
     const fn is_client(&self) -> bool {
-        matches!(self.role, Role::Client)
+        matches!(self.role, Role::Client { .. })
     }
 }
 
@@ -82,25 +119,31 @@ impl Network {
         &mut self,
         id: ConnectionId,
         hello: &Hello<'_>,
+        kind: ClientKind,
     ) -> Result<(), ConnectionError> {
         // A refused client also receives a reply, which names the reason.
-        let capacity = match self.max_clients {
-            0 => Err(ConnectionError::NoClients),
-            limit if self.clients >= limit => Err(ConnectionError::Crowded),
-            _ => Ok(()),
-        };
-        let (reply, admitted) = self.local.answer_client(hello, capacity);
+        let (reply, admitted) = self.local.answer_client(hello, self.take_place(id, kind));
         self.connection(id).stream.buffer().extend(reply);
-        admitted?;
+        let place = admitted?;
 
         self.handshakes.remove(id);
-        self.clients += 1;
         self.client_changes.push((id, true));
 
         let connection = self.connection(id);
-        connection.role = Role::Client;
+        connection.role = Role::Client { _place: place };
         connection.deadline = None;
         Ok(())
+    }
+
+    fn take_place(&self, id: ConnectionId, kind: ClientKind) -> Result<Place, ConnectionError> {
+        if self.max_clients == 0 {
+            return Err(ConnectionError::NoClients);
+        }
+
+        let encryption = self.connections[&id].stream.encryption();
+        let is_of_node = kind == ClientKind::OfNode && encryption.is_none_or(Encryption::is_node);
+        let reserved = if is_of_node { self.reserved_places.take(RESERVED_CLIENTS) } else { None };
+        reserved.or_else(|| self.client_places.take(self.max_clients)).ok_or(ConnectionError::Crowded)
     }
 }
 
@@ -143,9 +186,14 @@ pub(crate) struct NodeConnection {
 
 impl NodeConnection {
     /// Starts a connection to a node that runs `application`, and queues the hello. `number` becomes the ID.
-    pub(crate) fn new(number: u64, application: u64, encryption: Option<Box<dyn Encryption>>) -> Self {
+    pub(crate) fn new(
+        number: u64,
+        application: u64,
+        kind: ClientKind,
+        encryption: Option<Box<dyn Encryption>>,
+    ) -> Self {
         let mut stream = Stream::new(encryption);
-        stream.buffer().extend(client_hello(ClusterId::new(application)));
+        stream.buffer().extend(client_hello(ClusterId::new(application), kind));
         Self { id: ConnectionId(number), stream, is_accepted: false }
     }
 

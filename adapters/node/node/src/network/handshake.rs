@@ -11,6 +11,7 @@ use quorate::cluster::{Members, address_id};
 use quorate::codec::FrameHeader;
 use quorate::{ClusterId, Lane, Membership, NodeId};
 
+use super::clients::{ClientKind, Place};
 use super::error::ConnectionError;
 use super::stream::Encryption;
 
@@ -27,8 +28,6 @@ const HEAD_BYTES: usize = 7 + 1 + 3 * 8;
 /// address padded with zeros.
 const TAIL_BYTES: usize = 1 + 1 + 255;
 
-/// The hello of a client has this byte instead of a lane.
-const CLIENT: u8 = 2;
 /// Size of the reply to a hello: a head, and one byte for the verdict. The size is the same in every version.
 pub(super) const REPLY_BYTES: usize = HEAD_BYTES + 1;
 
@@ -172,13 +171,13 @@ impl LocalNode {
     }
 
     /// Checks the hello of a client. Returns the reply to send, and an error if the client is refused.
-    /// `capacity` is an error if the node cannot accept a further client.
+    /// `place` is an error if the node cannot accept a further client.
     pub(super) fn answer_client(
         &self,
         hello: &Hello<'_>,
-        capacity: Result<(), ConnectionError>,
-    ) -> (Vec<u8>, Result<(), ConnectionError>) {
-        let checked = self.check_head(hello.head).and(capacity);
+        place: Result<Place, ConnectionError>,
+    ) -> (Vec<u8>, Result<Place, ConnectionError>) {
+        let checked = self.check_head(hello.head).and(place);
         let reply = self.reply(hello, checked.as_ref().err());
         (reply, checked)
     }
@@ -275,10 +274,10 @@ impl LocalNode {
 }
 
 /// The first message of a client, which has neither an ID nor an address.
-pub(super) fn client_hello(cluster: ClusterId) -> Vec<u8> {
+pub(super) fn client_hello(cluster: ClusterId, kind: ClientKind) -> Vec<u8> {
     let mut bytes =
         Head { version: VERSION, cluster, from: NodeId::default(), to: NodeId::default() }.encode();
-    bytes.push(CLIENT);
+    bytes.push(kind as u8);
     bytes.resize(HEAD_BYTES + TAIL_BYTES, 0);
     bytes
 }
@@ -303,8 +302,10 @@ pub(super) fn check_client_reply(reply: &[u8; REPLY_BYTES]) -> Result<(), Connec
 }
 
 impl<'b> Hello<'b> {
-    pub(super) fn is_client(&self) -> bool {
-        self.tail.is_some_and(|tail| tail[0] == CLIENT)
+    /// `None` if the hello is not that of a client.
+    pub(super) fn client_kind(&self) -> Option<ClientKind> {
+        let [byte, ..] = self.tail?;
+        [ClientKind::External, ClientKind::OfNode].into_iter().find(|kind| *kind as u8 == *byte)
     }
 
     /// Decodes the first bytes of a connection. Returns `None` while the hello is incomplete.

@@ -46,6 +46,12 @@ pub trait Encryption: Send {
     /// Returns true if the credential of the other end is valid for `address`, which is `host:port`.
     fn covers(&self, address: &str) -> bool;
 
+    /// Returns true if the credential of the other end is that of a node. Its client then finds a place even
+    /// among too many other clients.
+    fn is_node(&self) -> bool {
+        false
+    }
+
     /// The name of the other end, if its credential is that of an [operator](crate::admin).
     fn operator(&self) -> Option<&str> {
         None

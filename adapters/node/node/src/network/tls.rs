@@ -61,6 +61,23 @@ pub struct Tls {
     current: RwLock<Arc<NodeTls>>,
 }
 
+/// The setting `tls` of a node or a client.
+#[derive(Clone)]
+pub(crate) enum Certificates {
+    Directory(PathBuf),
+    /// The replicas and the clients of a machine share one configuration, and its thread.
+    Shared(Arc<Tls>),
+}
+
+impl Certificates {
+    pub(crate) fn open(&self, purpose: Purpose, address: Option<&str>) -> Result<Arc<Tls>, Error> {
+        match self {
+            Self::Directory(directory) => Tls::open_for(directory, purpose, address),
+            Self::Shared(tls) => Ok(Arc::clone(tls)),
+        }
+    }
+}
+
 /// Who uses a [`Tls`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
@@ -447,6 +464,10 @@ impl Encryption for TlsEncryption {
         // A user is not a member, whatever hosts its certificate names.
         let is_node = *role == Role::Node;
         is_node && certificate.covers(address)
+    }
+
+    fn is_node(&self) -> bool {
+        matches!(self.peer, Some((Role::Node, _)))
     }
 
     fn operator(&self) -> Option<&str> {

@@ -18,7 +18,7 @@ use super::MAX_COMMAND_BYTES;
 use super::parcel::Parcel;
 use crate::error::{Error, ErrorKind};
 use crate::event_loop::Drivable;
-use crate::network::clients::NodeConnection;
+use crate::network::clients::{ClientKind, NodeConnection};
 use crate::network::error::ConnectionError;
 use crate::network::{ConnectionId, Security};
 use crate::node::{Action, Queue, Reply, StopReason, Work};
@@ -38,6 +38,9 @@ pub struct Remote {
     pub(super) cluster: Arc<Monitor<Option<ClusterId>>>,
     /// The latest announcement of a node of that cluster.
     pub(super) announcement: Arc<Monitor<Option<Parcel>>>,
+    /// The client does not connect until it gets a request.
+    pub(super) is_dormant: bool,
+    pub(super) kind: ClientKind,
     security: Option<Arc<dyn Security>>,
     application: u64,
     timeout: Duration,
@@ -102,6 +105,8 @@ impl Remote {
             session: Session::new(now, seed, release, nodes.clone(), timeout),
             cluster: Arc::default(),
             announcement: Arc::default(),
+            is_dormant: false,
+            kind: ClientKind::External,
             security: None,
             application,
             timeout,
@@ -147,9 +152,9 @@ impl Remote {
         match self.security.as_ref().map(|security| security.connect(&self.node)).transpose() {
             Ok(encryption) => {
                 self.attempt += 1;
-                let connection =
-                    self.connection.insert(NodeConnection::new(self.attempt, self.application, encryption));
+                let connection = NodeConnection::new(self.attempt, self.application, self.kind, encryption);
                 self.actions.push_back(Action::Connect(connection.id, address));
+                self.connection = Some(connection);
             }
             Err(error) => self.on_error(&error.into()),
         }
@@ -283,6 +288,8 @@ impl Drivable for Remote {
     }
 
     fn request(&mut self, RemoteRequest(mut call, reply): RemoteRequest) {
+        self.is_dormant = false;
+
         let size_bytes = codec::encoded_bytes(&call);
         // The extra KiB is for the fields of the call around its command.
         if size_bytes > MAX_COMMAND_BYTES + (1 << 10) {
@@ -423,6 +430,9 @@ impl Drivable for Remote {
     }
 
     fn step(&mut self, _: impl Fn() -> Instant) -> bool {
+        if self.is_dormant {
+            return false;
+        }
         if self.now >= self.sweep_at {
             self.sweep_at = self.now.after(SWEEP_INTERVAL);
             for (number, _) in self.callers.extract_if(.., |_, caller| !caller.reply.is_waiting()) {
@@ -460,7 +470,7 @@ impl Drivable for Remote {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        Some(self.session.deadline())
+        (!self.is_dormant).then(|| self.session.deadline())
     }
 
     fn stop(&mut self, reason: StopReason) {

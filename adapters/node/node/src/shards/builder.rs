@@ -25,6 +25,8 @@ type OpenStorage = Box<dyn Fn(&Path) -> Result<Box<dyn Storage>, StorageError> +
 pub struct ShardsSettings<S: StateMachine, R: ReplicaRuntime> {
     pub(super) count: usize,
     pub(super) memory_bytes: usize,
+    /// `None` for the default, which depends on `count`.
+    pub(super) clients: Option<usize>,
     pub(super) version: u8,
     pub(super) rejoins: bool,
     pub(super) initializes: bool,
@@ -45,6 +47,7 @@ impl<S: StateMachine, R: Spawn> Shards<S, R> {
         let own = ShardsSettings {
             count: 0,
             memory_bytes: 1 << 30,
+            clients: None,
             version: S::VERSION,
             rejoins: false,
             initializes: false,
@@ -84,6 +87,17 @@ impl<S: StateMachine, R: Spawn> Builder<Shards<S, R>> {
     /// not count.
     pub const fn memory(mut self, bytes: usize) -> Self {
         self.own.memory_bytes = bytes;
+        self
+    }
+
+    /// The connections of clients that this machine accepts, on all its ports together. A client has one for
+    /// its routes, and one for each shard that it has used, each to any machine. Routes get at most two
+    /// thirds.
+    ///
+    /// The default is 512, or less from nine shards on, so that 1,024 file descriptors suffice for up to 20
+    /// shards. Other machines and operators do not count. Raise `ulimit -n` together with this limit.
+    pub const fn clients(mut self, connections: usize) -> Self {
+        self.own.clients = Some(connections);
         self
     }
 

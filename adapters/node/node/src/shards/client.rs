@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_channel::oneshot;
+use futures_util::FutureExt;
 use futures_util::future::select;
 use quorate::placement::shards::Assignment;
 
@@ -17,10 +18,13 @@ use super::layout::assignment_name;
 use super::router::{Router, Routes};
 use crate::error::{Error, ErrorKind};
 use crate::event_loop::{Runtime, Start};
+use crate::network::clients::ClientKind;
+#[cfg(feature = "tls")]
+use crate::network::tls::{Certificates, Purpose};
 use crate::replica::{Client, ClientBuilder, StateMachine};
 
 /// A client of the [`Shards`](super::Shards) of a state `S`, on the runtime `R`. It has all methods of a
-/// [`Router`], and a connection for each shard.
+/// [`Router`], and a connection for each shard that it has used.
 ///
 /// Any one machine tells the client where the shards are, even without a majority of the machines. Clones
 /// share the connections. Keep one for as long as its guards and watches are in use.
@@ -42,8 +46,9 @@ pub struct ShardsClientBuilder<S, R> {
 /// The settings that the clients of all shards share.
 pub(super) struct ClientOptions {
     pub(super) timeout: Duration,
+    pub(super) kind: ClientKind,
     #[cfg(feature = "tls")]
-    pub(super) certificates: Option<PathBuf>,
+    pub(super) certificates: Option<Certificates>,
 }
 
 impl<S: StateMachine, R: Runtime> ShardsClient<S, R> {
@@ -52,6 +57,7 @@ impl<S: StateMachine, R: Runtime> ShardsClient<S, R> {
     pub fn of(machines: impl IntoIterator<Item = impl Into<String>>) -> ShardsClientBuilder<S, R> {
         let options = ClientOptions {
             timeout: Duration::from_secs(30),
+            kind: ClientKind::External,
             #[cfg(feature = "tls")]
             certificates: None,
         };
@@ -64,7 +70,7 @@ impl<S: StateMachine, R: Runtime> ShardsClientBuilder<S, R> {
     /// [Encrypts](ClientBuilder::tls) the connections.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, directory: impl Into<PathBuf>) -> Self {
-        self.options.certificates = Some(directory.into());
+        self.options.certificates = Some(Certificates::Directory(directory.into()));
         self
     }
 
@@ -99,10 +105,10 @@ impl<S: StateMachine, R: Runtime> ShardsClientBuilder<S, R> {
             return Err(Error::setup("a client needs the address of at least one machine"));
         }
 
-        let builder = Client::<Assignment, R>::of(machines).name(assignment_name(&name)).lazy();
-        let source = options.apply(builder).launch().await?;
+        let options = R::unblock(|| options.share_certificates()).boxed().await?;
+        let source = options.builder::<Assignment, R>(assignment_name(&name), machines).launch().await?;
         let routes = first_routes(&source, options.timeout).await?;
-        let router = Router::start(&name, routes.shards.len(), |builder| options.apply(builder)).await?;
+        let router = Router::start(&name, routes.shards.len(), &options).await?;
         router.follow(&routes);
 
         let (keeps_following, dropped) = oneshot::channel();
@@ -144,15 +150,26 @@ async fn follow<S: StateMachine, R: Runtime>(
 }
 
 impl ClientOptions {
-    pub(super) fn apply<S: StateMachine, R: Runtime>(
-        &self,
-        builder: ClientBuilder<S, R>,
-    ) -> ClientBuilder<S, R> {
-        let builder = builder.timeout(self.timeout);
+    /// Reads the certificates once for all clients. This may block on files.
+    fn share_certificates(self) -> Result<Self, Error> {
         #[cfg(feature = "tls")]
-        if let Some(directory) = &self.certificates {
-            return builder.tls(directory);
+        if let Some(certificates) = &self.certificates {
+            let shared = Certificates::Shared(certificates.open(Purpose::Client, None)?);
+            return Ok(Self { certificates: Some(shared), ..self });
         }
+        Ok(self)
+    }
+
+    /// The settings of a lazy client of the cluster with this name.
+    pub(super) fn builder<S: StateMachine, R: Runtime>(
+        &self,
+        name: String,
+        nodes: Vec<String>,
+    ) -> ClientBuilder<S, R> {
+        let mut builder = Client::of(nodes).name(name).timeout(self.timeout).lazy();
+        builder.kind = self.kind;
+        #[cfg(feature = "tls")]
+        builder.certificates.clone_from(&self.certificates);
         builder
     }
 }

@@ -2,8 +2,6 @@
 
 use std::fmt::Display;
 use std::path::Path;
-#[cfg(feature = "tls")]
-use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate::cluster::{IdentityFile, Role};
@@ -16,6 +14,9 @@ use super::client::ClientOptions;
 use super::layout::{ASSIGNMENT_DIRECTORY, Layout, Stored, assignment_name, replica_address, shard_name};
 use crate::error::Error;
 use crate::limits::Limits;
+use crate::network::clients::{ClientKind, Places};
+#[cfg(feature = "tls")]
+use crate::network::tls::{Certificates, Purpose};
 use crate::replica::{Replica, ReplicaBuilder, ReplicaRuntime, StateMachine};
 use crate::start::Settings;
 use crate::storage::read_identity;
@@ -26,14 +27,20 @@ const MAX_UNIT_BYTES: usize = 16 << 20;
 pub(super) const MIN_REPLICA_BYTES: usize = MEMORY_UNITS << 20;
 /// A machine runs many clusters, whose heartbeats add up and whose syncs wait for one disk.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// The default for the connections of clients is this number, less those that each shard may need.
+const CONNECTIONS: usize = 768;
+const CONNECTIONS_PER_SHARD: usize = 32;
+/// The handshakes that the ports of all shards have in progress together.
+const HANDSHAKES: usize = 192;
 
 pub(super) struct Factory<S: StateMachine, R: ReplicaRuntime> {
     pub(super) layout: Layout,
     pub(super) own: ShardsSettings<S, R>,
     listen: String,
     timeout: Duration,
+    client_places: Places,
     #[cfg(feature = "tls")]
-    certificates: Option<PathBuf>,
+    certificates: Option<Certificates>,
 }
 
 /// How an empty replica becomes a member.
@@ -45,17 +52,21 @@ pub(super) struct Entrance {
 }
 
 impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
-    pub(super) fn new(settings: Settings, own: ShardsSettings<S, R>) -> Self {
+    /// This may block on files.
+    pub(super) fn new(settings: Settings, own: ShardsSettings<S, R>) -> Result<Self, Error> {
+        #[cfg(feature = "tls")]
+        let certificates = settings.open_tls(Purpose::NodeWithClients)?.map(Certificates::Shared);
         let listen = settings.listen_address().into();
         let Settings { name, address, directory, .. } = settings;
-        Self {
+        Ok(Self {
             layout: Layout { name, count: own.count, address, directory, listed: settings.nodes },
             own,
             listen,
             timeout: settings.timeout,
+            client_places: Places::default(),
             #[cfg(feature = "tls")]
-            certificates: settings.certificates,
-        }
+            certificates,
+        })
     }
 
     /// The settings of the assignment's replica. This may block on files.
@@ -79,6 +90,8 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
             .cluster(machines)
             .role(Role::Learner)
             .limits(|limits| limit_memory(limits, MIN_REPLICA_BYTES))
+            // Otherwise idle clients could leave no place for any request to a shard.
+            .limits(|limits| limits.clients = self.max_clients() - self.max_clients() / 3)
             .snapshot_entries(4096)
             .read_only_clients();
         if self.own.rejoins {
@@ -112,14 +125,22 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
             .name(shard_name(name, shard, *count))
             .listen(replica_address(&self.listen, shard))
             .limits(|limits| limit_memory(limits, self.own.memory_bytes / count))
+            .limits(|limits| limits.clients = self.max_clients())
+            .limits(|limits| limits.handshakes = (HANDSHAKES / count).clamp(16, limits.handshakes))
             .serve_clients();
         self.own.configure.iter().fold(builder, |builder, configure| configure(builder))
+    }
+
+    fn max_clients(&self) -> usize {
+        let left = CONNECTIONS.saturating_sub(CONNECTIONS_PER_SHARD * self.layout.count);
+        self.own.clients.unwrap_or(left.clamp(128, Limits::default().clients)).max(1)
     }
 
     pub(super) fn client_options(&self) -> ClientOptions {
         ClientOptions {
             // A request to a replica may take two timeouts too.
             timeout: self.timeout.saturating_mul(2),
+            kind: ClientKind::OfNode,
             #[cfg(feature = "tls")]
             certificates: self.certificates.clone(),
         }
@@ -146,14 +167,11 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
     ) -> ReplicaBuilder<T, R> {
         // A span of a lower level would be missing from warnings, if the logger shows only those.
         builder.own.span = error_span!(parent: None, "replica", %shard);
-
-        let builder =
-            builder.timeout(self.timeout).election_timeout(ELECTION_TIMEOUT).max_version(self.own.version);
+        builder.own.client_places = self.client_places.clone();
         #[cfg(feature = "tls")]
-        if let Some(directory) = &self.certificates {
-            return builder.tls(directory);
-        }
-        builder
+        builder.settings.certificates.clone_from(&self.certificates);
+
+        builder.timeout(self.timeout).election_timeout(ELECTION_TIMEOUT).max_version(self.own.version)
     }
 
     fn with_storage<T: StateMachine>(

@@ -31,7 +31,7 @@ pub(super) async fn launch<S: StateMachine, R: Spawn>(
         return Err(Error::setup("a machine has several ports and logs: use `listen` and `storages`"));
     }
 
-    let factory = Arc::new(Factory::new(settings, own));
+    let factory = Arc::new(R::unblock(|| Factory::new(settings, own)).boxed().await?);
     let for_job = Arc::clone(&factory);
     let (builder, stored) = R::unblock(move || prepare(&for_job)).boxed().await?;
 
@@ -39,8 +39,7 @@ pub(super) async fn launch<S: StateMachine, R: Spawn>(
     let launch = ReplicaLaunch::new(builder.settings, builder.own);
     let extend = |replica: &_, node: &_| Machine::new(layout.clone(), stored.is_some(), replica, node);
     let (assignment, machine) = Replica::launch_extended(launch, extend).await?;
-    let options = factory.client_options();
-    let router = Router::start(&layout.name, layout.count, |builder| options.apply(builder)).await?;
+    let router = Router::start(&layout.name, layout.count, &factory.client_options()).await?;
 
     let replicas = Arc::default();
     let supervisors = (0..layout.count).map(|shard| Supervisor::new(shard, &machine, &factory, &replicas));

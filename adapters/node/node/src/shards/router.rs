@@ -11,10 +11,11 @@ use quorate::{ClusterId, CommandIndex};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::client::ClientOptions;
 use super::layout::{replica_address, shard_name};
 use crate::error::Error;
 use crate::event_loop::Runtime;
-use crate::replica::{Client, ClientBuilder, ClientHandle, Query, StateMachine};
+use crate::replica::{Client, ClientHandle, Query, StateMachine};
 
 /// The requests to the shards of a state `S`. They are the same on a [machine](super::Shards) and on a
 /// [client](super::ShardsClient).
@@ -76,18 +77,16 @@ impl<S: StateMachine, R: Runtime> Router<S, R> {
         try_join_all(replies).await
     }
 
-    /// Starts a client for each shard. The clients wait for their [routes](Self::follow).
-    pub(super) async fn start(
-        name: &str,
-        count: usize,
-        configure: impl Fn(ClientBuilder<S, R>) -> ClientBuilder<S, R>,
-    ) -> Result<Self, Error> {
+    /// Starts a client for each shard. The clients wait for their [routes](Self::follow), and each
+    /// connects only for its first request.
+    pub(super) async fn start(name: &str, count: usize, options: &ClientOptions) -> Result<Self, Error> {
         let partition = partition(count)?;
 
         let mut clients = Vec::new();
         for shard in 0..count {
-            let builder = Client::of(None::<String>).name(shard_name(name, shard, count)).lazy();
-            clients.push(configure(builder).launch().await?);
+            let mut builder = options.builder(shard_name(name, shard, count), Vec::new());
+            builder.waits_for_request = true;
+            clients.push(builder.launch().await?);
         }
         Ok(Self { partition, clients: clients.into() })
     }

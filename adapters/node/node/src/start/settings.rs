@@ -9,7 +9,7 @@ use quorate::{Position, SnapshotId};
 use crate::error::Error;
 use crate::event_loop::system::Listen;
 #[cfg(feature = "tls")]
-use crate::network::tls::{Purpose, Tls};
+use crate::network::tls::{Certificates, Purpose, Tls};
 use crate::storage::Storage;
 
 /// [`Builder`](super::Builder) describes the fields.
@@ -26,7 +26,7 @@ pub(crate) struct Settings {
     pub(crate) storage: Option<Box<dyn Storage>>,
     pub(crate) timeout: Duration,
     #[cfg(feature = "tls")]
-    pub(crate) certificates: Option<PathBuf>,
+    pub(crate) certificates: Option<Certificates>,
 }
 
 impl Settings {
@@ -74,8 +74,8 @@ impl Settings {
     /// Reads the certificates, and checks that they fit the address of the node.
     #[cfg(feature = "tls")]
     pub(crate) fn open_tls(&self, purpose: Purpose) -> Result<Option<std::sync::Arc<Tls>>, Error> {
-        let Some(directory) = &self.certificates else { return Ok(None) };
-        Tls::open_for(directory, purpose, Some(&self.address)).map(Some)
+        let Some(certificates) = &self.certificates else { return Ok(None) };
+        certificates.open(purpose, Some(&self.address)).map(Some)
     }
 }
 

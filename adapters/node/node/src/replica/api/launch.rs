@@ -22,6 +22,7 @@ use super::updates::{Published, Publisher};
 use crate::error::Error;
 use crate::event_loop::{self, Runtime};
 use crate::limits::Limits;
+use crate::network::clients::Places;
 use crate::network::operators::OperatorSession;
 #[cfg(feature = "tls")]
 use crate::network::tls::Purpose;
@@ -53,6 +54,8 @@ pub struct ReplicaSettings {
     pub(crate) snapshot_entries: Option<usize>,
     pub(crate) log_bytes: u64,
     pub(crate) limits: Limits,
+    /// The connections that count towards [`Limits::clients`].
+    pub(crate) client_places: Places,
     /// The context of all that the node logs.
     pub(crate) span: Span,
     #[cfg(feature = "http")]
@@ -114,6 +117,7 @@ impl ReplicaSettings {
             lease_drift_percent: None,
             snapshot_entries: None,
             log_bytes: log::DISK_LOG_BYTES,
+            client_places: Places::default(),
             span: Span::none(),
             #[cfg(feature = "http")]
             http: None,
@@ -205,6 +209,7 @@ impl ReplicaLaunch {
             let mut builder = event_loop::Builder::<_, R>::with_service(setup, service);
             builder.listen = Some(launch.settings.take_listen());
             builder.operators = Some(sessions);
+            builder.client_places = launch.replica.client_places.clone();
             builder.span = launch.replica.span.clone();
             let node = builder.launch(move || launch.open_storage(R::seed)).await?;
 

@@ -19,8 +19,9 @@ use crate::error::Error;
 use crate::event_loop::handle::{Shared, Tasks};
 use crate::event_loop::{Input, Launch, Runtime, Start};
 use crate::limits::Limits;
+use crate::network::clients::ClientKind;
 #[cfg(feature = "tls")]
-use crate::network::tls::{Purpose, Tls};
+use crate::network::tls::{Certificates, Purpose};
 use crate::node::{StartError, View};
 use crate::replica::api::client::Access;
 use crate::replica::api::port::{Port, RemotePort};
@@ -53,8 +54,11 @@ pub struct ClientBuilder<S, R> {
     name: String,
     timeout: Duration,
     is_lazy: bool,
+    /// A lazy client with this setting connects only for its first request.
+    pub(crate) waits_for_request: bool,
+    pub(crate) kind: ClientKind,
     #[cfg(feature = "tls")]
-    certificates: Option<PathBuf>,
+    pub(crate) certificates: Option<Certificates>,
     types: PhantomData<fn() -> (S, R)>,
 }
 
@@ -68,6 +72,8 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
             name: S::default_name(),
             timeout: Duration::from_secs(30),
             is_lazy: false,
+            waits_for_request: false,
+            kind: ClientKind::External,
             #[cfg(feature = "tls")]
             certificates: None,
             types: PhantomData,
@@ -112,7 +118,7 @@ impl<S: StateMachine, R: Runtime> ClientBuilder<S, R> {
     /// made. Renewed certificates are used without a restart.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, directory: impl Into<PathBuf>) -> Self {
-        self.certificates = Some(directory.into());
+        self.certificates = Some(Certificates::Directory(directory.into()));
         self
     }
 
@@ -188,10 +194,13 @@ impl<S: StateMachine, R: Runtime> ClientBuilder<S, R> {
             return Err(Error::setup("a client needs the address of at least one node"));
         }
 
-        let remote = Remote::new(now, seed, S::VERSION, self.nodes, application_id(&self.name), self.timeout);
+        let application = application_id(&self.name);
+        let mut remote = Remote::new(now, seed, S::VERSION, self.nodes, application, self.timeout);
+        remote.is_dormant = self.waits_for_request;
+        remote.kind = self.kind;
         #[cfg(feature = "tls")]
-        if let Some(directory) = &self.certificates {
-            return Ok(remote.with_security(Tls::open_for(directory, Purpose::Client, None)?));
+        if let Some(certificates) = &self.certificates {
+            return Ok(remote.with_security(certificates.open(Purpose::Client, None)?));
         }
         Ok(remote)
     }
