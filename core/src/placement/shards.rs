@@ -6,7 +6,8 @@
 //!
 //! # What it promises
 //!
-//! - A shard has one cluster. Only a restore or a recovery of that cluster replaces it.
+//! - A shard has one cluster. Only a [`Replacement`] that an operator has prepared changes it, and not
+//!   while most of its replicas run.
 //! - A member is told to leave only after all assigned machines of its shard vote.
 //! - The files of a member may be deleted only after its shard has reported the removal.
 //! - Once the moves have ended, the numbers of replicas differ by at most one, if all disks have space.
@@ -40,7 +41,7 @@ mod leaders;
 mod planner;
 mod shard;
 
-pub use assignment::{Assignment, Command, Condition, Machine, Refusal, ReplicaCondition, Step};
+pub use assignment::{Assignment, Command, Condition, Machine, Refusal, Replacement, ReplicaCondition, Step};
 pub use planner::{Roster, plan};
 pub use shard::{Member, Move, Observation, Phase, Shard, Stage};
 

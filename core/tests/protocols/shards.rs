@@ -1,13 +1,15 @@
 //! The assignment and its planner, against shards whose members follow one stage at a time.
 
 use quorate::placement::shards::{
-    Assignment, Command, Condition, Member, Observation, Refusal, Roster, Stage, Step, plan,
+    Assignment, Command, Condition, Member, Observation, Refusal, Replacement, ReplicaCondition, Roster,
+    Stage, Step, plan,
 };
-use quorate::{ClusterId, CommandIndex, EntryMeta, Index, NodeId, Rng, State, Timestamp, codec};
+use quorate::{ClusterId, CommandIndex, EntryMeta, NodeId, Rng, State, Timestamp, codec};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 const CLUSTER: ClusterId = ClusterId::new(7);
+const RECOVERED: ClusterId = ClusterId::new(8);
 
 fn name(machine: usize) -> String {
     format!("m{machine:04}")
@@ -31,12 +33,7 @@ struct Site {
 impl Site {
     /// Bootstraps the shards on the machines 0 to 2.
     fn new(count: usize) -> Self {
-        let empty = Observation {
-            cluster: CLUSTER,
-            committed: Index::new(1),
-            last_id: NodeId::new(0),
-            members: [].into(),
-        };
+        let empty = Observation { cluster: CLUSTER, last_id: NodeId::new(0), members: [].into() };
         let mut site = Self {
             assignment: Assignment::default(),
             shards: vec![empty; count],
@@ -70,6 +67,17 @@ impl Site {
     fn begin_move(&mut self, from: usize, to: usize) {
         let step = Step::Move { shard: 0, from: Some(name(from)), to: name(to) };
         self.apply(Command::Step(self.assignment.epoch, step)).expect("the epoch is current");
+    }
+
+    /// Proposes a cluster that machine 0 has prepared for shard 0, while it hears these machines.
+    fn replace(&mut self, new: ClusterId, running: &[usize]) -> Result<(), Refusal> {
+        let running = running.iter().copied().map(name).collect();
+        self.apply(Command::Replace(0, Replacement { old: CLUSTER, new, machine: name(0), running }))
+    }
+
+    fn report_replica(&mut self, machine: usize, replica: ReplicaCondition) {
+        let condition = Condition { replicas: [(0, replica)].into(), ..with_space(1 << 40) };
+        self.apply(Command::Report(name(machine), condition)).expect("it is registered");
     }
 
     /// Lets the members of a shard take one step, and reports them.
@@ -325,22 +333,62 @@ fn move_back_with_late_observations_keeps_three_voters() {
 }
 
 #[test]
-fn only_a_recovery_replaces_the_cluster_of_a_shard() {
+fn no_observation_replaces_the_cluster_of_a_shard() {
     let Site { mut assignment, shards, .. } = Site::new(1);
     let shard = &mut assignment.shards[0];
-    let recovered_at = Index::new(1_800_000_000 << 20);
-    let of =
-        |cluster| Observation { cluster, committed: recovered_at, members: [].into(), ..shards[0].clone() };
-
     let before = shard.clone();
-    shard.observe(&of(ClusterId::new(u64::MAX).successor(recovered_at)));
-    assert_eq!(*shard, before);
 
-    shard.observe(&of(CLUSTER.successor(recovered_at)));
-    shard.observe(&shards[0]);
-    assert_eq!(shard.cluster, Some(CLUSTER.successor(recovered_at)));
-    assert_eq!(shard.superseded, [CLUSTER]);
+    shard.observe(&Observation { cluster: RECOVERED, ..shards[0].clone() });
+    shard.observe(&Observation { cluster: RECOVERED, members: [].into(), ..shards[0].clone() });
+    assert_eq!(*shard, before);
+}
+
+#[test]
+fn shard_is_replaced_only_while_most_of_its_replicas_are_lost() {
+    let mut site = Site::new(1);
+    assert_eq!(site.replace(RECOVERED, &[0, 1, 2]), Err(Refusal::NotLost(0)));
+
+    site.report_replica(1, ReplicaCondition { can_serve: true, ..ReplicaCondition::default() });
+    assert_eq!(site.replace(RECOVERED, &[0, 1]), Err(Refusal::NotLost(0)));
+
+    site.report_replica(1, ReplicaCondition { is_lost: true, ..ReplicaCondition::default() });
+    assert_eq!(site.replace(RECOVERED, &[0, 1, 2]), Ok(()));
+
+    let shard = &site.assignment.shards[0];
+    assert_eq!((shard.cluster, &shard.superseded[..]), (Some(RECOVERED), &[CLUSTER][..]));
     assert!(!shard.has_removed(CLUSTER, NodeId::new(1)));
+}
+
+#[test]
+fn second_recovery_of_one_loss_is_refused() {
+    let mut site = Site::new(1);
+    assert_eq!(site.replace(RECOVERED, &[]), Ok(()));
+    assert_eq!(site.replace(ClusterId::new(9), &[]), Err(Refusal::Outdated));
+
+    // A withdrawal that arrives too late changes nothing.
+    assert_eq!(site.apply(Command::Withdraw(0, RECOVERED)), Ok(()));
+    assert_eq!(site.assignment.shards[0].superseded, [CLUSTER]);
+}
+
+#[test]
+fn withdrawn_recovery_is_refused_in_a_later_outage() {
+    let mut site = Site::new(1);
+    assert_eq!(site.apply(Command::Withdraw(0, RECOVERED)), Ok(()));
+    assert_eq!(site.replace(RECOVERED, &[]), Err(Refusal::Outdated));
+}
+
+#[test]
+fn machine_expects_replicas_until_restored_shards_have_three() {
+    let mut site = Site::new(1);
+    site.assignment = site.assignment.restored(&name(0), &[RECOVERED]);
+    site.shards[0] = Observation { cluster: RECOVERED, last_id: NodeId::new(3), members: [].into() };
+    site.add(1..4);
+    let expecting =
+        |site: &Site| Vec::from_iter((0..4).filter(|at| site.assignment.may_get_replica(&name(*at))));
+
+    assert_eq!(expecting(&site), [1, 2, 3]);
+    assert_eq!(site.settle(), 2);
+    assert_eq!(expecting(&site), []);
 }
 
 #[test]
@@ -380,24 +428,24 @@ fn refused_commands_change_nothing() {
 fn commands_and_state_have_these_bytes() {
     let member = Member { machine: "a".into(), stage: Stage::Voter };
     let id = NodeId::new(4);
-    let observation = Observation {
-        cluster: CLUSTER,
-        committed: Index::new(9),
-        last_id: id,
-        members: [(id, member)].into(),
-    };
+    let observation = Observation { cluster: CLUSTER, last_id: id, members: [(id, member)].into() };
     let commands = [
         Command::Register { machine: "a".into(), count: 1, condition: with_space(5) },
         Command::Observe(0, observation.clone()),
         Command::Drain(["a".into()].into()),
         Command::Step(6, Step::Move { shard: 0, from: None, to: "b".into() }),
+        Command::Replace(
+            0,
+            Replacement { old: CLUSTER, new: RECOVERED, machine: "a".into(), running: [].into() },
+        ),
+        Command::Withdraw(0, RECOVERED),
     ];
-    let expected =
-        b"\0\x01a\x01\0\x05\0\x02\0\x07\x09\x04\x01\x04\x01a\x01\x03\x01\x01a\x04\x06\x01\0\0\x01b";
+    let expected = b"\0\x01a\x01\0\x05\0\x02\0\x07\x04\x01\x04\x01a\x01\x03\x01\x01a\x04\x06\x01\0\0\x01b\
+        \x05\0\x07\x08\x01a\0\x06\0\x08";
     assert_eq!(codec::encode_checked(&commands).expect("they are valid"), expected);
 
-    let mut assignment = Assignment::restored("a", 1);
-    assignment.shards[0].observe(&observation);
-    let expected = b"\0\0\x01\x01a\x01\0\0\0\0\x01\x01\x07\x01\x01a\0\x01\x04\x01a\x01\0\x04\x09\0\0\0";
+    let mut assignment = Site::new(1).assignment.restored("a", &[RECOVERED]);
+    assignment.shards[0].observe(&Observation { cluster: RECOVERED, ..observation });
+    let expected = b"\0\0\x01\x01a\x01\0\0\0\0\x01\x01\x08\x01\x01a\0\x01\x04\x01a\x01\0\x04\x01\x07\0\0";
     assert_eq!(codec::encode_checked(&assignment).expect("it is valid"), expected);
 }

@@ -6,9 +6,10 @@ use super::{Disk, Fault, HostPath, Site};
 use crate::ensure;
 use futures_util::future::BoxFuture;
 use quorate_disk::memory::out_of_descriptors;
-use quorate_node::replica::{Error, ReplicaLaunch, ReplicaRuntime, RunningReplica};
+use quorate_node::replica::{Error, Remote, ReplicaLaunch, ReplicaRuntime, RunningReplica};
 use quorate_node::transactions::Spawn;
 use quorate_node::{Clock, Drivable, EventLoop, Io, Launch, Runtime, Task};
+use std::any::TypeId;
 use std::cell::{Cell, RefCell};
 use std::fmt::Debug;
 use std::future::poll_fn;
@@ -99,7 +100,8 @@ impl Runtime for Simulated {
 
     fn spawn<N: Drivable>(launch: Launch<N>) -> io::Result<()> {
         let launched: Launched = Box::new(|io| Box::new(launch.event_loop(io)));
-        let port = PORT.take();
+        // A node whose start has failed leaves its port behind.
+        let port = PORT.take().filter(|_| TypeId::of::<N>() != TypeId::of::<Remote>());
         let site = current_site();
 
         START.with_borrow_mut(|start| match start {

@@ -1,7 +1,7 @@
 //! The replicated state that assigns shards to machines.
 
 use super::{MAX_SHARDS, Move, Observation, REPLICAS, Shard};
-use crate::{EntryMeta, NodeId, State, Timestamp};
+use crate::{ClusterId, EntryMeta, NodeId, State, Timestamp};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -71,6 +71,8 @@ pub struct ReplicaCondition {
     pub is_leader: bool,
     /// The replica has a leader, and has caught up.
     pub can_serve: bool,
+    /// The replica is empty, belongs to another cluster, or has failed.
+    pub is_lost: bool,
     /// The active version of the application in the shard, or zero if it is unknown.
     pub version: u8,
     /// The approximate size of the files of the replica.
@@ -101,6 +103,24 @@ pub enum Command {
     Drain(BTreeSet<String>),
     /// Carries out a step that was planned in this [epoch](Assignment::epoch).
     Step(u64, Step),
+    /// Replaces the cluster of the shard with this number.
+    Replace(usize, Replacement),
+    /// Rules a prepared cluster out for good, because the shard with this number serves.
+    Withdraw(usize, ClusterId),
+}
+
+/// A cluster that an operator has prepared for a shard, from a surviving replica or from a backup. It does
+/// not run before the assignment has accepted it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replacement {
+    /// The cluster that the operator has found lost. It has just failed to answer a read.
+    pub old: ClusterId,
+    /// The prepared cluster.
+    pub new: ClusterId,
+    /// The machine with the only replica of `new`.
+    pub machine: String,
+    /// The machines that `machine` hears. The reports of the others may be old.
+    pub running: BTreeSet<String>,
 }
 
 /// A decision of [the planner](super::plan).
@@ -143,6 +163,8 @@ pub enum Refusal {
     NoSpace(usize),
     /// This shard still needs its first machines.
     NotBootstrapped(usize),
+    /// The shard with this number serves, or most of its replicas run and have their data.
+    NotLost(usize),
     /// The command does not fit the present assignment.
     Outdated,
 }
@@ -165,6 +187,8 @@ impl State for Assignment {
             Command::Observe(shard, observation) => self.shard_mut(*shard)?.observe(observation),
             Command::Drain(machines) => self.drain(machines)?,
             Command::Step(epoch, step) => self.step(*epoch, step, entry.time)?,
+            Command::Replace(shard, replacement) => self.replace(*shard, replacement)?,
+            Command::Withdraw(shard, cluster) => self.shard_mut(*shard)?.supersede(*cluster),
         }
         self.revision += 1;
         Ok(())
@@ -173,13 +197,18 @@ impl State for Assignment {
 
 impl Assignment {
     /// The assignment after a restore, which has put the only replica of each shard on one machine.
+    /// `clusters` are those of the restored shards. The result names none of the old machines, which may
+    /// still run.
     #[must_use]
-    pub fn restored(machine: &str, count: usize) -> Self {
-        Self {
-            machines: [(machine.into(), Machine { count, ..Machine::default() })].into(),
-            shards: alloc::vec![Shard::on([machine.into()].into()); count],
-            ..Self::default()
+    pub fn restored(&self, machine: &str, clusters: &[ClusterId]) -> Self {
+        let mut shards = self.shards.clone();
+        for (shard, cluster) in shards.iter_mut().zip(clusters) {
+            shard.machines = [machine.into()].into();
+            shard.replace(*cluster);
         }
+
+        let row = Machine { count: shards.len(), ..Machine::default() };
+        Self { machines: [(machine.into(), row)].into(), shards, ..Self::default() }
     }
 
     fn register(&mut self, machine: &str, count: usize, now: Timestamp) -> Result<(), Refusal> {
@@ -275,6 +304,30 @@ impl Assignment {
                 self.machines.remove(machine);
             }
         }
+        self.epoch += 1;
+        Ok(())
+    }
+
+    fn replace(&mut self, number: usize, replacement: &Replacement) -> Result<(), Refusal> {
+        let Replacement { old, new, machine, running } = replacement;
+        let shard = self.shards.get(number).ok_or(Refusal::Outdated)?;
+        // An operator may have prepared a recovery on several machines, or long ago.
+        // Rule shards.replace.once: A prepared cluster replaces only the one for which it was prepared.
+        if shard.cluster != Some(*old) || shard.superseded.contains(new) {
+            return Err(Refusal::Outdated);
+        }
+
+        let voters = shard.voters();
+        let others = voters.iter().filter(|voter| **voter != machine && running.contains(**voter));
+        let reports = others.map(|voter| self.machines.get(*voter)?.condition.replicas.get(&number));
+        // A replica that has not reported yet may be reading its log.
+        let intact = reports.clone().filter(|report| report.is_none_or(|report| !report.is_lost)).count();
+        // Rule shards.replace.lost: A shard is replaced only if it cannot serve with the replicas that run.
+        if 2 * intact > voters.len() || reports.flatten().any(|report| report.can_serve) {
+            return Err(Refusal::NotLost(number));
+        }
+
+        self.shard_mut(number)?.replace(*new);
         self.epoch += 1;
         Ok(())
     }
@@ -392,6 +445,10 @@ impl fmt::Display for Refusal {
             Self::NotBootstrapped(shard) => {
                 write!(f, "shard {shard} is not bootstrapped yet: start all of its machines first")
             }
+            Self::NotLost(shard) => write!(
+                f,
+                "shard {shard} has its replicas on machines that run: let them serve, or stop those machines"
+            ),
             Self::Outdated => f.write_str("the assignment has changed since this command was planned"),
         }
     }

@@ -1,6 +1,6 @@
 //! One shard: the machines that should host it, and the members that it has reported.
 
-use crate::{ClusterId, Index, NodeId, Timestamp};
+use crate::{ClusterId, NodeId, Timestamp};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -23,9 +23,7 @@ pub struct Shard {
     pub moving: Option<Move>,
     /// The greatest ID that the shard has reported.
     last_id: NodeId,
-    /// An index that `cluster` has committed. A recovered cluster starts above it.
-    pub committed: Index,
-    /// The clusters that recoveries have replaced, the latest one first. Their replicas must not run.
+    /// The clusters that were replaced or withdrawn, the latest one first. Their replicas never run again.
     pub superseded: Vec<ClusterId>,
 }
 
@@ -77,8 +75,6 @@ pub enum Phase {
 pub struct Observation {
     /// The cluster of the replica.
     pub cluster: ClusterId,
-    /// Any index that the cluster has committed.
-    pub committed: Index,
     /// The greatest ID that the replica knows. Any member up to this ID that is not listed has left.
     pub last_id: NodeId,
     /// The members that have not left.
@@ -93,13 +89,11 @@ impl Shard {
 
     /// Adds an observation to what is known about the members. Observations may arrive in any order.
     pub fn observe(&mut self, observation: &Observation) {
-        if self.adopts(observation) {
-            self.superseded.splice(..0, self.cluster);
-            self.superseded.truncate(MAX_SUPERSEDED);
+        let has_voter = |machine: &String| votes(&observation.members, machine);
+        let is_bootstrapped = !self.machines.is_empty() && self.machines.iter().all(has_voter);
+        // Rule shards.bootstrap.once: No observation replaces the cluster of a shard.
+        if self.cluster.is_none() && is_bootstrapped {
             self.cluster = Some(observation.cluster);
-            self.committed = observation.committed;
-            self.members.clear();
-            self.last_id = NodeId::default();
         }
         // Rule shards.observe.cluster: The members of any other cluster do not count.
         if self.cluster != Some(observation.cluster) {
@@ -114,17 +108,23 @@ impl Shard {
         self.advance();
     }
 
-    /// Returns true if the observed cluster becomes the cluster of this shard.
-    fn adopts(&self, observation: &Observation) -> bool {
-        let Some(cluster) = self.cluster else {
-            let has_voter = |machine: &String| votes(&observation.members, machine);
-            return !self.machines.is_empty() && self.machines.iter().all(has_voter);
-        };
+    /// Continues with a cluster that was made from old data. The assigned machines join it.
+    pub(super) fn replace(&mut self, cluster: ClusterId) {
+        let machines = core::mem::take(&mut self.machines);
+        let superseded = core::mem::take(&mut self.superseded);
+        let old = self.cluster;
 
-        // Rule shards.bootstrap.once: Only a later recovery of its own data replaces the cluster of a shard.
-        let is_successor = observation.cluster.family() == cluster.family()
-            && observation.cluster.first_index(observation.committed) > self.committed;
-        is_successor && observation.cluster != cluster
+        *self = Self { cluster: Some(cluster), superseded, ..Self::on(machines) };
+        if let Some(old) = old {
+            self.supersede(old);
+        }
+    }
+
+    pub(super) fn supersede(&mut self, cluster: ClusterId) {
+        if self.cluster != Some(cluster) && !self.superseded.contains(&cluster) {
+            self.superseded.insert(0, cluster);
+            self.superseded.truncate(MAX_SUPERSEDED);
+        }
     }
 
     fn observe_member(&mut self, id: NodeId, observed: &Member) {
@@ -191,6 +191,12 @@ impl Shard {
     pub fn hosts(&self) -> BTreeSet<&str> {
         let with_member = self.members.values().map(|member| &member.machine);
         self.machines.iter().chain(with_member).map(String::as_str).collect()
+    }
+
+    /// The machines whose member has voted, and has not been told to leave.
+    pub fn voters(&self) -> BTreeSet<&str> {
+        let voters = self.members.values().filter(|member| member.stage == Stage::Voter);
+        voters.map(|member| member.machine.as_str()).collect()
     }
 
     /// Returns true if a machine should run a replica, even an empty one. The source of a move does until it

@@ -4,7 +4,6 @@ use super::Run;
 use super::files::{encode_backup, read_backup};
 use crate::alter::alter;
 use crate::tape::Tape;
-use quorate::Index;
 use quorate::placement::shards::{Assignment, Command, Member, Observation, Stage, Step};
 use quorate_node::backup::open_blocks;
 use quorate_node::replica::{Error, Replica};
@@ -63,7 +62,6 @@ async fn bootstrap_shards(node: &AssignmentNode) {
     let (cluster, id) = node.node().status().member.expect("it has committed");
     let observation = Observation {
         cluster,
-        committed: Index::new(1),
         last_id: id,
         members: [(id, Member { machine: MACHINE.into(), stage: Stage::Voter })].into(),
     };

@@ -119,6 +119,12 @@ impl<N: ReplicaKind> Builder<N> {
         })
     }
 
+    /// Carries out a recovery that the command line has prepared, as a start would. This blocks.
+    pub(crate) fn complete_recovery(&self) -> Result<(), Error> {
+        let replica: &ReplicaSettings = self.own.borrow();
+        replica.span.in_scope(|| plan::carry_out(&self.settings, replica, N::Runtime::clock().wall_time()))
+    }
+
     /// Checks the settings, and lets `write` create the first node in the empty directory.
     pub(super) fn bootstrap(
         self,

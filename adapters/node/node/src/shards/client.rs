@@ -13,6 +13,7 @@ use futures_channel::oneshot;
 use futures_util::FutureExt;
 use futures_util::future::select;
 use quorate::placement::shards::Assignment;
+use quorate::{ClusterId, CommandIndex};
 
 use super::layout::assignment_name;
 use super::router::{Router, Routes};
@@ -171,6 +172,25 @@ impl ClientOptions {
         #[cfg(feature = "tls")]
         builder.certificates.clone_from(&self.certificates);
         builder
+    }
+
+    /// Reads from a cluster with a client of its own. Returns the index of the read, or `None` if the cluster
+    /// does not serve within the timeout.
+    pub(super) async fn probe<S: StateMachine, R: Runtime>(
+        &self,
+        name: String,
+        cluster: ClusterId,
+        nodes: Vec<String>,
+    ) -> Result<Option<CommandIndex>, Error> {
+        let client = self.builder::<S, R>(name, Vec::new()).launch().await?;
+        client.redirect(cluster, nodes);
+
+        match client.index().await {
+            Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::OtherCluster) => {
+                Ok(None)
+            }
+            result => result.map(Some),
+        }
     }
 }
 

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use quorate::cluster::{self, NodeState, Operation, Role};
+use quorate::cluster::{self, NodeState, Operation, Problem, Role};
 use quorate::placement::shards::{Assignment, Command, Roster, Shard, Step, plan};
 use quorate::{ClusterId, CommandIndex, Instant, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
-use tracing::{debug, info};
+use tracing::{debug, error, info};
 
-use super::layout::Stored;
+use super::client::ClientOptions;
+use super::layout::{Stored, assignment_name};
 use super::machine::{Machine, View};
 use super::router::{Router, Routes};
 use crate::admin::Health;
@@ -24,10 +25,13 @@ use crate::sync::lock;
 /// The time for which a restarted machine waits for the current assignment, before it uses its stored copy.
 /// That copy may lack replicas that have moved here.
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(3);
+/// The time in which a cluster has to answer a read to count as a successor that serves.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Controller<S: StateMachine, R> {
     machine: Arc<Machine>,
     router: Router<S, R>,
+    probes: ClientOptions,
     /// The cluster in the file of the machine when it started.
     former_cluster: Option<ClusterId>,
     /// The content of that file, until the machine has published any assignment.
@@ -55,11 +59,17 @@ impl Query<Assignment> for Latest {
 }
 
 impl<S: StateMachine, R: Runtime> Controller<S, R> {
-    pub(super) fn new(machine: Arc<Machine>, router: Router<S, R>, stored: Option<Stored>) -> Self {
+    pub(super) fn new(
+        machine: Arc<Machine>,
+        router: Router<S, R>,
+        options: ClientOptions,
+        stored: Option<Stored>,
+    ) -> Self {
         Self {
             former_cluster: stored.as_ref().map(|stored| stored.cluster),
             index: stored.as_ref().map(|stored| stored.index).unwrap_or_default(),
             fallback: stored,
+            probes: ClientOptions { timeout: PROBE_TIMEOUT, ..options },
             served_at: machine.node.now(),
             stored: None,
             heard_at: BTreeMap::new(),
@@ -95,7 +105,7 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
         if members.can_serve() {
             self.served_at = self.machine.node.now();
         } else if self.machine.node.now().since(self.served_at) >= MAJORITY_TIMEOUT {
-            self.continue_without_majority()?;
+            self.continue_without_majority(&members).await?;
         }
 
         let Some((cluster, own_id)) = members.member else { return Ok(()) };
@@ -112,7 +122,9 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
 
         let now = self.read(cluster).await?;
         let assignment = self.machine.view().assignment;
-        self.store(cluster, &assignment).await;
+        if assignment.is_placed() {
+            self.store(cluster, &assignment).await;
+        }
         self.report(&assignment).await?;
         self.claim_vote(&members, own_id).await?;
 
@@ -126,10 +138,66 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
         Ok(())
     }
 
-    /// Lets a restarted machine find its shards, which may have their majorities.
-    fn continue_without_majority(&mut self) -> Result<(), Error> {
-        let Some(Stored { cluster, assignment, .. }) = self.fallback.take() else { return Ok(()) };
-        self.publish(cluster, View { assignment: Arc::new(assignment), is_confirmed: false })
+    /// Stops the replicas if a restore or a recovery has replaced the assignment. Otherwise lets a restarted
+    /// machine find its shards, which may have their majorities.
+    async fn continue_without_majority(&mut self, members: &cluster::Status) -> Result<(), Error> {
+        let known = match &self.fallback {
+            Some(stored) => Arc::new(stored.assignment.clone()),
+            None => self.machine.view().assignment,
+        };
+        let own_cluster = members.member.map(|(cluster, _)| cluster);
+        let Some(cluster) = own_cluster.or(self.former_cluster) else { return Ok(()) };
+
+        if let Some(successor) = self.find_successor(cluster, members).await {
+            return self.give_way(cluster, Arc::unwrap_or_clone(known), successor).await;
+        }
+        match self.fallback.take() {
+            Some(stored) => self.publish(stored.cluster, View { assignment: known, ..View::default() }),
+            None => Ok(()),
+        }
+    }
+
+    /// The address of a machine that serves a cluster which was made from the data of `own`, and has begun
+    /// after the last read of this machine.
+    async fn find_successor(&self, own: ClusterId, members: &cluster::Status) -> Option<String> {
+        if self.machine.view().successor.is_some() {
+            return None;
+        }
+
+        for problem in &members.problems {
+            let Problem::OtherCluster { address, cluster } = problem else { continue };
+            if cluster.family() != own.family() || Some(*cluster) == self.former_cluster {
+                continue;
+            }
+
+            let name = assignment_name(&self.machine.layout.name);
+            let answer = self.probes.probe::<Assignment, R>(name, *cluster, vec![address.clone()]).await;
+            if let Ok(Some(index)) = answer
+                && cluster.first_index(index.to_log()) > self.index.to_log()
+            {
+                return Some(address.clone());
+            }
+        }
+        None
+    }
+
+    /// Forgets the shards, also for later starts. No replica runs until a majority confirms an assignment.
+    async fn give_way(
+        &mut self,
+        cluster: ClusterId,
+        mut assignment: Assignment,
+        successor: String,
+    ) -> Result<(), Error> {
+        error!(code = "Q404", "{}", self.machine.describe_successor(&successor));
+        assignment.shards.clear();
+        self.fallback = None;
+
+        let assignment = Arc::new(assignment);
+        let view =
+            View { assignment: Arc::clone(&assignment), is_confirmed: false, successor: Some(successor) };
+        self.publish(cluster, view)?;
+        self.store(cluster, &assignment).await;
+        Ok(())
     }
 
     /// Reads the assignment from a majority, and publishes it. Returns the cluster time.
@@ -149,7 +217,10 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
         self.fallback = None;
 
         if let Some(assignment) = changed {
-            self.publish(cluster, View { assignment: Arc::new(assignment), is_confirmed: true })?;
+            self.publish(
+                cluster,
+                View { assignment: Arc::new(assignment), is_confirmed: true, successor: None },
+            )?;
         }
         Ok(now)
     }
@@ -174,7 +245,7 @@ impl<S: StateMachine, R: Runtime> Controller<S, R> {
     /// full disk does not keep the machine from deleting replicas.
     async fn store(&mut self, cluster: ClusterId, assignment: &Assignment) {
         let essentials = Some((assignment.machines.keys().cloned().collect(), assignment.shards.clone()));
-        if !assignment.is_placed() || essentials == self.stored {
+        if essentials == self.stored {
             return;
         }
 

@@ -4,9 +4,9 @@ use std::fmt::Display;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate::cluster::{IdentityFile, Role};
+use quorate::ClusterId;
+use quorate::cluster::{Identity, IdentityFile, Role};
 use quorate::placement::shards::Assignment;
-use quorate::{ClusterId, NodeId};
 use tracing::error_span;
 
 use super::builder::ShardsSettings;
@@ -74,26 +74,26 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
         let Layout { name, address, listed, .. } = &self.layout;
         let directory = self.layout.assignment_directory();
 
-        let mut machines = listed.clone();
-        // The listed machines may have been drained.
-        if let Some(stored) = stored
-            && self.read_member(&directory)?.is_none()
-        {
-            machines
-                .extend(stored.assignment.machines.keys().filter(|known| !listed.contains(known)).cloned());
-        }
-
         let mut builder = self
-            .with_shared_settings(Replica::at(address, directory), &ASSIGNMENT_DIRECTORY)
+            .with_shared_settings(Replica::at(address, &directory), &ASSIGNMENT_DIRECTORY)
             .name(assignment_name(name))
             .listen(&self.listen)
-            .cluster(machines)
+            .cluster(listed)
             .role(Role::Learner)
             .limits(|limits| limit_memory(limits, MIN_REPLICA_BYTES))
             // Otherwise idle clients could leave no place for any request to a shard.
             .limits(|limits| limits.clients = self.max_clients() - self.max_clients() / 3)
             .snapshot_entries(4096)
             .read_only_clients();
+        builder.complete_recovery()?;
+
+        // The listed machines may have been drained.
+        if let Some(stored) = stored
+            && self.read_identity(&directory)?.is_none()
+        {
+            let known = stored.assignment.machines.keys().filter(|known| !listed.contains(known));
+            builder = builder.cluster(listed.iter().chain(known));
+        }
         if self.own.rejoins {
             builder = builder.rejoin();
         }
@@ -146,8 +146,8 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
         }
     }
 
-    /// The cluster and the ID in the directory of a replica that does not run. This may block on files.
-    pub(super) fn read_member(&self, directory: &Path) -> Result<Option<(ClusterId, NodeId)>, Error> {
+    /// The identity in the directory of a replica that does not run. This may block on files.
+    pub(super) fn read_identity(&self, directory: &Path) -> Result<Option<Identity>, Error> {
         let identity = match &self.own.open_storage {
             Some(open) if quorate_disk::exists(directory).map_err(Error::setup_from)? => {
                 open(directory)?.load()?.identity
@@ -155,7 +155,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
             Some(_) | None => read_identity(directory)?,
         };
         Ok(match identity {
-            Some(IdentityFile::Member(identity)) => Some((identity.cluster, identity.id)),
+            Some(IdentityFile::Member(identity)) => Some(identity),
             Some(IdentityFile::Empty) | None => None,
         })
     }

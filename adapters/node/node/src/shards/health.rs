@@ -2,9 +2,9 @@
 
 use futures_util::future::join_all;
 use quorate::cluster::{NodeState, NodeStatus, Role};
-use quorate::placement::shards::{Assignment, Shard};
+use quorate::placement::shards::Shard;
 
-use super::machine::Machine;
+use super::machine::{Machine, View};
 use crate::admin::{Health, Verdict};
 use crate::sync::lock;
 
@@ -20,12 +20,12 @@ impl Machine {
     /// The machine is unavailable while a replica that its shards rely on is. Any other problem only degrades
     /// the machine, which still serves the other shards.
     pub(super) async fn verdict(&self) -> Verdict {
-        let assignment = self.view().assignment;
-        let shards = assignment.shards.iter().enumerate();
+        let view = self.view();
+        let shards = view.assignment.shards.iter().enumerate();
         let of_replicas = join_all(shards.map(|(number, shard)| self.obstacle_in(number, shard))).await;
 
         let mut verdict = Verdict::default();
-        for obstacle in self.obstacle(&assignment).into_iter().chain(of_replicas.into_iter().flatten()) {
+        for obstacle in self.obstacle(&view).into_iter().chain(of_replicas.into_iter().flatten()) {
             verdict.add(Health::Unavailable, obstacle);
         }
         for reason in self.status().verdict().reasons {
@@ -35,7 +35,11 @@ impl Machine {
     }
 
     /// The reason why this machine has not taken its place in the assignment.
-    fn obstacle(&self, assignment: &Assignment) -> Option<String> {
+    fn obstacle(&self, View { assignment, successor, .. }: &View) -> Option<String> {
+        if let Some(successor) = successor {
+            return Some(self.describe_successor(successor));
+        }
+
         let address = &self.layout.address;
         let is_own_voter = |node: &NodeStatus| {
             node.row.id == self.node.id() && node.row.role == Role::Voter && node.state == NodeState::Active

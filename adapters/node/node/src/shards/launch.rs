@@ -44,7 +44,7 @@ pub(super) async fn launch<S: StateMachine, R: Spawn>(
     let replicas = Arc::default();
     let supervisors = (0..layout.count).map(|shard| Supervisor::new(shard, &machine, &factory, &replicas));
     let tasks = Tasks {
-        controller: Controller::new(Arc::clone(&machine), router.clone(), stored),
+        controller: Controller::new(Arc::clone(&machine), router.clone(), factory.client_options(), stored),
         supervisors: supervisors.collect(),
         assignment,
         end: End(Arc::clone(&machine)),

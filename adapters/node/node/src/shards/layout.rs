@@ -1,11 +1,13 @@
 //! The names, ports and files of a machine.
 //!
 //! ```text
-//!  application       the name, which keeps other programs out of the directory
-//!  machine.json      the address of the machine, and its latest copy of the assignment
-//!  assignment/       the replica of the assignment
-//!  shard-7/          the replica of shard 7
-//!  shard-7.deleted/  a former replica whose deletion was interrupted
+//!  application          the name, which keeps other programs out of the directory
+//!  machine.json         the address of the machine, and its latest copy of the assignment
+//!  assignment/          the replica of the assignment
+//!  shard-7/             the replica of shard 7
+//!  shard-7/replaces     the cluster that this replica was prepared to replace, if any
+//!  shard-7.deleted/     a former replica whose deletion was interrupted
+//!  replaced-shard-7.1/  a replica of another cluster than the shard's, which only an operator deletes
 //! ```
 
 use std::path::{Path, PathBuf};
@@ -22,6 +24,7 @@ use crate::storage::read_identity;
 /// The prefix of the application's name in the cluster of the assignment.
 pub(super) const ENGINE: &str = "Shards";
 const MACHINE_FILE: &str = "machine.json";
+const REPLACES_FILE: &str = "replaces";
 const FORMAT: u32 = 2;
 pub(super) const ASSIGNMENT_DIRECTORY: &str = "assignment";
 
@@ -59,13 +62,7 @@ impl Stored {
     /// Reads the copy in the directory of a machine, if there is one.
     fn read(directory: &Path) -> Result<Option<Self>, Error> {
         let path = directory.join(MACHINE_FILE);
-        let bytes = match fs::read(&path) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => {
-                return Err(Error::setup_from(error).context(format!("cannot read {}", path.display())));
-            }
-        };
+        let Some(bytes) = read_if_present(&path)? else { return Ok(None) };
 
         match serde_json::from_slice::<MachineFile>(&bytes) {
             Ok(file) if file.format == FORMAT && file.stored.checksum().ok() == Some(file.checksum) => {
@@ -165,6 +162,32 @@ pub(super) fn split(address: &str) -> (&str, usize) {
     (host, port.parse::<u16>().unwrap_or_default().into())
 }
 
+/// The cluster that the replica in a directory was prepared to replace.
+pub(super) fn read_replaces(directory: &Path) -> Result<Option<ClusterId>, Error> {
+    let bytes = read_if_present(&directory.join(REPLACES_FILE))?;
+    Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
+}
+
+fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, Error> {
+    match fs::read(path) {
+        Ok(bytes) => Ok(Some(bytes)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(Error::setup_from(error).context(format!("cannot read {}", path.display()))),
+    }
+}
+
+/// Renames the directory of a shard's replica, and returns its new path.
+pub(super) fn set_aside(directory: &Path, shard: usize) -> io::Result<PathBuf> {
+    let name = |number: u32| format!("replaced-{}.{number}", shard_directory_name(shard));
+    let unused =
+        (1..u32::MAX).map(|number| directory.with_file_name(name(number))).find(|path| !path.exists());
+    let path = unused.ok_or(io::ErrorKind::AlreadyExists)?;
+
+    fs::rename(directory, &path)?;
+    quorate_disk::sync_directory(directory.parent().unwrap_or(directory))?;
+    Ok(path)
+}
+
 /// Deletes the directory of a replica. It is renamed first, so that no replica starts from a part of it.
 pub(super) fn delete(directory: &Path) -> io::Result<()> {
     finish_deletion(directory)?;
@@ -195,6 +218,8 @@ pub(super) fn size_bytes(directory: &Path) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use quorate::placement::shards::Shard;
+
     use super::*;
 
     #[test]
@@ -203,7 +228,9 @@ mod tests {
         let directory = root.path().to_owned();
         let layout =
             Layout { name: "Sum".into(), count: 1, address: "a:1".into(), directory, listed: Vec::new() };
-        let assignment = Assignment::restored("a:1", 1);
+        let mut assignment = Assignment::default();
+        assignment.shards.push(Shard::default());
+        let assignment = assignment.restored("a:1", &[ClusterId::new(8)]);
         layout.store(ClusterId::new(7), CommandIndex::new(9), assignment.clone()).expect("there is space");
 
         let path = root.path().join(MACHINE_FILE);

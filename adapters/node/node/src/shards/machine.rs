@@ -41,6 +41,8 @@ pub(super) struct View {
     pub(super) assignment: Arc<Assignment>,
     /// This process has read the assignment from a majority. Otherwise it is empty, or the stored copy.
     pub(super) is_confirmed: bool,
+    /// The address of a machine whose cluster has replaced this one. The assignment then has no shards.
+    pub(super) successor: Option<String>,
 }
 
 /// What a supervisor has found about its replica.

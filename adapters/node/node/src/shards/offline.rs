@@ -6,14 +6,16 @@
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
 
-use quorate::CommandIndex;
+use quorate::cluster::IdentityFile;
 use quorate::placement::shards::{Assignment, MAX_SHARDS};
+use quorate::{ClusterId, CommandIndex};
 
 use super::layout::{ENGINE, Layout, replica_address, shard_name};
 use crate::backup::{BackupHeader, BlockReader, explain};
 use crate::error::Error;
 use crate::replica::fill_empty_directory;
 use crate::replica::offline;
+use crate::storage::read_identity;
 
 /// The name of the application, if this is the first header of a backup of all shards.
 #[must_use]
@@ -60,26 +62,40 @@ pub fn restore(
     let explain = |error| explain(file, error);
 
     fill_empty_directory(directory, &first.application, |directory| {
-        // The new cluster must know none of the old machines, which may still run.
         let mut old = Assignment::default();
-        let replace = |assignment: &mut Assignment| {
-            old = std::mem::replace(assignment, Assignment::restored(address, assignment.shards.len()));
-        };
-        let mut edited = offline::edit_backup(&mut blocks, replace).map_err(explain)?;
-
+        let mut of_assignment =
+            offline::edit_backup(&mut blocks, |stored| old.clone_from(stored)).map_err(explain)?;
         let count = count_of(&old).map_err(explain)?;
         let name = sharded_name(first).unwrap_or_default().into();
         let layout =
             Layout { name, count, address: address.into(), directory: directory.into(), listed: Vec::new() };
-        offline::restore_part(file, first, &mut edited, address, &layout.assignment_directory())?;
-        layout.store(first.cluster, CommandIndex::default(), Assignment::restored(address, count))?;
 
+        let mut clusters = Vec::new();
         for number in 0..count {
             let header = read_header(first, &old, number, &mut blocks).map_err(explain)?;
-            let address = replica_address(address, number);
-            offline::restore_part(file, &header, &mut blocks, &address, &layout.shard_directory(number))?;
+            let directory = layout.shard_directory(number);
+            offline::restore_part(file, &header, &mut blocks, &replica_address(address, number), &directory)?;
+            clusters.push(cluster_in(&directory)?.ok_or("a restored shard has no identity")?);
         }
+
+        let mut restored = old.restored(address, &clusters);
+        let mut edited =
+            offline::edit_backup(&mut of_assignment, |state: &mut Assignment| state.clone_from(&restored))
+                .map_err(explain)?;
+        offline::restore_part(file, first, &mut edited, address, &layout.assignment_directory())?;
+
+        // Several machines may have been restored, so no shard runs before the assignment serves.
+        restored.shards.clear();
+        layout.store(first.cluster, CommandIndex::default(), restored)?;
         Ok(blocks.finish().map_err(explain)?)
+    })
+}
+
+/// The cluster of the replica in a directory.
+fn cluster_in(directory: &Path) -> Result<Option<ClusterId>, Error> {
+    Ok(match read_identity(directory)? {
+        Some(IdentityFile::Member(identity)) => Some(identity.cluster),
+        Some(IdentityFile::Empty) | None => None,
     })
 }
 

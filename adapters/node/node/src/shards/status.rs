@@ -34,11 +34,20 @@ impl Machine {
         status
     }
 
+    pub(super) fn describe_successor(&self, address: &str) -> String {
+        format!(
+            "the cluster at {address} has replaced that of this machine, whose replicas have stopped: to \
+             join it, stop this machine, move {} away, and start it again",
+            self.layout.assignment_directory().display()
+        )
+    }
+
     /// The problems of the cluster of the assignment.
     fn problems_of_members(&self, view: &View, members: &cluster::Status) -> Vec<String> {
         let is_machine = |address: &String| view.assignment.machines.contains_key(address);
 
-        let mut problems = Vec::new();
+        let mut problems =
+            Vec::from_iter(view.successor.iter().map(|address| self.describe_successor(address)));
         if view.assignment.is_placed() && !members.can_serve() {
             problems.push(NO_MAJORITY.into());
         }

@@ -1,18 +1,23 @@
 //! Starts, stops and deletes this machine's replica of one shard.
 
+mod duty;
 mod leader;
+mod replacement;
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use quorate::cluster::{Operation, Problem, Rejection};
+use futures_util::future::{Either, select};
+use quorate::cluster::{Operation, Problem, Rejection, Stage};
 use quorate::machine::group::Stall;
-use quorate::placement::shards::{REPLICAS, ReplicaCondition, Shard};
-use quorate::{ClusterId, Instant, NodeId};
-use tracing::{debug, error, info};
+use quorate::placement::shards::{ReplicaCondition, Shard};
+use quorate::{ClusterId, Instant};
+use tracing::{debug, error, info, warn};
 
 use super::factory::{Entrance, Factory};
 use super::layout::{self, shard_directory_name};
@@ -23,6 +28,7 @@ use crate::node::StopReason;
 use crate::replica::{Replica, ReplicaHandle, ReplicaRuntime, StateMachine};
 use crate::start::NodeKind;
 use crate::sync::lock;
+use duty::{Duty, StoredMember};
 
 /// The time before a replica starts again. It doubles with each failure, until the replica has served.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -45,6 +51,10 @@ pub(super) struct Supervisor<S: StateMachine, R: ReplicaRuntime> {
     running: Option<Running<S, R>>,
     /// The shard had no other member on this machine when the replica last started.
     is_first_copy: bool,
+    /// The directory had no member of the shard's cluster when it was last read.
+    lacks_data: bool,
+    /// The directory has a prepared cluster, which the assignment has not accepted yet.
+    proposal: Option<Proposal>,
     /// The size of the directory, or `None` if it does not exist.
     disk_bytes: Option<u64>,
     measure_at: Instant,
@@ -61,14 +71,11 @@ struct Running<S: StateMachine, R> {
     entrance: Entrance,
 }
 
-/// What the assignment means for a replica.
-enum Verdict {
-    Run(Entrance),
-    Delete,
-    /// Stop it, and keep its files: they may have commands that the recovered shard lacks.
-    Superseded,
-    /// Neither start nor stop it.
-    Wait,
+struct Proposal {
+    old: ClusterId,
+    new: ClusterId,
+    /// The error of the last attempt.
+    refusal: Option<Error>,
 }
 
 impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
@@ -86,6 +93,8 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
             directory: machine.layout.shard_directory(number),
             running: None,
             is_first_copy: false,
+            lacks_data: false,
+            proposal: None,
             disk_bytes: None,
             measure_at: Instant::default(),
             failure: None,
@@ -97,9 +106,10 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
 
     /// Runs until the machine stops, and then shuts the replica down.
     pub(super) async fn run(mut self) -> Result<(), Error> {
+        let machine = Arc::clone(&self.machine);
         // Bounded by the life of the machine.
         loop {
-            let view = self.machine.view();
+            let view = machine.view();
             self.measure_if_due().await;
             // A machine that reports no files may be released, so it reports them before a slow start too.
             self.publish_finding(&view);
@@ -109,28 +119,20 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
             }
             self.publish_finding(&view);
 
-            let continues = self.machine.unless_stopping(self.until_next_round(&view)).await.is_some();
+            let continues = machine.unless_stopping(self.until_next_round(&view)).await.is_some();
             if !continues {
                 return self.stop().await;
             }
         }
     }
 
-    async fn until_next_round(&self, view: &View) {
+    async fn until_next_round(&mut self, view: &View) {
         let shard = view.assignment.shards.get(self.number);
-        if let (Some(Running { replica, .. }), Some(shard)) = (&self.running, shard)
+        if let Some(shard) = shard
             && view.is_confirmed
-            && replica.status().is_leader
-            && let Err(error) = leader::lead(&self.machine, self.number, shard, replica.node()).await
         {
-            debug!(shard = self.number, "cannot follow the assignment: {error}");
-        }
-
-        if let (Some(Running { replica, .. }), Some(shard)) = (&self.running, shard)
-            && self.should_initialize(view, shard)
-            && let Err(reason) = replica.node().operate(Operation::Init).await
-        {
-            debug!(shard = self.number, "not initialized: {reason}");
+            self.follow_assignment(shard).await;
+            self.propose(shard).await;
         }
 
         let is_needed = shard.is_some_and(|shard| shard.needs(&self.machine.layout.address));
@@ -141,12 +143,36 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         self.machine.view.until(|latest| has_changed(latest).then_some(())).await;
     }
 
-    /// The first machine of a new shard bootstraps it, and the others join.
-    fn should_initialize(&self, view: &View, shard: &Shard) -> bool {
-        // A restored shard has only one machine. If its directory is missing, no empty shard may replace it.
-        let is_new = shard.cluster.is_none() && shard.machines.len() >= REPLICAS;
+    /// Lets the running replica bootstrap its shard, or change its members.
+    async fn follow_assignment(&self, shard: &Shard) {
+        let Some(Running { replica, .. }) = &self.running else { return };
+        if replica.status().is_leader
+            && let Err(error) = leader::lead(&self.machine, self.number, shard, replica.node()).await
+        {
+            debug!(shard = self.number, "cannot follow the assignment: {error}");
+        }
+
+        // The first machine of a new shard bootstraps it, and the others join.
         let is_first = shard.machines.first() == Some(&self.machine.layout.address);
-        view.is_confirmed && is_new && is_first
+        if shard.cluster.is_none()
+            && is_first
+            && let Err(reason) = replica.node().operate(Operation::Init).await
+        {
+            debug!(shard = self.number, "not initialized: {reason}");
+        }
+    }
+
+    /// Asks the assignment to accept the prepared cluster, if there is one. Returns early after any decision.
+    async fn propose(&mut self, shard: &Shard) {
+        let Some(Proposal { old, new, refusal }) = &mut self.proposal else { return };
+        let is_open = |latest: &Shard| latest.cluster == Some(*old) && !latest.superseded.contains(new);
+        let is_decided = |view: &mut View| !view.assignment.shards.get(self.number).is_some_and(is_open);
+
+        let decided = pin!(self.machine.view.until(|view| is_decided(view).then_some(())));
+        let proposed = replacement::propose(&self.machine, &self.factory, (self.number, shard), *old, *new);
+        if let Either::Right((result, _)) = select(decided, proposed.boxed()).await {
+            *refusal = result.err();
+        }
     }
 
     /// Makes the replica match the assignment.
@@ -159,90 +185,78 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
             self.stop().await?;
         }
 
-        // The replica may have got a new ID just before it stopped, so only the files count.
-        let factory = Arc::clone(&self.factory);
-        let directory = self.directory.clone();
-        let member = R::unblock(move || factory.read_member(&directory)).boxed().await?;
+        let Some(shard) = view.assignment.shards.get(self.number) else { return Ok(()) };
+        let may_start = self.machine.node.now() >= self.restart_at;
+        if self.failure.is_some() && !may_start {
+            return Ok(());
+        }
 
-        match self.verdict(view, member) {
-            Verdict::Run(entrance) if self.machine.node.now() >= self.restart_at => {
-                let shard = view.assignment.shards.get(self.number);
-                let mut members = shard.iter().flat_map(|shard| &shard.members);
-                self.is_first_copy = members.all(|(id, known)| {
-                    known.machine != self.machine.layout.address || member.is_some_and(|(_, own)| own == *id)
-                });
+        // The replica may have got a new ID just before it stopped, so only the files count.
+        let member = self.read_member().await?;
+        self.lacks_data = member.is_none_or(|member| Some(member.cluster) != shard.cluster);
+
+        let earlier = self.proposal.take();
+        match self.duty(view, member) {
+            Duty::Run(entrance) if may_start => {
+                let address = &self.machine.layout.address;
+                let mut known = shard.members.iter().filter(|(_, known)| known.machine == *address);
+                self.is_first_copy = known.all(|(id, _)| member.is_some_and(|member| member.id == *id));
                 self.start(entrance).await
             }
-            Verdict::Delete => self.delete().await,
-            Verdict::Superseded => Err(Error::setup(format!(
-                "the shard was recovered without {}: move that directory away",
+            Duty::Run(_) | Duty::Wait => Ok(()),
+            Duty::Delete => self.delete().await,
+            Duty::SetAside => self.set_aside().await,
+            Duty::Propose { old, new } => {
+                self.proposal = earlier.or(Some(Proposal { old, new, refusal: None }));
+                Ok(())
+            }
+            Duty::AskOperator => Err(Error::setup(format!(
+                "{} belongs to another cluster than the shard: stop the machine, and move it away",
                 self.directory.display()
             ))),
-            Verdict::Run(_) | Verdict::Wait => Ok(()),
         }
     }
 
     fn has_to_stop(&self, running: &Running<S, R>, view: &View) -> bool {
         let has_stopped = running.replica.stopped().now_or_never().is_some();
         let status = running.replica.node().status();
+        let member = status.member.map(|(cluster, id)| StoredMember {
+            cluster,
+            id,
+            stage: Stage::Established,
+            replaces: None,
+        });
+        let Duty::Run(entrance) = self.duty(view, member) else { return true };
 
-        has_stopped
-            || match self.verdict(view, status.member) {
-                // A replica that is still empty must not bootstrap any more, or has to ask other machines.
-                Verdict::Run(entrance) if status.member.is_none() => entrance != running.entrance,
-                // A list from an old assignment may name machines that never join.
-                Verdict::Run(entrance) => {
-                    status.awaits_list && entrance.machines != running.entrance.machines
-                }
-                Verdict::Delete | Verdict::Superseded => true,
-                Verdict::Wait => false,
-            }
+        // An empty replica may have to ask other machines. So may a new shard, whose list must be able to
+        // join.
+        let is_new = view.assignment.shards[self.number].cluster.is_none();
+        let has_old_list = is_new && status.awaits_list && entrance.machines != running.entrance.machines;
+        has_stopped || has_old_list || member.is_none() && entrance != running.entrance
     }
 
-    /// Decides about a replica that is this `member`, or has no ID.
-    fn verdict(&self, view: &View, member: Option<(ClusterId, NodeId)>) -> Verdict {
-        let address = self.machine.layout.address.as_str();
-        let unknown = Shard::default();
-        let shard = view.assignment.shards.get(self.number).unwrap_or(&unknown);
-        let machines = shard.hosts().into_iter().map(String::from).collect();
+    fn duty(&self, view: &View, member: Option<StoredMember>) -> Duty {
+        Duty::of(view, self.number, &self.machine.layout.address, member)
+    }
 
-        if let Some((cluster, id)) = member {
-            if !view.assignment.is_placed() {
-                return Verdict::Wait;
-            }
-            // The files of a member stay until its shard has reported the removal.
-            if shard.has_removed(cluster, id) {
-                return if view.is_confirmed { Verdict::Delete } else { Verdict::Wait };
-            }
-            if shard.superseded.contains(&cluster) {
-                return Verdict::Superseded;
-            }
+    /// Reads the directory, after the replay of a recovery that was prepared in it.
+    async fn read_member(&self) -> Result<Option<StoredMember>, Error> {
+        let factory = Arc::clone(&self.factory);
+        let number = self.number;
+        let read = move || {
+            factory.replica(number).complete_recovery()?;
 
-            // A restored shard waits with its assignment, because several machines may have been restored.
-            let is_restored = shard.cluster.is_none() && shard.machines.len() == 1;
-            if is_restored && !view.is_confirmed {
-                return Verdict::Wait;
-            }
-
-            // A recovered shard waits for no list: nobody joins it until the assignment has adopted it.
-            let is_recovered =
-                shard.cluster.is_some_and(|old| old != cluster && old.family() == cluster.family());
-            let machines = if is_recovered { Vec::new() } else { machines };
-            return Verdict::Run(Entrance { cluster: Some(cluster), machines });
-        }
-
-        // An old assignment may date from before the bootstrap.
-        if !view.is_confirmed {
-            Verdict::Wait
-        } else if shard.needs(address) {
-            // An empty replica of a bootstrapped shard only joins, with its cluster ID.
-            let cluster = shard.cluster;
-            Verdict::Run(Entrance { cluster, machines })
-        } else if shard.cluster.is_some() && !shard.hosts().contains(address) {
-            Verdict::Delete
-        } else {
-            Verdict::Wait
-        }
+            let directory = factory.layout.shard_directory(number);
+            let Some(identity) = factory.read_identity(&directory)? else { return Ok(None) };
+            let replaces = layout::read_replaces(&directory)?;
+            Ok(Some(StoredMember {
+                cluster: identity.cluster,
+                id: identity.id,
+                stage: identity.stage,
+                replaces,
+            }))
+        };
+        R::unblock(read).boxed().await
     }
 
     async fn start(&mut self, entrance: Entrance) -> Result<(), Error> {
@@ -289,6 +303,25 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         Ok(())
     }
 
+    async fn set_aside(&mut self) -> Result<(), Error> {
+        let directory = self.directory.clone();
+        let number = self.number;
+        let moved = R::unblock(move || layout::set_aside(&directory, number)).boxed().await;
+        let path = moved.map_err(|error| {
+            Error::setup_from(error).context(format!("cannot rename {}", self.directory.display()))
+        })?;
+        warn!(
+            code = "Q205",
+            shard = self.number,
+            "the shard continues without this machine's former replica: delete {} once you have checked the \
+             shard",
+            path.display()
+        );
+
+        *self = Self::new(self.number, &self.machine, &self.factory, &self.replicas);
+        Ok(())
+    }
+
     fn on_failure(&mut self, failure: Error) {
         if self.failure.as_ref() != Some(&failure) {
             error!(code = "Q205", shard = self.number, "{failure}");
@@ -330,7 +363,9 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         let port = replica.map(|replica| Arc::clone(&replica.port));
         let mut condition = replica.map(|replica| self.examine(replica, shard)).unwrap_or_default();
         condition.disk_bytes = rounded(self.disk_bytes.unwrap_or_default());
-        condition.problem = self.problem_to_report(condition.problem.take());
+        condition.is_lost |= self.failure.is_some() || replica.is_none() && self.lacks_data;
+        let problem = condition.problem.take().or(self.proposal.as_ref().map(Proposal::to_string));
+        condition.problem = self.problem_to_report(problem);
 
         let finding = Finding { condition, port, is_first_copy: self.is_first_copy };
         lock(&self.machine.findings).insert(self.number, finding);
@@ -356,29 +391,32 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         let moving = shard.and_then(|shard| shard.moving.as_ref());
         let is_target = moving.is_some_and(|moving| moving.to == self.machine.layout.address);
 
-        let clusters = members.member.map(|(cluster, _)| cluster).zip(shard.and_then(|shard| shard.cluster));
-        let problem = if clusters.is_some_and(|(own, recorded)| own != recorded) {
-            Some(format!(
-                "{} belongs to another cluster than the shard: stop the machine, and move it away",
-                self.directory.display()
-            ))
-        } else {
-            // A replica gets no entries while it receives the state.
-            let is_expected = |problem: &&Problem| {
-                is_target && matches!(problem, Problem::Stalled { stall: Stall::NoEntries, .. })
-            };
-            let defect = || replica.port.report(|report| report.defect.as_ref().map(Error::to_string));
-            let problem = status.problems.iter().find(|problem| !is_expected(problem));
-            problem.map(|problem| describe(problem, &shard_directory_name(self.number))).or_else(defect)
+        // A replica gets no entries while it receives the state.
+        let is_expected = |problem: &&Problem| {
+            is_target && matches!(problem, Problem::Stalled { stall: Stall::NoEntries, .. })
         };
+        let problem = status.problems.iter().find(|problem| !is_expected(problem));
+        let defect = || replica.port.report(|report| report.defect.as_ref().map(Error::to_string));
+        let problem =
+            problem.map(|problem| describe(problem, &shard_directory_name(self.number))).or_else(defect);
 
         ReplicaCondition {
             is_leader: status.is_leader,
             can_serve: members.can_serve(),
+            is_lost: members.member.is_none(),
             version: status.version,
             disk_bytes: 0,
             copied_bytes: if is_target { rounded(node.counters().bytes_in) } else { 0 },
             problem,
+        }
+    }
+}
+
+impl fmt::Display for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.refusal {
+            Some(refusal) => write!(f, "a prepared recovery waits: {refusal}"),
+            None => f.write_str("a prepared recovery takes effect unless the shard answers within 10 s"),
         }
     }
 }

@@ -1,6 +1,5 @@
 //! What the leader of a shard does for the assignment. Each step is safe on a former leader too.
 
-use quorate::Index;
 use quorate::cluster::{self, Leadership, NodeState, NodeStatus, Operation, Role};
 use quorate::placement::shards::{Command, Member, Observation, Shard, Stage};
 
@@ -18,8 +17,7 @@ pub(super) async fn lead(
     node: &Handle<StateService>,
 ) -> Result<(), Error> {
     let members = node.status();
-    let committed = node.inspect(|log| log.status().commit).await?;
-    let Some(observation) = observe(number, &members, committed) else { return Ok(()) };
+    let Some(observation) = observe(number, &members) else { return Ok(()) };
 
     let mut updated = shard.clone();
     updated.observe(&observation);
@@ -43,7 +41,7 @@ pub(super) async fn lead(
 }
 
 /// `None` unless the replica serves. Until then, its status may show changes that are not committed.
-fn observe(number: usize, members: &cluster::Status, committed: Index) -> Option<Observation> {
+fn observe(number: usize, members: &cluster::Status) -> Option<Observation> {
     let (cluster, _) = members.member.filter(|_| members.can_serve())?;
 
     let member = |node: &NodeStatus| {
@@ -56,12 +54,7 @@ fn observe(number: usize, members: &cluster::Status, committed: Index) -> Option
         Some((node.row.id, Member { machine: machine_address(&node.row.node.address, number), stage }))
     };
     let last_id = members.nodes.last()?.row.id;
-    Some(Observation {
-        cluster,
-        committed,
-        last_id,
-        members: members.nodes.iter().filter_map(member).collect(),
-    })
+    Some(Observation { cluster, last_id, members: members.nodes.iter().filter_map(member).collect() })
 }
 
 fn change_of(NodeStatus { row, .. }: &NodeStatus, number: usize, shard: &Shard) -> Option<Operation> {
