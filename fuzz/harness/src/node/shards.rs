@@ -85,5 +85,5 @@ fn with_shards(assignment: &[Vec<u8>]) -> Vec<Vec<u8>> {
 fn count_shards(backup: &[u8]) -> io::Result<usize> {
     let mut blocks = open_blocks(backup, None)?;
     let first = blocks.read_header()?;
-    Ok(check_backup(&first, blocks)?.len())
+    Ok(check_backup(&first, blocks)?.iter().flatten().count())
 }

@@ -176,16 +176,13 @@ impl World {
         for node in [address(0)].into_iter().chain(replicas) {
             parts.push(succeeds("a backup ends during a move", self.download(&node).await)?);
         }
-        succeeds("a backup is complete", check_backup(&parts))?;
+        let lacking = succeeds("a backup is intact", missing_shards(&parts))?;
+        ensure(lacking.is_empty(), "a backup is complete", || format!("{lacking:?}"))?;
 
         let missing = self.below(self.count as u64) as usize;
         parts.remove(1 + missing);
-        let refusal = format!("{:?}", check_backup(&parts));
-        ensure(
-            refusal.contains(&format!("lacks shard {missing}")),
-            "a backup that lacks a shard is refused",
-            || refusal,
-        )
+        let lacking = succeeds("a partial backup is intact", missing_shards(&parts))?;
+        ensure(lacking == [missing], "a partial backup shows what it lacks", || format!("{lacking:?}"))
     }
 
     /// The blocks of the backup of one node, each with its length.
@@ -296,8 +293,9 @@ impl World {
     }
 }
 
-fn check_backup(parts: &[Vec<u8>]) -> io::Result<()> {
+fn missing_shards(parts: &[Vec<u8>]) -> io::Result<Vec<usize>> {
     let mut blocks = BlockReader::new(io::Cursor::new(parts.concat()));
     let first = blocks.read_header()?;
-    offline::check_backup(&first, blocks).map(drop)
+    let shards = offline::check_backup(&first, blocks)?;
+    Ok((0..shards.len()).filter(|number| shards[*number].is_none()).collect())
 }

@@ -5,13 +5,16 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate::ClusterId;
-use quorate::cluster::{Identity, IdentityFile, Role};
+use quorate::cluster::{Identity, Role};
 use quorate::placement::shards::Assignment;
 use tracing::error_span;
 
 use super::builder::ShardsSettings;
 use super::client::ClientOptions;
-use super::layout::{ASSIGNMENT_DIRECTORY, Layout, Stored, assignment_name, replica_address, shard_name};
+use super::layout::{
+    ASSIGNMENT_DIRECTORY, Layout, Stored, assignment_name, identity_in, member_in, replica_address,
+    shard_name,
+};
 use crate::error::Error;
 use crate::limits::Limits;
 use crate::network::clients::{ClientKind, Places};
@@ -19,7 +22,6 @@ use crate::network::clients::{ClientKind, Places};
 use crate::network::tls::{Certificates, Purpose};
 use crate::replica::{Replica, ReplicaBuilder, ReplicaRuntime, StateMachine};
 use crate::start::Settings;
-use crate::storage::read_identity;
 
 /// The memory of a replica is divided into this many units, in the proportions of the default [`Limits`].
 const MEMORY_UNITS: usize = 14;
@@ -148,16 +150,12 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
 
     /// The identity in the directory of a replica that does not run. This may block on files.
     pub(super) fn read_identity(&self, directory: &Path) -> Result<Option<Identity>, Error> {
-        let identity = match &self.own.open_storage {
+        match &self.own.open_storage {
             Some(open) if quorate_disk::exists(directory).map_err(Error::setup_from)? => {
-                open(directory)?.load()?.identity
+                Ok(open(directory)?.load()?.identity.and_then(member_in))
             }
-            Some(_) | None => read_identity(directory)?,
-        };
-        Ok(match identity {
-            Some(IdentityFile::Member(identity)) => Some(identity),
-            Some(IdentityFile::Empty) | None => None,
-        })
+            Some(_) | None => identity_in(directory),
+        }
     }
 
     fn with_shared_settings<T: StateMachine>(

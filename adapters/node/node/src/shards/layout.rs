@@ -13,12 +13,13 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use quorate::cluster::IdentityFile;
+use quorate::cluster::{Identity, IdentityFile};
 use quorate::placement::shards::Assignment;
 use quorate::{ClusterId, CommandIndex};
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
+use crate::replica::offline;
 use crate::storage::read_identity;
 
 /// The prefix of the application's name in the cluster of the assignment.
@@ -51,7 +52,7 @@ struct MachineFile {
 /// this copy no shard could be found while the assignment lacks its majority.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Stored {
-    address: String,
+    pub(super) address: String,
     /// The cluster of the assignment, and the index at which the assignment was read.
     pub(super) cluster: ClusterId,
     pub(super) index: CommandIndex,
@@ -60,7 +61,7 @@ pub(super) struct Stored {
 
 impl Stored {
     /// Reads the copy in the directory of a machine, if there is one.
-    fn read(directory: &Path) -> Result<Option<Self>, Error> {
+    pub(super) fn read(directory: &Path) -> Result<Option<Self>, Error> {
         let path = directory.join(MACHINE_FILE);
         let Some(bytes) = read_if_present(&path)? else { return Ok(None) };
 
@@ -123,12 +124,25 @@ impl Layout {
 /// Refuses the directory of a machine that has belonged to a cluster.
 pub(super) fn check_unused(directory: &Path) -> Result<(), Error> {
     let has_shards = quorate_disk::exists(&directory.join(MACHINE_FILE)).map_err(Error::setup_from)?;
-    let identity = read_identity(&directory.join(ASSIGNMENT_DIRECTORY))?;
-    if has_shards || matches!(identity, Some(IdentityFile::Member(_))) {
+    let assignment = directory.join(ASSIGNMENT_DIRECTORY);
+    offline::check_no_recovery(&assignment)?;
+    if has_shards || identity_in(&assignment)?.is_some() {
         let directory = directory.display();
         return Err(Error::setup(format!("{directory} has the data of a machine: start it without `init`")));
     }
     Ok(())
+}
+
+/// The identity of the replica in a directory, if that is a member of a cluster.
+pub(super) fn identity_in(directory: &Path) -> Result<Option<Identity>, Error> {
+    Ok(read_identity(directory)?.and_then(member_in))
+}
+
+pub(super) fn member_in(file: IdentityFile) -> Option<Identity> {
+    match file {
+        IdentityFile::Member(identity) => Some(identity),
+        IdentityFile::Empty => None,
+    }
 }
 
 pub(super) fn shard_directory_name(shard: usize) -> String {
@@ -142,6 +156,11 @@ pub(super) fn assignment_name(name: &str) -> String {
 /// The name contains both numbers, so handshakes, directories and backups never confuse two shards.
 pub(super) fn shard_name(name: &str, shard: usize, count: usize) -> String {
     format!("{name}, shard {shard} of {count}")
+}
+
+pub(super) fn is_shard_name(application: &str) -> bool {
+    let numbers = application.rsplit_once(", shard ").and_then(|(_, numbers)| numbers.split_once(" of "));
+    numbers.is_some_and(|(shard, count)| shard.parse::<usize>().is_ok() && count.parse::<usize>().is_ok())
 }
 
 /// The address of a machine's replica of a shard.
@@ -166,6 +185,11 @@ pub(super) fn split(address: &str) -> (&str, usize) {
 pub(super) fn read_replaces(directory: &Path) -> Result<Option<ClusterId>, Error> {
     let bytes = read_if_present(&directory.join(REPLACES_FILE))?;
     Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
+}
+
+pub(super) fn write_replaces(directory: &Path, cluster: ClusterId) -> Result<(), Error> {
+    quorate_disk::replace_file(directory, REPLACES_FILE, cluster.get().to_string().as_bytes())
+        .map_err(|error| Error::setup_from(error).context(format!("cannot write in {}", directory.display())))
 }
 
 fn read_if_present(path: &Path) -> Result<Option<Vec<u8>>, Error> {

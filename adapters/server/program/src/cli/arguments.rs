@@ -22,6 +22,7 @@ use quorate::cluster::Leadership;
 use quorate::{NodeId, TxId};
 use quorate_node::admin::{SAGA_PREFIX, leadership_name};
 use quorate_node::replica::CommandRef;
+use quorate_node::shards::offline::Loss;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -147,7 +148,8 @@ pub(crate) enum Command {
     /// Copy all data of a running cluster to a file.
     ///
     /// The backup has every write that was acknowledged before the command began. Transactions are in it
-    /// completely or not at all. Shards are copied one after the other, from their own ports.
+    /// completely or not at all. Shards are copied one after the other, from their own ports. If some
+    /// cannot be copied, the command fails, and keeps the others in FILE.partial for `quorate recover`.
     Backup(BackupArgs),
     /// Start a new cluster from a backup.
     ///
@@ -162,6 +164,9 @@ pub(crate) enum Command {
     /// The new cluster lacks the writes that the nodes in --from had not received. Without
     /// --accept-data-loss, this command only shows where their logs end. It never changes the directories in
     /// --from. No running node may use these directories.
+    ///
+    /// For shards, name the directory of a whole machine. Only shards that have lost their majority are
+    /// replaced, and none that serves when the machine starts.
     ///
     /// For a service on the library, this copies the survivors into --data. The program replays their log
     /// when it starts there.
@@ -239,6 +244,15 @@ pub(crate) struct RecoverArgs {
     /// Leave out commands at which a service on the library panics. `quorate inspect` prints their names.
     #[arg(long, value_name = "INDEX:HASH,...", value_delimiter = ',')]
     pub(crate) skip: Vec<CommandRef>,
+    /// For shards: what is lost for good, as addresses of machines, as shard-N or as `assignment` [default:
+    /// all machines that are not in --from].
+    #[arg(long, value_name = "WHAT,...", value_delimiter = ',')]
+    pub(crate) lost: Vec<Loss>,
+    /// For shards: a backup for those of which no replica is left.
+    #[arg(long, value_name = "FILE")]
+    pub(crate) backup: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) encryption: Encryption,
     /// Address at which the new node of a lock server accepts its peers [default: that of the first node in
     /// --from].
     #[arg(long, value_parser = host_port, value_name = "HOST:PORT")]

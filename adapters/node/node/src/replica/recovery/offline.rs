@@ -3,10 +3,12 @@
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use quorate::exactly_once::sequencer::{Delivery, Operation, TurnRequest};
 use quorate::lock_service::lease_holder::Action;
 
+pub(crate) use super::plan::check_absent as check_no_recovery;
 use super::{doubts, plan};
 use crate::backup::{
     BackupHeader, BlockReader, Inspection, LoggedCommand, Selection, Survivors, Target,
@@ -92,6 +94,30 @@ pub fn read_survivors(application: &str, directories: &[PathBuf]) -> Result<Surv
     super::read_survivors(application, directories).map_err(Error::setup_from)
 }
 
+/// The state in memory of nodes that have stopped, with all commands of the most up-to-date log.
+pub(crate) fn read_state<S: StateMachine + Clone>(
+    application: &str,
+    directories: &[PathBuf],
+) -> Result<S, Error> {
+    let Survivors { chosen, mut log, snapshot, .. } = read_survivors(application, directories)?;
+    let mut replay = || {
+        // A state in memory needs no directory.
+        let last = log.application().last_delivered().index;
+        let mut state = super::copy_survivor_state::<S>(&chosen, snapshot, last, Path::new(""))?;
+        super::replay_log(&chosen, &mut log, &[], &mut |entry| {
+            entry.steps().try_for_each(|step| state.apply(step).map(drop))
+        })?;
+        state.commit().cloned()
+    };
+    replay().map_err(Error::setup_from)
+}
+
+/// Makes a durable copy of the directory of a replica, if it exists.
+pub(crate) fn copy(from: &Path, to: &Path) -> Result<(), Error> {
+    let copy = || if quorate_disk::exists(from)? { plan::copy_directory(from, to, from) } else { Ok(()) };
+    copy().map_err(|error| Error::setup_from(error).context(format!("cannot copy {}", from.display())))
+}
+
 /// Prepares an empty `directory` so that the next start of the application there
 /// [recovers](crate::start::Builder::recover_without) from copies of the survivors.
 ///
@@ -127,7 +153,8 @@ pub fn restore(
     directory: &Path,
 ) -> Result<(), Error> {
     super::fill_empty_directory(directory, &header.application, |directory| {
-        restore_part(file, header, &mut blocks, address, directory)?;
+        let Target { now, .. } = Target::new(address, directory, u8::MAX);
+        restore_part(file, header, &mut blocks, address, directory, now)?;
         Ok(blocks.finish().map_err(|error| explain(file, error))?)
     })
 }
@@ -143,12 +170,13 @@ pub(crate) fn restore_part(
     blocks: &mut BlockReader<impl Read>,
     address: &str,
     directory: &Path,
+    now: Duration,
 ) -> Result<(), Error> {
     directory::claim_directory(directory, &header.application)?;
 
     // The program checks the version when it starts.
     let release = u8::MAX;
-    doubts::restore(file, header, blocks, Target::new(address, directory, release))
+    doubts::restore(file, header, blocks, Target { address, directory, release, now })
 }
 
 /// Reads the blocks after the header of a backup, and lets `edit` change their state, which has to be one in

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! A start that fails or crashes keeps the plan. An empty directory would be worse: a supervisor restarts the
-//! program, and empty nodes bootstrap an empty cluster.
+//! program, which would then wait for a cluster that does not exist.
 
 use std::fs::{self, File};
 use std::io;
@@ -154,7 +154,7 @@ fn copy_survivor(survivor: &Survivor, to: &Path) -> io::Result<()> {
 }
 
 /// Makes a durable copy of the files in `from`, and of the subdirectories at or below `subtree`.
-fn copy_directory(from: &Path, to: &Path, subtree: &Path) -> io::Result<()> {
+pub(super) fn copy_directory(from: &Path, to: &Path, subtree: &Path) -> io::Result<()> {
     fs::create_dir(to)?;
     for name in files_in(from)? {
         let source = from.join(&name);

@@ -3,6 +3,8 @@
 mod file;
 mod shards;
 
+pub(super) use file::{Key, open};
+
 use crate::cli::admin::{Admin, AdminError};
 use crate::cli::arguments::{BackupArgs, BackupCommand, Output, RestoreArgs};
 use crate::cli::data::recover::{bootstrap_server, print_replica_steps};
@@ -13,15 +15,14 @@ use crate::cli::node::settings::NodeSettings;
 use crate::cli::node::stop;
 use crate::cli::terminal::spinner;
 use bytes::Bytes;
-use file::{Key, open};
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use quorate_frontend::APPLICATION;
 use quorate_node::admin::Request;
 use quorate_node::replica::offline;
-use quorate_node::shards::offline::sharded_name;
+use quorate_node::shards::offline::name_of;
 use quorate_tokio::backup::{BackupHeader, NewBackup, explain};
 use std::path::Path;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Time within which the node has to reach a majority, and to finish another backup.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -121,7 +122,7 @@ async fn try_first_block(connect: &Endpoint) -> Result<(Admin, Bytes), AdminErro
 
 fn inspect(path: &Path, key: &Key, output: Option<Output>) -> Result<(), BoxError> {
     let (header, mut blocks) = open(path, key)?;
-    if sharded_name(&header).is_some() {
+    if name_of(&header.application).is_some() {
         return shards::inspect(path, &header, blocks, output);
     }
 
@@ -159,7 +160,7 @@ pub(crate) fn restore(arguments: RestoreArgs) -> Result<(), BoxError> {
     let (header, blocks) = open(&file, &Key::read(&encryption)?)?;
 
     let progress = spinner("restoring the backup");
-    if sharded_name(&header).is_some() {
+    if name_of(&header.application).is_some() {
         return shards::restore(&file, &header, blocks, &node, progress);
     }
     if header.application != APPLICATION {
@@ -175,4 +176,8 @@ pub(crate) fn restore(arguments: RestoreArgs) -> Result<(), BoxError> {
         drop(progress);
         Ok(id)
     })
+}
+
+pub(super) fn unix_time() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }

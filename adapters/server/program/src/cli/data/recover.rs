@@ -1,5 +1,7 @@
 //! `quorate recover`: starts a new cluster from the data of one that has lost its majority.
 
+mod shards;
+
 use crate::cli::arguments::RecoverArgs;
 use crate::cli::endpoint::is_loopback;
 use crate::cli::error::BoxError;
@@ -9,6 +11,7 @@ use crate::cli::terminal::{spinner, wrap};
 use quorate::{Application, NodeId, Position, Replicated, Space};
 use quorate_disk::Error;
 use quorate_node::replica::offline;
+use quorate_node::shards::offline::{is_part_of_machine, name_of};
 use quorate_server::{read_survivors, recover};
 use quorate_tokio::backup::{Survivors, all_or_nothing};
 use std::path::{Path, PathBuf};
@@ -27,7 +30,26 @@ const SERVER_RISK: &str = "Writes that were acknowledged after this entry are lo
 /// Shows what is left of a cluster. With `--accept-data-loss`, bootstraps a new cluster from those data.
 pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
     let applications = arguments.from.iter().map(|directory| offline::application_of(directory));
-    match applications.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().next() {
+    let application = applications.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().next();
+
+    if let Some(application) = &application {
+        if let Some(part) = arguments.from.iter().find(|directory| is_part_of_machine(application, directory))
+        {
+            let part = part.display();
+            return Err(format!(
+                "{part} is one replica of a machine of shards; name the whole machine in --from"
+            )
+            .into());
+        }
+        if name_of(application).is_some() {
+            return shards::run(application, arguments);
+        }
+    }
+    if !arguments.lost.is_empty() || arguments.backup.is_some() {
+        return Err("--lost and --backup are for a machine of shards, and this is none; omit them".into());
+    }
+
+    match application {
         Some(application) => recover_replica(&application, arguments)?,
         None => recover_server(arguments)?,
     }

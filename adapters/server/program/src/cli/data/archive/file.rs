@@ -8,10 +8,10 @@ use std::io::{ErrorKind, Read};
 use std::path::Path;
 
 /// The key of encrypted backups, or none.
-pub(super) struct Key(pub(super) Option<BackupKey>);
+pub(crate) struct Key(pub(super) Option<BackupKey>);
 
 impl Key {
-    pub(super) fn read(Encryption { key }: &Encryption) -> Result<Self, String> {
+    pub(crate) fn read(Encryption { key }: &Encryption) -> Result<Self, String> {
         let Some(path) = key else { return Ok(Self(None)) };
         let text = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
         let key = parse_key(text.trim()).ok_or_else(|| {
@@ -31,7 +31,7 @@ fn parse_key(digits: &str) -> Option<BackupKey> {
 }
 
 /// Opens a backup, and reads its header.
-pub(super) fn open(
+pub(crate) fn open(
     path: &Path,
     Key(key): &Key,
 ) -> Result<(BackupHeader, BlockReader<impl Read + use<>>), BoxError> {

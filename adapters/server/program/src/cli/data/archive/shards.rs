@@ -1,6 +1,6 @@
 //! Backups of all shards, in one file.
 
-use super::copy_blocks;
+use super::{copy_blocks, unix_time};
 use crate::cli::admin::{Admin, UNEXPECTED};
 use crate::cli::arguments::{NodeArgs, Output};
 use crate::cli::endpoint::Endpoint;
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use indicatif::{HumanBytes, ProgressBar};
 use quorate::ClusterId;
 use quorate_node::admin::Request;
-use quorate_node::shards::offline;
+use quorate_node::shards::offline::{self, BackedUpShard};
 use quorate_tokio::backup::{BackupHeader, BlockReader, NewBackup, explain};
 use serde_json::json;
 use std::io::Read;
@@ -88,26 +88,31 @@ pub(super) fn inspect(
     drop(progress);
 
     if let Some(Output::Json) = output {
-        let describe = |(header, bytes): &(BackupHeader, u64)| {
+        let describe = |BackedUpShard { header, state_bytes }: &BackedUpShard| {
             let BackupHeader { created, last, .. } = header;
-            json!({ "created": created, "last": last, "bytes": bytes })
+            json!({ "created": created, "last": last, "bytes": state_bytes })
         };
-        let shards = Vec::from_iter(shards.iter().map(describe));
+        let shards = Vec::from_iter(shards.iter().map(|shard| shard.as_ref().map(describe)));
         println!("{}", json!({ "application": first.application, "shards": shards }));
-        return Ok(());
+    } else {
+        println!("Backup of the application '{}'\n", first.application);
+        println!("shard  made at                      size  last entry");
+        for (number, shard) in shards.iter().enumerate() {
+            println!("{number:>5}  {}", shard.as_ref().map_or("missing".into(), row));
+        }
     }
 
-    println!("Backup of the application '{}'\n", first.application);
-    println!("shard  made at                      size  last entry");
-    for (number, (header, bytes)) in shards.iter().enumerate() {
-        let created = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(header.created));
-        println!(
-            "{number:>5}  {created}  {:>11}  {:>10}",
-            HumanBytes(*bytes).to_string(),
-            header.last.index.get()
-        );
+    match shards.iter().position(Option::is_none) {
+        Some(number) => {
+            Err(format!("the backup lacks shard {number}, so only `quorate recover` can use it").into())
+        }
+        None => Ok(()),
     }
-    Ok(())
+}
+
+fn row(BackedUpShard { header, state_bytes }: &BackedUpShard) -> String {
+    let created = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(header.created));
+    format!("{created}  {:>11}  {:>10}", HumanBytes(*state_bytes).to_string(), header.last.index.get())
 }
 
 pub(super) fn restore(
@@ -121,14 +126,13 @@ pub(super) fn restore(
     if peer_address == NodeArgs::DEFAULT_PEER_ADDRESS {
         return Err(format!("name the machine in --peer-address, which must not be {peer_address}").into());
     }
-    offline::restore(path, first, blocks, peer_address, data)?;
+    offline::restore(path, first, blocks, peer_address, data, unix_time())?;
     drop(progress);
 
     let steps = format!(
-        "All shards are in {}. Start the machine {peer_address} with that directory. Its address \
-         must be in the list of machines that the program has, or the listed \
-         machines bootstrap empty shards. Once it is ready, start the other listed machines with empty \
-         directories, and when those are ready, the rest. The shards spread by themselves.",
+        "All shards are in {}. Start the machine {peer_address} with that directory, and the other machines \
+         with empty directories, all with their usual settings. The shards serve once a majority of the list \
+         has joined, and then spread by themselves.",
         data.display()
     );
     println!("\n{}", wrap(&steps));

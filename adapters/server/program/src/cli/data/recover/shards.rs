@@ -1,0 +1,116 @@
+//! The recovery of a machine of shards.
+
+use crate::cli::arguments::RecoverArgs;
+use crate::cli::data::archive::{Key, open, unix_time};
+use crate::cli::error::BoxError;
+use crate::cli::terminal::{spinner, wrap};
+use quorate_node::shards::offline::{Recovery, Source, check_backup, name_of};
+use quorate_tokio::backup::explain;
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+const JOIN_ASSIGNMENT: &str = "Stop each other machine that has survived, move only its subdirectory \
+    `assignment` away, and start it again. The new assignment serves once a majority of the list has joined, \
+    so take machines that are gone off the list.";
+const REPLACE_MACHINES: &str = "Start each lost machine with an empty directory, or add a successor and \
+    `quorate drain` it. Never start this machine with its old directory again, but keep that until you have \
+    checked the data.";
+
+/// Shows what each shard may lose. With `--accept-data-loss`, writes the machine that replaces them.
+pub(super) fn run(application: &str, arguments: &RecoverArgs) -> Result<(), BoxError> {
+    let RecoverArgs { from, data, accept_data_loss, skip, lost, backup, encryption, .. } = arguments;
+    let key = Key::read(encryption)?;
+
+    let mut backed_up = Vec::new();
+    if let Some(path) = backup {
+        let _progress = spinner("checking the backup");
+        let (first, blocks) = open(path, &key)?;
+        if name_of(&first.application) != name_of(application) {
+            return Err(format!("{} is no backup of these shards; choose another", path.display()).into());
+        }
+        backed_up = check_backup(&first, blocks).map_err(|error| explain(path, error))?;
+    }
+
+    let recovery = Recovery::read(application, from, lost, &backed_up)?;
+    print_plan(&recovery, lost.is_empty());
+    if !accept_data_loss {
+        return Err(format!(
+            "nothing was changed. If the lost machines can still be started with their data, start them \
+             instead: then nothing is lost. Otherwise repeat this command with --accept-data-loss, which \
+             writes the machine to {}",
+            data.display()
+        )
+        .into());
+    }
+
+    let steps = next_steps(&recovery, data);
+    let progress = spinner("copying the machine");
+    match backup {
+        Some(path) => {
+            let (first, blocks) = open(path, &key)?;
+            recovery.prepare_with_backup(data, skip, path, &first, blocks, unix_time())?;
+        }
+        None => recovery.prepare(data, skip)?,
+    }
+    drop(progress);
+
+    println!("\n{}", steps.join("\n"));
+    Ok(())
+}
+
+fn print_plan(recovery: &Recovery, is_default: bool) {
+    if !recovery.lost.is_empty() {
+        let machines = Vec::from_iter(recovery.lost.iter().map(String::as_str)).join(", ");
+        let hint =
+            if is_default { " If any of them has its data, name only the others in --lost." } else { "" };
+        println!("{}\n", wrap(&format!("These machines count as lost: {machines}.{hint}")));
+    }
+
+    println!("shard  continues with   may lose");
+    for (number, source) in recovery.sources.iter().enumerate() {
+        let (data, loss) = match source {
+            Source::Majority => ("its majority", "nothing".into()),
+            Source::Survivors { are_majority: true, .. } => {
+                ("these replicas", "nothing, unless they are old copies".into())
+            }
+            Source::Survivors { last, .. } => {
+                ("this replica", format!("the commands after entry {}", last.index.get()))
+            }
+            Source::Backup(time) => (
+                "the backup",
+                format!("the commands after {}", humantime::format_rfc3339_seconds(UNIX_EPOCH + *time)),
+            ),
+            Source::Elsewhere(machine) => ("another machine", format!("what {machine} lacks")),
+            Source::Nothing => ("nothing", "everything: name a file in --backup".into()),
+        };
+        println!("{number:>5}  {data:<15}  {loss}");
+    }
+
+    let fate = if recovery.replaces_assignment {
+        "has lost its majority, and is replaced"
+    } else {
+        "keeps its majority"
+    };
+    println!("\nThe assignment of the shards to the machines {fate}.");
+}
+
+fn next_steps(recovery: &Recovery, data: &Path) -> Vec<String> {
+    let mut steps = Vec::new();
+    for (number, source) in recovery.sources.iter().enumerate() {
+        if let Source::Elsewhere(machine) = source {
+            steps.push(format!("Stop {machine}, and run this command there with --lost shard-{number}."));
+        }
+    }
+    if recovery.replaces_assignment {
+        steps.push(JOIN_ASSIGNMENT.into());
+    }
+
+    let address = recovery.address();
+    let data = data.display();
+    steps.push(format!(
+        "Start {address} with the directory {data}. A shard that serves then is not replaced: see `quorate \
+         status`."
+    ));
+    steps.push(REPLACE_MACHINES.into());
+    steps.iter().zip(1..).map(|(step, number)| wrap(&format!("{number}. {step}"))).collect()
+}
