@@ -86,6 +86,11 @@ impl NewBackup {
         Ok(Self { path: path.into(), blocks: BackupWriter::new(file, key)? })
     }
 
+    /// Changes the final path, within the same directory.
+    pub fn set_path(&mut self, path: PathBuf) {
+        self.path = path;
+    }
+
     /// Renames the file to its final path, and makes it durable. Returns its size in bytes.
     ///
     /// # Errors

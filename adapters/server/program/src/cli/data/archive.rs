@@ -21,6 +21,7 @@ use quorate_node::admin::Request;
 use quorate_node::replica::offline;
 use quorate_node::shards::offline::name_of;
 use quorate_tokio::backup::{BackupHeader, NewBackup, explain};
+use shards::Missing;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -51,32 +52,45 @@ pub(crate) async fn run(arguments: &BackupArgs) -> Result<(), BoxError> {
                 created = create(&node, file, &key) => created,
                 () = stopped => Err("it was interrupted".into()),
             };
-            created.map_err(|error| format!("no backup was written: {error}").into())
+            let missing = created.map_err(|error| format!("no backup was written: {error}"))?;
+            shards::check_complete(file, &missing)
         }
         (None, None) => unreachable!("the file is required"),
     }
 }
 
-/// Downloads a backup from a node block by block into a new file, and shows the progress.
-async fn create(connect: &Endpoint, path: &Path, key: &Key) -> Result<(), BoxError> {
-    let mut file = NewBackup::create(path, key.0.as_ref())?;
-    let progress = spinner("waiting for a copy of the state");
-    let (mut admin, header) = first_block(connect).await?;
-    file.blocks.write_block(&header)?;
+/// Downloads a backup from a node block by block into a new file, and shows the progress. Returns the shards
+/// that the backup lacks.
+async fn create(connect: &Endpoint, path: &Path, key: &Key) -> Result<Missing, BoxError> {
+    let mut missing = Missing::new();
+    // Bounded by the shards: each further attempt leaves out one more.
+    loop {
+        let mut file = NewBackup::create(path, key.0.as_ref())?;
+        let progress = spinner("waiting for a copy of the state");
+        let (mut admin, header) = first_block(connect).await?;
+        file.blocks.write_block(&header)?;
 
-    let mut content = format!("the application '{}'", BackupHeader::decode(&header)?.application);
-    progress.set_style(ProgressStyle::with_template("{spinner} {prefix}{bytes}, {bytes_per_sec}")?);
+        let mut content = format!("the application '{}'", BackupHeader::decode(&header)?.application);
+        progress.set_style(ProgressStyle::with_template("{spinner} {prefix}{bytes}, {bytes_per_sec}")?);
 
-    copy_blocks(&mut admin, &mut file, &progress).await?;
-    if let Some(status) = admin.shards().await? {
-        content += &format!(" with {} shards", status.shards.len());
-        shards::append(connect, status.shards.len(), &mut file, &progress).await?;
+        copy_blocks(&mut admin, &mut file, &progress).await?;
+        if let Some(status) = admin.shards().await? {
+            let count = status.shards.len();
+            let is_usable = shards::append(connect, count, &mut missing, &mut file, &progress).await?;
+            if !is_usable {
+                continue;
+            }
+            content += &format!(" with {} shards", count - missing.len());
+        }
+        progress.finish_and_clear();
+
+        // A partial backup must not replace a complete one.
+        let path = if missing.is_empty() { path.into() } else { shards::partial_path(path) };
+        file.set_path(path.clone());
+        let bytes = file.finish()?;
+        println!("{}: {content}, {}", path.display(), HumanBytes(bytes));
+        return Ok(missing);
     }
-    progress.finish_and_clear();
-
-    let bytes = file.finish()?;
-    println!("{}: {content}, {}", path.display(), HumanBytes(bytes));
-    Ok(())
 }
 
 /// Downloads the blocks after the header.

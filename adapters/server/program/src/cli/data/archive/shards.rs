@@ -1,7 +1,7 @@
 //! Backups of all shards, in one file.
 
 use super::{copy_blocks, unix_time};
-use crate::cli::admin::{Admin, UNEXPECTED};
+use crate::cli::admin::{Admin, AdminError, UNEXPECTED};
 use crate::cli::arguments::{NodeArgs, Output};
 use crate::cli::endpoint::Endpoint;
 use crate::cli::error::BoxError;
@@ -13,31 +13,68 @@ use quorate_node::admin::Request;
 use quorate_node::shards::offline::{self, BackedUpShard};
 use quorate_tokio::backup::{BackupHeader, BlockReader, NewBackup, explain};
 use serde_json::json;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-/// Appends the backup of each shard to that of the assignment.
+/// The shards that a backup could not get, each with the cause.
+pub(super) type Missing = BTreeMap<usize, String>;
+
+/// Appends the backup of each shard to that of the assignment, and adds those that fail to `missing`. Returns
+/// false if the file is of no use, because a shard has failed in the middle of its copy.
 pub(super) async fn append(
     contact: &Endpoint,
     count: usize,
+    missing: &mut Missing,
     file: &mut NewBackup,
     progress: &ProgressBar,
-) -> Result<(), BoxError> {
+) -> Result<bool, BoxError> {
     if count == 0 {
         return Err("the shards are not bootstrapped; see `quorate status`".into());
     }
 
     for number in 0..count {
+        let Entry::Vacant(failure) = missing.entry(number) else { continue };
         progress.set_prefix(format!("shard {number} of {count}: "));
-        let copied = async {
-            let (mut admin, header) = begin(contact, number).await?;
-            file.blocks.write_block(&header)?;
-            copy_blocks(&mut admin, file, progress).await
+        let (mut admin, header) = match begin(contact, number).await {
+            Ok(begun) => begun,
+            Err(error) => {
+                failure.insert(error.to_string());
+                continue;
+            }
         };
-        copied.await.map_err(|error| format!("shard {number}: {error}"))?;
+
+        file.blocks.write_block(&header)?;
+        match copy_blocks(&mut admin, file, progress).await {
+            Err(error) if error.is::<AdminError>() => {
+                failure.insert(error.to_string());
+                return Ok(false);
+            }
+            copied => copied?,
+        }
     }
-    Ok(())
+    Ok(true)
+}
+
+pub(super) fn partial_path(path: &Path) -> PathBuf {
+    path.with_added_extension("partial")
+}
+
+/// Fails if the backup for `path` lacks shards, and names each.
+pub(super) fn check_complete(path: &Path, missing: &Missing) -> Result<(), BoxError> {
+    if missing.is_empty() {
+        return Ok(());
+    }
+
+    for (number, cause) in missing {
+        eprintln!("{}", wrap(&format!("shard {number} was not copied: {cause}")));
+    }
+    let path = path.display();
+    Err(format!(
+        "{path} was not written; `quorate recover --backup` can use the other shards in {path}.partial"
+    )
+    .into())
 }
 
 /// Begins the backup of a shard at any of its replicas, and returns the header.
