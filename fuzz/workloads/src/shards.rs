@@ -9,11 +9,12 @@ mod clients;
 mod members;
 mod moves;
 mod scenarios;
+mod succession;
 
 pub use capacity::commits_per_second;
 
 use crate::operator::{Action, Deployed, Deployment, Runbook, Standing};
-use clients::{Counter, History, Total};
+use clients::{Counter, Record, Total};
 use members::Members;
 use quorate::cluster::NodeState;
 use quorate_node::replica::Error;
@@ -29,9 +30,14 @@ use std::ops::{Deref, Range};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
+use succession::Backup;
 
 const HOSTS: usize = 6;
 const FOUNDERS: Range<usize> = 0..3;
+const OWN_ACTIONS: &[Action] = {
+    use Action::*;
+    &[Drain, BackUp, Restore, RestoreOnEachNode, Recover, OldMachinesReturn]
+};
 
 type Machine = Shards<Counter, Simulated>;
 
@@ -53,7 +59,11 @@ struct World {
     has_operator: bool,
     /// The hosts that have lost data.
     damaged: RefCell<BTreeSet<usize>>,
-    histories: Vec<RefCell<History>>,
+    /// The hosts that run with the data of a cluster that was replaced.
+    outdated: RefCell<Vec<usize>>,
+    /// The latest backup, which may be of an earlier generation.
+    backup: RefCell<Option<Backup>>,
+    record: RefCell<Record>,
     members: Vec<RefCell<Members>>,
 }
 
@@ -71,7 +81,7 @@ pub(crate) fn run(mut simulation: Simulation) -> Outcome {
     let count = simulation.rng().choose(&[2, 2, 3]);
     let has_operator = has_operator(&simulation);
     let actions = if has_operator {
-        Deployment::draw_actions(&mut simulation, "shards", &[Action::Drain])
+        Deployment::draw_actions(&mut simulation, "shards", OWN_ACTIONS)
     } else {
         Vec::new()
     };
@@ -81,7 +91,9 @@ pub(crate) fn run(mut simulation: Simulation) -> Outcome {
         deployment: Deployment::new(FOUNDERS.end, HOSTS, actions),
         has_operator,
         damaged: RefCell::default(),
-        histories: (0..count).map(|_| RefCell::default()).collect(),
+        outdated: RefCell::default(),
+        backup: RefCell::default(),
+        record: Record::new(count).into(),
         members: (0..count).map(|_| RefCell::default()).collect(),
     })
 }
@@ -197,6 +209,17 @@ impl Deployed for World {
         machine.finish_upgrade().await.is_ok()
     }
 
+    async fn take(self: &Rc<Self>, action: Action) -> Check {
+        match action {
+            Action::BackUp => self.back_up().await.map(drop),
+            Action::Restore => self.restore(&[self.any_member()]).await.map(drop),
+            Action::RestoreOnEachNode => self.restore(&self.members()).await.map(drop),
+            Action::Recover => self.recover().await,
+            Action::OldMachinesReturn => self.bring_back_old_machines().await,
+            common => self.take_common(common).await,
+        }
+    }
+
     fn on_data_change(&self, at: usize) {
         if self.is_enabled(at) {
             self.damaged.borrow_mut().insert(at);
@@ -293,6 +316,10 @@ impl World {
         }
     }
 
+    fn machine(&self, at: usize) -> Machine {
+        self.node(at).expect("the machine runs")
+    }
+
     fn reach(&self, path: Path) {
         self.paths.borrow_mut().hit(path as usize);
     }
@@ -311,9 +338,12 @@ fn open_storage(
     at: usize,
     directory: &std::path::Path,
 ) -> Result<Box<dyn Storage>, StorageError> {
+    // A recovery writes its log to real files when the program starts.
     if directory.ends_with("assignment") {
+        site.import_log(at, directory)?;
         return Ok(Box::new(site.open_storage(at)?));
     }
+    site.import_guest_log(at, directory)?;
     site.open_guest_storage(at, directory)
 }
 

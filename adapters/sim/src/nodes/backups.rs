@@ -3,7 +3,8 @@
 //! `restore` and `recover` read and write real files. So a survivor's simulated disk is copied to its
 //! directory, and the log that they write is copied to the simulated disk of the new node.
 
-use super::{Nodes, Simulated};
+use super::{Disk, Nodes, Simulated, Site};
+use crate::base::directory::Image;
 use quorate::GroupId;
 use quorate::cluster::IdentityFile;
 use quorate_disk::DataDirectory;
@@ -11,7 +12,9 @@ use quorate_node::replica::{CommandRef, Error, ReplicaKind};
 use quorate_node::start::Builder;
 use quorate_node::{Contents, DiskStorage, Storage, StorageError};
 use std::fs;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+
+const WORKS: &str = "the temporary directory can be used";
 
 /// The data from which a new cluster is bootstrapped.
 #[derive(Clone, Debug)]
@@ -37,12 +40,31 @@ impl<N: Clone> Nodes<N> {
     pub fn retire(&self, at: usize) -> PathBuf {
         self.stop(at);
         let directory = self.host(at).directory.clone();
-        let disk = self.host(at).disk.clone();
-        for name in disk.file_names() {
-            fs::write(directory.join(&name), disk.read(&name)).expect("the temporary directory can be used");
-        }
+        export_log(&self.host(at).disk, &directory);
         self.wipe(at);
         directory
+    }
+
+    /// Stops a host with guests, and returns a copy of its directory in which all logs are real files. That
+    /// of its main node is in the subdirectory `main`.
+    ///
+    /// # Panics
+    /// The temporary directory cannot be written.
+    pub fn export_host(&self, at: usize, main: &str) -> PathBuf {
+        self.stop(at);
+        let host = self.host(at);
+        let copy = host.directory.with_extension("exported");
+        fs::create_dir_all(&copy).expect(WORKS);
+        Image::of(&host.directory).put_back(&copy);
+
+        export_log(&host.disk, &copy.join(main));
+        for entry in fs::read_dir(&copy).expect(WORKS).flatten() {
+            if let Some(volume) = Site::volume_of(&entry.path()).and_then(|number| host.volumes.get(&number))
+            {
+                export_log(volume, &entry.path());
+            }
+        }
+        copy
     }
 
     /// Bootstraps a cluster on a wiped host, inside [`start_with`](super::Harness::start_with). The builder
@@ -63,15 +85,48 @@ impl<N: Clone> Nodes<N> {
                 builder.recover_without(directories, &[*command])?
             }
         };
-        self.import_log(at)?;
+        let directory = self.host(at).directory.clone();
+        self.import_log(at, &directory)?;
         Ok(builder.storage(self.open_storage(at)?))
+    }
+}
+
+impl Site {
+    /// Moves the log that a restore or a recovery has written in a directory, if any, to a new disk of a
+    /// host.
+    ///
+    /// # Errors
+    /// The log is not that of a new cluster, or the process of the host has crashed.
+    pub fn import_log(&self, at: usize, directory: &Path) -> Result<(), StorageError> {
+        if let Some(disk) = self.take_new_log(at, directory)? {
+            self.host(at).disk = disk;
+        }
+        Ok(())
+    }
+
+    /// The same for a guest, which gets a new volume.
+    ///
+    /// # Errors
+    /// As [`import_log`](Self::import_log).
+    pub fn import_guest_log(&self, at: usize, directory: &Path) -> Result<(), StorageError> {
+        if let Some(disk) = self.take_new_log(at, directory)? {
+            let number = self.create_volume(directory).map_err(StorageError::new)?;
+            self.host(at).volumes.insert(number, disk);
+        }
+        Ok(())
     }
 
     /// Copies the contents of the new log, and not its files. Those have random salts, and segments that a
     /// thread allocates, so the run would not be deterministic.
-    fn import_log(&self, at: usize) -> Result<(), StorageError> {
-        let directory = self.host(at).directory.clone();
-        let mut written = DiskStorage::open_managed(&directory, quorate_disk::Options::default())?;
+    fn take_new_log(&self, at: usize, directory: &Path) -> Result<Option<Disk>, StorageError> {
+        if !matches!(quorate_disk::owner(directory), Ok(Some(_))) {
+            return Ok(None);
+        }
+        if self.host(at).process.crash.is_some() {
+            return Err(StorageError::new("the process has crashed, and its disks are final"));
+        }
+
+        let mut written = DiskStorage::open_managed(directory, quorate_disk::Options::default())?;
         let Contents { identity: Some(IdentityFile::Member(identity)), records, snapshots, .. } =
             written.load()?
         else {
@@ -84,12 +139,22 @@ impl<N: Clone> Nodes<N> {
 
         // These files would mix with those of a later ID when the host is retired.
         drop(written);
-        directory.set_aside("imported", None).map_err(StorageError::new)?;
+        let imported =
+            directory.to_owned().set_aside("imported", Some("identity.json")).map_err(StorageError::new)?;
+        imported.map_or(Ok(()), fs::remove_dir_all).map_err(StorageError::new)?;
 
-        let mut storage = self.open_storage(at)?;
+        let disk = Disk::default();
+        let mut storage = DiskStorage::open_managed_in(disk.clone(), self.log_options())?;
         storage.init(identity)?;
         storage.write_snapshot_chunk(snapshot, 0, &bytes)?;
         storage.checkpoint(GroupId::default(), checkpoint, Some(snapshot))?;
-        storage.sync()
+        storage.sync()?;
+        Ok(Some(disk))
+    }
+}
+
+fn export_log(disk: &Disk, directory: &Path) {
+    for name in disk.file_names() {
+        fs::write(directory.join(&name), disk.read(&name)).expect(WORKS);
     }
 }

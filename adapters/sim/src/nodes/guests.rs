@@ -48,7 +48,7 @@ impl Site {
         fs::read_to_string(directory.join(VOLUME_FILE)).ok()?.parse().ok()
     }
 
-    fn create_volume(&self, directory: &Path) -> std::io::Result<u64> {
+    pub(super) fn create_volume(&self, directory: &Path) -> std::io::Result<u64> {
         self.last_volume.update(|last| last + 1);
         fs::create_dir_all(directory)?;
         fs::write(directory.join(VOLUME_FILE), self.last_volume.get().to_string())?;

@@ -43,7 +43,7 @@ impl Site {
     }
 
     /// Small segments, so that a short run fills several.
-    fn log_options(&self) -> Options {
+    pub(super) fn log_options(&self) -> Options {
         Options {
             first_segment_bytes: 32 << 10,
             reserve_bytes: 16 << 10,

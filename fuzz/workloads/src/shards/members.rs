@@ -62,12 +62,15 @@ impl World {
         // Bounded by the process.
         loop {
             self.tasks.sleep(POLL_MICROS).await;
-            let Some(mut statuses) = machine.local(shard).map(|replica| replica.statuses()) else { continue };
+            let replica = machine.local(shard).filter(|_| !self.outdated.borrow().contains(&at));
+            let Some(mut statuses) = replica.map(|replica| replica.statuses()) else { continue };
             self.check_deletion(at, shard)?;
             let volume = Site::volume_of(&self.shard_directory(at, shard));
 
             let mut previous = Status::default();
-            while let Some(status) = statuses.next().await {
+            while let Some(status) = statuses.next().await
+                && !self.outdated.borrow().contains(&at)
+            {
                 let mut members = self.members[shard].borrow_mut();
                 members.on_status(&previous, &status, &self.damaged.borrow())?;
                 members.stored.extend(status.id.map(|id| (at, (volume, id))));
@@ -97,8 +100,16 @@ impl World {
             return Ok(());
         }
 
-        self.reach(Path::Deleted);
         members.stored.remove(&at);
+        let entries = std::fs::read_dir(&self.host(at).directory).into_iter().flatten().flatten();
+        let is_set_aside = entries.map(|entry| entry.path()).any(|path| {
+            path.to_string_lossy().contains("replaced-shard") && Site::volume_of(&path) == volume
+        });
+        if is_set_aside {
+            return Ok(());
+        }
+
+        self.reach(Path::Deleted);
         ensure(members.have_left.contains(&id), "no replica is deleted while it is a member", || {
             format!("{id} of shard {shard} on {}", address(at))
         })

@@ -1,13 +1,11 @@
 //! Schedules that have lost data in other systems. Each begins with the three founders, which host all
 //! shards.
 
-use super::{FOUNDERS, HOSTS, Machine, World, address, host_of, succeeds};
+use super::{Backup, FOUNDERS, HOSTS, World, address, host_of, succeeds};
 use crate::operator::{Deployed, Runbook};
 use futures_util::future::try_join_all;
-use quorate_node::admin::{Answer, Request};
-use quorate_node::backup::BlockReader;
 use quorate_node::replica::ErrorKind;
-use quorate_node::shards::{ShardsStatus, offline};
+use quorate_node::shards::ShardsStatus;
 use quorate_sim::nodes::{Delay, Disk, Harness, SECOND};
 use quorate_sim::{BrokenInvariant, Check, ensure};
 use std::rc::Rc;
@@ -15,7 +13,7 @@ use std::{fs, io};
 
 impl World {
     pub(super) async fn run_scenario(self: &Rc<Self>) -> Check {
-        match self.seed / 2 % 9 {
+        match self.seed / 2 % 11 {
             0 => self.keeping_locks(self.grow_and_restart()).await,
             1 => self.lose_all_assignments().await,
             2 => self.replace_all_during_sleep().await,
@@ -24,7 +22,9 @@ impl World {
             5 => self.keeping_locks(self.fill_target()).await,
             6 => self.upgrade_and_back_up_during_move().await,
             7 => self.lose_majority_of_machines().await,
-            _ => self.lose_all_replicas_of_shard().await,
+            8 => self.lose_all_replicas_of_shard().await,
+            9 => self.recover_beside_returning_majority().await,
+            _ => self.restore_beside_old_minority().await,
         }
     }
 
@@ -170,33 +170,14 @@ impl World {
 
     async fn back_up_during_move(self: &Rc<Self>) -> Check {
         let status = self.until_move().await?;
-        let replicas = status.shards.iter().filter_map(|shard| shard.replicas.values().next().cloned());
-
-        let mut parts = Vec::new();
-        for node in [address(0)].into_iter().chain(replicas) {
-            parts.push(succeeds("a backup ends during a move", self.download(&node).await)?);
-        }
-        let lacking = succeeds("a backup is intact", missing_shards(&parts))?;
+        let mut backup = succeeds("a backup ends during a move", self.download_all(0, &status).await)?;
+        let lacking = succeeds("a backup is intact", missing_shards(&backup))?;
         ensure(lacking.is_empty(), "a backup is complete", || format!("{lacking:?}"))?;
 
         let missing = self.below(self.count as u64) as usize;
-        parts.remove(1 + missing);
-        let lacking = succeeds("a partial backup is intact", missing_shards(&parts))?;
+        backup.parts.remove(1 + missing);
+        let lacking = succeeds("a partial backup is intact", missing_shards(&backup))?;
         ensure(lacking == [missing], "a partial backup shows what it lacks", || format!("{lacking:?}"))
-    }
-
-    /// The blocks of the backup of one node, each with its length.
-    async fn download(self: &Rc<Self>, node: &str) -> io::Result<Vec<u8>> {
-        let mut operator = self.operator_at(0, node.parse().expect("an address")).await?;
-        let mut answer = operator.call(&Request::Backup).await?;
-
-        let mut blocks = Vec::new();
-        while let Answer::Block(block) = answer {
-            blocks.extend((block.len() as u32).to_le_bytes());
-            blocks.extend(block);
-            answer = operator.call(&Request::NextBlock).await?;
-        }
-        Ok(blocks)
     }
 
     /// Only two machines of shard 0 are left, and both restart.
@@ -287,15 +268,9 @@ impl World {
         let count = self.machine(0).status().move_count;
         ensure(count == expected, invariant, || format!("{count} moves instead of {expected}"))
     }
-
-    fn machine(&self, at: usize) -> Machine {
-        self.node(at).expect("the machine runs")
-    }
 }
 
-fn missing_shards(parts: &[Vec<u8>]) -> io::Result<Vec<usize>> {
-    let mut blocks = BlockReader::new(io::Cursor::new(parts.concat()));
-    let first = blocks.read_header()?;
-    let shards = offline::check_backup(&first, blocks)?;
+fn missing_shards(backup: &Backup) -> io::Result<Vec<usize>> {
+    let shards = backup.check()?;
     Ok((0..shards.len()).filter(|number| shards[*number].is_none()).collect())
 }

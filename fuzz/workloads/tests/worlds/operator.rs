@@ -6,7 +6,9 @@ use quorate_workloads::operator::Action;
 use std::time::Duration;
 
 fn runs(name: &str, action: Action) -> impl Iterator<Item = Outcome> {
-    let faults = Faults { duration: Duration::from_secs(5), actions: vec![action.name()], ..Faults::none() };
+    // Shards take several seconds to bootstrap.
+    let duration = Duration::from_secs(if name == "shards" { 12 } else { 5 });
+    let faults = Faults { duration, actions: vec![action.name()], ..Faults::none() };
     (0..20).map(move |seed| machine(name).run_exactly(Simulation::new(seed, 3, faults.clone())))
 }
 
@@ -55,5 +57,14 @@ fn clients_outlive_their_cluster() {
     use Action::*;
     for action in [Restore, Recover, Panic, OldMachinesReturn, ReuseAddress] {
         assert_survives(action);
+    }
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn clients_outlive_their_shards() {
+    use Action::*;
+    for action in [Restore, RestoreOnEachNode, Recover, OldMachinesReturn] {
+        assert_passes_path(action.name(), 3, runs("shards", action));
     }
 }

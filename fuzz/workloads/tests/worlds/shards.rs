@@ -6,7 +6,7 @@ use quorate_workloads::shards::commits_per_second;
 
 /// Runs the scenario with this number. Each round makes other choices.
 fn passes(scenario: u64, rounds: u64) {
-    for seed in (0..rounds).map(|round| 18 * round + 2 * scenario + 1) {
+    for seed in (0..rounds).map(|round| 22 * round + 2 * scenario + 1) {
         assert_eq!(machine("shards").run(Simulation::new(seed, 6, Faults::none())).violation, None);
     }
 }
@@ -57,6 +57,16 @@ fn emptied_shard_is_not_bootstrapped_again() {
 #[test]
 fn emptied_assignment_is_not_bootstrapped_again() {
     passes(1, 1);
+}
+
+#[test]
+fn recovery_does_not_replace_a_shard_that_serves() {
+    passes(9, 1);
+}
+
+#[test]
+fn old_minority_stops_after_a_restore() {
+    passes(10, 1);
 }
 
 #[test]
