@@ -1,7 +1,7 @@
 //! Machines of shards, and clients that check or load them. `fuzz/e2e/library/test_shards.py` runs it.
 //!
-//! The variable `TLS` names a directory with certificates, and `RELEASE=1` runs the first version. A machine
-//! has its status page 99 ports above its own.
+//! The variable `TLS` names a directory with certificates, `RELEASE=1` runs the first version, and `LOG`
+//! prints warnings. A machine has its status page 99 ports above its own.
 
 use futures_util::future::try_join_all;
 use quorate::{EntryMeta, Event, State, Timestamp};
@@ -170,6 +170,10 @@ async fn load(route: impl Fn(u64) -> ClientHandle<Store>, in_flight: u64, writes
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    if std::env::var("LOG").is_ok() {
+        tracing_subscriber::fmt().with_ansi(false).with_max_level(tracing::Level::WARN).init();
+    }
+
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match &arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["machine", port, count, machines @ ..] => machine(port.parse()?, count.parse()?, machines).await?,

@@ -147,14 +147,18 @@ class Operator:
     def restore(self):
         self.restore_on([self.any_member()])
 
-    @action(UNSHARDED)
+    @action()
     def recover(self):
+        # The checks know one point of loss, so the survivor needs a replica of each shard.
+        while self.site.subject == "shards" and len(self.members) > 3:
+            self.retire(self.any_member())
         survivor = self.any_member()
 
         # The survivor has each write that precedes its last read, so the checks treat it as a backup.
         def lose_the_others():
             with self.history.record("backup"), survivor.connect() as connection:
-                connection.read("any")
+                for key in survivor.KEYS_OF_ALL_LOGS:
+                    connection.read(key)
                 survivor.switch_off()
 
         self.insist(f"a read on {survivor}", lose_the_others)

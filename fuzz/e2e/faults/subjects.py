@@ -21,6 +21,7 @@ class Service(Node):
     """A node that runs while the operator has enabled it, and no fault has killed it."""
 
     HAS_REDB = False
+    KEYS_OF_ALL_LOGS = ("any",)
 
     def __init__(self, cluster, number, host):
         super().__init__(cluster, number, host)
@@ -220,6 +221,7 @@ class RedbNode(ReplicaNode):
 
 class ShardsNode(ReplicaNode):
     COUNT = 2
+    KEYS_OF_ALL_LOGS = tuple("abcdefgh")
 
     @property
     def id(self):

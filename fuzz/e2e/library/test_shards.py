@@ -1,20 +1,24 @@
 """Operates machines of shards, the example `shard_drill`, with the command line."""
 
-import itertools
 import json
 import os
 import re
 import shutil
+import socket
 import time
 from pathlib import Path
 
 import pytest
 
-from cluster import LOOPBACK, until
+from cluster import LOOPBACK, http_request, until
 from library.examples import Deployment, start_ready, try_request
 
 # The shards of a machine follow its own port, and its status page has the last one.
 PORTS = 100
+
+
+def page_address(machine):
+    return f"{LOOPBACK}:{machine.peer_port + PORTS - 1}"
 
 
 class Site(Deployment):
@@ -45,8 +49,15 @@ class Site(Deployment):
         return self.client("total").line()
 
     def page(self):
-        address = f"{LOOPBACK}:{self.machines[0].peer_port + PORTS - 1}"
+        address = page_address(self.machines[0])
         return json.loads(until(lambda: try_request(address, "/status"))[1])["sharding"]
+
+    def recover(self, machine, options=""):
+        """Prepares the recovery of a stopped machine, and returns the output."""
+        old = machine.data.rename(machine.data.with_name(f"old-{machine.number}"))
+        words = f"recover --from {old.name} --data {machine.data.name} {options}"
+        assert "nothing was changed" in self.quorate(words, status=1)
+        return self.quorate(f"{words} --accept-data-loss")
 
     def settle(self, machines):
         def is_settled():
@@ -103,6 +114,16 @@ def test_backup_without_one_machine_is_restored(site, tmp_path):
 
     two.kill()
     until(lambda: "no leader in shard 0, 1, 2" in site.insist("status", one, status=3))
+
+    one.kill()
+    one.host.environment["LOG"] = "1"
+    one.start()
+    until(lambda: "replica{shard=2}" in one.process.output())
+    until(lambda: "shard 2: " in http_request(page_address(one), "/readyz")[1])
+    assert http_request(page_address(one), "/readyz")[0] == 503
+    assert http_request(page_address(one), "/livez")[0] == 200
+    assert 'quorate_readable{shard="2"} 0' in http_request(page_address(one), "/metrics")[1]
+    del one.host.environment["LOG"]
     site.set_aside(*site.machines)
 
     location = f"--data {one.data.name} --peer-address {one.peer_address}"
@@ -116,24 +137,100 @@ def test_backup_without_one_machine_is_restored(site, tmp_path):
     assert site.total() == total
 
 
-def test_single_shards_are_recovered_and_their_old_replicas_stop(site, cluster, tmp_path):
+def test_machine_is_recovered_from_its_replicas_and_a_backup(site, cluster):
     one, *others = site.machines
     total = site.start_checker().ask("")
     site.insist("backup all", one)
     cluster.kill(*site.machines)
-
-    (one.data / "shard-1").rename(tmp_path / "survivor")
-    site.quorate(f"recover --from survivor --data {one.data.name}/shard-1 --accept-data-loss")
-    site.quorate(f"restore all --data scratch --peer-address {one.peer_address}")
+    site.set_aside(*others)
     shutil.rmtree(one.data / "shard-2")
-    (tmp_path / "scratch/shard-2").rename(one.data / "shard-2")
+
+    assert "whole machine" in site.quorate(f"recover --from {one.data.name}/shard-1 --data new", status=1)
+    printed = site.recover(one, "--backup all")
+    assert re.search(r"1  this replica .*\n +2  the backup", printed) and "is replaced" in printed
 
     start_ready(*site.machines)
-    until(lambda: sum("recovered without" in problem for problem in site.page()["problems"]) == 4)
-    for machine, shard in itertools.product(others, ["shard-1", "shard-2"]):
-        (machine.data / shard).rename(tmp_path / f"superseded-{machine.number}-{shard}")
     site.settle(3)
     assert site.total() == total
+
+
+def test_lost_shard_is_left_out_of_a_backup_and_recovered_alone(site, cluster, tmp_path):
+    one, two, three = site.machines
+    total = site.start_checker().ask("")
+    cluster.kill(two, three)
+    for machine in two, three:
+        shutil.rmtree(machine.data / "shard-1")
+        machine.start()
+
+    until(lambda: "shard 1 was not copied" in site.quorate("backup all", one, status=1))
+    assert not (tmp_path / "all").exists()
+    assert "lacks shard 1" in site.quorate("backup inspect all.partial", status=1)
+
+    cluster.kill(*site.machines)
+    printed = site.recover(one, "--lost shard-1 --backup all.partial")
+    assert re.search(r"0  its majority .*\n +1  this replica", printed) and "keeps its majority" in printed
+    start_ready(*site.machines)
+    site.settle(3)
+    assert site.total() == total
+
+
+def test_recovery_of_a_shard_that_serves_is_withdrawn(site):
+    one, *_ = site.machines
+    checker = site.start_checker()
+    one.kill()
+    site.recover(one, "--lost shard-0")
+
+    start_ready(one)
+    assert (one.data / "replaced-shard-0.1").exists()
+    assert checker.ask("") == site.total()
+
+
+def connect_idle_client(port, application):
+    """Sends the hello of a client. Returns the connection if the node has accepted it."""
+    connection = socket.create_connection((LOOPBACK, port))
+    connection.sendall((b"quorate\x03" + application + bytes(16) + b"\x02").ljust(289, b"\0"))
+    reply = connection.recv(33, socket.MSG_WAITALL)
+    if reply[32] == 0:
+        return connection
+
+    connection.close()
+    return reply
+
+
+def test_clients_lock_out_neither_machines_nor_operators(cluster):
+    site = Site(cluster, shards=3)
+    one, two, three = site.machines
+    ports = range(one.peer_port, one.peer_port + 4)
+    # The refusal of another application names the right one.
+    applications = {port: connect_idle_client(port, bytes(8))[8:16] for port in ports}
+
+    attempts = [connect_idle_client(port, applications[port]) for port in ports for _ in range(400)]
+    accepted = [attempt for attempt in attempts if isinstance(attempt, socket.socket)]
+    assert len(accepted) == 512
+
+    two.kill()
+    start_ready(two)
+    three.kill()
+    assert "the shards are degraded" in site.insist("status", one)
+    for connection in accepted:
+        connection.close()
+
+
+@pytest.mark.release
+def test_twelve_shards_grow_through_kills_and_keep_their_leases(cluster, record_property):
+    site = Site(cluster, shards=12, machines=6, has_tls=True)
+    checker = site.start_checker()
+    for machine in site.machines[3:]:
+        machine.start()
+
+    for kill in range(7):
+        time.sleep(4)
+        machine = site.machines[kill % 6]
+        machine.kill()
+        machine.start()
+    site.settle(6)
+    assert checker.ask("") == site.total()
+    record_property("seconds of processor time", round(sum(map(processor_seconds, site.machines)), 1))
 
 
 @pytest.mark.release
@@ -161,11 +258,15 @@ def test_three_machines_grow_to_nine_and_back_with_few_moves(cluster, tmp_path, 
     assert site.page()["move_count"] <= 1.1 * 48
 
 
+def processor_seconds(machine):
+    ticks = Path(f"/proc/{machine.process.pid}/stat").read_text().split()[13:15]
+    return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
+
+
 def work(machine):
     files = Path(f"/proc/{machine.process.pid}")
-    ticks = sum(map(int, (files / "stat").read_text().split()[13:15]))
     return {
-        "µs": ticks * 1e6 / os.sysconf("SC_CLK_TCK"),
+        "µs": processor_seconds(machine) * 1e6,
         "applied commands": int(machine.process.ask("")),
         "bytes to the disk": int(re.search(r"write_bytes: (\d+)", (files / "io").read_text())[1]),
     }

@@ -86,11 +86,7 @@ fn print_plan(recovery: &Recovery, is_default: bool) {
         println!("{number:>5}  {data:<15}  {loss}");
     }
 
-    let fate = if recovery.replaces_assignment {
-        "has lost its majority, and is replaced"
-    } else {
-        "keeps its majority"
-    };
+    let fate = if recovery.replaces_assignment { "is lost, and is replaced" } else { "keeps its majority" };
     println!("\nThe assignment of the shards to the machines {fate}.");
 }
 
