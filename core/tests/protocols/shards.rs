@@ -344,15 +344,18 @@ fn no_observation_replaces_the_cluster_of_a_shard() {
 }
 
 #[test]
-fn shard_is_replaced_only_while_most_of_its_replicas_are_lost() {
+fn shard_is_not_replaced_while_another_machine_runs_with_its_data() {
     let mut site = Site::new(1);
-    assert_eq!(site.replace(RECOVERED, &[0, 1, 2]), Err(Refusal::NotLost(0)));
+    site.add([3]);
+    assert_eq!(site.replace(RECOVERED, &[0, 2]), Err(Refusal::NotLost(0, name(2))));
+    assert_eq!(site.replace(RECOVERED, &[0, 4]), Err(Refusal::NotLost(0, name(4))));
 
-    site.report_replica(1, ReplicaCondition { can_serve: true, ..ReplicaCondition::default() });
-    assert_eq!(site.replace(RECOVERED, &[0, 1]), Err(Refusal::NotLost(0)));
+    // A recovered assignment may have missed a move.
+    site.report_replica(3, ReplicaCondition::default());
+    assert_eq!(site.replace(RECOVERED, &[0, 3]), Err(Refusal::NotLost(0, name(3))));
 
     site.report_replica(1, ReplicaCondition { is_lost: true, ..ReplicaCondition::default() });
-    assert_eq!(site.replace(RECOVERED, &[0, 1, 2]), Ok(()));
+    assert_eq!(site.replace(RECOVERED, &[0, 1]), Ok(()));
 
     let shard = &site.assignment.shards[0];
     assert_eq!((shard.cluster, &shard.superseded[..]), (Some(RECOVERED), &[CLUSTER][..]));
@@ -383,12 +386,15 @@ fn machine_expects_replicas_until_restored_shards_have_three() {
     site.assignment = site.assignment.restored(&name(0), &[RECOVERED]);
     site.shards[0] = Observation { cluster: RECOVERED, last_id: NodeId::new(3), members: [].into() };
     site.add(1..4);
-    let expecting =
-        |site: &Site| Vec::from_iter((0..4).filter(|at| site.assignment.may_get_replica(&name(*at))));
+    let expecting = |site: &Site, running: &[usize]| {
+        let running = running.iter().copied().map(name).collect();
+        Vec::from_iter((0..4).filter(|at| site.assignment.may_get_replica(&name(*at), &running)))
+    };
 
-    assert_eq!(expecting(&site), [1, 2, 3]);
+    assert_eq!(expecting(&site, &[0, 1, 2, 3]), [1, 2, 3]);
+    assert_eq!(expecting(&site, &[1, 2, 3]), []);
     assert_eq!(site.settle(), 2);
-    assert_eq!(expecting(&site), []);
+    assert_eq!(expecting(&site, &[0, 1, 2, 3]), []);
 }
 
 #[test]

@@ -67,7 +67,8 @@ impl<S: StateMachine, R: Spawn> Shards<S, R> {
     /// [ready](ReplicaHandle::ready). The next machine may then be restarted, or lose its disk.
     ///
     /// Shards of other machines do not count, nor does a replica that is being moved here. A restarted
-    /// machine needs no majority of all machines.
+    /// machine needs no majority of all machines. After a restore, a machine also waits until it has its
+    /// share of the shards.
     ///
     /// # Errors
     /// The machine has stopped, for example because its cluster has another number of shards.

@@ -163,8 +163,8 @@ pub enum Refusal {
     NoSpace(usize),
     /// This shard still needs its first machines.
     NotBootstrapped(usize),
-    /// The shard with this number serves, or most of its replicas run and have their data.
-    NotLost(usize),
+    /// The shard with this number has a replica on this machine, which runs.
+    NotLost(usize, String),
     /// The command does not fit the present assignment.
     Outdated,
 }
@@ -317,14 +317,18 @@ impl Assignment {
             return Err(Refusal::Outdated);
         }
 
-        let voters = shard.voters();
-        let others = voters.iter().filter(|voter| **voter != machine && running.contains(**voter));
-        let reports = others.map(|voter| self.machines.get(*voter)?.condition.replicas.get(&number));
         // A replica that has not reported yet may be reading its log.
-        let intact = reports.clone().filter(|report| report.is_none_or(|report| !report.is_lost)).count();
-        // Rule shards.replace.lost: A shard is replaced only if it cannot serve with the replicas that run.
-        if 2 * intact > voters.len() || reports.flatten().any(|report| report.can_serve) {
-            return Err(Refusal::NotLost(number));
+        let may_have_data = |other: &&String| match self.machines.get(*other) {
+            Some(row) => match row.condition.replicas.get(&number) {
+                Some(report) => !report.is_lost,
+                None => shard.voters().contains(other.as_str()),
+            },
+            None => true,
+        };
+        // Even a single replica may have commands that the prepared cluster lacks.
+        // Rule shards.replace.lost: A shard is not replaced while another machine runs with its data.
+        if let Some(other) = running.iter().filter(|other| *other != machine).find(may_have_data) {
+            return Err(Refusal::NotLost(number, other.clone()));
         }
 
         self.shard_mut(number)?.replace(*new);
@@ -362,10 +366,12 @@ impl Assignment {
         begun + missing.sum::<usize>()
     }
 
-    /// Returns true if a restored shard lacks a replica, and this machine could take it.
-    pub fn may_get_replica(&self, machine: &str) -> bool {
+    /// Returns true if a restored shard lacks a replica, and this machine could take it. A shard grows only
+    /// while all its machines are among the `running` ones.
+    pub fn may_get_replica(&self, machine: &str, running: &BTreeSet<String>) -> bool {
         let could_move_here = |(number, shard): (usize, &Shard)| {
             shard.machines.len() < REPLICAS
+                && shard.machines.is_subset(running)
                 && !shard.machines.contains(machine)
                 && self.free_bytes(machine) >= self.needed_bytes(number)
         };
@@ -445,9 +451,10 @@ impl fmt::Display for Refusal {
             Self::NotBootstrapped(shard) => {
                 write!(f, "shard {shard} is not bootstrapped yet: start all of its machines first")
             }
-            Self::NotLost(shard) => write!(
+            Self::NotLost(shard, machine) => write!(
                 f,
-                "shard {shard} has its replicas on machines that run: let them serve, or stop those machines"
+                "{machine} has a replica that may be more recent: recover from that machine instead, or stop \
+                 it and move its `shard-{shard}` away"
             ),
             Self::Outdated => f.write_str("the assignment has changed since this command was planned"),
         }

@@ -51,9 +51,8 @@ impl Machine {
         if !has_joined {
             return Some("this machine has not joined its cluster, or knows no shards yet".into());
         }
-        assignment
-            .may_get_replica(address)
-            .then(|| "this machine waits for replicas of restored shards".into())
+        let awaits_replica = assignment.may_get_replica(address, &self.running());
+        awaits_replica.then(|| "this machine waits for replicas of restored shards".into())
     }
 
     /// The reason why a shard cannot count on this machine, if the shard has to.

@@ -1,6 +1,6 @@
 //! What the tasks and the handles of a machine share. Nothing here knows the type of the state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -87,6 +87,12 @@ impl Machine {
     /// Changes the assignment. A refusal has the kind `Refused`.
     pub(super) async fn command(&self, command: Command) -> Result<(), Error> {
         self.replica.command(command).await?.map_err(|refusal| Error::caused_by(ErrorKind::Refused, refusal))
+    }
+
+    /// The addresses of the machines that this one hears in the cluster of the assignment, with its own.
+    pub(super) fn running(&self) -> BTreeSet<String> {
+        let members = self.node.status().nodes.into_iter();
+        members.filter(|member| member.is_live).map(|member| member.row.node.address).collect()
     }
 
     pub(super) fn condition(&self) -> Condition {

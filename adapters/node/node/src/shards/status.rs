@@ -18,15 +18,13 @@ impl Machine {
     pub(super) fn status(&self) -> ShardsStatus {
         let view = self.view();
         let members = self.node.status();
-        let live =
-            members.nodes.iter().filter(|node| node.is_live).map(|node| &*node.row.node.address).collect();
 
         // This machine knows its own replicas, also if it cannot report them.
         let mut assignment = Assignment::clone(&view.assignment);
         if let Some(own) = assignment.machines.get_mut(&self.layout.address) {
             own.condition = self.condition();
         }
-        let facts = Facts { assignment: &assignment, live, now: *lock(&self.time) };
+        let facts = Facts { assignment: &assignment, live: self.running(), now: *lock(&self.time) };
 
         let mut status = facts.status(view.is_confirmed && members.can_serve());
         let of_shards = std::mem::take(&mut status.problems);
@@ -84,7 +82,7 @@ pub(super) fn describe(problem: &Problem, directory: &str) -> String {
 
 struct Facts<'f> {
     assignment: &'f Assignment,
-    live: Vec<&'f str>,
+    live: BTreeSet<String>,
     now: Timestamp,
 }
 
@@ -194,6 +192,6 @@ impl Facts<'_> {
     }
 
     fn is_live(&self, machine: &str) -> bool {
-        self.live.contains(&machine)
+        self.live.contains(machine)
     }
 }

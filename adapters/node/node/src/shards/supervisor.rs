@@ -403,7 +403,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         ReplicaCondition {
             is_leader: status.is_leader,
             can_serve: members.can_serve(),
-            is_lost: members.member.is_none(),
+            is_lost: members.member.is_none() || status.problems.contains(&Problem::LostState),
             version: status.version,
             disk_bytes: 0,
             copied_bytes: if is_target { rounded(node.counters().bytes_in) } else { 0 },

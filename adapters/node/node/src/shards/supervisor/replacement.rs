@@ -6,7 +6,7 @@ use quorate::ClusterId;
 use quorate::cluster::Problem;
 use quorate::placement::shards::{Command, Replacement, Shard};
 
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::replica::{ReplicaRuntime, StateMachine};
 use crate::shards::client::ClientOptions;
 use crate::shards::factory::Factory;
@@ -26,21 +26,24 @@ pub(super) async fn propose<S: StateMachine, R: ReplicaRuntime>(
 ) -> Result<(), Error> {
     let layout = &machine.layout;
     let name = shard_name(&layout.name, number, layout.count);
-    let replicas = shard.hosts().iter().map(|host| replica_address(host, number)).collect();
+    // A recovered assignment may have missed a move, so any machine may have a replica.
+    let running = machine.running();
+    let silent_hosts = shard.hosts().into_iter().filter(|host| !running.contains(*host));
+    let hosts = running.iter().map(String::as_str).chain(silent_hosts);
+    let replicas = hosts.map(|host| replica_address(host, number)).collect();
     let options = ClientOptions { timeout: READ_TIMEOUT, ..factory.client_options() };
     if options.probe::<S, R>(name, old, replicas).await?.is_some() {
         return machine.command(Command::Withdraw(number, new)).await;
     }
 
-    let members = machine.node.status();
-    let live = members.nodes.iter().filter(|node| node.is_live).map(|node| &node.row.node.address);
-    // A machine that has not joined a recovered assignment yet still has its replicas.
-    let outsiders = members.problems.iter().filter_map(|problem| match problem {
-        Problem::OtherCluster { address, .. } => Some(address),
-        _ => None,
-    });
+    // Such a machine has stopped its replicas, and reports nothing about them.
+    for problem in machine.node.status().problems {
+        if let Problem::OtherCluster { address, .. } = problem {
+            let message = format!("{address} runs with another assignment: let it join, or switch it off");
+            return Err(Error::new(ErrorKind::Refused, message));
+        }
+    }
 
-    let running = live.chain(outsiders).cloned().collect();
-    let replacement = Replacement { old, new, machine: layout.address.clone(), running };
+    let replacement = Replacement { old, new, machine: layout.address.clone(), running: machine.running() };
     machine.command(Command::Replace(number, replacement)).await
 }
