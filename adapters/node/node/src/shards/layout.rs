@@ -10,12 +10,13 @@
 //!  replaced-shard-7.1/  a replica of another cluster than the shard's, which only an operator deletes
 //! ```
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use quorate::cluster::{Identity, IdentityFile};
 use quorate::placement::shards::Assignment;
-use quorate::{ClusterId, CommandIndex};
+use quorate::{ClusterId, CommandIndex, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::error::Error;
@@ -133,9 +134,23 @@ pub(super) fn check_unused(directory: &Path) -> Result<(), Error> {
     Ok(())
 }
 
-/// The identity of the replica in a directory, if that is a member of a cluster.
+/// The identity of the replica in a directory, if that is a member of a cluster. The log prevails over the
+/// identity file, which has no checksum.
 pub(super) fn identity_in(directory: &Path) -> Result<Option<Identity>, Error> {
-    Ok(read_identity(directory)?.and_then(member_in))
+    let of_file = read_identity(directory)?.and_then(member_in);
+    if !quorate_disk::exists(directory).map_err(Error::setup_from)? {
+        return Ok(None);
+    }
+
+    let owner = match quorate_disk::owner(directory) {
+        Ok(Some(owner)) => owner,
+        Err(error @ quorate_disk::Error::Io { .. }) => return Err(Error::setup_from(error)),
+        Ok(None) | Err(_) => return Ok(of_file),
+    };
+    let cluster = ClusterId::new(owner.cluster);
+    let id = NodeId::new(owner.node);
+    let agreeing = of_file.filter(|identity| identity.cluster == cluster && identity.id == id);
+    Ok(agreeing.or_else(|| Some(Identity::first(cluster, id, &BTreeMap::new(), 0))))
 }
 
 pub(super) fn member_in(file: IdentityFile) -> Option<Identity> {
@@ -181,10 +196,11 @@ pub(super) fn split(address: &str) -> (&str, usize) {
     (host, port.parse::<u16>().unwrap_or_default().into())
 }
 
-/// The cluster that the replica in a directory was prepared to replace.
+/// The cluster that the replica in a directory was prepared to replace. A damaged file names the cluster
+/// zero, which is as unknown as that of a flipped digit.
 pub(super) fn read_replaces(directory: &Path) -> Result<Option<ClusterId>, Error> {
     let bytes = read_if_present(&directory.join(REPLACES_FILE))?;
-    Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
+    Ok(bytes.map(|bytes| serde_json::from_slice(&bytes).unwrap_or_default()))
 }
 
 pub(super) fn write_replaces(directory: &Path, cluster: ClusterId) -> Result<(), Error> {
@@ -245,6 +261,25 @@ mod tests {
     use quorate::placement::shards::Shard;
 
     use super::*;
+    use crate::storage::{DiskStorage, IDENTITY_FILE, Storage};
+
+    #[test]
+    fn log_prevails_over_a_damaged_identity_file() {
+        let root = tempfile::tempdir().expect("a directory");
+        let id = NodeId::new(5);
+        let identity = Identity::first(ClusterId::new(7), id, &[(id, "a:1".into())].into(), 1);
+        let mut storage = DiskStorage::open_managed(root.path(), Default::default()).expect("it is empty");
+        storage.init(identity.clone()).expect("there is space");
+        drop(storage);
+        assert_eq!(identity_in(root.path()), Ok(Some(identity)));
+
+        let path = root.path().join(IDENTITY_FILE);
+        let intact = fs::read_to_string(&path).expect("it was written");
+        for damaged in [intact.replace('5', "4"), intact.replace('{', "z")] {
+            fs::write(&path, damaged).expect("there is space");
+            assert_eq!(identity_in(root.path()).map(|identity| Some(identity?.id)), Ok(Some(id)));
+        }
+    }
 
     #[test]
     fn no_flipped_bit_changes_the_stored_assignment() {

@@ -211,8 +211,10 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
                 Ok(())
             }
             Duty::AskOperator => Err(Error::setup(format!(
-                "{} belongs to another cluster than the shard: stop the machine, and move it away",
-                self.directory.display()
+                "{} belongs to another cluster than the shard, or its file `replaces` is damaged: stop the \
+                 machine, and either move it away, or keep its data by `quorate recover --lost shard-{}`",
+                self.directory.display(),
+                self.number
             ))),
         }
     }

@@ -29,7 +29,7 @@ pub(super) enum Duty {
         old: ClusterId,
         new: ClusterId,
     },
-    /// The directory has served a cluster of which the assignment knows nothing.
+    /// The directory has served, or was to replace, a cluster of which the assignment knows nothing.
     AskOperator,
 }
 
@@ -47,23 +47,28 @@ impl Duty {
     }
 
     fn run(shard: &Shard, member: StoredMember) -> Self {
-        // The assignment has chosen a restored replica, which therefore waits for no list.
-        let machines = if member.stage == Stage::Restored { Vec::new() } else { hosts(shard) };
+        // The assignment has chosen a restored replica, which therefore waits for no list. Once others have
+        // joined, its directory may be an old copy, and must not serve alone.
+        let is_first = member.stage == Stage::Restored && shard.members.keys().all(|id| *id == member.id);
+        let machines = if is_first { Vec::new() } else { hosts(shard) };
         Self::Run(Entrance { cluster: Some(member.cluster), machines })
     }
 
     /// Decides about a member that has left the shard, or belongs to another cluster.
     fn of_other(shard: &Shard, member: StoredMember) -> Self {
         if shard.has_removed(member.cluster, member.id) {
-            Self::Delete
-        } else if shard.superseded.contains(&member.cluster) {
-            Self::SetAside
-        } else if let Some(old) = member.replaces.filter(|old| shard.cluster == Some(*old)) {
-            Self::Propose { old, new: member.cluster }
-        } else if member.stage == Stage::Established {
-            Self::AskOperator
-        } else {
-            Self::SetAside
+            return Self::Delete;
+        }
+        if shard.superseded.contains(&member.cluster) {
+            return Self::SetAside;
+        }
+
+        match member.replaces {
+            Some(old) if shard.cluster == Some(old) => Self::Propose { old, new: member.cluster },
+            _ if member.stage == Stage::Established => Self::AskOperator,
+            Some(old) if !shard.superseded.contains(&old) => Self::AskOperator,
+            // Another restore or recovery has won, and this cluster has never served.
+            Some(_) | None => Self::SetAside,
         }
     }
 
@@ -87,4 +92,62 @@ fn is_current(shard: &Shard, member: StoredMember) -> bool {
 
 fn hosts(shard: &Shard) -> Vec<String> {
     shard.hosts().into_iter().map(String::from).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use quorate::placement::shards::{self, Assignment, Member, Observation};
+
+    use super::*;
+
+    const OLD: ClusterId = ClusterId::new(7);
+    const CURRENT: ClusterId = ClusterId::new(8);
+    const OTHER: ClusterId = ClusterId::new(9);
+
+    /// A shard that was restored on the machine `a` as member 4, and now has these members.
+    fn view(members: &[(u64, &str)], is_confirmed: bool) -> View {
+        let mut old = Assignment::default();
+        old.shards.push(Shard::default());
+        let mut assignment = old.restored("a", &[OLD]).restored("a", &[CURRENT]);
+
+        let voter = |(id, machine): &(u64, &str)| {
+            (NodeId::new(*id), Member { machine: (*machine).into(), stage: shards::Stage::Voter })
+        };
+        let members = members.iter().map(voter).collect();
+        assignment.shards[0].observe(&Observation { cluster: CURRENT, last_id: NodeId::new(5), members });
+        View { assignment: Arc::new(assignment), is_confirmed, successor: None }
+    }
+
+    fn duty(view: &View, cluster: ClusterId, stage: Stage, replaces: Option<ClusterId>) -> Duty {
+        Duty::of(view, 0, "a", Some(StoredMember { cluster, id: NodeId::new(4), stage, replaces }))
+    }
+
+    #[test]
+    fn only_a_confirmed_assignment_deletes_a_replica() {
+        let of_removed =
+            |is_confirmed| duty(&view(&[(5, "b")], is_confirmed), CURRENT, Stage::Established, None);
+        assert!(matches!(of_removed(false), Duty::Wait));
+        assert!(matches!(of_removed(true), Duty::Delete));
+    }
+
+    #[test]
+    fn old_copy_of_a_restored_replica_waits_for_the_others() {
+        let list = |members| match duty(&view(members, true), CURRENT, Stage::Restored, None) {
+            Duty::Run(entrance) => entrance.machines,
+            _ => panic!("the replica is a member"),
+        };
+        assert!(list(&[(4, "a")]).is_empty());
+        assert_eq!(list(&[(4, "a"), (5, "b")]), ["a", "b"]);
+    }
+
+    #[test]
+    fn prepared_cluster_is_proposed_only_for_the_one_that_was_lost() {
+        let view = view(&[(5, "b")], true);
+        assert!(matches!(duty(&view, OTHER, Stage::Restored, Some(CURRENT)), Duty::Propose { .. }));
+        assert!(matches!(duty(&view, OTHER, Stage::Restored, Some(OLD)), Duty::SetAside));
+        assert!(matches!(duty(&view, OTHER, Stage::Restored, Some(ClusterId::new(0))), Duty::AskOperator));
+        assert!(matches!(duty(&view, OTHER, Stage::Established, None), Duty::AskOperator));
+    }
 }
