@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import resource
 import shutil
 import socket
 import time
@@ -197,21 +198,27 @@ def connect_idle_client(port, application):
     return reply
 
 
-def test_clients_lock_out_neither_machines_nor_operators(cluster):
-    site = Site(cluster, shards=3)
+def test_thousand_clients_lock_out_neither_peers_nor_operators(cluster):
+    site = Site(cluster, shards=12)
     one, two, three = site.machines
-    ports = range(one.peer_port, one.peer_port + 4)
+    resource.prlimit(one.process.pid, resource.RLIMIT_NOFILE, (1024, 1024))
+    checker = site.start_checker()
+
+    ports = range(one.peer_port, one.peer_port + 13)
     # The refusal of another application names the right one.
     applications = {port: connect_idle_client(port, bytes(8))[8:16] for port in ports}
-
-    attempts = [connect_idle_client(port, applications[port]) for port in ports for _ in range(400)]
+    attempts = [connect_idle_client(port, applications[port]) for _ in range(1000) for port in ports]
     accepted = [attempt for attempt in attempts if isinstance(attempt, socket.socket)]
-    assert len(accepted) == 512
+    assert 300 < len(accepted) <= 384
 
+    # The first machine has to accept its peer again, and is then needed for each majority.
     two.kill()
     start_ready(two)
     three.kill()
     assert "the shards are degraded" in site.insist("status", one)
+    total = int(site.total())
+    until(lambda: int(site.total()) > total)
+    assert checker.ask("") == site.total()
     for connection in accepted:
         connection.close()
 

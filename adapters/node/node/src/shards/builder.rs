@@ -91,8 +91,8 @@ impl<S: StateMachine, R: Spawn> Builder<Shards<S, R>> {
     }
 
     /// The connections of clients that this machine accepts, on all its ports together. A client has one for
-    /// its routes, and one for each shard that it has used, each to any machine. Routes get at most two
-    /// thirds.
+    /// its routes, and one for each shard that it has used, each to any machine. A third of them is for
+    /// routes.
     ///
     /// The default is 512, or less from nine shards on, so that 1,024 file descriptors suffice for up to 20
     /// shards. Other machines and operators do not count. Raise `ulimit -n` together with this limit.

@@ -40,6 +40,7 @@ pub(super) struct Factory<S: StateMachine, R: ReplicaRuntime> {
     pub(super) own: ShardsSettings<S, R>,
     listen: String,
     timeout: Duration,
+    /// The places that the replicas of all shards share.
     client_places: Places,
     #[cfg(feature = "tls")]
     certificates: Option<Certificates>,
@@ -83,8 +84,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
             .cluster(listed)
             .role(Role::Learner)
             .limits(|limits| limit_memory(limits, MIN_REPLICA_BYTES))
-            // Otherwise idle clients could leave no place for any request to a shard.
-            .limits(|limits| limits.clients = self.max_clients() - self.max_clients() / 3)
+            .limits(|limits| limits.clients = self.max_route_clients())
             .snapshot_entries(4096)
             .read_only_clients();
         builder.complete_recovery()?;
@@ -122,20 +122,27 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
     pub(super) fn replica(&self, shard: usize) -> ReplicaBuilder<S, R> {
         let Layout { name, count, address, .. } = &self.layout;
         let builder = Replica::at(replica_address(address, shard), self.layout.shard_directory(shard));
-        let builder = self
+        let mut builder = self
             .with_shared_settings(builder, &shard)
             .name(shard_name(name, shard, *count))
             .listen(replica_address(&self.listen, shard))
             .limits(|limits| limit_memory(limits, self.own.memory_bytes / count))
-            .limits(|limits| limits.clients = self.max_clients())
+            .limits(|limits| limits.clients = self.max_clients() - self.max_route_clients())
             .limits(|limits| limits.handshakes = (HANDSHAKES / count).clamp(16, limits.handshakes))
             .serve_clients();
+        builder.own.client_places = self.client_places.clone();
         self.own.configure.iter().fold(builder, |builder, configure| configure(builder))
     }
 
     fn max_clients(&self) -> usize {
         let left = CONNECTIONS.saturating_sub(CONNECTIONS_PER_SHARD * self.layout.count);
-        self.own.clients.unwrap_or(left.clamp(128, Limits::default().clients)).max(1)
+        self.own.clients.unwrap_or(left.clamp(128, Limits::default().clients)).max(3)
+    }
+
+    /// Routes have places of their own. Otherwise idle clients could leave none for requests, and busy
+    /// clients none for the news of a restore.
+    fn max_route_clients(&self) -> usize {
+        self.max_clients() / 3
     }
 
     pub(super) fn client_options(&self) -> ClientOptions {
@@ -165,7 +172,6 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
     ) -> ReplicaBuilder<T, R> {
         // A span of a lower level would be missing from warnings, if the logger shows only those.
         builder.own.span = error_span!(parent: None, "replica", %shard);
-        builder.own.client_places = self.client_places.clone();
         #[cfg(feature = "tls")]
         builder.settings.certificates.clone_from(&self.certificates);
 
