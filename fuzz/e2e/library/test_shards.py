@@ -158,6 +158,7 @@ def test_machine_is_recovered_from_its_replicas_and_a_backup(site, cluster):
 def test_lost_shard_is_left_out_of_a_backup_and_recovered_alone(site, cluster, tmp_path):
     one, two, three = site.machines
     total = site.start_checker().ask("")
+    site.insist("backup complete", one)
     cluster.kill(two, three)
     for machine in two, three:
         shutil.rmtree(machine.data / "shard-1")
@@ -168,11 +169,13 @@ def test_lost_shard_is_left_out_of_a_backup_and_recovered_alone(site, cluster, t
     assert "lacks shard 1" in site.quorate("backup inspect all.partial", status=1)
 
     cluster.kill(*site.machines)
-    printed = site.recover(one, "--lost shard-1 --backup all.partial")
+    inspect = f"inspect {one.data.name}/shard-1 -o json"
+    skipped = re.findall(r'"(\d+:[0-9a-f]{8})"', site.quorate(inspect))[-1]
+    printed = site.recover(one, f"--lost shard-1 --backup all.partial --skip {skipped}")
     assert re.search(r"0  its majority .*\n +1  this replica", printed) and "keeps its majority" in printed
     start_ready(*site.machines)
     site.settle(3)
-    assert site.total() == total
+    assert int(site.total()) == int(total) - 1
 
 
 def test_recovery_of_a_shard_that_serves_is_withdrawn(site):

@@ -120,9 +120,11 @@ impl<N: ReplicaKind> Builder<N> {
     }
 
     /// Carries out a recovery that the command line has prepared, as a start would. This blocks.
-    pub(crate) fn complete_recovery(&self) -> Result<(), Error> {
+    pub(crate) fn complete_recovery(&self, remedy: &str) -> Result<(), Error> {
         let replica: &ReplicaSettings = self.own.borrow();
-        replica.span.in_scope(|| plan::carry_out(&self.settings, replica, N::Runtime::clock().wall_time()))
+        replica
+            .span
+            .in_scope(|| plan::carry_out(&self.settings, replica, N::Runtime::clock().wall_time(), remedy))
     }
 
     /// Checks the settings, and lets `write` create the first node in the empty directory.

@@ -87,7 +87,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
             .limits(|limits| limits.clients = self.max_route_clients())
             .snapshot_entries(4096)
             .read_only_clients();
-        builder.complete_recovery()?;
+        builder.complete_recovery("repeat `quorate recover` from the old directory of the machine")?;
 
         // The listed machines may have been drained.
         if let Some(stored) = stored

@@ -246,7 +246,8 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         let factory = Arc::clone(&self.factory);
         let number = self.number;
         let read = move || {
-            factory.replica(number).complete_recovery()?;
+            let remedy = format!("to change it, run `quorate recover --lost shard-{number}` on this machine");
+            factory.replica(number).complete_recovery(&remedy)?;
 
             let directory = factory.layout.shard_directory(number);
             let Some(identity) = factory.read_identity(&directory)? else { return Ok(None) };

@@ -240,7 +240,9 @@ impl ReplicaLaunch {
         claim_directory(&self.settings.directory, &application)?;
         #[cfg(feature = "http")]
         let http = self.replica.http.as_deref().map(super::pages::bind::<R>).transpose()?.flatten();
-        plan::carry_out(&self.settings, &self.replica, R::clock().wall_time())?;
+        let remedy =
+            format!("to repeat `quorate recover`, first delete {}", self.settings.directory.display());
+        plan::carry_out(&self.settings, &self.replica, R::clock().wall_time(), &remedy)?;
 
         let timeout = self.settings.timeout;
         let limits = self.replica.limits;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate::exactly_once::sequencer::{Delivery, Operation, TurnRequest};
 use quorate::lock_service::lease_holder::Action;
 
-pub(crate) use super::plan::check_absent as check_no_recovery;
+pub(crate) use super::plan::{check_absent as check_no_recovery, survivors_in as planned_survivors};
 use super::{doubts, plan};
 use crate::backup::{
     BackupHeader, BlockReader, Inspection, LoggedCommand, Selection, Survivors, Target,
@@ -110,6 +110,22 @@ pub(crate) fn read_state<S: StateMachine + Clone>(
         state.commit().cloned()
     };
     replay().map_err(Error::setup_from)
+}
+
+/// Those of the `commands` that the most up-to-date log has after its snapshot.
+pub(crate) fn find_commands(
+    mut survivors: Survivors<CommandLog>,
+    commands: &[CommandRef],
+) -> Result<Vec<CommandRef>, Error> {
+    let mut found = Vec::new();
+    let replayed = super::replay_log(&survivors.chosen, &mut survivors.log, &[], &mut |entry| {
+        found.extend(
+            entry.steps().filter_map(|step| CommandRef::of(&step)).filter(|it| commands.contains(it)),
+        );
+        Ok(())
+    });
+    replayed.map_err(Error::setup_from)?;
+    Ok(found)
 }
 
 /// Makes a durable copy of the directory of a replica, if it exists.

@@ -30,6 +30,7 @@ use crate::start::directory::state_directory;
 
 const PENDING: &str = "pending-recovery";
 const PLAN: &str = "plan";
+const SURVIVOR: &str = "survivor-";
 const REPLAY: &str = "replay";
 const READY: &str = "ready";
 
@@ -73,8 +74,21 @@ pub(crate) fn check_absent(directory: &Path) -> Result<(), Error> {
     )))
 }
 
-/// Carries out the plan in the data directory, if there is one.
-pub(crate) fn carry_out(settings: &Settings, replica: &ReplicaSettings, now: WallTime) -> Result<(), Error> {
+/// The copies of the survivors in the plan of a data directory. Empty if there is no plan.
+pub(crate) fn survivors_in(directory: &Path) -> Result<Vec<PathBuf>, Error> {
+    let pending = directory.join(PENDING);
+    let names = files_in(&pending).map_err(Error::setup_from)?;
+    let copies = names.iter().filter(|name| name.to_string_lossy().starts_with(SURVIVOR));
+    Ok(copies.map(|name| pending.join(name)).collect())
+}
+
+/// Carries out the plan in the data directory, if there is one. `remedy` ends the message of a failed replay.
+pub(crate) fn carry_out(
+    settings: &Settings,
+    replica: &ReplicaSettings,
+    now: WallTime,
+    remedy: &str,
+) -> Result<(), Error> {
     let directory = &settings.directory;
     let pending = directory.join(PENDING);
     if !exists(&pending).map_err(Error::setup_from)? {
@@ -86,12 +100,8 @@ pub(crate) fn carry_out(settings: &Settings, replica: &ReplicaSettings, now: Wal
         || fs::read_dir(&pending).is_ok_and(|files| files.count() == 0);
     if !is_replayed {
         replay(&pending, settings, replica, now).map_err(|error| {
-            Error::setup(format!(
-                "the recovery has failed, and nothing was changed: {error}; to repeat `quorate recover`, \
-                 first delete {}",
-                directory.display()
-            ))
-            .with_source(error)
+            Error::setup(format!("the recovery has failed, and nothing was changed: {error}; {remedy}"))
+                .with_source(error)
         })?;
     }
 
@@ -143,7 +153,7 @@ fn install(pending: &Path, directory: &Path) -> io::Result<()> {
 
 impl Plan {
     fn copies(&self, pending: &Path) -> Vec<PathBuf> {
-        (1..=self.survivors).map(|number| pending.join(format!("survivor-{number}"))).collect()
+        (1..=self.survivors).map(|number| pending.join(format!("{SURVIVOR}{number}"))).collect()
     }
 }
 

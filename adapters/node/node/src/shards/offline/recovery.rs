@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use quorate::placement::shards::{Assignment, Shard};
+use quorate::placement::shards::Assignment;
 use quorate::{ClusterId, Position};
-use quorate_disk::exists;
 
 use super::{BackedUpShard, cluster_in, name_of, read_assignment, read_shards, restore_shard};
 use crate::backup::{BackupHeader, BlockReader, Survivors, explain};
@@ -41,7 +40,7 @@ pub enum Source {
     },
     /// The backup. The shard loses the commands after this Unix time.
     Backup(Duration),
-    /// The machine at this address has the only surviving replica, and needs a recovery of its own.
+    /// The machine at this address has a surviving replica, and needs a recovery of its own.
     Elsewhere(String),
     /// No replica has survived, and there is no backup of the shard.
     Nothing,
@@ -123,12 +122,18 @@ impl Recovery {
         &self.layout.address
     }
 
+    /// Returns true if this machine would replace neither the assignment nor any shard.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        !self.replaces_assignment && !self.sources.iter().any(Source::is_replacement)
+    }
+
     /// Writes the machine into an empty `directory`. Its next start replays the logs of the survivors without
     /// the `skipped` commands, and asks the assignment to replace each lost shard.
     ///
     /// # Errors
-    /// Nothing is to be recovered, a shard needs the backup, the skipped commands are not in the only
-    /// recovered shard, or the directory is not empty or cannot be written. Nothing is left behind.
+    /// Nothing is to be recovered, a shard needs the backup, no recovered shard has one of the skipped
+    /// commands, or the directory is not empty or cannot be written. Nothing is left behind.
     pub fn prepare(self, directory: &Path, skipped: &[CommandRef]) -> Result<(), Error> {
         self.write(directory, skipped, |_, _| Ok(()))
     }
@@ -166,21 +171,17 @@ impl Recovery {
         skipped: &[CommandRef],
         restore_shards: impl FnOnce(&Layout, &[Source]) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let replayed =
-            self.sources.iter().filter(|source| matches!(source, Source::Survivors { .. })).count();
-        if !skipped.is_empty() && replayed != 1 {
-            return Err(Error::setup("a skipped command belongs to one shard: name only that one as lost"));
+        if self.is_empty() {
+            return Err(Error::setup("this machine has nothing to recover"));
         }
-        if !self.replaces_assignment && !self.sources.iter().any(Source::is_replacement) {
-            return Err(Error::setup("this machine has nothing to recover: start it as it is"));
-        }
+        let skipped = self.divide(skipped)?;
 
         let application = layout::assignment_name(&self.layout.name);
         fill_empty_directory(directory, &application, |directory| {
             let new = Layout { directory: directory.into(), ..self.layout.clone() };
             restore_shards(&new, &self.sources)?;
             for (number, source) in self.sources.iter().enumerate() {
-                self.write_shard(&new, number, source, skipped)?;
+                self.write_shard(&new, number, source, &skipped[number])?;
             }
 
             // A damaged copy of the assignment is left out, because the machine writes it again.
@@ -194,6 +195,26 @@ impl Recovery {
             }
             Ok(())
         })
+    }
+
+    /// The commands that each shard skips.
+    fn divide(&self, skipped: &[CommandRef]) -> Result<Vec<Vec<CommandRef>>, Error> {
+        let mut by_shard = vec![Vec::new(); self.sources.len()];
+        for (number, source) in self.sources.iter().enumerate() {
+            if !skipped.is_empty()
+                && matches!(source, Source::Survivors { .. })
+                && let Some(replicas) = self.read_replicas(number)?
+            {
+                by_shard[number] = offline::find_commands(replicas, skipped)?;
+            }
+        }
+
+        match skipped.iter().find(|command| by_shard.iter().all(|found| !found.contains(command))) {
+            Some(command) => Err(Error::setup(format!(
+                "no recovered shard has the command {command} after its snapshot: see `quorate inspect`"
+            ))),
+            None => Ok(by_shard),
+        }
     }
 
     /// Prefers any surviving replica to the backup. A replica that cannot be read is an error, and no reason
@@ -220,11 +241,18 @@ impl Recovery {
         {
             return Ok(Source::Elsewhere(voter.into()));
         }
-        if let Some(replicas) = self.read_replicas(number, shard)? {
+        if let Some(replicas) = self.read_replicas(number)? {
             return Ok(Source::Survivors {
                 last: replicas.last_entry(),
                 are_majority: replicas.are_majority(),
             });
+        }
+
+        // Only a machine that should have had a replica takes the backup for a shard that is named as lost.
+        if let [voter, ..] = left[..]
+            && !left.contains(&self.address())
+        {
+            return Ok(Source::Elsewhere(voter.into()));
         }
 
         let Some(BackedUpShard { header, .. }) = backed_up else { return Ok(Source::Nothing) };
@@ -235,15 +263,15 @@ impl Recovery {
     }
 
     /// Reads the replicas of a shard on the survivors. `None` if none of them has data that still count.
-    fn read_replicas(&self, number: usize, shard: &Shard) -> Result<Option<Survivors<CommandLog>>, Error> {
+    fn read_replicas(&self, number: usize) -> Result<Option<Survivors<CommandLog>>, Error> {
+        let shard = &self.assignment.shards[number];
         let mut replicas = Vec::new();
         for machine in &self.directories {
             let directory = machine.join(layout::shard_directory_name(number));
-            offline::check_no_recovery(&directory)?;
-            let has_log = exists(&directory).map_err(Error::setup_from)?
-                && quorate_disk::owner(&directory).map_err(Error::setup_from)?.is_some();
+            // The replay of an earlier recovery may have failed.
+            replicas.extend(offline::planned_survivors(&directory)?);
 
-            if has_log && cluster_in(&directory)?.is_none_or(|cluster| !shard.superseded.contains(&cluster)) {
+            if cluster_in(&directory)?.is_some_and(|cluster| !shard.superseded.contains(&cluster)) {
                 replicas.push(directory);
             }
         }
@@ -268,7 +296,7 @@ impl Recovery {
             return offline::copy(&self.layout.shard_directory(number), &directory);
         }
 
-        if let Some(replicas) = self.read_replicas(number, shard)? {
+        if let Some(replicas) = self.read_replicas(number)? {
             offline::plan_recovery(&self.shard_name(number), replicas, skipped, &directory)?;
         } else if cluster_in(&directory)?.is_none() {
             return Err(Error::setup(format!("shard {number} needs the backup")));

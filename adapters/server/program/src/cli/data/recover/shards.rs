@@ -33,6 +33,14 @@ pub(super) fn run(application: &str, arguments: &RecoverArgs) -> Result<(), BoxE
 
     let recovery = Recovery::read(application, from, lost, &backed_up)?;
     print_plan(&recovery, lost.is_empty());
+    if recovery.is_empty() {
+        let steps = numbered(&steps_for_other_shards(&recovery));
+        let old = from[0].display();
+        println!("\n{steps}");
+        return Err(
+            format!("this machine has nothing to recover; start it again with the data in {old}").into()
+        );
+    }
     if !accept_data_loss {
         return Err(format!(
             "nothing was changed. If the lost machines can still be started with their data, start them \
@@ -54,7 +62,7 @@ pub(super) fn run(application: &str, arguments: &RecoverArgs) -> Result<(), BoxE
     }
     drop(progress);
 
-    println!("\n{}", steps.join("\n"));
+    println!("\n{}", numbered(&steps));
     Ok(())
 }
 
@@ -90,13 +98,22 @@ fn print_plan(recovery: &Recovery, is_default: bool) {
     println!("\nThe assignment of the shards to the machines {fate}.");
 }
 
-fn next_steps(recovery: &Recovery, data: &Path) -> Vec<String> {
-    let mut steps = Vec::new();
-    for (number, source) in recovery.sources.iter().enumerate() {
-        if let Source::Elsewhere(machine) = source {
-            steps.push(format!("Stop {machine}, and run this command there with --lost shard-{number}."));
+/// The steps for the lost shards that this machine does not replace.
+fn steps_for_other_shards(recovery: &Recovery) -> Vec<String> {
+    let step = |(number, source): (usize, &Source)| match source {
+        Source::Elsewhere(machine) => {
+            Some(format!("Stop {machine}, and run this command there with --lost shard-{number}."))
         }
-    }
+        Source::Nothing => Some(format!(
+            "Shard {number} stays unavailable until it is recovered with --backup, or on another machine."
+        )),
+        Source::Majority | Source::Survivors { .. } | Source::Backup(_) => None,
+    };
+    recovery.sources.iter().enumerate().filter_map(step).collect()
+}
+
+fn next_steps(recovery: &Recovery, data: &Path) -> Vec<String> {
+    let mut steps = steps_for_other_shards(recovery);
     if recovery.replaces_assignment {
         steps.push(JOIN_ASSIGNMENT.into());
     }
@@ -108,5 +125,10 @@ fn next_steps(recovery: &Recovery, data: &Path) -> Vec<String> {
          status`."
     ));
     steps.push(REPLACE_MACHINES.into());
-    steps.iter().zip(1..).map(|(step, number)| wrap(&format!("{number}. {step}"))).collect()
+    steps
+}
+
+fn numbered(steps: &[String]) -> String {
+    let lines = steps.iter().zip(1..).map(|(step, number)| wrap(&format!("{number}. {step}")));
+    Vec::from_iter(lines).join("\n")
 }
