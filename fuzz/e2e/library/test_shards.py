@@ -165,7 +165,8 @@ def test_lost_shard_is_left_out_of_a_backup_and_recovered_alone(site, cluster, t
         machine.start()
 
     until(lambda: "shard 1 was not copied" in site.quorate("backup all", one, status=1))
-    assert not (tmp_path / "all").exists()
+    site.quorate("backup all", one, status=1)
+    assert not (tmp_path / "all").exists() and (tmp_path / "all.partial.2").exists()
     assert "lacks shard 1" in site.quorate("backup inspect all.partial", status=1)
 
     cluster.kill(*site.machines)

@@ -80,6 +80,9 @@ async fn create(connect: &Endpoint, path: &Path, key: &Key) -> Result<Missing, B
             if !is_usable {
                 continue;
             }
+            if missing.len() == count {
+                return Ok(missing);
+            }
             content += &format!(" with {} shards", count - missing.len());
         }
         progress.finish_and_clear();

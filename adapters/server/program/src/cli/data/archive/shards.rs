@@ -57,8 +57,11 @@ pub(super) async fn append(
     Ok(true)
 }
 
+/// A name that no file has yet. An earlier partial backup may have the last copy of a shard.
 pub(super) fn partial_path(path: &Path) -> PathBuf {
-    path.with_added_extension("partial")
+    let first = path.with_added_extension("partial");
+    let later = (2..u32::MAX).map(|number| first.with_added_extension(number.to_string()));
+    std::iter::once(first.clone()).chain(later).find(|path| !path.exists()).unwrap_or_else(|| first.clone())
 }
 
 /// Fails if the backup for `path` lacks shards, and names each.
@@ -70,11 +73,8 @@ pub(super) fn check_complete(path: &Path, missing: &Missing) -> Result<(), BoxEr
     for (number, cause) in missing {
         eprintln!("{}", wrap(&format!("shard {number} was not copied: {cause}")));
     }
-    let path = path.display();
-    Err(format!(
-        "{path} was not written; `quorate recover --backup` can use the other shards in {path}.partial"
-    )
-    .into())
+    Err(format!("{} was not written; `quorate recover --backup` can use a partial backup", path.display())
+        .into())
 }
 
 /// Begins the backup of a shard at any of its replicas, and returns the header.
