@@ -299,10 +299,10 @@ fn source_leaves_after_the_target_votes() {
 }
 
 #[test]
-fn shard_relies_on_a_target_once_it_may_have_voted() {
+fn shard_relies_on_each_machine_whose_member_may_vote() {
     let mut site = Site::new(1);
-    let relied_on = |site: &Site, is_first_copy| {
-        Vec::from_iter((0..5).filter(|at| site.assignment.shards[0].relies_on(&name(*at), is_first_copy)))
+    let relied_on = |site: &Site, has_kept_data| {
+        Vec::from_iter((0..5).filter(|at| site.assignment.shards[0].relies_on(&name(*at), has_kept_data)))
     };
 
     site.begin_move(0, 3);
@@ -312,6 +312,9 @@ fn shard_relies_on_a_target_once_it_may_have_voted() {
     assert_eq!(relied_on(&site, false), [0, 1, 2, 3]);
     site.advance(0);
     assert_eq!(relied_on(&site, true), [1, 2, 3]);
+    assert_eq!(relied_on(&site, false), [0, 1, 2, 3]);
+    site.advance(0);
+    assert_eq!(relied_on(&site, false), [1, 2, 3]);
 }
 
 #[test]

@@ -205,14 +205,18 @@ impl Shard {
         self.machines.contains(machine) || has_member(&self.members, machine, Stage::Voter)
     }
 
-    /// Returns true if a machine is not ready without its replica. The target of a move is, because the
-    /// source still votes. `is_first_copy` is false if the target may have lost a replica that has voted.
-    pub fn relies_on(&self, machine: &str, is_first_copy: bool) -> bool {
-        let is_target = self.moving.iter().any(|moving| moving.to == machine && moving.from.is_some());
-        let is_arriving = |member: &Member| is_first_copy && member.stage == Stage::Joining;
+    /// Returns true if a machine is not ready without its replica. Neither the target of a move nor a source
+    /// that may leave needs one, unless it has lost the data of a member.
+    pub fn relies_on(&self, machine: &str, has_kept_data: bool) -> bool {
         let mut own_members = self.members.values().filter(|member| member.machine == machine);
+        // A member may have its vote before that is reported, and keeps it until it has left. With two lost
+        // voters of four, the shard could not heal.
+        if !has_kept_data && own_members.clone().next().is_some() {
+            return true;
+        }
 
-        self.needs(machine) && !(is_target && own_members.all(is_arriving))
+        let is_target = self.moving.iter().any(|moving| moving.to == machine && moving.from.is_some());
+        self.needs(machine) && !(is_target && own_members.all(|member| member.stage == Stage::Joining))
     }
 
     /// Returns true if the shard has reported the removal of a member, so that its files may be deleted. The

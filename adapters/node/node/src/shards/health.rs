@@ -58,7 +58,7 @@ impl Machine {
     /// The reason why a shard cannot count on this machine, if the shard has to.
     async fn obstacle_in(&self, number: usize, shard: &Shard) -> Option<String> {
         let local = lock(&self.findings).get(&number).cloned().unwrap_or_default();
-        if !shard.relies_on(&self.layout.address, local.is_first_copy) {
+        if !shard.relies_on(&self.layout.address, local.has_kept_data) {
             return None;
         }
 
@@ -71,7 +71,7 @@ impl Machine {
                 }
                 verdict.reasons.into_iter().next().unwrap_or_default()
             }
-            None => local.condition.problem.unwrap_or_else(|| "its replica starts".into()),
+            None => local.condition.problem.unwrap_or_else(|| "its replica does not run yet".into()),
         };
         Some(format!("shard {number}: {reason}"))
     }

@@ -52,7 +52,7 @@ pub(super) struct Finding {
     /// `None` unless the replica runs.
     pub(super) port: Option<Arc<NodePort>>,
     /// See [`Shard::relies_on`](quorate::placement::shards::Shard::relies_on).
-    pub(super) is_first_copy: bool,
+    pub(super) has_kept_data: bool,
 }
 
 enum Life {

@@ -16,7 +16,7 @@ use futures_util::future::{Either, select};
 use quorate::cluster::{Operation, Problem, Rejection, Stage};
 use quorate::machine::group::Stall;
 use quorate::placement::shards::{ReplicaCondition, Shard};
-use quorate::{ClusterId, Instant};
+use quorate::{ClusterId, Instant, NodeId};
 use tracing::{debug, error, info, warn};
 
 use super::factory::{Entrance, Factory};
@@ -49,8 +49,8 @@ pub(super) struct Supervisor<S: StateMachine, R: ReplicaRuntime> {
     replicas: Arc<LocalReplicas<S>>,
     directory: PathBuf,
     running: Option<Running<S, R>>,
-    /// The shard had no other member on this machine when the replica last started.
-    is_first_copy: bool,
+    /// Since the start of the replica, the assignment has shown no other member on this machine at some time.
+    has_kept_data: bool,
     /// The directory had no member of the shard's cluster when it was last read.
     lacks_data: bool,
     /// The directory has a prepared cluster, which the assignment has not accepted yet.
@@ -92,7 +92,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
             replicas: Arc::clone(replicas),
             directory: machine.layout.shard_directory(number),
             running: None,
-            is_first_copy: false,
+            has_kept_data: false,
             lacks_data: false,
             proposal: None,
             disk_bytes: None,
@@ -179,6 +179,8 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
     async fn reconcile(&mut self, view: &View) -> Result<(), Error> {
         if let Some(running) = &self.running {
             if !self.has_to_stop(running, view) {
+                let id = running.replica.status().id;
+                self.has_kept_data |= self.is_only_member(&view.assignment.shards[self.number], id);
                 self.clear_failure_if_serving();
                 return Ok(());
             }
@@ -198,9 +200,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         let earlier = self.proposal.take();
         match self.duty(view, member) {
             Duty::Run(entrance) if may_start => {
-                let address = &self.machine.layout.address;
-                let mut known = shard.members.iter().filter(|(_, known)| known.machine == *address);
-                self.is_first_copy = known.all(|(id, _)| member.is_some_and(|member| member.id == *id));
+                self.has_kept_data = self.is_only_member(shard, member.map(|member| member.id));
                 self.start(entrance).await
             }
             Duty::Run(_) | Duty::Wait => Ok(()),
@@ -235,6 +235,12 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         let is_new = view.assignment.shards[self.number].cluster.is_none();
         let has_old_list = is_new && status.awaits_list && entrance.machines != running.entrance.machines;
         has_stopped || has_old_list || member.is_none() && entrance != running.entrance
+    }
+
+    /// Returns true if a shard has no member on this machine other than that with this ID.
+    fn is_only_member(&self, shard: &Shard, id: Option<NodeId>) -> bool {
+        let address = &self.machine.layout.address;
+        shard.members.iter().all(|(other, member)| member.machine != *address || Some(*other) == id)
     }
 
     fn duty(&self, view: &View, member: Option<StoredMember>) -> Duty {
@@ -370,7 +376,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         let problem = condition.problem.take().or(self.proposal.as_ref().map(Proposal::to_string));
         condition.problem = self.problem_to_report(problem);
 
-        let finding = Finding { condition, port, is_first_copy: self.is_first_copy };
+        let finding = Finding { condition, port, has_kept_data: self.has_kept_data };
         lock(&self.machine.findings).insert(self.number, finding);
     }
 
