@@ -98,7 +98,7 @@ fn invalid_hello_gets_a_verdict_and_is_rejected() {
         (hello(ClusterId::new(8), TWO, ONE, DATA), 2, (1, 1, 0)),
         (hello(CLUSTER, TWO, THREE, DATA), 3, (1, 1, 1)),
         (hello(CLUSTER, THREE, ONE, DATA), 4, (1, 1, 2)),
-        (hello(CLUSTER, TWO, ONE, 3), 4, (2, 1, 2)),
+        (hello(CLUSTER, TWO, ONE, 4), 4, (2, 1, 2)),
     ];
     for (hello, verdict, refusals) in wrong {
         let mut stream = connect(&address);
