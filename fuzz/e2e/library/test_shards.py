@@ -164,7 +164,8 @@ def test_lost_shard_is_left_out_of_a_backup_and_recovered_alone(site, cluster, t
         shutil.rmtree(machine.data / "shard-1")
         machine.start()
 
-    until(lambda: "shard 1 was not copied" in site.quorate("backup all", one, status=1))
+    until(lambda: "no leader in shard 1:" in site.insist("status", one, status=3))
+    assert "shard 1 was not copied" in site.quorate("backup all", one, status=1)
     site.quorate("backup all", one, status=1)
     assert not (tmp_path / "all").exists() and (tmp_path / "all.partial.2").exists()
     assert "lacks shard 1" in site.quorate("backup inspect all.partial", status=1)
@@ -211,7 +212,9 @@ def test_thousand_clients_lock_out_neither_peers_nor_operators(cluster):
     ports = range(one.peer_port, one.peer_port + 13)
     # The refusal of another application names the right one.
     applications = {port: connect_idle_client(port, bytes(8))[8:16] for port in ports}
-    attempts = [connect_idle_client(port, applications[port]) for _ in range(1000) for port in ports]
+    # Each client asks for the routes, and uses one shard.
+    used = [port for client in range(1000) for port in (ports[0], ports[1 + client % 12])]
+    attempts = [connect_idle_client(port, applications[port]) for port in used]
     accepted = [attempt for attempt in attempts if isinstance(attempt, socket.socket)]
     assert 300 < len(accepted) <= 384
 
