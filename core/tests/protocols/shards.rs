@@ -69,6 +69,14 @@ impl Site {
         self.apply(Command::Step(self.assignment.epoch, step)).expect("the epoch is current");
     }
 
+    /// Restores the only shard on machine 0, and waits until its replica votes.
+    fn restore(&mut self) {
+        self.assignment = self.assignment.restored(&name(0), &[RECOVERED]);
+        self.shards[0] = Observation { cluster: RECOVERED, last_id: NodeId::new(3), members: [].into() };
+        self.advance(0);
+        self.advance(0);
+    }
+
     /// Proposes a cluster that machine 0 has prepared for shard 0, while it hears these machines.
     fn replace(&mut self, new: ClusterId, running: &[usize]) -> Result<(), Refusal> {
         let running = running.iter().copied().map(name).collect();
@@ -386,8 +394,7 @@ fn withdrawn_recovery_is_refused_in_a_later_outage() {
 #[test]
 fn machine_expects_replicas_until_restored_shards_have_three() {
     let mut site = Site::new(1);
-    site.assignment = site.assignment.restored(&name(0), &[RECOVERED]);
-    site.shards[0] = Observation { cluster: RECOVERED, last_id: NodeId::new(3), members: [].into() };
+    site.restore();
     site.add(1..4);
     let expecting = |site: &Site, running: &[usize]| {
         let running = running.iter().copied().map(name).collect();
@@ -415,6 +422,24 @@ fn shards_are_placed_once_the_first_machines_agree_on_their_number() {
     site.add([0]);
     site.tick();
     assert_eq!(site.loads(), [3; 3]);
+}
+
+/// Seed 1798972000024 of `shards` found this with a full disk.
+#[test]
+fn restored_shard_drops_no_voter_before_it_has_three_others() {
+    let mut site = Site::new(1);
+    site.restore();
+    site.add(1..4);
+    site.begin_move(0, 1);
+
+    for _ in 0..40 {
+        site.tick();
+        let stages = site.stages();
+        let count = |stage| stages.iter().filter(|(_, other)| *other == stage).count();
+        assert!(count(Stage::Leaving) == 0 || count(Stage::Voter) == 3, "{stages:?}");
+    }
+    assert!(site.assignment.shards[0].is_settled());
+    assert_eq!(site.stages().len(), 3);
 }
 
 #[test]

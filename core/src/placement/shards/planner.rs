@@ -81,7 +81,7 @@ impl<'p> Planner<'p> {
     fn replace_replica(&self) -> Option<Step> {
         self.shards().find_map(|(number, shard)| {
             let source = self.unfit_machine(shard);
-            let lacks_replica = shard.machines.len() < REPLICAS && shard.is_settled();
+            let lacks_replica = shard.machines.len() < REPLICAS && shard.do_all_vote();
             if source.is_none() && !lacks_replica {
                 return None;
             }

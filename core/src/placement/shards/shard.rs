@@ -1,5 +1,6 @@
 //! One shard: the machines that should host it, and the members that it has reported.
 
+use super::REPLICAS;
 use crate::{ClusterId, NodeId, Timestamp};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -154,12 +155,14 @@ impl Shard {
     /// Tells the members on other than the assigned machines to leave, and ends the move once they have left.
     fn advance(&mut self) {
         // Rule shards.move.votes: No member leaves before all assigned machines vote.
-        if !self.machines.iter().all(|machine| self.votes(machine)) {
+        if !self.do_all_vote() {
             return;
         }
 
-        for member in self.members.values_mut() {
-            if !self.machines.contains(&member.machine) {
+        // Rule shards.move.three: A restored shard keeps its members until it has three machines.
+        if self.machines.len() >= REPLICAS {
+            for member in self.members.values_mut().filter(|member| !self.machines.contains(&member.machine))
+            {
                 member.stage = Stage::Leaving;
             }
         }
@@ -170,9 +173,12 @@ impl Shard {
 
     /// Returns true if the shard is bootstrapped, and its members are one voter on each assigned machine.
     pub fn is_settled(&self) -> bool {
-        self.cluster.is_some()
-            && self.members.len() == self.machines.len()
-            && self.machines.iter().all(|machine| self.votes(machine))
+        self.cluster.is_some() && self.members.len() == self.machines.len() && self.do_all_vote()
+    }
+
+    /// Returns true if each assigned machine has a voter.
+    pub(super) fn do_all_vote(&self) -> bool {
+        self.machines.iter().all(|machine| self.votes(machine))
     }
 
     /// The progress of the move, if there is one.
