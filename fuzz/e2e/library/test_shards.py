@@ -80,6 +80,9 @@ def test_machine_joins_and_is_drained(cluster):
     checker = site.start_checker()
     until(lambda: "add machines first" in site.quorate(f"drain {three.peer_address}", one, status=1))
     assert "quorate drain" in site.quorate("members remove 3", one, status=1)
+    shard = f"--connect {LOOPBACK}:{one.peer_port + 1} --tls certificates/operator-ann"
+    assert "port of one shard" in site.quorate(f"members remove 3 {shard}", status=1)
+    assert "only shard 0" in site.quorate(f"backup half {shard}", status=1)
 
     start_ready(four)
     site.settle(4)
@@ -146,6 +149,7 @@ def test_machine_is_recovered_from_its_replicas_and_a_backup(site, cluster):
     site.set_aside(*others)
     shutil.rmtree(one.data / "shard-2")
 
+    assert "shard-N" in site.quorate(f"inspect {one.data.name}", status=1)
     assert "whole machine" in site.quorate(f"recover --from {one.data.name}/shard-1 --data new", status=1)
     printed = site.recover(one, "--backup all")
     assert re.search(r"1  this replica .*\n +2  the backup", printed) and "is replaced" in printed

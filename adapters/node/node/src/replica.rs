@@ -45,9 +45,8 @@ use quorate_state::internals::{find_cause, short_name};
 pub use quorate_state::{
     DamagedState, EncodingCheck, Refusal, SnapshotCost, StateError, StateMachine, StateWriter,
 };
-pub(crate) use recovery::doubts;
-pub(crate) use recovery::fill_empty_directory;
 pub use recovery::{CommandRef, offline};
+pub(crate) use recovery::{backup, doubts, fill_empty_directory};
 pub use remote::Remote;
 pub(crate) use remote::call::encode;
 pub use remote::connect::{Client, ClientBuilder};

@@ -194,6 +194,13 @@ impl World {
 
         self.check_service(&self.machine(survivors[0]), [0]).await?;
         self.check_service(&*self.connect_client(0).await?, [0]).await?;
+
+        let mut status = self.machine(survivors[0]).status();
+        status.shards.truncate(1);
+        let backup =
+            succeeds("a shard that serves is backed up", self.download_all(survivors[0], &status).await)?;
+        let lacking = succeeds("a partial backup is intact", missing_shards(&backup))?;
+        ensure(!lacking.contains(&0), "a backup keeps the shards that serve", || format!("{lacking:?}"))?;
         self.all().try_for_each(|at| self.start(at))
     }
 

@@ -4,7 +4,7 @@
 //! command, and all other nodes of the new cluster copy the result. So no replica has the command, even in
 //! part.
 
-pub(super) mod backup;
+pub(crate) mod backup;
 pub(crate) mod doubts;
 pub mod offline;
 pub(super) mod plan;

@@ -1,4 +1,4 @@
-//! The requests of operators that concern all shards.
+//! The requests of operators, at the port of a machine and at those of its shards.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,8 +12,10 @@ use quorate::placement::shards::{Assignment, Command};
 
 use super::machine::Machine;
 use crate::admin::{Answer, Request};
+use crate::backup::Backup;
 use crate::error::{Error, ErrorKind};
 use crate::replica::api::admin::Extension;
+use crate::replica::backup;
 
 /// The time for which a call waits until the shards have followed the assignment.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(30);
@@ -64,8 +66,6 @@ impl Machine {
 
 impl Extension for Machine {
     fn serve(self: Arc<Self>, request: &Request) -> Option<BoxFuture<'static, Result<Answer, Error>>> {
-        let refuse = |reason: &str| ready(Err(Error::new(ErrorKind::Refused, reason))).boxed();
-
         Some(match request {
             Request::Shards => ready(Ok(Answer::Shards(self.status()))).boxed(),
             Request::Drain(addresses) => {
@@ -100,6 +100,18 @@ impl Extension for Machine {
         })
     }
 
+    /// The shards may still serve when the assignment has no majority. A restore needs only their families
+    /// from the assignment, so the copy of this machine is recent enough.
+    fn backup(self: Arc<Self>) -> Option<BoxFuture<'static, Result<Backup, Error>>> {
+        let known = self.view().assignment;
+        if self.node.status().can_serve() || !known.is_placed() {
+            return None;
+        }
+
+        let assignment = Arc::unwrap_or_clone(known);
+        Some(async move { backup::take_with_state(&self.replica.port, assignment).await }.boxed())
+    }
+
     #[cfg(feature = "http")]
     fn readiness(self: Arc<Self>) -> Option<BoxFuture<'static, crate::admin::Verdict>> {
         Some(async move { self.verdict().await }.boxed())
@@ -122,4 +134,26 @@ impl Extension for Machine {
         page["verdict"] = serde_json::json!(status.verdict());
         page["sharding"] = serde_json::json!(status);
     }
+}
+
+/// Keeps operators from changing the members or the version of one shard.
+pub(super) struct ShardPort {
+    /// The address of the machine.
+    pub(super) machine: String,
+}
+
+impl Extension for ShardPort {
+    fn serve(self: Arc<Self>, request: &Request) -> Option<BoxFuture<'static, Result<Answer, Error>>> {
+        matches!(request, Request::Change(_) | Request::FinishUpgrade | Request::Drain(_)).then(|| {
+            refuse(&format!("this is the port of one shard: connect to its machine, at {}", self.machine))
+        })
+    }
+
+    fn bootstraps(&self) -> bool {
+        true
+    }
+}
+
+fn refuse(reason: &str) -> BoxFuture<'static, Result<Answer, Error>> {
+    ready(Err(Error::new(ErrorKind::Refused, reason))).boxed()
 }

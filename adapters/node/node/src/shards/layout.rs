@@ -173,9 +173,11 @@ pub(super) fn shard_name(name: &str, shard: usize, count: usize) -> String {
     format!("{name}, shard {shard} of {count}")
 }
 
-pub(super) fn is_shard_name(application: &str) -> bool {
-    let numbers = application.rsplit_once(", shard ").and_then(|(_, numbers)| numbers.split_once(" of "));
-    numbers.is_some_and(|(shard, count)| shard.parse::<usize>().is_ok() && count.parse::<usize>().is_ok())
+/// The number of the shard, if this is the full name of a replica or of a backup of one shard.
+#[must_use]
+pub fn shard_of(application: &str) -> Option<usize> {
+    let (shard, count) = application.rsplit_once(", shard ")?.1.split_once(" of ")?;
+    count.parse::<usize>().and(shard.parse()).ok()
 }
 
 /// The address of a machine's replica of a shard.

@@ -5,6 +5,7 @@
 
 mod recovery;
 
+pub use super::layout::shard_of;
 pub use recovery::{Loss, Recovery, Source};
 
 use std::io::{self, Cursor, ErrorKind, Read};
@@ -39,7 +40,7 @@ pub fn name_of(application: &str) -> Option<&str> {
 pub fn is_part_of_machine(application: &str, directory: &Path) -> bool {
     let is_assignment =
         name_of(application).is_some() && matches!(quorate_disk::owner(directory), Ok(Some(_)));
-    is_assignment || layout::is_shard_name(application)
+    is_assignment || shard_of(application).is_some()
 }
 
 /// Reads the blocks after the first header. Returns each shard, or `None` for one that the backup lacks.

@@ -16,19 +16,20 @@ use futures_util::future::{Either, select};
 use quorate::cluster::{Operation, Problem, Rejection, Stage};
 use quorate::machine::group::Stall;
 use quorate::placement::shards::{ReplicaCondition, Shard};
-use quorate::{ClusterId, Instant, NodeId};
+use quorate::{Instant, NodeId};
 use tracing::{debug, error, info, warn};
 
+use super::admin::ShardPort;
 use super::factory::{Entrance, Factory};
 use super::layout::{self, shard_directory_name};
 use super::machine::{Finding, Machine, View, rounded};
 use super::status::describe;
 use crate::error::Error;
 use crate::node::StopReason;
-use crate::replica::{Replica, ReplicaHandle, ReplicaRuntime, StateMachine};
-use crate::start::NodeKind;
+use crate::replica::{Replica, ReplicaHandle, ReplicaLaunch, ReplicaRuntime, StateMachine};
 use crate::sync::lock;
 use duty::{Duty, StoredMember};
+use replacement::Proposal;
 
 /// The time before a replica starts again. It doubles with each failure, until the replica has served.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -278,7 +279,9 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         let for_job = entrance.clone();
         let builder = R::unblock(move || factory.member(number, &for_job)).boxed().await?;
 
-        let replica = Replica::launch(builder).await?;
+        let launch = ReplicaLaunch::new(builder.settings, builder.own);
+        let port = ShardPort { machine: self.machine.layout.address.clone() };
+        let (replica, _) = Replica::launch_extended(launch, |_, _| port).boxed().await?;
         lock(&self.replicas).insert(self.number, ReplicaHandle::clone(&replica));
         self.running = Some(Running { replica, entrance });
         Ok(())

@@ -17,7 +17,7 @@ use super::node_port::NodePort;
 use crate::admin::{
     Answer, ClusterReport, HeldLock, LockRequest, MAX_LISTED_LOCKS, NOT_SHARDED, NodeMembership, Request,
 };
-use crate::backup::BlockStream;
+use crate::backup::{Backup, BlockStream};
 use crate::error::{Error, ErrorKind};
 use crate::network::operators::OperatorSession;
 use crate::node::Control;
@@ -30,6 +30,16 @@ pub(crate) trait Extension: Send + Sync + 'static {
     /// Carries out a request in place of the replica, or returns `None`.
     fn serve(self: Arc<Self>, _request: &Request) -> Option<BoxFuture<'static, Result<Answer, Error>>> {
         None
+    }
+
+    /// Takes the backup in place of the replica, or returns `None`.
+    fn backup(self: Arc<Self>) -> Option<BoxFuture<'static, Result<Backup, Error>>> {
+        None
+    }
+
+    /// Returns true if the service bootstraps the cluster, so that no operator is asked to.
+    fn bootstraps(&self) -> bool {
+        false
     }
 
     /// Replaces the verdict of `/readyz`, for a service that works without the majority of its replica.
@@ -80,6 +90,7 @@ pub(super) fn serve(
     extension: Arc<dyn Extension>,
     operators: UnboundedReceiver<OperatorSession>,
 ) {
+    let prints_waits = lacks_logger(port) && !extension.bootstraps();
     let session_port = Arc::clone(port);
     // The network limits the number of operators.
     let sessions = operators.for_each_concurrent(None, move |operator| {
@@ -88,7 +99,7 @@ pub(super) fn serve(
     });
     port.node.tasks().spawn(Box::pin(sessions));
 
-    if lacks_logger(port) {
+    if prints_waits {
         port.node.tasks().spawn(Box::pin(print_waits(Arc::clone(port))));
     }
 }
@@ -170,7 +181,11 @@ impl Session {
             Request::Backup => {
                 // An unfinished backup would keep the turn for which the new one waits.
                 self.backup = None;
-                self.backup = Some(backup::stream(port).await?);
+                let taken = match Arc::clone(&self.extension).backup() {
+                    Some(of_service) => of_service.await?,
+                    None => backup::take(port).await?,
+                };
+                self.backup = Some(backup::stream(port, taken)?);
                 self.next_block().await
             }
             Request::NextBlock => self.next_block().await,

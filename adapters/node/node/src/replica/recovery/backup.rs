@@ -4,27 +4,56 @@
 #[cfg(feature = "backup")]
 mod file;
 
+use std::io;
+use std::path::Path;
+
 use crate::backup::{Backup, BackupHeader, BlockStream};
 use crate::error::Error;
+use crate::replica::StateMachine;
 use crate::replica::api::node_port::NodePort;
 use crate::replica::apply::applier::Frozen;
+use crate::replica::apply::state_directory::OpenState;
 use crate::replica::service::request::Request;
+use crate::storage::Body;
 
 const THREAD_NAME: &str = "quorate-backup";
 
-/// Takes a backup, which a new thread encodes as fast as an operator fetches its blocks.
-pub(in crate::replica) async fn stream(port: &NodePort) -> Result<BlockStream, Error> {
-    let (job, blocks) = take(port).await?.into_stream();
+/// Lets a new thread encode a backup, as fast as an operator fetches its blocks.
+pub(in crate::replica) fn stream(port: &NodePort, backup: Backup) -> Result<BlockStream, Error> {
+    let (job, blocks) = backup.into_stream();
     (port.shared.spawn_thread)(THREAD_NAME, Box::new(job)).map_err(Error::setup_from)?;
     Ok(blocks)
 }
 
 /// Copies the state, with all commands that any node has answered before.
-async fn take(port: &NodePort) -> Result<Backup, Error> {
+pub(in crate::replica) async fn take(port: &NodePort) -> Result<Backup, Error> {
     port.catch_up().await?;
-    let Frozen { last, head, body } = port.ask(Request::Freeze).await?;
+    describe(port, port.ask(Request::Freeze).await?)
+}
 
+/// Takes a backup without a majority. It has `state` in place of the replica's own, which is in memory.
+pub(crate) async fn take_with_state<S: StateMachine>(port: &NodePort, state: S) -> Result<Backup, Error> {
+    let Frozen { last, head, body: write_own } = port.ask(Request::Freeze).await?;
+    let body: Body = Box::new(move |to| {
+        let mut own = Vec::new();
+        write_own(&mut own)?;
+        edit_body(&own, |own| *own = state)?(to)
+    });
+    describe(port, Frozen { last, head, body })
+}
+
+fn describe(port: &NodePort, Frozen { last, head, body }: Frozen) -> Result<Backup, Error> {
     let now = port.node.wall_time().as_unix();
     let header = BackupHeader::new(&port.shared.name, &port.node.status(), last, now);
     Ok(Backup::with_body(header.ok_or_else(|| port.unavailable())?, head, body))
+}
+
+/// Changes the state in the body of a backup.
+pub(super) fn edit_body<S: StateMachine>(body: &[u8], edit: impl FnOnce(&mut S)) -> io::Result<Body> {
+    // A state in memory needs no directory.
+    let state = OpenState::<S>::restore(Path::new(""), body).map_err(io::Error::other)?;
+    let mut state = state.ok_or_else(|| io::Error::other("it has no state"))?;
+
+    state.amend(edit);
+    state.body(true).map_err(io::Error::other)
 }

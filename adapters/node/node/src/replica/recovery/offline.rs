@@ -8,6 +8,7 @@ use std::time::Duration;
 use quorate::exactly_once::sequencer::{Delivery, Operation, TurnRequest};
 use quorate::lock_service::lease_holder::Action;
 
+use super::backup::edit_body;
 pub(crate) use super::plan::{check_absent as check_no_recovery, survivors_in as planned_survivors};
 use super::{doubts, plan};
 use crate::backup::{
@@ -15,7 +16,6 @@ use crate::backup::{
     check_not_interrupted, explain, write_state,
 };
 use crate::error::Error;
-use crate::replica::apply::state_directory::OpenState;
 use crate::replica::{CommandLog, CommandRef, StateMachine, log};
 use crate::start::directory;
 
@@ -209,11 +209,6 @@ pub fn edit_backup<S: StateMachine>(
     blocks.copy_state(log::LAYOUT.max_head_bytes, &mut head)?;
     blocks.copy_state(MAX_EDITED_BYTES, &mut body)?;
 
-    // A state in memory needs no directory.
-    let state = OpenState::<S>::restore(Path::new(""), &body[..]).map_err(io::Error::other)?;
-    let mut state = state.ok_or_else(|| io::Error::other("it has no state"))?;
-    state.amend(edit);
-
     let mut edited = Vec::new();
     let mut append = |block: &[u8]| {
         edited.extend((block.len() as u32).to_le_bytes());
@@ -221,7 +216,7 @@ pub fn edit_backup<S: StateMachine>(
         Ok(())
     };
     write_state(&mut append, |to| to.write_all(&head))?;
-    write_state(&mut append, state.body(true).map_err(io::Error::other)?)?;
+    write_state(&mut append, edit_body(&body, edit)?)?;
     Ok(BlockReader::new(io::Cursor::new(edited)))
 }
 

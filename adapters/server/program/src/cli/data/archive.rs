@@ -19,7 +19,7 @@ use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use quorate_frontend::APPLICATION;
 use quorate_node::admin::Request;
 use quorate_node::replica::offline;
-use quorate_node::shards::offline::name_of;
+use quorate_node::shards::offline::{name_of, shard_of};
 use quorate_tokio::backup::{BackupHeader, NewBackup, explain};
 use shards::Missing;
 use std::path::Path;
@@ -70,7 +70,13 @@ async fn create(connect: &Endpoint, path: &Path, key: &Key) -> Result<Missing, B
         let (mut admin, header) = first_block(connect).await?;
         file.blocks.write_block(&header)?;
 
-        let mut content = format!("the application '{}'", BackupHeader::decode(&header)?.application);
+        let application = BackupHeader::decode(&header)?.application;
+        if let Some(shard) = shard_of(&application) {
+            let offset = shard + 1;
+            return Err(format!("{connect} is only shard {shard}; subtract {offset} from the port").into());
+        }
+
+        let mut content = format!("the application '{application}'");
         progress.set_style(ProgressStyle::with_template("{spinner} {prefix}{bytes}, {bytes_per_sec}")?);
 
         copy_blocks(&mut admin, &mut file, &progress).await?;
@@ -83,7 +89,7 @@ async fn create(connect: &Endpoint, path: &Path, key: &Key) -> Result<Missing, B
             if missing.len() == count {
                 return Ok(missing);
             }
-            content += &format!(" with {} shards", count - missing.len());
+            content += &format!(" with {} of {count} shards", count - missing.len());
         }
         progress.finish_and_clear();
 

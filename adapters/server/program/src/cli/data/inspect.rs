@@ -7,6 +7,7 @@ use quorate::cluster::{Role, Row};
 use quorate::{CommandIndex, Index};
 use quorate_node::backup::{InspectedLog, Inspection, LoggedCommand, LoggedEntry, Selection};
 use quorate_node::replica::offline;
+use quorate_node::shards::offline::{is_part_of_machine, name_of, shard_of};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
@@ -27,6 +28,16 @@ pub(crate) fn run(arguments: &InspectArgs) -> Result<ExitCode, BoxError> {
         return Err("--command is for services on the library, and this is a lock server; omit it".into());
     }
 
+    if application
+        .as_deref()
+        .is_some_and(|name| name_of(name).is_some() && !is_part_of_machine(name, directory))
+    {
+        let directory = directory.display();
+        return Err(
+            format!("{directory} is a machine of shards; inspect each {directory}/shard-N instead").into()
+        );
+    }
+
     let progress = spinner("checking the snapshots and the log");
     let inspection = match application {
         Some(_) => offline::inspect(directory, selection)?,
@@ -45,7 +56,7 @@ pub(crate) fn run(arguments: &InspectArgs) -> Result<ExitCode, BoxError> {
             .into());
         }
         (Some(Output::Json), ..) => println!("{}", to_json(application.as_deref(), &inspection)),
-        (None, Some(_), Some(entry)) => print_commands(entry),
+        (None, Some(_), Some(entry)) => print_commands(entry, application.as_deref().and_then(shard_of)),
         (None, ..) => print_directory(application.as_deref(), &inspection),
     }
     Ok(if inspection.damage.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(DAMAGED_STATUS) })
@@ -119,7 +130,8 @@ fn entry_rows(log: &InspectedLog) -> Vec<[String; 3]> {
     rows
 }
 
-fn print_commands(entry: &LoggedEntry) {
+fn print_commands(entry: &LoggedEntry, shard: Option<usize>) {
+    let lost = shard.map(|number| format!(" --lost shard-{number}")).unwrap_or_default();
     let index = entry.position.index.get();
     for LoggedCommand { name, bytes, .. } in &entry.commands {
         println!("command {name} in entry {index}\n{} bytes in postcard's encoding:\n", bytes.len());
@@ -128,7 +140,7 @@ fn print_commands(entry: &LoggedEntry) {
         }
         println!(
             "\nTo start a new cluster without this command, stop all nodes, and run:\n\
-             \n  quorate recover --from DIR,... --data NEW --skip {name}"
+             \n  quorate recover --from DIR,... --data NEW{lost} --skip {name}"
         );
     }
 }
