@@ -374,6 +374,18 @@ fn shard_is_not_replaced_while_another_machine_runs_with_its_data() {
 }
 
 #[test]
+fn shard_is_not_replaced_while_a_third_machine_hears_its_replica() {
+    let mut site = Site::new(1);
+    site.add([3]);
+    let condition = Condition { running: [name(2)].into(), ..with_space(1 << 40) };
+    site.apply(Command::Report(name(3), condition)).expect("it is registered");
+
+    assert_eq!(site.replace(RECOVERED, &[0, 3]), Err(Refusal::NotLost(0, name(2))));
+    // The report of a silent machine may be old.
+    assert_eq!(site.replace(RECOVERED, &[0]), Ok(()));
+}
+
+#[test]
 fn second_recovery_of_one_loss_is_refused() {
     let mut site = Site::new(1);
     assert_eq!(site.replace(RECOVERED, &[]), Ok(()));
@@ -407,23 +419,6 @@ fn machine_expects_replicas_until_restored_shards_have_three() {
     assert_eq!(expecting(&site, &[0, 1, 2, 3]), []);
 }
 
-#[test]
-fn shards_are_placed_once_the_first_machines_agree_on_their_number() {
-    let mut site = Site::new(3);
-    site.assignment = Assignment::default();
-    let mistake = Command::Register { machine: name(0), count: 4, condition: with_space(0) };
-    site.apply(mistake).expect("it is the first");
-    site.add([1, 2]);
-
-    assert!(!site.tick());
-    assert_eq!(site.assignment.check_count(3), Ok(()));
-    assert_eq!(site.assignment.check_count(4), Err(Refusal::OtherCount { cluster: 3, machine: 4 }));
-
-    site.add([0]);
-    site.tick();
-    assert_eq!(site.loads(), [3; 3]);
-}
-
 /// Seed 1798972000024 of `shards` found this with a full disk.
 #[test]
 fn restored_shard_drops_no_voter_before_it_has_three_others() {
@@ -440,6 +435,23 @@ fn restored_shard_drops_no_voter_before_it_has_three_others() {
     }
     assert!(site.assignment.shards[0].is_settled());
     assert_eq!(site.stages().len(), 3);
+}
+
+#[test]
+fn shards_are_placed_once_the_first_machines_agree_on_their_number() {
+    let mut site = Site::new(3);
+    site.assignment = Assignment::default();
+    let mistake = Command::Register { machine: name(0), count: 4, condition: with_space(0) };
+    site.apply(mistake).expect("it is the first");
+    site.add([1, 2]);
+
+    assert!(!site.tick());
+    assert_eq!(site.assignment.check_count(3), Ok(()));
+    assert_eq!(site.assignment.check_count(4), Err(Refusal::OtherCount { cluster: 3, machine: 4 }));
+
+    site.add([0]);
+    site.tick();
+    assert_eq!(site.loads(), [3; 3]);
 }
 
 #[test]
@@ -474,12 +486,12 @@ fn commands_and_state_have_these_bytes() {
         ),
         Command::Withdraw(0, RECOVERED),
     ];
-    let expected = b"\0\x01a\x01\0\x05\0\x02\0\x07\x04\x01\x04\x01a\x01\x03\x01\x01a\x04\x06\x01\0\0\x01b\
+    let expected = b"\0\x01a\x01\0\x05\0\0\x02\0\x07\x04\x01\x04\x01a\x01\x03\x01\x01a\x04\x06\x01\0\0\x01b\
         \x05\0\x07\x08\x01a\0\x06\0\x08";
     assert_eq!(codec::encode_checked(&commands).expect("they are valid"), expected);
 
     let mut assignment = Site::new(1).assignment.restored("a", &[RECOVERED]);
     assignment.shards[0].observe(&Observation { cluster: RECOVERED, ..observation });
-    let expected = b"\0\0\x01\x01a\x01\0\0\0\0\x01\x01\x08\x01\x01a\0\x01\x04\x01a\x01\0\x04\x01\x07\0\0";
+    let expected = b"\0\0\x01\x01a\x01\0\0\0\0\0\x01\x01\x08\x01\x01a\0\x01\x04\x01a\x01\0\x04\x01\x07\0\0";
     assert_eq!(codec::encode_checked(&assignment).expect("it is valid"), expected);
 }

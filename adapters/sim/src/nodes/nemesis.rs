@@ -176,7 +176,8 @@ impl Site {
         *hung_until = until.max(*hung_until);
     }
 
-    pub(crate) fn cut(&self, is_cut: &dyn Fn(usize, usize) -> bool, until: u64) {
+    /// Cuts each link for which `is_cut(from, to)` holds, until a time.
+    pub fn cut(&self, is_cut: &dyn Fn(usize, usize) -> bool, until: u64) {
         for from in 0..self.hosts.len() {
             let mut host = self.host(from);
             let links = host.cut_until.iter_mut().enumerate().filter(|(to, _)| is_cut(from, *to));

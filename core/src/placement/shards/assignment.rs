@@ -62,6 +62,8 @@ pub struct Condition {
     pub spare_bytes: u64,
     /// The replicas that have files or cannot start, by shard.
     pub replicas: BTreeMap<usize, ReplicaCondition>,
+    /// The machines that this one hears.
+    pub running: BTreeSet<String>,
 }
 
 /// What a machine reports about one of its replicas.
@@ -71,7 +73,7 @@ pub struct ReplicaCondition {
     pub is_leader: bool,
     /// The replica has a leader, and has caught up.
     pub can_serve: bool,
-    /// The replica is empty, belongs to another cluster, or has failed.
+    /// The replica is empty, or belongs to another cluster. One that has failed may still have its data.
     pub is_lost: bool,
     /// The active version of the application in the shard, or zero if it is unknown.
     pub version: u8,
@@ -119,7 +121,7 @@ pub struct Replacement {
     pub new: ClusterId,
     /// The machine with the only replica of `new`.
     pub machine: String,
-    /// The machines that `machine` hears. The reports of the others may be old.
+    /// The machines that `machine` has heard since its start. The others count as lost.
     pub running: BTreeSet<String>,
 }
 
@@ -163,7 +165,7 @@ pub enum Refusal {
     NoSpace(usize),
     /// This shard still needs its first machines.
     NotBootstrapped(usize),
-    /// The shard with this number has a replica on this machine, which runs.
+    /// The shard with this number has a replica on this machine, which is not lost.
     NotLost(usize, String),
     /// The command does not fit the present assignment.
     Outdated,
@@ -325,9 +327,13 @@ impl Assignment {
             },
             None => true,
         };
+        // The proposer may be cut off from just the machines of this shard.
+        let witnesses = running.iter().filter_map(|witness| self.machines.get(witness));
+        let heard = running.iter().chain(witnesses.flat_map(|witness| &witness.condition.running));
+
         // Even a single replica may have commands that the prepared cluster lacks.
         // Rule shards.replace.lost: A shard is not replaced while another machine runs with its data.
-        if let Some(other) = running.iter().filter(|other| *other != machine).find(may_have_data) {
+        if let Some(other) = heard.filter(|other| *other != machine).find(may_have_data) {
             return Err(Refusal::NotLost(number, other.clone()));
         }
 
@@ -453,8 +459,9 @@ impl fmt::Display for Refusal {
             }
             Self::NotLost(shard, machine) => write!(
                 f,
-                "{machine} has a replica that may be more recent: recover from that machine instead, or stop \
-                 it and move its `shard-{shard}` away"
+                "{machine} has a replica that may be more recent. To discard it, stop that machine, move its \
+                 `shard-{shard}` away, and start it. To use it, do that here, and then run `quorate recover \
+                 --lost shard-{shard}` there. If that machine is gone, restart this one"
             ),
             Self::Outdated => f.write_str("the assignment has changed since this command was planned"),
         }

@@ -30,7 +30,7 @@ pub(super) struct Increment {
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Total;
 
-/// What the replicas have applied, and what the clients have seen.
+/// The commands that the replicas have applied, and the replies that the clients have seen.
 pub(super) struct Record {
     /// The first clusters of the shards and their successors, each with a lower bound of their indexes.
     generations: Vec<(u64, Generation)>,

@@ -13,7 +13,7 @@ use std::{fs, io};
 
 impl World {
     pub(super) async fn run_scenario(self: &Rc<Self>) -> Check {
-        match self.seed / 2 % 11 {
+        match self.seed / 2 % 13 {
             0 => self.keeping_locks(self.grow_and_restart()).await,
             1 => self.lose_all_assignments().await,
             2 => self.replace_all_during_sleep().await,
@@ -24,7 +24,9 @@ impl World {
             7 => self.lose_majority_of_machines().await,
             8 => self.lose_all_replicas_of_shard().await,
             9 => self.recover_beside_returning_majority().await,
-            _ => self.restore_beside_old_minority().await,
+            10 => self.restore_beside_old_minority().await,
+            11 => self.recover_behind_partial_partition().await,
+            _ => self.recover_from_lagging_replica().await,
         }
     }
 

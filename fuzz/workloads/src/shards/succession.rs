@@ -324,6 +324,77 @@ impl World {
         Ok(())
     }
 
+    /// A machine takes its shard for lost, because it hears all machines but the other two of that shard.
+    pub(super) async fn recover_behind_partial_partition(self: &Rc<Self>) -> Check {
+        self.enable(3..5);
+        self.settle().await?;
+        let backup = self.back_up().await?;
+        let hosts = Vec::from_iter(self.all().filter(|at| self.shard_directory(*at, 0).exists()));
+        let (&proposer, majority) = hosts.split_first().expect("a shard has three machines");
+
+        self.begin_generation(Generation::recovered(&vec![None; self.count]));
+        self.prepare_recovery(proposer, self.read_recovery(proposer, &[Loss::Shard(0)], &backup)?, &backup)?;
+
+        // The assignment first elects a leader that the proposer reaches.
+        let heals_at = self.now() + 25 * SECOND;
+        self.cut(&|from, to| majority.contains(&from) != majority.contains(&to), self.now() + 6 * SECOND);
+        for &at in majority {
+            self.cut(&|from, to| [(at, proposer), (proposer, at)].contains(&(from, to)), heals_at);
+        }
+        let cluster = || self.machine(majority[0]).status().shards[0].cluster;
+        let old = cluster();
+        self.start(proposer)?;
+        self.tasks.sleep_until(heals_at).await;
+        ensure(cluster() == old, "a shard that serves is not replaced", || self.describe_all())?;
+
+        self.settle().await?;
+        self.end_replay();
+        Ok(())
+    }
+
+    /// The operator first recovers a shard from the wrong one of its two survivors.
+    pub(super) async fn recover_from_lagging_replica(self: &Rc<Self>) -> Check {
+        let [lagging, recent, emptied] = [0, 1, 2];
+        let losses = [Loss::Shard(0)];
+        let old_backup = self.back_up().await?;
+        self.stop(lagging);
+        self.tasks.sleep(4 * SECOND).await;
+        self.check_service(&self.machine(recent), [0]).await?;
+
+        let backup = self.back_up().await?;
+        let sources = self.read_recovery(lagging, &losses, &backup)?.sources;
+        let takes_backup = matches!(sources[0], Source::Backup(_));
+        ensure(takes_backup, "a later backup prevails over a replica", || format!("{sources:?}"))?;
+
+        let mut totals = vec![None; self.count];
+        totals[0] = Some(self.applied_totals(recent).await?[0]);
+        self.restart_without_shard(emptied, 0)?;
+        self.begin_generation(Generation::recovered(&totals));
+
+        for at in [lagging, recent] {
+            let recovery = self.read_recovery(at, &losses, &old_backup)?;
+            self.tasks.sleep(if at == recent { 12 * SECOND } else { 0 }).await;
+            self.prepare_recovery(at, recovery, &old_backup)?;
+            self.start(at)?;
+
+            self.tasks.sleep(15 * SECOND).await;
+            let status = self.machine(lagging).status().to_string();
+            ensure(status.contains("more recent"), "a recovery waits for another replica", || status)?;
+        }
+
+        self.restart_without_shard(lagging, 0)?;
+        self.settle().await?;
+        self.end_replay();
+        Ok(())
+    }
+
+    fn restart_without_shard(self: &Rc<Self>, at: usize, shard: usize) -> Check {
+        self.stop(at);
+        self.on_data_change(at);
+        fs::remove_dir_all(self.shard_directory(at, shard)).expect("the machine has a replica");
+        self.start(at)
+    }
+
     /// Two of five machines keep running through a restore, and are the majority of an old shard.
     pub(super) async fn restore_beside_old_minority(self: &Rc<Self>) -> Check {
         self.enable(3..5);

@@ -6,7 +6,7 @@ use quorate_workloads::shards::commits_per_second;
 
 /// Runs the scenario with this number. Each round makes other choices.
 fn passes(scenario: u64, rounds: u64) {
-    for seed in (0..rounds).map(|round| 22 * round + 2 * scenario + 1) {
+    for seed in (0..rounds).map(|round| 26 * round + 2 * scenario + 1) {
         assert_eq!(machine("shards").run(Simulation::new(seed, 6, Faults::none())).violation, None);
     }
 }
@@ -62,6 +62,16 @@ fn emptied_assignment_is_not_bootstrapped_again() {
 #[test]
 fn recovery_does_not_replace_a_shard_that_serves() {
     passes(9, 1);
+}
+
+#[test]
+fn recovery_does_not_replace_a_shard_that_only_other_machines_hear() {
+    passes(11, 1);
+}
+
+#[test]
+fn recovery_of_a_lagging_replica_yields_to_more_recent_data() {
+    passes(12, 1);
 }
 
 #[test]

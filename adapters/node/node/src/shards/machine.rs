@@ -30,7 +30,7 @@ pub(super) struct Machine {
     pub(super) view: Monitor<View>,
     /// The cluster time at the last read of the assignment.
     pub(super) time: Mutex<Timestamp>,
-    /// What the supervisors have found, by shard.
+    /// The findings of the supervisors, by shard.
     pub(super) findings: Mutex<BTreeMap<usize, Finding>>,
     life: Monitor<Life>,
 }
@@ -45,7 +45,7 @@ pub(super) struct View {
     pub(super) successor: Option<String>,
 }
 
-/// What a supervisor has found about its replica.
+/// The result of a supervisor's last look at its replica.
 #[derive(Clone, Default)]
 pub(super) struct Finding {
     pub(super) condition: ReplicaCondition,
@@ -100,7 +100,7 @@ impl Machine {
         let nodes = findings.values().flat_map(|finding| &finding.port).map(|port| &port.node);
         let spare_bytes = nodes.map(spare_bytes).fold(spare_bytes(&self.node), u64::min);
         let replicas = findings.iter().map(|(shard, finding)| (*shard, finding.condition.clone())).collect();
-        Condition { id: self.node.id(), spare_bytes: rounded(spare_bytes), replicas }
+        Condition { id: self.node.id(), spare_bytes: rounded(spare_bytes), replicas, running: self.running() }
     }
 
     /// Waits for the next round. Never returns once the node has stopped, so that no loop spins.

@@ -5,14 +5,13 @@ mod leader;
 mod replacement;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{Either, select};
+use futures_util::future::select;
 use quorate::cluster::{Operation, Problem, Rejection, Stage};
 use quorate::machine::group::Stall;
 use quorate::placement::shards::{ReplicaCondition, Shard};
@@ -60,7 +59,7 @@ pub(super) struct Supervisor<S: StateMachine, R: ReplicaRuntime> {
     disk_bytes: Option<u64>,
     measure_at: Instant,
     /// The last error, until the replica has served again or is deleted.
-    failure: Option<Error>,
+    failure: Option<String>,
     /// The last time at which the running replica had no problem.
     healthy_at: Instant,
     restart_at: Instant,
@@ -70,13 +69,6 @@ pub(super) struct Supervisor<S: StateMachine, R: ReplicaRuntime> {
 struct Running<S: StateMachine, R> {
     replica: Replica<S, R>,
     entrance: Entrance,
-}
-
-struct Proposal {
-    old: ClusterId,
-    new: ClusterId,
-    /// The error of the last attempt.
-    refusal: Option<Error>,
 }
 
 impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
@@ -116,7 +108,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
             self.publish_finding(&view);
 
             if let Err(error) = self.reconcile(&view).await {
-                self.on_failure(error);
+                self.on_failure(&error);
             }
             self.publish_finding(&view);
 
@@ -165,15 +157,14 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
 
     /// Asks the assignment to accept the prepared cluster, if there is one. Returns early after any decision.
     async fn propose(&mut self, shard: &Shard) {
-        let Some(Proposal { old, new, refusal }) = &mut self.proposal else { return };
-        let is_open = |latest: &Shard| latest.cluster == Some(*old) && !latest.superseded.contains(new);
+        let Some(proposal) = &mut self.proposal else { return };
+        let Proposal { old, new, .. } = *proposal;
+        let is_open = |latest: &Shard| latest.cluster == Some(old) && !latest.superseded.contains(&new);
         let is_decided = |view: &mut View| !view.assignment.shards.get(self.number).is_some_and(is_open);
 
         let decided = pin!(self.machine.view.until(|view| is_decided(view).then_some(())));
-        let proposed = replacement::propose(&self.machine, &self.factory, (self.number, shard), *old, *new);
-        if let Either::Right((result, _)) = select(decided, proposed.boxed()).await {
-            *refusal = result.err();
-        }
+        let attempt = proposal.attempt(&self.machine, &self.factory, self.number, shard);
+        select(decided, attempt.boxed()).await;
     }
 
     /// Makes the replica match the assignment.
@@ -208,7 +199,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
             Duty::Delete => self.delete().await,
             Duty::SetAside => self.set_aside().await,
             Duty::Propose { old, new } => {
-                self.proposal = earlier.or(Some(Proposal { old, new, refusal: None }));
+                self.proposal = earlier.or_else(|| Some(Proposal::new(old, new)));
                 Ok(())
             }
             Duty::AskOperator => Err(Error::setup(format!(
@@ -334,7 +325,9 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         Ok(())
     }
 
-    fn on_failure(&mut self, failure: Error) {
+    fn on_failure(&mut self, error: &Error) {
+        // The error may advise to replace the directory of a node, and that of the machine has other shards.
+        let failure = format!("{error} (this concerns only `{}`)", shard_directory_name(self.number));
         if self.failure.as_ref() != Some(&failure) {
             error!(code = "Q205", shard = self.number, "{failure}");
         }
@@ -375,7 +368,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         let port = replica.map(|replica| Arc::clone(&replica.port));
         let mut condition = replica.map(|replica| self.examine(replica, shard)).unwrap_or_default();
         condition.disk_bytes = rounded(self.disk_bytes.unwrap_or_default());
-        condition.is_lost |= self.failure.is_some() || replica.is_none() && self.lacks_data;
+        condition.is_lost |= replica.is_none() && self.lacks_data && self.proposal.is_none();
         let problem = condition.problem.take().or(self.proposal.as_ref().map(Proposal::to_string));
         condition.problem = self.problem_to_report(problem);
 
@@ -391,7 +384,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         }
 
         let lasting = present.filter(|_| now.since(self.healthy_at) >= PROBLEM_DELAY);
-        let mut problem = self.failure.as_ref().map(ToString::to_string).or(lasting)?;
+        let mut problem = self.failure.clone().or(lasting)?;
         problem.truncate(problem.floor_char_boundary(MAX_PROBLEM_BYTES));
         Some(problem)
     }
@@ -420,15 +413,6 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
             disk_bytes: 0,
             copied_bytes: if is_target { rounded(node.counters().bytes_in) } else { 0 },
             problem,
-        }
-    }
-}
-
-impl fmt::Display for Proposal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.refusal {
-            Some(refusal) => write!(f, "a prepared recovery waits: {refusal}"),
-            None => f.write_str("a prepared recovery takes effect unless the shard answers within 10 s"),
         }
     }
 }

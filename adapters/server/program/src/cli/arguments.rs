@@ -248,7 +248,7 @@ pub(crate) struct RecoverArgs {
     /// all machines that are not in --from].
     #[arg(long, value_name = "WHAT,...", value_delimiter = ',')]
     pub(crate) lost: Vec<Loss>,
-    /// For shards: a backup for those of which no replica is left.
+    /// For shards: a backup, for those of which no more recent replica is left.
     #[arg(long, value_name = "FILE")]
     pub(crate) backup: Option<PathBuf>,
     #[command(flatten)]

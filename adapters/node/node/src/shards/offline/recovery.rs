@@ -15,7 +15,8 @@ use crate::error::Error;
 use crate::replica::{CommandLog, CommandRef, fill_empty_directory, offline};
 use crate::shards::layout::{self, ASSIGNMENT_DIRECTORY, Layout, Stored, shard_name};
 
-/// What an operator has found lost for good. It parses from `HOST:PORT`, `shard-N` or `assignment`.
+/// The data that an operator has found lost for good. A loss parses from `HOST:PORT`, `shard-N` or
+/// `assignment`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Loss {
     /// All data of the machine at this address.
@@ -29,7 +30,7 @@ pub enum Loss {
 /// The data with which a shard continues.
 #[derive(Debug)]
 pub enum Source {
-    /// The shard has kept its majority, and loses nothing.
+    /// The shard is not replaced, because the named losses leave it a majority.
     Majority,
     /// The surviving replicas. The shard may lose the commands after the last entry of their log.
     Survivors {
@@ -79,6 +80,13 @@ impl Recovery {
         backup: &[Option<BackedUpShard>],
     ) -> Result<Self, Error> {
         let of_assignments = Vec::from_iter(directories.iter().map(|path| path.join(ASSIGNMENT_DIRECTORY)));
+        if let Some(missing) = of_assignments.iter().find(|path| !path.exists()) {
+            let missing = missing.display();
+            return Err(Error::setup(format!(
+                "{missing} is missing: if you have moved it away, put it back"
+            )));
+        }
+
         let assignment: Assignment = offline::read_state(application, &of_assignments)?;
         // A recovered assignment would bootstrap again what it does not know.
         if !assignment.is_placed() || assignment.shards.iter().any(|shard| shard.cluster.is_none()) {
@@ -217,8 +225,8 @@ impl Recovery {
         }
     }
 
-    /// Prefers any surviving replica to the backup. A replica that cannot be read is an error, and no reason
-    /// to use older data.
+    /// Takes the more recent of the surviving replicas and the backup. A replica that cannot be read is an
+    /// error, and no reason to use older data.
     fn choose_source(
         &self,
         number: usize,
@@ -242,9 +250,13 @@ impl Recovery {
             return Ok(Source::Elsewhere(voter.into()));
         }
         if let Some(replicas) = self.read_replicas(number)? {
-            return Ok(Source::Survivors {
-                last: replicas.last_entry(),
-                are_majority: replicas.are_majority(),
+            // The backup may be that of a copy for staging, whose log has nothing to do with this one.
+            let last = replicas.last_entry();
+            let is_later =
+                |header: &&BackupHeader| Some(header.cluster) == shard.cluster && header.last > last;
+            return Ok(match backed_up.map(|backed_up| &backed_up.header).filter(is_later) {
+                Some(header) => Source::of_backup(header),
+                None => Source::Survivors { last, are_majority: replicas.are_majority() },
             });
         }
 
@@ -259,7 +271,7 @@ impl Recovery {
         if Some(header.cluster.family()) != shard.cluster.map(ClusterId::family) {
             return Err(Error::setup("the backup belongs to another cluster: use a backup of this one"));
         }
-        Ok(Source::Backup(Duration::from_secs(header.created)))
+        Ok(Source::of_backup(header))
     }
 
     /// Reads the replicas of a shard on the survivors. `None` if none of them has data that still count.
@@ -279,7 +291,13 @@ impl Recovery {
             return Ok(None);
         }
 
-        let replicas = offline::read_survivors(&self.shard_name(number), &replicas)?;
+        let replicas = offline::read_survivors(&self.shard_name(number), &replicas).map_err(|error| {
+            Error::setup(format!(
+                "{error} (this concerns only `{}`: move it away to recover the other shards, and this one \
+                 from --backup)",
+                layout::shard_directory_name(number)
+            ))
+        })?;
         Ok((replicas.last_entry() != Position::default()).then_some(replicas))
     }
 
@@ -296,7 +314,9 @@ impl Recovery {
             return offline::copy(&self.layout.shard_directory(number), &directory);
         }
 
-        if let Some(replicas) = self.read_replicas(number)? {
+        if matches!(source, Source::Survivors { .. })
+            && let Some(replicas) = self.read_replicas(number)?
+        {
             offline::plan_recovery(&self.shard_name(number), replicas, skipped, &directory)?;
         } else if cluster_in(&directory)?.is_none() {
             return Err(Error::setup(format!("shard {number} needs the backup")));
@@ -310,6 +330,10 @@ impl Recovery {
 }
 
 impl Source {
+    const fn of_backup(header: &BackupHeader) -> Self {
+        Self::Backup(Duration::from_secs(header.created))
+    }
+
     /// Returns true if this machine prepares a new cluster for the shard.
     #[must_use]
     pub const fn is_replacement(&self) -> bool {

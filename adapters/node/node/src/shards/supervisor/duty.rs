@@ -1,4 +1,4 @@
-//! What the assignment means for the directory of one replica.
+//! Derives from the assignment what happens to the directory of one replica.
 
 use quorate::cluster::Stage;
 use quorate::placement::shards::Shard;

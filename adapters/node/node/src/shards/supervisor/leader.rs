@@ -1,4 +1,4 @@
-//! What the leader of a shard does for the assignment. Each step is safe on a former leader too.
+//! The duties of a shard's leader towards the assignment. Each step is safe on a former leader too.
 
 use quorate::cluster::{self, Leadership, NodeState, NodeStatus, Operation, Role};
 use quorate::placement::shards::{Command, Member, Observation, Shard, Stage};

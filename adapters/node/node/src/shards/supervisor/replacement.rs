@@ -1,5 +1,7 @@
 //! Asks the assignment for a replacement that an operator has prepared.
 
+use std::collections::BTreeSet;
+use std::fmt;
 use std::time::Duration;
 
 use quorate::ClusterId;
@@ -16,34 +18,83 @@ use crate::shards::machine::Machine;
 /// A shard that answers no read within this time does not serve. That is several elections.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Proposes the cluster `new` in place of `old`, or withdraws it for good if `old` serves.
-pub(super) async fn propose<S: StateMachine, R: ReplicaRuntime>(
-    machine: &Machine,
-    factory: &Factory<S, R>,
-    (number, shard): (usize, &Shard),
-    old: ClusterId,
-    new: ClusterId,
-) -> Result<(), Error> {
-    let layout = &machine.layout;
-    let name = shard_name(&layout.name, number, layout.count);
-    // A recovered assignment may have missed a move, so any machine may have a replica.
-    let running = machine.running();
-    let silent_hosts = shard.hosts().into_iter().filter(|host| !running.contains(*host));
-    let hosts = running.iter().map(String::as_str).chain(silent_hosts);
-    let replicas = hosts.map(|host| replica_address(host, number)).collect();
-    let options = ClientOptions { timeout: READ_TIMEOUT, ..factory.client_options() };
-    if options.probe::<S, R>(name, old, replicas).await?.is_some() {
-        return machine.command(Command::Withdraw(number, new)).await;
+/// The prepared cluster `new`, which is to replace `old`.
+pub(super) struct Proposal {
+    pub(super) old: ClusterId,
+    pub(super) new: ClusterId,
+    /// The machines that have run during any attempt. One with a replica must not count as lost while it
+    /// restarts, least of all if the operator has stopped it to recover from that replica.
+    heard: BTreeSet<String>,
+    /// The error of the last attempt.
+    refusal: Option<Error>,
+}
+
+impl Proposal {
+    pub(super) const fn new(old: ClusterId, new: ClusterId) -> Self {
+        Self { old, new, heard: BTreeSet::new(), refusal: None }
     }
 
-    // Such a machine has stopped its replicas, and reports nothing about them.
-    for problem in machine.node.status().problems {
-        if let Problem::OtherCluster { address, .. } = problem {
-            let message = format!("{address} runs with another assignment: let it join, or switch it off");
-            return Err(Error::new(ErrorKind::Refused, message));
+    /// Proposes the replacement, or withdraws it for good if the old cluster serves.
+    pub(super) async fn attempt<S: StateMachine, R: ReplicaRuntime>(
+        &mut self,
+        machine: &Machine,
+        factory: &Factory<S, R>,
+        number: usize,
+        shard: &Shard,
+    ) {
+        self.heard.extend(machine.running());
+        let result = match self.is_old_serving(machine, factory, number, shard).await {
+            Ok(true) => machine.command(Command::Withdraw(number, self.new)).await,
+            Ok(false) => self.replace(machine, number).await,
+            Err(error) => Err(error),
+        };
+        self.refusal = result.err();
+    }
+
+    async fn is_old_serving<S: StateMachine, R: ReplicaRuntime>(
+        &self,
+        machine: &Machine,
+        factory: &Factory<S, R>,
+        number: usize,
+        shard: &Shard,
+    ) -> Result<bool, Error> {
+        // A recovered assignment may have missed a move, so any machine may have a replica.
+        let running = machine.running();
+        let silent_hosts = shard.hosts().into_iter().filter(|host| !running.contains(*host));
+        let hosts = running.iter().map(String::as_str).chain(silent_hosts);
+        let replicas = hosts.map(|host| replica_address(host, number)).collect();
+
+        let name = shard_name(&machine.layout.name, number, machine.layout.count);
+        let options = ClientOptions { timeout: READ_TIMEOUT, ..factory.client_options() };
+        Ok(options.probe::<S, R>(name, self.old, replicas).await?.is_some())
+    }
+
+    async fn replace(&mut self, machine: &Machine, number: usize) -> Result<(), Error> {
+        let registered = &machine.view().assignment.machines;
+        self.heard.retain(|address| registered.contains_key(address));
+        self.heard.extend(machine.running());
+
+        // Such a machine has stopped its replicas, and reports nothing about them.
+        for problem in machine.node.status().problems {
+            if let Problem::OtherCluster { address, .. } = problem {
+                let message = format!("{address} runs with another assignment: let it join");
+                self.heard.insert(address);
+                return Err(Error::new(ErrorKind::Refused, message));
+            }
+        }
+
+        let Self { old, new, .. } = *self;
+        let proposer = machine.layout.address.clone();
+        let replacement = Replacement { old, new, machine: proposer, running: self.heard.clone() };
+        machine.command(Command::Replace(number, replacement)).await
+    }
+}
+
+impl fmt::Display for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.refusal {
+            Some(refusal) => write!(f, "a prepared recovery waits: {refusal}"),
+            None => f.write_str("a prepared recovery takes effect unless the shard answers within 10 s"),
         }
     }
-
-    let replacement = Replacement { old, new, machine: layout.address.clone(), running: machine.running() };
-    machine.command(Command::Replace(number, replacement)).await
 }
