@@ -178,7 +178,7 @@ def test_lost_shard_is_left_out_of_a_backup_and_recovered_alone(site, cluster, t
     inspect = f"inspect {one.data.name}/shard-1 -o json"
     skipped = re.findall(r'"(\d+:[0-9a-f]{8})"', site.quorate(inspect))[-1]
     printed = site.recover(one, f"--lost shard-1 --backup all.partial --skip {skipped}")
-    assert re.search(r"0  its majority .*\n +1  this replica", printed) and "keeps its majority" in printed
+    assert re.search(r"lose\n +1  this replica", printed) and "are not changed" in printed
     start_ready(*site.machines)
     site.settle(3)
     assert int(site.total()) == int(total) - 1

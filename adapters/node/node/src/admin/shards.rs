@@ -88,7 +88,10 @@ impl ShardsStatus {
         if self.shards.is_empty() {
             verdict.fail("this machine knows no shards yet");
         } else if !leaderless.is_empty() {
-            verdict.fail(format!("no leader in shard {leaderless}: a shard needs two of its machines"));
+            verdict.fail(format!(
+                "no leader in shard {leaderless}: a shard needs two of its machines; if their data are lost \
+                 for good, see `quorate recover --help`"
+            ));
         }
 
         for problem in &self.problems {

@@ -160,6 +160,11 @@ impl Facts<'_> {
             ));
         }
 
+        for (number, _) in shards.iter().enumerate().filter(|(_, shard)| shard.voters().len() == 1) {
+            problems
+                .push(format!("shard {number} has only one replica, until other machines have copied it"));
+        }
+
         let needed_bytes = (0..shards.len()).map(|shard| self.assignment.needed_bytes(shard)).max();
         for (address, machine) in machines {
             if !self.is_live(address) {

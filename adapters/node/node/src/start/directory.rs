@@ -101,8 +101,8 @@ pub(crate) fn check_directory(directory: &Path, application: &str) -> Result<boo
         Some(found) => {
             let advice = rename_advice(&found, application);
             format!(
-                "{shown} has the data of the application '{found}', and this is '{application}': choose \
-                 another directory{advice}"
+                "by its file `{NAME_FILE}`, {shown} has the data of the application '{found}', and this is \
+                 '{application}': choose another directory{advice}"
             )
         }
         None if !exists(directory).map_err(Error::setup_from)? => return Ok(false),

@@ -161,15 +161,17 @@ pub(super) fn restore(
 ) -> Result<(), BoxError> {
     // A machine cannot change its address, so a restore with the lock server's default would be in vain.
     if peer_address == NodeArgs::DEFAULT_PEER_ADDRESS {
-        return Err(format!("name the machine in --peer-address, which must not be {peer_address}").into());
+        return Err(
+            format!("name the machine in --peer-address (the default, {peer_address}, is refused)").into()
+        );
     }
     offline::restore(path, first, blocks, peer_address, data, unix_time())?;
     drop(progress);
 
     let steps = format!(
         "All shards are in {}. Start the machine {peer_address} with that directory, and the other machines \
-         with empty directories, all with their usual settings. The shards serve once a majority of the list \
-         has joined, and then spread by themselves.",
+         with empty directories. Each list has to name {peer_address}. The shards serve once a majority of \
+         its list has joined, and then spread by themselves.",
         data.display()
     );
     println!("\n{}", wrap(&steps));

@@ -10,8 +10,9 @@ use std::path::Path;
 use std::time::UNIX_EPOCH;
 
 const JOIN_ASSIGNMENT: &str = "Stop each other machine that has survived, move only its subdirectory \
-    `assignment` away, and start it again. The new assignment serves once a majority of the list has joined, \
-    so take machines that are gone off the list.";
+    `assignment` away, and start it again.";
+const EMPTY_REPLICAS: &str = "Stop each other machine with a replica of a replaced shard, move only that \
+    subdirectory `shard-N` away, and start it again.";
 const REPLACE_MACHINES: &str = "Start each lost machine with an empty directory, or add a successor and \
     `quorate drain` it. Never start this machine with its old directory again, but keep that until you have \
     checked the data.";
@@ -51,7 +52,7 @@ pub(super) fn run(application: &str, arguments: &RecoverArgs) -> Result<(), BoxE
         .into());
     }
 
-    let steps = next_steps(&recovery, data);
+    let steps = next_steps(&recovery, data, !skip.is_empty());
     let progress = spinner("copying the machine");
     match backup {
         Some(path) => {
@@ -67,7 +68,9 @@ pub(super) fn run(application: &str, arguments: &RecoverArgs) -> Result<(), BoxE
 }
 
 fn print_plan(recovery: &Recovery, is_default: bool) {
-    if !recovery.lost.is_empty() {
+    // Without a list of the lost machines, nothing is known about the majorities.
+    let knows_majorities = !recovery.lost.is_empty();
+    if knows_majorities {
         let machines = Vec::from_iter(recovery.lost.iter().map(String::as_str)).join(", ");
         let hint =
             if is_default { " If any of them has its data, name only the others in --lost." } else { "" };
@@ -77,6 +80,7 @@ fn print_plan(recovery: &Recovery, is_default: bool) {
     println!("shard  continues with   may lose");
     for (number, source) in recovery.sources.iter().enumerate() {
         let (data, loss) = match source {
+            Source::Majority if !knows_majorities => continue,
             Source::Majority => ("its majority", "nothing".into()),
             Source::Survivors { are_majority: true, .. } => {
                 ("these replicas", "nothing, unless they are old copies".into())
@@ -94,16 +98,20 @@ fn print_plan(recovery: &Recovery, is_default: bool) {
         println!("{number:>5}  {data:<15}  {loss}");
     }
 
-    let fate = if recovery.replaces_assignment { "is lost, and is replaced" } else { "keeps its majority" };
-    println!("\nThe assignment of the shards to the machines {fate}.");
+    let fate = match (recovery.replaces_assignment, knows_majorities) {
+        (true, _) => "The assignment of the shards to the machines is lost, and is replaced.",
+        (false, true) => "The assignment of the shards to the machines keeps its majority.",
+        (false, false) => "The other shards, and their assignment to the machines, are not changed.",
+    };
+    println!("\n{fate}");
 }
 
 /// The steps for the lost shards that this machine does not replace.
 fn steps_for_other_shards(recovery: &Recovery) -> Vec<String> {
     let step = |(number, source): (usize, &Source)| match source {
-        Source::Elsewhere(machine) => {
-            Some(format!("Stop {machine}, and run this command there with --lost shard-{number}."))
-        }
+        Source::Elsewhere(machine) => Some(format!(
+            "Stop {machine}, and run this command there, with shard-{number} in --lost, and no machine."
+        )),
         Source::Nothing => Some(format!(
             "Shard {number} stays unavailable until it is recovered with --backup, or on another machine."
         )),
@@ -112,17 +120,24 @@ fn steps_for_other_shards(recovery: &Recovery) -> Vec<String> {
     recovery.sources.iter().enumerate().filter_map(step).collect()
 }
 
-fn next_steps(recovery: &Recovery, data: &Path) -> Vec<String> {
+fn next_steps(recovery: &Recovery, data: &Path, skips: bool) -> Vec<String> {
+    let address = recovery.address();
     let mut steps = steps_for_other_shards(recovery);
     if recovery.replaces_assignment {
+        steps.push(format!(
+            "Change the list of each machine to the machines that will run, including {address}. The new \
+             assignment serves once a majority of that list has joined."
+        ));
         steps.push(JOIN_ASSIGNMENT.into());
     }
+    if skips {
+        steps.push(EMPTY_REPLICAS.into());
+    }
 
-    let address = recovery.address();
     let data = data.display();
     steps.push(format!(
-        "Start {address} with the directory {data}. A shard that serves then is not replaced: see `quorate \
-         status`."
+        "Start {address} with the directory {data}. A shard is not replaced if it serves then, or while \
+         another machine has a replica of it: see `quorate status`."
     ));
     steps.push(REPLACE_MACHINES.into());
     steps
