@@ -9,7 +9,7 @@ const REPLICAS: u32 = quorate::placement::shards::REPLICAS as u32;
 /// A cluster has up to 15 machines.
 const MAX_SHARDS: u32 = 15 / REPLICAS;
 /// The processor time of a write in a shard, relative to one cluster, because batches are smaller. Measured
-/// under heavy load: see `docs/library/guides/shards.md`.
+/// with two shards under heavy load: see `docs/library/guides/shards.md`.
 const OVERHEAD: f64 = 1.4;
 
 #[derive(Debug, Serialize)]
