@@ -235,7 +235,7 @@ def test_thousand_clients_lock_out_neither_peers_nor_operators(cluster):
 
 
 @pytest.mark.release
-def test_twelve_shards_grow_through_kills_and_keep_their_leases(cluster, record_property):
+def test_twelve_shards_grow_through_kills_and_keep_their_leases(cluster):
     site = Site(cluster, shards=12, machines=6, has_tls=True)
     checker = site.start_checker()
     for machine in site.machines[3:]:
@@ -248,7 +248,6 @@ def test_twelve_shards_grow_through_kills_and_keep_their_leases(cluster, record_
         machine.start()
     site.settle(6)
     assert checker.ask("") == site.total()
-    record_property("seconds of processor time", round(sum(map(processor_seconds, site.machines)), 1))
 
 
 @pytest.mark.release
