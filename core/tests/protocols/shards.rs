@@ -408,15 +408,12 @@ fn machine_expects_replicas_until_restored_shards_have_three() {
     let mut site = Site::new(1);
     site.restore();
     site.add(1..4);
-    let expecting = |site: &Site, running: &[usize]| {
-        let running = running.iter().copied().map(name).collect();
-        Vec::from_iter((0..4).filter(|at| site.assignment.may_get_replica(&name(*at), &running)))
-    };
+    let expecting =
+        |site: &Site| Vec::from_iter((0..4).filter(|at| site.assignment.may_get_replica(&name(*at))));
 
-    assert_eq!(expecting(&site, &[0, 1, 2, 3]), [1, 2, 3]);
-    assert_eq!(expecting(&site, &[1, 2, 3]), []);
+    assert_eq!(expecting(&site), [1, 2, 3]);
     assert_eq!(site.settle(), 2);
-    assert_eq!(expecting(&site, &[0, 1, 2, 3]), []);
+    assert_eq!(expecting(&site), []);
 }
 
 /// Seed 1798972000024 of `shards` found this with a full disk.

@@ -372,12 +372,10 @@ impl Assignment {
         begun + missing.sum::<usize>()
     }
 
-    /// Returns true if a restored shard lacks a replica, and this machine could take it. A shard grows only
-    /// while all its machines are among the `running` ones.
-    pub fn may_get_replica(&self, machine: &str, running: &BTreeSet<String>) -> bool {
+    /// Returns true if a restored shard lacks a replica, and this machine could take it.
+    pub fn may_get_replica(&self, machine: &str) -> bool {
         let could_move_here = |(number, shard): (usize, &Shard)| {
             shard.machines.len() < REPLICAS
-                && shard.machines.is_subset(running)
                 && !shard.machines.contains(machine)
                 && self.free_bytes(machine) >= self.needed_bytes(number)
         };

@@ -13,7 +13,7 @@ use std::{fs, io};
 
 impl World {
     pub(super) async fn run_scenario(self: &Rc<Self>) -> Check {
-        match self.seed / 2 % 13 {
+        match self.seed / 2 % 14 {
             0 => self.keeping_locks(self.grow_and_restart()).await,
             1 => self.lose_all_assignments().await,
             2 => self.replace_all_during_sleep().await,
@@ -26,7 +26,8 @@ impl World {
             9 => self.recover_beside_returning_majority().await,
             10 => self.restore_beside_old_minority().await,
             11 => self.recover_behind_partial_partition().await,
-            _ => self.recover_from_lagging_replica().await,
+            12 => self.recover_from_lagging_replica().await,
+            _ => self.silence_restored_machine().await,
         }
     }
 

@@ -156,6 +156,19 @@ impl World {
         members.iter().try_for_each(|at| self.start(*at))
     }
 
+    /// The restored machine is cut off when the others have joined, and before they have any replica.
+    pub(super) async fn silence_restored_machine(self: &Rc<Self>) -> Check {
+        let backup = self.back_up().await?;
+        self.restore_on(&[0], &self.members(), &backup)?;
+        let has_joined = |at| self.node(at).is_some_and(|machine| machine.status().machines.len() == 3);
+        self.eventually(30, || ensure(has_joined(1) && has_joined(2), "machines join", String::new)).await?;
+
+        self.tasks.sleep(2 * SECOND).await;
+        self.isolate(0, self.now() + 8 * SECOND);
+        let is_ready = self.tasks.within(8 * SECOND, self.machine(1).ready()).await.is_some();
+        ensure(!is_ready, "a machine is not ready before a restored shard has spread", || self.describe_all())
+    }
+
     /// After a restore, a minority of the hosts boots from its old disks.
     pub(super) async fn bring_back_old_machines(self: &Rc<Self>) -> Check {
         let mut old = self.restore(&[self.any_member()]).await?;

@@ -6,7 +6,7 @@ use quorate_workloads::shards::commits_per_second;
 
 /// Runs the scenario with this number. Each round makes other choices.
 fn passes(scenario: u64, rounds: u64) {
-    for seed in (0..rounds).map(|round| 26 * round + 2 * scenario + 1) {
+    for seed in (0..rounds).map(|round| 28 * round + 2 * scenario + 1) {
         assert_eq!(machine("shards").run(Simulation::new(seed, 6, Faults::none())).violation, None);
     }
 }
@@ -72,6 +72,11 @@ fn recovery_does_not_replace_a_shard_that_only_other_machines_hear() {
 #[test]
 fn recovery_of_a_lagging_replica_yields_to_more_recent_data() {
     passes(12, 1);
+}
+
+#[test]
+fn no_machine_is_ready_while_a_silent_one_has_the_only_replicas() {
+    passes(13, 1);
 }
 
 #[test]

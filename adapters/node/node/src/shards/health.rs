@@ -51,7 +51,10 @@ impl Machine {
         if !has_joined {
             return Some("this machine has not joined its cluster, or knows no shards yet".into());
         }
-        let awaits_replica = assignment.may_get_replica(address, &self.running());
+
+        // The only replica may be on the machine that an operator takes down next, even if that one is
+        // silent.
+        let awaits_replica = assignment.may_get_replica(address);
         awaits_replica.then(|| "this machine waits for replicas of restored shards".into())
     }
 
