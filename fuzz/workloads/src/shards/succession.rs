@@ -105,6 +105,7 @@ impl World {
         for at in self.deployment.hosts(Standing::Leaving) {
             self.switch_off(at).await?;
         }
+        self.wipe_spares();
         let members = self.members();
         let old = self.unmount(&members);
         self.restore_on(hosts, &members, &backup)?;
@@ -117,6 +118,14 @@ impl World {
         }
         self.await_ready(&members).await?;
         Ok(old)
+    }
+
+    /// A former machine joins a new assignment only without the old one, as its status says.
+    fn wipe_spares(&self) {
+        for at in self.deployment.hosts(Standing::Spare) {
+            self.on_data_change(at);
+            self.wipe(at);
+        }
     }
 
     /// Starts a new cluster of `members`, and leaves the other hosts as they are.
@@ -205,6 +214,9 @@ impl World {
         let losses = Vec::from_iter(lost.iter().map(|at| Loss::Machine(address(*at))));
         let first = self.read_recovery(survivors[0], &losses, &backup)?;
         let replaces_assignment = first.replaces_assignment;
+        if replaces_assignment {
+            self.wipe_spares();
+        }
         let applied_on =
             |host, shard: usize| applied.iter().find(|(at, _)| *at == host).map(|(_, totals)| totals[shard]);
 
