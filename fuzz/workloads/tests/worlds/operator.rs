@@ -37,7 +37,8 @@ fn shutdown_after_remove_keeps_the_majority() {
 #[ignore = "slow: .ci/deep runs it"]
 fn shards_survive_disks_that_are_replaced_in_turn() {
     let action = Action::ReplaceDisksInTurn.name();
-    let runs = (0..20).map(|seed| machine("shards").run(Simulation::random(seed, 3).with_actions(&[action])));
+    let runs =
+        (0..100).map(|seed| machine("shards").run(Simulation::random(seed, 3).with_actions(&[action])));
     assert_passes_path(action, 20, runs);
 }
 
