@@ -8,7 +8,7 @@
 //!
 //! - A shard has one cluster. Only a [`Replacement`] that an operator has prepared changes it, and not
 //!   while another machine runs with its data.
-//! - A member is told to leave only after three assigned machines of its shard vote.
+//! - A shard removes a member only after three assigned machines vote.
 //! - The files of a member may be deleted only after its shard has reported the removal.
 //! - Once the moves have ended, the numbers of replicas differ by at most one, if all disks have space.
 //!
@@ -28,8 +28,8 @@
 //!
 //! # What it assumes
 //!
-//! Nobody else removes or demotes the members of a shard. The shard itself may replace a member that has lost
-//! its data.
+//! Nobody else removes or demotes the members of a shard: the runtimes refuse such requests of operators. The
+//! shard itself may replace a member that has lost its data.
 //!
 //! # What it leaves out
 //!

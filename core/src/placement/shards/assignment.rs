@@ -121,7 +121,7 @@ pub struct Replacement {
     pub new: ClusterId,
     /// The machine with the only replica of `new`.
     pub machine: String,
-    /// The machines that `machine` has heard since its start. The others count as lost.
+    /// The machines that `machine` has heard since its start. Any other that none of them hears is lost.
     pub running: BTreeSet<String>,
 }
 
