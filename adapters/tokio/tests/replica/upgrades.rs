@@ -4,10 +4,10 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use quorate::codec::{self, BufferFull, Malformed, Sink};
 use quorate::{EntryMeta, State};
-use quorate_tokio::{Change, ErrorKind, Replica, ReplicaBuilder, StateMachine, Tokio};
+use quorate_tokio::{Change, Client, ErrorKind, Replica, ReplicaBuilder, StateMachine, Tokio};
 use serde::{Deserialize, Serialize};
 
-use crate::nodes::{Machines, init_first, kill, leader, ready, status_where, within};
+use crate::nodes::{Machines, TIMEOUT, init_first, kill, leader, ready, status_where, within};
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Old(u64);
@@ -296,4 +296,36 @@ async fn entry_has_the_time_of_day() {
     node.command(OldCommand::Add(1)).await.expect("it runs");
     let Some(Change::Applied { entry, .. }) = changes.next().await else { panic!("a command was applied") };
     assert!((before - 1_000_000..=now()).contains(&entry.wall_time.as_unix().as_micros()), "{entry:?}");
+}
+
+/// Since version 2, a zero resets the sum.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Resettable(u64);
+
+impl State for Resettable {
+    const VERSION: u8 = 2;
+
+    type Command = OldCommand;
+    type Reply = u64;
+
+    fn apply(&mut self, entry: EntryMeta, &OldCommand::Add(number): &OldCommand) -> u64 {
+        self.0 = if number == 0 && entry.version >= 2 { 0 } else { self.0 + number };
+        self.0
+    }
+
+    fn version_of(OldCommand::Add(number): &OldCommand) -> u8 {
+        if *number == 0 { 2 } else { 1 }
+    }
+}
+
+#[tokio::test]
+async fn command_keeps_the_version_of_its_client() {
+    let machines = Machines::new();
+    let _old = machines.three_with::<Old>(|node| node.name("Sum").serve_clients()).await;
+    let client = Client::<Resettable>::of(&machines.addresses[..3]).name("Sum").timeout(TIMEOUT);
+    let client = client.connect().await.expect("the nodes run");
+
+    assert_eq!(client.command(OldCommand::Add(5)).await, Ok(5));
+    let reset = client.command_with_key("reset", OldCommand::Add(0)).await;
+    assert_eq!(reset.map_err(|error| error.kind()), Err(ErrorKind::Outdated));
 }

@@ -88,7 +88,7 @@ impl StateService {
         self.accept(Request::Command(Encoded { version, ..command }, reply));
     }
 
-    /// Checks the command of a client, and returns the first version that knows it.
+    /// Checks the command of a client, and returns the version that it needs.
     fn check_command(&self, command: &Encoded) -> Result<u8, Error> {
         if command.bytes.len() > MAX_COMMAND_BYTES {
             return Err(Error::new(ErrorKind::Refused, "the command is too large"));
@@ -103,10 +103,13 @@ impl StateService {
         let bytes = &*command.bytes;
         // No client can put a command in the log that stops the nodes.
         let version = catch_unwind(|| version_of(bytes)).ok().flatten();
-        version.ok_or_else(|| {
+        let own_version = version.ok_or_else(|| {
             let message = "the node cannot decode the command: run the same release on client and nodes";
             Error::new(ErrorKind::Outdated, message)
-        })
+        })?;
+
+        // A later release may give a new meaning to bytes that this one can decode.
+        Ok(own_version.max(command.version))
     }
 
     /// Queues the query of a client as a linearizable read. Fails at once if no query with this name is
