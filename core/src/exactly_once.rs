@@ -29,10 +29,12 @@
 mod addresses;
 mod affiliation;
 mod executions;
+mod keys;
 mod message;
 pub mod sequencer;
 mod session;
 
-pub use executions::{Executions, MAX_KEY_BYTES, MAX_KEYS, Precedent};
+pub use executions::{Executions, Precedent};
+pub use keys::{KeyLimits, KeysFull, MAX_KEY_BYTES};
 pub use message::{CommandId, CommandName, Heartbeat, Refusal, Remedy, Request, Response};
 pub use session::{Action, Cause, Failure, Input, Kind, MAX_REQUESTS, Session, WINDOW_BYTES};

@@ -1,49 +1,40 @@
 //! The commands that were executed, and that a client may repeat. Part of the replicated state.
 
+use super::keys::{Execution, KeyLimits, Keys, KeysFull};
 use super::{CommandId, CommandName};
-use crate::CommandIndex;
 use crate::codec::digest;
-use alloc::collections::{BTreeMap, VecDeque};
-use alloc::string::String;
+use crate::{CommandIndex, EntryMeta};
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use serde::{Deserialize, Serialize, Serializer};
 
-/// The number of idempotency keys that [`Executions`] remembers by default.
-pub const MAX_KEYS: usize = 1 << 16;
-/// The longest idempotency key.
-pub const MAX_KEY_BYTES: usize = 128;
-
-/// A table for detecting repeated commands. The table remembers the index of the latest `KEYS` commands
-/// with an idempotency key, and of the commands that sessions have not acknowledged. It holds at most `ROWS`
-/// sessions and session commands in total.
+/// A table for detecting repeated commands. The table remembers the index of each command with an
+/// idempotency key [for some time](KeyLimits), and of the commands that sessions have not acknowledged. It
+/// holds at most `ROWS` sessions and session commands in total.
 ///
 /// ```
-/// use quorate::CommandIndex;
-/// use quorate::exactly_once::{CommandId, CommandName, Executions, Precedent};
+/// use quorate::exactly_once::{CommandId, CommandName, Executions, KeyLimits, Precedent};
+/// use quorate::{CommandIndex, EntryMeta, Timestamp};
 ///
 /// let mut executions = <Executions>::default();
 /// let id = CommandId { since: CommandIndex::new(3), name: CommandName::Key("order-17".into()) };
 /// assert_eq!(executions.find(&id, b"pay"), Precedent::None);
-/// executions.record(&id, b"pay", CommandIndex::new(5));
+/// let entry = EntryMeta::new(CommandIndex::new(5), Timestamp::default());
+/// assert!(executions.record(&id, b"pay", entry, KeyLimits::default()).is_ok());
 /// assert_eq!(executions.find(&id, b"pay"), Precedent::Executed(CommandIndex::new(5)));
 /// assert_eq!(executions.find(&id, b"refund"), Precedent::Conflict);
 /// ```
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Executions<const ROWS: usize = { 1 << 17 }, const KEYS: usize = MAX_KEYS> {
+pub struct Executions<const ROWS: usize = { 1 << 17 }> {
     sessions: BTreeMap<u64, Row>,
     /// Maps the index of each session's last use to the session's client, for evicting the least recently
     /// used session.
     by_use: BTreeMap<CommandIndex, u64>,
     /// The index and the hash of each command, by client and sequence number.
-    commands: BTreeMap<(u64, u64), (CommandIndex, u64)>,
+    commands: BTreeMap<(u64, u64), Execution>,
     /// The latest index at which an evicted session was used.
     sessions_floor: CommandIndex,
-    /// The index and the hash of each command with a key.
-    keys: BTreeMap<String, (CommandIndex, u64)>,
-    /// The keys, oldest first.
-    key_order: VecDeque<String>,
-    /// The latest index at which an evicted key was used.
-    keys_floor: CommandIndex,
+    keys: Keys,
 }
 
 /// What the table remembers of one client's session.
@@ -69,14 +60,14 @@ pub enum Precedent {
     Unknown,
 }
 
-impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
+impl<const ROWS: usize> Executions<ROWS> {
     /// Looks for an earlier execution of a command, given its encoding.
     pub fn find(&self, id: &CommandId, command: &[u8]) -> Precedent {
         let evicted_through = match id.name {
             CommandName::Key(ref key) => match self.keys.get(key) {
-                Some((_, hash)) if *hash != hash_of(command) => return Precedent::Conflict,
-                Some((index, _)) => return Precedent::Executed(*index),
-                None => self.keys_floor,
+                Some((_, hash)) if hash != hash_of(command) => return Precedent::Conflict,
+                Some((index, _)) => return Precedent::Executed(index),
+                None => self.keys.floor(),
             },
             CommandName::Numbered { client, sequence, .. } => {
                 match (self.commands.get(&(client, sequence)), self.sessions.get(&client)) {
@@ -95,24 +86,30 @@ impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
         if id.since < evicted_through { Precedent::Unknown } else { Precedent::None }
     }
 
-    /// Records that a new command was executed in the entry at `index`. Returns the entries whose replies no
-    /// client can ask for any more.
-    pub fn record(&mut self, id: &CommandId, command: &[u8], index: CommandIndex) -> Vec<CommandIndex> {
-        let mut forgotten = Vec::new();
+    /// Records that a new command is executed in `entry`. Returns the entries whose replies no client can ask
+    /// for any more.
+    ///
+    /// # Errors
+    /// The command has a key for which the `limits` leave no space, so it must not be executed.
+    pub fn record(
+        &mut self,
+        id: &CommandId,
+        command: &[u8],
+        entry: EntryMeta,
+        limits: KeyLimits,
+    ) -> Result<Vec<CommandIndex>, KeysFull> {
+        let execution = (entry.index, hash_of(command));
         match id.name {
-            CommandName::Key(ref key) => {
-                self.keys.insert(key.clone(), (index, hash_of(command)));
-                self.key_order.push_back(key.clone());
-                self.evict_key(&mut forgotten);
-            }
+            CommandName::Key(ref key) => self.keys.insert(key, execution, entry.time, limits),
             CommandName::Numbered { client, sequence, acknowledged } => {
-                self.record_use(client, index);
+                let mut forgotten = Vec::new();
+                self.record_use(client, entry.index);
                 self.acknowledge(client, acknowledged, &mut forgotten);
-                self.commands.insert((client, sequence), (index, hash_of(command)));
+                self.commands.insert((client, sequence), execution);
                 self.evict_sessions(&mut forgotten);
+                Ok(forgotten)
             }
         }
-        forgotten
     }
 
     /// Records that the entry at `index` has used the session of a client. Creates the session if necessary.
@@ -134,18 +131,6 @@ impl<const ROWS: usize, const KEYS: usize> Executions<ROWS, KEYS> {
             row.acknowledged = through;
             self.forget(client, through, forgotten);
         }
-    }
-
-    /// Forgets the oldest key if there are too many.
-    fn evict_key(&mut self, forgotten: &mut Vec<CommandIndex>) {
-        if self.key_order.len() <= KEYS {
-            return;
-        }
-
-        let Some(oldest) = self.key_order.pop_front() else { return };
-        let Some((index, _)) = self.keys.remove(&oldest) else { return };
-        self.keys_floor = index;
-        forgotten.push(index);
     }
 
     /// Forgets the least recently used sessions while there are too many rows.

@@ -35,7 +35,7 @@ pub use operation::{
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
-use super::{Executions, Precedent};
+use super::{Executions, KeyLimits, KeysFull, Precedent};
 use crate::codec::{BufferFull, Malformed, Sink, decode, encode};
 use crate::lock_service::lease_holder::{Action, Input};
 use crate::lock_service::{self, Command, LockOptions, LockTable, SessionId, Token, Wait};
@@ -130,9 +130,9 @@ impl Sequencer {
         let mut verdicts = Vec::with_capacity(batch.count());
         entry.commands.reserve_exact(batch.count());
 
+        let key_limits = batch.key_limits();
         for command in batch.unpack() {
-            let index = entry.meta_at(entry.commands.len()).index;
-            let verdict = self.admit(&command, index, &mut entry.forgotten);
+            let verdict = self.admit(&command, key_limits, entry);
             if let Verdict::Accepted(_) = verdict {
                 entry
                     .commands
@@ -147,14 +147,9 @@ impl Sequencer {
         verdicts
     }
 
-    /// Accepts a command at `index`, unless the command is a duplicate, is too old, or has lost the lock
-    /// that fences it.
-    fn admit(
-        &mut self,
-        command: &Unpacked<'_>,
-        index: CommandIndex,
-        forgotten: &mut Vec<CommandIndex>,
-    ) -> Verdict {
+    /// Accepts a command as the next one of `entry`, unless the command is a duplicate, is too old, has lost
+    /// the lock that fences it, or has a key that cannot be kept.
+    fn admit(&mut self, command: &Unpacked<'_>, key_limits: KeyLimits, entry: &mut Entry) -> Verdict {
         // Rule replica.command.once: A command that a client repeats is not applied again.
         match command.id.as_ref().map_or(Precedent::None, |id| self.executions.find(id, command.bytes)) {
             Precedent::None => {}
@@ -168,10 +163,14 @@ impl Sequencer {
             return Verdict::LockLost;
         }
 
+        let meta = entry.meta_at(entry.commands.len());
         if let Some(id) = &command.id {
-            forgotten.extend(self.executions.record(id, command.bytes, index));
+            match self.executions.record(id, command.bytes, meta, key_limits) {
+                Ok(forgotten) => entry.forgotten.extend(forgotten),
+                Err(KeysFull) => return Verdict::KeysFull,
+            }
         }
-        Verdict::Accepted(index)
+        Verdict::Accepted(meta.index)
     }
 
     /// Returns true if `holder` holds the lock `name` with this fencing token.

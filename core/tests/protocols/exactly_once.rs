@@ -1,8 +1,8 @@
 //! A client's session against the table of executions, over connections that fail at any point.
 
 use quorate::exactly_once::{
-    Action, Cause, CommandId, CommandName, Executions, Failure, Heartbeat, Input, Kind, MAX_REQUESTS,
-    Precedent, Refusal, Remedy, Request, Response, Session, WINDOW_BYTES,
+    Action, Cause, CommandId, CommandName, Executions, Failure, Heartbeat, Input, KeyLimits, Kind,
+    MAX_REQUESTS, Precedent, Refusal, Remedy, Request, Response, Session, WINDOW_BYTES,
 };
 use quorate::{ClusterId, CommandIndex, Instant, Rng, codec};
 use std::collections::{BTreeMap, BTreeSet};
@@ -261,12 +261,24 @@ fn busy_node_is_left_soon_despite_an_urgent_request() {
     assert!(script.1.since(began_at) < Duration::from_millis(250));
 }
 
+/// Records a command. The table has space for two keys, which expire at once.
+fn record<const ROWS: usize>(
+    table: &mut Executions<ROWS>,
+    id: &CommandId,
+    command: &[u8],
+    index: CommandIndex,
+) -> Vec<CommandIndex> {
+    let limits = KeyLimits { retention: Duration::ZERO, table_bytes: 2 * KeyLimits::KEY_BYTES };
+    let entry = quorate::EntryMeta { index, ..Default::default() };
+    table.record(id, command, entry, limits).expect("all keys have expired")
+}
+
 #[test]
 fn other_command_under_the_same_number_is_a_conflict() {
     let name = CommandName::Numbered { client: 9, sequence: 1, acknowledged: 0 };
     let id = CommandId { since: CommandIndex::new(2), name };
     let mut table = <Executions>::default();
-    table.record(&id, b"add 1", CommandIndex::new(6));
+    record(&mut table, &id, b"add 1", CommandIndex::new(6));
     assert_eq!(table.find(&id, b"add 100"), Precedent::Conflict);
 }
 
@@ -288,15 +300,15 @@ fn messages_and_table_have_their_golden_bytes() {
     assert_eq!(bytes(&others), [3, 9, 1, 2, 4, 5]);
     assert_eq!(bytes(&Response::<(), ()>::Busy(heartbeat(2), ())), [5, 9, 1, 2]);
     let mut table = <Executions>::default();
-    table.record(&id, b"", CommandIndex::new(6));
+    record(&mut table, &id, b"", CommandIndex::new(6));
     let hash = bytes(&codec::digest(""));
-    assert_eq!(bytes(&table), [&[1, 9, 0, 6, 3, 1, 6, 9, 1, 9, 4, 6], &*hash, &[0, 0, 0, 0]].concat());
+    assert_eq!(bytes(&table), [&[1, 9, 0, 6, 3, 1, 6, 9, 1, 9, 4, 6], &*hash, &[0; 5]].concat());
 }
 
 /// Clients and a log with a table so small that it forgets all the time. Requests reach it in any order.
 #[derive(Default)]
 struct World {
-    table: Executions<6, 2>,
+    table: Executions<6>,
     last: CommandIndex,
     /// With their client, and the number of their connection.
     in_flight: Vec<(usize, u64, Request<u64>)>,
@@ -319,8 +331,7 @@ impl World {
                     "no command is applied twice"
                 );
                 self.replies.insert(self.last);
-                self.table
-                    .record(id, &command, self.last)
+                record(&mut self.table, id, &command, self.last)
                     .iter()
                     .for_each(|old| assert!(self.replies.remove(old)));
                 assert!(self.replies.len() <= 6 + 2, "the replies are bounded");

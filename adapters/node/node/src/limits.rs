@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use quorate::exactly_once::KeyLimits;
+
 /// Maximum size of the encoding of a command.
 pub const MAX_COMMAND_BYTES: usize = 1 << 20;
 
@@ -38,6 +40,8 @@ pub struct Limits {
     pub window_bytes: usize,
     /// Bytes of the requests of all clients of a replica together. Further ones are refused as overload.
     pub client_bytes: usize,
+    /// How long the idempotency keys of the commands that this replica accepts are kept, and how many.
+    pub keys: KeyLimits,
     /// Maximum number of accepted connections that are in their handshake. At this limit, a new connection
     /// displaces an older handshake. Established connections do not count: a peer has one connection for
     /// urgent messages and one for data, for each name under which it dials this node.
@@ -73,6 +77,7 @@ impl Default for Limits {
             event_bytes: 16 << 20,
             window_bytes: 64 << 20,
             client_bytes: 64 << 20,
+            keys: KeyLimits::default(),
             handshakes: 64,
             clients: 512,
             connect_timeout: Duration::from_secs(2),

@@ -363,3 +363,26 @@ async fn announcement_of_another_cluster_is_ignored() {
     assert_eq!(numbers(&own).await, [7]);
     assert_eq!(futures_util::FutureExt::now_or_never(client.connection().announcement::<u32>()), None);
 }
+
+#[tokio::test]
+async fn key_outlasts_other_callers_and_a_restart_with_a_larger_table() {
+    let machines = Machines::new();
+    let node = |table_bytes| {
+        let keys = quorate::exactly_once::KeyLimits { retention: 100 * TIMEOUT, table_bytes };
+        ready(machines.unlisted::<List>(0).alone().limits(|limits| limits.keys = keys))
+    };
+
+    let small = node(64).await;
+    let first = small.command_with_key("a", 1).await.expect("the table is empty");
+    small.command_with_key("b", 2).await.expect("the table has space for two");
+    let refused = small.command_with_key("c", 3).await.expect_err("the table is full");
+    assert_eq!((refused.kind(), refused.may_have_taken_effect()), (ErrorKind::Overloaded, false));
+    small.command(4).await.expect("it has no key");
+    kill(small).await;
+
+    // The replay refuses the same command again.
+    let large = node(1024).await;
+    assert_eq!(large.command_with_key("a", 1).await, Ok(first));
+    large.command_with_key("c", 3).await.expect("the table has space now");
+    assert_eq!(numbers(&large).await, [1, 2, 4, 3]);
+}

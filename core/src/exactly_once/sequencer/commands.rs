@@ -8,23 +8,26 @@ use serde::{Deserialize, Serialize};
 
 use super::{Encoded, Fence};
 use crate::codec::{decode, encode, encoded_bytes};
-use crate::exactly_once::CommandId;
+use crate::exactly_once::{CommandId, KeyLimits};
 
 /// A batch of commands of one version. The commands are packed into one byte array, so the log copies, checks
 /// and measures them as it does a single command.
 ///
 /// ```
+/// use quorate::exactly_once::KeyLimits;
 /// use quorate::exactly_once::sequencer::{Commands, Encoded};
 ///
 /// let command = |version| Encoded { version, bytes: "add 5".into(), id: None, fence: None };
 /// let queue = [command(1), command(1), command(2)];
-/// assert_eq!(Commands::pack(queue.iter()).count(), 2);
+/// assert_eq!(Commands::pack(queue.iter(), KeyLimits::default()).count(), 2);
 /// ```
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Commands {
     version: u8,
     count: u16,
     packed: Bytes,
+    /// The limits of the node that has accepted the commands. `None` if no command has a key.
+    key_limits: Option<Box<KeyLimits>>,
 }
 
 /// A command within its batch.
@@ -43,7 +46,7 @@ impl Commands {
 
     /// Packs commands from the front of a queue, as long as they fit and have the same version. The first
     /// command always fits.
-    pub fn pack<'c>(queue: impl Iterator<Item = &'c Encoded> + Clone) -> Self {
+    pub fn pack<'c>(queue: impl Iterator<Item = &'c Encoded> + Clone, key_limits: KeyLimits) -> Self {
         let version = queue.clone().next().map_or(1, |first| first.version);
         let fields = |command: &'c Encoded| (&command.bytes, &command.id, &command.fence);
 
@@ -64,11 +67,13 @@ impl Commands {
         }
 
         let mut packed = Vec::with_capacity(size_bytes);
+        let mut has_keys = false;
         for command in queue.take(usize::from(count)) {
             let is_encoded = encode(&fields(command), &mut packed).is_ok();
             assert!(is_encoded, "a vector is never full");
+            has_keys |= command.key().is_some();
         }
-        Self { version, count, packed: packed.into() }
+        Self { version, count, packed: packed.into(), key_limits: has_keys.then(|| Box::new(key_limits)) }
     }
 
     /// The first version of the application that knows the commands.
@@ -79,6 +84,10 @@ impl Commands {
     /// The number of commands, up to [`MAX_COUNT`](Self::MAX_COUNT).
     pub fn count(&self) -> usize {
         self.count.min(Self::MAX_COUNT).into()
+    }
+
+    pub(super) fn key_limits(&self) -> KeyLimits {
+        self.key_limits.as_deref().copied().unwrap_or_default()
     }
 
     /// The commands in their order. A malformed batch ends early, at the same command on all nodes.

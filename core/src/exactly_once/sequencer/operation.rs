@@ -9,7 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::Commands;
-use crate::exactly_once::CommandId;
+use crate::exactly_once::{CommandId, CommandName};
 use crate::lock_service::lease_holder::Action;
 use crate::lock_service::{self, Name, Token};
 use crate::{ClusterId, CommandIndex, NodeId};
@@ -78,6 +78,8 @@ pub enum Verdict {
     Unknown,
     /// The lock that fences the command is not held.
     LockLost,
+    /// The table of idempotency keys has no space for the key of the command.
+    KeysFull,
 }
 
 /// A command of the application.
@@ -127,6 +129,15 @@ pub struct Fence {
     pub name: LockName,
     /// The fencing token of the grant.
     pub token: Token,
+}
+
+impl Encoded {
+    /// The idempotency key, if the command has one.
+    #[must_use]
+    #[inline]
+    pub fn key(&self) -> Option<&str> {
+        if let CommandName::Key(key) = &self.id.as_ref()?.name { Some(key) } else { None }
+    }
 }
 
 impl LockCall {

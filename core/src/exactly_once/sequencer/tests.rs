@@ -16,7 +16,7 @@ fn command_and_head_have_their_golden_bytes() {
     let command = Encoded { version: 2, bytes: Bytes::from_static(b"abc"), id: None, fence: None };
     let operation = batch_of(&[command]);
     encode(&operation, &mut bytes).expect("a vector is never full");
-    assert_eq!(bytes, b"\x01\x02\x01\x06\x03abc\x00\x00");
+    assert_eq!(bytes, b"\x01\x02\x01\x06\x03abc\x00\x00\x00");
 
     let wall_time = WallTime::from_unix(Duration::from_micros(9));
     let entry =
@@ -25,7 +25,7 @@ fn command_and_head_have_their_golden_bytes() {
     Application::apply(&mut sequencer, entry, &operation);
     bytes.clear();
     sequencer.write_snapshot(&mut bytes).expect("a vector is never full");
-    assert_eq!(bytes, [0xac, 0x02, 5, 9, 3, 0xac, 0x02, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0]);
+    assert_eq!(bytes, [0xac, 0x02, 5, 9, 3, 0xac, 0x02, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0]);
 }
 
 /// Applies a call of a client for the lock "a", as the entry with this index and time.
@@ -72,7 +72,7 @@ fn session_without_its_grant_is_not_renewed() {
 }
 
 fn batch_of(commands: &[Encoded]) -> Operation {
-    Operation::Commands(Commands::pack(commands.iter()))
+    Operation::Commands(Commands::pack(commands.iter(), KeyLimits::default()))
 }
 
 fn plain(bytes: impl Into<Bytes>) -> Encoded {
@@ -133,6 +133,21 @@ fn duplicate_within_a_batch_leaves_the_others_alone() {
 }
 
 #[test]
+fn full_table_refuses_only_new_keys() {
+    let mut sequencer = Sequencer::default();
+    let limits = KeyLimits { retention: Duration::from_micros(100), table_bytes: KeyLimits::KEY_BYTES };
+    let commands = [keyed("k", "a"), keyed("l", "b"), keyed("k", "a"), plain("c")];
+    let batch = |commands: &[Encoded]| Operation::Commands(Commands::pack(commands.iter(), limits));
+    assert_eq!(
+        submit(&mut sequencer, 1, &batch(&commands)),
+        [accepted(1), Verdict::KeysFull, Verdict::Repeated(CommandIndex::new(1)), accepted(2)]
+    );
+
+    assert_eq!(submit(&mut sequencer, 100, &batch(&commands[1..2])), [Verdict::KeysFull]);
+    assert_eq!(submit(&mut sequencer, 101, &batch(&commands[1..2])), [accepted(101)]);
+}
+
+#[test]
 fn indexes_rise_across_locks_snapshots_and_restores() {
     let mut sequencer = Sequencer::default();
     let pair = batch_of(&[plain("a"), plain("b")]);
@@ -151,7 +166,7 @@ fn indexes_rise_across_locks_snapshots_and_restores() {
 
 #[test]
 fn batch_ends_at_its_limits_and_at_another_version() {
-    let count = |queue: &[Encoded]| Commands::pack(queue.iter()).count();
+    let count = |queue: &[Encoded]| Commands::pack(queue.iter(), KeyLimits::default()).count();
     let large = plain(alloc::vec![0; Commands::MAX_BYTES]);
 
     assert_eq!(count(&[plain("a"), plain("b"), large.clone()]), 2);
@@ -162,7 +177,8 @@ fn batch_ends_at_its_limits_and_at_another_version() {
 
 #[test]
 fn malformed_batch_ends_at_its_damage() {
-    let claims_nine = decode(&mut &b"\x01\x01\x09\x06\x01a\x00\x00\x7fb"[..]).expect("the envelope is valid");
+    let claims_nine =
+        decode(&mut &b"\x01\x01\x09\x06\x01a\x00\x00\x7fb\x00"[..]).expect("the envelope is valid");
     assert_eq!(submit(&mut Sequencer::default(), 1, &claims_nine), [accepted(1)]);
 }
 

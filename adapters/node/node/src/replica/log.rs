@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate::exactly_once::KeyLimits;
 use quorate::exactly_once::sequencer::{Encoded, Operation, Sequencer};
 use quorate::replicated::{Request, Settings};
 use quorate::{CommandIndex, NodeId, Replicated, raft, space::Heap};
@@ -35,8 +36,8 @@ const ANY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) const LAYOUT: Layout<CommandLog> = Layout {
     settings: || settings(ANY_TIMEOUT, false),
-    // All sessions, keys and locks together take less.
-    max_head_bytes: 64 << 20,
+    // Everything but the keys takes less than 64 MiB.
+    max_head_bytes: KeyLimits::MAX_BYTES as u64 + (64 << 20),
     has_body: true,
     highest_token: |log| log.application().last_assigned().to_log(),
     // The decisions of a service are in the body.

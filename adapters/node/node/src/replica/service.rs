@@ -28,6 +28,7 @@ use std::time::Duration;
 
 use quorate::cluster::{self, Cluster, DiskSpace, Fact};
 use quorate::codec::Malformed;
+use quorate::exactly_once::KeyLimits;
 use quorate::exactly_once::sequencer::{Delivery, Entry};
 use quorate::replicated;
 use quorate::{ClusterId, CommandIndex, EntryMeta, Index, Instant, Machine, NodeId, Timestamp, WallTime};
@@ -104,6 +105,7 @@ pub(super) struct Config {
     pub(super) clients: ClientAccess,
     /// See [`Limits::client_bytes`].
     pub(super) client_bytes: usize,
+    pub(super) keys: KeyLimits,
     /// The queries that clients may send, by name.
     pub(super) queries: BTreeMap<&'static str, Handler>,
 }

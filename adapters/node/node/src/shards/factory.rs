@@ -127,6 +127,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
             .name(shard_name(name, shard, *count))
             .listen(replica_address(&self.listen, shard))
             .limits(|limits| limit_memory(limits, self.own.memory_bytes / count))
+            .limits(|limits| limits.keys.table_bytes /= count)
             .limits(|limits| limits.clients = self.max_clients() - self.max_route_clients())
             .limits(|limits| limits.handshakes = (HANDSHAKES / count).clamp(16, limits.handshakes))
             .serve_clients();

@@ -83,11 +83,19 @@ impl<S: StateMachine> ClientHandle<S> {
     }
 
     /// As [`command`](Self::command), with an idempotency key of up to 128 bytes. A further command with this
-    /// key, from any client or node, has no effect and returns the first reply. So it is safe to repeat after
-    /// any error or restart. The cluster remembers the last 65,536 keys, and 32 MiB of replies.
+    /// key, from any client or node, has no effect and returns the first reply.
+    ///
+    /// **The cluster keeps the key for at least a minute** of cluster time after the first execution,
+    /// whatever other callers do. Within that time, the call is safe to repeat after any error or restart.
+    /// Later the key is forgotten once its space is needed, and **a repetition then takes effect again**.
+    /// [`Limits::keys`](crate::Limits::keys) sets the time and the size of the table.
+    ///
+    /// A reply of up to 64 bytes is kept as long as its key. Of larger replies, a node keeps the last 32 MiB.
     ///
     /// # Errors
     /// As [`command`](Self::command), or the key was used for a command with another encoding.
+    /// [`ErrorKind::Overloaded`], without an effect, if the table is full of keys that have not expired.
+    /// [`ErrorKind::ReplyLost`] if the command was executed before, and only its key is left.
     pub async fn command_with_key(
         &self,
         key: impl Into<String>,

@@ -10,6 +10,7 @@ use futures_channel::mpsc::{self, UnboundedReceiver};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use quorate::cluster::{self, Config, Identity, IdentityFile, Role};
+use quorate::exactly_once::KeyLimits;
 use quorate::{ClusterId, NodeId};
 use tracing::Span;
 
@@ -164,9 +165,14 @@ impl ReplicaSettings {
         }
     }
 
-    /// Checks that commands can be decoded, and that the addresses are valid and consistent.
+    /// Checks that commands can be decoded, and that the limits and the addresses are valid.
     fn check(&self, settings: &Settings) -> Result<(), Error> {
         (self.state_type.check_command_type)().map_err(|invalid| Error::encoding("a command", invalid))?;
+        if !(KeyLimits::KEY_BYTES..=KeyLimits::MAX_BYTES).contains(&self.limits.keys.table_bytes) {
+            return Err(Error::setup(
+                "`limits.keys.table_bytes` is out of range: choose 32 bytes to 128 MiB",
+            ));
+        }
         for address in settings.nodes.iter().chain([&settings.address]) {
             check_address(address)?;
         }
@@ -261,6 +267,7 @@ impl ReplicaLaunch {
             timeout,
             clients: self.replica.clients,
             client_bytes: limits.client_bytes,
+            keys: limits.keys,
             queries: std::mem::take(&mut self.replica.queries),
         };
         let service = StateService::new(config, &limits, Publisher(Arc::clone(&published)));

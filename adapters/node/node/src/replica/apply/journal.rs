@@ -6,7 +6,7 @@
 //! and synced with the state. Only a power failure can therefore lose a cached reply, and the other nodes
 //! still have that reply. `docs/internals/reference/storage-formats.md` describes the bytes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -19,8 +19,12 @@ use crate::replica::parcel::Parcel;
 
 /// The first byte of a journal.
 const FORMAT: u8 = 2;
-/// The limit for the total size of the cached replies. Beyond the limit, the oldest replies are dropped.
-const MAX_BYTES: usize = 32 << 20;
+/// A reply of up to this size is kept until the log forgets its command, which limits the number of replies.
+const SMALL_BYTES: usize = 64;
+/// The limit for the total size of the larger replies. Beyond the limit, the oldest of them are dropped.
+const MAX_LARGE_BYTES: usize = 32 << 20;
+/// No journal is longer, even with the largest table of keys.
+const MAX_FILE_BYTES: u64 = 2 << 30;
 /// The memory that a reply takes besides its bytes.
 const ROW_BYTES: usize = 64;
 /// The file is rewritten once it exceeds twice the size of the live replies by this much.
@@ -33,6 +37,9 @@ pub(crate) type CachedReply = Result<Parcel, Error>;
 pub(crate) struct Journal {
     replies: BTreeMap<CommandIndex, CachedReply>,
     size_bytes: usize,
+    /// The replies with more than `SMALL_BYTES`, and their part of `size_bytes`.
+    large: BTreeSet<CommandIndex>,
+    large_bytes: usize,
     versions: BTreeMap<CommandIndex, u8>,
     file: Option<JournalFile>,
 }
@@ -58,7 +65,7 @@ impl Journal {
     /// Reads the records for the entries up to `applied`. Stops at the first damaged record.
     pub(super) fn read(from: impl Read, applied: CommandIndex) -> io::Result<Self> {
         let mut bytes = Vec::new();
-        from.take(8 * MAX_BYTES as u64).read_to_end(&mut bytes)?;
+        from.take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
         let mut unread = bytes
             .strip_prefix(&[FORMAT])
             .ok_or_else(|| io::Error::other("the journal has another format: delete the state"))?;
@@ -106,28 +113,32 @@ impl Journal {
         self.versions.last_key_value().map_or(1, |(_, version)| *version)
     }
 
-    /// Applies a record in memory, queues it for the file, and evicts the oldest replies beyond `MAX_BYTES`.
+    /// Applies a record in memory, queues it for the file, and evicts large replies beyond their limit.
     pub(super) fn add(&mut self, record: Record) {
         if let Some(file) = &mut self.file {
             file.unwritten.push(record.clone());
         }
 
         match record {
-            Record::Reply(index, reply) => {
-                self.size_bytes += size_of_row(&reply);
-                let replaced = self.replies.insert(index, reply);
-                self.size_bytes -= replaced.as_ref().map_or(0, size_of_row);
-            }
+            Record::Reply(index, reply) => self.insert_reply(index, reply),
             Record::Forgotten(index) => self.remove_reply(index),
             Record::Version(index, version) => {
                 self.versions.insert(index, version);
             }
         }
 
-        while self.size_bytes > MAX_BYTES
-            && let Some(&oldest) = self.replies.keys().next()
+        while self.large_bytes > MAX_LARGE_BYTES
+            && let Some(&oldest) = self.large.first()
         {
             self.remove_reply(oldest);
+        }
+    }
+
+    /// Drops the replies to commands that cannot be repeated any more.
+    #[inline]
+    pub(super) fn forget(&mut self, commands: &[CommandIndex]) {
+        for index in commands {
+            self.add(Record::Forgotten(*index));
         }
     }
 
@@ -176,9 +187,31 @@ impl Journal {
         || [vec![FORMAT], encode(records)].concat()
     }
 
+    fn insert_reply(&mut self, index: CommandIndex, reply: CachedReply) {
+        let row_bytes = size_of_row(&reply);
+        if let Some(replaced) = self.replies.insert(index, reply) {
+            self.on_removed(index, &replaced);
+        }
+
+        self.size_bytes += row_bytes;
+        if row_bytes > ROW_BYTES + SMALL_BYTES {
+            self.large.insert(index);
+            self.large_bytes += row_bytes;
+        }
+    }
+
     fn remove_reply(&mut self, index: CommandIndex) {
         if let Some(reply) = self.replies.remove(&index) {
-            self.size_bytes -= size_of_row(&reply);
+            self.on_removed(index, &reply);
+        }
+    }
+
+    fn on_removed(&mut self, index: CommandIndex, reply: &CachedReply) {
+        let row_bytes = size_of_row(reply);
+        self.size_bytes -= row_bytes;
+        if row_bytes > ROW_BYTES + SMALL_BYTES {
+            self.large.remove(&index);
+            self.large_bytes -= row_bytes;
         }
     }
 }
@@ -255,16 +288,26 @@ mod tests {
     }
 
     #[test]
+    fn large_replies_displace_no_small_one() {
+        let mut journal = Journal::default();
+        journal.add(reply(1, SMALL_BYTES));
+        for index in 2..=4 {
+            journal.add(reply(index, MAX_LARGE_BYTES / 2));
+        }
+        assert_eq!(indexes(&journal), [1, 4]);
+    }
+
+    #[test]
     fn memory_and_file_are_bounded() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join(JOURNAL_FILE);
         let mut journal = Journal::default();
         journal.store(&path).expect("there is space");
         for index in 1..=9 {
-            journal.add(reply(index, MAX_BYTES / 3));
+            journal.add(reply(index, MAX_LARGE_BYTES / 3));
             journal.flush().expect("there is space");
         }
-        assert!(fs::metadata(&path).expect("it exists").len() <= (2 * MAX_BYTES + SLACK_BYTES) as u64);
+        assert!(fs::metadata(&path).expect("it exists").len() <= (2 * MAX_LARGE_BYTES + SLACK_BYTES) as u64);
         let read =
             Journal::read(File::open(path).expect("it exists"), CommandIndex::new(9)).expect("it is whole");
         assert_eq!((indexes(&journal), indexes(&read)), (vec![8, 9], vec![8, 9]));

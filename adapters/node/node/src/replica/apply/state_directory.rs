@@ -148,6 +148,8 @@ impl<S: StateMachine> OpenState<S> {
 
         // After a restart, entries that are applied already are skipped.
         if meta.index <= self.applied {
+            // A power failure may have cut the end of the journal, and nothing else removes a small reply.
+            self.journal.forget(forgotten);
             return Ok(None);
         }
 
@@ -171,9 +173,7 @@ impl<S: StateMachine> OpenState<S> {
             None => None,
         };
 
-        for forgotten_index in forgotten {
-            self.journal.add(Record::Forgotten(*forgotten_index));
-        }
+        self.journal.forget(forgotten);
         if keeps_reply && let Some(reply) = &reply {
             // A repeated command gets the error of the first one.
             let reply = reply.as_ref().map_err(Error::clone).and_then(Parcel::of_reply::<S>);

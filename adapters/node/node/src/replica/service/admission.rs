@@ -326,7 +326,7 @@ impl StateService {
         let queue = self.admission.queues[Lane::Commands as usize].iter().map(|admitted| &admitted.request);
         let further = queue.clone().take(max_count.min(Commands::MAX_COUNT.into())).skip(1);
         let wanted_count = 1 + further.take_while(|request| request.is_wanted()).count();
-        Some(Commands::pack(queue.take(wanted_count).filter_map(Request::command)))
+        Some(Commands::pack(queue.take(wanted_count).filter_map(Request::command), self.config.keys))
     }
 
     /// Handles the log's outcome for a pending batch.

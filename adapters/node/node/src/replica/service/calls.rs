@@ -6,8 +6,8 @@ use std::panic::catch_unwind;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use quorate::exactly_once::MAX_KEY_BYTES;
 use quorate::exactly_once::sequencer::{Encoded, LockCall, Verdict};
-use quorate::exactly_once::{CommandName, MAX_KEY_BYTES};
 use quorate::lock_service::{self, lease_holder::Action};
 use quorate::{CommandIndex, Instant};
 
@@ -93,9 +93,7 @@ impl StateService {
         if command.bytes.len() > MAX_COMMAND_BYTES {
             return Err(Error::new(ErrorKind::Refused, "the command is too large"));
         }
-        if let Some(id) = &command.id
-            && let CommandName::Key(key) = &id.name
-        {
+        if let Some(key) = command.key() {
             check_key(key, MAX_KEY_BYTES)?;
         }
 
@@ -158,6 +156,11 @@ impl StateService {
                 waiter.fail(Error::new(ErrorKind::Refused, message));
             }
             Verdict::Unknown => waiter.fail(Error::forgotten()),
+            Verdict::KeysFull => {
+                let message = "the table of idempotency keys is full: retry when some have expired, or raise \
+                               `limits.keys.table_bytes`";
+                waiter.fail(Error::new(ErrorKind::Overloaded, message));
+            }
             Verdict::LockLost => {
                 waiter.fail(Error::lock_lost("the log has refused the command"));
             }

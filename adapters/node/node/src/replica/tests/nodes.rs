@@ -215,6 +215,7 @@ impl Host {
             timeout: TIMEOUT,
             clients: service::ClientAccess::None,
             client_bytes: 0,
+            keys: Default::default(),
             queries: [].into(),
         };
         let service = StateService::new(config, &limits, Publisher(Arc::clone(&published)));
