@@ -22,7 +22,8 @@ pub use checked::{
 };
 #[cfg(feature = "alloc")]
 pub use checked::{encode_checked, encode_one_way, encode_state};
-pub use digest::{digest, fingerprint};
+pub(crate) use digest::state_digest;
+pub use digest::{digest, fingerprint, stored_digest};
 #[cfg(feature = "alloc")]
 pub(crate) use dry_run::is_decodable;
 

@@ -111,7 +111,7 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
     /// [digest](codec::digest) of all that serde encodes. Commands wait while it is computed, unless the
     /// state [freezes](Self::freeze).
     fn digest(&self) -> Option<u64> {
-        Some(codec::digest(self))
+        Some(codec::state_digest(self))
     }
 
     /// Returns a copy that another thread encodes and hashes while commands continue. If a clone is cheap, as

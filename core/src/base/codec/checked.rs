@@ -4,7 +4,7 @@
 //! attribute, a value can encode without an error and then fail to decode, or decode to another value. Once
 //! in a log, that value would prevent the node from starting.
 
-use super::{BufferFull, ByteCounter, Sink, digest, encode, probe};
+use super::{BufferFull, ByteCounter, Sink, encode, fingerprint, probe};
 #[cfg(feature = "alloc")]
 use alloc::vec::Vec;
 use core::fmt;
@@ -218,10 +218,11 @@ fn round_trip_in<T: Serialize + DeserializeOwned>(
         return Err(EncodingError::Altered);
     }
 
-    // Equal hash maps may encode their entries in different orders. So if the bytes differ, the digests are
-    // compared, which ignore that order. Builds without `alloc` have no hash maps, and compare only the
+    // Equal hash maps may encode their entries in different orders. So if the bytes differ, the fingerprints
+    // are compared, which ignore that order. Builds without `alloc` have no hash maps, and compare only the
     // bytes.
-    let is_same = encodes_as(decoded, buffer) || cfg!(feature = "alloc") && digest(decoded) == digest(item);
+    let is_same =
+        encodes_as(decoded, buffer) || cfg!(feature = "alloc") && fingerprint(decoded) == fingerprint(item);
     // Rule encoding.altered: A value that decodes to another one is refused.
     if !is_same {
         return Err(EncodingError::Altered);

@@ -1,16 +1,22 @@
-//! A hash that equal values share, although their encodings may differ.
+//! Hashes that equal values share, although their encodings may differ in the order of a hash set.
+//!
+//! Serde shows a vector, a hash set and a heap alike, so only the name of a type tells whether its order
+//! means anything. A false difference stops replicas, so any doubt is decided against the order.
 
 use crate::rng::mix;
+use core::any::type_name;
 use core::fmt::{self, Display, Write};
+use core::mem;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde::ser::{self, Serializer};
 
 /// Hashes everything that serde encodes of a value, for comparing replicas. The hash is the same on all
-/// platforms. It is not cryptographic.
+/// platforms, and for types with the same encoding, such as `Vec<u8>` and `Bytes`. It is not cryptographic.
 ///
-/// The order of the items in a map or a sequence is ignored, because serde cannot tell a hash set from a
-/// vector. The order of the bytes in a string or a `Vec<u8>` matters. All NaNs are equal. If `Serialize`
-/// fails, the hash covers only the data before the error.
+/// Order counts in a `Vec`, a `VecDeque` and a slice, and in no other collection. Nor does it count within a
+/// type that serde shows as another one, as with `#[serde(into)]`: such a vector may be made from a hash set.
+/// All NaNs are equal. If `Serialize` fails, the hash covers only the data before the error.
 ///
 /// ```
 /// use quorate::codec::digest;
@@ -18,13 +24,51 @@ use serde::ser::{self, Serializer};
 ///
 /// let [one, other] = [(); 2].map(|()| HashMap::<_, _>::from_iter((0..100).zip(1..)));
 /// assert_eq!(digest(&one), digest(&other));
-/// assert_ne!(digest(&(1, 2)), digest(&(2, 1)));
+/// assert_ne!(digest(&vec![1, 2]), digest(&vec![2, 1]));
 /// ```
 pub fn digest<T: Serialize + ?Sized>(value: &T) -> u64 {
-    Hasher::<false>(0).hash(value)
+    Hasher::new(Order::DeclaredLists).hash(value)
 }
 
-/// As [`digest`], but also covers the names of fields and variants.
+/// A [`digest`] to store beside its value. It stays the same if a vector gets a wrapper, because round trips
+/// through bytes decide whether order counts. A value with such a wrapper takes 48 of them.
+pub fn stored_digest<T: Serialize + DeserializeOwned>(value: &T) -> u64 {
+    /// A hash set of two items keeps its order in about every second round trip.
+    const ROUND_TRIPS: usize = 48;
+
+    confirmed_digest(value, Order::AllLists, |hash| if hash == digest(value) { 1 } else { ROUND_TRIPS })
+}
+
+/// The [`digest`] of a state. A small state takes a round trip, in case a handwritten `Serialize` makes a
+/// field from a hash set.
+pub(crate) fn state_digest<T: Serialize + DeserializeOwned>(state: &T) -> u64 {
+    confirmed_digest(state, Order::DeclaredLists, |_| usize::from(super::encoded_bytes(state) <= 1 << 20))
+}
+
+/// The hash with this order, unless it changes in one of some round trips. Then no order counts.
+fn confirmed_digest<T: Serialize + DeserializeOwned>(
+    value: &T,
+    order: Order,
+    round_trips: impl FnOnce(u64) -> usize,
+) -> u64 {
+    let mut hasher = Hasher::new(order);
+    let hash = hasher.hash(value);
+
+    let changes = |_| match super::round_trip(value) {
+        Ok(copy) => Hasher::new(order).hash(&copy) != hash,
+        Err(error) => error == super::EncodingError::Altered,
+    };
+    if hasher.has_order && (0..round_trips(hash)).any(changes) {
+        return unordered_digest(value);
+    }
+    hash
+}
+
+fn unordered_digest<T: Serialize + ?Sized>(value: &T) -> u64 {
+    Hasher::new(Order::None).hash(value)
+}
+
+/// A hash that covers the names of fields and variants, and the order of nothing but bytes.
 ///
 /// Postcard has no types, so bytes may decode as another type with another meaning. A reader notices that by
 /// comparing the fingerprint of its value with that of the writer.
@@ -41,65 +85,198 @@ pub fn digest<T: Serialize + ?Sized>(value: &T) -> u64 {
 /// assert_eq!(fingerprint(&100_u32), fingerprint(&100_u64));
 /// ```
 pub fn fingerprint<T: Serialize + ?Sized>(value: &T) -> u64 {
-    Hasher::<true>(0).hash(value)
+    Hasher { covers_names: true, ..Hasher::new(Order::Bytes) }.hash(value)
 }
 
-/// Hashes a value, with the names of its fields and variants if `NAMES` is true. The parameter is a constant,
-/// so that firmware which computes only digests contains no names.
-struct Hasher<const NAMES: bool>(u64);
+/// Returns true for the name of a `Vec`, a `VecDeque` or a slice.
+#[inline]
+pub(super) fn is_list(name: &str) -> bool {
+    name.starts_with("alloc::vec::Vec<")
+        || name.starts_with("alloc::collections::vec_deque::VecDeque<")
+        || name.starts_with('[')
+}
+
+/// The sequences whose order counts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Order {
+    None,
+    Bytes,
+    /// [Lists](is_list) that are parts of the value, and are not made by its `Serialize`.
+    DeclaredLists,
+    AllLists,
+}
+
+#[derive(Clone, Copy)]
+struct Hasher {
+    order: Order,
+    covers_names: bool,
+    hash: u64,
+    /// Up to seven bytes that are not in the hash yet. Bytes are hashed eight at a time, whether they come
+    /// from a slice or one by one.
+    word: u64,
+    word_len: u8,
+    /// A part of the name of the type as which serde shows the present value.
+    shown: &'static str,
+    /// The hash depends on the order of a list in the present value.
+    has_order: bool,
+}
 
 /// The items of a sequence or a map, whose hashes are summed.
-struct Unordered<'h, const NAMES: bool> {
-    outer: &'h mut Hasher<NAMES>,
+struct Unordered<'h> {
+    outer: &'h mut Hasher,
+    item: Hasher,
     sum: u64,
-    key: u64,
 }
 
 type HashResult = Result<(), fmt::Error>;
 
-impl<const NAMES: bool> Hasher<NAMES> {
-    const fn add(&mut self, number: u64) -> HashResult {
-        self.0 = mix(self.0.wrapping_add(0x9E37_79B9_7F4A_7C15) ^ number);
+impl Hasher {
+    #[inline]
+    const fn new(order: Order) -> Self {
+        Self { order, covers_names: false, hash: 0, word: 0, word_len: 0, shown: "", has_order: false }
+    }
+
+    fn hash<T: Serialize + ?Sized>(&mut self, value: &T) -> u64 {
+        let _ = self.add_part(value);
+        self.flush();
+        self.hash
+    }
+
+    fn add_part<T: Serialize + ?Sized>(&mut self, value: &T) -> HashResult {
+        let before = *self;
+        self.shown = "";
+        self.has_order = false;
+        value.serialize(&mut *self)?;
+
+        if self.has_order && self.order == Order::DeclaredLists && !is_shown_as(type_name::<T>(), self.shown)
+        {
+            *self = before;
+            return self.add(unordered_digest(value));
+        }
+        self.shown = before.shown;
+        self.has_order |= before.has_order;
         Ok(())
     }
 
-    fn name(&mut self, name: &str) -> Result<&mut Self, fmt::Error> {
-        if NAMES {
-            self.serialize_str(name)?;
+    #[inline]
+    const fn add(&mut self, number: u64) -> HashResult {
+        self.flush();
+        self.absorb(number);
+        Ok(())
+    }
+
+    #[inline]
+    fn add_byte(&mut self, byte: u8) {
+        self.word = self.word << 8 | u64::from(byte);
+        self.word_len += 1;
+        if self.word_len == 8 {
+            self.word = self.word.swap_bytes();
+            self.flush();
         }
-        Ok(self)
     }
 
-    fn variant(&mut self, index: u32, name: &str) -> Result<&mut Self, fmt::Error> {
+    fn add_bytes(&mut self, bytes: &[u8]) -> HashResult {
+        self.flush();
+        let (words, remainder) = bytes.as_chunks();
+        for word in words {
+            self.absorb(u64::from_le_bytes(*word));
+        }
+        for byte in remainder {
+            self.add_byte(*byte);
+        }
+        self.end_list(bytes.len())
+    }
+
+    #[inline]
+    const fn end_list(&mut self, len: usize) -> HashResult {
+        self.absorb_word();
+        self.add(len as u64)
+    }
+
+    #[inline]
+    const fn flush(&mut self) {
+        if self.word_len > 0 {
+            self.absorb_word();
+        }
+    }
+
+    #[inline]
+    const fn absorb_word(&mut self) {
+        self.absorb(self.word);
+        self.word = 0;
+        self.word_len = 0;
+    }
+
+    #[inline]
+    const fn absorb(&mut self, number: u64) {
+        self.hash = mix(self.hash.wrapping_add(0x9E37_79B9_7F4A_7C15) ^ number);
+    }
+
+    #[inline]
+    fn add_name(&mut self, name: &str) -> HashResult {
+        if self.covers_names { self.add_bytes(name.as_bytes()) } else { Ok(()) }
+    }
+
+    #[inline]
+    const fn show(&mut self, name: &'static str) -> &mut Self {
+        self.shown = name;
+        self
+    }
+
+    #[inline]
+    fn variant(&mut self, of: &'static str, index: u32, name: &str) -> Result<&mut Self, fmt::Error> {
         self.add(index.into())?;
-        self.name(name)
+        self.add_name(name)?;
+        Ok(self.show(of))
     }
 
-    fn hash<T: Serialize + ?Sized>(mut self, value: &T) -> u64 {
-        let _ = value.serialize(&mut self);
-        self.0
+    /// The hasher for an item of an unordered collection.
+    #[inline]
+    const fn for_item(&self) -> Self {
+        Self { covers_names: self.covers_names, ..Self::new(self.order) }
     }
 }
 
-impl<const NAMES: bool> Write for Hasher<NAMES> {
+/// Stands for the name of a tuple or an array.
+const TUPLE: &str = "(";
+
+/// Returns true if a type is the one that serde shows, or a pointer to it.
+fn is_shown_as(declared: &str, shown: &str) -> bool {
+    if shown == TUPLE { declared.contains(['(', '[']) } else { declared.contains(shown) }
+}
+
+/// Hashes formatted text as if it were one string.
+struct Text<'h> {
+    hasher: &'h mut Hasher,
+    len: usize,
+}
+
+impl Write for Text<'_> {
     fn write_str(&mut self, text: &str) -> HashResult {
-        text.bytes().try_for_each(|byte| self.add(byte.into()))
+        for byte in text.bytes() {
+            self.hasher.add_byte(byte);
+        }
+        self.len += text.len();
+        Ok(())
     }
 }
 
 macro_rules! numbers {
     ($($method:ident: $type:ty),*) => {$(
+        #[inline]
         fn $method(self, number: $type) -> HashResult {
             self.add(number as u64)
         }
     )*};
 }
 
-impl<'h, const NAMES: bool> Serializer for &'h mut Hasher<NAMES> {
+type Name = &'static str;
+
+impl<'h> Serializer for &'h mut Hasher {
     type Ok = ();
     type Error = fmt::Error;
-    type SerializeSeq = Unordered<'h, NAMES>;
-    type SerializeMap = Unordered<'h, NAMES>;
+    type SerializeSeq = Unordered<'h>;
+    type SerializeMap = Unordered<'h>;
     type SerializeTuple = Self;
     type SerializeTupleStruct = Self;
     type SerializeTupleVariant = Self;
@@ -108,14 +285,26 @@ impl<'h, const NAMES: bool> Serializer for &'h mut Hasher<NAMES> {
 
     numbers!(serialize_bool: bool, serialize_char: char);
     numbers!(serialize_i8: i8, serialize_i16: i16, serialize_i32: i32, serialize_i64: i64);
-    numbers!(serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64);
+    numbers!(serialize_u16: u16, serialize_u32: u32, serialize_u64: u64);
+
+    #[inline]
+    fn serialize_u8(self, byte: u8) -> HashResult {
+        self.add_byte(byte);
+        Ok(())
+    }
 
     fn serialize_i128(self, number: i128) -> HashResult {
-        self.serialize_bytes(&number.to_le_bytes())
+        match i64::try_from(number) {
+            Ok(narrow) => self.serialize_i64(narrow),
+            Err(_) => self.add_bytes(&number.to_le_bytes()),
+        }
     }
 
     fn serialize_u128(self, number: u128) -> HashResult {
-        self.serialize_bytes(&number.to_le_bytes())
+        match u64::try_from(number) {
+            Ok(narrow) => self.serialize_u64(narrow),
+            Err(_) => self.add_bytes(&number.to_le_bytes()),
+        }
     }
 
     fn serialize_f32(self, number: f32) -> HashResult {
@@ -128,100 +317,129 @@ impl<'h, const NAMES: bool> Serializer for &'h mut Hasher<NAMES> {
     }
 
     fn serialize_str(self, text: &str) -> HashResult {
-        self.serialize_bytes(text.as_bytes())
+        self.add_bytes(text.as_bytes())
     }
 
     fn collect_str<T: Display + ?Sized>(self, value: &T) -> HashResult {
-        write!(self, "{value}")
+        self.flush();
+        let mut text = Text { hasher: self, len: 0 };
+        write!(text, "{value}")?;
+        text.hasher.end_list(text.len)
     }
 
     fn serialize_bytes(self, bytes: &[u8]) -> HashResult {
-        // Hashes eight bytes at a time, then the remaining bytes as one number, then the length.
-        let (words, remainder) = bytes.as_chunks();
-        words.iter().try_for_each(|word| self.add(u64::from_le_bytes(*word)))?;
-        self.add(remainder.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)))?;
-        self.add(bytes.len() as u64)
+        if self.order == Order::None { self.collect_seq(bytes) } else { self.add_bytes(bytes) }
     }
 
+    #[inline]
     fn serialize_none(self) -> HashResult {
         self.add(0)
     }
 
     fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> HashResult {
         self.add(1)?;
-        value.serialize(self)
+        self.show("Option<").add_part(value)
     }
 
     fn serialize_unit(self) -> HashResult {
-        self.add(0)
+        Ok(())
     }
 
-    fn serialize_unit_struct(self, _: &str) -> HashResult {
-        self.add(0)
+    fn serialize_unit_struct(self, _: Name) -> HashResult {
+        Ok(())
     }
 
-    fn serialize_unit_variant(self, _: &str, index: u32, name: &str) -> HashResult {
-        self.variant(index, name).map(drop)
+    fn serialize_unit_variant(self, of: Name, index: u32, name: Name) -> HashResult {
+        self.variant(of, index, name).map(drop)
     }
 
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _: &str, value: &T) -> HashResult {
-        value.serialize(self)
+    fn serialize_newtype_struct<T: Serialize + ?Sized>(self, name: Name, value: &T) -> HashResult {
+        self.show(name).add_part(value)
     }
 
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
         self,
-        _: &str,
+        of: Name,
         index: u32,
-        name: &str,
+        name: Name,
         value: &T,
     ) -> HashResult {
-        value.serialize(self.variant(index, name)?)
+        self.variant(of, index, name)?.add_part(value)
     }
 
-    fn serialize_seq(self, _: Option<usize>) -> Result<Unordered<'h, NAMES>, fmt::Error> {
-        Ok(Unordered { outer: self, sum: 0, key: 0 })
+    fn serialize_seq(self, _: Option<usize>) -> Result<Unordered<'h>, fmt::Error> {
+        Ok(Unordered { item: self.for_item(), outer: self, sum: 0 })
     }
 
-    #[cfg(feature = "alloc")]
     fn collect_seq<I: IntoIterator<Item: Serialize>>(self, items: I) -> HashResult {
-        use core::any::type_name;
+        let name = type_name::<I>().strip_prefix('&').unwrap_or_default();
+        let item_name = type_name::<I::Item>();
+        let counts_order = match self.order {
+            Order::None => false,
+            Order::Bytes => item_name == "&u8",
+            // A list of references is collected from somewhere else.
+            Order::DeclaredLists => !item_name.starts_with("&&"),
+            Order::AllLists => true,
+        };
+        self.shown = name;
 
-        // The order of a `Vec<u8>` matters, so its bytes are hashed in order, followed by an end marker.
-        // Serde passes such a vector like any other sequence, so only the type name identifies it.
-        if type_name::<I>() == type_name::<&alloc::vec::Vec<u8>>() {
-            items.into_iter().try_for_each(|byte| byte.serialize(&mut *self))?;
-            return self.add(u64::MAX);
+        if !(counts_order && is_list(name)) {
+            let mut unordered = self.serialize_seq(None)?;
+            for item in items {
+                ser::SerializeSeq::serialize_element(&mut unordered, &item)?;
+            }
+            return ser::SerializeSeq::end(unordered);
         }
 
-        let mut unordered = self.serialize_seq(None)?;
+        self.flush();
+        let mut len = 0;
         for item in items {
-            ser::SerializeSeq::serialize_element(&mut unordered, &item)?;
+            self.add_part(&item)?;
+            len += 1;
         }
-        ser::SerializeSeq::end(unordered)
+        self.has_order |= len > 1;
+        self.end_list(len)
     }
 
-    fn serialize_map(self, len: Option<usize>) -> Result<Unordered<'h, NAMES>, fmt::Error> {
+    fn serialize_map(self, len: Option<usize>) -> Result<Unordered<'h>, fmt::Error> {
         self.serialize_seq(len)
     }
 
+    fn collect_map<K: Serialize, V: Serialize, I: IntoIterator<Item = (K, V)>>(
+        self,
+        entries: I,
+    ) -> HashResult {
+        let mut unordered = self.show(type_name::<I>().trim_start_matches('&')).serialize_map(None)?;
+        for (key, value) in entries {
+            ser::SerializeMap::serialize_entry(&mut unordered, &key, &value)?;
+        }
+        ser::SerializeMap::end(unordered)
+    }
+
     fn serialize_tuple(self, _: usize) -> Result<Self, fmt::Error> {
-        Ok(self)
+        Ok(self.show(TUPLE))
     }
 
-    fn serialize_tuple_struct(self, _: &str, _: usize) -> Result<Self, fmt::Error> {
-        Ok(self)
+    fn serialize_tuple_struct(self, name: Name, _: usize) -> Result<Self, fmt::Error> {
+        Ok(self.show(name))
     }
 
-    fn serialize_tuple_variant(self, _: &str, index: u32, name: &str, _: usize) -> Result<Self, fmt::Error> {
-        self.variant(index, name)
+    fn serialize_tuple_variant(self, of: Name, index: u32, name: Name, _: usize) -> Result<Self, fmt::Error> {
+        self.variant(of, index, name)
     }
 
-    fn serialize_struct(self, _: &str, _: usize) -> Result<Self, fmt::Error> {
-        Ok(self)
+    fn serialize_struct(self, name: Name, _: usize) -> Result<Self, fmt::Error> {
+        Ok(self.show(name))
     }
 
-    fn serialize_struct_variant(self, _: &str, index: u32, name: &str, _: usize) -> Result<Self, fmt::Error> {
-        self.variant(index, name)
+    fn serialize_struct_variant(
+        self,
+        of: Name,
+        index: u32,
+        name: Name,
+        _: usize,
+    ) -> Result<Self, fmt::Error> {
+        self.variant(of, index, name)
     }
 
     fn is_human_readable(&self) -> bool {
@@ -231,13 +449,13 @@ impl<'h, const NAMES: bool> Serializer for &'h mut Hasher<NAMES> {
 
 macro_rules! fields {
     ($($trait:ident::$method:ident($($name:ident)?)),*) => {$(
-        impl<const NAMES: bool> ser::$trait for &mut Hasher<NAMES> {
+        impl ser::$trait for &mut Hasher {
             type Ok = ();
             type Error = fmt::Error;
 
-            fn $method<T: Serialize + ?Sized>(&mut self, $($name: &'static str,)? value: &T) -> HashResult {
-                $(self.name($name)?;)?
-                value.serialize(&mut **self)
+            fn $method<T: Serialize + ?Sized>(&mut self, $($name: Name,)? value: &T) -> HashResult {
+                $(self.add_name($name)?;)?
+                self.add_part(value)
             }
 
             fn end(self) -> HashResult {
@@ -255,16 +473,19 @@ fields! {
     SerializeStructVariant::serialize_field(name)
 }
 
-impl<const NAMES: bool> ser::SerializeSeq for Unordered<'_, NAMES> {
+impl ser::SerializeSeq for Unordered<'_> {
     type Ok = ();
     type Error = fmt::Error;
 
     fn serialize_element<T: Serialize + ?Sized>(&mut self, value: &T) -> HashResult {
-        // In a map, the hash of the key seeds the hash of the value. In a sequence, the seed is 0.
-        let mut item_hasher = Hasher::<NAMES>(self.key);
-        value.serialize(&mut item_hasher)?;
+        // In a map, this hasher has the key already.
+        let mut item = mem::replace(&mut self.item, self.outer.for_item());
+        item.add_part(value)?;
+        item.flush();
+
+        self.outer.has_order |= item.has_order;
         // Rule digest.unordered: Equal maps and sets have equal digests, whatever their order.
-        self.sum = self.sum.wrapping_add(item_hasher.0);
+        self.sum = self.sum.wrapping_add(item.hash);
         Ok(())
     }
 
@@ -273,13 +494,12 @@ impl<const NAMES: bool> ser::SerializeSeq for Unordered<'_, NAMES> {
     }
 }
 
-impl<const NAMES: bool> ser::SerializeMap for Unordered<'_, NAMES> {
+impl ser::SerializeMap for Unordered<'_> {
     type Ok = ();
     type Error = fmt::Error;
 
     fn serialize_key<T: Serialize + ?Sized>(&mut self, key: &T) -> HashResult {
-        self.key = Hasher::<NAMES>(0).hash(key);
-        Ok(())
+        self.item.add_part(key)
     }
 
     fn serialize_value<T: Serialize + ?Sized>(&mut self, value: &T) -> HashResult {
@@ -291,48 +511,5 @@ impl<const NAMES: bool> ser::SerializeMap for Unordered<'_, NAMES> {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::digest;
-    use std::collections::{BTreeMap, BTreeSet};
-    use std::vec;
-
-    #[test]
-    fn order_of_items_does_not_count() {
-        assert_eq!(digest(&vec![(1, "a"), (2, "b")]), digest(&vec![(2, "b"), (1, "a")]));
-        assert_eq!(digest(&(f64::NAN, 0.0)), digest(&(-f64::NAN, -0.0)));
-    }
-
-    #[test]
-    fn values_that_differ_a_little_have_other_digests() {
-        let digests = [
-            digest(&BTreeMap::from([(1, 2), (3, 4)])),
-            digest(&BTreeMap::from([(1, 4), (3, 2)])),
-            digest(&vec![vec![1, 2], vec![3]]),
-            digest(&vec![vec![1], vec![2, 3]]),
-            digest(&vec![0, 0]),
-            digest(&vec![0]),
-            digest(&("ab", "c")),
-            digest(&("a", "bc")),
-            digest(&("a", "\0bc")),
-            digest(&Ok::<u8, u8>(7)),
-            digest(&Err::<u8, u8>(7)),
-        ];
-        assert_eq!(BTreeSet::from(digests).len(), digests.len());
-    }
-
-    #[test]
-    #[cfg(feature = "alloc")]
-    fn order_of_bytes_counts() {
-        assert_ne!(digest("pay 19"), digest("pay 91"));
-        assert_ne!(digest(&b"pay 19".to_vec()), digest(&b"pay 91".to_vec()));
-    }
-
-    #[test]
-    fn digest_is_stable() {
-        assert_eq!(
-            digest(&(1_u8, "nine bytes", vec![Some(-2_i32), None], 0.5_f32)),
-            9_844_374_464_159_332_485
-        );
-    }
-}
+#[cfg(all(test, feature = "alloc"))]
+mod tests;

@@ -89,7 +89,7 @@ impl RedbState for Rows {
 
 /// Restores a state in redb from a snapshot with arbitrary rows, and reads these.
 pub fn restore_redb(directory: &Path, mut tape: Tape<'_>) {
-    let mut snapshot = vec![2, 1];
+    let mut snapshot = vec![3, 1];
     for _ in 0..tape.below(4) {
         let key = [b"t\0\0", tape.length_prefixed_bytes()].concat();
         let key_checksum = crc32fast::hash(&key).to_le_bytes();

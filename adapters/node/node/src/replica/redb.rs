@@ -75,7 +75,7 @@ use row::{Row, TRAILER_BYTES};
 use store::{Batch, Committed, Guard, ROWS, Source, Store, failed};
 
 /// The version of the file and of snapshots.
-const FORMAT: u8 = 2;
+const FORMAT: u8 = 3;
 const FILE: &str = "state.redb";
 /// The table that stores the [`Header`] under the key [`FORMAT`], with the same checksums as a row.
 const HEADER: TableDefinition<'_, u8, &[u8]> = TableDefinition::new("header");

@@ -6,7 +6,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Bound, Deref, RangeBounds};
 
-use quorate::codec::{self, digest};
+use quorate::codec::{self, digest, stored_digest};
 use quorate::{CommandIndex, Event};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -78,7 +78,7 @@ impl<K: Key, V: DeserializeOwned> Table<K, V> {
 
         // The hash is computed from the typed value and not from `bytes`, because the encoding of a hash map
         // differs between nodes.
-        let hash = digest(&(&path, value));
+        let hash = digest(&(&path, stored_digest(value)));
         let stored = Row::seal(&path, bytes, hash);
         Ok((path, stored))
     }

@@ -1,0 +1,113 @@
+use super::*;
+use bytes::Bytes;
+use serde::Deserialize;
+use std::boxed::Box;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashSet, VecDeque};
+use std::vec;
+use std::vec::Vec;
+
+#[derive(Serialize, Deserialize)]
+struct Field<T> {
+    value: T,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(transparent)]
+struct Wrapper(Vec<u8>);
+
+#[derive(Clone, Serialize, Deserialize)]
+#[serde(from = "Vec<u8>", into = "Vec<u8>")]
+struct Tags(HashSet<u8>);
+
+impl From<Vec<u8>> for Tags {
+    fn from(tags: Vec<u8>) -> Self {
+        Self(tags.into_iter().collect())
+    }
+}
+
+impl From<Tags> for Vec<u8> {
+    fn from(tags: Tags) -> Self {
+        tags.0.into_iter().collect()
+    }
+}
+
+/// Serde cannot tell this from a struct with a vector.
+#[derive(Deserialize)]
+struct Handwritten(Tags);
+
+impl Serialize for Handwritten {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_newtype_struct("Handwritten", &Vec::from(self.0.clone()))
+    }
+}
+
+/// Whether `digest`, `state_digest` and `stored_digest` notice the order of the items.
+fn sees_order<T: Serialize + DeserializeOwned>(make: fn([u32; 3]) -> T) -> [bool; 3] {
+    [digest::<T>, state_digest, stored_digest].map(|hash| hash(&make([3, 1, 2])) != hash(&make([3, 2, 1])))
+}
+
+#[test]
+fn order_counts_in_lists_wherever_they_are() {
+    assert_eq!(sees_order(Vec::from), [true; 3]);
+    assert_eq!(sees_order(VecDeque::from), [true; 3]);
+    assert_eq!(sees_order(Box::<[u32]>::from), [true; 3]);
+    assert_eq!(sees_order(|items| Field { value: Some([(0, items.to_vec())]) }), [true; 3]);
+    assert_eq!(sees_order(|items| BTreeMap::from([(0, Ok::<_, ()>(items.to_vec()))])), [true; 3]);
+    assert_ne!(digest("pay 19"), digest("pay 91"));
+}
+
+#[test]
+fn order_counts_in_no_other_collection() {
+    assert_eq!(sees_order(BinaryHeap::from), [false; 3]);
+    assert_eq!(fingerprint(&vec![1, 2]), fingerprint(&vec![2, 1]));
+    assert_eq!(digest(&(f64::NAN, 0.0)), digest(&(-f64::NAN, -0.0)));
+}
+
+#[test]
+fn vector_that_is_made_from_a_hash_set_has_no_order() {
+    for hash in [digest, state_digest, stored_digest] {
+        let hashes = (0..100).map(|_| hash(&Field { value: Tags::from(vec![1, 2]) }));
+        assert_eq!(BTreeSet::from_iter(hashes).len(), 1);
+    }
+    for hash in [state_digest, stored_digest] {
+        let [one, other] = [(); 2].map(|()| hash(&Handwritten(Tags((0..50).collect()))));
+        assert_eq!(one, other);
+    }
+}
+
+#[test]
+fn equal_encodings_have_equal_digests() {
+    for len in 0..20 {
+        let bytes = Vec::from_iter(0..len);
+        let expected = stored_digest(&(1_u8, bytes.clone(), 2_u8));
+        assert_eq!(stored_digest(&(1_u8, Bytes::from(bytes.clone()), 2_u8)), expected);
+        assert_eq!(stored_digest(&(1_u8, Wrapper(bytes), 2_u8)), expected);
+    }
+    assert_eq!(digest(&(7_u16, -7_i16)), digest(&(Field { value: 7_u128 }, (), -7_i128)));
+    assert_eq!(digest("1 of 1234567"), digest(&format_args!("{:?} of {:?}", 1, 1_234_567)));
+}
+
+#[test]
+fn values_that_differ_a_little_have_other_digests() {
+    let digests = [
+        digest(&BTreeMap::from([(1, 2), (3, 4)])),
+        digest(&BTreeMap::from([(1, 4), (3, 2)])),
+        digest(&vec![vec![1, 2], vec![3]]),
+        digest(&vec![vec![1], vec![2, 3]]),
+        digest(&vec![0, 0]),
+        digest(&vec![0]),
+        digest(&("ab", "c")),
+        digest(&("a", "bc")),
+        digest(&("a", "\0bc")),
+        digest(&Ok::<u8, u8>(7)),
+        digest(&Err::<u8, u8>(7)),
+    ];
+    assert_eq!(BTreeSet::from(digests).len(), digests.len());
+}
+
+#[test]
+fn digest_is_stable() {
+    let set = BTreeSet::from([Some(-2_i32), None]);
+    assert_eq!(digest(&(1_u8, "nine bytes", set, 0.5_f32)), 9_844_374_464_159_332_485);
+    assert_eq!(digest(&vec![5, 6]), digest(&(5, 6, 0, 2)));
+}
