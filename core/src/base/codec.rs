@@ -16,6 +16,8 @@ mod digest;
 #[cfg(feature = "alloc")]
 mod dry_run;
 mod probe;
+#[cfg(feature = "alloc")]
+mod schema;
 
 pub use checked::{
     EncodingError, InvalidValue, check_readable, check_type, decode_checked, encoded_bytes, round_trip,
@@ -26,6 +28,8 @@ pub(crate) use digest::state_digest;
 pub use digest::{digest, fingerprint, stored_digest};
 #[cfg(feature = "alloc")]
 pub(crate) use dry_run::is_decodable;
+#[cfg(feature = "alloc")]
+pub use schema::{Schema, SchemaChange, Severity};
 
 use crate::{Batch, ClusterId, NodeId};
 use core::fmt;

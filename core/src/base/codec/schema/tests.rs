@@ -1,19 +1,16 @@
 #![allow(dead_code, reason = "only the layouts of the types matter")]
 
 use super::*;
-use serde::Deserialize;
+use std::boxed::Box;
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-/// The result of a check of `New` against the file of `Old`, up to the first comma.
+/// The first change.
 fn change<Old: DeserializeOwned, New: DeserializeOwned>() -> String {
-    let directory = tempfile::tempdir().expect("a directory");
-    let file = directory.path().join("it.txt");
-    check::<Old>(&file, true).expect("the old type has a layout");
-    let result = check::<New>(&file, true).err().unwrap_or("compatible".into());
-    result.split(',').next().unwrap_or_default().into()
+    let changes = Schema::of::<Old>("it").changes_to(&Schema::of::<New>("it"));
+    changes.into_iter().next().map_or("compatible".into(), |change| change.what)
 }
 
 macro_rules! types {
@@ -58,11 +55,11 @@ fn appended_variants_and_renames_are_compatible() {
 
 #[test]
 fn incompatible_change_is_named() {
-    assert_eq!(change::<Order, Inserted>(), "`it.Close` has moved from position 2 to 3");
-    assert_eq!(change::<Order, Removed>(), "`it.Cancel` was removed");
-    assert_eq!(change::<Order, Swapped>(), "`it.Place.count` has moved from position 1 to 2");
-    assert_eq!(change::<Order, Grown>(), "`it.Place.note` was added");
-    assert_eq!(change::<Order, Shrunk>(), "`it.Place.count` was removed");
+    assert_eq!(change::<Order, Inserted>(), "`it::Close` has moved from position 2 to 3");
+    assert_eq!(change::<Order, Removed>(), "`it::Cancel` was removed");
+    assert_eq!(change::<Order, Swapped>(), "`it::Place.count` has moved from position 1 to 2");
+    assert_eq!(change::<Order, Grown>(), "`it::Place.note` was added");
+    assert_eq!(change::<Order, Shrunk>(), "`it::Place.count` was removed");
     assert_eq!(change::<(u8, u32), (u8, i32)>(), "`it.1` has changed from u32 to i32");
     assert_eq!(change::<[u8; 2], [u8; 3]>(), "`it.2` was added");
 }
@@ -70,8 +67,8 @@ fn incompatible_change_is_named() {
 #[test]
 fn change_is_found_in_generic_and_recursive_types() {
     let deep = change::<Shop<Order, Order>, Shop<Order, Grown>>();
-    assert_eq!(deep, "`it.second.value.item.Ok.0.Place.note` was added");
-    assert_eq!(change::<Expression<Order>, Expression<Removed>>(), "`it.Sum.2.Cancel` was removed");
+    assert_eq!(deep, "`it.second.value.item::Ok.0::Place.note` was added");
+    assert_eq!(change::<Expression<Order>, Expression<Removed>>(), "`it::Sum.2::Cancel` was removed");
 }
 
 #[test]
@@ -108,23 +105,33 @@ fn change_is_found_behind_a_visitor_that_is_written_by_hand() {
 }
 
 #[test]
-fn type_without_a_known_layout_fails() {
-    assert!(change::<u8, (Date, u8)>().contains("`it.1`: an earlier element"));
-    assert!(change::<u8, Dated<Untagged>>().contains("`it.by_date.value`: postcard cannot decode"));
+fn part_without_a_known_layout_is_skipped_and_named() {
+    let schema = Schema::of::<Dated<(Untagged, u8)>>("it");
+    let unchecked = ["it.date", "it.by_date.key", "it.by_date.value.0", "it.by_date.value.1"];
+    assert_eq!(Vec::from_iter(schema.unchecked_places()), unchecked);
+    assert_eq!(change::<(Date, u8), (Date, i8)>(), "compatible");
 }
 
 #[test]
-fn file_has_to_record_each_compatible_change() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let file = directory.path().join("schemas/order.txt");
-    assert!(check::<Order>(&file, false).is_err_and(|problem| problem.contains("missing")) && !file.exists());
-    assert_eq!((check::<Order>(&file, true), check::<Order>(&file, false)), (Ok(()), Ok(())));
-    assert!(check::<Appended<u8>>(&file, false).is_err_and(|problem| problem.contains(UPDATE)));
-    assert_eq!(check::<Appended<u8>>(&file, true), Ok(()));
-    assert!(check::<Appended<i8>>(&file, true).is_err_and(|problem| problem.contains("order.Refund.0")));
-    assert_eq!(check::<Appended<u8>>(&file, false), Ok(()));
-    fs::write(&file, "").expect("a file");
-    assert!(check::<Order>(&file, true).is_err());
+fn alias_takes_no_position() {
+    types! {
+        enum Aliased {
+            #[serde(alias = "Place", alias = "Acquire")]
+            Buy { item: String, #[serde(alias = "count")] number: u32, price: u32 },
+            Cancel(u64),
+            Close,
+        }
+        enum Reordered { #[serde(alias = "Err")] Bad(u8), Good(u8) }
+    }
+    assert_eq!([change::<Order, Aliased>(), change::<Aliased, Order>()], ["compatible"; 2]);
+    assert_eq!(change::<Result<u8, u8>, Reordered>(), "`it::Err` has moved from position 1 to 0");
+}
+
+#[test]
+fn comparison_of_any_texts_ends() {
+    let endless = Schema::from_text("it: struct\nit.a: like it\nit.b: like it\n".into());
+    assert_eq!(endless.changes_to(&endless), []);
+    assert_eq!(endless.changes_to(&Schema::of::<u8>("it")).len(), 1);
 }
 
 #[test]
@@ -142,5 +149,5 @@ fn schema_has_its_golden_text() {
         "it.Number: struct",
         "it.Number.0: u32\n",
     ];
-    assert_eq!(probe::describe::<Expression<Option<bool>>>("it"), Ok(lines.join("\n")));
+    assert_eq!(Schema::of::<Expression<Option<bool>>>("it").text(), lines.join("\n"));
 }

@@ -1,0 +1,74 @@
+//! The layout in which postcard stores a type, and the changes after which it would misread stored bytes.
+//!
+//! A schema is a text with a line for each place in the type, such as `Command.Place.count: u32`. A type that
+//! occurs again refers to its first place, so a recursive type ends.
+
+mod changes;
+mod probe;
+#[cfg(test)]
+mod tests;
+
+pub use changes::{SchemaChange, Severity};
+
+use alloc::string::String;
+use alloc::vec::Vec;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+/// The kind of a place that the probe cannot describe.
+const UNKNOWN: &str = "unknown";
+/// Follows the kind of a type that serde shows as another one, as with `#[serde(try_from)]`.
+const CONVERTED: &str = " (converted)";
+
+/// The layout of a type, as its `Deserialize` shows it. It needs no derive of its own.
+///
+/// ```
+/// use quorate::codec::Schema;
+///
+/// #[derive(serde::Deserialize)]
+/// enum Old { Deposit(u32), Withdraw(u32) }
+/// #[derive(serde::Deserialize)]
+/// enum New { Deposit(u64), Refund(u64), Withdraw(u64) }
+///
+/// let changes = Schema::of::<Old>("Command").changes_to(&Schema::of::<New>("Command"));
+/// assert_eq!(changes[0].what, "`Command::Withdraw` has moved from position 1 to 2");
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Schema(String);
+
+impl Schema {
+    /// The longest text that [`of`](Self::of) returns. The rest of a larger type is unknown.
+    pub const MAX_BYTES: usize = 128 << 10;
+
+    /// Describes a type, whose places begin with `root`. This calls its `Deserialize` for each place, and
+    /// with made-up values for the earlier elements of a tuple.
+    pub fn of<T: DeserializeOwned>(root: &str) -> Self {
+        Self(probe::describe::<T>(root))
+    }
+
+    /// The schema with this [text](Self::text). Lines that describe no place are ignored.
+    pub const fn from_text(text: String) -> Self {
+        Self(text)
+    }
+
+    /// One line for each place.
+    pub fn text(&self) -> &str {
+        &self.0
+    }
+
+    /// The changes that keep `new` from reading all that was stored with this schema. A rename, an appended
+    /// variant, a wider integer and another type with the same encoding are none.
+    pub fn changes_to(&self, new: &Self) -> Vec<SchemaChange> {
+        changes::between(self, new)
+    }
+
+    /// The places within which no change is noticed: the unknown ones, and strings that are parsed further.
+    pub fn unchecked_places(&self) -> impl Iterator<Item = &str> {
+        let is_unchecked = |kind: &str| kind == UNKNOWN || kind.strip_suffix(CONVERTED) == Some("string");
+        self.lines().filter_map(move |(place, kind)| is_unchecked(kind).then_some(place))
+    }
+
+    fn lines(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.lines().filter_map(|line| line.split_once(": "))
+    }
+}

@@ -1,0 +1,249 @@
+//! Compares two schemas. They may come from a peer or a disk, so the work is limited for any text.
+
+use super::{CONVERTED, Schema, UNKNOWN};
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::string::String;
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use core::fmt;
+
+/// A comparison visits at most this many parts. Real types need about two visits for each of their places.
+const MAX_VISITS: usize = 1 << 16;
+/// A longer path is cut in messages.
+const MAX_PATH_BYTES: usize = 256;
+
+/// A difference between the schema of stored bytes and the schema of their reader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SchemaChange {
+    /// The place and its change, as in "`State.peak` was added".
+    pub what: String,
+    /// What the reader does with the bytes.
+    pub severity: Severity,
+    advice: &'static str,
+}
+
+/// The effect of a [`SchemaChange`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Severity {
+    /// All values are read rightly, but order counts in the [digest](crate::codec::digest) of only one type.
+    OtherDigest,
+    /// Some values fail to decode, and the others are read rightly.
+    Narrower,
+    /// A value may be read as another one.
+    Misread,
+}
+
+impl fmt::Display for SchemaChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; {}", self.what, self.advice)
+    }
+}
+
+impl core::error::Error for SchemaChange {}
+
+/// A field, a variant or an item.
+#[derive(Clone, Copy)]
+struct Part<'s> {
+    /// The name and its aliases, with `|` between them.
+    names: &'s str,
+    /// The first place of its type.
+    place: &'s str,
+}
+
+/// The kind and the parts of each place of a schema.
+#[derive(Default)]
+struct Places<'s> {
+    kinds: BTreeMap<&'s str, &'s str>,
+    parts: BTreeMap<&'s str, Vec<Part<'s>>>,
+}
+
+struct Comparison<'s> {
+    old: Places<'s>,
+    new: Places<'s>,
+    /// Pairs of an old and a new place, each with its path for messages.
+    pending: Vec<(String, &'s str, &'s str)>,
+    visits: usize,
+    changes: Vec<SchemaChange>,
+}
+
+pub(super) fn between(old: &Schema, new: &Schema) -> Vec<SchemaChange> {
+    let Some(((old_root, _), (root, _))) = old.lines().zip(new.lines()).next() else { return Vec::new() };
+    let mut comparison = Comparison {
+        old: Places::of(old),
+        new: Places::of(new),
+        pending: vec![(root.into(), old_root, root)],
+        visits: 0,
+        changes: Vec::new(),
+    };
+
+    let mut compared = BTreeSet::new();
+    while let Some((path, old, new)) = comparison.pending.pop()
+        && comparison.visits < MAX_VISITS
+    {
+        let is_new_pair = compared.insert((old, new));
+        if is_new_pair {
+            comparison.compare(&path, old, new);
+        }
+    }
+    comparison.changes
+}
+
+impl<'s> Comparison<'s> {
+    fn compare(&mut self, path: &str, old: &'s str, new: &'s str) {
+        let old_parts = self.old.parts(old).to_vec();
+        let new_parts = self.new.parts(new).to_vec();
+        self.visits += old_parts.len() + new_parts.len();
+
+        match (self.old.kind(old), self.new.kind(new)) {
+            (UNKNOWN, _) | (_, UNKNOWN) => {}
+            ("enum", "enum") => self.compare_variants(&format!("{path}::"), &old_parts, &new_parts),
+            ("struct", "struct") if old_parts.len() == new_parts.len() => {
+                self.compare_fields(path, &old_parts, &new_parts);
+            }
+            (from @ "struct", to) | (from, to @ "struct") => {
+                // Postcard does not store how fields are grouped into structs.
+                let old_fields = self.old.flatten(old, &mut self.visits);
+                let new_fields = self.new.flatten(new, &mut self.visits);
+                if old_fields.len() == new_fields.len() && self.visits < MAX_VISITS {
+                    self.compare_fields(path, &old_fields, &new_fields);
+                } else if from == to {
+                    self.report_other_fields(path, &old_parts, &new_parts);
+                } else {
+                    self.report_other_kind(Severity::Misread, path, from, to);
+                }
+            }
+            (from, to) => {
+                if let Some(severity) = severity_of(from, to) {
+                    self.report_other_kind(severity, path, from, to);
+                }
+                self.compare_fields(path, &old_parts, &new_parts);
+            }
+        }
+    }
+
+    fn compare_variants(&mut self, prefix: &str, old: &[Part<'s>], new: &[Part<'s>]) {
+        let moved = first_move(prefix, old, new);
+        if new.len() < old.len() {
+            let what = format!("`{prefix}{}` was removed", first_missing(old, new));
+            let severity = if moved.is_some() { Severity::Misread } else { Severity::Narrower };
+            self.report(severity, what, "keep each variant in its place");
+        } else if let Some(what) = moved {
+            self.report(Severity::Misread, what, "append new variants at the end");
+        }
+        self.queue(prefix, old, new);
+    }
+
+    fn compare_fields(&mut self, path: &str, old: &[Part<'s>], new: &[Part<'s>]) {
+        let prefix = format!("{path}.");
+        if let Some(what) = first_move(&prefix, old, new) {
+            self.report(Severity::Misread, what, "keep the order of the fields");
+        }
+        self.queue(&prefix, old, new);
+    }
+
+    fn queue(&mut self, prefix: &str, old: &[Part<'s>], new: &[Part<'s>]) {
+        for (old, new) in old.iter().zip(new).rev() {
+            let path = format!("{prefix}{:.MAX_PATH_BYTES$}", new.names);
+            let path = format!("{:.MAX_PATH_BYTES$}", path.trim_end_matches('.'));
+            self.pending.push((path, old.place, new.place));
+        }
+    }
+
+    fn report_other_fields(&mut self, path: &str, old: &[Part<'s>], new: &[Part<'s>]) {
+        let what = if new.len() < old.len() {
+            format!("`{path}.{}` was removed", first_missing(old, new))
+        } else {
+            format!("`{path}.{}` was added", first_missing(new, old))
+        };
+        self.report(Severity::Misread, what, "keep the old fields");
+    }
+
+    fn report_other_kind(&mut self, severity: Severity, path: &str, from: &str, to: &str) {
+        self.report(
+            severity,
+            format!("`{path}` has changed from {from:.64} to {to:.64}"),
+            "keep the old type",
+        );
+    }
+
+    fn report(&mut self, severity: Severity, what: String, advice: &'static str) {
+        self.changes.push(SchemaChange { what, severity, advice });
+    }
+}
+
+impl<'s> Places<'s> {
+    fn of(schema: &'s Schema) -> Self {
+        let mut places = Self::default();
+        for (place, kind) in schema.lines() {
+            places.kinds.insert(place, kind.trim_end_matches(CONVERTED));
+            if let Some((parent, names)) = place.rsplit_once('.') {
+                let place = kind.strip_prefix("like ").unwrap_or(place);
+                places.parts.entry(parent).or_default().push(Part { names, place });
+            }
+        }
+        places
+    }
+
+    fn kind(&self, place: &str) -> &'s str {
+        self.kinds.get(place).unwrap_or(&UNKNOWN)
+    }
+
+    fn parts(&self, place: &str) -> &[Part<'s>] {
+        self.parts.get(place).map_or(&[], Vec::as_slice)
+    }
+
+    /// The values at a place in the order of their bytes, without the structs around them.
+    fn flatten(&self, place: &'s str, visits: &mut usize) -> Vec<Part<'s>> {
+        let mut values = Vec::new();
+        let mut pending = vec![Part { names: "", place }];
+        while let Some(part) = pending.pop()
+            && *visits < MAX_VISITS
+        {
+            if self.kind(part.place) == "struct" {
+                pending.extend(self.parts(part.place).iter().rev());
+                *visits += self.parts(part.place).len();
+            } else {
+                values.push(part);
+            }
+        }
+        values
+    }
+}
+
+/// The effect of reading a value of one kind as another one. `None` if there is none.
+fn severity_of(from: &str, to: &str) -> Option<Severity> {
+    // From 16 bits on, integers of one sign have the same encoding.
+    for integers in [["u16", "u32", "u64", "u128"], ["i16", "i32", "i64", "i128"]] {
+        let width = |kind| integers.iter().position(|integer| *integer == kind);
+        if let Some((from, to)) = width(from).zip(width(to)) {
+            return (to < from).then_some(Severity::Narrower);
+        }
+    }
+
+    match (from, to) {
+        ("set", "collection") | ("collection", "set") => None,
+        ("list", "collection") | ("collection", "list") => Some(Severity::OtherDigest),
+        _ => (from != to).then_some(Severity::Misread),
+    }
+}
+
+/// Postcard stores positions. So a new name at a position is a rename, unless the old name is elsewhere now.
+fn first_move(prefix: &str, old: &[Part<'_>], new: &[Part<'_>]) -> Option<String> {
+    let positions = BTreeSet::from_iter(named_positions(new));
+    named_positions(old).filter(|named| !positions.contains(named)).find_map(|(name, from)| {
+        let (_, to) = positions.range((name, 0)..=(name, usize::MAX)).next()?;
+        Some(format!("`{prefix}{name:.MAX_PATH_BYTES$}` has moved from position {from} to {to}"))
+    })
+}
+
+/// Each name and alias with its position. The elements of a tuple have no names.
+fn named_positions<'s>(parts: &[Part<'s>]) -> impl Iterator<Item = (&'s str, usize)> {
+    let names =
+        parts.iter().enumerate().flat_map(|(at, part)| part.names.split('|').map(move |name| (name, at)));
+    names.filter(|(name, _)| !name.bytes().all(|byte| byte.is_ascii_digit()))
+}
+
+fn first_missing<'s>(more: &[Part<'s>], fewer: &[Part<'_>]) -> &'s str {
+    let kept = BTreeSet::from_iter(fewer.iter().map(|part| part.names));
+    more.iter().map(|part| part.names).find(|names| !kept.contains(names)).unwrap_or_default()
+}

@@ -1,0 +1,458 @@
+//! Finds the layout of a type from the calls that its `Deserialize` makes.
+//!
+//! A *probe* is a deserializer that leads to one place in the type, and fails with what it finds there. It
+//! reaches variants and named fields directly. Only in a tuple does it need values, for the earlier elements:
+//! it tries random bytes until postcard decodes one.
+
+use super::{CONVERTED, Schema, UNKNOWN};
+use crate::Rng;
+use crate::codec::digest::is_list;
+use alloc::collections::BTreeMap;
+use alloc::string::{String, ToString};
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use core::any::type_name;
+use core::cell::Cell;
+use core::{fmt, mem};
+use serde::de::value::StrDeserializer;
+use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, Visitor};
+
+/// The attempts to find a value of one type, and its greatest size. The size also limits the depth of a
+/// recursive value, and so the stack.
+const MAX_ATTEMPTS: u64 = 500;
+const SAMPLE_BYTES: usize = 128;
+
+/// For each place that has refused a probe: the number of attempts, and the bytes for the next one.
+type Samples = BTreeMap<Vec<usize>, (u64, [u8; SAMPLE_BYTES])>;
+
+/// The lines of the schema of a type.
+pub(super) fn describe<T: DeserializeOwned>(root: &str) -> String {
+    let deserialize = |probe: Probe<'_>| T::deserialize(probe.expecting::<T>()).err();
+    Explorer { deserialize, samples: Samples::new() }.describe(root)
+}
+
+/// Sends probes into one type.
+struct Explorer {
+    deserialize: fn(Probe<'_>) -> Option<Stop>,
+    samples: Samples,
+}
+
+impl Explorer {
+    fn describe(&mut self, root: &str) -> String {
+        // The size of the line of a place, unless it refers to another place.
+        let line_bytes = |place: &str| place.len() + ": collection (converted)\n".len();
+
+        let mut text = String::new();
+        let mut first_places = BTreeMap::<Found, String>::new();
+        let mut free_bytes = Schema::MAX_BYTES.saturating_sub(line_bytes(root));
+        let mut pending = vec![(plain(root), Vec::new())];
+        while let Some((place, path)) = pending.pop() {
+            let found = self.find(&path);
+            let (kind, parts) = match first_places.get(&found) {
+                Some(first) => (format!("like {first}"), Vec::new()),
+                None => (found.to_string(), self.parts(&place, &path, &found.parts)),
+            };
+
+            let needed_bytes = kind.len() + parts.iter().map(|(part, _)| line_bytes(part)).sum::<usize>();
+            if needed_bytes > free_bytes {
+                text += &format!("{place}: {UNKNOWN}\n");
+                continue;
+            }
+            free_bytes -= needed_bytes;
+
+            text += &format!("{place}: {kind}\n");
+            if found.kind == BYTES {
+                text += &format!("{place}.item: u8\n");
+                continue;
+            }
+            if found.id.is_some() && !parts.is_empty() {
+                first_places.insert(found, place);
+            }
+            pending.extend(parts.into_iter().rev());
+        }
+        text
+    }
+
+    /// The place and the path of each part of a type. Serde lists an alias like a further part.
+    fn parts(&self, place: &str, path: &[usize], names: &[String]) -> Vec<(String, Vec<usize>)> {
+        let mut parts = Vec::<(String, _)>::new();
+        let mut previous = None;
+        for (position, name) in names.iter().enumerate() {
+            let path = [path, &[position]].concat();
+            let (_, identifier) = self.probe(&path);
+            match parts.last_mut() {
+                Some((last, _)) if identifier.is_some() && identifier == previous => {
+                    *last += &format!("|{name}")
+                }
+                Some(_) | None => parts.push((format!("{place}.{name}"), path)),
+            }
+            previous = identifier;
+        }
+        parts
+    }
+
+    fn find(&mut self, path: &[usize]) -> Found {
+        // Bounded by the attempts for each place on the way.
+        loop {
+            let refusing = match self.probe(path).0 {
+                Some(Stop::Found(found)) => return found,
+                Some(Stop::Refused(at)) => at,
+                Some(Stop::UnexpectedMap | Stop::Failed) | None => return Found::leaf(UNKNOWN),
+            };
+
+            let (attempts, bytes) = self.samples.entry(refusing).or_insert((0, [0; SAMPLE_BYTES]));
+            *attempts += 1;
+            if *attempts > MAX_ATTEMPTS {
+                return Found::leaf(UNKNOWN);
+            }
+            let mut rng = Rng::new(*attempts);
+            let limit = 1 + (1 << (*attempts % 6));
+            bytes.fill_with(|| rng.below(limit).to_le_bytes()[0]);
+        }
+    }
+
+    fn probe(&self, path: &[usize]) -> (Option<Stop>, Option<String>) {
+        let identifier = &Cell::new(None);
+        let probe =
+            Probe { path, depth: 0, samples: &self.samples, identifier, declared: "", is_converted: false };
+        ((self.deserialize)(probe), identifier.take())
+    }
+}
+
+/// A name without the characters that structure a schema.
+fn plain(name: &str) -> String {
+    name.replace(['.', ':', '|', '\n'], "_")
+}
+
+/// The kind of a byte array, which a schema shows as a list of `u8`.
+const BYTES: &str = "bytes";
+
+/// The type at the end of a path.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Found {
+    /// Tells the instances of a generic type apart.
+    id: Option<&'static str>,
+    kind: &'static str,
+    is_converted: bool,
+    parts: Vec<String>,
+}
+
+impl Found {
+    const fn leaf(kind: &'static str) -> Self {
+        Self { id: None, kind, is_converted: false, parts: Vec::new() }
+    }
+}
+
+impl fmt::Display for Found {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if self.kind == BYTES { "list" } else { self.kind })?;
+        f.write_str(if self.is_converted { CONVERTED } else { "" })
+    }
+}
+
+#[derive(Debug)]
+enum Stop {
+    Found(Found),
+    /// The type at this path has refused its sample.
+    Refused(Vec<usize>),
+    /// A visitor takes no map.
+    UnexpectedMap,
+    Failed,
+}
+
+impl fmt::Display for Stop {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{self:?}")
+    }
+}
+
+impl core::error::Error for Stop {}
+
+impl de::Error for Stop {
+    fn custom<T: fmt::Display>(_: T) -> Self {
+        Self::Failed
+    }
+
+    fn invalid_type(found: de::Unexpected<'_>, _: &dyn de::Expected) -> Self {
+        if found == de::Unexpected::Map { Self::UnexpectedMap } else { Self::Failed }
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Probe<'de> {
+    /// The position of a part in each type on the way.
+    path: &'de [usize],
+    depth: usize,
+    samples: &'de Samples,
+    /// Receives what the last name on the path stands for, which is the same for all aliases.
+    identifier: &'de Cell<Option<String>>,
+    /// The name of the type that is declared at this place, or nothing if that is not known.
+    declared: &'static str,
+    is_converted: bool,
+}
+
+/// Leads to the part of a type at `target`.
+struct Part<'de> {
+    probe: Probe<'de>,
+    target: usize,
+    /// The elements of a tuple that have been passed.
+    passed: usize,
+    /// Of a field or a variant.
+    name: Option<&'static str>,
+}
+
+impl<'de> Probe<'de> {
+    /// Advances to the next part on the path, or stops at its end.
+    fn enter(
+        self,
+        id: Option<&'static str>,
+        kind: &'static str,
+        parts: &[impl AsRef<str>],
+    ) -> Result<Part<'de>, Stop> {
+        let Some(&target) = self.path.get(self.depth) else {
+            let parts = parts.iter().map(|name| plain(name.as_ref())).collect();
+            return Err(Stop::Found(Found { id, kind, is_converted: self.is_converted, parts }));
+        };
+        let probe = Self { depth: self.depth + 1, declared: "", is_converted: false, ..self };
+        Ok(Part { probe, target, passed: 0, name: None })
+    }
+
+    /// Stops at a type whose parts need no probe.
+    fn end<T>(self, kind: &'static str, parts: &[&str]) -> Result<T, Stop> {
+        self.enter(None, kind, parts).and(Err(Stop::Failed))
+    }
+
+    fn expecting<T>(self) -> Self {
+        Self { declared: type_name::<T>(), ..self }
+    }
+
+    /// Notes if the type that serde shows is not the declared one, nor behind a pointer of the library.
+    fn shown_as(self, name: &str) -> Self {
+        let is_declared =
+            self.declared.is_empty() || self.declared.starts_with("alloc::") || self.declared.contains(name);
+        Self { is_converted: self.is_converted || !is_declared, declared: "", ..self }
+    }
+
+    fn visiting<V: Visitor<'de>>(self) -> Self {
+        self.shown_as(type_name::<V::Value>())
+    }
+
+    fn deserialize<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Stop> {
+        seed.deserialize(self.expecting::<T::Value>())
+    }
+
+    /// The path to a part of the type at `depth`.
+    fn path_to(self, depth: usize, position: usize) -> Vec<usize> {
+        self.path.iter().copied().take(depth).chain([position]).collect()
+    }
+
+    /// A derived visitor also takes the field as a sequence, which shows its declared type.
+    fn newtype<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
+        if type_name::<V>().contains("::__Visitor") {
+            return visitor.visit_seq(Part { probe: self, target: 0, passed: 0, name: None });
+        }
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn tuple<V: Visitor<'de>>(
+        self,
+        id: Option<&'static str>,
+        len: usize,
+        visitor: V,
+    ) -> Result<V::Value, Stop> {
+        visitor.visit_seq(self.enter(id, "struct", &Vec::from_iter((0..len).map(|at| at.to_string())))?)
+    }
+
+    fn fields<V: Visitor<'de>>(
+        self,
+        id: Option<&'static str>,
+        names: &[&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Stop> {
+        let part = self.enter(id, "struct", names)?;
+        let by_name = self.path_to(self.depth, usize::MAX);
+        // A visitor that is written by hand may take its fields only in their order.
+        if self.samples.contains_key(&by_name) {
+            return visitor.visit_seq(part);
+        }
+        let visited = visitor.visit_map(Part { name: names.get(part.target).copied(), ..part });
+        visited.map_err(|stop| match stop {
+            Stop::UnexpectedMap => Stop::Refused(by_name),
+            stop => stop,
+        })
+    }
+}
+
+impl<'de> Part<'de> {
+    /// Selects a field or a variant by its name.
+    fn select<T: DeserializeSeed<'de>>(&self, seed: T) -> Result<T::Value, Stop> {
+        let identifier = seed.deserialize(StrDeserializer::<Stop>::new(self.name.unwrap_or_default()))?;
+
+        // The derive turns each name into a variant of this enum.
+        if self.probe.depth == self.probe.path.len() && type_name::<T::Value>().ends_with("::__Field") {
+            self.probe.identifier.set(Some(format!("{:?}", mem::discriminant(&identifier))));
+        }
+        Ok(identifier)
+    }
+}
+
+fn id<'de, V: Visitor<'de>>() -> Option<&'static str> {
+    Some(type_name::<(V, V::Value)>())
+}
+
+const fn leaf(kind: &'static str) -> Stop {
+    Stop::Found(Found::leaf(kind))
+}
+
+/// A set drops repeated items, and has an order of its own. Of any other collection, neither is known.
+fn kind_of_sequence(name: &str) -> &'static str {
+    let path = name.split('<').next().unwrap_or_default();
+    if is_list(name) {
+        "list"
+    } else if ["::HashSet", "::BTreeSet", "::BinaryHeap"].iter().any(|set| path.ends_with(set)) {
+        "set"
+    } else {
+        "collection"
+    }
+}
+
+/// Defines methods of a deserializer, each as `name(arguments) => body`.
+macro_rules! methods {
+    ($probe:ident, $visitor:ident; $($name:ident($($argument:tt: $type:ty),*) => $body:expr,)*) => {$(
+        #[allow(unused_variables, reason = "a type without parts needs neither")]
+        fn $name<V: Visitor<'de>>(self, $($argument: $type,)* $visitor: V) -> Result<V::Value, Stop> {
+            let $probe = self;
+            $body
+        }
+    )*};
+}
+
+type Names = &'static [&'static str];
+
+impl<'de> Deserializer<'de> for Probe<'de> {
+    type Error = Stop;
+
+    methods! { probe, visitor;
+        deserialize_bool() => Err(leaf("bool")),
+        deserialize_u8() => Err(leaf("u8")),
+        deserialize_u16() => Err(leaf("u16")),
+        deserialize_u32() => Err(leaf("u32")),
+        deserialize_u64() => Err(leaf("u64")),
+        deserialize_u128() => Err(leaf("u128")),
+        deserialize_i8() => Err(leaf("i8")),
+        deserialize_i16() => Err(leaf("i16")),
+        deserialize_i32() => Err(leaf("i32")),
+        deserialize_i64() => Err(leaf("i64")),
+        deserialize_i128() => Err(leaf("i128")),
+        deserialize_f32() => Err(leaf("f32")),
+        deserialize_f64() => Err(leaf("f64")),
+        deserialize_char() => Err(leaf("char")),
+        deserialize_str() => probe.visiting::<V>().end("string", &[]),
+        deserialize_string() => probe.deserialize_str(visitor),
+        deserialize_bytes() => probe.end(BYTES, &["item"]),
+        deserialize_byte_buf() => probe.deserialize_bytes(visitor),
+        deserialize_unit() => Err(leaf("struct")),
+        deserialize_unit_struct(_: &'static str) => Err(leaf("struct")),
+        deserialize_newtype_struct(name: &'static str) => probe.shown_as(name).newtype(visitor),
+        deserialize_option() => {
+            let part = probe.visiting::<V>().enter(id::<V>(), "option", &["some"])?;
+            visitor.visit_some(part.probe.expecting::<V::Value>())
+        },
+        deserialize_seq() => {
+            let kind = kind_of_sequence(type_name::<V::Value>());
+            visitor.visit_seq(probe.visiting::<V>().enter(id::<V>(), kind, &["item"])?)
+        },
+        deserialize_map() => {
+            visitor.visit_map(probe.visiting::<V>().enter(id::<V>(), "map", &["key", "value"])?)
+        },
+        deserialize_tuple(len: usize) => probe.visiting::<V>().tuple(id::<V>(), len, visitor),
+        deserialize_tuple_struct(name: &'static str, len: usize) => {
+            probe.shown_as(name).tuple(id::<V>(), len, visitor)
+        },
+        deserialize_struct(name: &'static str, names: Names) => {
+            probe.shown_as(name).fields(id::<V>(), names, visitor)
+        },
+        deserialize_enum(name: &'static str, names: Names) => {
+            let part = probe.shown_as(name).enter(id::<V>(), "enum", names)?;
+            visitor.visit_enum(Part { name: names.get(part.target).copied(), ..part })
+        },
+        deserialize_identifier() => probe.deserialize_any(visitor),
+        deserialize_ignored_any() => probe.deserialize_any(visitor),
+        deserialize_any() => Err(Stop::Failed),
+    }
+
+    fn is_human_readable(&self) -> bool {
+        false
+    }
+}
+
+impl<'de> de::SeqAccess<'de> for Part<'de> {
+    type Error = Stop;
+
+    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Stop> {
+        if self.passed == self.target {
+            return self.probe.deserialize(seed).map(Some);
+        }
+        let element = self.probe.path_to(self.probe.depth - 1, self.passed);
+        let bytes = self.probe.samples.get(&element).map_or(&[0; SAMPLE_BYTES], |(_, bytes)| bytes);
+        self.passed += 1;
+        seed.deserialize(&mut postcard::Deserializer::from_bytes(bytes))
+            .map(Some)
+            .or(Err(Stop::Refused(element)))
+    }
+}
+
+impl<'de> de::MapAccess<'de> for Part<'de> {
+    type Error = Stop;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Stop> {
+        match self.name {
+            Some(_) => self.select(seed).map(Some),
+            None => de::SeqAccess::next_element_seed(self, seed),
+        }
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Stop> {
+        self.probe.deserialize(seed)
+    }
+
+    /// Reaches the value of a map without a key.
+    fn next_entry_seed<K: DeserializeSeed<'de>, V: DeserializeSeed<'de>>(
+        &mut self,
+        key: K,
+        value: V,
+    ) -> Result<Option<(K::Value, V::Value)>, Stop> {
+        if self.target == 0 {
+            self.probe.deserialize(key).map(|_| None)
+        } else {
+            self.probe.deserialize(value).map(|_| None)
+        }
+    }
+}
+
+impl<'de> de::EnumAccess<'de> for Part<'de> {
+    type Error = Stop;
+    type Variant = Probe<'de>;
+
+    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Probe<'de>), Stop> {
+        Ok((self.select(seed)?, self.probe))
+    }
+}
+
+/// The visitors of all variants of an enum have the same name, so they have no ID.
+impl<'de> de::VariantAccess<'de> for Probe<'de> {
+    type Error = Stop;
+
+    fn unit_variant(self) -> Result<(), Stop> {
+        Err(leaf("struct"))
+    }
+
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Stop> {
+        self.enter(None, "struct", &["0"])?.probe.deserialize(seed)
+    }
+
+    methods! { probe, visitor;
+        tuple_variant(len: usize) => probe.tuple(None, len, visitor),
+        struct_variant(names: Names) => probe.fields(None, names, visitor),
+    }
+}
