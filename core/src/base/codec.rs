@@ -29,7 +29,7 @@ pub use digest::{digest, fingerprint, stored_digest};
 #[cfg(feature = "alloc")]
 pub(crate) use dry_run::is_decodable;
 #[cfg(feature = "alloc")]
-pub use schema::{Schema, SchemaChange, Severity};
+pub use schema::{Schema, SchemaChange, SchemaHistory, Severity};
 
 use crate::{Batch, ClusterId, NodeId};
 use core::fmt;
@@ -63,6 +63,11 @@ pub trait Sink {
     fn first_error(&mut self) -> Option<&mut Option<EncodingError>> {
         None
     }
+
+    /// [`encode`] names the type of each item to a sink that has that slot.
+    #[doc(hidden)]
+    #[cfg(feature = "alloc")]
+    fn on_type(&mut self, _name: &'static str) {}
 }
 
 /// The encoded item does not fit the sink.
@@ -208,8 +213,12 @@ impl postcard::ser_flavors::Flavor for SinkFlavor<'_> {
 /// The sink is full, or the `Serialize` implementation of the item failed.
 pub fn encode<T: Serialize + ?Sized>(item: &T, sink: &mut dyn Sink) -> Result<(), BufferFull> {
     // A sink that collects errors asks for a search for skipped fields, until the first error is found.
-    if let Some(error @ None) = sink.first_error() {
-        *error = probe::count_unnamed_fields(item).err();
+    if let Some(error) = sink.first_error() {
+        if error.is_none() {
+            *error = probe::count_unnamed_fields(item).err();
+        }
+        #[cfg(feature = "alloc")]
+        sink.on_type(core::any::type_name::<T>());
     }
 
     postcard::serialize_with_flavor(item, SinkFlavor(sink)).map_err(|_| BufferFull)

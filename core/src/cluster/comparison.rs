@@ -58,7 +58,7 @@ pub struct Digest {
     /// The last applied entry.
     pub index: Index,
     /// Names the way in which the hashes are computed. Only hashes of one scheme are compared.
-    pub scheme: u8,
+    pub scheme: u64,
     /// The hash of the state, or `None` if the replica has skipped computing it. A digest without this hash
     /// cannot confirm another digest.
     pub state: Option<u64>,

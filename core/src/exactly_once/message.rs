@@ -69,6 +69,8 @@ pub enum Response<A, E> {
     Busy(Heartbeat, E),
     /// A value that a node of this cluster sends to all its clients, even while it cannot serve.
     Announcement(ClusterId, A),
+    /// The first message on a connection, by which the driver of a client decides whether to use the node.
+    Welcome(A),
 }
 
 /// A node's view of its cluster.

@@ -25,18 +25,20 @@
 mod commands;
 mod entry;
 mod operation;
+mod schemas;
 
 pub use commands::Commands;
 pub use entry::{Accepted, Comparison, Entry, Step};
 pub use operation::{
     Encoded, Fence, LockCall, LockName, MAX_NAME_BYTES, Operation, Reply, TurnRequest, Verdict, owner_of,
 };
+pub use schemas::{Build, Mismatch, Schemas};
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 
 use super::{Executions, KeyLimits, KeysFull, Precedent};
-use crate::codec::{BufferFull, Malformed, Sink, decode, encode};
+use crate::codec::{BufferFull, Malformed, Schema, Sink, decode, encode};
 use crate::lock_service::lease_holder::{Action, Input};
 use crate::lock_service::{self, Command, LockOptions, LockTable, SessionId, Token, Wait};
 use crate::space::Heap;
@@ -76,6 +78,9 @@ pub struct Sequencer {
     previous: EntryMeta,
     executions: Executions,
     locks: Locks,
+    schemas: Schemas,
+    /// The host has yet to get the present schemas.
+    has_new_schemas: bool,
     next: Option<Delivery>,
     next_turn: Option<TurnRequest>,
 }
@@ -92,6 +97,8 @@ pub enum Delivery {
     WaitEnded(SessionId, lock_service::Reply),
     /// A node has entered or left the queue for snapshots.
     Turn(TurnRequest),
+    /// The schemas of all that follows. The host has to [check](Schemas::check) its types first.
+    Schemas(Box<Schemas>),
 }
 
 impl Sequencer {
@@ -111,6 +118,12 @@ impl Sequencer {
     #[must_use]
     pub const fn locks(&self) -> &Locks {
         &self.locks
+    }
+
+    /// The schemas as of the last applied entry.
+    #[must_use]
+    pub const fn schemas(&self) -> &Schemas {
+        &self.schemas
     }
 
     /// The present entry, without its operation.
@@ -290,11 +303,21 @@ impl Application for Sequencer {
                 self.next_turn = Some(*request);
                 Reply::Turn
             }
+            Operation::Schemas(schemas) => {
+                if schemas.follows(&self.schemas) {
+                    self.schemas.clone_from(schemas);
+                    self.has_new_schemas = true;
+                }
+                Reply::Schemas
+            }
         };
         self.next = Some(Delivery::Entry(entry));
 
         // Rule replica.locks.apart: Locks do not pass through the application.
-        if matches!(operation, Operation::Lock(_) | Operation::BreakLock(_) | Operation::Turn(_)) {
+        if matches!(
+            operation,
+            Operation::Lock(_) | Operation::BreakLock(_) | Operation::Turn(_) | Operation::Schemas(_)
+        ) {
             self.withhold_entry();
         }
         reply
@@ -303,9 +326,11 @@ impl Application for Sequencer {
     fn batch_len(operation: &Operation) -> usize {
         match operation {
             Operation::Commands(batch) => batch.count(),
-            Operation::Compare { .. } | Operation::Lock(_) | Operation::BreakLock(_) | Operation::Turn(_) => {
-                1
-            }
+            Operation::Compare { .. }
+            | Operation::Lock(_)
+            | Operation::BreakLock(_)
+            | Operation::Turn(_)
+            | Operation::Schemas(_) => 1,
         }
     }
 
@@ -316,6 +341,11 @@ impl Application for Sequencer {
     /// Returns the pending delivery, or else the next lock notification that ends a wait. Other lock
     /// notifications are discarded.
     fn next_notification(&mut self) -> Option<Delivery> {
+        if self.has_new_schemas {
+            self.has_new_schemas = false;
+            return Some(Delivery::Schemas(Box::new(self.schemas.clone())));
+        }
+
         let wait_ended = |notification| match Input::from_notification(&notification)? {
             (session, Input::Notified(reply)) => Some(Delivery::WaitEnded(session, reply)),
             _ => None,
@@ -330,7 +360,10 @@ impl Application for Sequencer {
 
     fn write_snapshot(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         let EntryMeta { index, time, wall_time, version } = self.last;
-        encode(&(index, time, wall_time, version, self.last_assigned, &self.executions), sink)?;
+        encode(
+            &(index, time, wall_time, version, self.last_assigned, &self.executions, &self.schemas),
+            sink,
+        )?;
         self.locks.write_snapshot(sink)
     }
 
@@ -338,6 +371,8 @@ impl Application for Sequencer {
         let (index, time, wall_time, version) = decode(&mut bytes)?;
         self.last_assigned = decode(&mut bytes)?;
         self.executions = decode(&mut bytes)?;
+        self.schemas = decode(&mut bytes)?;
+        self.has_new_schemas = true;
         self.locks.load_snapshot(bytes)?;
         self.last = EntryMeta { index, time, wall_time, version };
         self.next = Some(Delivery::Snapshot(self.last));
@@ -366,6 +401,10 @@ impl Application for Sequencer {
 
     fn version_of(_: &Operation) -> u8 {
         1
+    }
+
+    fn schema(_: u8) -> Option<Schema> {
+        None
     }
 
     fn migrate(&mut self, _: EntryMeta) {}

@@ -440,7 +440,7 @@ impl<C: Clone, A, E> Session<C, A, E> {
                     self.on_reply(now, number, result);
                 }
             }
-            Response::Announcement(..) => {}
+            Response::Announcement(..) | Response::Welcome(_) => {}
             Response::Slow(number) => {
                 if let Some(request) = self.requests.get_mut(&number)
                     && request.stage == Stage::Sent

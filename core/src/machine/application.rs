@@ -102,6 +102,9 @@ pub trait Application: Debug + Default + 'static {
     /// The version of this release, as [`State::VERSION`](crate::State::VERSION).
     const VERSION: u8 = 1;
 
+    /// Overrides false alarms about changed types, as [that of a `State`](crate::State::ACCEPTED_CHANGES).
+    const ACCEPTED_CHANGES: &'static [&'static str] = &[];
+
     /// A command that changes the state. It is replicated through the log, so it is refused if it is too
     /// large, or does not [decode again](crate::codec::round_trip).
     type Command: Clone + Debug + Serialize + DeserializeOwned + 'static;
@@ -203,6 +206,13 @@ pub trait Application: Debug + Default + 'static {
     /// this method if the application has both a digest and a [frozen copy](Self::freeze).
     #[cfg(feature = "alloc")]
     fn freeze_digest(&self, _version: u8) -> Option<crate::FrozenDigest> {
+        None
+    }
+
+    /// The layout of the state in the snapshots of `version`, if it is that of a type. A `Replica` refuses to
+    /// run if it would misread the layout that its cluster has recorded.
+    #[cfg(feature = "alloc")]
+    fn schema(_version: u8) -> Option<crate::codec::Schema> {
         None
     }
 

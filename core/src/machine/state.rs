@@ -59,10 +59,16 @@ use serde::{Serialize, de::DeserializeOwned};
 /// - A new field is filled by [`migrate`](Self::migrate). [`encode`](Self::encode) and
 ///   [`decode`](Self::decode) know both layouts.
 ///
-/// Each node can go back until the upgrade is finished, which needs all nodes.
+/// Each node can go back until the upgrade is finished, which needs all nodes. A `Replica` refuses to run
+/// with types that would misread the commands or the state of its cluster.
 pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
     /// The version of this release, from 1 on.
     const VERSION: u8 = 1;
+
+    /// Overrides false alarms about changed types. Each item quotes one change from a refusal, such as
+    /// ``"`State.low` has moved from position 0 to 1"`` after two fields have swapped their names. Stored
+    /// bytes are then read with the new type, **whatever they meant before**. Later releases keep the item.
+    const ACCEPTED_CHANGES: &'static [&'static str] = &[];
 
     /// A request to change the state. Any type that [postcard can decode again](codec::round_trip).
     type Command: Clone + Debug + Serialize + DeserializeOwned + 'static;
@@ -147,6 +153,7 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
 #[deny(clippy::missing_trait_methods)]
 impl<S: State> Application for S {
     const VERSION: u8 = <S as State>::VERSION;
+    const ACCEPTED_CHANGES: &'static [&'static str] = <S as State>::ACCEPTED_CHANGES;
 
     type Command = S::Command;
     type Reply = S::Reply;
@@ -229,6 +236,16 @@ impl<S: State> Application for S {
         has_default_decode && version <= <S as State>::VERSION && codec::is_decodable::<S>(state)
     }
 
+    #[cfg(feature = "alloc")]
+    fn schema(version: u8) -> Option<codec::Schema> {
+        // The layout of a version is that of this type, unless `encode` or `decode` uses another one.
+        let mut sample = Sample::default();
+        S::default().encode(version, &mut sample).ok()?;
+        let writes_own_type = sample.first_type == Some(core::any::type_name::<S>());
+        let reads_own_type = || version == <S as State>::VERSION || S::decode(version, &sample.bytes).is_ok();
+        (writes_own_type && reads_own_type()).then(|| codec::Schema::of::<S>("State"))
+    }
+
     // Not inlined, so that the temporary copies of the state occupy the stack only during this call.
     #[cfg_attr(target_pointer_width = "32", inline(never))]
     fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
@@ -257,6 +274,30 @@ impl<S: State> Application for S {
 
     fn next_notification(&mut self) -> Option<Self::Notification> {
         None
+    }
+}
+
+/// The encoding of a state, and the first type in it.
+#[cfg(feature = "alloc")]
+#[derive(Default)]
+struct Sample {
+    bytes: alloc::vec::Vec<u8>,
+    first_type: Option<&'static str>,
+    error: Option<codec::EncodingError>,
+}
+
+#[cfg(feature = "alloc")]
+impl Sink for Sample {
+    fn put(&mut self, bytes: &[u8]) -> Result<(), BufferFull> {
+        self.bytes.put(bytes)
+    }
+
+    fn first_error(&mut self) -> Option<&mut Option<codec::EncodingError>> {
+        Some(&mut self.error)
+    }
+
+    fn on_type(&mut self, name: &'static str) {
+        self.first_type.get_or_insert(name.trim_start_matches('&'));
     }
 }
 

@@ -164,6 +164,10 @@ impl StateMachine for DigestOnDisk {
         Ok(Self { file, working: committed.1, committed })
     }
 
+    fn schema(version: u8) -> Option<codec::Schema> {
+        Digest::schema(version)
+    }
+
     fn applied(&self) -> CommandIndex {
         self.committed.0
     }

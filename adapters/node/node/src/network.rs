@@ -255,7 +255,7 @@ impl Network {
                 Ok(handshake_bytes + self.read_frames(address_id, &bytes[handshake_bytes..], deliver)?)
             }
             Role::Client { .. } => {
-                let deliver = |message: &[u8]| deliver(Sender::Client(id), message);
+                let deliver = |message: &[u8]| Ok(deliver(Sender::Client(id), message)?);
                 let unread = &bytes[handshake_bytes..];
                 Ok(handshake_bytes + clients::read_frames(unread, clients::MAX_REQUEST_BYTES, deliver)?)
             }

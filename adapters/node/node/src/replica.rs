@@ -22,6 +22,7 @@ mod recovery;
 #[cfg(feature = "redb")]
 pub mod redb;
 mod remote;
+mod schema;
 mod service;
 #[cfg(test)]
 mod tests;

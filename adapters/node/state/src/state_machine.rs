@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::path::Path;
 
-use quorate::codec::InvalidValue;
+use quorate::codec::{InvalidValue, Schema};
 use quorate::{Application, CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -108,6 +108,8 @@ pub trait StateMachine: Sized + Send + 'static {
     const IS_DURABLE: bool;
     /// The version of this release, from 1 on.
     const VERSION: u8 = 1;
+    /// Overrides false alarms about changed types, as [that of a `State`](quorate::State::ACCEPTED_CHANGES).
+    const ACCEPTED_CHANGES: &'static [&'static str] = &[];
 
     /// A request to change the state. Any type that [postcard can decode again](quorate::codec::round_trip).
     type Command: Clone + Serialize + DeserializeOwned + Send + Sync + 'static;
@@ -154,6 +156,12 @@ pub trait StateMachine: Sized + Send + 'static {
     /// empty. A commit and a sync follow, after which all the data have to be stored. If the node crashes
     /// before that, it discards the directory.
     fn restore(directory: &Path, version: u8, from: &mut dyn Read) -> Result<Self, StateError>;
+
+    /// The layout of the stored state in `version`, if it is that of a type. The node refuses to run if it
+    /// would misread the layout that its cluster has recorded. Commands are checked in any case.
+    fn schema(_version: u8) -> Option<Schema> {
+        None
+    }
 
     /// The first version that knows a command.
     fn version_of(_command: &Self::Command) -> u8 {
@@ -237,6 +245,7 @@ pub trait StateMachine: Sized + Send + 'static {
 impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachine for A {
     const IS_DURABLE: bool = false;
     const VERSION: u8 = <A as Application>::VERSION;
+    const ACCEPTED_CHANGES: &'static [&'static str] = <A as Application>::ACCEPTED_CHANGES;
 
     type Command = <A as Application>::Command;
     type Reply = <A as Application>::Reply;
@@ -279,6 +288,10 @@ impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachi
             format!("{error}; if its fields have changed, implement `State::decode` for version {version}")
         };
         Ok(<A as Application>::restore(&bytes).map_err(explain)?)
+    }
+
+    fn schema(version: u8) -> Option<Schema> {
+        <A as Application>::schema(version)
     }
 
     fn version_of(command: &Self::Command) -> u8 {

@@ -424,6 +424,10 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     }
 
     /// Hashing the whole state would take too long. A [`StateDigest`] covers one part at a time.
+    fn schema(_: u8) -> Option<quorate::codec::Schema> {
+        None
+    }
+
     fn digest(&self, _: u8) -> Option<u64> {
         None
     }
@@ -511,6 +515,10 @@ impl Sink for CountingSink<'_> {
 
     fn first_error(&mut self) -> Option<&mut Option<EncodingError>> {
         self.sink.first_error()
+    }
+
+    fn on_type(&mut self, name: &'static str) {
+        self.sink.on_type(name);
     }
 }
 

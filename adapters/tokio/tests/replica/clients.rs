@@ -169,8 +169,15 @@ async fn client_that_no_node_can_serve_learns_why() {
     assert!(error.to_string().contains("`serve_query`"), "{error}");
 
     let of_other_release = Client::<Alarms>::of([&machines.addresses[1]]).name("List").timeout(TIMEOUT);
-    let second = of_other_release.connect().await.expect("there is capacity");
-    let error = second.command(("abc".into(), 1)).await.expect_err("it is no number");
+    let error = of_other_release.connect().await.expect_err("its command is no number");
+    assert!(
+        error.kind() == ErrorKind::Setup && error.to_string().contains("`Command` has changed"),
+        "{error}"
+    );
+
+    let of_locks = Client::<quorate_tokio::Locks>::of([&machines.addresses[1]]).name("List").timeout(TIMEOUT);
+    let second = of_locks.connect().await.expect("there is capacity");
+    let error = second.command(()).await.expect_err("it is no number");
     assert_eq!((error.kind(), error.may_have_taken_effect()), (ErrorKind::Outdated, false), "{error}");
     within(async {
         let third = || of(1).timeout(Duration::from_millis(200)).connect();

@@ -30,7 +30,8 @@ impl Raw {
         let mut reply = [0; 33];
         stream.read_exact(&mut reply).await.expect("it answers");
         let mut raw = Self(stream);
-        assert_eq!((reply[32], raw.next().await.expect("it is open")[0]), (0, 0));
+        assert_eq!((reply[32], raw.next().await.expect("it is open")[0]), (0, 7));
+        assert_eq!(raw.next().await.expect("it is open")[0], 0);
         raw
     }
 

@@ -111,12 +111,14 @@ async fn new_command_is_refused_until_all_nodes_know_it_and_nodes_can_go_back_un
 #[tokio::test]
 async fn node_that_cannot_decode_a_command_stops_with_the_reason_and_continues_after_its_upgrade() {
     let machines = Machines::new();
-    let first = init_first(0, machines.builder::<New<1>>(0).name("Sum")).start().await.expect("it starts");
-    let (_second, old) = tokio::join!(
-        ready(machines.builder::<New<1>>(1).name("Sum")),
-        ready(machines.builder::<Old>(2).name("Sum"))
-    );
-    first.command(NewCommand::Add(4)).await.expect("a majority runs");
+    let nodes = machines.three_with::<Old>(|node| node.name("Sum")).await;
+    let old = &nodes[2];
+    old.command(OldCommand::Add(4)).await.expect("a majority runs");
+    nodes[0].shutdown().await.expect("it ran");
+    let first = ready(machines.builder::<New<1>>(0).name("Sum")).await;
+    nodes[1].shutdown().await.expect("it ran");
+    let _second = ready(machines.builder::<New<1>>(1).name("Sum")).await;
+
     first.command(NewCommand::Double).await.expect("nothing guards it");
     let stopped = within(old.stopped()).await.expect_err("it cannot follow");
     assert!(stopped.to_string().contains("cannot decode: upgrade it"), "{stopped}");

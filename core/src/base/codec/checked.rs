@@ -345,6 +345,9 @@ impl<K: Sink> Sink for ProbingSink<K> {
     fn first_error(&mut self) -> Option<&mut Option<EncodingError>> {
         Some(&mut self.error)
     }
+
+    #[cfg(feature = "alloc")]
+    fn on_type(&mut self, _: &'static str) {}
 }
 
 /// A sink that overwrites a buffer from the front, and notices whether any byte changes.

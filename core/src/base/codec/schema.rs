@@ -4,11 +4,13 @@
 //! occurs again refers to its first place, so a recursive type ends.
 
 mod changes;
+mod history;
 mod probe;
 #[cfg(test)]
 mod tests;
 
 pub use changes::{SchemaChange, Severity};
+pub use history::SchemaHistory;
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -44,6 +46,11 @@ impl Schema {
     /// with made-up values for the earlier elements of a tuple.
     pub fn of<T: DeserializeOwned>(root: &str) -> Self {
         Self(probe::describe::<T>(root))
+    }
+
+    /// A schema that is compatible with any other.
+    pub fn unknown(root: &str) -> Self {
+        Self(alloc::format!("{root}: {UNKNOWN}\n"))
     }
 
     /// The schema with this [text](Self::text). Lines that describe no place are ignored.

@@ -8,7 +8,7 @@ use core::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::Commands;
+use super::{Commands, Schemas};
 use crate::exactly_once::{CommandId, CommandName};
 use crate::lock_service::lease_holder::Action;
 use crate::lock_service::{self, Name, Token};
@@ -36,6 +36,8 @@ pub enum Operation {
     Turn(TurnRequest),
     /// Takes a lock from its holders, for an operator.
     BreakLock(Box<LockName>),
+    /// Replaces the recorded schemas, if this is their next revision.
+    Schemas(Box<Schemas>),
 }
 
 /// A step of a node in the queue for snapshots. The log orders these steps, and the hosts keep the queue.
@@ -62,6 +64,8 @@ pub enum Reply {
     Turn,
     /// The reply to [`Operation::BreakLock`]: true if the lock was held.
     BreakLock(bool),
+    /// The schemas were recorded, unless another revision came first.
+    Schemas,
 }
 
 /// What the log has done with a command.

@@ -25,7 +25,10 @@ fn command_and_head_have_their_golden_bytes() {
     Application::apply(&mut sequencer, entry, &operation);
     bytes.clear();
     sequencer.write_snapshot(&mut bytes).expect("a vector is never full");
-    assert_eq!(bytes, [0xac, 0x02, 5, 9, 3, 0xac, 0x02, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0]);
+    assert_eq!(
+        bytes,
+        [0xac, 0x02, 5, 9, 3, 0xac, 0x02, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0]
+    );
 }
 
 /// Applies a call of a client for the lock "a", as the entry with this index and time.
@@ -212,4 +215,25 @@ fn comparisons_and_turns_have_their_golden_bytes() {
     let mut bytes = Vec::new();
     encode(&operations, &mut bytes).expect("a vector is never full");
     assert_eq!(bytes, [0, 1, 7, 3, 0, 7, 3, 1, 7, 3, 2, 7, 5]);
+}
+
+#[test]
+fn first_of_two_contradicting_builds_is_recorded() {
+    let builds = [Schema::of::<u8>("C"), Schema::of::<i8>("C")].map(|command| Build {
+        release: 3,
+        command,
+        states: Vec::new(),
+        accepted_changes: &[],
+    });
+    let mut sequencer = Sequencer::default();
+    for build in &builds {
+        let schemas = Schemas::default().with_build(build, 2).expect("it is new");
+        Application::apply(&mut sequencer, EntryMeta::default(), &Operation::Schemas(Box::new(schemas)));
+    }
+
+    let Some(Delivery::Schemas(schemas)) = sequencer.next_notification() else {
+        panic!("they are delivered")
+    };
+    assert_eq!(builds.map(|build| schemas.check(&build).is_ok()), [true, false]);
+    assert_eq!(crate::codec::encode_checked(&schemas), Ok(b"\x01\x02\x01\x03\x06C: u8\n\x00".into()));
 }

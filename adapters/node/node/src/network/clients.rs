@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use quorate::codec::{self, FrameHeader, Malformed};
+use quorate::codec::{self, FrameHeader};
 use quorate::{ClusterId, NodeId};
 use serde::Serialize;
 
@@ -202,7 +202,7 @@ impl NodeConnection {
     pub(crate) fn receive(
         &mut self,
         bytes: &[u8],
-        deliver: impl FnMut(&[u8]) -> Result<(), Malformed>,
+        deliver: impl FnMut(&[u8]) -> Result<(), ConnectionError>,
     ) -> Result<(), ConnectionError> {
         let plaintext = self.stream.begin_reading(bytes)?;
         let mut consumed_bytes = 0;
@@ -238,7 +238,7 @@ pub(crate) fn append_message(bytes: &mut Vec<u8>, limit: usize, message: &impl S
 pub(crate) fn read_frames(
     bytes: &[u8],
     limit: usize,
-    mut deliver: impl FnMut(&[u8]) -> Result<(), Malformed>,
+    mut deliver: impl FnMut(&[u8]) -> Result<(), ConnectionError>,
 ) -> Result<usize, ConnectionError> {
     let mut unread = bytes;
     while let Some(frame) = frames::take_frame(&mut unread, limit)? {

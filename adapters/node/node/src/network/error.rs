@@ -2,7 +2,7 @@
 
 use std::{fmt, io};
 
-use quorate::codec::Malformed;
+use quorate::codec::{Malformed, SchemaChange};
 use quorate::{ClusterId, NodeId};
 
 use super::handshake::VERSION;
@@ -44,6 +44,8 @@ pub(crate) enum ConnectionError {
     WrongCredential(String),
     /// The node that a client has dialled runs another application.
     OtherApplication,
+    /// A client and the node that it has dialled would misread each other.
+    OtherTypes(Box<SchemaChange>),
     /// The dialled node serves no clients.
     NoClients,
     /// This node has refused an operator, for this reason.
@@ -69,8 +71,14 @@ pub(crate) enum ConnectionError {
 impl ConnectionError {
     /// Returns true if each further attempt fails in the same way, until a person changes a setting.
     pub(crate) fn is_lasting(&self) -> bool {
-        let is_incompatible =
-            matches!(self, Self::NotQuorate | Self::Version(_) | Self::OtherApplication | Self::NoClients);
+        let is_incompatible = matches!(
+            self,
+            Self::NotQuorate
+                | Self::Version(_)
+                | Self::OtherApplication
+                | Self::OtherTypes(_)
+                | Self::NoClients
+        );
         // The TLS layer reports a refused certificate as `InvalidData`.
         let is_certificate_refused =
             matches!(self, Self::Io(error) if error.kind() == io::ErrorKind::InvalidData);
@@ -81,7 +89,9 @@ impl ConnectionError {
     pub(crate) fn count(&self, metrics: &Metrics) {
         match self {
             Self::NotQuorate | Self::Version(_) => metrics.refused_protocol.add(1),
-            Self::Cluster { .. } | Self::OtherApplication => metrics.refused_cluster.add(1),
+            Self::Cluster { .. } | Self::OtherApplication | Self::OtherTypes(_) => {
+                metrics.refused_cluster.add(1)
+            }
             Self::WrongNode { .. }
             | Self::ReachedOther
             | Self::ReachedItself
@@ -117,6 +127,7 @@ impl fmt::Display for ConnectionError {
             Self::NotQuorate => f.write_str(
                 "peer does not speak the quorate protocol: check that this is its address for peers",
             ),
+            Self::OtherTypes(change) => write!(f, "this client has other types than the node: {change}"),
             Self::Version(theirs) => write!(
                 f,
                 "peer speaks handshake version {theirs}, this node speaks {VERSION}: run the same release on \

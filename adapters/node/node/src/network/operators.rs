@@ -122,11 +122,11 @@ impl Network {
         read_frames(bytes, MAX_REQUEST_BYTES, |message| {
             // An operator reads each answer before it sends another request.
             if operator.awaits_answer || stream.unsent_bytes() > 0 {
-                return Err(Malformed::Content);
+                return Err(Malformed::Content.into());
             }
             operator.awaits_answer = true;
             *deadline = None;
-            operator.requests.unbounded_send(message.to_vec()).map_err(|_| Malformed::Content)
+            operator.requests.unbounded_send(message.to_vec()).map_err(|_| Malformed::Content.into())
         })
     }
 

@@ -50,6 +50,16 @@ impl Parcel {
         self.unpack::<S, _>("its reply").map_err(Error::after_effect)
     }
 
+    /// Decodes a cached reply. Another build may have stored it under the same version.
+    pub(super) fn unpack_stored_reply<S: StateMachine>(&self) -> Result<S::Reply, Error> {
+        let reply = self.unpack_reply::<S>()?;
+        if self.label.fingerprint != codec::fingerprint(&reply) {
+            let message = "its reply was stored by a build with another type of replies: read the state";
+            return Err(Error::new(ErrorKind::Outdated, message).after_effect());
+        }
+        Ok(reply)
+    }
+
     /// Decodes the value for the application `S`.
     pub(super) fn unpack<S: StateMachine, T>(&self, role: &str) -> Result<T, Error>
     where

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::{fmt, io};
 
-use quorate::exactly_once::sequencer::{Delivery, Entry, Step};
+use quorate::exactly_once::sequencer::{Build, Delivery, Entry, Step};
 use quorate::replicated::Replayed;
 use quorate::{CommandIndex, EntryMeta, SnapshotId, WallTime};
 use quorate_disk::exists;
@@ -198,6 +198,9 @@ impl Recovery<'_> {
         })?;
 
         let Survivors { chosen: survivor, mut log, snapshot, known_commit, .. } = survivors;
+        let build = (self.replica.state_type.describe)().build;
+        log.application().schemas().check(&build)?;
+
         let directory = state_directory(target, (first_node.identity.cluster, first_node.identity.id));
         let mut state = (self.replica.copy_state)(
             &survivor,
@@ -217,7 +220,7 @@ impl Recovery<'_> {
         }
 
         let mut last_committed_command = log.application().last_assigned();
-        replay_log(&survivor, &mut log, self.skipped, &mut |entry| {
+        replay_log(&survivor, &mut log, Some(&build), self.skipped, &mut |entry| {
             if entry.log_index <= known_commit {
                 last_committed_command = entry.last().index;
             }
@@ -258,16 +261,23 @@ fn catch_panic(call: impl FnOnce() -> Result<(), StateError>) -> Result<(), Stat
     result.map_err(|panic| format!("the application panicked: {}", panic_message(&*panic)))?
 }
 
-/// Passes each entry of a survivor's log to `apply`. Fails if the log lacks one of the `skipped` commands.
+/// Passes each entry of a survivor's log to `apply`. Fails if the log lacks one of the `skipped` commands,
+/// or if the `reader` would misread it.
 pub(super) fn replay_log(
     survivor: &Survivor,
     log: &mut CommandLog,
+    reader: Option<&Build>,
     skipped: &[CommandRef],
     apply: &mut dyn FnMut(&Entry) -> Result<(), StateError>,
 ) -> Result<(), StateError> {
     let mut missing = skipped.to_vec();
     let mut applied = Ok(());
     survivor.apply_log(log, |step| {
+        if let (Replayed::Notification(Delivery::Schemas(schemas)), Some(build), Ok(())) =
+            (&step, reader, &applied)
+        {
+            applied = schemas.check(build).map_err(StateError::from);
+        }
         let Replayed::Notification(Delivery::Entry(entry)) = step else { return };
         missing.retain(|command| entry.steps().all(|step| CommandRef::of(&step) != Some(*command)));
         if applied.is_ok() {

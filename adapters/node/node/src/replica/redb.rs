@@ -59,7 +59,7 @@ use std::marker::PhantomData;
 use std::path::Path;
 use std::sync::Arc;
 
-use quorate::codec::{decode_exact, encode};
+use quorate::codec::{Schema, decode_exact, encode};
 use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime};
 use quorate_state::{EncodingCheck, SnapshotCost};
 use redb::{Database, Durability, ReadableDatabase, ReadableTable, TableDefinition};
@@ -97,6 +97,8 @@ pub type Result<T, E = StateError> = std::result::Result<T, E>;
 pub trait RedbState: 'static {
     /// The version of this release, from 1 on.
     const VERSION: u8 = 1;
+    /// Overrides false alarms about changed types, as [that of a `State`](quorate::State::ACCEPTED_CHANGES).
+    const ACCEPTED_CHANGES: &'static [&'static str] = &[];
     /// The memory for pages of the database. The operating system caches the file too.
     const CACHE_BYTES: usize = 32 << 20;
 
@@ -326,6 +328,7 @@ impl<T: RedbState> Redb<T> {
 impl<T: RedbState> StateMachine for Redb<T> {
     const IS_DURABLE: bool = true;
     const VERSION: u8 = T::VERSION;
+    const ACCEPTED_CHANGES: &'static [&'static str] = T::ACCEPTED_CHANGES;
 
     type Command = T::Command;
     type Reply = T::Reply;
@@ -399,6 +402,11 @@ impl<T: RedbState> StateMachine for Redb<T> {
         }
         state.read_deadlines()?;
         Ok(state)
+    }
+
+    /// The tables are not known in advance.
+    fn schema(_version: u8) -> Option<Schema> {
+        None
     }
 
     fn version_of(command: &T::Command) -> u8 {

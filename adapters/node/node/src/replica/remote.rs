@@ -16,6 +16,7 @@ use tracing::debug;
 
 use super::MAX_COMMAND_BYTES;
 use super::parcel::Parcel;
+use super::schema::Interface;
 use crate::error::{Error, ErrorKind};
 use crate::event_loop::Drivable;
 use crate::network::clients::{ClientKind, NodeConnection};
@@ -43,6 +44,7 @@ pub struct Remote {
     pub(super) kind: ClientKind,
     security: Option<Arc<dyn Security>>,
     application: u64,
+    interface: Interface,
     timeout: Duration,
     now: Instant,
     /// The waiting callers, by request number. The session limits the number of requests.
@@ -96,19 +98,20 @@ impl Remote {
     pub(super) fn new(
         now: Instant,
         seed: u64,
-        release: u8,
+        interface: Interface,
         nodes: Vec<String>,
         application: u64,
         timeout: Duration,
     ) -> Self {
         Self {
-            session: Session::new(now, seed, release, nodes.clone(), timeout),
+            session: Session::new(now, seed, interface.release, nodes.clone(), timeout),
             cluster: Arc::default(),
             announcement: Arc::default(),
             is_dormant: false,
             kind: ClientKind::External,
             security: None,
             application,
+            interface,
             timeout,
             now,
             callers: BTreeMap::new(),
@@ -367,12 +370,19 @@ impl Drivable for Remote {
     }
 
     fn on_received(&mut self, id: ConnectionId, bytes: &[u8]) {
-        let Self { session, connection, errors, unrefused_seeds, node, now, announcement, .. } = self;
+        let Self { session, connection, errors, unrefused_seeds, node, now, announcement, interface, .. } =
+            self;
         let Some(connection) = connection.as_mut().filter(|connection| connection.id == id) else { return };
         session.handle(*now, Input::Progress);
 
         let received = connection.receive(bytes, |message| {
             let response = codec::decode_exact(message)?;
+            // A client sends nothing to a node that would misread it.
+            if let Response::Welcome(Answer::Interface(of_node)) = &response {
+                return interface
+                    .check(of_node)
+                    .map_err(|change| ConnectionError::OtherTypes(Box::new(change)));
+            }
             if let Response::Announcement(cluster, Answer::Announcement(parcel)) = &response
                 // A client ignores the announcements of other clusters.
                 && session.cluster().is_none_or(|own| own == *cluster)
@@ -386,7 +396,10 @@ impl Drivable for Remote {
                     (Some(*heartbeat), Some(error.to_string()))
                 }
                 Response::NotReady(error) => (None, Some(error.to_string())),
-                Response::Reply { .. } | Response::Slow(_) | Response::Announcement(..) => (None, None),
+                Response::Reply { .. }
+                | Response::Slow(_)
+                | Response::Announcement(..)
+                | Response::Welcome(_) => (None, None),
             };
             session.handle(*now, Input::Response(response));
 

@@ -17,6 +17,7 @@ mod history;
 mod lock_waits;
 mod repair;
 pub(super) mod request;
+mod schemas;
 mod snapshots;
 mod state_size;
 mod turns;
@@ -40,6 +41,7 @@ use super::apply::applier::{Done, Job, Outcome, Purpose, Task, downcast};
 use super::apply::backlog::Backlog;
 use super::apply::state_type::StateType;
 use super::log::{CommandLog, last_committed_command};
+use super::schema::NodeTypes;
 use crate::error::{Error, ErrorKind};
 use crate::limits::Limits;
 use crate::network::{ClientConnections, ConnectionId};
@@ -58,6 +60,7 @@ use history::History;
 use lock_waits::LockWaits;
 use repair::Difference;
 use request::Request;
+use schemas::Recording;
 use snapshots::Snapshots;
 use state_size::StateSize;
 pub(super) use turns::Turn;
@@ -99,6 +102,7 @@ pub struct StateService {
 /// The settings of the service.
 pub(super) struct Config {
     pub(super) state_type: StateType,
+    pub(super) types: NodeTypes,
     /// The data directory.
     pub(super) directory: PathBuf,
     pub(super) timeout: Duration,
@@ -146,6 +150,7 @@ struct LogView {
     last_command: Index,
     /// The version that all members have agreed on.
     cluster_version: u8,
+    recording: Recording,
     /// See [`cluster::Status::awaits_list`].
     awaits_list: bool,
     /// The cluster time at which the application has work to do.
@@ -178,7 +183,12 @@ impl StateService {
             clients: Clients::default(),
             lock_waits: LockWaits::default(),
             history: History::new(limits.event_bytes, config.state_type.release),
-            backlog: Backlog::new(config.state_type, period, limits.backlog_bytes),
+            backlog: Backlog::new(
+                config.state_type,
+                config.types.digest_scheme(),
+                period,
+                limits.backlog_bytes,
+            ),
             orders: VecDeque::new(),
             reply_budget: ReplyBudget::default(),
             snapshots: Snapshots::default(),
@@ -226,6 +236,7 @@ impl StateService {
                 }
             }
             Delivery::WaitEnded(session, outcome) => self.lock_waits.on_ended(session, outcome),
+            Delivery::Schemas(schemas) => self.on_schemas(&schemas),
             Delivery::Turn(request) => self.turns.on_request(self.now, request, self.log.own_id()),
         }
     }
@@ -385,6 +396,7 @@ impl Service for StateService {
             self.check_progress(machine);
         }
         self.take_turn(machine);
+        self.record_schemas(machine);
         self.submit_queued(machine);
     }
 

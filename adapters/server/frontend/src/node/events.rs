@@ -138,7 +138,7 @@ impl Node {
                 self.waits.notify_range(readers, WaitEvent::Changed);
             }
             Notification::Digest(StateDigest { version, index, digest }) => {
-                let digest = Digest { index, scheme: version, state: Some(digest), replies: None };
+                let digest = Digest { index, scheme: version.into(), state: Some(digest), replies: None };
                 self.report(Fact::Digest(digest));
             }
         }

@@ -179,6 +179,10 @@ impl<S: Checkable> StateMachine for Probe<S> {
         })
     }
 
+    fn schema(version: u8) -> Option<quorate::codec::Schema> {
+        S::schema(version)
+    }
+
     fn applied(&self) -> CommandIndex {
         self.state.applied()
     }

@@ -151,3 +151,26 @@ fn schema_has_its_golden_text() {
     ];
     assert_eq!(Schema::of::<Expression<Option<bool>>>("it").text(), lines.join("\n"));
 }
+
+#[test]
+fn build_may_lack_an_appended_variant_but_not_displace_it() {
+    types! {
+        enum Displaced { Place(String, u32, u32), Cancel(u64), Close, Pay(u8), Refund(u8) }
+        enum Cut { Place { item: String, count: u32, price: u32 }, Cancel(u64) }
+    }
+    let mut history = SchemaHistory::default();
+    history.record(1, &Schema::of::<Order>("it"));
+    history.record(2, &Schema::of::<Appended<u8>>("it"));
+    let first =
+        |history: &SchemaHistory, schema| history.changes_to(2, &schema).first().map(|it| it.what.clone());
+
+    assert_eq!(first(&history, Schema::of::<Renamed>("it")), None);
+    assert_eq!(first(&history, Schema::of::<Cut>("it")), Some("`it::Close` was removed".into()));
+    assert_eq!(
+        first(&history, Schema::of::<Displaced>("it")),
+        Some("`it::Refund` has moved from position 3 to 4".into())
+    );
+
+    history.forget_before(2);
+    assert_eq!(first(&history, Schema::of::<Order>("it")), Some("`it::Refund` was removed".into()));
+}

@@ -263,6 +263,7 @@ impl ReplicaLaunch {
         let published = Arc::new(Published::new());
         let config = service::Config {
             state_type: self.replica.state_type,
+            types: (self.replica.state_type.describe)(),
             directory: self.settings.directory.clone(),
             timeout,
             clients: self.replica.clients,

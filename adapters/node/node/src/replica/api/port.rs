@@ -58,9 +58,11 @@ impl Port {
             Self::Node(node) => node.read(Request::Read, |seen| seen.index).await,
             Self::Remote(remote) => match remote.call(Call::Index).await? {
                 Answer::Index(index) => Ok(index),
-                Answer::Value(..) | Answer::Lock(..) | Answer::Events { .. } | Answer::Announcement(_) => {
-                    Err(unexpected_answer())
-                }
+                Answer::Value(..)
+                | Answer::Lock(..)
+                | Answer::Events { .. }
+                | Answer::Announcement(_)
+                | Answer::Interface(_) => Err(unexpected_answer()),
             },
         }
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate::cluster::Digest;
-use quorate::exactly_once::sequencer::{Comparison, Entry, Step};
+use quorate::exactly_once::sequencer::{Comparison, Entry, Mismatch, Step};
 use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Index, Position, Timestamp, WallTime, codec};
 use tracing::info;
 
@@ -107,6 +107,8 @@ pub(crate) enum Task {
     CopyForCheck(Turn),
     /// Lets the state release unused space, and measures it.
     Shrink,
+    /// Stops the node, because the application would misread what follows.
+    Refuse(Box<Mismatch>),
     /// Applies entries. If `reads` is present, even empty, the job then commits the state and runs the reads.
     Apply { entries: Vec<Entry>, reads: Option<Vec<Reader>>, time: Timestamp },
 }
@@ -259,6 +261,7 @@ pub(crate) struct StateApplier<S: StateMachine> {
     applying: Option<Applying>,
     /// A hash of all replies since the last comparison, if this node has computed all of them.
     replies_hash: Option<u64>,
+    digest_scheme: u64,
     deadline: Option<Timestamp>,
     wall_deadline: Option<WallTime>,
     /// The commands of the last job with their replies, in their concrete types. A reply is boxed only if a
@@ -354,7 +357,7 @@ impl<S: StateMachine> Applier for StateApplier<S> {
 }
 
 impl<S: StateMachine> StateApplier<S> {
-    pub(crate) const fn new() -> Self {
+    pub(crate) const fn new(digest_scheme: u64) -> Self {
         Self {
             directory: None,
             open: None,
@@ -362,6 +365,7 @@ impl<S: StateMachine> StateApplier<S> {
             has_opened: false,
             applying: None,
             replies_hash: None,
+            digest_scheme,
             deadline: None,
             wall_deadline: None,
             commands: VecDeque::new(),
@@ -408,6 +412,7 @@ impl<S: StateMachine> StateApplier<S> {
                 effects.damage.clone_from(&self.damage);
                 return Ok(Outcome::Copied(purpose, body));
             }
+            Task::Refuse(mismatch) => return Err(mismatch),
             Task::Shrink => {
                 signals.pause.begin();
                 let state_bytes = self.shrink()?;
@@ -572,10 +577,8 @@ impl<S: StateMachine> StateApplier<S> {
         pause: &PauseSignal,
     ) -> Result<(), StateError> {
         let Some(open) = &mut self.open else { return Ok(()) };
-        // Releases may encode equal values differently, so only digests of the same scheme are compared.
-        let scheme = S::VERSION;
         let replies = self.replies_hash.replace(0);
-        let mut digest = Digest { index, scheme, state: None, replies };
+        let mut digest = Digest { index, scheme: self.digest_scheme, state: None, replies };
         if comparison == Comparison::Replies {
             effects.digests.push(digest);
             return Ok(());

@@ -105,9 +105,9 @@ impl RunningJob {
 }
 
 impl Backlog {
-    pub(crate) fn new(state_type: StateType, period: Duration, max_bytes: usize) -> Self {
+    pub(crate) fn new(state_type: StateType, digest_scheme: u64, period: Duration, max_bytes: usize) -> Self {
         Self {
-            activity: Activity::Idle((state_type.new_applier)()),
+            activity: Activity::Idle((state_type.new_applier)(digest_scheme)),
             is_state_durable: state_type.is_durable,
             steps: VecDeque::new(),
             size_bytes: 0,

@@ -9,6 +9,7 @@ use super::applier::{Applier, StateApplier, Value, downcast};
 use crate::error::Error;
 use crate::replica::StateMachine;
 use crate::replica::parcel::Parcel;
+use crate::replica::schema::NodeTypes;
 
 /// The constants of a [`StateMachine`], and the functions that need its types.
 #[derive(Clone, Copy)]
@@ -16,7 +17,9 @@ pub(crate) struct StateType {
     pub(crate) is_durable: bool,
     /// The [`VERSION`](StateMachine::VERSION) of this program.
     pub(crate) release: u8,
-    pub(crate) new_applier: fn() -> Box<dyn Applier>,
+    pub(crate) describe: fn() -> NodeTypes,
+    /// Takes the [scheme](NodeTypes::digest_scheme) of its digests.
+    pub(crate) new_applier: fn(u64) -> Box<dyn Applier>,
     /// Fails if no value of the command's type can be decoded.
     pub(crate) check_command_type: fn() -> Result<(), InvalidValue>,
     /// Decodes a command, and returns the first version that knows it. `None` if the bytes are no command.
@@ -32,11 +35,12 @@ impl StateType {
         Self {
             is_durable: S::IS_DURABLE,
             release: S::VERSION,
-            new_applier: || Box::new(StateApplier::<S>::new()),
+            describe: NodeTypes::of::<S>,
+            new_applier: |scheme| Box::new(StateApplier::<S>::new(scheme)),
             check_command_type: codec::check_type::<S::Command>,
             version_of: |bytes| codec::decode_exact(bytes).ok().map(|command| S::version_of(&command)),
             pack_reply: |reply| Parcel::of_reply::<S>(&downcast(reply)),
-            unpack_reply: |parcel| Ok(Box::new(parcel.unpack_reply::<S>()?)),
+            unpack_reply: |parcel| Ok(Box::new(parcel.unpack_stored_reply::<S>()?)),
         }
     }
 }

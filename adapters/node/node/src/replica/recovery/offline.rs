@@ -67,6 +67,7 @@ fn describe(operation: &Operation) -> String {
             };
             format!("{verb} the lock {}", quoted(&call.name))
         }
+        Operation::Schemas(_) => "record the schemas".into(),
         Operation::BreakLock(name) => format!("break the lock {}", quoted(name)),
         Operation::Compare { .. } => "compare the replicas".into(),
         Operation::Turn(TurnRequest::Leave(node)) => format!("node {} ends its snapshot", node.get()),
@@ -104,7 +105,7 @@ pub(crate) fn read_state<S: StateMachine + Clone>(
         // A state in memory needs no directory.
         let last = log.application().last_delivered().index;
         let mut state = super::copy_survivor_state::<S>(&chosen, snapshot, last, Path::new(""))?;
-        super::replay_log(&chosen, &mut log, &[], &mut |entry| {
+        super::replay_log(&chosen, &mut log, None, &[], &mut |entry| {
             entry.steps().try_for_each(|step| state.apply(step).map(drop))
         })?;
         state.commit().cloned()
@@ -118,7 +119,7 @@ pub(crate) fn find_commands(
     commands: &[CommandRef],
 ) -> Result<Vec<CommandRef>, Error> {
     let mut found = Vec::new();
-    let replayed = super::replay_log(&survivors.chosen, &mut survivors.log, &[], &mut |entry| {
+    let replayed = super::replay_log(&survivors.chosen, &mut survivors.log, None, &[], &mut |entry| {
         found.extend(
             entry.steps().filter_map(|step| CommandRef::of(&step)).filter(|it| commands.contains(it)),
         );
@@ -149,7 +150,7 @@ pub fn plan_recovery(
     plan::check_absent(directory)?;
 
     // This is the recovery without its state, so the program meets no error that could be reported now.
-    super::replay_log(&survivors.chosen, &mut survivors.log, skipped, &mut |_| Ok(()))
+    super::replay_log(&survivors.chosen, &mut survivors.log, None, skipped, &mut |_| Ok(()))
         .map_err(Error::setup_from)?;
 
     super::fill_empty_directory(directory, application, |target| plan::write(target, &survivors, skipped))

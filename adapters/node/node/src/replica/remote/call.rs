@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, ErrorKind};
 use crate::replica::parcel::Parcel;
+use crate::replica::schema::Interface;
 
 pub(crate) type Response = quorate::exactly_once::Response<Answer, Error>;
 
@@ -54,6 +55,7 @@ pub(crate) enum Answer {
     },
     Index(CommandIndex),
     Announcement(Parcel),
+    Interface(Box<Interface>),
 }
 
 /// Encodes a value of the application. `role` names it in the error, as in "the reply".

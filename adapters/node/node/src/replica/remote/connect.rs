@@ -26,6 +26,7 @@ use crate::node::{StartError, View};
 use crate::replica::api::client::Access;
 use crate::replica::api::port::{Port, RemotePort};
 use crate::replica::parcel::Parcel;
+use crate::replica::schema::Interface;
 use crate::replica::{ClientHandle, StateMachine};
 use crate::start::{application_id, check_address};
 use crate::sync::Monitor;
@@ -195,7 +196,7 @@ impl<S: StateMachine, R: Runtime> ClientBuilder<S, R> {
         }
 
         let application = application_id(&self.name);
-        let mut remote = Remote::new(now, seed, S::VERSION, self.nodes, application, self.timeout);
+        let mut remote = Remote::new(now, seed, Interface::of::<S>(), self.nodes, application, self.timeout);
         remote.is_dormant = self.waits_for_request;
         remote.kind = self.kind;
         #[cfg(feature = "tls")]

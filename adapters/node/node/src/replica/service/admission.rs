@@ -126,6 +126,10 @@ impl Admission {
         self.queued_bytes = 0;
     }
 
+    pub(super) fn fail_queued_commands(&mut self, error: &Error) {
+        self.take(Lane::Commands, self.queues[Lane::Commands as usize].len()).fail(error);
+    }
+
     /// Fails all pending requests, because the log has stopped.
     pub(super) fn fail_pending(&mut self, error: &Error) {
         for batch in std::mem::take(&mut self.pending).into_values() {
@@ -145,6 +149,10 @@ impl Admission {
     pub(super) fn deadline(&self, timeout: Duration) -> Option<Instant> {
         let wait = if self.is_retry_due { Duration::ZERO } else { timeout };
         self.queues.iter().filter_map(VecDeque::front).map(|first| first.arrived_at.after(wait)).min()
+    }
+
+    pub(super) fn has_queued_commands(&self) -> bool {
+        !self.queues[Lane::Commands as usize].is_empty()
     }
 
     pub(super) fn has_pending(&self) -> bool {
@@ -301,6 +309,7 @@ impl StateService {
             // Without a leader, the request stays in the queue. If it times out there, it is known to have
             // had no effect.
             Lane::Commands | Lane::Reads if !load.can_submit || self.difference.is_some() => None,
+            Lane::Commands if !self.log.recording.is_done() => None,
             Lane::Commands => {
                 let commands = self.next_commands(load)?;
                 let count = commands.count();
@@ -333,6 +342,11 @@ impl StateService {
     pub(super) fn on_outcome(&mut self, ticket: Ticket, outcome: replicated::Outcome<Sequencer>) {
         use replicated::Outcome::{Applied, Failed, MembersChanged, Queried};
 
+        if self.log.recording.proposal == Some(ticket) {
+            // If another revision came first, the next step proposes again.
+            self.log.recording.proposal = None;
+            self.admission.retry();
+        }
         let Some(batch) = self.admission.remove_pending(ticket) else { return };
         self.admission.retry();
 

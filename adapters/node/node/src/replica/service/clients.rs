@@ -187,6 +187,8 @@ impl StateService {
         for (id, has_connected) in changes {
             if has_connected {
                 self.clients.connected.insert(id, Client::default());
+                let interface = Box::new(self.config.types.interface.clone());
+                connections.send(id, &Response::Welcome(Answer::Interface(interface)));
                 connections.send(id, &self.heartbeat());
             } else {
                 self.clients.connected.remove(&id);

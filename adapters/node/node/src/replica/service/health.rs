@@ -362,7 +362,10 @@ impl StateService {
 
     /// Returns true if this node serves all requests. `ready`, `health`, clients and watches rely on this.
     pub(super) fn can_serve(&self) -> bool {
-        self.can_serve_locks() && !self.health.is_stalled && self.difference.is_none()
+        self.can_serve_locks()
+            && !self.health.is_stalled
+            && self.difference.is_none()
+            && self.log.recording.is_done()
     }
 
     /// Returns true if this node serves lock calls. Unlike [`can_serve`](Self::can_serve), this also holds

@@ -21,7 +21,7 @@ use crate::replica::{DamagedState, StateError, StateMachine, StateWriter, encode
 const NOW: Instant = Instant::from_micros(0);
 
 fn open_backlog() -> Backlog {
-    let mut backlog = Backlog::new(StateType::of::<List>(), TIMEOUT, 1 << 20);
+    let mut backlog = Backlog::new(StateType::of::<List>(), 0, TIMEOUT, 1 << 20);
     backlog.add_task(NOW, Task::Open(Some("unused".into())));
     run_all(&mut backlog);
     backlog
@@ -189,7 +189,7 @@ impl StateMachine for Brittle {
 
 #[test]
 fn panic_after_damage_costs_only_the_state() {
-    let mut backlog = Backlog::new(StateType::of::<Brittle>(), TIMEOUT, 1 << 20);
+    let mut backlog = Backlog::new(StateType::of::<Brittle>(), 0, TIMEOUT, 1 << 20);
     backlog.add_task(NOW, Task::Open(Some("unused".into())));
     backlog.add_entry(NOW, entry(1, Some(7)));
 

@@ -211,6 +211,7 @@ impl Host {
         let published = Arc::new(Published::new());
         let config = service::Config {
             state_type: StateType::of::<List>(),
+            types: crate::replica::schema::NodeTypes::of::<List>(),
             directory: "unused".into(),
             timeout: TIMEOUT,
             clients: service::ClientAccess::None,

@@ -1,0 +1,68 @@
+//! Checks the types of this node against the schemas of its cluster, and records them there.
+
+use quorate::cluster::Cluster;
+use quorate::exactly_once::sequencer::{Operation, Schemas};
+use quorate::replicated::Ticket;
+
+use super::StateService;
+use super::admission::{Offer, propose};
+use crate::replica::CommandLog;
+use crate::replica::apply::applier::Task;
+
+/// The way of this node's schemas into the log.
+#[derive(Default)]
+pub(super) struct Recording {
+    /// The latest version of the application for which the log has them, or 0.
+    version: u8,
+    pub(super) proposal: Option<Ticket>,
+    /// The node stops, because it would misread the data.
+    is_refused: bool,
+}
+
+impl Recording {
+    /// Returns true if the node may serve: each reader of the log meets its schemas before its commands.
+    pub(super) const fn is_done(&self) -> bool {
+        self.version > 0 && !self.is_refused
+    }
+}
+
+impl StateService {
+    /// The application gets no entry and no snapshot after schemas that its types contradict.
+    pub(super) fn on_schemas(&mut self, schemas: &Schemas) {
+        let build = &self.config.types.build;
+        if let Err(mismatch) = schemas.check(build) {
+            self.log.recording.is_refused = true;
+            self.backlog.add_task(self.now, Task::Refuse(Box::new(mismatch)));
+        } else if schemas.with_build(build, schemas.version()).is_none() {
+            self.log.recording.version = schemas.version();
+        }
+
+        self.health.is_report_due = true;
+        self.admission.retry();
+    }
+
+    /// Proposes this node's schemas, if the log lacks them for the active version.
+    pub(super) fn record_schemas(&mut self, machine: &mut Cluster<CommandLog>) {
+        let version = self.log.cluster_version.max(self.log.delivered.version);
+        let recording = &self.log.recording;
+        if recording.version >= version || recording.proposal.is_some() || recording.is_refused {
+            return;
+        }
+
+        // A node that is behind may yet find its schemas in the log.
+        let is_needed = machine.status().can_serve() || self.admission.has_queued_commands();
+        let Some(log) = machine.machine().filter(|_| is_needed && self.applies_log()) else { return };
+        let recorded = log.application().schemas();
+        // The log may have loaded a snapshot whose schemas are not delivered yet.
+        let build = &self.config.types.build;
+        let Some(next) = recorded.with_build(build, version).filter(|_| recorded.check(build).is_ok()) else {
+            return;
+        };
+
+        match propose(machine, self.now, Operation::Schemas(Box::new(next))) {
+            Offer::Accepted(ticket) => self.log.recording.proposal = Some(ticket),
+            Offer::Refused(error) => self.admission.fail_queued_commands(&error),
+            Offer::Postponed => {}
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! The schemas with which some data were written.
+
+use super::{Schema, SchemaChange, Severity};
+use alloc::vec::Vec;
+use serde::{Deserialize, Serialize};
+
+/// The schemas of all builds that may have written some data, each with the version of its release.
+///
+/// A new build has to read all that the first build could write. It may lack what later builds have added,
+/// such as an appended variant, so that an upgrade can be taken back: such a value fails to decode, and is
+/// never misread.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SchemaHistory(Vec<(u8, Schema)>);
+
+impl SchemaHistory {
+    /// Beyond this size, only the first schema and the latest ones are kept.
+    const MAX_BYTES: usize = 3 * Schema::MAX_BYTES;
+
+    /// Returns true if a build of this release has recorded the schema.
+    pub fn contains(&self, release: u8, schema: &Schema) -> bool {
+        self.0.iter().any(|(writer, recorded)| *writer == release && recorded == schema)
+    }
+
+    /// The changes that keep a build from reading the data.
+    pub fn changes_to(&self, release: u8, schema: &Schema) -> Vec<SchemaChange> {
+        // The builds after this one were checked against it.
+        if self.0.iter().any(|(_, recorded)| recorded == schema) {
+            return Vec::new();
+        }
+
+        let first = self.0.iter().position(|(writer, _)| *writer <= release);
+        let mut changes = Vec::new();
+        for (position, (_, recorded)) in self.0.iter().enumerate() {
+            let counts =
+                |change: &SchemaChange| change.severity != Severity::Narrower || first == Some(position);
+            changes.extend(recorded.changes_to(schema).into_iter().filter(counts));
+        }
+        changes
+    }
+
+    /// Adds the schema of a build that may write from now on.
+    pub fn record(&mut self, release: u8, schema: &Schema) {
+        if !self.contains(release, schema) {
+            self.0.push((release, schema.clone()));
+        }
+        while self.0.len() > 2 && crate::codec::encoded_bytes(self) > Self::MAX_BYTES {
+            self.0.remove(1);
+        }
+    }
+
+    /// Forgets the releases that cannot start any more, now that `version` is active.
+    pub fn forget_before(&mut self, version: u8) {
+        self.0.retain(|(writer, _)| *writer >= version);
+    }
+}

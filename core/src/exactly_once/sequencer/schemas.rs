@@ -1,0 +1,115 @@
+//! The schemas that a cluster has recorded for its commands and its state.
+//!
+//! They are part of the replicated state, so they reach each reader of a log, a snapshot or a backup before
+//! the bytes that they describe. A node checks its [`Build`] against each revision, and adds its own schemas
+//! before it submits a command. A revision replaces only the one that its author has checked, so of two
+//! builds that contradict each other, one is refused.
+
+use alloc::vec::Vec;
+use core::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::codec::{Schema, SchemaChange, SchemaHistory, Severity};
+
+/// The schemas of the builds that have run in a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Schemas {
+    revision: u64,
+    /// The version of the application whose layout `state` describes. 0 before the first revision.
+    version: u8,
+    command: SchemaHistory,
+    state: SchemaHistory,
+}
+
+/// The types of one build of an application.
+#[derive(Clone, Debug)]
+pub struct Build {
+    /// The [`VERSION`](crate::State::VERSION) of the application.
+    pub release: u8,
+    /// Commands have one layout in all versions.
+    pub command: Schema,
+    /// The [layout of the state](crate::Application::schema) in each version, from 1 on.
+    pub states: Vec<Option<Schema>>,
+    /// See [`State::ACCEPTED_CHANGES`](crate::State::ACCEPTED_CHANGES).
+    pub accepted_changes: &'static [&'static str],
+}
+
+/// Why a build must not read the data of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Mismatch {
+    /// The build would misread the log.
+    Command(SchemaChange),
+    /// The build would misread the snapshots of this version.
+    State(SchemaChange, u8),
+}
+
+impl Schemas {
+    /// Checks that a build reads the data of the cluster as they were written.
+    ///
+    /// # Errors
+    /// The first change that the build does not accept.
+    pub fn check(&self, build: &Build) -> Result<(), Mismatch> {
+        let is_refused = |change: &SchemaChange| {
+            change.severity != Severity::OtherDigest && !build.accepted_changes.contains(&&*change.what)
+        };
+        let first_change = |history: &SchemaHistory, schema| {
+            history.changes_to(build.release, schema).into_iter().find(is_refused)
+        };
+
+        if let Some(change) = first_change(&self.command, &build.command) {
+            return Err(Mismatch::Command(change));
+        }
+        let change = build.state(self.version).and_then(|state| first_change(&self.state, state));
+        change.map_or(Ok(()), |change| Err(Mismatch::State(change, self.version)))
+    }
+
+    /// The next revision, with a build that has passed its [check](Self::check) and runs in the active
+    /// `version`. `None` if this revision has the build already.
+    pub fn with_build(&self, build: &Build, version: u8) -> Option<Self> {
+        let mut next = self.clone();
+        if version > next.version {
+            next.version = version;
+            next.command.forget_before(version);
+            next.state = SchemaHistory::default();
+        }
+
+        next.command.record(build.release, &build.command);
+        if let Some(state) = build.state(next.version) {
+            next.state.record(build.release, state);
+        }
+        (next != *self).then_some(Self { revision: self.revision.wrapping_add(1), ..next })
+    }
+
+    /// The version of the application that was active at this revision.
+    pub const fn version(&self) -> u8 {
+        self.version
+    }
+
+    pub(super) const fn follows(&self, previous: &Self) -> bool {
+        self.revision == previous.revision.wrapping_add(1)
+    }
+}
+
+impl Build {
+    /// The layout of the state in a version, if it is known.
+    pub fn state(&self, version: u8) -> Option<&Schema> {
+        self.states.get(usize::from(version.checked_sub(1)?))?.as_ref()
+    }
+}
+
+impl fmt::Display for Mismatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Command(change) => write!(f, "this build would misread the cluster's commands: {change}")?,
+            Self::State(change, version) => write!(
+                f,
+                "this build would misread the cluster's state: {change}, or raise `VERSION` and keep the \
+                 layout of version {version} in `encode` and `decode`"
+            )?,
+        }
+        f.write_str(". The previous release still starts. For a false alarm, see `ACCEPTED_CHANGES`")
+    }
+}
+
+impl core::error::Error for Mismatch {}
