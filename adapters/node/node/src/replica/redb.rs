@@ -44,6 +44,7 @@ mod compaction;
 mod file;
 mod key;
 mod row;
+mod schemas;
 mod store;
 mod tables;
 #[cfg(test)]
@@ -72,6 +73,7 @@ use crate::error::Error;
 use compaction::Compaction;
 use file::DatabaseFile;
 use row::{Row, TRAILER_BYTES};
+use schemas::{Catalog, Checks};
 use store::{Batch, Committed, Guard, ROWS, Source, Store, failed};
 
 /// The version of the file and of snapshots.
@@ -171,6 +173,7 @@ pub struct Redb<T> {
     committed: Option<Arc<Committed>>,
     database: Database,
     guard: Guard,
+    catalog: Arc<Catalog>,
     header: Header,
     unsynced_bytes: usize,
     compaction: Compaction,
@@ -194,7 +197,12 @@ impl<T: RedbState> Redb<T> {
     pub fn view(&self) -> View {
         let Header { applied: index, version, .. } = self.header;
         let source = Source::Committed(self.rows());
-        View { store: Store { guard: self.guard.clone(), source }, index, version }
+        View {
+            store: Store { guard: self.guard.clone(), source },
+            checks: Checks::new(&self.catalog),
+            index,
+            version,
+        }
     }
 
     fn rows(&self) -> Arc<Committed> {
@@ -232,6 +240,7 @@ impl<T: RedbState> Redb<T> {
                 header: read_header(&database)?,
                 database,
                 guard: guard.clone(),
+                catalog: Catalog::of::<T>(),
                 unsynced_bytes: 0,
                 compaction: Compaction::new(file),
                 deadline: None,
@@ -276,6 +285,7 @@ impl<T: RedbState> Redb<T> {
             Err(error) if Refusal::find(&**error).is_some() => {
                 // A refused call leaves no rows.
                 write.store.roll_back()?;
+                write.checks.clear();
                 write.events.take();
             }
             Err(_) => return result,
@@ -294,7 +304,8 @@ impl<T: RedbState> Redb<T> {
     /// Commits a transaction with its header. The commit is durable if `is_sync` is true, or if many bytes
     /// were written since the last durable commit.
     fn commit_transaction(&mut self, write: Transaction, is_sync: bool) -> Result<()> {
-        let View { store: Store { source: Source::Open(batch), .. }, index: applied, version } = write.view
+        let View { store: Store { source: Source::Open(batch), .. }, index: applied, version, .. } =
+            write.view
         else {
             unreachable!("a transaction is open")
         };
@@ -404,7 +415,7 @@ impl<T: RedbState> StateMachine for Redb<T> {
         Ok(state)
     }
 
-    /// The tables are not known in advance.
+    /// The tables are not known in advance, so each records its own schema.
     fn schema(_version: u8) -> Option<Schema> {
         None
     }
@@ -415,9 +426,12 @@ impl<T: RedbState> StateMachine for Redb<T> {
 
     fn migrate(&mut self, entry: EntryMeta) -> Result<()> {
         // A migration cannot be refused, so it needs no undo log.
-        let write = self.begin_entry(entry)?;
+        let mut write = self.begin_entry(entry)?;
+        write.view.checks = Checks::for_migration(&self.catalog);
         let result = T::migrate(&write, entry);
         write.store.check().and(result)?;
+
+        write.view.checks = Checks::new(&self.catalog);
         self.put_back(write);
         Ok(())
     }

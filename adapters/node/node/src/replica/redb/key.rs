@@ -15,6 +15,12 @@ pub trait Key: Sized {
 
     /// Takes a key from the front of the bytes.
     fn read(from: &mut &[u8]) -> Option<Self>;
+
+    /// Names the encoding, so that a table notices another one. Return the layout of a tuple of your fields.
+    /// By default the encoding is unknown, and is not checked.
+    fn layout() -> Option<String> {
+        None
+    }
 }
 
 impl<const N: usize> Key for [u8; N] {
@@ -24,6 +30,10 @@ impl<const N: usize> Key for [u8; N] {
 
     fn read(from: &mut &[u8]) -> Option<Self> {
         from.split_off(..N)?.try_into().ok()
+    }
+
+    fn layout() -> Option<String> {
+        Some(format!("[u8; {N}]"))
     }
 }
 
@@ -43,6 +53,10 @@ impl Key for Vec<u8> {
             }
         }
     }
+
+    fn layout() -> Option<String> {
+        Some("bytes".into())
+    }
 }
 
 impl Key for String {
@@ -52,6 +66,10 @@ impl Key for String {
 
     fn read(from: &mut &[u8]) -> Option<Self> {
         Self::from_utf8(Key::read(from)?).ok()
+    }
+
+    fn layout() -> Option<String> {
+        Vec::<u8>::layout()
     }
 }
 
@@ -68,7 +86,7 @@ pub(super) fn write_terminated(bytes: &[u8], to: &mut Vec<u8>) {
 
 /// Implements the trait through two conversions, to another key and back.
 macro_rules! converted {
-    ($($type:ty: $to:expr, $from:expr;)*) => {$(
+    ($($type:ty as $layout:ty: $to:expr, $from:expr;)*) => {$(
         impl Key for $type {
             fn write(&self, to: &mut Vec<u8>) {
                 $to(*self).write(to);
@@ -76,6 +94,10 @@ macro_rules! converted {
 
             fn read(from: &mut &[u8]) -> Option<Self> {
                 Key::read(from).map($from)
+            }
+
+            fn layout() -> Option<String> {
+                Some(stringify!($layout).into())
             }
         }
     )*};
@@ -85,7 +107,7 @@ macro_rules! converted {
 /// numbers sort first.
 macro_rules! integers {
     ($($type:ty),*) => {converted! {$(
-        $type: |number: Self| (number ^ Self::MIN).to_be_bytes(),
+        $type as $type: |number: Self| (number ^ Self::MIN).to_be_bytes(),
             |bytes| Self::from_be_bytes(bytes) ^ Self::MIN;
     )*}};
 }
@@ -101,6 +123,10 @@ macro_rules! tuples {
             fn read(from: &mut &[u8]) -> Option<Self> {
                 Some(($($type::read(from)?,)*))
             }
+
+            fn layout() -> Option<String> {
+                Some(<[String]>::join(&[$($type::layout()?),*], ", "))
+            }
         }
     )*};
 }
@@ -108,9 +134,9 @@ macro_rules! tuples {
 integers!(u8, u16, u32, u64, u128, i8, i16, i32, i64, i128);
 tuples!(() (A 0, B 1) (A 0, B 1, C 2) (A 0, B 1, C 2, D 3));
 converted! {
-    CommandIndex: Self::get, Self::new;
-    Timestamp: Self::as_micros, Self::from_micros;
-    WallTime: |at: Self| at.as_unix().as_micros() as u64,
+    CommandIndex as u64: Self::get, Self::new;
+    Timestamp as u64: Self::as_micros, Self::from_micros;
+    WallTime as u64: |at: Self| at.as_unix().as_micros() as u64,
         |micros| Self::from_unix(Duration::from_micros(micros));
 }
 

@@ -141,12 +141,14 @@ impl Store {
 
     /// Calls redb with the open batch, and records the first failure for `check`.
     pub(super) fn in_batch<T>(&self, access: impl FnOnce(&Batch) -> Result<T>) -> Result<T> {
-        let batch = self.batch();
-        let result = self.guard.run(|| access(batch));
-        if let Err(error) = &result {
+        self.guard.run(|| access(self.batch())).inspect_err(|error| self.note_failure(error))
+    }
+
+    /// Makes an open batch fail, whatever the application does with this error.
+    pub(super) fn note_failure(&self, error: &StateError) {
+        if let Source::Open(batch) = &self.source {
             batch.failure.borrow_mut().get_or_insert_with(|| error.to_string());
         }
-        result
     }
 }
 

@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 use super::Result;
 use super::key::{Key, write_terminated};
 use super::row::Row;
+use super::schemas::{Access, Checks};
 use super::store::{Bounds, Store};
 use crate::error::{Error, ErrorKind};
 use crate::replica::Refusal;
@@ -23,8 +24,9 @@ pub const MAX_ROW_BYTES: usize = 16 << 20;
 
 /// The name and the types of a map that is sorted by its keys. It is empty until a row is inserted.
 ///
-/// A value has any type that [postcard can decode again](codec::round_trip). Only the name is stored, so a
-/// migration reads a table with its old types, and writes it with the new ones.
+/// A value has any type that [postcard can decode again](codec::round_trip). A table records its types with
+/// its first write. A read with types that would misread its rows fails, and a command with such types stops
+/// its node. Only a migration changes the types: it reads with the old ones, and writes with the new ones.
 pub struct Table<K, V> {
     name: &'static str,
     types: PhantomData<fn() -> (K, V)>,
@@ -37,13 +39,11 @@ impl<K: Key, V: DeserializeOwned> Table<K, V> {
         Self { name, types: PhantomData }
     }
 
-    /// The key of a row in redb, or the prefix of all rows of the table.
-    fn path(self, key: Option<&K>) -> Vec<u8> {
+    /// The key of a row in redb.
+    fn path(self, key: &K) -> Vec<u8> {
         let mut path = Vec::with_capacity(64);
         write_terminated(self.name.as_bytes(), &mut path);
-        if let Some(key) = key {
-            key.write(&mut path);
-        }
+        key.write(&mut path);
         path
     }
 
@@ -60,9 +60,9 @@ impl<K: Key, V: DeserializeOwned> Table<K, V> {
     where
         V: Serialize,
     {
-        let path = self.path(Some(key));
+        let path = self.path(key);
         // A key that would be read back as another one is not stored.
-        if Self::key_of(&path).is_none_or(|copy| self.path(Some(&copy)) != path) {
+        if Self::key_of(&path).is_none_or(|copy| self.path(&copy) != path) {
             let cause = "its `Key::read` does not undo its `Key::write`: correct one of them";
             return Err(Error::encoding(&format!("a key of {self:?}"), cause));
         }
@@ -94,6 +94,16 @@ impl<K: Key, V: DeserializeOwned> Table<K, V> {
     }
 }
 
+/// The range of all rows of a table.
+pub(super) fn bounds_of(name: &str) -> Bounds {
+    let mut prefix = Vec::new();
+    write_terminated(name.as_bytes(), &mut prefix);
+
+    // The encoded name ends with a zero. With a 1 in its place, it sorts after all rows of the table.
+    let next_table = [&prefix[..prefix.len() - 1], &[1]].concat();
+    [Bound::Included(prefix), Bound::Excluded(next_table)]
+}
+
 impl<K, V> Clone for Table<K, V> {
     fn clone(&self) -> Self {
         *self
@@ -116,6 +126,7 @@ impl<K, V> fmt::Debug for Table<K, V> {
 /// written gives a [`DamagedState`](crate::replica::DamagedState).
 pub struct View {
     pub(super) store: Store,
+    pub(super) checks: Checks,
     pub(super) index: CommandIndex,
     pub(super) version: u8,
 }
@@ -156,20 +167,10 @@ impl View {
         table: Table<K, V>,
         keys: impl RangeBounds<K>,
     ) -> Rows<'_, K, V> {
-        let mut bounds =
-            [keys.start_bound(), keys.end_bound()].map(|bound| bound.map(|key| table.path(Some(key))));
-        if bounds[0] == Bound::Unbounded {
-            bounds[0] = Bound::Included(table.path(None));
-        }
-        if bounds[1] == Bound::Unbounded {
-            let mut next_table = table.path(None);
-            // The encoded name of the table ends with a zero. Raising that byte to 1 gives a path that sorts
-            // after all rows of the table.
-            if let Some(last) = next_table.last_mut() {
-                *last = 1;
-            }
-            bounds[1] = Bound::Excluded(next_table);
-        }
+        let bounds = [(0, keys.start_bound()), (1, keys.end_bound())].map(|(end, bound)| match bound {
+            Bound::Unbounded => bounds_of(table.name)[end].clone(),
+            bound => bound.map(|key| table.path(key)),
+        });
         Rows { view: self, table, bounds: Some(bounds) }
     }
 }
@@ -197,8 +198,15 @@ impl<K: Key, V: DeserializeOwned> Rows<'_, K, V> {
     /// exclude that row.
     fn step(&mut self, is_backward: bool) -> Result<Option<(K, V)>> {
         let Some(mut bounds) = self.bounds.take() else { return Ok(None) };
-        let Some(found) = self.view.store.find(&bounds, is_backward)? else { return Ok(None) };
-        let row = self.table.decode(&found.path, &found.value)?;
+        let found = self.view.store.find(&bounds, is_backward)?;
+        // A migration may look for a row of the new types before it has written one.
+        if found.is_some() || !self.view.checks.is_migration {
+            self.view.check_table::<K, V>(self.table.name, Access::Read)?;
+        }
+
+        let Some(found) = found else { return Ok(None) };
+        let row = self.table.decode(&found.path, &found.value);
+        let row = row.inspect_err(|error| self.view.store.note_failure(error))?;
 
         let advanced_end = usize::from(is_backward);
         bounds[advanced_end] = Bound::Excluded(found.path);
@@ -241,6 +249,7 @@ impl Transaction {
     where
         V: Serialize + DeserializeOwned,
     {
+        self.view.check_table::<K, V>(table.name, Access::Write)?;
         let (path, stored) = table.encode(key, value).map_err(Refusal::caused_by)?;
         self.view.store.put(&path, Some(&stored))
     }
@@ -252,7 +261,7 @@ impl Transaction {
     pub fn remove<K: Key, V: DeserializeOwned>(&self, table: Table<K, V>, key: &K) -> Result<Option<V>> {
         let value = self.get(table, key)?;
         if value.is_some() {
-            self.view.store.put(&table.path(Some(key)), None)?;
+            self.view.store.put(&table.path(key), None)?;
         }
         Ok(value)
     }

@@ -123,21 +123,23 @@ fn snapshot_and_header_have_their_golden_bytes() -> Result<()> {
     let (mut state, _directory) = open();
     write(&mut state, |write| write.insert(NUMBERS, &7, &300))?;
     let bytes = snapshot(&mut state)?;
-    let hash: &[u8] = &[190, 65, 97, 81, 151, 186, 119, 109];
-    let checksums = [143, 202, 217, 100, 90, 241, 242, 225];
+    let hash: &[u8] = &[6, 181, 248, 90, 94, 130, 61, 57];
+    let checksums = [143, 202, 217, 100, 120, 0, 212, 136];
     let row = b"\x04\0\0\0n\0\0\x07\x12\0\0\0\xac\x02";
-    assert_eq!(bytes, [&[2, 1][..], row, hash, &checksums, &[0; 4], hash].concat());
+    let schemas = b"\x03\0\0\0\0\x01n\x20\0\0\0\x01\x01\x02u8\x01\x01\x07n: u32\n\0";
+    let trailer = [0, 0, 0, 0, 0, 0, 0, 0, 12, 164, 80, 76, 47, 17, 238, 205];
+    assert_eq!(bytes, [&[3, 1][..], schemas, &trailer, row, hash, &checksums, &[0; 4], hash].concat());
 
-    let header = state.database.begin_read()?.open_table(HEADER)?.get_owned(2)?.expect("it has one");
+    let header = state.database.begin_read()?.open_table(HEADER)?.get_owned(3)?.expect("it has one");
     let (fields, trailer) = header.value().split_at(11);
-    assert_eq!(fields, [1, 1, 190, 131, 133, 139, 245, 210, 238, 187, 109]);
-    assert_eq!(trailer, [0, 0, 0, 0, 0, 0, 0, 0, 161, 142, 12, 60, 167, 212, 104, 155]);
+    assert_eq!(fields, [1, 1, 134, 234, 226, 215, 229, 203, 224, 158, 57]);
+    assert_eq!(trailer, [0, 0, 0, 0, 0, 0, 0, 0, 55, 190, 11, 75, 163, 96, 129, 96]);
 
     let restore = |bytes: &[u8]| Redb::<Plain>::restore(TempDir::new()?.path(), 1, &mut &*bytes)?.digest(1);
     assert_eq!(restore(&bytes)?, state.digest(1)?);
     assert!((0..bytes.len()).all(|end| restore(&bytes[..end]).is_err()));
     assert!(restore(b"\x01\x01\0\0\0\0").is_err());
-    assert!(restore(b"\x02\x01\xff\xff\xff\xff").is_err_and(|error| error.to_string().contains("too large")));
+    assert!(restore(b"\x03\x01\xff\xff\xff\xff").is_err_and(|error| error.to_string().contains("too large")));
     Ok(())
 }
 
@@ -245,7 +247,7 @@ fn errors_say_what_to_do() -> Result<()> {
     let view = state.view();
     let mut other_value = view.range(Table::<u8, String>::new("n"), ..);
     let error = other_value.next().expect("a row").expect_err("it is a number").to_string();
-    assert!(error.contains("String>(\"n\")") && error.contains("`migrate`"), "{error}");
+    assert!(error.contains("`n` has changed from u32 to string") && error.contains("`migrate`"), "{error}");
     assert!(other_value.next().is_none());
     assert!(view.first(Table::<(), u32>::new("n")).is_err());
 
@@ -458,4 +460,62 @@ fn emptied_file_is_damage_at_each_start() {
         let error = Redb::<Plain>::open(directory.path()).unwrap_err();
         assert!(error.is::<DamagedState>(), "{error}");
     }
+}
+
+#[test]
+fn other_types_fail_a_read_and_are_no_refusal() -> Result<()> {
+    let (mut original, _directory) = open();
+    write(&mut original, |write| write.insert(NUMBERS, &1, &100))?;
+    let directory = TempDir::new()?;
+    let mut state = Redb::<Plain>::restore(directory.path(), 1, &mut &*snapshot(&mut original)?)?;
+
+    let signed = Table::<u8, i32>::new("n");
+    let error = state.view().get(signed, &1).expect_err("it would be 50");
+    assert!(error.to_string().contains("`n` has changed from u32 to i32"), "{error}");
+    let error = state.view().get(Table::<u16, u32>::new("n"), &1).expect_err("it would look absent");
+    assert!(error.to_string().contains("from (u8) to (u16)"), "{error}");
+
+    let refuse = |write: &Transaction| write.insert(signed, &1, &5).map_err(|_| Refusal::new(&"no").into());
+    assert!(write(&mut state, refuse).is_err_and(|error| Refusal::find(&*error).is_none()));
+    assert_eq!(state.view().get(Table::<u8, u64>::new("n"), &1)?, Some(100));
+    Ok(())
+}
+
+#[test]
+fn refused_first_write_leaves_the_schema_to_the_next() -> Result<()> {
+    let (mut state, _directory) = open();
+    let refuse = |write: &Transaction| write.insert(NUMBERS, &1, &1).and(Err(Refusal::new(&"no").into()));
+    assert!(write(&mut state, refuse).is_err());
+    write(&mut state, |write| write.insert(NUMBERS, &1, &100))?;
+    assert!(state.view().get(Table::<u8, i32>::new("n"), &1).is_err());
+    Ok(())
+}
+
+#[test]
+fn higher_version_frees_only_the_types_of_an_empty_table() -> Result<()> {
+    let (mut state, _directory) = open();
+    write(&mut state, |write| {
+        write.insert(NUMBERS, &1, &100)?;
+        write.insert(BLOBS, &1, &String::new())?;
+        write.remove(BLOBS, &1).map(drop)
+    })?;
+
+    let entry = EntryMeta { version: 2, ..EntryMeta::default() };
+    state.migrate(entry)?;
+    state.change(entry, |write| write.insert(Table::new("blobs"), &1_u8, &true))?;
+    assert!(state.change(entry, |write| write.insert(Table::new("n"), &2_u8, &true)).is_err());
+    Ok(())
+}
+
+#[test]
+fn builds_with_compatible_types_have_one_digest() -> Result<()> {
+    let [(mut old, _old), (mut new, _new)] = [open(), open()];
+    write(&mut old, |write| write.insert(Table::new("t"), &(), &(7_u16, b"abc".to_vec())))?;
+    write(&mut new, |write| write.insert(Table::new("t"), &(), &(7_u128, bytes::Bytes::from("abc"))))?;
+    assert_eq!(old.digest(1)?, new.digest(1)?);
+
+    // The hash of this row would ignore the order.
+    let unknown = (7_u16, std::collections::LinkedList::from(*b"abc"));
+    assert!(write(&mut old, |write| write.insert(Table::new("t"), &(), &unknown)).is_err());
+    Ok(())
 }

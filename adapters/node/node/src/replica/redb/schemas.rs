@@ -1,0 +1,205 @@
+//! Checks the types of a table against those with which its rows were written.
+//!
+//! Each table has a row with its schemas, so they are committed, undone and copied with its other rows. That
+//! row has no hash, because replicas may run different builds. A mismatch concerns only this build, so it is
+//! never a refusal.
+
+use std::any::type_name;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::{Arc, Mutex};
+
+use quorate::codec::{self, Schema, SchemaHistory};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::row::Row;
+use super::tables::bounds_of;
+use super::{Key, RedbState, Result, View};
+use crate::replica::schema::{describe, log_unchecked};
+use crate::sync::lock;
+
+/// Precedes the name of a table in the path of its schemas. No encoded name begins like this.
+const PREFIX: [u8; 2] = [0, 1];
+
+/// The name of a table, and the name of its types.
+type TableId = (&'static str, &'static str);
+
+/// The tables of this build.
+pub(super) struct Catalog {
+    release: u8,
+    accepted_changes: &'static [&'static str],
+    types: Mutex<BTreeMap<TableId, Arc<Types>>>,
+}
+
+/// The tables that a view or a transaction has checked.
+pub(super) struct Checks {
+    catalog: Arc<Catalog>,
+    passed: RefCell<BTreeMap<TableId, Access>>,
+    /// A migration may read a table with its old types, and write it with any.
+    pub(super) is_migration: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Access {
+    Read,
+    Write,
+}
+
+struct Types {
+    key: Option<String>,
+    value: Schema,
+}
+
+/// The row with the schemas of a table.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Recorded {
+    /// The active version at the last write.
+    version: u8,
+    current: Layout,
+    /// The layout before the migration to `version`, if that has changed it.
+    previous: Option<Layout>,
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Layout {
+    key: Option<String>,
+    values: SchemaHistory,
+}
+
+impl Catalog {
+    pub(super) fn of<T: RedbState>() -> Arc<Self> {
+        Arc::new(Self { release: T::VERSION, accepted_changes: T::ACCEPTED_CHANGES, types: Mutex::default() })
+    }
+
+    fn types<K: Key, V: DeserializeOwned>(&self, id @ (name, _): TableId) -> Arc<Types> {
+        let mut known = lock(&self.types);
+        let types = known.entry(id).or_insert_with(|| {
+            let types = Types { key: K::layout(), value: describe::<V>(name) };
+            if types.key.is_none() {
+                log_unchecked(&Schema::unknown(type_name::<K>()));
+            }
+            log_unchecked(&types.value);
+            Arc::new(types)
+        });
+        Arc::clone(types)
+    }
+
+    /// The first change that this build does not accept. A row stores its hash, so a change counts even if it
+    /// affects only that.
+    fn first_change(&self, name: &str, layout: &Layout, types: &Types) -> Option<String> {
+        let is_refused = |what: &String| !self.accepted_changes.contains(&what.as_str());
+
+        let keys = layout.key.as_ref().zip(types.key.as_ref()).filter(|(old, new)| old != new);
+        let of_key =
+            keys.map(|(old, new)| format!("the key of `{name}` has changed from ({old}) to ({new})"));
+        if let Some(what) = of_key.filter(is_refused) {
+            return Some(format!("{what}; keep the old type"));
+        }
+
+        let changes = layout.values.changes_to(self.release, &types.value);
+        changes.iter().find(|change| is_refused(&change.what)).map(ToString::to_string)
+    }
+}
+
+impl Checks {
+    pub(super) fn new(catalog: &Arc<Catalog>) -> Self {
+        Self { catalog: Arc::clone(catalog), passed: RefCell::default(), is_migration: false }
+    }
+
+    pub(super) fn for_migration(catalog: &Arc<Catalog>) -> Self {
+        Self { is_migration: true, ..Self::new(catalog) }
+    }
+
+    /// Has all tables checked again, because their schemas may have changed.
+    pub(super) fn clear(&self) {
+        self.passed.take();
+    }
+}
+
+impl View {
+    /// Checks the types of a table at its first use, and records them before a write.
+    pub(super) fn check_table<K: Key, V: DeserializeOwned>(
+        &self,
+        name: &'static str,
+        access: Access,
+    ) -> Result<()> {
+        let id = (name, type_name::<(K, V)>());
+        if self.checks.passed.borrow().get(&id) >= Some(&access) {
+            return Ok(());
+        }
+
+        let types = self.checks.catalog.types::<K, V>(id);
+        self.check_types(name, &types, access).inspect_err(|error| self.store.note_failure(error))?;
+        self.checks.passed.borrow_mut().insert(id, access);
+        Ok(())
+    }
+
+    fn check_types(&self, name: &str, types: &Types, access: Access) -> Result<()> {
+        let catalog = &self.checks.catalog;
+        let path = [&PREFIX, name.as_bytes()].concat();
+        let recorded: Recorded =
+            match self.store.find(&[&path; 2].map(|path| Bound::Included(path.clone())), false)? {
+                Some(row) => codec::decode_exact(&row.value)?,
+                None => Recorded::default(),
+            };
+
+        let change = catalog.first_change(name, &recorded.current, types);
+        if let Some(change) = &change
+            && !self.allows_other_types(name, &recorded, types, access)?
+        {
+            return Err(format!(
+                "this build would misread the table {name:?}: {change}, or raise `VERSION` and rewrite the \
+                 rows in `migrate`. The rows are untouched. For a false alarm, see `ACCEPTED_CHANGES`"
+            )
+            .into());
+        }
+        if access == Access::Read {
+            return Ok(());
+        }
+
+        let mut next = recorded.clone().in_version(self.version);
+        if change.is_some() {
+            next.previous.get_or_insert_with(|| recorded.current.clone());
+            next.current = Layout::default();
+            self.checks.clear();
+        }
+        next.current.key = types.key.clone().or(next.current.key);
+        next.current.values.record(catalog.release, &types.value);
+        if next == recorded {
+            return Ok(());
+        }
+        self.store.put(&path, Some(&Row::seal(&path, codec::encode_checked(&next)?, 0)))
+    }
+
+    fn allows_other_types(
+        &self,
+        name: &str,
+        recorded: &Recorded,
+        types: &Types,
+        access: Access,
+    ) -> Result<bool> {
+        let is_of_this_version = recorded.version == self.version;
+        if self.checks.is_migration {
+            let fits = |layout| self.checks.catalog.first_change(name, layout, types).is_none();
+            return Ok(
+                access == Access::Write || is_of_this_version && recorded.previous.as_ref().is_some_and(fits)
+            );
+        }
+
+        // A migration that leaves a table empty has recorded nothing.
+        Ok(!is_of_this_version && self.store.find(&bounds_of(name), false)?.is_none())
+    }
+}
+
+impl Recorded {
+    fn in_version(mut self, version: u8) -> Self {
+        if self.version < version {
+            self.version = version;
+            self.previous = None;
+            self.current.values.forget_before(version);
+        }
+        self
+    }
+}
