@@ -16,6 +16,7 @@ mod operations;
 mod redb;
 mod resources;
 mod sagas;
+mod schemas;
 mod transactions;
 mod upgrades;
 mod values;
