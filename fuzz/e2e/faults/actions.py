@@ -231,18 +231,26 @@ class Operator:
 
     @action(LIBRARY)
     def deploy_panicking_release(self):
-        nodes = self.some_members()
-        with self.history.record("fault", name="panicking-release", nodes=[node.number for node in nodes]):
-            for node in nodes:
-                node.shut_down()
-                node.host.environment["PANIC"] = INJECTED_PANIC
-                node.switch_on()
+        self.deploy_and_go_back("panicking-release", "PANIC", INJECTED_PANIC)
 
-            self.overlook()
-            for node in nodes:
-                node.switch_off()
-                del node.host.environment["PANIC"]
-        self.start(*nodes)
+    @action(LIBRARY)
+    def change_type(self):
+        """Deploys a release whose commands have their fields in another order."""
+
+        # A cluster without any data has nothing to misread, and would accept the release.
+        def write_to_all_logs():
+            node = self.any_member()
+            with node.connect() as connection:
+                for key in node.KEYS_OF_ALL_LOGS:
+                    connection.request("append", key=key, text="")
+
+        self.insist("a write", write_to_all_logs)
+        self.deploy_and_go_back("changed-type", "REORDERED", "1")
+
+    @action(LIBRARY)
+    def change_limits(self):
+        """A small table refuses some idempotency keys. A replay with a large one has to refuse them too."""
+        self.deploy_and_go_back("changed-limits", "FEW_KEYS", "1")
 
     @action(LIBRARY)
     def install_foreign_certificate(self):
@@ -355,6 +363,21 @@ class Operator:
             node.wipe()
         self.start(*self.members)
         self.settle()
+
+    def deploy_and_go_back(self, name, variable, value):
+        """Runs some members with a variable in their environment, until the operator notices the mistake."""
+        nodes = self.some_members()
+        with self.history.record("fault", name=name, nodes=[node.number for node in nodes]):
+            for node in nodes:
+                node.shut_down()
+                node.host.environment[variable] = value
+                node.switch_on()
+
+            self.overlook()
+            for node in nodes:
+                node.switch_off()
+                del node.host.environment[variable]
+        self.start(*nodes)
 
     def use_wrong_path(self, nodes, folder):
         """Runs nodes on another directory, until the operator stops them and corrects the path."""

@@ -135,6 +135,8 @@ class Verdict:
         faults = self.faults_of(event["node"], event["started"], event["call"])
         if "panicking-release" in faults:
             return "panicking-release: the node stops"
+        if "changed-type" in faults:
+            return "changed-type: the node stops"
         if "old-data" in faults:
             return "old-data: the node of a replaced cluster stops"
 

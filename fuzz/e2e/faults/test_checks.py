@@ -100,6 +100,7 @@ EXCUSED = {
     "remove: the removed node stops": [REMOVAL, exited(2)],
     "old-data: the node of a replaced cluster stops": [FULL_DISK | {"name": "old-data"}, exited(2)],
     "panicking-release: the node stops": [FULL_DISK | {"name": "panicking-release"}, exited(2)],
+    "changed-type: the node stops": [FULL_DISK | {"name": "changed-type"}, exited(2)],
     "panicking-release: `apply` panics": [event("panic", 1, said=INJECTED_PANIC)],
 }
 

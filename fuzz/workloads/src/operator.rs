@@ -50,6 +50,8 @@ quorate_sim::paths! {
         RemoveAndShutDown = "remove-and-shut-down",
         /// Some members restart with a list that is longer, shorter or in another order.
         ChangeList = "change-list",
+        /// Some members run a build with other types for a while.
+        ChangeType = "change-type",
         /// One member runs with an empty directory for a while.
         WrongPath = "wrong-path",
         /// All members run with empty directories for a while.

@@ -248,6 +248,11 @@ impl Runner {
 }
 
 impl Site {
+    /// The host whose program runs at this moment, or has run last.
+    pub fn running_host(&self) -> usize {
+        self.running.get()
+    }
+
     /// The earliest time of a driver's turn after the one that begins now.
     pub(super) fn next_turn(&self, at: usize) -> u64 {
         let batch = if self.is_liveness_phase() { 0 } else { self.below(self.faults.max_batch_micros) };

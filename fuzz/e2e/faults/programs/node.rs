@@ -1,19 +1,21 @@
 //! A node on the library, whose state is a map of texts that only grow. The one argument is [`Settings`].
 //!
 //! The node passes each [`Request`] on to the library, and adds no retry of its own. Settings, requests and
-//! replies are lines of JSON. With the variable `PANIC`, each command panics.
+//! replies are lines of JSON. With the variable `PANIC`, each command panics. With `REORDERED`, the fields of
+//! a command have another order. With `FEW_KEYS`, commands have idempotency keys, and fill their table.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate::exactly_once::KeyLimits;
 use quorate::{EntryMeta, State, Timestamp};
 use quorate_tokio::redb::{Redb, RedbState, Table, Transaction};
 use quorate_tokio::{
     Client, ClientHandle, Error, LockGuard, Query, Replica, Shards, StateError, StateMachine,
 };
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -49,6 +51,32 @@ enum Request {
     Shutdown,
 }
 
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(remote = "Self")]
+struct Append {
+    key: String,
+    text: String,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Append")]
+struct Reordered {
+    text: String,
+    key: String,
+}
+
+impl Serialize for Append {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        if is_set("REORDERED") { Reordered::serialize(self, to) } else { Self::serialize(self, to) }
+    }
+}
+
+impl<'de> Deserialize<'de> for Append {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        if is_set("REORDERED") { Reordered::deserialize(from) } else { Self::deserialize(from) }
+    }
+}
+
 #[derive(Serialize, Deserialize)]
 struct Read(String);
 
@@ -58,10 +86,10 @@ struct InMemory(BTreeMap<String, String>);
 impl State for InMemory {
     const VERSION: u8 = 2;
 
-    type Command = (String, String);
+    type Command = Append;
     type Reply = ();
 
-    fn apply(&mut self, _: EntryMeta, (key, text): &(String, String)) {
+    fn apply(&mut self, _: EntryMeta, Append { key, text }: &Append) {
         panic_if_defective();
         self.0.entry(key.clone()).or_default().push_str(text);
     }
@@ -80,10 +108,10 @@ struct OnDisk;
 impl RedbState for OnDisk {
     const VERSION: u8 = 2;
 
-    type Command = (String, String);
+    type Command = Append;
     type Reply = ();
 
-    fn apply(write: &Transaction, _: EntryMeta, (key, text): &(String, String)) -> Result<(), StateError> {
+    fn apply(write: &Transaction, _: EntryMeta, Append { key, text }: &Append) -> Result<(), StateError> {
         panic_if_defective();
         let before = write.get(TEXTS, key)?.unwrap_or_default();
         write.insert(TEXTS, key, &(before + text))
@@ -96,6 +124,15 @@ impl Query<Redb<OnDisk>> for Read {
     fn run(self, state: &Redb<OnDisk>, _: Timestamp) -> Result<Self::Reply, StateError> {
         state.view().get(TEXTS, &self.0)
     }
+}
+
+fn is_set(variable: &str) -> bool {
+    std::env::var_os(variable).is_some()
+}
+
+fn key_limits() -> KeyLimits {
+    let few = KeyLimits { retention: Duration::from_secs(1), table_bytes: 4 * KeyLimits::KEY_BYTES };
+    if is_set("FEW_KEYS") { few } else { KeyLimits::default() }
 }
 
 fn panic_if_defective() {
@@ -118,7 +155,7 @@ enum Node<S: StateMachine> {
 
 impl<S> Node<S>
 where
-    S: StateMachine<Command = (String, String), Reply = ()>,
+    S: StateMachine<Command = Append, Reply = ()>,
     Read: Query<S, Reply = Option<String>>,
 {
     async fn run(settings: Settings) -> Result<(), StateError> {
@@ -139,7 +176,9 @@ where
                 .count(count)
                 .tls(settings.tls)
                 .max_version(settings.version)
-                .replicas(|replica| replica.snapshot_entries(SNAPSHOT_ENTRIES))
+                .replicas(|replica| {
+                    replica.snapshot_entries(SNAPSHOT_ENTRIES).limits(|limits| limits.keys = key_limits())
+                })
                 .serve_query::<Read>();
             return Ok(Self::Shards(shards.start().await?));
         }
@@ -150,6 +189,7 @@ where
             .tls(settings.tls)
             .max_version(settings.version)
             .snapshot_entries(SNAPSHOT_ENTRIES)
+            .limits(|limits| limits.keys = key_limits())
             .serve_query::<Read>();
         Ok(Self::Replica(replica.start().await?, client.connect().await?))
     }
@@ -181,7 +221,14 @@ where
 
     async fn execute(&self, request: Request, connection: &mut Connection) -> Result<Value, Error> {
         match (request, self) {
-            (Request::Append { key, text }, _) => self.handle(&key, connection).command((key, text)).await?,
+            (Request::Append { key, text }, _) => {
+                let handle = self.handle(&key, connection);
+                if is_set("FEW_KEYS") {
+                    handle.command_with_key(format!("{key} {text}"), Append { key, text }).await?;
+                } else {
+                    handle.command(Append { key, text }).await?;
+                }
+            }
             (Request::Read { key }, _) => {
                 return Ok(json!(self.handle(&key, connection).query(Read(key)).await?));
             }

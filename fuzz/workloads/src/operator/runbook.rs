@@ -72,8 +72,8 @@ pub trait Runbook: Deployed {
                 members >= MIN_MEMBERS_FOR_LOSS
             }
             Upgrade => !self.deployment().is_upgraded.get(),
-            RestartInTurn | BackUp | Restore | Recover | Panic | ChangeList | RestoreOnEachNode
-            | OldMachinesReturn | ReuseAddress => true,
+            RestartInTurn | BackUp | Restore | Recover | Panic | ChangeList | ChangeType
+            | RestoreOnEachNode | OldMachinesReturn | ReuseAddress => true,
         }
     }
 
@@ -116,7 +116,8 @@ pub trait Runbook: Deployed {
             }
             WrongPath => self.start_with_wrong_path(&members[..1]).await,
             StartWithoutVolumes => self.start_with_wrong_path(&members).await,
-            BackUp | Restore | Recover | Panic | RestoreOnEachNode | OldMachinesReturn | ReuseAddress => {
+            BackUp | Restore | Recover | Panic | ChangeType | RestoreOnEachNode | OldMachinesReturn
+            | ReuseAddress => {
                 unreachable!("only a world that takes {action:?} draws it")
             }
         }

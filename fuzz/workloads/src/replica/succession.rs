@@ -3,6 +3,7 @@
 mod clients;
 mod operations;
 mod recovery;
+mod types;
 
 use crate::operator::{Action, Deployed, Deployment, Runbook, Standing};
 use clients::Clients;
@@ -22,7 +23,17 @@ use std::rc::Rc;
 const SPARE_HOSTS: usize = 2;
 const OWN_ACTIONS: &[Action] = {
     use Action::*;
-    &[BackUp, Restore, Recover, Panic, RemoveAndShutDown, RestoreOnEachNode, OldMachinesReturn, ReuseAddress]
+    &[
+        BackUp,
+        Restore,
+        Recover,
+        Panic,
+        ChangeType,
+        RemoveAndShutDown,
+        RestoreOnEachNode,
+        OldMachinesReturn,
+        ReuseAddress,
+    ]
 };
 
 type Node = Replica<List, Simulated>;
@@ -36,7 +47,7 @@ quorate_sim::paths! {
 }
 
 /// The numbers of all commands. Each reply has all of them, and so shows the history of its cluster.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize)]
 struct List {
     numbers: Vec<u32>,
     /// The indexes that had a tick, but no command.
@@ -91,6 +102,8 @@ struct Succession {
     panicked_at: Cell<Option<CommandIndex>>,
     /// The host that runs an unrelated cluster.
     stranger: Cell<Option<usize>>,
+    /// The hosts whose build has the fields of the state in another order.
+    changed_builds: RefCell<Vec<usize>>,
     /// The first cluster and its successors.
     generations: RefCell<Vec<Generation>>,
     /// The latest backup, which may be of an earlier generation.
@@ -109,6 +122,7 @@ pub(super) fn run(mut simulation: Simulation) -> Outcome {
         listen: Cell::new(LOOPBACK),
         panicked_at: Cell::new(None),
         stranger: Cell::new(None),
+        changed_builds: RefCell::default(),
         generations: vec![Generation::default()].into(),
         backup: RefCell::default(),
         clients: Clients::default(),
@@ -133,6 +147,11 @@ impl Program for Succession {
         let has_panicked = self.panicked_at.get().is_some();
         match node.node().stopped().await {
             StopReason::Application(_) if excused(has_panicked, "command that panics: a node stops") => {
+                Ok(())
+            }
+            StopReason::Application(_)
+                if excused(self.has_changed_build(at), "changed type: a node stops") =>
+            {
                 Ok(())
             }
             reason => self.check_stop_reason(at, &reason),
@@ -215,6 +234,7 @@ impl Deployed for Succession {
             Action::RestoreOnEachNode => self.restore(&self.members()).await.map(drop),
             Action::Recover => self.recover().await.map(drop),
             Action::Panic => self.skip_panic().await,
+            Action::ChangeType => self.change_type().await,
             Action::OldMachinesReturn => self.bring_back_old_machines().await,
             Action::ReuseAddress => self.reuse_address().await,
             common => self.take_common(common).await,
