@@ -5,7 +5,7 @@
 //!
 //! **Assumes.** The caller supplies a monotonic clock, and a network that knows the sender of each message.
 //! That network may lose, repeat and reorder messages, but does not alter them. A node that has lost its
-//! store does not return under its old ID, and no node starts from the store of another.
+//! store does not return under its old ID.
 //!
 //! ```text
 //!   request ---+                +---> send(to, bytes)

@@ -186,6 +186,7 @@ pub use machine::durable::{Pending, Receipt, Write};
 #[cfg(feature = "alloc")]
 pub use machine::event::{Event, EventError};
 pub use machine::hosted_machine::{HostedMachine, Lane, Membership};
+pub use machine::owner::StoreOwner;
 #[cfg(feature = "alloc")]
 pub use machine::snapshot::{Frozen, FrozenDigest, FrozenSnapshot};
 pub use machine::snapshot::{Snapshot, SnapshotId, SnapshotRequest, SnapshotResult};

@@ -9,6 +9,7 @@ pub(crate) mod durable_machine;
 pub(crate) mod event;
 pub mod group;
 pub(crate) mod hosted_machine;
+pub(crate) mod owner;
 pub mod quorum;
 pub(crate) mod snapshot;
 pub(crate) mod state;

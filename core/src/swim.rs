@@ -51,7 +51,7 @@ use crate::machine::durable::Ledger;
 use crate::rng::mix;
 use crate::space::{List, Window};
 use crate::time::duration_to_micros;
-use crate::{Batch, Input, Instant, Machine, NodeId, Output, OutputOf, RestoreError, Rng, Space};
+use crate::{Batch, Input, Instant, Machine, NodeId, Output, OutputOf, RestoreError, Rng, Space, StoreOwner};
 use core::cmp::Ordering;
 use core::convert::Infallible;
 use core::time::Duration;
@@ -626,7 +626,7 @@ impl<S: Space, const MEMBERS: usize> Machine for Swim<S, MEMBERS> {
     type Refusal = Infallible;
     type Message<'a> = Message<'a>;
     /// Number of starts of the node.
-    type Record<'a> = u32;
+    type Record<'a> = (StoreOwner, u32);
     type Event<'a> = Event;
 
     fn request(&mut self, _: Instant, Leave: Leave) -> Result<(), Infallible> {
@@ -650,7 +650,9 @@ impl<S: Space, const MEMBERS: usize> Machine for Swim<S, MEMBERS> {
     fn poll(&mut self) -> Option<OutputOf<'_, Self>> {
         if self.ledger.has_unsaved() {
             let starts = self.own().incarnation.starts;
-            return Some(Output::Save(self.ledger.write(starts, true)));
+            return Some(Output::Save(
+                self.ledger.write((StoreOwner::new(self.config.id, &[]), starts), true),
+            ));
         }
 
         if let Some(changed) = self.members.iter_mut().skip(1).find(|member| !member.is_reported) {

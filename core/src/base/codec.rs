@@ -40,8 +40,10 @@ use crc::Table;
 use crc::{CRC_32_ISO_HDLC, CRC_64_ECMA_182, Crc};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// Version of the formats of frames and records.
+/// Version of the formats of frames and snapshots.
 pub const VERSION: u8 = 1;
+/// Version of the formats of the engines' records.
+pub const RECORD_VERSION: u8 = 2;
 
 /// Size of a frame without its body.
 pub const FRAME_OVERHEAD: usize = HEADER_BYTES + CHECKSUM_BYTES;
@@ -244,6 +246,7 @@ pub fn decode_exact<'a, T: Deserialize<'a>>(mut input: &'a [u8]) -> Result<T, Ma
 }
 
 /// Checks the version in front of a record, and returns the rest.
+#[cfg(feature = "alloc")]
 pub(crate) const fn without_version(record: &[u8]) -> Result<&[u8], Malformed> {
     match record {
         [VERSION, rest @ ..] => Ok(rest),

@@ -33,7 +33,7 @@ pub trait Command: Clone + Debug + Serialize + DeserializeOwned + 'static {
     /// The first byte of each record of a [`Raft`](crate::Raft) log with these commands. A node refuses a
     /// record with another first byte as unsupported. An earlier encoding of the commands is thus not
     /// mistaken for damaged data.
-    const RECORD_VERSION: u8 = codec::VERSION;
+    const RECORD_VERSION: u8 = codec::RECORD_VERSION;
 
     /// Size of the encoding, which counts toward the limits of logs and messages. The default measures it.
     ///

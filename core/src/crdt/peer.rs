@@ -18,7 +18,8 @@ use crate::machine::durable::Ledger;
 use crate::rng::mix;
 use crate::space::Window;
 use crate::{
-    ClusterConfig, Input, Instant, Machine, NodeId, Output, OutputOf, RestoreError, Rng, Space, Write,
+    ClusterConfig, Input, Instant, Machine, NodeId, Output, OutputOf, RestoreError, Rng, Space, StoreOwner,
+    Write,
 };
 use core::fmt::Debug;
 use serde::{Deserialize, Serialize};
@@ -148,8 +149,10 @@ pub enum Message<D: Document> {
 }
 
 /// A record: the changes since the last one.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug)]
 pub struct Record<D> {
+    /// The ID of this node. Its list of peers may change.
+    pub owner: StoreOwner,
     /// The actor of this node.
     pub incarnation: u32,
     /// True if the delta is the whole state, so that earlier records are obsolete.
@@ -354,7 +357,8 @@ impl<D: Document, S: Space> Peer<D, S> {
 
         let delta = self.document.delta_since(&self.saved);
         self.saved = self.document.versions();
-        let record = Record { incarnation: self.actor.incarnation, is_checkpoint, delta };
+        let owner = StoreOwner::new(self.config.id, &[]);
+        let record = Record { owner, incarnation: self.actor.incarnation, is_checkpoint, delta };
         self.ledger.write(record, true)
     }
 

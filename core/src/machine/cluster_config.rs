@@ -2,7 +2,7 @@
 
 use crate::machine::quorum::NodeSet;
 use crate::space::List;
-use crate::{NodeId, RestoreError, Space};
+use crate::{NodeId, RestoreError, Space, StoreOwner};
 use core::time::Duration;
 
 /// A fixed set of nodes, seen from one of them.
@@ -10,30 +10,40 @@ use core::time::Duration;
 pub struct ClusterConfig<S: Space> {
     /// ID of this node.
     pub id: NodeId,
-    /// All nodes, this one included. Each node has them in the same order.
+    /// All nodes, this one included. Records and messages refer to their positions, so they are sorted.
     pub nodes: S::NodeIds,
     /// Time in which a healthy peer answers, its sync included.
     pub timeout: Duration,
 }
 
 impl<S: Space> ClusterConfig<S> {
-    /// Settings of the node `id`.
+    /// Settings of the node `id`. `nodes` may have any order.
     pub fn new(id: NodeId, nodes: &[NodeId], timeout: Duration) -> Self {
         // Too many nodes leave the list empty, which `check` rejects.
-        let fitting = nodes.iter().copied().filter(|_| nodes.len() <= S::PEERS);
-        Self { id, nodes: S::NodeIds::from_items(fitting), timeout }
+        let fitting = if nodes.len() <= S::PEERS { nodes } else { &[] };
+
+        // An insertion sort takes the least flash.
+        let mut nodes = S::NodeIds::default();
+        for &node in fitting {
+            let position = nodes.iter().filter(|&&other| other < node).count();
+            let _ = nodes.insert(position, node);
+        }
+        Self { id, nodes, timeout }
+    }
+
+    pub(crate) fn owner(&self) -> StoreOwner {
+        StoreOwner::new(self.id, &self.nodes)
     }
 
     /// Checks that the list contains this node and no duplicates, that it fits a `NodeSet`, and that the
     /// timeout is not zero.
     pub(crate) fn check(&self) -> Result<(), RestoreError> {
-        let is_duplicate = |(index, node): (usize, &NodeId)| self.index_of(*node) != Some(index);
         let reason = if self.index_of(self.id).is_none() {
             "the list of nodes lacks this one, or is longer than the capacity"
         } else if self.nodes.len() > NodeSet::MAX_NODES {
             "there are too many nodes"
-        } else if self.nodes.iter().enumerate().any(is_duplicate) {
-            "a node is listed twice"
+        } else if !self.nodes.is_sorted_by(|left, right| left < right) {
+            "a node is listed twice, or out of order"
         } else if self.timeout.is_zero() {
             "the timeout is zero"
         } else {

@@ -3,7 +3,7 @@
 #[cfg(feature = "alloc")]
 use crate::GroupId;
 use crate::codec::Malformed;
-use crate::{Index, SnapshotId, Term};
+use crate::{Index, NodeId, SnapshotId, Term};
 use core::fmt;
 
 /// The place where a record is stored.
@@ -135,6 +135,10 @@ pub enum RestoreError {
     },
     /// A setting is invalid. The text names it.
     InvalidSettings(&'static str),
+    /// The store belongs to the node with this ID.
+    OtherNode(NodeId),
+    /// The store was written with another list of nodes, or of first voters.
+    OtherList,
 }
 
 impl RestoreError {
@@ -145,7 +149,9 @@ impl RestoreError {
             Self::Malformed(Malformed::Version(_))
             | Self::LogTooLong { .. }
             | Self::SnapshotUnrequested
-            | Self::InvalidSettings(_) => false,
+            | Self::InvalidSettings(_)
+            | Self::OtherNode(_)
+            | Self::OtherList => false,
             Self::Malformed(_)
             | Self::LogGap { .. }
             | Self::TermDecreased { .. }
@@ -188,6 +194,19 @@ impl fmt::Display for RestoreError {
                 return f.write_str("the snapshot was not requested: answer each request once");
             }
             Self::InvalidSettings(why) => return write!(f, "invalid settings: {why}"),
+            Self::OtherNode(id) => {
+                return write!(
+                    f,
+                    "the store belongs to node {}: start with that ID, or with this node's store",
+                    id.get()
+                );
+            }
+            Self::OtherList => {
+                return f.write_str(
+                    "the store was written with another list of nodes: start with that list; the voters of \
+                     Raft change only through a membership change",
+                );
+            }
         }
         f.write_str(": replace this node with a new one, which needs another ID and an empty store")
     }

@@ -46,7 +46,7 @@ use crate::machine::durable::{Gated, Ledger};
 use crate::machine::quorum::{NodeSet, Quorum};
 use crate::rng::mix;
 use crate::space::{List, Window};
-use crate::{Input, Instant, Machine, NodeId, Output, OutputOf, RestoreError, Rng, Space, Write};
+use crate::{Input, Instant, Machine, NodeId, Output, OutputOf, RestoreError, Rng, Space, StoreOwner, Write};
 use core::time::Duration;
 use operation::{Operation, Phase};
 
@@ -137,6 +137,10 @@ impl<S: Space> Config<S> {
             retry_interval: Duration::from_millis(50),
             request_timeout: Duration::from_secs(5),
         }
+    }
+
+    fn owner(&self) -> StoreOwner {
+        StoreOwner::new(self.id, &self.nodes)
     }
 
     fn check(&self) -> Result<(), RestoreError> {
@@ -518,7 +522,10 @@ impl<C: Change, S: Space, const N: usize> Registers<C, S, N> {
 
         let is_last = self.registers.iter().all(|register| !register.is_unsaved);
         let registers = self.registers.get(range.clone()).unwrap_or_default();
-        self.ledger.write(Record { first: range.start, registers, is_checkpoint }, is_last)
+        self.ledger.write(
+            Record { owner: self.config.owner(), first: range.start, registers, is_checkpoint },
+            is_last,
+        )
     }
 
     /// Debug builds check the invariants after each request and input. Release builds check them only when a

@@ -3,7 +3,7 @@
 use super::width;
 use crate::machine::quorum::NodeSet;
 use crate::space::List;
-use crate::{NodeId, RestoreError, Space, time};
+use crate::{NodeId, RestoreError, Space, StoreOwner, time};
 use core::time::Duration;
 
 /// Proposals leave an eighth of the log free, for the first entries of new leaders.
@@ -41,8 +41,8 @@ pub enum CommitPropagation {
 pub struct Config<S: Space> {
     /// ID of this node.
     pub id: NodeId,
-    /// IDs of the initial voters of the cluster, including this node. The list must be identical on all
-    /// initial voters.
+    /// IDs of the initial voters of the cluster, including this node. All initial voters list the same
+    /// nodes, in any order. A restart with another list is refused, until a snapshot has the members.
     pub voters: S::NodeIds,
     /// This node joins a running cluster, and `voters` is empty. It waits until a leader adds it.
     pub joins: bool,
@@ -121,6 +121,11 @@ impl<S: Space> Config<S> {
     /// earlier member.
     pub fn joining(id: NodeId) -> Self {
         Self { joins: true, ..Self::new(id, &[]) }
+    }
+
+    /// The settings that the store records.
+    pub fn owner(&self) -> StoreOwner {
+        StoreOwner::new(self.id, &self.voters)
     }
 
     /// Checks the settings.

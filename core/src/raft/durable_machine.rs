@@ -12,8 +12,9 @@ use crate::codec::{
     encode_batch, encode_numbers,
 };
 use crate::{
-    Command, DurableMachine, GroupId, HostedMachine, Index, Instant, Lane, Position, RecordKind, Records,
-    RestoreError, Retained, Snapshot, SnapshotId, SnapshotResult, Space, StoredState, Term,
+    Command, DurableMachine, GroupId, HostedMachine, Index, Instant, Lane, NodeId, Position, RecordKind,
+    Records, RestoreError, Retained, Snapshot, SnapshotId, SnapshotResult, Space, StoreOwner, StoredState,
+    Term,
 };
 use core::convert::Infallible;
 use serde::{Serialize, de::DeserializeOwned};
@@ -302,13 +303,14 @@ fn encode_record<C: Command, S: Space>(
 ) -> Result<(), BufferFull> {
     sink.put(&[C::RECORD_VERSION])?;
     match record {
-        Record::HardState { term, vote } => encode(&(0_u8, term, vote), sink),
+        Record::HardState { owner, term, vote } => encode_hard_state(0, *owner, *term, *vote, sink),
         Record::Append { after, commit, entries } => {
             encode_numbers(&[1, after.get(), commit.get()], sink)?;
             encode_batch(entries, sink)
         }
-        Record::Checkpoint { term, vote, snapshot, entries } => {
-            encode(&(2_u8, term, vote, snapshot.is_some()), sink)?;
+        Record::Checkpoint { owner, term, vote, snapshot, entries } => {
+            encode_hard_state(2, *owner, *term, *vote, sink)?;
+            sink.put(&[snapshot.is_some().into()])?;
             if let Some(snapshot) = snapshot {
                 encode_snapshot_id(*snapshot, sink)?;
             }
@@ -320,10 +322,10 @@ fn encode_record<C: Command, S: Space>(
             encode_numbers(&[*offset, bytes.len() as u64], sink)?;
             sink.put(bytes)
         }
-        Record::PartialCheckpoint { term, vote, snapshot, snapshots_from, spans, entries }
+        Record::PartialCheckpoint { owner, term, vote, snapshot, snapshots_from, spans, entries }
             if S::IS_ON_HEAP =>
         {
-            encode(&(4_u8, term, vote), sink)?;
+            encode_hard_state(4, *owner, *term, *vote, sink)?;
             encode_batch(snapshot, sink)?;
             encode(snapshots_from, sink)?;
             encode_batch(spans, sink)?;
@@ -332,6 +334,24 @@ fn encode_record<C: Command, S: Space>(
         // Only a node on the heap writes partial checkpoints.
         Record::PartialCheckpoint { .. } => Err(BufferFull),
     }
+}
+
+fn encode_hard_state(
+    tag: u64,
+    owner: StoreOwner,
+    term: Term,
+    vote: Option<NodeId>,
+    sink: &mut dyn Sink,
+) -> Result<(), BufferFull> {
+    encode_numbers(&[tag, term.get(), vote.is_some().into()], sink)?;
+    encode_numbers(vote.map(NodeId::get).as_slice(), sink)?;
+    owner.encode(sink)
+}
+
+fn decode_hard_state(input: &mut &[u8]) -> Result<(StoreOwner, Term, Option<NodeId>), Malformed> {
+    let [term, has_vote] = decode_numbers(input)?;
+    let vote = if decode_bool(has_vote)? { Some(NodeId::new(decode(input)?)) } else { None };
+    Ok((StoreOwner::decode(input)?, Term::new(term), vote))
 }
 
 /// Decodes a record from all of `bytes`.
@@ -344,14 +364,15 @@ pub(super) fn decode_record<C: Command, S: Space>(mut bytes: &[u8]) -> Result<Re
 
     let record = match decode::<u8>(input)? {
         0 => {
-            let (term, vote) = decode(input)?;
-            Record::HardState { term, vote }
+            let (owner, term, vote) = decode_hard_state(input)?;
+            Record::HardState { owner, term, vote }
         }
         1 => Record::Append { after: decode(input)?, commit: decode(input)?, entries: decode_batch(input)? },
         2 => {
-            let (term, vote, has_snapshot): (_, _, bool) = decode(input)?;
+            let (owner, term, vote) = decode_hard_state(input)?;
+            let has_snapshot: bool = decode(input)?;
             let snapshot = if has_snapshot { Some(decode_snapshot_id(input)?) } else { None };
-            Record::Checkpoint { term, vote, snapshot, entries: decode_batch(input)? }
+            Record::Checkpoint { owner, term, vote, snapshot, entries: decode_batch(input)? }
         }
         3 => {
             let snapshot = decode_snapshot_id(input)?;
@@ -359,12 +380,12 @@ pub(super) fn decode_record<C: Command, S: Space>(mut bytes: &[u8]) -> Result<Re
             Record::SnapshotChunk { snapshot, offset, bytes: decode(input)? }
         }
         4 if S::IS_ON_HEAP => {
-            let (term, vote) = decode(input)?;
+            let (owner, term, vote) = decode_hard_state(input)?;
             let snapshot = decode_batch(input)?;
             let snapshots_from = decode(input)?;
             let spans = decode_batch(input)?;
             let entries = decode_batch(input)?;
-            Record::PartialCheckpoint { term, vote, snapshot, snapshots_from, spans, entries }
+            Record::PartialCheckpoint { owner, term, vote, snapshot, snapshots_from, spans, entries }
         }
         _ => return Err(Malformed::Content),
     };

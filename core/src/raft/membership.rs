@@ -104,8 +104,9 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// members from them.
     pub(super) fn on_members_loaded(&mut self, members: &[Member]) -> Result<(), RestoreError> {
         if !S::MEMBERSHIP_CHANGES {
+            let lists_all = self.members.iter().all(|member| members.contains(member));
             // Rule raft.members.fixed: A node with fixed members refuses a snapshot with other members.
-            let are_unchanged = members.is_empty() || members == &*self.members;
+            let are_unchanged = members.is_empty() || lists_all && members.len() == self.members.len();
             let error = RestoreError::InvalidSettings("the snapshot has other members than `voters`");
             return if are_unchanged { Ok(()) } else { Err(error) };
         }

@@ -256,7 +256,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     fn build_record(&self, record: RecordPlan) -> Record<'_, C> {
         let Self { term, vote, snapshot, .. } = *self;
         match record {
-            RecordPlan::HardState => Record::HardState { term, vote },
+            RecordPlan::HardState => Record::HardState { owner: self.config.owner(), term, vote },
             RecordPlan::Append { after, to } => Record::Append {
                 after,
                 commit: self.stored_commit.saved,
@@ -264,6 +264,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             },
             RecordPlan::Checkpoint { to } if S::IS_ON_HEAP && !self.log.spans().is_empty() => {
                 Record::PartialCheckpoint {
+                    owner: self.config.owner(),
                     term,
                     vote,
                     snapshot: Batch::from_slice(self.snapshot.as_slice()),
@@ -273,6 +274,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
                 }
             }
             RecordPlan::Checkpoint { to } => Record::Checkpoint {
+                owner: self.config.owner(),
                 term,
                 vote,
                 snapshot,
@@ -286,7 +288,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
                 },
                 // The incoming snapshot was dropped after its chunk was staged. The epoch still needs a write
                 // to close it, and repeating the term and vote is harmless.
-                None => Record::HardState { term, vote },
+                None => Record::HardState { owner: self.config.owner(), term, vote },
             },
         }
     }

@@ -1,7 +1,7 @@
 //! The records that a Raft node stores. A restart replays them.
 
 use super::{Entry, Span};
-use crate::{Batch, Index, NodeId, SnapshotId, Term};
+use crate::{Batch, Index, NodeId, SnapshotId, StoreOwner, Term};
 
 /// A change to the persistent state (Raft, figure 2). Replaying all records in order restores this state.
 #[derive(Clone, Copy, Debug)]
@@ -11,6 +11,8 @@ pub enum Record<'a, C> {
     /// The term and the vote, always in a single record. With two records, a crash between them would allow a
     /// second vote in the same term.
     HardState {
+        /// The ID and the first voters with which this node has started.
+        owner: StoreOwner,
         /// The current term.
         term: Term,
         /// The candidate that received this node's vote in this term.
@@ -28,6 +30,8 @@ pub enum Record<'a, C> {
     },
     /// The complete persistent state. Earlier records are obsolete.
     Checkpoint {
+        /// The ID and the first voters with which this node has started.
+        owner: StoreOwner,
         /// The current term.
         term: Term,
         /// The candidate that received this node's vote in this term.
@@ -49,6 +53,8 @@ pub enum Record<'a, C> {
     /// The complete persistent state, except for older entries, which stay in earlier records. Only a node
     /// whose log is on the disk writes this record.
     PartialCheckpoint {
+        /// The ID and the first voters with which this node has started.
+        owner: StoreOwner,
         /// The current term.
         term: Term,
         /// The candidate that received this node's vote in this term.

@@ -16,7 +16,9 @@ use crate::machine::durable::Ledger;
 use crate::machine::quorum::{NodeSet, Quorum};
 use crate::rng::mix;
 use crate::space::List;
-use crate::{Batch, Command, Index, Instant, NodeId, Position, RestoreError, Rng, SnapshotId, Space, Term};
+use crate::{
+    Batch, Command, Index, Instant, NodeId, Position, RestoreError, Rng, SnapshotId, Space, StoreOwner, Term,
+};
 
 impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// Creates a node without stored state.
@@ -124,25 +126,25 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// Applies the next stored record to the term, the vote and the log, during a restart.
     pub(crate) fn replay(&mut self, record: Record<'_, C>) -> Result<(), RestoreError> {
         match record {
-            Record::HardState { term, vote } => self.replay_hard_state(term, vote),
+            Record::HardState { owner, term, vote } => self.replay_hard_state(owner, term, vote),
             Record::Append { after, commit, entries } => {
                 self.stored_commit.restored = self.stored_commit.restored.max(commit);
                 self.stored_commit.saved = commit;
                 self.replay_entries(after, entries)
             }
-            Record::Checkpoint { term, vote, snapshot, entries } => {
-                self.replay_hard_state(term, vote)?;
+            Record::Checkpoint { owner, term, vote, snapshot, entries } => {
                 self.log.reset(snapshot.map_or(Position::ORIGIN, |snapshot| snapshot.last_included));
                 self.snapshot = snapshot;
+                self.replay_hard_state(owner, term, vote)?;
                 self.stored_commit.saved = Index::default();
                 self.replay_entries(self.log.base().index, entries)
             }
-            Record::PartialCheckpoint { term, vote, snapshot, spans, entries, .. }
+            Record::PartialCheckpoint { owner, term, vote, snapshot, spans, entries, .. }
                 if self.is_log_on_disk() =>
             {
-                self.replay_hard_state(term, vote)?;
                 self.log.reset_to_spans(spans)?;
                 self.snapshot = snapshot.first();
+                self.replay_hard_state(owner, term, vote)?;
                 self.stored_commit.saved = Index::default();
                 if !self.log.contains(self.compacted()) {
                     return Err(Malformed::Content.into());
@@ -157,7 +159,17 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         }
     }
 
-    fn replay_hard_state(&mut self, term: Term, vote: Option<NodeId>) -> Result<(), RestoreError> {
+    fn replay_hard_state(
+        &mut self,
+        owner: StoreOwner,
+        term: Term,
+        vote: Option<NodeId>,
+    ) -> Result<(), RestoreError> {
+        // The members in a snapshot take the place of the first voters.
+        let own = self.config.owner();
+        let has_stored_members = S::MEMBERSHIP_CHANGES && self.snapshot.is_some();
+        owner.check(if has_stored_members { own.with_list_of(owner) } else { own })?;
+
         // Rule raft.restore.term: The terms in a node's records never decrease.
         if term < self.term {
             return Err(RestoreError::TermDecreased { from: self.term, to: term });

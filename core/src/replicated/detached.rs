@@ -20,7 +20,7 @@ use super::{Replicated, StampedOperation};
 use crate::application::{Application, EntryMeta};
 use crate::raft::{Entry, Member, MemberRole, Record};
 use crate::space::List;
-use crate::{Batch, ClusterId, CommandIndex, Index, NodeId, Position, SnapshotId, Space};
+use crate::{Batch, ClusterId, CommandIndex, Index, NodeId, Position, SnapshotId, Space, StoreOwner};
 use core::fmt;
 use core::time::Duration;
 
@@ -272,8 +272,13 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// The first record of the new cluster's node, once the snapshot is stored under this ID.
-    pub fn checkpoint(&self, snapshot: SnapshotId) -> Record<'_, StampedOperation<A::Command, S::Profile>> {
+    pub fn checkpoint(
+        &self,
+        node: NodeId,
+        snapshot: SnapshotId,
+    ) -> Record<'_, StampedOperation<A::Command, S::Profile>> {
         Record::Checkpoint {
+            owner: StoreOwner::new(node, &[node]),
             term: self.0.raft.status().term,
             vote: None,
             snapshot: Some(snapshot),

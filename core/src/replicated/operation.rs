@@ -62,7 +62,7 @@ pub enum LogOperation<C> {
 
 /// The version of the format of entries and snapshots. Each profile has its own format.
 pub(super) const fn format_version<P: Profile>() -> u8 {
-    if P::IS_COMPACT { 1 } else { 3 }
+    if P::IS_COMPACT { 2 } else { 4 }
 }
 
 impl<C, P> Command for StampedOperation<C, P>

@@ -2,12 +2,10 @@
 //! and `docs/internals/reference/record-formats.md` describe both.
 
 use super::{Config, Message, Swim};
-use crate::codec::{
-    BufferFull, Malformed, Sink, VERSION, decode, decode_batch, decode_exact, encode, encode_batch,
-};
+use crate::codec::{BufferFull, Malformed, Sink, decode, decode_batch, decode_exact, encode, encode_batch};
 use crate::{
     DurableMachine, HostedMachine, Instant, Membership, NodeId, RecordKind, Records, RestoreError, Space,
-    StoredState,
+    StoreOwner, StoredState,
 };
 
 impl<S: Space, const MEMBERS: usize> DurableMachine for Swim<S, MEMBERS> {
@@ -24,11 +22,7 @@ impl<S: Space, const MEMBERS: usize> DurableMachine for Swim<S, MEMBERS> {
     ) -> Result<(), RestoreError> {
         let mut starts = 0;
         stored.records.try_for_each_record(|record| {
-            let (version, stored) = decode_exact(record)?;
-            if version != VERSION {
-                return Err(Malformed::Version(version).into());
-            }
-            starts = stored;
+            starts = decode_exact(StoreOwner::new(self.config.id, &[]).open_record(record)?)?;
             Ok(())
         })?;
 
@@ -46,11 +40,12 @@ impl<S: Space, const MEMBERS: usize> DurableMachine for Swim<S, MEMBERS> {
         if bytes.is_empty() { Ok(message) } else { Err(Malformed::Trailing) }
     }
 
-    fn encode_record(starts: &u32, sink: &mut impl Sink) -> Result<(), BufferFull> {
-        encode(&(VERSION, starts), sink)
+    fn encode_record((owner, starts): &(StoreOwner, u32), sink: &mut impl Sink) -> Result<(), BufferFull> {
+        owner.begin_record(sink)?;
+        encode(starts, sink)
     }
 
-    fn record_kind<'r>(_: &'r u32) -> RecordKind<'r> {
+    fn record_kind<'r>(_: &'r (StoreOwner, u32)) -> RecordKind<'r> {
         RecordKind::Checkpoint { snapshot: None }
     }
 }

@@ -578,7 +578,9 @@ impl<C: Command, S: Space> MultiPaxos<C, S> {
         let (after, through) = if is_checkpoint { (Index::default(), self.last()) } else { unsaved };
 
         let entries = Batch::from_window(self.log.range(after.get() as usize, through.get() as usize));
-        let record = Record { promised: self.promised, chosen: self.chosen, after, entries, is_checkpoint };
+        let owner = self.config.owner();
+        let record =
+            Record { owner, promised: self.promised, chosen: self.chosen, after, entries, is_checkpoint };
         self.ledger.write(record, true)
     }
 

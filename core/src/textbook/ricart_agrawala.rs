@@ -33,13 +33,13 @@
 //! There is no fencing token. Where one is needed, or a minority of silent nodes must not stop the others,
 //! use [`lock_service`](crate::lock_service).
 
-use crate::codec::{self, BufferFull, Malformed, Sink, VERSION};
+use crate::codec::{self, BufferFull, Malformed, Sink};
 use crate::machine::durable::Ledger;
 use crate::machine::quorum::NodeSet;
 use crate::space::List;
 use crate::{
     ClusterConfig, DurableMachine, HostedMachine, Input, Instant, Machine, NodeId, Output, RecordKind,
-    Records, RestoreError, Space, StoredState,
+    Records, RestoreError, Space, StoreOwner, StoredState,
 };
 use serde::{Deserialize, Serialize};
 
@@ -345,7 +345,7 @@ impl<S: Space> Machine for RicartAgrawala<S> {
     type Refusal = Refusal;
     type Message<'a> = Message;
     /// A record is the node's incarnation, and replaces the previous record.
-    type Record<'a> = u64;
+    type Record<'a> = (StoreOwner, u64);
     type Event<'a> = Acquired;
 
     fn request(&mut self, now: Instant, request: Request) -> Result<Ticket, Refusal> {
@@ -373,9 +373,9 @@ impl<S: Space> Machine for RicartAgrawala<S> {
         }
     }
 
-    fn poll(&mut self) -> Option<Output<Message, u64, Acquired>> {
+    fn poll(&mut self) -> Option<Output<Message, (StoreOwner, u64), Acquired>> {
         if self.ledger.has_unsaved() {
-            return Some(Output::Save(self.ledger.write(self.incarnation, true)));
+            return Some(Output::Save(self.ledger.write((self.config.owner(), self.incarnation), true)));
         }
         if !self.is_incarnation_durable() {
             return None;
@@ -432,7 +432,7 @@ impl<S: Space> DurableMachine for RicartAgrawala<S> {
     ) -> Result<(), RestoreError> {
         self.config.check()?;
         stored.records.try_for_each_record(|record| {
-            self.incarnation = codec::decode_exact(codec::without_version(record)?)?;
+            self.incarnation = codec::decode_exact(self.config.owner().open_record(record)?)?;
             Ok(())
         })?;
 
@@ -450,11 +450,15 @@ impl<S: Space> DurableMachine for RicartAgrawala<S> {
         codec::decode_exact(bytes)
     }
 
-    fn encode_record(incarnation: &u64, sink: &mut impl Sink) -> Result<(), BufferFull> {
-        codec::encode(&(VERSION, incarnation), sink)
+    fn encode_record(
+        (owner, incarnation): &(StoreOwner, u64),
+        sink: &mut impl Sink,
+    ) -> Result<(), BufferFull> {
+        owner.begin_record(sink)?;
+        codec::encode(incarnation, sink)
     }
 
-    fn record_kind<'r>(_: &'r u64) -> RecordKind<'r> {
+    fn record_kind<'r>(_: &'r (StoreOwner, u64)) -> RecordKind<'r> {
         RecordKind::Checkpoint { snapshot: None }
     }
 }

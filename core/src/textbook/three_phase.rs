@@ -42,7 +42,7 @@ pub use message::{Body, Event, Message, Reason, Refusal, Request};
 
 use crate::machine::durable::{Epoch, Ledger};
 use crate::machine::quorum::NodeSet;
-use crate::{ClusterConfig, Input, Instant, Machine, NodeId, Output, Space, TxId};
+use crate::{ClusterConfig, Input, Instant, Machine, NodeId, Output, Space, StoreOwner, TxId};
 use serde::{Deserialize, Serialize};
 
 /// A node of three-phase commit: coordinator of its own transactions, and participant in all.
@@ -111,7 +111,7 @@ enum Phase {
 
 /// The transactions of a node, as a record that replaces all earlier ones.
 #[derive(Debug)]
-pub struct Record<'a>(&'a [Transaction]);
+pub struct Record<'a>(&'a [Transaction], StoreOwner);
 
 impl State {
     /// The decision: true for commit.
@@ -394,7 +394,7 @@ impl<S: Space> Machine for ThreePhase<S> {
     fn poll(&mut self) -> Option<Output<Message, Record<'_>, Event>> {
         let Self { config, ledger, transactions, .. } = self;
         if ledger.has_unsaved() {
-            return Some(Output::Save(ledger.write(Record(transactions), true)));
+            return Some(Output::Save(ledger.write(Record(transactions, config.owner()), true)));
         }
 
         // Rule 3pc.durable: A vote or a decision is durable before anyone learns it.

@@ -1,12 +1,12 @@
 //! Interface to drivers, and the encoding of messages and records.
 //!
-//! A message is a tag and its fields. A record is a version, a tag and its fields. Numbers are encoded by
-//! postcard, and tags follow the order of the variants. `docs/internals/reference/wire-format.md` and
-//! `docs/internals/reference/record-formats.md` describe both.
+//! A message is a tag and its fields. A record is its owner, a role, a tag and its fields. Numbers are
+//! encoded by postcard, and tags follow the order of the variants. `docs/internals/reference/wire-format.md`
+//! and `docs/internals/reference/record-formats.md` describe both.
 
 use super::message::{ParticipantSource, Participants, PrepareId};
 use super::{ByRole, CheckpointRecords, Config, Message, Record, TwoPhase, Vote, coordinator};
-use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode, decode_batch, encode, encode_batch};
+use crate::codec::{BufferFull, Malformed, Sink, decode, decode_batch, encode, encode_batch};
 use crate::{
     Batch, Command, DurableMachine, GroupId, HostedMachine, Instant, NodeId, RecordKind, Records,
     RestoreError, Space, StoredState, TxId,
@@ -27,7 +27,7 @@ impl<W: Command, S: Space> DurableMachine for TwoPhase<W, S> {
         stored: StoredState<'_, impl Records>,
     ) -> Result<(), RestoreError> {
         stored.records.try_for_each_record(|bytes| {
-            let (&role, bytes) = bytes.split_first().ok_or(Malformed::Content)?;
+            let (&role, bytes) = self.owner().open_record(bytes)?.split_first().ok_or(Malformed::Content)?;
             self.replay(match role {
                 0 => ByRole::Coordinator(decode_record(bytes)?),
                 1 => ByRole::Participant(decode_record(bytes)?),
@@ -93,23 +93,24 @@ impl<W: Command, S: Space> DurableMachine for TwoPhase<W, S> {
         if bytes.is_empty() { Ok(message) } else { Err(Malformed::Trailing) }
     }
 
-    fn encode_record(record: &Self::Record<'_>, sink: &mut impl Sink) -> Result<(), BufferFull> {
+    fn encode_record((owner, record): &Self::Record<'_>, sink: &mut impl Sink) -> Result<(), BufferFull> {
         let (role, record) = match record {
             ByRole::Coordinator(record) => (0, record),
             ByRole::Participant(record) => (1, record),
         };
+        owner.begin_record(sink)?;
         sink.put(&[role])?;
         encode_record(record, sink)
     }
 
-    fn record_group(record: &Self::Record<'_>) -> GroupId {
+    fn record_group((_, record): &Self::Record<'_>) -> GroupId {
         GroupId::new(match record {
             ByRole::Coordinator(_) => 0,
             ByRole::Participant(_) => 1,
         })
     }
 
-    fn record_kind<'r>(record: &'r Self::Record<'_>) -> RecordKind<'r> {
+    fn record_kind<'r>((_, record): &'r Self::Record<'_>) -> RecordKind<'r> {
         match record {
             ByRole::Coordinator(Record::Checkpoint(_)) | ByRole::Participant(Record::Checkpoint(_)) => {
                 RecordKind::Checkpoint { snapshot: None }
@@ -175,7 +176,6 @@ fn decode_write_set<'a, W: DeserializeOwned>(input: &mut &'a [u8]) -> Result<Bat
 }
 
 fn encode_record<W: Serialize>(record: &Record<'_, W>, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-    sink.put(&[VERSION])?;
     let Record::Checkpoint(records) = record else { return encode_single_record(record, sink) };
 
     // Tag 8 marks a checkpoint, whose records follow without a count.
@@ -208,10 +208,6 @@ fn encode_single_record<W: Serialize>(record: &Record<'_, W>, sink: &mut dyn Sin
 /// Decodes one record, which must fill the input.
 fn decode_record<W: DeserializeOwned>(mut bytes: &[u8]) -> Result<Record<'_, W>, Malformed> {
     let input = &mut bytes;
-    let version = decode::<u8>(input)?;
-    if version != VERSION {
-        return Err(Malformed::Version(version));
-    }
 
     // Tag 8 marks a checkpoint, whose records fill the rest of the input.
     if let Some((8, records)) = input.split_first() {

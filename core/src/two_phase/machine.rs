@@ -1,7 +1,9 @@
 //! Coordinator and participant of one node.
 
 use super::{Config, Coordinator, Message, Participant, Record, coordinator, participant};
-use crate::{Command, Input, Instant, Machine, NodeId, Output, OutputOf, RestoreError, Space, SplitPoll};
+use crate::{
+    Command, Input, Instant, Machine, NodeId, Output, OutputOf, RestoreError, Space, SplitPoll, StoreOwner,
+};
 
 /// Coordinator and participant as one machine. Messages between the two are delivered internally.
 #[derive(Debug)]
@@ -38,10 +40,11 @@ impl<W: Command, S: Space> TwoPhase<W, S> {
         config: Config<S>,
         seed: u64,
         now: Instant,
-        records: impl IntoIterator<Item = ByRole<Record<'r, W>, Record<'r, W>>>,
+        records: impl IntoIterator<Item = <Self as Machine>::Record<'r>>,
     ) -> Result<Self, RestoreError> {
         let mut machine = Self::unrestored(config, now);
-        for record in records {
+        for (owner, record) in records {
+            owner.check(machine.owner())?;
             machine.replay(record)?;
         }
         machine.start_incarnation(seed)?;
@@ -53,6 +56,11 @@ impl<W: Command, S: Space> TwoPhase<W, S> {
         let coordinator = Coordinator::unrestored(config.clone(), now);
         let participant = Participant::unrestored(config, now);
         Self { id, now, coordinator, participant }
+    }
+
+    /// Each transaction names its participants, so the list of nodes may change.
+    pub(super) fn owner(&self) -> StoreOwner {
+        StoreOwner::new(self.id, &[])
     }
 
     pub(super) fn start_incarnation(&mut self, seed: u64) -> Result<(), RestoreError> {
@@ -98,7 +106,7 @@ impl<W: Command, S: Space> Machine for TwoPhase<W, S> {
     type Ticket = ByRole<coordinator::Ticket, ()>;
     type Refusal = ByRole<coordinator::Refusal<W, S>, participant::Refusal>;
     type Message<'a> = Message<'a, W>;
-    type Record<'a> = ByRole<Record<'a, W>, Record<'a, W>>;
+    type Record<'a> = (StoreOwner, ByRole<Record<'a, W>, Record<'a, W>>);
     type Event<'a> = ByRole<coordinator::Event, participant::Event<'a, W>>;
 
     fn request(&mut self, now: Instant, request: Self::Request) -> Result<Self::Ticket, Self::Refusal> {
@@ -145,7 +153,9 @@ impl<W: Command, S: Space> Machine for TwoPhase<W, S> {
                 let is_local = matches!(plan, Output::Send { to, .. } if to == id);
                 if !is_local {
                     return Some(match self.coordinator.build_output(plan) {
-                        Output::Save(write) => Output::Save(write.map(ByRole::Coordinator)),
+                        Output::Save(write) => {
+                            Output::Save(write.map(|record| (self.owner(), ByRole::Coordinator(record))))
+                        }
                         Output::Send { to, message } => Output::Send { to, message },
                         Output::Snapshot(request) => Output::Snapshot(request),
                         Output::Event(event) => Output::Event(ByRole::Coordinator(event)),
@@ -160,7 +170,9 @@ impl<W: Command, S: Space> Machine for TwoPhase<W, S> {
                 let is_local = matches!(plan, Output::Send { to, .. } if to == id);
                 if !is_local {
                     return Some(match self.participant.build_output(plan) {
-                        Output::Save(write) => Output::Save(write.map(ByRole::Participant)),
+                        Output::Save(write) => {
+                            Output::Save(write.map(|record| (self.owner(), ByRole::Participant(record))))
+                        }
                         Output::Send { to, message } => Output::Send { to, message },
                         Output::Snapshot(request) => Output::Snapshot(request),
                         Output::Event(event) => Output::Event(ByRole::Participant(event)),

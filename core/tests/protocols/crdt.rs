@@ -338,7 +338,8 @@ fn encoding_is_stable() {
     let report = Message::Report { round: 9, incarnation: 8, document };
     assert_eq!(bytes_of(&report), [&[3, 9, 8][..], &count, &quota[..11], &[1, 1, 1], &online].concat());
 
-    let whole = Record { incarnation: 300, is_checkpoint: true, delta: state };
+    let owner = quorate::StoreOwner::new(node(1), &[]);
+    let whole = Record { owner, incarnation: 300, is_checkpoint: true, delta: state };
     let record = encoded(|sink| Node::encode_record(&whole, sink));
-    assert_eq!(record, [&[1, 0xAC, 2, 1][..], &delta].concat());
+    assert_eq!(record, [&[2, 1, 0, 0xAC, 2, 1][..], &delta].concat());
 }

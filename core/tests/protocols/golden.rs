@@ -57,7 +57,7 @@ fn entries_without_contents_are_stable() {
         [Content::LeaveJoint, Content::Placeholder].map(|content| Entry { term: Term::new(2), content });
     let record =
         Record::Append { after: Index::new(5), commit: Index::new(4), entries: Batch::from_slice(&entries) };
-    assert_record_bytes::<RaftNode>(&record, &[1, 1, 5, 4, 2, 2, 3, 2, 4]);
+    assert_record_bytes::<RaftNode>(&record, &[2, 1, 5, 4, 2, 2, 3, 2, 4]);
 }
 
 #[test]
@@ -187,28 +187,39 @@ fn snapshot_request_bytes_are_stable() {
 fn record_bytes_are_stable() {
     let entries = entries();
     let entries = Batch::from_slice(&entries);
-    assert_record_bytes::<RaftNode>(&Record::HardState { term: TERM, vote: None }, &[1, 0, 0xAC, 2, 0]);
+    let owner = quorate::StoreOwner::new(NodeId::new(9), &[]);
     assert_record_bytes::<RaftNode>(
-        &Record::HardState { term: TERM, vote: Some(NodeId::new(3)) },
-        &[1, 0, 0xAC, 2, 1, 3],
+        &Record::HardState { owner, term: TERM, vote: None },
+        &[2, 0, 0xAC, 2, 0, 9, 0],
+    );
+    assert_record_bytes::<RaftNode>(
+        &Record::HardState { owner, term: TERM, vote: Some(NodeId::new(3)) },
+        &[2, 0, 0xAC, 2, 1, 3, 9, 0],
     );
     assert_record_bytes::<RaftNode>(
         &Record::Append { after: Index::new(5), commit: Index::new(4), entries },
-        &[1, 1, 5, 4, 2, 2, 0, 0xAC, 2, 1, 0xC8, 1],
+        &[2, 1, 5, 4, 2, 2, 0, 0xAC, 2, 1, 0xC8, 1],
     );
     assert_record_bytes::<RaftNode>(
-        &Record::Checkpoint { term: TERM, vote: Some(NodeId::new(3)), snapshot: Some(SNAPSHOT), entries },
-        &[1, 2, 0xAC, 2, 1, 3, 1, 2, 5, 0xE8, 7, 77, 2, 2, 0, 0xAC, 2, 1, 0xC8, 1],
+        &Record::Checkpoint {
+            owner,
+            term: TERM,
+            vote: Some(NodeId::new(3)),
+            snapshot: Some(SNAPSHOT),
+            entries,
+        },
+        &[2, 2, 0xAC, 2, 1, 3, 9, 0, 1, 2, 5, 0xE8, 7, 77, 2, 2, 0, 0xAC, 2, 1, 0xC8, 1],
     );
     assert_record_bytes::<RaftNode>(
-        &Record::Checkpoint { term: TERM, vote: None, snapshot: None, entries: Batch::empty() },
-        &[1, 2, 0xAC, 2, 0, 0, 0],
+        &Record::Checkpoint { owner, term: TERM, vote: None, snapshot: None, entries: Batch::empty() },
+        &[2, 2, 0xAC, 2, 0, 9, 0, 0, 0],
     );
     let spans =
         [quorate::raft::Span { last: SNAPSHOT.last_included, end_bytes: 9, change: Content::LeaveJoint }];
     let (spans, snapshots_from) = (Batch::from_slice(&spans), Index::new(4));
     assert_record_bytes::<Raft<u32, Heap<3, 8>>>(
         &Record::PartialCheckpoint {
+            owner,
             term: TERM,
             vote: None,
             snapshot: Batch::from_slice(&[SNAPSHOT]),
@@ -216,20 +227,23 @@ fn record_bytes_are_stable() {
             spans,
             entries,
         },
-        &[1, 4, 0xAC, 2, 0, 1, 2, 5, 0xE8, 7, 77, 4, 1, 2, 5, 9, 3, 2, 2, 0, 0xAC, 2, 1, 0xC8, 1],
+        &[2, 4, 0xAC, 2, 0, 9, 0, 1, 2, 5, 0xE8, 7, 77, 4, 1, 2, 5, 9, 3, 2, 2, 0, 0xAC, 2, 1, 0xC8, 1],
     );
     let bytes = b"abc";
     assert_record_bytes::<RaftNode>(
         &Record::SnapshotChunk { snapshot: SNAPSHOT, offset: 3, bytes },
-        &[1, 3, 2, 5, 0xE8, 7, 77, 3, 3, b'a', b'b', b'c'],
+        &[2, 3, 2, 5, 0xE8, 7, 77, 3, 3, b'a', b'b', b'c'],
     );
 }
 
 /// A node restores its state from golden records.
 #[test]
 fn node_restores_from_golden_records() {
-    let records: [&[u8]; 3] =
-        [&[1, 2, 1, 1, 1, 0, 1, 1, 0], &[1, 0, 0xAC, 2, 1, 1], &[1, 1, 1, 0, 2, 2, 0, 0xAC, 2, 1, 0xC8, 1]];
+    let records: [&[u8]; 3] = [
+        &[2, 2, 1, 1, 1, 1, 175, 202, 155, 209, 13, 0, 1, 1, 0],
+        &[2, 0, 0xAC, 2, 1, 1, 1, 175, 202, 155, 209, 13],
+        &[2, 1, 1, 0, 2, 2, 0, 0xAC, 2, 1, 0xC8, 1],
+    ];
     let restore = |records: &[&'static [u8]]| {
         let id = NodeId::new(1);
         let stored = StoredState { records: records.iter().copied(), snapshots: &[] };
@@ -242,9 +256,9 @@ fn node_restores_from_golden_records() {
     };
     let status = restore(&records).expect("consistent records").status();
     assert_eq!((status.term, status.last), (TERM, Index::new(3)));
-    let other_version: &[u8] = &[2, 0, 1, 0];
-    assert_eq!(restore(&[other_version]).err(), Some(Malformed::Version(2).into()));
-    let cut: &[u8] = &[1, 0, 0xAC];
+    let other_version: &[u8] = &[1, 0, 1, 0];
+    assert_eq!(restore(&[other_version]).err(), Some(Malformed::Version(1).into()));
+    let cut: &[u8] = &[2, 0, 0xAC];
     assert_eq!(restore(&[cut]).err(), Some(Malformed::Content.into()));
 }
 
@@ -333,7 +347,7 @@ fn wrapped_raft_message_bytes_are_stable() {
     );
     assert_record_bytes::<ReplicatedNode>(
         &Record::Append { after: Index::new(5), commit: Index::new(4), entries },
-        &[3, 1, 5, 4, 1, 2, 1, 0xE8, 7, 6, 1, 7],
+        &[4, 1, 5, 4, 1, 2, 1, 0xE8, 7, 6, 1, 7],
     );
 }
 
@@ -381,7 +395,7 @@ fn snapshot_bytes_are_stable() {
     let sum = [0xC8, 1];
     let state = [&sessions[..], &session, &replies, &sum].concat();
     let (time, members) = ([0], [2, 1, 1, 2, 1]);
-    let expected = [&[3], &time[..], &[1], &members, &state].concat();
+    let expected = [&[4], &time[..], &[1], &members, &state].concat();
     assert_eq!(snapshot_bytes::<Fixed<3, 8>>(), expected);
     assert_eq!(snapshot_bytes::<Heap<3, 8>>(), expected);
 }

@@ -57,6 +57,8 @@ mod retirement;
 #[cfg(feature = "alloc")]
 mod saga;
 #[cfg(feature = "alloc")]
+mod settings;
+#[cfg(feature = "alloc")]
 mod shards;
 #[cfg(feature = "alloc")]
 mod swim;

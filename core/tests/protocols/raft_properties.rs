@@ -179,7 +179,7 @@ quickcheck! {
         let records: Vec<Vec<u8>> = records
             .into_iter()
             .map(|mut record| {
-                record.splice(0..0, [1, record.len() as u8 % 5]);
+                record.splice(0..0, [quorate::codec::RECORD_VERSION, record.len() as u8 % 5]);
                 record
             })
             .collect();
@@ -190,6 +190,7 @@ quickcheck! {
     fn restoring_valid_records_in_any_order_never_panics(seed: u64) -> TestResult {
         let mut rng = Rng::new(seed);
         let mut snapshots = Vec::new();
+        let owner = owner();
         let records: Vec<Vec<u8>> = (0..rng.below(8))
             .map(|_| {
                 let entries = entries::<Changing>(&mut rng);
@@ -198,14 +199,15 @@ quickcheck! {
                 let snapshot = (rng.below(3) != 0).then_some(id);
                 let (term, vote, after) =
                     (Term::new(rng.below(6)), Some(NodeId::new(rng.below(4))), Index::new(rng.below(9)));
+                let entries = Batch::from_slice(&entries);
                 let record = match rng.below(3) {
-                    0 => Record::HardState { term, vote },
+                    0 => Record::HardState { owner, term, vote },
                     1 => Record::Append {
                         after,
                         commit: Index::new(term.get()),
-                        entries: Batch::from_slice(&entries),
+                        entries,
                     },
-                    _ => Record::Checkpoint { term, vote, snapshot, entries: Batch::from_slice(&entries) },
+                    _ => Record::Checkpoint { owner, term, vote, snapshot, entries },
                 };
                 let mut bytes = Vec::new();
                 Node::encode_record(&record, &mut bytes).expect("a vector is never full");
@@ -216,6 +218,10 @@ quickcheck! {
         let has_run = restore_and_run(&records, &snapshots) && !records.is_empty();
         if has_run { TestResult::passed() } else { TestResult::discard() }
     }
+}
+
+fn owner() -> quorate::StoreOwner {
+    quorate::StoreOwner::new(NodeId::new(1), &[1, 2, 3].map(NodeId::new))
 }
 
 /// Restores a node from these records, and runs it if that succeeds. Returns whether it did.
@@ -240,7 +246,8 @@ fn restoring_a_snapshot_at_the_maximum_index_never_panics() {
     let at = Position { term: Term::new(1), index: Index::new(u64::MAX) };
     let id = SnapshotId::new(at, 0);
     let entries = Batch::empty();
-    let record = Record::Checkpoint { term: at.term, vote: None, snapshot: Some(id), entries };
+    let record =
+        Record::Checkpoint { owner: owner(), term: at.term, vote: None, snapshot: Some(id), entries };
     let mut bytes = Vec::new();
     Node::encode_record(&record, &mut bytes).expect("a vector is never full");
     restore_and_run(&[bytes], &[(id, 0)]);

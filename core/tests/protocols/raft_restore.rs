@@ -33,7 +33,7 @@ fn entries(term_number: u64, count: usize) -> Vec<Entry<u64>> {
 }
 
 fn hard_state(term: u64) -> Record<'static, u64> {
-    Record::HardState { term: Term::new(term), vote: Some(node(2)) }
+    Record::HardState { owner: settings().owner(), term: Term::new(term), vote: Some(node(2)) }
 }
 
 fn append(after: u64, entries: &[Entry<u64>]) -> Record<'_, u64> {
@@ -45,7 +45,13 @@ fn snapshot(term: u64, index: u64, size: u64) -> SnapshotId {
 }
 
 fn checkpoint(snapshot: SnapshotId) -> Record<'static, u64> {
-    Record::Checkpoint { term: Term::new(3), vote: None, snapshot: Some(snapshot), entries: Batch::empty() }
+    Record::Checkpoint {
+        owner: settings().owner(),
+        term: Term::new(3),
+        vote: None,
+        snapshot: Some(snapshot),
+        entries: Batch::empty(),
+    }
 }
 
 #[test]

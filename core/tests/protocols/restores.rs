@@ -31,8 +31,13 @@ impl Data {
     fn of(last: Position, state: &dyn Snapshot, written_at: Duration) -> Self {
         let bytes = encoded(|sink| state.write(sink));
         let id = SnapshotId::of(last, &bytes);
-        let checkpoint =
-            Record::Checkpoint { term: last.term, vote: None, snapshot: Some(id), entries: Batch::empty() };
+        let checkpoint = Record::Checkpoint {
+            owner: quorate::StoreOwner::new(ID, &[ID]),
+            term: last.term,
+            vote: None,
+            snapshot: Some(id),
+            entries: Batch::empty(),
+        };
         let record = encoded(|sink| Node::encode_record(&checkpoint, sink));
         Self { disk: Disk { snapshots: vec![(id, bytes)], ..Disk::with_records([record]) }, written_at }
     }

@@ -25,8 +25,15 @@ impl Cluster {
     fn restore(voters: u64, term: u64, index: u64) -> Result<Self, RestoreError> {
         let (ids, mut cluster) = (Vec::from_iter((1..=voters).map(NodeId::new)), Self::default());
         let at = quorate::Position { term: quorate::Term::new(term), index: quorate::Index::new(index) };
-        let (checkpoint, snapshot) =
-            (numbers(&[1, 2, term, 0, 1, term, index, 0, 0, 0]), SnapshotId::new(at, 0));
+        let snapshot = SnapshotId::new(at, 0);
+        let record = raft::Record::Checkpoint {
+            owner: quorate::StoreOwner::new(ids[0], &ids),
+            term: at.term,
+            vote: None,
+            snapshot: Some(snapshot),
+            entries: quorate::Batch::empty(),
+        };
+        let checkpoint = encoded(|sink| Raft::<u8, Small, ()>::encode_record(&record, sink));
         let disk = Disk { snapshots: vec![(snapshot, Vec::new())], ..Disk::with_records([checkpoint]) };
         cluster.host(1).machine = Some(disk.restore(&Config::new(ids[0], &ids), 1, cluster.now)?);
         let loaded = SnapshotResult::Loaded { snapshot, bytes: &[quorate::codec::VERSION, 0] };
@@ -69,8 +76,11 @@ fn leader_bytes_are_stable() {
         &[2, 0xAC, 2, 0xAC, 2, 6, 6, 1, 0, 1, 0xAC, 2, 1, 200],
     ];
     assert_eq!(cluster.sent_bytes(), sent);
-    let records: [&[u8]; 3] =
-        [&[1, 0, 0xAC, 2, 1, 1], &[1, 1, 5, 5, 1, 0xAC, 2, 0], &[1, 1, 6, 6, 1, 0xAC, 2, 1, 200]];
+    let records: [&[u8]; 3] = [
+        &[2, 0, 0xAC, 2, 1, 1, 1, 219, 155, 217, 248, 12],
+        &[2, 1, 5, 5, 1, 0xAC, 2, 0],
+        &[2, 1, 6, 6, 1, 0xAC, 2, 1, 200],
+    ];
     assert_eq!(cluster.host(1).disk.record_bytes(), records);
 }
 

@@ -339,7 +339,7 @@ fn late_answer_to_an_earlier_probe_does_not_count() {
 fn start_is_durable_before_others_learn_of_it() {
     let mut member = Member::new(Config::new(node(1), &[node(2)]), 7, 1, Instant::default()).expect("valid");
     let Some(Output::Save(write)) = member.poll() else { panic!("a start is saved") };
-    let (starts, pending) = write.split();
+    let ((_, starts), pending) = write.split();
     assert_eq!(starts, 8);
     let ping = MessageKind::Ping(Probe { prober: node(2), number: 1 });
     tell(&mut member, Instant::default(), 2, ping, &[]);
@@ -354,7 +354,7 @@ fn member_that_lost_its_record_starts_above_its_last_start() {
     let ping = MessageKind::Ping(Probe { prober: node(2), number: 1 });
     tell(&mut member, Instant::default(), 2, ping, &[claim(1, 50, 3, Status::Dead)]);
     let Some(Output::Save(write)) = member.poll() else { panic!("the number of starts is saved") };
-    let (starts, pending) = write.split();
+    let ((_, starts), pending) = write.split();
     assert_eq!((starts, member.incarnation()), (51, Incarnation { starts: 51, refutations: 0 }));
     assert!(member.poll().is_none(), "others learn of it after it is durable");
     member.handle(Instant::default(), Input::Saved(pending.assert_durable()));
@@ -488,12 +488,13 @@ fn encoding_is_stable() {
     }
 
     let mut record = Vec::new();
-    Member::encode_record(&300, &mut record).expect("a vector grows");
-    assert_eq!(record, [1, 0xAC, 2]);
+    Member::encode_record(&(quorate::StoreOwner::new(node(1), &[]), 300), &mut record)
+        .expect("a vector grows");
+    assert_eq!(record, [2, 1, 0, 0xAC, 2]);
     let restore = |record: &[u8]| {
         let stored = StoredState { records: [record].into_iter(), snapshots: &[] };
         <Member as DurableMachine>::restore(&Config::new(node(1), &[]), 7, Instant::default(), stored)
     };
     assert_eq!(restore(&record).expect("a record").incarnation().starts, 301);
-    assert_eq!(restore(&[2, 5]).err(), Some(RestoreError::Malformed(Malformed::Version(2))));
+    assert_eq!(restore(&[1, 5]).err(), Some(RestoreError::Malformed(Malformed::Version(1))));
 }

@@ -109,6 +109,10 @@ impl<M: DurableMachine, S: Workload<M>> Workload<M> for RecordingWorkload<S> {
         self.inner.prepare_start(at, settings, disk)
     }
 
+    fn wrong_settings(&self, own: &M::Settings, has_snapshot: bool) -> Vec<M::Settings> {
+        self.inner.wrong_settings(own, has_snapshot)
+    }
+
     fn on_disk_copied(&mut self, node: NodeId, copy: Disk) {
         self.inner.on_disk_copied(node, copy);
     }

@@ -10,6 +10,7 @@ use quorate::replicated::{self, Settings, StampedOperation};
 use quorate::space::List;
 use quorate::{
     Command, DurableMachine, NodeId, Raft, Replicated, RestoreError, Snapshot, SnapshotRequest, Space,
+    StoreOwner,
 };
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -17,9 +18,11 @@ use std::collections::BTreeSet;
 /// A machine that is built on Raft.
 pub trait FuzzMachine: DurableMachine {
     /// The first byte of each Raft record.
-    const RECORD_VERSION: u8 = codec::VERSION;
+    const RECORD_VERSION: u8 = codec::RECORD_VERSION;
 
     fn settings() -> Self::Settings;
+    /// The owner that the records of a machine with these settings name.
+    fn owner() -> StoreOwner;
     fn status(&self) -> Status;
     /// The contents of a snapshot that the machine can load.
     fn state(&self) -> Vec<u8>;
@@ -53,12 +56,21 @@ pub fn config<S: Space>() -> Config<S> {
     config
 }
 
+fn owner<S: Space>() -> StoreOwner {
+    let config = config::<S>();
+    StoreOwner::new(config.id, &config.voters)
+}
+
 /// A command of Raft alone. The input selects its size.
 pub type Bytes = heapless::Vec<u8, 96>;
 
 impl<S: Space> FuzzMachine for Raft<Bytes, S, Bytes> {
     fn settings() -> Config<S> {
         config()
+    }
+
+    fn owner() -> StoreOwner {
+        owner::<S>()
     }
 
     fn status(&self) -> Status {
@@ -116,6 +128,10 @@ impl<A: FuzzApplication, S: Space, const SESSIONS: usize, const REPLIES: usize> 
 
     fn settings() -> Settings<S> {
         Settings::with_raft(config())
+    }
+
+    fn owner() -> StoreOwner {
+        owner::<S>()
     }
 
     fn status(&self) -> Status {

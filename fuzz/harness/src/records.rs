@@ -32,6 +32,7 @@ impl ConsistentLog {
                     log.term += tape.below(3) as u64;
                     record.push(0);
                     put_value(&mut record, &(log.term, tape.flag().then_some(1 + tape.below(3) as u64)));
+                    put_value(&mut record, &M::owner());
                 }
                 2 => log.put_checkpoint::<M>(tape, &mut record),
                 3 => {
@@ -78,7 +79,7 @@ impl ConsistentLog {
         self.snapshot_index = snapshot.map_or(0, |of| of.last_included.index.get());
         self.snapshot_term = snapshot.map_or(0, |of| of.last_included.term.get());
         self.terms.clear();
-        put_value(record, &(self.term, tape.flag().then_some(2_u64), snapshot));
+        put_value(record, &(self.term, tape.flag().then_some(2_u64), M::owner(), snapshot));
         self.put_entries::<M>(tape, record);
     }
 
@@ -118,7 +119,9 @@ pub fn put_unrelated_record<M: FuzzMachine>(tape: &mut Tape<'_>, record: &mut Ve
     let tag = tape.below(3) as u8;
     record.extend([M::RECORD_VERSION, tag]);
     match tag {
-        0 => return put_value(record, &(tape.number_near(&[3]), Some(tape.number_near(&[1, 2])))),
+        0 => {
+            return put_value(record, &(tape.number_near(&[3]), Some(tape.number_near(&[1, 2])), M::owner()));
+        }
         1 => put_value(record, &(tape.number_near(&[0, 2, 5]), tape.number_near(&[0, 2, 5]))),
         _ => {
             let snapshot = tape.flag().then(|| {
@@ -126,7 +129,7 @@ pub fn put_unrelated_record<M: FuzzMachine>(tape: &mut Tape<'_>, record: &mut Ve
                     (Term::new(tape.number_near(&[3])), Index::new(tape.number_near(&[0, 5])));
                 SnapshotId::new(Position { term, index }, tape.number_near(&[40]))
             });
-            put_value(record, &(tape.number_near(&[3]), Some(2_u64), snapshot));
+            put_value(record, &(tape.number_near(&[3]), Some(2_u64), M::owner(), snapshot));
         }
     }
     peer::put_entries::<M>(tape, &status, record);

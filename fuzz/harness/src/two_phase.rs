@@ -9,12 +9,15 @@ use crate::harness::Bytes;
 use crate::tape::Tape;
 use harness::NodeDriver;
 use quorate::GroupId;
-use quorate::codec::VERSION;
+use quorate::codec::RECORD_VERSION;
 use quorate::space::{Fixed, Heap};
 
 /// Small limits, so that inputs reach them.
 type Inline = Fixed<3, 4>;
 type Allocated = Heap<3, 4>;
+
+/// The version and the owner: node 1, without a list. The byte that follows names the log of the record.
+const RECORD_START: [u8; 3] = [RECORD_VERSION, 1, 0];
 
 /// Heap limit for a restore, per byte of input. A constant is added.
 const HEAP_PER_INPUT_BYTE: usize = 256;
@@ -53,8 +56,11 @@ fn single_node(mut tape: Tape<'_>) {
 fn restore_and_run(records: Vec<Vec<u8>>, mut tape: Tape<'_>) {
     let limit = HEAP_OVERHEAD_BYTES + HEAP_PER_INPUT_BYTE * records.iter().map(Vec::len).sum::<usize>();
     let mut disk = Disk::with_records(records);
-    // The first byte of a record names its log.
-    disk.log.iter_mut().for_each(|record| record.group = GroupId::new(record.bytes.starts_with(&[1]).into()));
+    for record in &mut disk.log {
+        let is_of_participant = record.bytes.get(RECORD_START.len()) == Some(&1);
+        record.group = GroupId::new(is_of_participant.into());
+    }
+
     let Ok(mut driver) = within_heap_limit(limit, || NodeDriver::<Allocated>::restore(disk)) else { return };
     driver.environment.has_foreign_disk = true;
     if driver.run(&mut tape).is_ok() {
@@ -83,7 +89,8 @@ fn unrelated_records(mut tape: Tape<'_>) {
     let mut disk = Vec::new();
     for _ in 0..tape.below(10) {
         let (side, mut record) = (tape.choose(&[1, 1, 0_u8]), Vec::new());
-        record.extend([side, VERSION]);
+        record.extend(RECORD_START);
+        record.push(side);
         if tape.byte() < 32 {
             record.push(8);
             (0..tape.below(4)).for_each(|_| generate::put_record(&mut tape, side, &mut record));

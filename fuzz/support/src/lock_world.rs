@@ -14,7 +14,7 @@ pub type LockNode<S> = Replicated<LockTable<S, 4, 4, 4, 32>, S, 4, 4>;
 /// same digest, in every build and on every platform.
 pub const STEPS: u32 = 20_000;
 pub const DIGESTS: [(u64, u64); 3] =
-    [(1, 0x55905fa05947fd7e), (2, 0x57de243d6d085d5b), (3, 0x11e744025e7ddeca)];
+    [(1, 0x67CB_81F6_C25F_97D6), (2, 0xFF13_8B90_E0A0_BE3D), (3, 0xB074_9C3E_FF1C_DCA6)];
 
 /// Settings for messages of at most two small frames.
 pub fn settings<S: Space>(id: NodeId) -> Settings<S> {

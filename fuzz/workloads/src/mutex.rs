@@ -1,6 +1,7 @@
 //! Simulation of mutual exclusion: one resource, which each node wants again and again.
 
 use crate::checks::timeouts::check_deadline;
+use crate::operator::{SettingsOf, wrong_lists};
 use quorate::space::Heap;
 use quorate::textbook::ricart_agrawala::{
     Acquired, Message, Reason, Refusal, Request, RicartAgrawala, SilentPeer, Ticket,
@@ -159,7 +160,7 @@ impl Workload<Machine> for Clients {
         Ok(())
     }
 
-    fn on_record(&mut self, at: At, incarnation: &u64) -> Check {
+    fn on_record(&mut self, at: At, (_, incarnation): &(quorate::StoreOwner, u64)) -> Check {
         self.unsynced.entry(at.node).or_default().push_back(*incarnation);
         Ok(())
     }
@@ -271,5 +272,12 @@ impl Workload<Machine> for Clients {
         } else {
             context.submit(node, 0, Request::Acquire);
         }
+    }
+
+    fn wrong_settings(&self, own: &SettingsOf<Machine>, _: bool) -> Vec<SettingsOf<Machine>> {
+        wrong_lists(own.id, &own.nodes)
+            .iter()
+            .map(|(id, nodes)| ClusterConfig::new(*id, nodes, own.timeout))
+            .collect()
     }
 }

@@ -193,7 +193,7 @@ impl Workload<Machine> for Observer {
         Ok(())
     }
 
-    fn on_record(&mut self, at: At, starts: &u32) -> Check {
+    fn on_record(&mut self, at: At, (_, starts): &(quorate::StoreOwner, u32)) -> Check {
         self.announced(at.node).written_starts = *starts;
         Ok(())
     }

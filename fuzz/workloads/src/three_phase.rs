@@ -1,5 +1,6 @@
 //! Simulation of three-phase commit: transactions that some nodes commit while others abort.
 
+use crate::operator::{SettingsOf, wrong_lists};
 use quorate::space::Heap;
 use quorate::textbook::three_phase::{Body, Event, Message, Record, Request, State, ThreePhase};
 use quorate::{ClusterConfig, Instant, NodeId, TxId};
@@ -272,6 +273,13 @@ impl Workload<Machine> for Transactions {
 
     fn ask(&mut self, node: NodeId, _: &str, context: &mut WorkloadContext<Machine>) {
         context.submit(node, 0, Request::Begin);
+    }
+
+    fn wrong_settings(&self, own: &SettingsOf<Machine>, _: bool) -> Vec<SettingsOf<Machine>> {
+        wrong_lists(own.id, &own.nodes)
+            .iter()
+            .map(|(id, nodes)| ClusterConfig::new(*id, nodes, own.timeout))
+            .collect()
     }
 }
 

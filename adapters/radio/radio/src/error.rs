@@ -41,6 +41,8 @@ impl<E> From<RestoreError> for Error<E> {
     fn from(error: RestoreError) -> Self {
         if let RestoreError::InvalidSettings(why) = error {
             Self::InvalidConfig(why)
+        } else if let RestoreError::OtherList = error {
+            Self::InvalidConfig("the flash has other founders: list those")
         } else {
             Self::InvalidRecords
         }

@@ -23,12 +23,13 @@ use quorate::paxos::Change;
 use quorate::paxos::register::{self, Outcome, Registers, Request};
 use quorate::paxos::synod::{Acceptor, Ballot};
 use quorate::space::Compact;
-use quorate::{DurableMachine, Input, Instant, Machine as _, NodeId, Rng, Unrestored};
+use quorate::{DurableMachine, Input, Instant, Machine as _, NodeId, Rng, StoreOwner, Unrestored};
 
 const MAX_NODES: usize = 7;
-/// The length of the longest record, which has a value, a ballot for each board, two further ballots, and
-/// three short numbers.
-const RECORD_BYTES: usize = MAX_COMMAND_BYTES + (MAX_NODES + 2) * u64::POSTCARD_MAX_SIZE + 3;
+/// The length of the longest record, which has a value, a ballot for each board, two further ballots, its
+/// owner, and three short numbers.
+const RECORD_BYTES: usize =
+    MAX_COMMAND_BYTES + (MAX_NODES + 2) * u64::POSTCARD_MAX_SIZE + StoreOwner::MAX_BYTES + 3;
 /// A buffer size that always suffices for [`Flash::read_log`].
 const BUFFER_BYTES: usize = 2 * RECORD_BYTES + 72;
 /// How often the interval between claims doubles while some board does not admit this one.
@@ -59,8 +60,8 @@ impl<C: Change<Value: MaxSize>, const NODES: usize> RegisterMemory<C, NODES> {
         );
         assert!(NODES >= 1 && NODES <= MAX_NODES, "a register has 1 to 7 boards");
         assert!(
-            RECORD_BYTES + u64::POSTCARD_MAX_SIZE <= MESSAGE_BYTES,
-            "a message has one number more than a record"
+            RECORD_BYTES - StoreOwner::MAX_BYTES + u64::POSTCARD_MAX_SIZE <= MESSAGE_BYTES,
+            "a message has one number in place of the owner of a record"
         );
         Sizes { record_bytes: RECORD_BYTES, snapshot_bytes: 0, buffer_bytes: BUFFER_BYTES }
     };

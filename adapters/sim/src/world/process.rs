@@ -26,13 +26,22 @@ impl<M: DurableMachine + 'static, S: Workload<M>> World<M, S> {
         }
         let (records, snapshots) = node.store.durable();
         let mut records = records.peekable();
-        environment.aim.counts.restarts_with_records += u64::from(records.peek().is_some());
+        let has_records = records.peek().is_some();
+        environment.aim.counts.restarts_with_records += u64::from(has_records);
+
+        let seed = environment.rng.next_u64();
+        let now = environment.read_clock(index);
+        let mistakes = workload.wrong_settings(&node.settings, !snapshots.is_empty());
+        if has_records && let Some(wrong) = mistakes.get(seed as usize % (mistakes.len() + 1)) {
+            let stored = StoredState { records: node.store.durable().0, snapshots: &snapshots };
+            let is_refused = M::restore(wrong, seed, now, stored).is_err_and(|error| !error.is_damaged());
+            crate::ensure(is_refused, "a store refuses other settings", || at.node.to_string())?;
+        }
+
         let stored = StoredState { records, snapshots: &snapshots };
-        let machine =
-            M::restore(&node.settings, environment.rng.next_u64(), environment.read_clock(index), stored)
-                .map_err(|fault| {
-                    BrokenInvariant::new("a node restores from its disk", format!("{}: {fault}", at.node))
-                })?;
+        let machine = M::restore(&node.settings, seed, now, stored).map_err(|fault| {
+            BrokenInvariant::new("a node restores from its disk", format!("{}: {fault}", at.node))
+        })?;
         environment.trace.note(index, || Happening::Start);
         workload.on_restored(at, &machine)?;
         node.machine = Some(machine);

@@ -269,6 +269,13 @@ pub trait Workload<M: DurableMachine> {
         true
     }
 
+    /// Settings that an operator may use by mistake in place of `own`, and that a node with records has to
+    /// refuse. Before some restarts, the world tries one of them.
+    fn wrong_settings(&self, own: &M::Settings, has_snapshot: bool) -> Vec<M::Settings> {
+        let _ = (own, has_snapshot);
+        Vec::new()
+    }
+
     /// The result of [`WorkloadContext::copy_disk`].
     fn on_disk_copied(&mut self, node: NodeId, copy: Disk) {
         let _ = (node, copy);

@@ -2,13 +2,13 @@
 //! and `docs/internals/reference/record-formats.md` describe both.
 
 use super::{Counters, Document, Message, Origin, Peer, Record, Remote, Respondent};
-use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode_exact, encode};
+use crate::codec::{BufferFull, Malformed, Sink, decode_exact, encode};
 use crate::crdt::Actor;
 use crate::machine::durable::Ledger;
 use crate::space::List;
 use crate::{
     ClusterConfig, DurableMachine, HostedMachine, Instant, Membership, RecordKind, Records, RestoreError,
-    Rng, Space, StoredState,
+    Rng, Space, StoreOwner, StoredState,
 };
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -53,10 +53,10 @@ where
         seed: u64,
         stored: StoredState<'_, impl Records>,
     ) -> Result<(), RestoreError> {
-        stored.records.try_for_each_record(|bytes| match bytes.split_first() {
-            Some((&VERSION, record)) => self.replay(&decode_exact(record)?),
-            Some((&version, _)) => Err(Malformed::Version(version).into()),
-            None => Err(Malformed::Content.into()),
+        let owner = StoreOwner::new(self.config.id, &[]);
+        stored.records.try_for_each_record(|bytes| {
+            let (incarnation, is_checkpoint, delta) = decode_exact(owner.open_record(bytes)?)?;
+            self.replay(&Record { owner, incarnation, is_checkpoint, delta })
         })?;
         self.start(seed)
     }
@@ -70,8 +70,8 @@ where
     }
 
     fn encode_record(record: &Record<D>, sink: &mut impl Sink) -> Result<(), BufferFull> {
-        sink.put(&[VERSION])?;
-        encode(record, sink)
+        record.owner.begin_record(sink)?;
+        encode(&(record.incarnation, record.is_checkpoint, &record.delta), sink)
     }
 
     fn record_kind<'r>(record: &'r Record<D>) -> RecordKind<'r> {

@@ -1,11 +1,11 @@
 //! Interface to drivers, and the encoding of messages and records.
 //!
-//! A message is a tag and its fields. A record is a version, and then for each register its number, the
+//! A message is a tag and its fields. A record has its owner, and then for each register its number, the
 //! promised and the accepted ballot, and the contents: the value and a list of ballots.
 
 use super::message::{AcceptorRequest, Answer, Contents, Message, Record};
 use super::{Config, Outcome, Registers, Ticket};
-use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode, decode_numbers, encode, encode_numbers};
+use crate::codec::{BufferFull, Malformed, Sink, decode, decode_numbers, encode, encode_numbers};
 use crate::paxos::Change;
 use crate::paxos::synod::{Acceptor, Ballot, Conflict};
 use crate::space::List;
@@ -29,11 +29,7 @@ where
         stored: StoredState<'_, impl Records>,
     ) -> Result<(), RestoreError> {
         stored.records.try_for_each_record(|record| {
-            let (&version, mut record) = record.split_first().ok_or(Malformed::Content)?;
-            if version != VERSION {
-                return Err(Malformed::Version(version).into());
-            }
-
+            let mut record = self.config.owner().open_record(record)?;
             while !record.is_empty() {
                 let (number, promised, accepted): (u16, _, _) = decode(&mut record)?;
                 let register = self
@@ -100,7 +96,7 @@ where
     }
 
     fn encode_record(record: &Record<'_, C::Value, S>, sink: &mut impl Sink) -> Result<(), BufferFull> {
-        sink.put(&[VERSION])?;
+        record.owner.begin_record(sink)?;
 
         let mut result = Ok(());
         record.for_each(|number, acceptor| {

@@ -2,6 +2,7 @@
 
 use super::Register;
 use crate::Space;
+use crate::StoreOwner;
 use crate::paxos::synod::{Acceptor, Ballot, Conflict};
 use crate::space::List;
 use core::fmt;
@@ -118,6 +119,7 @@ impl<V: fmt::Debug, S: Space> fmt::Debug for Contents<V, S> {
 /// The state of consecutive registers: one register after a change, or all registers for a checkpoint. The
 /// latest record of a register replaces the earlier ones.
 pub struct Record<'a, V, S: Space> {
+    pub(super) owner: StoreOwner,
     pub(super) first: usize,
     pub(super) registers: &'a [Register<V, S>],
     /// True if the record contains all registers, so that earlier records are obsolete.

@@ -1,9 +1,9 @@
 //! Interface to drivers, and the encoding of messages and records.
 //!
-//! A message is a tag and its fields. A record is a version and its fields.
+//! A message is a tag and its fields. A record is a version, its owner and its fields.
 
 use super::{Entry, Message, MultiPaxos, Record};
-use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode, decode_batch, encode, encode_batch};
+use crate::codec::{BufferFull, Malformed, Sink, decode, decode_batch, encode, encode_batch};
 use crate::paxos::synod::{Ballot, Conflict};
 use crate::{
     ClusterConfig, Command, DurableMachine, HostedMachine, Index, Instant, RecordKind, Records, RestoreError,
@@ -23,12 +23,9 @@ impl<C: Command, S: Space> DurableMachine for MultiPaxos<C, S> {
         seed: u64,
         stored: StoredState<'_, impl Records>,
     ) -> Result<(), RestoreError> {
-        stored.records.try_for_each_record(|mut record| {
-            let (version, promised, chosen, after): (u8, Ballot, Index, Index) = decode(&mut record)?;
-            if version != VERSION {
-                return Err(Malformed::Version(version).into());
-            }
-
+        stored.records.try_for_each_record(|record| {
+            let mut record = self.config.owner().open_record(record)?;
+            let (promised, chosen, after): (Ballot, Index, Index) = decode(&mut record)?;
             self.promised = promised;
             self.chosen = chosen;
 
@@ -86,7 +83,8 @@ impl<C: Command, S: Space> DurableMachine for MultiPaxos<C, S> {
     }
 
     fn encode_record(record: &Record<'_, C>, sink: &mut impl Sink) -> Result<(), BufferFull> {
-        encode(&(VERSION, record.promised, record.chosen, record.after), sink)?;
+        record.owner.begin_record(sink)?;
+        encode(&(record.promised, record.chosen, record.after), sink)?;
         encode_batch(&record.entries, sink)
     }
 

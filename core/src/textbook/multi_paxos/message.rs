@@ -1,7 +1,7 @@
 //! Messages between nodes, and records.
 
 use crate::paxos::synod::{Ballot, Conflict};
-use crate::{Batch, Index};
+use crate::{Batch, Index, StoreOwner};
 
 /// An entry of the log.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -58,6 +58,8 @@ pub enum Message<'a, C> {
 /// A record: the state of the node, and the entries that it has accepted since the previous one.
 #[derive(Debug)]
 pub struct Record<'a, C> {
+    /// The settings of this node.
+    pub owner: StoreOwner,
     /// The highest promised ballot. One promise covers all entries.
     pub promised: Ballot,
     /// Up to this index, all entries are chosen.

@@ -1,7 +1,7 @@
 //! Interface to drivers, and the encoding of messages and records.
 
 use super::{Message, Phase, Record, State, ThreePhase, Transaction};
-use crate::codec::{self, BufferFull, Malformed, Sink, VERSION};
+use crate::codec::{self, BufferFull, Malformed, Sink};
 use crate::machine::durable::Ledger;
 use crate::space::List;
 use crate::{
@@ -26,7 +26,7 @@ impl<S: Space> DurableMachine for ThreePhase<S> {
         self.ledger = Ledger::new(seed);
 
         stored.records.try_for_each_record(|record| {
-            let mut states = codec::without_version(record)?;
+            let mut states = self.config.owner().open_record(record)?;
             for transaction in self.transactions.iter_mut() {
                 let (number, state) = codec::decode(&mut states)?;
                 transaction.number = number;
@@ -64,7 +64,7 @@ impl<S: Space> DurableMachine for ThreePhase<S> {
     }
 
     fn encode_record(record: &Record<'_>, sink: &mut impl Sink) -> Result<(), BufferFull> {
-        sink.put(&[VERSION])?;
+        record.1.begin_record(sink)?;
         record.transactions().try_for_each(|transaction| codec::encode(&transaction, sink))
     }
 

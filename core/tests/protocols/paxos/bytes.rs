@@ -13,6 +13,9 @@ use std::time::Duration;
 
 type Node = Registers<Update<u32>, Fixed<3, 12, 1, 4>, 2>;
 
+/// The version, and node 1 as the only node of its list.
+const RECORD_START: [u8; 7] = [2, 1, 175, 202, 155, 209, 13];
+
 #[test]
 fn messages_and_records_have_golden_bytes() {
     let mut cluster = Driver::<Node>::of(1, Config::new);
@@ -21,8 +24,8 @@ fn messages_and_records_have_golden_bytes() {
     // Version, register, promised, accepted, value, number of changes, change. Ballots are round * 65,536 +
     // node.
     let (first, second) = ([0x81, 0x80, 4], [0x81, 0x80, 8]);
-    let prepared = [&[1, 1][..], &first, &[0, 0, 0]].concat();
-    let accepted = [&[1, 1][..], &second, &first, &[0xAC, 2, 1], &first].concat();
+    let prepared = [&RECORD_START[..], &[1], &first, &[0, 0, 0]].concat();
+    let accepted = [&RECORD_START[..], &[1], &second, &first, &[0xAC, 2, 1], &first].concat();
     assert_eq!(records, [prepared, accepted]);
 
     let contents = node.acceptor(1).expect("a register").value().clone();
@@ -89,8 +92,8 @@ fn forged_messages_cause_no_panic() {
 fn record_that_chooses_a_missing_entry_is_refused() {
     let id = NodeId::new(1);
     let restore = |chosen| {
-        // Version, promised, chosen, the index before the entries, number of entries.
-        let disk = Disk::with_records([vec![1, 0, chosen, 0, 0]]);
+        // Promised, chosen, the index before the entries, number of entries.
+        let disk = Disk::with_records([[&RECORD_START[..], &[0, chosen, 0, 0]].concat()]);
         disk.restore::<MultiPaxos<u32, Heap<3, 64>>>(&config(id, &[id]), 1, Instant::default()).err()
     };
 

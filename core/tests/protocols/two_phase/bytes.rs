@@ -57,13 +57,17 @@ fn restore(records: &[&[u8]]) -> Result<TestNode, quorate::RestoreError> {
 }
 
 /// Checks both directions of the encoding. Damaged bytes are rejected or harmless.
-fn assert_record_bytes<'a>(record: &ByRole<Record<'a, u32>, Record<'a, u32>>, golden: &[u8]) {
-    assert_eq!(encoded(|sink| TestNode::encode_record(record, sink)), golden);
+fn assert_record_bytes<'a>(record: ByRole<Record<'a, u32>, Record<'a, u32>>, golden: &[u8]) {
+    assert_eq!(
+        encoded(|sink| TestNode::encode_record(&(quorate::StoreOwner::new(node(1), &[]), record), sink)),
+        golden
+    );
     assert_restores(golden);
 }
 
 /// Node 1 has reserved numbers below 400, and is prepared in a transaction of node 2.
-const BEFORE: [&[u8]; 2] = [&[0, 1, 0, 0x90, 3], &[1, 1, 3, 2, 0xAC, 2, 5, 1, 9, 2, 1, 0, 3, 0, 1, 0xC8, 1]];
+const BEFORE: [&[u8]; 2] =
+    [&[2, 1, 0, 0, 0, 0x90, 3], &[2, 1, 0, 1, 3, 2, 0xAC, 2, 5, 1, 9, 2, 1, 0, 3, 0, 1, 0xC8, 1]];
 
 fn assert_restores(golden: &[u8]) {
     let [numbered, promised] = BEFORE;
@@ -126,12 +130,15 @@ fn participant_message_bytes_are_stable() {
 #[test]
 fn coordinator_record_bytes_are_stable() {
     let (tx, participants) = (TxId { coordinator: node(1), number: 300 }, [2, 3].map(node));
-    assert_record_bytes(&ByRole::Coordinator(Record::NumbersReserved { below: 300 }), &[0, 1, 0, 0xAC, 2]);
     assert_record_bytes(
-        &ByRole::Coordinator(Record::Committed { tx, participants: Participants::of(&participants) }),
-        &[0, 1, 1, 1, 0xAC, 2, 2, 2, 0, 3, 0],
+        ByRole::Coordinator(Record::NumbersReserved { below: 300 }),
+        &[2, 1, 0, 0, 0, 0xAC, 2],
     );
-    assert_record_bytes(&ByRole::Coordinator(Record::End { tx }), &[0, 1, 2, 1, 0xAC, 2]);
+    assert_record_bytes(
+        ByRole::Coordinator(Record::Committed { tx, participants: Participants::of(&participants) }),
+        &[2, 1, 0, 0, 1, 1, 0xAC, 2, 2, 2, 0, 3, 0],
+    );
+    assert_record_bytes(ByRole::Coordinator(Record::End { tx }), &[2, 1, 0, 0, 2, 1, 0xAC, 2]);
 }
 
 #[test]
@@ -147,32 +154,41 @@ fn participant_record_bytes_are_stable() {
             write_set: Batch::from_slice(&write_set),
         })
     };
-    assert_record_bytes(&promised(prepare_id(5)), &[1, 1, 3, 2, 0xAC, 2, 5, 1, 9, 2, 1, 0, 3, 0, 1, 0xC8, 1]);
-    assert_record_bytes(&promised(prepare_id(0)), &[1, 1, 3, 2, 0xAC, 2, 0, 1, 9, 2, 1, 0, 3, 0, 1, 0xC8, 1]);
-    assert_record_bytes(&ByRole::Participant(Record::End { tx: TX }), &[1, 1, 2, 2, 0xAC, 2]);
-    assert_record_bytes(&ByRole::Participant(Record::VotedAbort { tx: TX }), &[1, 1, 4, 2, 0xAC, 2]);
-    assert_record_bytes(&ByRole::Participant(Record::OnePhaseCommitted { tx: TX }), &[1, 1, 5, 2, 0xAC, 2]);
     assert_record_bytes(
-        &ByRole::Participant(Record::HeuristicDecision { tx: TX, commit: true }),
-        &[1, 1, 6, 2, 0xAC, 2, 1],
+        promised(prepare_id(5)),
+        &[2, 1, 0, 1, 3, 2, 0xAC, 2, 5, 1, 9, 2, 1, 0, 3, 0, 1, 0xC8, 1],
     );
     assert_record_bytes(
-        &ByRole::Participant(Record::AppliedThrough { coordinator: node(2), number: 300 }),
-        &[1, 1, 7, 2, 0xAC, 2],
+        promised(prepare_id(0)),
+        &[2, 1, 0, 1, 3, 2, 0xAC, 2, 0, 1, 9, 2, 1, 0, 3, 0, 1, 0xC8, 1],
+    );
+    assert_record_bytes(ByRole::Participant(Record::End { tx: TX }), &[2, 1, 0, 1, 2, 2, 0xAC, 2]);
+    assert_record_bytes(ByRole::Participant(Record::VotedAbort { tx: TX }), &[2, 1, 0, 1, 4, 2, 0xAC, 2]);
+    assert_record_bytes(
+        ByRole::Participant(Record::OnePhaseCommitted { tx: TX }),
+        &[2, 1, 0, 1, 5, 2, 0xAC, 2],
+    );
+    assert_record_bytes(
+        ByRole::Participant(Record::HeuristicDecision { tx: TX, commit: true }),
+        &[2, 1, 0, 1, 6, 2, 0xAC, 2, 1],
+    );
+    assert_record_bytes(
+        ByRole::Participant(Record::AppliedThrough { coordinator: node(2), number: 300 }),
+        &[2, 1, 0, 1, 7, 2, 0xAC, 2],
     );
 }
 
 #[test]
 fn checkpoint_replaces_all_earlier_records() {
-    let coordinator = [0, 1, 8, 0, 0xAD, 2, 1, 1, 0xAC, 2, 1, 2, 5];
+    let coordinator = [2, 1, 0, 0, 8, 0, 0xAD, 2, 1, 1, 0xAC, 2, 1, 2, 5];
     assert_restores(&coordinator);
-    let restored = restore(&[&[0, 1, 1, 1, 7, 1, 2, 5], &coordinator]).expect("sound");
+    let restored = restore(&[&[2, 1, 0, 0, 1, 1, 7, 1, 2, 5], &coordinator]).expect("sound");
     let all: Vec<_> = restored.coordinator().transactions().map(|(tx, _)| tx.number).collect();
     assert_eq!(all, [300]);
-    let participant = [1, 1, 8, 7, 2, 9, 4, 2, 0xAC, 2, 5, 2, 0xAD, 2];
+    let participant = [2, 1, 0, 1, 8, 7, 2, 9, 4, 2, 0xAC, 2, 5, 2, 0xAD, 2];
     assert_restores(&participant);
     assert_eq!(restore(&[&participant]).expect("sound").participant().transactions().count(), 2);
     // A checkpoint within a checkpoint, and a later version.
-    assert!(restore(&[&[1, 1, 8, 8]]).is_err());
-    assert!(restore(&[&[1, 2, 2, 2, 7]]).is_err());
+    assert!(restore(&[&[2, 1, 0, 1, 8, 8]]).is_err());
+    assert!(restore(&[&[3, 1, 0, 1, 2, 2, 7]]).is_err());
 }

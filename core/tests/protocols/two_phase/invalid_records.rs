@@ -1,14 +1,15 @@
 //! Records that no node writes are rejected, or restore a machine that works.
 
 use super::cluster::{Space, TestNode, node};
-use quorate::codec::VERSION;
+use quorate::codec::RECORD_VERSION;
 use quorate::two_phase::participant::{Event, Reason, Request};
 use quorate::two_phase::{ByRole, Config};
 use quorate::{DurableMachine, Instant, Machine, Output, RestoreError, StoredState, TxId};
 
-/// Restores a node from records of the coordinator (0) or the participant (1). The version is added.
+/// Restores a node from records of the coordinator (0) or the participant (1). The owner is added.
 fn restore(records: &[(u8, &[u8])]) -> Result<TestNode, RestoreError> {
-    let bytes: Vec<_> = records.iter().map(|(side, record)| [&[*side, VERSION], *record].concat()).collect();
+    let bytes: Vec<_> =
+        records.iter().map(|(side, record)| [&[RECORD_VERSION, 1, 0, *side], *record].concat()).collect();
     let records = bytes.iter().map(Vec::as_slice);
     let config = Config::<Space>::new(node(1), &[1, 2, 3].map(node));
     DurableMachine::restore(&config, 1, Instant::default(), StoredState { records, snapshots: &[] })

@@ -167,7 +167,7 @@ impl<S: Space> Environment<TestNode<S>> for History {
 
     fn on_record(&mut self, record: &<TestNode<S> as Machine>::Record<'_>) {
         let (log, mut facts) = (TestNode::<S>::record_group(record).get() as usize, Vec::new());
-        let (ByRole::Coordinator(record) | ByRole::Participant(record)) = record;
+        let (_, ByRole::Coordinator(record) | ByRole::Participant(record)) = record;
         oracle::facts(record, &mut facts);
         self.entries.push(DiskEntry { log, facts });
     }

@@ -52,7 +52,8 @@ pub(super) fn age(settings: &Settings<ReplicatedChain>, starts: u64, disk: &mut 
     let entries: Vec<_> =
         [LogOperation::OpenSession { client_id: 1 }].into_iter().chain(operations).map(entry).collect();
     let (after, entries) = (Index::default(), Batch::from_slice(&entries));
-    disk.add_record::<Node>(&Record::Table(raft::Record::HardState { term, vote: None }));
+    let owner = quorate::StoreOwner::new(identity.id, &Vec::from_iter(identity.founders.keys().copied()));
+    disk.add_record::<Node>(&Record::Table(raft::Record::HardState { owner, term, vote: None }));
     disk.add_record::<Node>(&Record::Table(raft::Record::Append { after, commit: after, entries }));
 
     let nothing = StoredState { records: std::iter::empty(), snapshots: &[] };

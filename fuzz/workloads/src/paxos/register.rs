@@ -8,6 +8,7 @@ mod explored;
 pub use explored::{Changes, ExploredMachine};
 
 use crate::checks::timeouts::Timeouts;
+use crate::operator::{SettingsOf, wrong_lists};
 use quorate::paxos::Change;
 use quorate::paxos::register::{
     AcceptorRequest, Answer, Config, Event, Message, Outcome, Reason, Record, Registers, Request, Ticket,
@@ -450,5 +451,9 @@ impl Workload<Machine> for Clients {
 
     fn coverage(&self) -> Coverage {
         self.coverage.clone()
+    }
+
+    fn wrong_settings(&self, own: &SettingsOf<Machine>, _: bool) -> Vec<SettingsOf<Machine>> {
+        wrong_lists(own.id, &own.nodes).iter().map(|(id, nodes)| Config::new(*id, nodes)).collect()
     }
 }

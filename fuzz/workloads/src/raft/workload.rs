@@ -9,6 +9,7 @@ use super::rounds::ReadRounds;
 use super::timers::Timers;
 use crate::checks::raft::{Observation, TimingChecker};
 use crate::checks::replicated::random_elections;
+use crate::operator::{SettingsOf, wrong_lists};
 use quorate::raft::{
     CommitPropagation, Config, Event, Message, ReadTicket, Reason, Record, Request, Role, Ticket,
 };
@@ -463,5 +464,12 @@ impl Workload<Machine> for Proposals {
         } else {
             self.propose(node, context);
         }
+    }
+
+    fn wrong_settings(&self, own: &SettingsOf<Machine>, has_snapshot: bool) -> Vec<SettingsOf<Machine>> {
+        // The members in a snapshot take the place of the list.
+        let refused =
+            wrong_lists(own.id, &own.voters).into_iter().filter(|(id, _)| *id != own.id || !has_snapshot);
+        refused.map(|(id, voters)| quorate::raft::Config::new(id, &voters)).collect()
     }
 }

@@ -132,7 +132,7 @@ impl Workload<Machine> for Transactions {
     fn on_record(
         &mut self,
         at: At,
-        record: &ByRole<Record<'_, AccountSteps>, Record<'_, AccountSteps>>,
+        (_, record): &(quorate::StoreOwner, ByRole<Record<'_, AccountSteps>, Record<'_, AccountSteps>>),
     ) -> Check {
         self.steps.on_record(at.node, record)
     }

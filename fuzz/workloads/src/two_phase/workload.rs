@@ -7,6 +7,7 @@ use super::path::Path;
 use super::steps::Steps;
 use super::transactions::{TransactionHistory, check_balances, check_serializable};
 use crate::checks::timeouts::{Timeouts, check_deadline};
+use crate::operator::{SettingsOf, wrong_lists};
 use quorate::space::Heap;
 use quorate::two_phase::coordinator::{self, Outcome};
 use quorate::two_phase::participant::{self, Request};
@@ -361,7 +362,7 @@ impl Workload<Machine> for Transfers {
     fn on_record(
         &mut self,
         at: At,
-        record: &ByRole<Record<'_, AccountSteps>, Record<'_, AccountSteps>>,
+        (_, record): &(quorate::StoreOwner, ByRole<Record<'_, AccountSteps>, Record<'_, AccountSteps>>),
     ) -> Check {
         self.steps.on_record(at.node, record)?;
         match *record {
@@ -465,5 +466,10 @@ impl Workload<Machine> for Transfers {
 
     fn view(&self, _: NodeId, machine: &Machine) -> NodeView {
         super::view(machine)
+    }
+
+    fn wrong_settings(&self, own: &SettingsOf<Machine>, _: bool) -> Vec<SettingsOf<Machine>> {
+        let others = wrong_lists(own.id, &own.nodes).into_iter().filter(|(id, _)| *id != own.id);
+        others.map(|(id, _)| Config { id, ..own.clone() }).collect()
     }
 }

@@ -269,8 +269,9 @@ fn messages_and_records_have_golden_bytes() {
     ] {
         assert_bytes::<RicartAgrawala<Space>>(&ricart_agrawala::Message { incarnation: 300, body }, golden);
     }
-    assert_eq!(first_record::<RicartAgrawala<Space>>(ricart_agrawala::Request::Acquire), [1, 1]);
-    assert_eq!(first_record::<ThreePhase<Space>>(three_phase::Request::Begin), [1, 1, 1, 0, 5, 0, 5]);
+    let record = |fields: &[u8]| [&[2, 1, 133, 188, 160, 153, 10], fields].concat();
+    assert_eq!(first_record::<RicartAgrawala<Space>>(ricart_agrawala::Request::Acquire), record(&[1]));
+    assert_eq!(first_record::<ThreePhase<Space>>(three_phase::Request::Begin), record(&[1, 1, 0, 5, 0, 5]));
 }
 
 fn new_node<M: DurableMachine<Settings = ClusterConfig<Space>>>() -> M {

@@ -94,6 +94,7 @@ impl<A: Application + 'static, S: Space, const SESSIONS: usize, const REPLIES: u
     ) -> Result<Replicated<A, S, SESSIONS, REPLIES>, StorageError> {
         let snapshot = SnapshotId::new(last, head.len() as u64);
         let checkpoint = Record::Checkpoint {
+            owner: (self.settings)().raft.owner(),
             term: last.term,
             vote: None,
             snapshot: Some(snapshot),

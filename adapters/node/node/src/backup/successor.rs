@@ -105,7 +105,7 @@ impl<'t> FirstNode<'t> {
             Err(WriteError::Body(error)) => return Err(Error::setup_from(error)),
         };
 
-        let checkpoint = cluster::Record::Machine(state.checkpoint(snapshot));
+        let checkpoint = cluster::Record::Machine(state.checkpoint(id, snapshot));
         let mut record = Vec::new();
         Cluster::<Replicated<A, S, SESSIONS, REPLIES>>::encode_record(&checkpoint, &mut record)
             .map_err(Error::setup_from)?;

@@ -63,7 +63,8 @@ fn coordinator_with_exhausted_numbers_is_rejected() {
     let config = quorate::two_phase::Config::new(ids[0], &ids);
     let records = [quorate::two_phase::ByRole::Coordinator(quorate::two_phase::Record::NumbersReserved {
         below: u64::MAX,
-    })];
+    })]
+    .map(|record| (quorate::StoreOwner::new(node(1), &[]), record));
     assert!(TestNode::restore(config, 1, quorate::Instant::default(), records).is_err());
 }
 

@@ -151,12 +151,12 @@ impl ReplayedDisk {
     pub(super) fn write<C: Serialize>(&mut self, record: &Record<'_, C>, printer: &mut EntryHasher) {
         let before = self.unsynced_entries.len();
         let effect = match *record {
-            Record::HardState { term, vote } => LogChange::State { term, vote },
+            Record::HardState { term, vote, .. } => LogChange::State { term, vote },
             Record::Append { after, entries, .. } => {
                 entries.for_each(|entry| self.unsynced_entries.push_back(printer.hash_entry(entry)));
                 LogChange::Append { after, count: entries.len() }
             }
-            Record::Checkpoint { term, vote, snapshot, entries } => {
+            Record::Checkpoint { term, vote, snapshot, entries, .. } => {
                 entries.for_each(|entry| self.unsynced_entries.push_back(printer.hash_entry(entry)));
                 let base = snapshot.map_or(Position::ORIGIN, |of| of.last_included);
                 LogChange::Checkpoint { term, vote, base, count: entries.len() }

@@ -1,0 +1,78 @@
+//! The settings under which a store was written.
+
+use crate::codec::{self, BufferFull, Malformed, RECORD_VERSION, Sink};
+use crate::rng::mix;
+use crate::{NodeId, RestoreError};
+
+/// The node whose votes and promises a store holds, and the nodes whose quorums they count in.
+///
+/// A machine names the owner in its first record and in each checkpoint, and never in a snapshot, which peers
+/// copy. It refuses to start with other settings.
+///
+/// ```
+/// use quorate::{NodeId, StoreOwner};
+///
+/// let owner = |nodes: [u64; 2]| StoreOwner::new(NodeId::new(1), &nodes.map(NodeId::new));
+/// assert_eq!(owner([1, 2]), owner([2, 1]));
+/// assert!(owner([1, 2]).check(owner([1, 3])).is_err());
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
+pub struct StoreOwner {
+    id: NodeId,
+    /// A hash of the list that ignores its order. It has 32 bits.
+    nodes: u64,
+}
+
+impl StoreOwner {
+    /// The longest encoding.
+    pub const MAX_BYTES: usize = 10 + 5;
+
+    /// `nodes` is empty if the list may change without a change to the meaning of the records.
+    #[cfg_attr(target_pointer_width = "32", inline(never))]
+    pub fn new(id: NodeId, nodes: &[NodeId]) -> Self {
+        Self { id, nodes: nodes.iter().fold(0, |hash, node| hash ^ mix(!node.get()) >> 32) }
+    }
+
+    /// Checks that a node with the settings `own` may continue from the store of this owner.
+    ///
+    /// # Errors
+    /// The setting that differs.
+    pub const fn check(self, own: Self) -> Result<(), RestoreError> {
+        if self.id.get() != own.id.get() {
+            return Err(RestoreError::OtherNode(self.id));
+        }
+        if self.nodes != own.nodes {
+            return Err(RestoreError::OtherList);
+        }
+        Ok(())
+    }
+
+    pub(crate) const fn with_list_of(self, other: Self) -> Self {
+        Self { nodes: other.nodes, ..self }
+    }
+
+    /// Encodes the start of a record: the version of the format, and the owner.
+    pub(crate) fn begin_record(self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        codec::encode_numbers(&[RECORD_VERSION.into(), self.id.get(), self.nodes], sink)
+    }
+
+    /// Checks that a record [begins](Self::begin_record) with this owner, and returns the rest.
+    pub(crate) fn open_record(self, mut record: &[u8]) -> Result<&[u8], RestoreError> {
+        let version = *record.split_off_first().ok_or(Malformed::Content)?;
+        if version != RECORD_VERSION {
+            return Err(Malformed::Version(version).into());
+        }
+
+        Self::decode(&mut record)?.check(self)?;
+        Ok(record)
+    }
+
+    pub(crate) fn encode(self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
+        codec::encode_numbers(&[self.id.get(), self.nodes], sink)
+    }
+
+    pub(crate) fn decode(input: &mut &[u8]) -> Result<Self, Malformed> {
+        let [id, nodes] = codec::decode_numbers(input)?;
+        Ok(Self { id: NodeId::new(id), nodes })
+    }
+}
