@@ -112,8 +112,8 @@ impl<M: DurableMachine, S: Store> Driver<M, S> {
     /// message for a peer, and `on_event` with each event for the application.
     ///
     /// # Errors
-    /// The store has failed, or a snapshot is damaged. The node then stays stopped: open the store again, and
-    /// [`start`](Self::start) a new driver.
+    /// The store has failed, a snapshot is damaged, or the log has other limits. The node then stays stopped:
+    /// open the store again, and [`start`](Self::start) a new driver.
     pub fn step(
         &mut self,
         now: Instant,
@@ -143,6 +143,7 @@ impl<M: DurableMachine, S: Store> Driver<M, S> {
                 None => self.sync(now)?,
             }
         }
+        self.machine.check()?;
 
         self.state = State::Idle;
         Ok(())

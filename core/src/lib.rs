@@ -174,7 +174,7 @@ use machine::{application, bounded, cluster_config, durable_machine, state};
 #[doc(inline)]
 pub use base::{codec, space};
 
-pub use application::{Application, EntryMeta, Timestamp};
+pub use application::{Application, EntryMeta, LimitsHash, Timestamp};
 pub use base::wall_time::WallTime;
 pub use batch::Batch;
 pub use bounded::Bounded;

@@ -34,6 +34,7 @@ mod durable_machine;
 mod forward;
 #[cfg(feature = "alloc")]
 mod group;
+mod limits;
 mod operation;
 pub(crate) mod output;
 mod pending;
@@ -194,6 +195,8 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     version: u8,
     /// The next entry activates a version that this release does not know.
     is_outdated: bool,
+    /// The next entry sets other limits than this build has.
+    has_other_limits: bool,
 
     // Inputs of the host.
     required_version: RequiredVersion,

@@ -395,6 +395,10 @@ impl<M: HostedMachine> DurableMachine for Cluster<M> {
         }
     }
 
+    fn check(&self) -> Result<(), RestoreError> {
+        self.machine().map_or(Ok(()), M::check)
+    }
+
     fn free_storage(&mut self, now: Instant) {
         if let Some((_, machine)) = self.running(now) {
             machine.free_storage(now);

@@ -43,7 +43,8 @@ use crate::lock_service::lease_holder::{Action, Input};
 use crate::lock_service::{self, Command, LockOptions, LockTable, SessionId, Token, Wait};
 use crate::space::Heap;
 use crate::{
-    Application, CommandIndex, EntryMeta, Event, FrozenDigest, FrozenSnapshot, Index, Timestamp, WallTime,
+    Application, CommandIndex, EntryMeta, Event, FrozenDigest, FrozenSnapshot, Index, LimitsHash, Timestamp,
+    WallTime,
 };
 use commands::Unpacked;
 
@@ -427,6 +428,10 @@ impl Application for Sequencer {
 
     fn freeze_digest(&self, _: u8) -> Option<FrozenDigest> {
         None
+    }
+
+    fn limits(version: u8) -> LimitsHash {
+        Locks::limits(version)
     }
 }
 

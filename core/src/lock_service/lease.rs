@@ -37,7 +37,13 @@ pub(super) struct Sessions<S: Space, const N: usize> {
 impl<S: Space, const N: usize> Sessions<S, N> {
     /// Opens or renews the session of a client, and returns its ID and expiry. Returns `None` if the table is
     /// full.
-    pub(super) fn open(&mut self, now: EntryMeta, client: u64, ttl: Ttl) -> Option<(SessionId, Timestamp)> {
+    pub(super) fn open(
+        &mut self,
+        now: EntryMeta,
+        client: u64,
+        ttl: Ttl,
+        capacity: usize,
+    ) -> Option<(SessionId, Timestamp)> {
         let expires_at = now.time.after(ttl.duration());
         if let Some(session) = self.sessions.iter_mut().find(|session| session.client == client) {
             // A repeated `Open` may have a different duration. The client may rely on the old or the new
@@ -47,6 +53,9 @@ impl<S: Space, const N: usize> Sessions<S, N> {
             return Some((session.id, session.expires_at));
         }
 
+        if self.sessions.len() >= capacity {
+            return None;
+        }
         let id = SessionId::opened_by(now.index);
         self.sessions.push(Session { id, client, ttl, expires_at }).ok()?;
         Some((id, expires_at))

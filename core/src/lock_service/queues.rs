@@ -1,6 +1,7 @@
 //! Wait queues, and the operations on locks.
 
 use super::attempt::{attempt_of, repeat_wait};
+use super::enlarged::Capacity;
 use super::holders::{Holder, Holders};
 use super::notifications::Notifications;
 use super::options::{LockOptions, OptionsStorage, has_options, max_holders};
@@ -98,6 +99,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         name: &Name<NAME>,
         wait: Wait,
         options: Option<&T>,
+        capacity: Capacity,
     ) -> Reply {
         let limit = max_holders(options);
         self.holders.repeat_grant(name, session, attempt_of(options));
@@ -121,7 +123,7 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         // Rule lock.fifo: A request waits behind earlier ones, even if the holders tolerate it.
         let is_next = queue.is_empty() || is_upgrade;
         if is_next && self.holders.admits(name, session, limit) {
-            if !is_upgrade && self.used_holder_slots() >= LOCKS {
+            if !is_upgrade && self.used_holder_slots() >= capacity.locks {
                 return Reply::Full(Limit::Locks);
             }
             let granted = self.holders.grant(now, name.clone(), session, options.cloned());
@@ -143,8 +145,11 @@ impl<S: Space, const LOCKS: usize, const WAITERS: usize, const NAME: usize, T: O
         }
         // One release can admit many shared waiters at once, and those grants must not fail.
         // Rule lock.capacity: A session that waits for a shared lock has reserved the capacity to hold it.
-        if limit > 1 && self.used_holder_slots() >= LOCKS {
+        if limit > 1 && self.used_holder_slots() >= capacity.locks {
             return Reply::Full(Limit::Locks);
+        }
+        if self.waiters.len() >= capacity.waiters {
+            return Reply::Full(Limit::Waiters);
         }
 
         let ahead = if is_upgrade { 0 } else { queue.len() };

@@ -1,6 +1,7 @@
 //! Lock table: commands, queries, time and invariants.
 
 use super::deadlock::MAX_CYCLE;
+use super::enlarged::{Capacity, Limited};
 use super::holders::Holder;
 use super::lease::Sessions;
 use super::notifications::{Notifications, SessionEnd};
@@ -11,13 +12,15 @@ use super::snapshot::{decode_rows, encode_rows};
 use super::{Command, Limit, Name, NoOptions, Notification, Owner, Reply, SessionId, Ttl, Wait};
 use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode, encode};
 use crate::space::Fixed;
-use crate::{Application, EntryMeta, Space, Timestamp};
+use crate::{Application, EntryMeta, LimitsHash, Space, Timestamp};
 
 /// Replicated state of a lock service: sessions with leases, the locks that they hold, and the wait queues.
 ///
 /// The table has at most `SESSIONS` open sessions, `LOCKS` locks that are held, and `WAITERS` waiting
-/// requests. Names have at most `NAME` bytes. These limits must be the same on every replica. `S` selects
-/// inline or heap storage, and may differ between replicas. `T` stores the
+/// requests. A replica refuses a log that was written with other numbers, and [`Enlarged`](super::Enlarged)
+/// raises them. Names have at most `NAME` bytes, which is the same on every replica.
+///
+/// `S` selects inline or heap storage, and may differ between replicas. `T` stores the
 /// [`LockOptions`](super::LockOptions) of requests; by default, requests have none.
 ///
 /// ```
@@ -194,8 +197,8 @@ impl<
         Ok(())
     }
 
-    fn open(&mut self, now: EntryMeta, client: u64, ttl: Ttl) -> Reply {
-        let Some((session, expires_at)) = self.sessions.open(now, client, ttl) else {
+    fn open(&mut self, now: EntryMeta, client: u64, ttl: Ttl, capacity: Capacity) -> Reply {
+        let Some((session, expires_at)) = self.sessions.open(now, client, ttl, capacity.sessions) else {
             return Reply::Full(Limit::Sessions);
         };
         self.schedule_tick(expires_at);
@@ -231,12 +234,13 @@ impl<
         name: &Name<NAME>,
         wait: Wait,
         options: Option<&T>,
+        capacity: Capacity,
     ) -> Reply {
         if !self.sessions.contains(session) {
             return Reply::SessionExpired;
         }
 
-        let reply = self.queues.acquire(now, session, name, wait, options);
+        let reply = self.queues.acquire(now, session, name, wait, options, capacity);
         if let Wait::AtMost(timeout) = wait
             && let Reply::Queued { .. } = reply
         {
@@ -289,37 +293,7 @@ impl<
     }
 
     fn apply(&mut self, now: EntryMeta, command: &Command<NAME, T>) -> Reply {
-        let reply = match *command {
-            Command::Open { client, ttl } => self.open(now, client, ttl),
-            Command::Renew { session } => {
-                let is_renewed = self.sessions.renew(now, session);
-                if is_renewed { Reply::Renewed } else { Reply::SessionExpired }
-            }
-            Command::Close { session } => self.close(now, session),
-            Command::Acquire { session, ref name, wait } => self.acquire(now, session, name, wait, None),
-            Command::AcquireWith { ref options, session, ref name, wait } => {
-                self.acquire(now, session, name, wait, Some(options))
-            }
-            Command::Update { ref options, session, ref name, token } => {
-                self.queues.update(now, session, name, token, options, &mut self.notifications)
-            }
-            Command::Release { session, ref name, token } => {
-                self.queues.release(now, session, name, token, &mut self.notifications)
-            }
-            Command::Cancel { session, ref name } => {
-                self.queues.cancel(now, session, name, &mut self.notifications)
-            }
-            Command::Abandon { session, ref name, attempt } => {
-                self.queues.abandon(now, session, name, attempt, &mut self.notifications)
-            }
-        };
-
-        if let Reply::Granted { .. } | Reply::Released | Reply::Updated = reply
-            && let Some(name) = command.name()
-        {
-            self.notifications.on_changed::<T>(now.index, name);
-        }
-        reply
+        self.apply_within(Self::CAPACITY, now, command)
     }
 
     fn next_notification(&mut self) -> Option<Notification<NAME>> {
@@ -374,6 +348,63 @@ impl<
         }
 
         self.check_invariants().map_err(|_| Malformed::Content)
+    }
+
+    fn limits(_: u8) -> LimitsHash {
+        Self::CAPACITY.hash()
+    }
+}
+
+impl<
+    S: Space,
+    const SESSIONS: usize,
+    const LOCKS: usize,
+    const WAITERS: usize,
+    const NAME: usize,
+    T: OptionsStorage,
+> Limited for LockTable<S, SESSIONS, LOCKS, WAITERS, NAME, T>
+{
+    const CAPACITY: Capacity = Capacity { sessions: SESSIONS, locks: LOCKS, waiters: WAITERS };
+
+    fn capacity_in(_: u8) -> Capacity {
+        Self::CAPACITY
+    }
+
+    #[inline(always)]
+    fn apply_within(&mut self, capacity: Capacity, now: EntryMeta, command: &Command<NAME, T>) -> Reply {
+        let reply = match *command {
+            Command::Open { client, ttl } => self.open(now, client, ttl, capacity),
+            Command::Renew { session } => {
+                let is_renewed = self.sessions.renew(now, session);
+                if is_renewed { Reply::Renewed } else { Reply::SessionExpired }
+            }
+            Command::Close { session } => self.close(now, session),
+            Command::Acquire { session, ref name, wait } => {
+                self.acquire(now, session, name, wait, None, capacity)
+            }
+            Command::AcquireWith { ref options, session, ref name, wait } => {
+                self.acquire(now, session, name, wait, Some(options), capacity)
+            }
+            Command::Update { ref options, session, ref name, token } => {
+                self.queues.update(now, session, name, token, options, &mut self.notifications)
+            }
+            Command::Release { session, ref name, token } => {
+                self.queues.release(now, session, name, token, &mut self.notifications)
+            }
+            Command::Cancel { session, ref name } => {
+                self.queues.cancel(now, session, name, &mut self.notifications)
+            }
+            Command::Abandon { session, ref name, attempt } => {
+                self.queues.abandon(now, session, name, attempt, &mut self.notifications)
+            }
+        };
+
+        if let Reply::Granted { .. } | Reply::Released | Reply::Updated = reply
+            && let Some(name) = command.name()
+        {
+            self.notifications.on_changed::<T>(now.index, name);
+        }
+        reply
     }
 }
 

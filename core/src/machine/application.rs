@@ -68,12 +68,46 @@ impl Default for EntryMeta {
     }
 }
 
+/// A hash of the [limits](Application::limits) of an application.
+///
+/// ```
+/// use quorate::LimitsHash;
+///
+/// assert_ne!(LimitsHash::NONE.with(16).with(64), LimitsHash::NONE.with(64).with(16));
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, serde::Deserialize)]
+pub struct LimitsHash(u32);
+
+impl LimitsHash {
+    /// The hash of no limits.
+    pub const NONE: Self = Self(0);
+
+    /// Adds a further limit.
+    #[must_use]
+    #[inline]
+    pub const fn with(self, limit: u64) -> Self {
+        self.and(Self(limit as u32 ^ (limit >> 32) as u32))
+    }
+
+    /// Adds the limits of a further part of the state.
+    #[must_use]
+    #[inline]
+    pub const fn and(self, other: Self) -> Self {
+        Self((self.0 ^ other.0).wrapping_mul(0x9E37_79B1).rotate_left(13))
+    }
+
+    /// The hash as a number.
+    pub const fn get(self) -> u32 {
+        self.0
+    }
+}
+
 /// A deterministic state machine. The same commands at the same times must give the same state, replies and
 /// notifications on every node, platform and build. So they depend on no clock, no randomness and no
 /// iteration order of a hash map. Snapshots are exempt: equal states need not have equal encodings.
 ///
-/// Limits of the state, such as the number of keys, must be identical on all nodes too. Define them in the
-/// type or in the code, not in the configuration of a node.
+/// Limits of the state, such as the number of keys, decide results too. Define them in the type or in the
+/// code, and name them in [`limits`](Self::limits).
 ///
 /// Most applications implement the shorter [`State`](crate::State). This trait adds queries and
 /// notifications, and leaves the encoding to the application. [`Replicated`](crate::Replicated) has an
@@ -124,6 +158,12 @@ pub trait Application: Debug + Default + 'static {
     /// The first version of the application that supports this command.
     fn version_of(_command: &Self::Command) -> u8 {
         1
+    }
+
+    /// The limits that decide results while `version` is active. The log and the snapshots record them, and a
+    /// node with other limits applies nothing. So only a new version can change them.
+    fn limits(_version: u8) -> LimitsHash {
+        LimitsHash::NONE
     }
 
     /// Brings the state to the next version, as [`State::migrate`](crate::State::migrate).

@@ -19,6 +19,7 @@ use core::fmt;
 /// | `Output::Send` | [`encode_message`](Self::encode_message) |
 /// | `Output::Save` | [`record_kind`](Self::record_kind), `record_group`, `encode_record` |
 /// | `Output::Snapshot` | [`snapshot_to_write`](Self::snapshot_to_write), `handle_snapshot_result` |
+/// | `poll` has returned `None` | [`check`](Self::check) |
 /// | the stored log is long | [`checkpoint`](Self::checkpoint) |
 ///
 /// A machine has no I/O, so the driver stores its records and its snapshots. Records are appended to a log,
@@ -98,6 +99,15 @@ pub trait DurableMachine: Machine<Ticket: Copy + Eq + core::hash::Hash> + fmt::D
         let mut machine = Self::unrestored(settings, now);
         machine.restore_in_place(seed, stored)?;
         Ok(machine)
+    }
+
+    /// Checks that the machine can go on.
+    ///
+    /// # Errors
+    /// The log from a peer or from the store contradicts this node's settings. The machine applies nothing
+    /// more, so stop the node, and report the error.
+    fn check(&self) -> Result<(), RestoreError> {
+        Ok(())
     }
 
     /// Returns the place where a record is stored.

@@ -2,7 +2,7 @@
 //! command.
 
 use crate::codec::{self, BufferFull, Malformed, Sink};
-use crate::{Application, EntryMeta, Timestamp, WallTime};
+use crate::{Application, EntryMeta, LimitsHash, Timestamp, WallTime};
 use core::fmt::Debug;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -274,6 +274,10 @@ impl<S: State> Application for S {
 
     fn next_notification(&mut self) -> Option<Self::Notification> {
         None
+    }
+
+    fn limits(_: u8) -> LimitsHash {
+        LimitsHash::NONE
     }
 }
 

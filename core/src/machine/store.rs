@@ -139,6 +139,8 @@ pub enum RestoreError {
     OtherNode(NodeId),
     /// The store was written with another list of nodes, or of first voters.
     OtherList,
+    /// The log or a snapshot was written with other [limits](crate::Application::limits).
+    OtherLimits,
 }
 
 impl RestoreError {
@@ -151,7 +153,8 @@ impl RestoreError {
             | Self::SnapshotUnrequested
             | Self::InvalidSettings(_)
             | Self::OtherNode(_)
-            | Self::OtherList => false,
+            | Self::OtherList
+            | Self::OtherLimits => false,
             Self::Malformed(_)
             | Self::LogGap { .. }
             | Self::TermDecreased { .. }
@@ -199,6 +202,12 @@ impl fmt::Display for RestoreError {
                     f,
                     "the store belongs to node {}: start with that ID, or with this node's store",
                     id.get()
+                );
+            }
+            Self::OtherLimits => {
+                return f.write_str(
+                    "the log was written with other limits of the application or its sessions: start with \
+                     those; only a new version can change them, as `lock_service::Enlarged` does",
                 );
             }
             Self::OtherList => {

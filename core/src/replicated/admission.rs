@@ -135,7 +135,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.own_sequence = Sequence::default();
         self.own_acknowledged = Sequence::default();
         let ticket = None; // No caller waits for this operation.
-        self.pending_commands.push(self.now, ticket, LogOperation::OpenSession { client_id });
+        let limits = Self::limits_in(1);
+        self.pending_commands.push(self.now, ticket, LogOperation::OpenSession { client_id, limits });
     }
 
     /// Expires the oldest request that has exceeded its timeout, and returns its ticket.

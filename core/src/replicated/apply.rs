@@ -14,7 +14,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     Replicated<A, S, SESSIONS, REPLIES>
 {
     /// Applies the next committed entry. Returns false if there is none in memory, if the driver has paused
-    /// the application, or if the entry activates an unknown version.
+    /// the application, or if the entry activates an unknown version or other limits.
     pub(super) fn apply_next(&mut self) -> bool {
         if S::IS_ON_HEAP && self.pace == Pace::Paused {
             return false;
@@ -22,12 +22,16 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         let Some((position, stamped_operation)) = self.next_entry() else { return false };
 
         let new_version = match stamped_operation {
-            Some(StampedOperation { operation: LogOperation::Upgrade { version }, .. }) => version,
+            Some(StampedOperation { operation: LogOperation::Upgrade { version, .. }, .. }) => version,
             Some(_) | None => 0, // The entry is not an upgrade.
         };
         // Rule replicated.upgrade.outdated: A release applies nothing under a version that it does not know.
         if new_version > A::VERSION {
             self.is_outdated = true;
+            return false;
+        }
+        if stamped_operation.as_ref().is_some_and(|stamped| self.sets_other_limits(&stamped.operation)) {
+            self.has_other_limits = true;
             return false;
         }
 
@@ -83,7 +87,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// duplicate.
     fn apply(&mut self, entry: EntryMeta, operation: &LogOperation<A::Command>) {
         match operation {
-            LogOperation::OpenSession { client_id } if S::FORWARDING => {
+            LogOperation::OpenSession { client_id, .. } if S::FORWARDING => {
                 let session = self.sessions.open(*client_id, entry.index.to_log());
                 self.on_session_opened(*client_id, session);
                 self.forget_evicted_session();

@@ -13,8 +13,8 @@ use crate::codec::{
 use crate::raft::{Config, Raft, Record, decode_members};
 use crate::rng::mix;
 use crate::{
-    DurableMachine, GroupId, HostedMachine, Index, Instant, Lane, NodeId, Position, RecordKind, Records,
-    RestoreError, Rng, Snapshot, SnapshotId, SnapshotResult, Space, StoredState,
+    DurableMachine, GroupId, HostedMachine, Index, Instant, Lane, LimitsHash, NodeId, Position, RecordKind,
+    Records, RestoreError, Rng, Snapshot, SnapshotId, SnapshotResult, Space, StoredState,
 };
 use core::fmt::Display;
 use core::time::Duration;
@@ -162,6 +162,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             is_snapshot_loaded: false,
             version: 1,
             is_outdated: false,
+            has_other_limits: false,
             required_version: Default::default(),
             wall_time: Default::default(),
             host_timer: Default::default(),
@@ -202,6 +203,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
         self.limits.check(self.raft.config())?;
 
         self.raft.restore_in_place(seed, stored)?;
+        if S::IS_ON_HEAP && self.log_begins_with_other_limits() {
+            return Err(RestoreError::OtherLimits);
+        }
+
         self.rng = Rng::new(mix(self.raft.incarnation()));
         self.commit_index = self.raft.last_applied();
 
@@ -214,6 +219,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
 
         self.assert_invariants();
         Ok(())
+    }
+
+    fn check(&self) -> Result<(), RestoreError> {
+        if self.has_other_limits { Err(RestoreError::OtherLimits) } else { Ok(()) }
     }
 
     fn checkpoint(&mut self, now: Instant) {
@@ -499,6 +508,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             version if (1..=A::VERSION).contains(&version) => version,
             version => return Err(Malformed::Version(version).into()),
         };
+        if decode::<LimitsHash>(&mut bytes)? != Self::limits_in(self.version) {
+            return Err(RestoreError::OtherLimits);
+        }
 
         let members = decode_members::<S>(&mut bytes)?;
         self.sessions.load_snapshot(&mut bytes)?;

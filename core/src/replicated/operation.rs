@@ -7,7 +7,7 @@
 use super::{Call, Sequence, SessionId};
 use crate::codec::encoded_bytes;
 use crate::space::{Profile, Standard};
-use crate::{Command, Timestamp};
+use crate::{Command, LimitsHash, Timestamp};
 use core::fmt::Debug;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -33,6 +33,8 @@ pub enum LogOperation<C> {
         /// A random number that the node has chosen. A repeated entry with the same number opens no second
         /// session.
         client_id: u64,
+        /// The leader's [limits](super::Replicated::limits_in) in version 1.
+        limits: LimitsHash,
     },
     /// Executes a command if it is the next one of its session. Only in the standard profile.
     Apply {
@@ -57,6 +59,8 @@ pub enum LogOperation<C> {
     Upgrade {
         /// The version to activate. The entry has no effect if this or a later version is already active.
         version: u8,
+        /// The leader's [limits](super::Replicated::limits_in) in that version.
+        limits: LimitsHash,
     },
 }
 
@@ -95,7 +99,7 @@ impl<C: Serialize> LogOperation<C> {
     pub(super) fn size_bytes(&self) -> usize {
         match self {
             Self::Tick => 1,
-            Self::OpenSession { .. } | Self::Upgrade { .. } => 10,
+            Self::OpenSession { .. } | Self::Upgrade { .. } => 16,
             // Rule replicated.size: Logs and batches count the measured size of a command.
             Self::Apply { .. } | Self::Call { .. } => 16 + self.command().map_or(0, encoded_bytes),
         }

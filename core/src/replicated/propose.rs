@@ -12,7 +12,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     pub(super) fn update_route(&mut self) {
         let status = self.raft.status();
         let route = Route { leader: status.leader, term: status.term };
-        if self.leader_route != route {
+        let is_new_route = self.leader_route != route;
+        if is_new_route {
             self.leader_route = route;
             self.deferred = Default::default();
             // Rule replicated.upgrade.again: An upgrade that was lost with a leadership is appended again.
@@ -29,6 +30,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if !self.is_leader() {
             self.last_stamp = Timestamp::default();
             self.record_tick(Timestamp::default());
+        } else if !S::FORWARDING && is_new_route && self.sessions.is_empty() {
+            // No entry opens the session of a call, so an upgrade to the active version names the limits.
+            self.propose(Self::upgrade_to(self.version()));
         }
     }
 
@@ -76,7 +80,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// Appends an operation with its header. Returns whether there was space.
-    pub(super) fn append(&mut self, operation: LogOperation<A::Command>) -> bool {
+    pub(super) fn append(&mut self, mut operation: LogOperation<A::Command>) -> bool {
+        // A follower with other limits must not impose them on a new cluster.
+        if S::FORWARDING
+            && let LogOperation::OpenSession { limits, .. } = &mut operation
+        {
+            *limits = Self::limits_in(1);
+        }
+
         let is_tick = matches!(operation, LogOperation::Tick);
         let time = self.clock.stamp(self.now).max(self.last_stamp);
         let entry = StampedOperation { time, wall_time: self.wall_time, operation };

@@ -124,6 +124,10 @@ where
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.list.is_empty()
+    }
+
     pub(super) fn contains(&self, id: SessionId) -> bool {
         self.list.iter().any(|session| session.id == id)
     }

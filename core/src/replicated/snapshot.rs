@@ -103,6 +103,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     fn write_header(&self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
         encode(&(format_version::<S::Profile>(), self.time), sink)?;
         sink.put(&[self.version])?;
+        encode(&Replicated::<A, S, SESSIONS, REPLIES>::limits_in(self.version), sink)?;
         encode_members(&self.members, sink)?;
         self.sessions.write_snapshot(sink)
     }
@@ -128,9 +129,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Snap
 }
 
 impl<A: Bounded, S: Space, const SESSIONS: usize, const REPLIES: usize> Replicated<A, S, SESSIONS, REPLIES> {
-    /// Length of the longest snapshot in bytes: versions, time, members, sessions with their replies, and
-    /// state.
-    pub const SNAPSHOT_BYTES: usize = (2 + 3 * NUMBER_BYTES)
+    /// Length of the longest snapshot in bytes: versions, limits, time, members, sessions with their
+    /// replies, and state.
+    pub const SNAPSHOT_BYTES: usize = (2 + 5 + 3 * NUMBER_BYTES)
         + S::PEERS * (NUMBER_BYTES + 1)
         + SESSIONS * (4 * NUMBER_BYTES + 3 + REPLIES * (1 + A::REPLY_BYTES + 2 * NUMBER_BYTES))
         + A::STATE_BYTES;

@@ -106,7 +106,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
         self.advance_clock(now);
         self.update_route();
-        let is_appended = self.propose(LogOperation::Upgrade { version });
+        let is_appended = self.propose(Self::upgrade_to(version));
         if is_appended { Ok(()) } else { Err(UpgradeError::Busy) }
     }
 
@@ -139,7 +139,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return true;
         }
 
-        let is_appended = self.append(LogOperation::Upgrade { version: latest });
+        let is_appended = self.append(Self::upgrade_to(latest));
         if is_appended {
             self.required_version.appended = latest;
         }

@@ -6,7 +6,7 @@ use crate::codec::{BufferFull, Malformed, Sink, VERSION, decode, encode};
 use crate::lock_service::Name;
 use crate::lock_service::snapshot::{decode_rows, encode_rows};
 use crate::space::{Fixed, List};
-use crate::{Application, CommandIndex, EntryMeta, Space, Timestamp};
+use crate::{Application, CommandIndex, EntryMeta, LimitsHash, Space, Timestamp};
 use heapless::Vec;
 
 /// Replicated state of a saga service: sagas with their steps, and the leases of workers.
@@ -427,6 +427,10 @@ impl<S: Space, T: Text, const STEPS: usize, const LENGTH: usize> Application
         self.rebuild_schedule();
 
         self.check_invariants().map_err(|_| Malformed::Content)
+    }
+
+    fn limits(_: u8) -> LimitsHash {
+        LimitsHash::NONE.with(STEPS as u64)
     }
 }
 

@@ -11,8 +11,8 @@ use quorate::raft::{Campaign, Content, Entry, Message, Record, Round};
 use quorate::replicated::{self, LogOperation, Sequence, SessionId, Settings, StampedOperation};
 use quorate::space::{Compact, Fixed, Heap};
 use quorate::{
-    Application, Batch, DurableMachine, EntryMeta, Index, Instant, NodeId, Position, Raft, Replicated,
-    Snapshot, SnapshotId, Space, StoredState, Term, Timestamp,
+    Application, Batch, DurableMachine, EntryMeta, Index, Instant, LimitsHash, NodeId, Position, Raft,
+    Replicated, Snapshot, SnapshotId, Space, StoredState, Term, Timestamp,
 };
 
 type Small = Heap<3, 16>;
@@ -296,14 +296,14 @@ fn operations() -> [LogOperation<u32>; 4] {
     let (session, sequence, acknowledged) = (SessionId::new(9), Sequence::new(2), Sequence::new(1));
     [
         LogOperation::Tick,
-        LogOperation::OpenSession { client_id: 7 },
+        LogOperation::OpenSession { client_id: 7, limits: LimitsHash::NONE },
         LogOperation::Apply { session, sequence, acknowledged, command: Some(200) },
         LogOperation::Apply { session, sequence, acknowledged, command: None },
     ]
 }
 
 /// The encoded [`operations`].
-const OPERATIONS: [u8; 15] = [0, 1, 7, 2, 9, 2, 1, 1, 0xC8, 1, 2, 9, 2, 1, 0];
+const OPERATIONS: [u8; 16] = [0, 1, 7, 0, 2, 9, 2, 1, 1, 0xC8, 1, 2, 9, 2, 1, 0];
 
 #[test]
 fn forwarded_operation_bytes_are_stable() {
@@ -314,7 +314,10 @@ fn forwarded_operation_bytes_are_stable() {
 
 #[test]
 fn upgrade_bytes_are_stable() {
-    assert_eq!(decode_exact(&[4, 2]), Ok(LogOperation::<u32>::Upgrade { version: 2 }));
+    assert_eq!(
+        decode_exact(&[4, 2, 0]),
+        Ok(LogOperation::<u32>::Upgrade { version: 2, limits: LimitsHash::NONE })
+    );
 }
 
 #[test]
@@ -330,7 +333,11 @@ fn entry_of_a_call_has_no_time_of_day() {
 fn wrapped_raft_message_bytes_are_stable() {
     let time = Timestamp::from_micros(1000);
     let wall_time = WallTime::from_unix(core::time::Duration::from_micros(6));
-    let stamped = StampedOperation { time, wall_time, operation: LogOperation::OpenSession { client_id: 7 } };
+    let stamped = StampedOperation {
+        time,
+        wall_time,
+        operation: LogOperation::OpenSession { client_id: 7, limits: LimitsHash::NONE },
+    };
     let entries = [Entry { term: Term::new(2), content: Content::Command(stamped) }];
     let (entries, leader_commit) = (Batch::from_slice(&entries), Index::new(4));
     let append = Message::AppendEntries {
@@ -343,11 +350,11 @@ fn wrapped_raft_message_bytes_are_stable() {
     };
     assert_message_bytes::<ReplicatedNode>(
         &replicated::Message::Raft(append),
-        &[0, 2, 0xAC, 2, 2, 5, 4, 9, 0, 1, 2, 1, 0xE8, 7, 6, 1, 7],
+        &[0, 2, 0xAC, 2, 2, 5, 4, 9, 0, 1, 2, 1, 0xE8, 7, 6, 1, 7, 0],
     );
     assert_record_bytes::<ReplicatedNode>(
         &Record::Append { after: Index::new(5), commit: Index::new(4), entries },
-        &[4, 1, 5, 4, 1, 2, 1, 0xE8, 7, 6, 1, 7],
+        &[4, 1, 5, 4, 1, 2, 1, 0xE8, 7, 6, 1, 7, 0],
     );
 }
 
@@ -375,7 +382,11 @@ fn snapshot_bytes<S: Space>() -> Vec<u8> {
         acknowledged: Sequence::default(),
         command: Some(command),
     };
-    let operations = [LogOperation::OpenSession { client_id: 7 }, command(1, 5), command(2, 195)];
+    let operations = [
+        LogOperation::OpenSession { client_id: 7, limits: LimitsHash::NONE },
+        command(1, 5),
+        command(2, 195),
+    ];
     cluster.receive(
         2,
         1,
@@ -395,7 +406,8 @@ fn snapshot_bytes_are_stable() {
     let sum = [0xC8, 1];
     let state = [&sessions[..], &session, &replies, &sum].concat();
     let (time, members) = ([0], [2, 1, 1, 2, 1]);
-    let expected = [&[4], &time[..], &[1], &members, &state].concat();
+    let limits = [129, 134, 231, 185, 2];
+    let expected = [&[4], &time[..], &[1], &limits, &members, &state].concat();
     assert_eq!(snapshot_bytes::<Fixed<3, 8>>(), expected);
     assert_eq!(snapshot_bytes::<Heap<3, 8>>(), expected);
 }

@@ -1,11 +1,16 @@
 //! Restarts with other settings than those under which a store was written.
 
 use crate::driver::node;
+use crate::sum::{Sum, SumCommand};
 use quorate::driver::{Driver, Error, MemoryStore};
+use quorate::lock_service::{Command, Enlarged, Limit, LockTable, Name, Reply, Ttl, Wait};
 use quorate::paxos::{Update, register};
+use quorate::replicated::{Event, Outcome, Request, Settings};
 use quorate::space::{Fixed, Heap};
 use quorate::textbook::{multi_paxos::MultiPaxos, ricart_agrawala::RicartAgrawala};
-use quorate::{ClusterConfig, DurableMachine, Instant, NodeId, Raft, RestoreError, raft, swim};
+use quorate::{
+    Application, ClusterConfig, DurableMachine, Instant, NodeId, Raft, Replicated, RestoreError, raft, swim,
+};
 use std::time::Duration;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -54,15 +59,11 @@ fn store_refuses_another_id_and_another_list() {
 
 #[test]
 fn order_of_a_list_does_not_matter() {
-    use crate::sum::{Sum, SumCommand};
-    use quorate::replicated::{Request, Settings};
-
     let rotated = |id: NodeId| [0, 1, 2].map(|step| node((id.get() + step) % 3 + 1));
     assert_eq!(*ClusterConfig::<Heap>::new(node(1), &rotated(node(1)), SECOND).nodes, [1, 2, 3].map(node));
 
-    let mut cluster = crate::driver::Driver::<quorate::Replicated<Sum, Fixed<3, 8>>>::of(3, |id, _| {
-        Settings::new(id, &rotated(id))
-    });
+    let mut cluster =
+        crate::driver::Driver::<Replicated<Sum, Fixed<3, 8>>>::of(3, |id, _| Settings::new(id, &rotated(id)));
     cluster.expire(1);
     cluster.run();
     for _ in 0..20 {
@@ -73,4 +74,97 @@ fn order_of_a_list_does_not_matter() {
     cluster.start(1, Settings::new(node(1), &[1, 3, 2].map(node)));
     cluster.drain(1);
     assert!(cluster.node(1).applied().get() > 10);
+}
+
+type Table<const SIZE: usize> = LockTable<Heap, SIZE, SIZE, SIZE>;
+
+/// A cluster of one node.
+struct Locks<A: Application> {
+    driver: Driver<Replicated<A, Heap>>,
+    now: Instant,
+}
+
+impl<A: Application<Command = Command, Reply = Reply>> Locks<A> {
+    fn start(store: &MemoryStore, snapshot_entries: usize) -> Result<Self, Error> {
+        let settings = Settings { snapshot_entries, ..Settings::new(node(1), &[node(1)]) };
+        let now = Instant::default();
+        let mut locks = Self { driver: Driver::start(&settings, store.clone(), 7, now)?, now };
+        locks.run()?;
+        Ok(locks)
+    }
+
+    /// Runs for a second, and returns the last reply.
+    fn run(&mut self) -> Result<Option<Reply>, Error> {
+        let mut last = None;
+        for _ in 0..20 {
+            self.now = self.now.after(SECOND / 20);
+            let on_event = |event| {
+                if let Event::<A>::RequestCompleted { outcome: Outcome::Applied { reply, .. }, .. } = event {
+                    last = Some(reply);
+                }
+            };
+            self.driver.step(self.now, |_, _| {}, on_event)?;
+        }
+        Ok(last)
+    }
+
+    fn execute(&mut self, command: Command) -> Reply {
+        self.driver.request(self.now, Request::Command(command)).expect("it is idle");
+        self.run().expect("it runs").expect("it leads")
+    }
+
+    fn acquire(&mut self, client: u64, name: &str) -> Reply {
+        let opened =
+            self.execute(Command::Open { client, ttl: Ttl::new(600 * SECOND).expect("it is valid") });
+        let Reply::Opened { session } = opened else { return opened };
+        self.execute(Command::Acquire {
+            session,
+            name: Name::new(name).expect("it is short"),
+            wait: Wait::No,
+        })
+    }
+}
+
+#[test]
+fn lock_table_grows_only_by_an_upgrade() -> Result<(), Error> {
+    let refused = Some(RestoreError::OtherLimits.into());
+    let full = [Reply::Full(Limit::Locks), Reply::Full(Limit::Sessions)];
+    for snapshot_entries in [1, 1000] {
+        let mut small = Locks::<Table<1>>::start(&MemoryStore::default(), snapshot_entries)?;
+        let grant = small.acquire(1, "a");
+        assert_eq!([small.acquire(1, "b"), small.acquire(2, "b")], full);
+        assert_eq!(Locks::<Table<2>>::start(small.driver.store(), snapshot_entries).err(), refused);
+
+        let mut large = Locks::<Enlarged<Table<1>, Table<2>>>::start(small.driver.store(), snapshot_entries)?;
+        assert_eq!([large.acquire(1, "b"), large.acquire(2, "b")], full);
+        Locks::<Table<1>>::start(large.driver.store(), snapshot_entries)?;
+
+        assert_eq!(large.driver.machine_mut(large.now).upgrade(large.now, 2), Ok(()));
+        assert!(matches!(large.acquire(2, "b"), Reply::Granted { .. }));
+        assert_eq!(large.acquire(1, "a"), grant);
+        let edited = Locks::<Enlarged<Table<1>, Table<3>>>::start(large.driver.store(), snapshot_entries);
+        assert_eq!(edited.err(), refused);
+    }
+    Ok(())
+}
+
+#[test]
+fn empty_node_with_other_limits_applies_nothing() {
+    let mut cluster = crate::driver::Driver::<Replicated<Sum, Heap, 4>>::of(2, Settings::new);
+    cluster.expire(1);
+    cluster.run();
+    for _ in 0..2 {
+        cluster.request_outcome(1, Request::Command(SumCommand::Add(1)));
+    }
+
+    // A node with space for more sessions gets the same messages as the follower.
+    let settings = Settings::new(node(2), &[1, 2].map(node));
+    let mut other =
+        Driver::<Replicated<Sum, Heap, 5>>::start(&settings, MemoryStore::default(), 7, cluster.now)
+            .expect("it is new");
+    let result = cluster.sent.iter().filter(|sent| sent.to == 2).try_for_each(|sent| {
+        other.receive(cluster.now, node(1), &sent.bytes).expect("it decodes");
+        other.step(cluster.now, |_, _| {}, |_| {})
+    });
+    assert_eq!((result, other.machine().applied().get()), (Err(RestoreError::OtherLimits.into()), 1));
 }

@@ -5,7 +5,7 @@ use quorate::lock_service::{
     self, LockOptions, Name, NoOptions, OptionsStorage, SessionId, Token, Ttl, Wait,
 };
 use quorate::replicated::{self, LogOperation, Request, Sequence, StampedOperation};
-use quorate::{Application, Timestamp};
+use quorate::{Application, LimitsHash, Timestamp};
 use quorate_kv::keyspace::{
     self, Blob, Condition, Expiry, Extension, Operation, Transaction, WriteOperation,
 };
@@ -237,11 +237,11 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 }
 
 /// An operation for a replicated application, with identifiers that often exist.
-pub fn operation<A: FuzzApplication>(tape: &mut Tape<'_>) -> LogOperation<A::Command> {
+pub fn operation<A: FuzzApplication>(tape: &mut Tape<'_>, limits: LimitsHash) -> LogOperation<A::Command> {
     let session = replicated::SessionId::new(index(tape));
     match tape.below(8) {
         0 => LogOperation::Tick,
-        1..=3 => LogOperation::OpenSession { client_id: tape.below(6) as u64 },
+        1..=3 => LogOperation::OpenSession { client_id: tape.below(6) as u64, limits },
         _ => {
             let (sequence, acknowledged) = (tape.number_near(&[1, 2, 3, 4]), tape.number_near(&[0, 0, 1, 2]));
             let command = (tape.byte() < 240).then(|| A::generate_command(tape));
@@ -252,9 +252,9 @@ pub fn operation<A: FuzzApplication>(tape: &mut Tape<'_>) -> LogOperation<A::Com
 }
 
 /// An operation with its time.
-pub fn stamped<A: FuzzApplication>(tape: &mut Tape<'_>) -> StampedOperation<A::Command> {
+pub fn stamped<A: FuzzApplication>(tape: &mut Tape<'_>, limits: LimitsHash) -> StampedOperation<A::Command> {
     let time = Timestamp::from_micros(tape.number_near(&[0, 1_000, 1_000_000, 100_000_000]));
-    StampedOperation { time, wall_time: Default::default(), operation: operation::<A>(tape) }
+    StampedOperation { time, wall_time: Default::default(), operation: operation::<A>(tape, limits) }
 }
 
 /// A request for a replicated application.

@@ -154,11 +154,11 @@ impl<A: FuzzApplication, S: Space, const SESSIONS: usize, const REPLIES: usize> 
         if tape.byte() >= 32 {
             return peer::put_raft(self, tape, out);
         }
-        peer::put_forwarding::<A>(tape, &self.status(), out);
+        peer::put_forwarding::<A>(tape, &self.status(), Self::limits_in(1), out);
     }
 
     fn put_command(tape: &mut Tape<'_>, out: &mut Vec<u8>) {
-        encode(&generate::stamped::<A>(tape), out).expect("a vector is never full");
+        encode(&generate::stamped::<A>(tape, Self::limits_in(1)), out).expect("a vector is never full");
     }
 
     fn assert_invariants(&self) {

@@ -5,7 +5,7 @@ use crate::harness::FuzzMachine;
 use crate::tape::Tape;
 use quorate::codec::encode;
 use quorate::raft::Status;
-use quorate::{Index, Position, SnapshotId, Term};
+use quorate::{Index, LimitsHash, Position, SnapshotId, Term};
 
 /// The tags of Raft's messages, as in `docs/internals/reference/wire-format.md`. Those with entries and
 /// chunks are more frequent.
@@ -103,10 +103,15 @@ pub fn put_raft<M: FuzzMachine>(machine: &M, tape: &mut Tape<'_>, out: &mut Vec<
 }
 
 /// Writes one of the messages that `Replicated` adds to Raft: forwarded operations, a flush, or its reply.
-pub fn put_forwarding<A: FuzzApplication>(tape: &mut Tape<'_>, status: &Status, out: &mut Vec<u8>) {
+pub fn put_forwarding<A: FuzzApplication>(
+    tape: &mut Tape<'_>,
+    status: &Status,
+    limits: LimitsHash,
+    out: &mut Vec<u8>,
+) {
     let done = match tape.byte() {
         count @ 0..192 => {
-            let operations = Vec::from_iter((0..count % 6).map(|_| generate::operation::<A>(tape)));
+            let operations = Vec::from_iter((0..count % 6).map(|_| generate::operation::<A>(tape, limits)));
             encode(&(1_u8, operations), out)
         }
         192..224 => encode(&(2_u8, tape.number_near(&[1, 2])), out),

@@ -446,6 +446,10 @@ impl DurableMachine for Server {
         self.on_input(now).handle_snapshot_result(now, result)
     }
 
+    fn check(&self) -> Result<(), RestoreError> {
+        self.cluster.check()
+    }
+
     fn free_storage(&mut self, now: Instant) {
         self.on_input(now).free_storage(now);
     }

@@ -14,7 +14,7 @@ pub type LockNode<S> = Replicated<LockTable<S, 4, 4, 4, 32>, S, 4, 4>;
 /// same digest, in every build and on every platform.
 pub const STEPS: u32 = 20_000;
 pub const DIGESTS: [(u64, u64); 3] =
-    [(1, 0x67CB_81F6_C25F_97D6), (2, 0xFF13_8B90_E0A0_BE3D), (3, 0xB074_9C3E_FF1C_DCA6)];
+    [(1, 0x7250_F873_53FE_F7AB), (2, 0x7CA5_B10D_62B1_1FB3), (3, 0xB753_0BCA_C524_1E09)];
 
 /// Settings for messages of at most two small frames.
 pub fn settings<S: Space>(id: NodeId) -> Settings<S> {

@@ -478,6 +478,7 @@ impl<S: Service> RawNode<S> {
         let apply_deadline = self.now.after(APPLY_TIME);
         for applied_entries in 0..MAX_APPLIED {
             self.outputs.drain(&mut self.machine)?;
+            self.machine.check().map_err(StopReason::Restore)?;
 
             // A group whose snapshot had to wait or has failed is told to request a new snapshot.
             if let Some(group) = self.outputs.store.snapshots.poll_abandoned(self.now) {

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::path::Path;
 
 use quorate::codec::{InvalidValue, Schema};
-use quorate::{Application, CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime};
+use quorate::{Application, CommandIndex, EntryMeta, Event, FrozenDigest, LimitsHash, Timestamp, WallTime};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -291,7 +291,9 @@ impl<A: Application<Command: Send + Sync, Reply: Send + Sync> + Send> StateMachi
     }
 
     fn schema(version: u8) -> Option<Schema> {
-        <A as Application>::schema(version)
+        let limits = A::limits(version);
+        let of_limits = || Schema::from_text(format!("State: limits {:08x}\n", limits.get()));
+        <A as Application>::schema(version).or_else(|| (limits != LimitsHash::NONE).then(of_limits))
     }
 
     fn version_of(command: &Self::Command) -> u8 {

@@ -15,7 +15,8 @@ pub enum Error<E> {
     Flash(FlashError<E>),
     /// A setting is invalid. The text names it.
     InvalidConfig(&'static str),
-    /// Records or a snapshot have valid checksums, but this firmware cannot restore them.
+    /// Records or a snapshot have valid checksums, but this firmware cannot restore them. Its types or the
+    /// limits of its lock table may differ.
     InvalidRecords,
     /// This board has lost data: a peer remembers state that its flash does not hold. The board must not vote
     /// under its ID again.

@@ -2,9 +2,9 @@
 
 use core::time::Duration;
 use quorate::codec::{BufferFull, Malformed, Sink};
-use quorate::lock_service::{Command, LockTable, Reply};
+use quorate::lock_service::{Command, Enlarged, LockTable, Reply};
 use quorate::space::Fixed;
-use quorate::{Application, Bounded, EntryMeta, Space, Timestamp, WallTime};
+use quorate::{Application, Bounded, EntryMeta, LimitsHash, Space, Timestamp, WallTime};
 use serde::{Deserialize, Serialize};
 
 /// The state of a cluster that serves locks: four locks with names of up to 16 bytes, and eight holders or
@@ -64,6 +64,19 @@ impl<S: Space, const SESSIONS: usize, const LOCKS: usize, const WAITERS: usize, 
     }
 }
 
+impl<Old, New, const VERSION: u8, const NAME: usize> HasLocks<NAME> for Enlarged<Old, New, VERSION>
+where
+    Self: Application<Command = Command<NAME>, Reply = Reply>,
+{
+    fn lock_command(command: Command<NAME>) -> Command<NAME> {
+        command
+    }
+
+    fn lock_reply(reply: Reply) -> Option<Reply> {
+        Some(reply)
+    }
+}
+
 impl<A: Application, L: HasLocks<NAME>, const NAME: usize> HasLocks<NAME> for WithLocks<A, L> {
     fn lock_command(command: Command<NAME>) -> Self::Command {
         StateOrLock::Lock(L::lock_command(command))
@@ -90,7 +103,10 @@ impl<A: Application, L: Application> Application for WithLocks<A, L> {
     const CHECKS_COMMANDS: bool = A::CHECKS_COMMANDS || L::CHECKS_COMMANDS;
     const NOTIFIES_CLIENTS: bool = A::NOTIFIES_CLIENTS || L::NOTIFIES_CLIENTS;
     const MAX_DEFERRAL: Duration = A::MAX_DEFERRAL;
-    const VERSION: u8 = A::VERSION;
+    const VERSION: u8 = {
+        assert!(L::VERSION <= A::VERSION, "raise the `VERSION` of the state to that of the lock table");
+        A::VERSION
+    };
 
     type Command = StateOrLock<A::Command, L::Command>;
     type Reply = StateOrLock<A::Reply, L::Reply>;
@@ -182,6 +198,10 @@ impl<A: Application, L: Application> Application for WithLocks<A, L> {
             StateOrLock::State(command) => A::batch_len(command),
             StateOrLock::Lock(command) => L::batch_len(command),
         }
+    }
+
+    fn limits(version: u8) -> LimitsHash {
+        A::limits(version).and(L::limits(version))
     }
 }
 

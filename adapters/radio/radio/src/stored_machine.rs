@@ -72,12 +72,14 @@ impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> StoredMachine<'n, M,
     /// was one.
     ///
     /// # Errors
-    /// A store failed or is missing, or a snapshot is invalid. Drop this value, and open the store again.
+    /// A store failed or is missing, a snapshot is invalid, or the log has other limits. Drop this value,
+    /// and open the store again.
     pub fn poll(
         &mut self,
         now: Instant,
         on_output: impl FnOnce(MachineOutput<'_, M>),
     ) -> Result<bool, Error<F::Error>> {
+        self.machine.check()?;
         for (store, group) in self.stores.iter().zip(0..) {
             if store.needs_checkpoint() {
                 self.machine.checkpoint_group(now, GroupId::new(group));

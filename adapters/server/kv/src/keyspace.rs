@@ -71,7 +71,7 @@ use limits::{
     BATCH_REPLY_BYTES, BATCH_SEARCHED_BYTES, REPLY_BYTES, REPLY_VALUE_BYTES, SEARCHED_BYTES, STATE_BYTES,
 };
 use quorate::codec::{BufferFull, Malformed, Sink};
-use quorate::{Application, EntryMeta, FrozenSnapshot, Snapshot, Timestamp};
+use quorate::{Application, EntryMeta, FrozenSnapshot, LimitsHash, Snapshot, Timestamp};
 use store::{StoreView, StoredValue, ValueStore};
 use write_buffer::WriteBuffer;
 
@@ -130,6 +130,10 @@ impl<const BYTES: u64> Application for Keyspace<BYTES> {
     fn load_snapshot(&mut self, bytes: &[u8]) -> Result<(), Malformed> {
         self.store = snapshot::decode(bytes, BYTES)?;
         Ok(())
+    }
+
+    fn limits(_: u8) -> LimitsHash {
+        LimitsHash::NONE.with(BYTES)
     }
 }
 

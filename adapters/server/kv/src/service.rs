@@ -22,7 +22,8 @@ use quorate::codec::{BufferFull, EncodingError, Malformed, Sink, decode, encode}
 use quorate::lock_service::{LockOptions, Name, Totals, Wait};
 use quorate::space::Heap;
 use quorate::{
-    Application, EntryMeta, FrozenDigest, FrozenSnapshot, Snapshot, Timestamp, WallTime, lock_service, saga,
+    Application, EntryMeta, FrozenDigest, FrozenSnapshot, LimitsHash, Snapshot, Timestamp, WallTime,
+    lock_service, saga,
 };
 use serde::{Deserialize, Serialize};
 use shares::Owners;
@@ -454,6 +455,12 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 
     fn passes_dry_run(_: &[u8]) -> bool {
         false
+    }
+
+    fn limits(version: u8) -> LimitsHash {
+        Keyspace::<BYTES>::limits(version)
+            .and(LockTable::<SESSIONS, LOCKS, WAITERS>::limits(version))
+            .and(SagaTable::limits(version))
     }
 }
 

@@ -3,11 +3,12 @@
 //! Most tests play a follower: they send the leader the operations that its session would forward.
 
 use super::*;
+use quorate::LimitsHash;
 
 impl Cluster {
     fn open(&mut self, client_id: u64) -> SessionId {
         let leader = self.leader();
-        self.forward(leader, &[LogOperation::OpenSession { client_id }]);
+        self.forward(leader, &[LogOperation::OpenSession { client_id, limits: LimitsHash::NONE }]);
         let session = SessionId::new(self.node(leader).last_entry().index.get());
         self.run();
         session

@@ -1,6 +1,7 @@
 //! Cluster time across changes of leader.
 
 use super::*;
+use quorate::LimitsHash;
 use quorate::WallTime;
 
 #[test]
@@ -191,7 +192,7 @@ fn deadline_of_the_host_gets_a_tick_although_a_command_has_passed_it() {
 
     // The entry is later than the deadline, and still in flight when the host reports.
     cluster.advance(Duration::from_millis(10));
-    cluster.forward(leader, &[LogOperation::OpenSession { client_id: 7 }]);
+    cluster.forward(leader, &[LogOperation::OpenSession { client_id: 7, limits: LimitsHash::NONE }]);
     let before = cluster.node(leader).last_entry().index;
     cluster.act(leader, |node, _| node.set_deadline(Some(due)));
     assert_eq!(cluster.node(leader).last_entry().index, before.next());
@@ -214,7 +215,7 @@ fn other_entries_do_not_postpone_the_ticks_for_an_overdue_host() {
     // Some entry is always in flight, as in a busy cluster.
     let others = 6;
     for client_id in 0..others {
-        cluster.forward(leader, &[LogOperation::OpenSession { client_id }]);
+        cluster.forward(leader, &[LogOperation::OpenSession { client_id, limits: LimitsHash::NONE }]);
         cluster.tick(Duration::from_millis(4));
     }
 

@@ -50,7 +50,11 @@ pub(super) fn age(settings: &Settings<ReplicatedChain>, starts: u64, disk: &mut 
         }),
     };
     let entries: Vec<_> =
-        [LogOperation::OpenSession { client_id: 1 }].into_iter().chain(operations).map(entry).collect();
+        [LogOperation::OpenSession { client_id: 1, limits: quorate::cluster::TableGroup::limits_in(1) }]
+            .into_iter()
+            .chain(operations)
+            .map(entry)
+            .collect();
     let (after, entries) = (Index::default(), Batch::from_slice(&entries));
     let owner = quorate::StoreOwner::new(identity.id, &Vec::from_iter(identity.founders.keys().copied()));
     disk.add_record::<Node>(&Record::Table(raft::Record::HardState { owner, term, vote: None }));

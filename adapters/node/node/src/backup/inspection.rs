@@ -220,7 +220,7 @@ fn describe_content<C, P: Profile>(
     match operation {
         LogOperation::Tick => "advance the time".into(),
         LogOperation::OpenSession { .. } => "open the session of a node".into(),
-        LogOperation::Upgrade { version } => format!("upgrade to version {version}"),
+        LogOperation::Upgrade { version, .. } => format!("upgrade to version {version}"),
         LogOperation::Apply { command, .. } | LogOperation::Call { command, .. } => {
             command.as_ref().map_or_else(|| "acknowledge replies".into(), describe)
         }

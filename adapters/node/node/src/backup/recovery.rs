@@ -74,6 +74,7 @@ impl Survivor {
         let group = GroupId::default();
         let mut last_read = None;
         while let Some(first) = DetachedState::apply_log(log, &mut visit) {
+            log.check().map_err(StorageError::new)?;
             if log.is_outdated() {
                 let directory = self.directory.display();
                 return Err(StorageError::new(format!(

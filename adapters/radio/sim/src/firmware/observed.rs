@@ -1,7 +1,7 @@
 //! A state that records its replies, since only one board's reply is sent.
 
 use quorate::codec::{BufferFull, Malformed, Sink};
-use quorate::{Application, Bounded, EntryMeta, Timestamp, WallTime};
+use quorate::{Application, Bounded, EntryMeta, LimitsHash, Timestamp, WallTime};
 use std::cell::RefCell;
 use std::time::Duration;
 
@@ -103,5 +103,9 @@ impl<A: Bounded> Application for Observed<A> {
 
     fn wall_deadline(&self) -> Option<WallTime> {
         self.state.wall_deadline()
+    }
+
+    fn limits(version: u8) -> LimitsHash {
+        A::limits(version)
     }
 }

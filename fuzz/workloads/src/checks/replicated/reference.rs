@@ -318,7 +318,7 @@ where
     ) -> Option<A::Command> {
         match operation {
             LogOperation::Tick | LogOperation::Upgrade { .. } | LogOperation::Call { .. } => {}
-            LogOperation::OpenSession { client_id } => self.sessions.open(index, client_id),
+            LogOperation::OpenSession { client_id, .. } => self.sessions.open(index, client_id),
             LogOperation::Apply { session, sequence, acknowledged, command } => {
                 return self.sessions.submit(index, session, sequence, acknowledged).then_some(command)?;
             }
