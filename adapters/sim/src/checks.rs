@@ -8,7 +8,7 @@ pub(crate) mod availability;
 pub(crate) mod protocol;
 #[cfg(all(feature = "simulator", not(target_family = "wasm")))]
 pub(crate) mod replicas;
-#[cfg(all(feature = "simulator", not(target_family = "wasm")))]
+#[cfg(not(target_family = "wasm"))]
 pub(crate) mod schema;
 #[cfg(not(target_family = "wasm"))]
 pub(crate) mod state;

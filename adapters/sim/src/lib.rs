@@ -36,7 +36,8 @@
 //! **A failure explains itself.** It is shrunk, and printed with its cause and as a test. A
 //! [page](report::Page) below `target/` draws it.
 //!
-//! All but [`fuzz`] needs the default feature `simulator`. A fuzz target builds much faster without it.
+//! All but [`fuzz`] and [`check_schema`] needs the default feature `simulator`. A fuzz target builds much
+//! faster without it.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(feature = "simulator"), allow(dead_code, reason = "the simulator shares these modules"))]
 
@@ -55,15 +56,13 @@ mod trace;
 mod world;
 
 pub use base::invariant::{BrokenInvariant, Check, ensure};
+#[cfg(all(feature = "simulator", not(target_family = "wasm")))]
+pub use checks::state::runs::{check, check_corpus, replay, replay_in};
 #[cfg(not(target_family = "wasm"))]
 pub use checks::{
     application::Checkable,
-    state::{Checker, Failure, Technique, fuzzing::fuzz},
-};
-#[cfg(all(feature = "simulator", not(target_family = "wasm")))]
-pub use checks::{
     schema::check_schema,
-    state::runs::{check, check_corpus, replay, replay_in},
+    state::{Checker, Failure, Technique, fuzzing::fuzz},
 };
 #[cfg(feature = "simulator")]
 pub use {
