@@ -112,7 +112,7 @@ enum Pace {
 }
 
 /// One node of a replicated application, with up to `SESSIONS` sessions. Each session caches up to `REPLIES`
-/// replies, which also limits its commands in flight.
+/// replies, which also limits its commands in flight. Both are fixed for the life of a cluster.
 ///
 /// ```
 /// use quorate::codec::{self, BufferFull, Malformed, Sink};

@@ -147,6 +147,13 @@ pub trait State: Debug + Default + Serialize + DeserializeOwned + 'static {
         let state = state.map_err(|error| if bytes.is_empty() { Malformed::EmptyState } else { error });
         state
     }
+
+    /// The schema of the type that [`decode`](Self::decode) reads for `version`, if that is another type than
+    /// this one: `Schema::of::<Old>("State")`. Without it, a change within that type goes unnoticed.
+    #[cfg(feature = "alloc")]
+    fn decoded_schema(_version: u8) -> Option<codec::Schema> {
+        None
+    }
 }
 
 /// A query only waits until the node has applied all earlier commands. Read the state after it.
@@ -238,6 +245,10 @@ impl<S: State> Application for S {
 
     #[cfg(feature = "alloc")]
     fn schema(version: u8) -> Option<codec::Schema> {
+        if let Some(schema) = S::decoded_schema(version) {
+            return Some(schema);
+        }
+
         // The layout of a version is that of this type, unless `encode` or `decode` uses another one.
         let mut sample = Sample::default();
         S::default().encode(version, &mut sample).ok()?;

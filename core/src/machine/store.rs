@@ -207,7 +207,8 @@ impl fmt::Display for RestoreError {
             Self::OtherLimits => {
                 return f.write_str(
                     "the log was written with other limits of the application or its sessions: start with \
-                     those; only a new version can change them, as `lock_service::Enlarged` does",
+                     those; a lock table grows with `lock_service::Enlarged`, and `SESSIONS` and \
+                     `REPLIES` of `Replicated` never change",
                 );
             }
             Self::OtherList => {

@@ -425,10 +425,6 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
     }
 
     /// Hashing the whole state would take too long. A [`StateDigest`] covers one part at a time.
-    fn schema(_: u8) -> Option<quorate::codec::Schema> {
-        None
-    }
-
     fn digest(&self, _: u8) -> Option<u64> {
         None
     }
@@ -455,6 +451,10 @@ impl<const BYTES: u64, const SESSIONS: usize, const LOCKS: usize, const WAITERS:
 
     fn passes_dry_run(_: &[u8]) -> bool {
         false
+    }
+
+    fn schema(_: u8) -> Option<quorate::codec::Schema> {
+        None
     }
 
     fn limits(version: u8) -> LimitsHash {

@@ -37,10 +37,13 @@ impl NodeTypes {
         };
 
         log_unchecked(&build.command);
-        match build.state(S::VERSION) {
-            Some(state) => log_unchecked(state),
-            None if S::IS_DURABLE => {}
-            None => log_unchecked(&Schema::unknown("State")),
+        if let Some(state) = build.state(S::VERSION) {
+            log_unchecked(state);
+        }
+        for version in (1..=S::VERSION).filter(|version| !S::IS_DURABLE && build.state(*version).is_none()) {
+            info!(
+                "a changed type would go unnoticed in the state of version {version}: see `decoded_schema`"
+            );
         }
         Self { build, interface }
     }

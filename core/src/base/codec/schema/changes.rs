@@ -50,6 +50,9 @@ struct Part<'s> {
     place: &'s str,
 }
 
+/// The names of a part, and its position.
+type Named<'s> = (&'s str, usize);
+
 /// The kind and the parts of each place of a schema.
 #[derive(Default)]
 struct Places<'s> {
@@ -102,10 +105,11 @@ impl<'s> Comparison<'s> {
             }
             (from @ "struct", to) | (from, to @ "struct") => {
                 // Postcard does not store how fields are grouped into structs.
-                let old_fields = self.old.flatten(old, &mut self.visits);
-                let new_fields = self.new.flatten(new, &mut self.visits);
+                let (old_fields, old_names) = self.old.flatten(old, &mut self.visits);
+                let (new_fields, new_names) = self.new.flatten(new, &mut self.visits);
                 if old_fields.len() == new_fields.len() && self.visits < MAX_VISITS {
-                    self.compare_fields(path, &old_fields, &new_fields);
+                    self.check_order(path, &old_names, &new_names);
+                    self.queue(&format!("{path}."), &old_fields, &new_fields);
                 } else if from == to {
                     self.report_other_fields(path, &old_parts, &new_parts);
                 } else {
@@ -122,7 +126,7 @@ impl<'s> Comparison<'s> {
     }
 
     fn compare_variants(&mut self, prefix: &str, old: &[Part<'s>], new: &[Part<'s>]) {
-        let moved = first_move(prefix, old, new);
+        let moved = first_move(prefix, &positions(old), &positions(new));
         if new.len() < old.len() {
             let what = format!("`{prefix}{}` was removed", first_missing(old, new));
             let severity = if moved.is_some() { Severity::Misread } else { Severity::Narrower };
@@ -134,11 +138,14 @@ impl<'s> Comparison<'s> {
     }
 
     fn compare_fields(&mut self, path: &str, old: &[Part<'s>], new: &[Part<'s>]) {
-        let prefix = format!("{path}.");
-        if let Some(what) = first_move(&prefix, old, new) {
+        self.check_order(path, &positions(old), &positions(new));
+        self.queue(&format!("{path}."), old, new);
+    }
+
+    fn check_order(&mut self, path: &str, old: &[Named<'_>], new: &[Named<'_>]) {
+        if let Some(what) = first_move(&format!("{path}."), old, new) {
             self.report(Severity::Misread, what, "keep the order of the fields");
         }
-        self.queue(&prefix, old, new);
     }
 
     fn queue(&mut self, prefix: &str, old: &[Part<'s>], new: &[Part<'s>]) {
@@ -192,13 +199,16 @@ impl<'s> Places<'s> {
         self.parts.get(place).map_or(&[], Vec::as_slice)
     }
 
-    /// The values at a place in the order of their bytes, without the structs around them.
-    fn flatten(&self, place: &'s str, visits: &mut usize) -> Vec<Part<'s>> {
+    /// The values at a place in the order of their bytes, without the structs around them. Also returns
+    /// the position of the first value of each field, at any depth.
+    fn flatten(&self, place: &'s str, visits: &mut usize) -> (Vec<Part<'s>>, Vec<Named<'s>>) {
+        let mut names = Vec::new();
         let mut values = Vec::new();
         let mut pending = vec![Part { names: "", place }];
         while let Some(part) = pending.pop()
             && *visits < MAX_VISITS
         {
+            names.push((part.names, values.len()));
             if self.kind(part.place) == "struct" {
                 pending.extend(self.parts(part.place).iter().rev());
                 *visits += self.parts(part.place).len();
@@ -206,7 +216,7 @@ impl<'s> Places<'s> {
                 values.push(part);
             }
         }
-        values
+        (values, names)
     }
 }
 
@@ -221,14 +231,13 @@ fn severity_of(from: &str, to: &str) -> Option<Severity> {
     }
 
     match (from, to) {
-        ("set", "collection") | ("collection", "set") => None,
         ("list", "collection") | ("collection", "list") => Some(Severity::OtherDigest),
         _ => (from != to).then_some(Severity::Misread),
     }
 }
 
 /// Postcard stores positions. So a new name at a position is a rename, unless the old name is elsewhere now.
-fn first_move(prefix: &str, old: &[Part<'_>], new: &[Part<'_>]) -> Option<String> {
+fn first_move(prefix: &str, old: &[Named<'_>], new: &[Named<'_>]) -> Option<String> {
     let positions = BTreeSet::from_iter(named_positions(new));
     named_positions(old).filter(|named| !positions.contains(named)).find_map(|(name, from)| {
         let (_, to) = positions.range((name, 0)..=(name, usize::MAX)).next()?;
@@ -236,10 +245,13 @@ fn first_move(prefix: &str, old: &[Part<'_>], new: &[Part<'_>]) -> Option<String
     })
 }
 
+fn positions<'s>(parts: &[Part<'s>]) -> Vec<Named<'s>> {
+    parts.iter().map(|part| part.names).zip(0..).collect()
+}
+
 /// Each name and alias with its position. The elements of a tuple have no names.
-fn named_positions<'s>(parts: &[Part<'s>]) -> impl Iterator<Item = (&'s str, usize)> {
-    let names =
-        parts.iter().enumerate().flat_map(|(at, part)| part.names.split('|').map(move |name| (name, at)));
+fn named_positions<'s>(parts: &[Named<'s>]) -> impl Iterator<Item = Named<'s>> {
+    let names = parts.iter().flat_map(|&(names, at)| names.split('|').map(move |name| (name, at)));
     names.filter(|(name, _)| !name.bytes().all(|byte| byte.is_ascii_digit()))
 }
 

@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 
 /// The schemas of all builds that may have written some data, each with the version of its release.
 ///
-/// A new build has to read all that the first build could write. It may lack what later builds have added,
-/// such as an appended variant, so that an upgrade can be taken back: such a value fails to decode, and is
-/// never misread.
+/// A new build has to read all that the first build and all earlier releases could write. It may lack what
+/// other builds have added, such as an appended variant, so that an upgrade can be taken back: such a value
+/// fails to decode, and is never misread.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SchemaHistory(Vec<(u8, Schema)>);
 
@@ -24,15 +24,15 @@ impl SchemaHistory {
     /// The changes that keep a build from reading the data.
     pub fn changes_to(&self, release: u8, schema: &Schema) -> Vec<SchemaChange> {
         // The builds after this one were checked against it.
-        if self.0.iter().any(|(_, recorded)| recorded == schema) {
+        if self.contains(release, schema) {
             return Vec::new();
         }
 
         let first = self.0.iter().position(|(writer, _)| *writer <= release);
         let mut changes = Vec::new();
-        for (position, (_, recorded)) in self.0.iter().enumerate() {
-            let counts =
-                |change: &SchemaChange| change.severity != Severity::Narrower || first == Some(position);
+        for (position, (writer, recorded)) in self.0.iter().enumerate() {
+            let is_earlier = *writer < release || first == Some(position);
+            let counts = |change: &SchemaChange| change.severity != Severity::Narrower || is_earlier;
             changes.extend(recorded.changes_to(schema).into_iter().filter(counts));
         }
         changes

@@ -226,10 +226,10 @@ impl<'de> Probe<'de> {
         Self { declared: type_name::<T>(), ..self }
     }
 
-    /// Notes if the type that serde shows is not the declared one, nor behind a pointer of the library.
+    /// Notes if the type that serde shows is not the declared one, nor is pointed to by it.
     fn shown_as(self, name: &str) -> Self {
         let is_declared =
-            self.declared.is_empty() || self.declared.starts_with("alloc::") || self.declared.contains(name);
+            self.declared.is_empty() || self.declared.ends_with("<str>") || self.declared.contains(name);
         Self { is_converted: self.is_converted || !is_declared, declared: "", ..self }
     }
 
@@ -304,13 +304,15 @@ const fn leaf(kind: &'static str) -> Stop {
     Stop::Found(Found::leaf(kind))
 }
 
-/// A set drops repeated items, and has an order of its own. Of any other collection, neither is known.
+/// A set drops repeated items, and a heap reorders them. Of any other collection, nothing is known.
 fn kind_of_sequence(name: &str) -> &'static str {
     let path = name.split('<').next().unwrap_or_default();
     if is_list(name) {
         "list"
-    } else if ["::HashSet", "::BTreeSet", "::BinaryHeap"].iter().any(|set| path.ends_with(set)) {
+    } else if path.ends_with("Set") {
         "set"
+    } else if path.ends_with("Heap") {
+        "heap"
     } else {
         "collection"
     }

@@ -128,6 +128,24 @@ fn alias_takes_no_position() {
 }
 
 #[test]
+fn swap_is_found_among_regrouped_fields() {
+    types! {
+        struct Account { id: u64 }
+        struct Transfer { from: Account, to: Account }
+        struct Reversed { to: Account, from: Account }
+    }
+    assert_eq!(change::<Transfer, (Transfer,)>(), "compatible");
+    assert_eq!(change::<Transfer, (Reversed,)>(), "`it.from` has moved from position 0 to 1");
+}
+
+#[test]
+fn collection_that_would_drop_items_is_a_change() {
+    use std::collections::{BTreeSet, BinaryHeap, LinkedList};
+    assert_eq!(change::<BinaryHeap<u8>, BTreeSet<u8>>(), "`it` has changed from heap to set");
+    assert_eq!(change::<LinkedList<u8>, BTreeSet<u8>>(), "`it` has changed from collection to set");
+}
+
+#[test]
 fn comparison_of_any_texts_ends() {
     let endless = Schema::from_text("it: struct\nit.a: like it\nit.b: like it\n".into());
     assert_eq!(endless.changes_to(&endless), []);
@@ -171,6 +189,11 @@ fn build_may_lack_an_appended_variant_but_not_displace_it() {
         Some("`it::Refund` has moved from position 3 to 4".into())
     );
 
+    assert_eq!(
+        history.changes_to(3, &Schema::of::<Order>("it")).len(),
+        1,
+        "a later release does not go back"
+    );
     history.forget_before(2);
     assert_eq!(first(&history, Schema::of::<Order>("it")), Some("`it::Refund` was removed".into()));
 }
