@@ -137,7 +137,7 @@ pub trait RedbState: 'static {
 
     /// Brings the tables to `entry.version`, as [`State::migrate`](quorate::State::migrate). Until then, all
     /// methods and readers use the old types of the tables: [`View::version`] says which. Any error stops
-    /// the node, also a [`Refusal`].
+    /// the node, also a [`Refusal`]. So does a row that keeps the old types of its table.
     ///
     /// ```
     /// # use quorate_node::replica::redb::{Result, Table, Transaction, View};
@@ -430,6 +430,7 @@ impl<T: RedbState> StateMachine for Redb<T> {
         write.view.checks = Checks::for_migration(&self.catalog);
         let result = T::migrate(&write, entry);
         write.store.check().and(result)?;
+        write.checks.finish_migration()?;
 
         write.view.checks = Checks::new(&self.catalog);
         self.put_back(write);

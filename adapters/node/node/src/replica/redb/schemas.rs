@@ -39,6 +39,8 @@ pub(super) struct Checks {
     passed: RefCell<BTreeMap<TableId, Access>>,
     /// A migration may read a table with its old types, and write it with any.
     pub(super) is_migration: bool,
+    /// For each table whose types the migration has changed, the number of rows that it has yet to replace.
+    old_rows: RefCell<BTreeMap<String, u64>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -105,11 +107,27 @@ impl Catalog {
 
 impl Checks {
     pub(super) fn new(catalog: &Arc<Catalog>) -> Self {
-        Self { catalog: Arc::clone(catalog), passed: RefCell::default(), is_migration: false }
+        Self {
+            catalog: Arc::clone(catalog),
+            passed: RefCell::default(),
+            is_migration: false,
+            old_rows: RefCell::default(),
+        }
     }
 
     pub(super) fn for_migration(catalog: &Arc<Catalog>) -> Self {
         Self { is_migration: true, ..Self::new(catalog) }
+    }
+
+    /// Fails if a migration has left rows behind, which the new types would misread.
+    pub(super) fn finish_migration(&self) -> Result<()> {
+        let old_rows = self.old_rows.borrow();
+        let Some((name, count)) = old_rows.iter().find(|(_, count)| **count > 0) else { return Ok(()) };
+        Err(format!(
+            "it writes the table {name:?} with other types, but leaves {count} rows with the old ones: \
+             rewrite or remove each row, or keep the old types"
+        )
+        .into())
     }
 
     /// Has all tables checked again, because their schemas may have changed.
@@ -139,11 +157,10 @@ impl View {
     fn check_types(&self, name: &str, types: &Types, access: Access) -> Result<()> {
         let catalog = &self.checks.catalog;
         let path = [&PREFIX, name.as_bytes()].concat();
-        let recorded: Recorded =
-            match self.store.find(&[&path; 2].map(|path| Bound::Included(path.clone())), false)? {
-                Some(row) => codec::decode_exact(&row.value)?,
-                None => Recorded::default(),
-            };
+        let recorded: Recorded = match self.store.get(&path)? {
+            Some(row) => codec::decode_exact(&row.value)?,
+            None => Recorded::default(),
+        };
 
         let change = catalog.first_change(name, &recorded.current, types);
         if let Some(change) = &change
@@ -164,6 +181,7 @@ impl View {
             next.previous.get_or_insert_with(|| recorded.current.clone());
             next.current = Layout::default();
             self.checks.clear();
+            self.checks.old_rows.borrow_mut().insert(name.into(), self.count_rows(name)?);
         }
         next.current.key = types.key.clone().or(next.current.key);
         next.current.values.record(catalog.release, &types.value);
@@ -171,6 +189,24 @@ impl View {
             return Ok(());
         }
         self.store.put(&path, Some(&Row::seal(&path, codec::encode_checked(&next)?, 0)))
+    }
+
+    /// Sets a row of a table, or removes it.
+    pub(super) fn put_row(&self, name: &str, path: &[u8], stored: Option<&[u8]>) -> Result<()> {
+        if let Some(count @ 1..) = self.checks.old_rows.borrow_mut().get_mut(name) {
+            *count -= u64::from(self.store.get(path)?.is_some());
+        }
+        self.store.put(path, stored)
+    }
+
+    fn count_rows(&self, name: &str) -> Result<u64> {
+        let mut bounds = bounds_of(name);
+        let mut count = 0;
+        while let Some(row) = self.store.find(&bounds, false)? {
+            bounds[0] = Bound::Excluded(row.path);
+            count += 1;
+        }
+        Ok(count)
     }
 
     fn allows_other_types(

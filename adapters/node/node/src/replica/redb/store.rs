@@ -102,6 +102,10 @@ impl Store {
         }
     }
 
+    pub(super) fn get(&self, path: &[u8]) -> Result<Option<Found>> {
+        self.find(&[path; 2].map(|path| Bound::Included(path.into())), false)
+    }
+
     /// Sets a row to [sealed](Row::seal) bytes, or removes it.
     pub(super) fn put(&self, path: &[u8], stored: Option<&[u8]>) -> Result<()> {
         self.in_batch(|batch| batch.put(path, stored))

@@ -251,7 +251,7 @@ impl Transaction {
     {
         self.view.check_table::<K, V>(table.name, Access::Write)?;
         let (path, stored) = table.encode(key, value).map_err(Refusal::caused_by)?;
-        self.view.store.put(&path, Some(&stored))
+        self.view.put_row(table.name, &path, Some(&stored))
     }
 
     /// Removes a row, and returns its value.
@@ -261,7 +261,7 @@ impl Transaction {
     pub fn remove<K: Key, V: DeserializeOwned>(&self, table: Table<K, V>, key: &K) -> Result<Option<V>> {
         let value = self.get(table, key)?;
         if value.is_some() {
-            self.view.store.put(&table.path(key), None)?;
+            self.view.put_row(table.name, &table.path(key), None)?;
         }
         Ok(value)
     }

@@ -519,3 +519,31 @@ fn builds_with_compatible_types_have_one_digest() -> Result<()> {
     assert!(write(&mut old, |write| write.insert(Table::new("t"), &(), &unknown)).is_err());
     Ok(())
 }
+
+#[test]
+fn migration_that_leaves_old_rows_fails() -> Result<()> {
+    /// Rewrites the row 1.
+    struct Partial;
+
+    impl RedbState for Partial {
+        const VERSION: u8 = 2;
+        type Command = u8;
+        type Reply = ();
+
+        fn apply(write: &Transaction, _: EntryMeta, key: &u8) -> Result<()> {
+            write.insert(NUMBERS, key, &100)
+        }
+
+        fn migrate(write: &Transaction, _: EntryMeta) -> Result<()> {
+            write.insert(Table::new("n"), &1_u8, &100_i32)
+        }
+    }
+
+    for key in [1, 2] {
+        let directory = TempDir::new()?;
+        let mut state = Redb::<Partial>::open(directory.path())?;
+        state.apply(EntryMeta::default(), &key)?;
+        assert_eq!(state.migrate(EntryMeta { version: 2, ..EntryMeta::default() }).is_ok(), key == 1);
+    }
+    Ok(())
+}
