@@ -31,25 +31,25 @@ pub fn digest<T: Serialize + ?Sized>(value: &T) -> u64 {
 }
 
 /// A [`digest`] to store beside its value. It stays the same if a vector gets a wrapper, because round trips
-/// through bytes decide whether order counts. A value with such a wrapper takes 48 of them.
+/// through bytes decide whether order counts. A value with such a wrapper takes up to 48 of them.
 pub fn stored_digest<T: Serialize + DeserializeOwned>(value: &T) -> u64 {
-    /// A hash set of two items keeps its order in about every second round trip.
-    const ROUND_TRIPS: usize = 48;
-
-    confirmed_digest(value, Order::AllLists, |hash| if hash == digest(value) { 1 } else { ROUND_TRIPS })
+    // A hash set of two items keeps its order in about every second round trip, and a larger one less often.
+    let round_trips =
+        |hash, shortest_list| if hash == digest(value) { 1 } else { 96_usize.div_ceil(shortest_list) };
+    confirmed_digest(value, Order::AllLists, round_trips)
 }
 
 /// The [`digest`] of a state. A small state takes a round trip, in case a handwritten `Serialize` makes a
 /// field from a hash set.
 pub(crate) fn state_digest<T: Serialize + DeserializeOwned>(state: &T) -> u64 {
-    confirmed_digest(state, Order::DeclaredLists, |_| usize::from(super::encoded_bytes(state) <= 1 << 20))
+    confirmed_digest(state, Order::DeclaredLists, |_, _| usize::from(super::encoded_bytes(state) <= 1 << 20))
 }
 
 /// The hash with this order, unless it changes in one of some round trips. Then no order counts.
 fn confirmed_digest<T: Serialize + DeserializeOwned>(
     value: &T,
     order: Order,
-    round_trips: impl FnOnce(u64) -> usize,
+    round_trips: impl FnOnce(u64, usize) -> usize,
 ) -> u64 {
     let mut hasher = Hasher::new(order);
     let hash = hasher.hash(value);
@@ -58,14 +58,10 @@ fn confirmed_digest<T: Serialize + DeserializeOwned>(
         Ok(copy) => Hasher::new(order).hash(&copy) != hash,
         Err(error) => error == super::EncodingError::Altered,
     };
-    if hasher.has_order && (0..round_trips(hash)).any(changes) {
-        return unordered_digest(value);
+    if hasher.part.has_order() && (0..round_trips(hash, hasher.part.shortest_list)).any(changes) {
+        return Hasher::new(Order::None).hash(value);
     }
     hash
-}
-
-fn unordered_digest<T: Serialize + ?Sized>(value: &T) -> u64 {
-    Hasher::new(Order::None).hash(value)
 }
 
 /// A hash that covers the names of fields and variants, and the order of nothing but bytes.
@@ -115,10 +111,20 @@ struct Hasher {
     /// from a slice or one by one.
     word: u64,
     word_len: u8,
-    /// A part of the name of the type as which serde shows the present value.
+    part: Part,
+}
+
+/// What serde has shown of the part of the value that is being hashed.
+#[derive(Clone, Copy)]
+struct Part {
+    /// A piece of the name of the type as which serde shows the part.
     shown: &'static str,
-    /// The hash depends on the order of a list in the present value.
-    has_order: bool,
+    /// The first address of the part, and the one after its end.
+    memory: (usize, usize),
+    /// The length of the shortest list whose order the hash depends on, or `usize::MAX`.
+    shortest_list: usize,
+    /// A field with such a list lies outside the memory of the part.
+    has_foreign_field: bool,
 }
 
 /// The items of a sequence or a map, whose hashes are summed.
@@ -133,7 +139,7 @@ type HashResult = Result<(), fmt::Error>;
 impl Hasher {
     #[inline]
     const fn new(order: Order) -> Self {
-        Self { order, covers_names: false, hash: 0, word: 0, word_len: 0, shown: "", has_order: false }
+        Self { order, covers_names: false, hash: 0, word: 0, word_len: 0, part: Part::NONE }
     }
 
     fn hash<T: Serialize + ?Sized>(&mut self, value: &T) -> u64 {
@@ -144,17 +150,18 @@ impl Hasher {
 
     fn add_part<T: Serialize + ?Sized>(&mut self, value: &T) -> HashResult {
         let before = *self;
-        self.shown = "";
-        self.has_order = false;
+        let start = core::ptr::from_ref(value).addr();
+        self.part = Part { memory: (start, start + size_of_val(value)), ..Part::NONE };
         value.serialize(&mut *self)?;
 
-        if self.has_order && self.order == Order::DeclaredLists && !is_shown_as(type_name::<T>(), self.shown)
-        {
+        let needs_declared_lists = matches!(self.order, Order::Bytes | Order::DeclaredLists);
+        if self.part.has_order() && needs_declared_lists && self.part.is_converted(type_name::<T>()) {
             *self = before;
-            return self.add(unordered_digest(value));
+            return self.add(Self { order: Order::None, ..before.for_item() }.hash(value));
         }
-        self.shown = before.shown;
-        self.has_order |= before.has_order;
+
+        let inner = mem::replace(&mut self.part, before.part);
+        self.part.add(inner);
         Ok(())
     }
 
@@ -219,7 +226,7 @@ impl Hasher {
 
     #[inline]
     const fn show(&mut self, name: &'static str) -> &mut Self {
-        self.shown = name;
+        self.part.shown = name;
         self
     }
 
@@ -240,9 +247,34 @@ impl Hasher {
 /// Stands for the name of a tuple or an array.
 const TUPLE: &str = "(";
 
-/// Returns true if a type is the one that serde shows, or a pointer to it.
-fn is_shown_as(declared: &str, shown: &str) -> bool {
-    if shown == TUPLE { declared.contains(['(', '[']) } else { declared.contains(shown) }
+impl Part {
+    const NONE: Self =
+        Self { shown: "", memory: (0, 0), shortest_list: usize::MAX, has_foreign_field: false };
+
+    #[inline]
+    const fn has_order(&self) -> bool {
+        self.shortest_list < usize::MAX
+    }
+
+    #[inline]
+    fn add(&mut self, inner: Self) {
+        if inner.has_order() {
+            self.shortest_list = self.shortest_list.min(inner.shortest_list);
+            self.has_foreign_field |= !(self.memory.0..self.memory.1).contains(&inner.memory.0);
+        }
+    }
+
+    /// Returns true if serde shows neither the `declared` type, nor one that it points to.
+    fn is_converted(&self, declared: &str) -> bool {
+        if self.shown == TUPLE {
+            return !declared.contains(['(', '[']);
+        }
+
+        // A struct or an enum contains its fields. Any other field was made by its `Serialize`.
+        let own_name = || declared.split(['<', '&']).next().and_then(|path| path.rsplit_once("::"));
+        let is_imitation = self.has_foreign_field && own_name().is_some_and(|(_, name)| name == self.shown);
+        is_imitation || !declared.contains(self.shown)
+    }
 }
 
 /// Hashes formatted text as if it were one string.
@@ -381,7 +413,7 @@ impl<'h> Serializer for &'h mut Hasher {
             Order::DeclaredLists => !item_name.starts_with("&&"),
             Order::AllLists => true,
         };
-        self.shown = name;
+        self.part.shown = name;
 
         if !(counts_order && is_list(name)) {
             let mut unordered = self.serialize_seq(None)?;
@@ -397,7 +429,9 @@ impl<'h> Serializer for &'h mut Hasher {
             self.add_part(&item)?;
             len += 1;
         }
-        self.has_order |= len > 1;
+        if len > 1 {
+            self.part.shortest_list = self.part.shortest_list.min(len);
+        }
         self.end_list(len)
     }
 
@@ -483,7 +517,7 @@ impl ser::SerializeSeq for Unordered<'_> {
         item.add_part(value)?;
         item.flush();
 
-        self.outer.has_order |= item.has_order;
+        self.outer.part.add(item.part);
         // Rule digest.unordered: Equal maps and sets have equal digests, whatever their order.
         self.sum = self.sum.wrapping_add(item.hash);
         Ok(())

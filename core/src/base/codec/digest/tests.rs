@@ -66,13 +66,14 @@ fn order_counts_in_no_other_collection() {
 #[test]
 fn vector_that_is_made_from_a_hash_set_has_no_order() {
     for hash in [digest, state_digest, stored_digest] {
-        let hashes = (0..100).map(|_| hash(&Field { value: Tags::from(vec![1, 2]) }));
+        let hashes = (0..100).map(|_| hash(&(Tags::from(vec![1, 2]), Handwritten(Tags::from(vec![1, 2])))));
         assert_eq!(BTreeSet::from_iter(hashes).len(), 1);
     }
     for hash in [state_digest, stored_digest] {
-        let [one, other] = [(); 2].map(|()| hash(&Handwritten(Tags((0..50).collect()))));
+        let [one, other] = [(); 2].map(|()| hash(&vec![Handwritten(Tags((0..50).collect()))]));
         assert_eq!(one, other);
     }
+    assert!(crate::codec::round_trip(&Tags((0..50).collect())).is_ok());
 }
 
 #[test]
