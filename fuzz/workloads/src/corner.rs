@@ -14,10 +14,6 @@ pub enum Corner {
     JointWithoutLeader,
     /// A leader stepped down before any output showed its commit index.
     CountBeforeNewTerm,
-    /// A leader counted under a change of the voters that it never wrote.
-    CountUnderLostChange,
-    /// A former leader wrote an entry of its term after it had stored a later term.
-    EntryAfterLaterTerm,
     /// A node of transactions got a new ID while its program waited until it was ready.
     ReadyUnderNewId,
 }

@@ -53,13 +53,3 @@ fn early_step_of_a_lease_is_refused_there() {
 fn count_that_shows_late_is_a_step() {
     assert_passes_corner("raft", Corner::CountBeforeNewTerm, 0..20);
 }
-
-#[test]
-fn count_under_a_change_that_is_never_written_is_a_step() {
-    assert_passes_corner("members", Corner::CountUnderLostChange, [1_798_856_206_845]);
-}
-
-#[test]
-fn entry_that_is_written_after_a_later_term_is_a_step() {
-    assert_passes_corner("saga", Corner::EntryAfterLaterTerm, [3859]);
-}

@@ -79,8 +79,6 @@ impl History {
         };
         if t > self.specification.node(n).term {
             self.take_deferred(node)?;
-        } else if self.disks[node_index(node)].deferred > 0 {
-            Corner::EntryAfterLaterTerm.reach();
         }
         if kind == Kind::Placeholder || self.specification.leader(t).is_none() {
             self.take_own_vote(n, t)?;
@@ -118,7 +116,6 @@ impl History {
             self.count_up_to(n, UNSEEN)?;
         }
         if let Some(change) = self.lost_change(node, last) {
-            Corner::CountUnderLostChange.reach();
             self.take(change)?;
             self.take(Step::Count(n, t, last.len))?;
         }
@@ -248,3 +245,6 @@ impl History {
         terms.find(|&t| raft.is_prefix(entries, raft.appended(t))).unwrap_or(entries.term)
     }
 }
+
+#[cfg(test)]
+mod tests;
