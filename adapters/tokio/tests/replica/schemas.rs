@@ -172,6 +172,36 @@ async fn harmful_changes_are_refused_and_harmless_ones_serve() {
 }
 
 #[tokio::test]
+async fn refused_node_gets_no_vote_while_its_state_opens() {
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Slow;
+
+    impl Default for Slow {
+        fn default() -> Self {
+            std::thread::sleep(Duration::from_secs(2));
+            Self
+        }
+    }
+
+    impl State for Slow {
+        type Command = Swapped;
+        type Reply = ();
+
+        fn apply(&mut self, _: EntryMeta, _: &Swapped) {}
+    }
+
+    let machines = Machines::new();
+    let old = ready(node::<Range, Range>(&machines, 0).init().expect("it is empty")).await;
+
+    let joiner = machines.unlisted::<Slow>(1).name("Log").cluster(&machines.addresses[..1]);
+    let joiner = joiner.start().await.expect("it knows no schema yet");
+    let error = within(joiner.ready()).await.expect_err("its fields are swapped");
+    assert!(error.to_string().contains("low` has moved"), "{error}");
+
+    old.command(Range { low: 1, high: 2 }).await.expect("it is still the only voter");
+}
+
+#[tokio::test]
 async fn accepted_change_runs_beside_the_old_build() {
     let machines = Machines::new();
     let old = machines.three::<Log<Range, Range>>().await;

@@ -86,6 +86,7 @@ impl<S: Service> Outputs<S> {
                     // The service gets the event even if the node stops because of it.
                     let handled = self.on_event(&event);
                     self.service.on_event(event);
+                    self.service.check()?;
                     if let Some(reason) = handled? {
                         let is_final = false;
                         self.on_stop(&reason, is_final);

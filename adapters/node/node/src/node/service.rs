@@ -82,6 +82,14 @@ pub trait Service: Sized + Send + 'static {
     /// itself, such as snapshot requests.
     fn on_event(&mut self, event: Event<'_, Self::Machine>);
 
+    /// Called after each event.
+    ///
+    /// # Errors
+    /// The node has to stop before the next output of its machine.
+    fn check(&self) -> Result<(), StopReason> {
+        Ok(())
+    }
+
     /// Called in each step, when the machine has no more outputs.
     fn after_poll(&mut self, machine: &Cluster<Self::Machine>, conditions: Conditions<'_>) {}
 

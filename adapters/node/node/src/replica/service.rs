@@ -416,6 +416,13 @@ impl Service for StateService {
         }
     }
 
+    fn check(&self) -> Result<(), StopReason> {
+        match &self.log.recording.mismatch {
+            Some(error) => Err(StopReason::Application(error.clone())),
+            None => Ok(()),
+        }
+    }
+
     fn after_poll(&mut self, machine: &Cluster<CommandLog>, conditions: Conditions<'_>) {
         self.history.end_step();
 

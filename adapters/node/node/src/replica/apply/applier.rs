@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate::cluster::Digest;
-use quorate::exactly_once::sequencer::{Comparison, Entry, Mismatch, Step};
+use quorate::exactly_once::sequencer::{Comparison, Entry, Step};
 use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Index, Position, Timestamp, WallTime, codec};
 use tracing::info;
 
@@ -107,8 +107,6 @@ pub(crate) enum Task {
     CopyForCheck(Turn),
     /// Lets the state release unused space, and measures it.
     Shrink,
-    /// Stops the node, because the application would misread what follows.
-    Refuse(Box<Mismatch>),
     /// Applies entries. If `reads` is present, even empty, the job then commits the state and runs the reads.
     Apply { entries: Vec<Entry>, reads: Option<Vec<Reader>>, time: Timestamp },
 }
@@ -412,7 +410,6 @@ impl<S: StateMachine> StateApplier<S> {
                 effects.damage.clone_from(&self.damage);
                 return Ok(Outcome::Copied(purpose, body));
             }
-            Task::Refuse(mismatch) => return Err(mismatch),
             Task::Shrink => {
                 signals.pause.begin();
                 let state_bytes = self.shrink()?;

@@ -6,8 +6,8 @@ use quorate::replicated::Ticket;
 
 use super::StateService;
 use super::admission::{Offer, propose};
+use crate::error::{Error, ErrorKind};
 use crate::replica::CommandLog;
-use crate::replica::apply::applier::Task;
 
 /// The way of this node's schemas into the log.
 #[derive(Default)]
@@ -15,14 +15,14 @@ pub(super) struct Recording {
     /// The latest version of the application for which the log has them, or 0.
     version: u8,
     pub(super) proposal: Option<Ticket>,
-    /// The node stops, because it would misread the data.
-    is_refused: bool,
+    /// How this node would misread the data. It stops at once: a joiner that greeted again could get a vote.
+    pub(super) mismatch: Option<Error>,
 }
 
 impl Recording {
     /// Returns true if the node may serve: each reader of the log meets its schemas before its commands.
     pub(super) const fn is_done(&self) -> bool {
-        self.version > 0 && !self.is_refused
+        self.version > 0
     }
 }
 
@@ -31,8 +31,7 @@ impl StateService {
     pub(super) fn on_schemas(&mut self, schemas: &Schemas) {
         let build = &self.config.types.build;
         if let Err(mismatch) = schemas.check(build) {
-            self.log.recording.is_refused = true;
-            self.backlog.add_task(self.now, Task::Refuse(Box::new(mismatch)));
+            self.log.recording.mismatch = Some(Error::new(ErrorKind::Stopped, mismatch.to_string()));
         } else if schemas.with_build(build, schemas.version()).is_none() {
             self.log.recording.version = schemas.version();
         }
@@ -45,7 +44,7 @@ impl StateService {
     pub(super) fn record_schemas(&mut self, machine: &mut Cluster<CommandLog>) {
         let version = self.log.cluster_version.max(self.log.delivered.version);
         let recording = &self.log.recording;
-        if recording.version >= version || recording.proposal.is_some() || recording.is_refused {
+        if recording.version >= version || recording.proposal.is_some() {
             return;
         }
 
