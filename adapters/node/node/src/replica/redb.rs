@@ -137,7 +137,8 @@ pub trait RedbState: 'static {
 
     /// Brings the tables to `entry.version`, as [`State::migrate`](quorate::State::migrate). Until then, all
     /// methods and readers use the old types of the tables: [`View::version`] says which. Any error stops
-    /// the node, also a [`Refusal`]. So does a row that keeps the old types of its table.
+    /// the node, also a [`Refusal`]. So does a table that it rewrites only in part. A table that it does not
+    /// write keeps its types until the next version.
     ///
     /// ```
     /// # use quorate_node::replica::redb::{Result, Table, Transaction, View};
@@ -301,8 +302,8 @@ impl<T: RedbState> Redb<T> {
         self.open = Some(write);
     }
 
-    /// Commits a transaction with its header. The commit is durable if `is_sync` is true, or if many bytes
-    /// were written since the last durable commit.
+    /// Commits a transaction with its header. The commit is durable if `is_sync` is true, if it has a new
+    /// schema, or if many bytes were written since the last durable commit.
     fn commit_transaction(&mut self, write: Transaction, is_sync: bool) -> Result<()> {
         let View { store: Store { source: Source::Open(batch), .. }, index: applied, version, .. } =
             write.view
@@ -314,7 +315,7 @@ impl<T: RedbState> Redb<T> {
 
         // The file does not grow without a limit between two syncs.
         let is_sync_due = unsynced_bytes >= MAX_UNSYNCED_BYTES;
-        let is_durable = is_sync || is_sync_due;
+        let is_durable = is_sync || is_sync_due || batch.has_new_schema.get();
         self.committed = self.guard.run(|| {
             write_commit(batch.write, header, is_durable)?;
             read_rows(&self.database).map(Some)

@@ -167,8 +167,10 @@ impl View {
             && !self.allows_other_types(name, &recorded, types, access)?
         {
             return Err(format!(
-                "this build would misread the table {name:?}: {change}, or raise `VERSION` and rewrite the \
-                 rows in `migrate`. The rows are untouched. For a false alarm, see `ACCEPTED_CHANGES`"
+                "this build would misread the table {name:?}: {change}. Use the old types while version {} \
+                 is active, and rewrite the rows in the `migrate` to a later `VERSION`. The rows are \
+                 untouched. For a false alarm, see `ACCEPTED_CHANGES`",
+                self.version
             )
             .into());
         }
@@ -188,6 +190,8 @@ impl View {
         if next == recorded {
             return Ok(());
         }
+
+        self.store.batch().has_new_schema.set(true);
         self.store.put(&path, Some(&Row::seal(&path, codec::encode_checked(&next)?, 0)))
     }
 

@@ -45,6 +45,8 @@ pub(super) struct Batch {
     pub(super) digest: Cell<u64>,
     /// An estimate of the pages that were written since the last durable commit.
     pub(super) unsynced_bytes: Cell<usize>,
+    /// The batch has recorded types. If a crash undid that, a replay would accept those of any build.
+    pub(super) has_new_schema: Cell<bool>,
     /// `None` outside a call that may be refused.
     undo: RefCell<Option<UndoLog>>,
     /// The first failure of the database in this batch. The batch records the failure, because the
@@ -162,6 +164,7 @@ impl Batch {
             write,
             digest: digest.into(),
             unsynced_bytes: (unsynced_bytes + PAGE_BYTES).into(),
+            has_new_schema: false.into(),
             undo: RefCell::default(),
             failure: RefCell::default(),
         }

@@ -482,6 +482,17 @@ fn other_types_fail_a_read_and_are_no_refusal() -> Result<()> {
 }
 
 #[test]
+fn types_of_a_table_outlast_a_kill() -> Result<()> {
+    let (mut state, directory) = open();
+    write(&mut state, |write| write.insert(NUMBERS, &1, &100))?;
+
+    let killed = copy(&directory)?;
+    let mut state = Redb::<Plain>::open(killed.path())?;
+    assert!(write(&mut state, |write| write.insert(Table::new("n"), &1_u8, &100_i32)).is_err());
+    Ok(())
+}
+
+#[test]
 fn refused_first_write_leaves_the_schema_to_the_next() -> Result<()> {
     let (mut state, _directory) = open();
     let refuse = |write: &Transaction| write.insert(NUMBERS, &1, &1).and(Err(Refusal::new(&"no").into()));
