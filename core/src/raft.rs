@@ -264,6 +264,7 @@ pub struct Counters {
 
 impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// The role of this node and the progress of its log.
+    #[cfg_attr(target_pointer_width = "32", inline(always))]
     pub fn status(&self) -> Status {
         Status {
             id: self.config.id,

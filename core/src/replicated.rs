@@ -387,6 +387,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.raft.leader_first_index().is_some()
     }
 
+    #[cfg_attr(target_pointer_width = "32", inline(never))]
     fn advance_clock(&mut self, now: Instant) {
         self.now = self.now.max(now);
     }

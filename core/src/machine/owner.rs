@@ -19,8 +19,8 @@ use crate::{NodeId, RestoreError};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct StoreOwner {
     id: NodeId,
-    /// A hash of the list that ignores its order. It has 32 bits.
-    nodes: u64,
+    /// A hash of the list that ignores its order.
+    nodes: u32,
 }
 
 impl StoreOwner {
@@ -30,7 +30,7 @@ impl StoreOwner {
     /// `nodes` is empty if the list may change without a change to the meaning of the records.
     #[cfg_attr(target_pointer_width = "32", inline(never))]
     pub fn new(id: NodeId, nodes: &[NodeId]) -> Self {
-        Self { id, nodes: nodes.iter().fold(0, |hash, node| hash ^ mix(!node.get()) >> 32) }
+        Self { id, nodes: nodes.iter().fold(0, |hash, node| hash ^ (mix(!node.get()) >> 32) as u32) }
     }
 
     /// Checks that a node with the settings `own` may continue from the store of this owner.
@@ -53,7 +53,7 @@ impl StoreOwner {
 
     /// Encodes the start of a record: the version of the format, and the owner.
     pub(crate) fn begin_record(self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        codec::encode_numbers(&[RECORD_VERSION.into(), self.id.get(), self.nodes], sink)
+        codec::encode_numbers(&[RECORD_VERSION.into(), self.id.get(), self.nodes.into()], sink)
     }
 
     /// Checks that a record [begins](Self::begin_record) with this owner, and returns the rest.
@@ -68,11 +68,11 @@ impl StoreOwner {
     }
 
     pub(crate) fn encode(self, sink: &mut dyn Sink) -> Result<(), BufferFull> {
-        codec::encode_numbers(&[self.id.get(), self.nodes], sink)
+        codec::encode_numbers(&[self.id.get(), self.nodes.into()], sink)
     }
 
     pub(crate) fn decode(input: &mut &[u8]) -> Result<Self, Malformed> {
         let [id, nodes] = codec::decode_numbers(input)?;
-        Ok(Self { id: NodeId::new(id), nodes })
+        Ok(Self { id: NodeId::new(id), nodes: nodes.try_into().map_err(|_| Malformed::Content)? })
     }
 }

@@ -94,6 +94,7 @@ pub struct Config<S: Space> {
 
 impl<S: Space> Config<S> {
     /// Default settings, for round trips and syncs of up to about a second.
+    #[cfg_attr(target_pointer_width = "32", inline(always))]
     pub fn new(id: NodeId, voters: &[NodeId]) -> Self {
         Self {
             id,

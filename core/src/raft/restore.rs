@@ -159,6 +159,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         }
     }
 
+    #[cfg_attr(target_pointer_width = "32", inline(always))]
     fn replay_hard_state(
         &mut self,
         owner: StoreOwner,
