@@ -216,9 +216,7 @@ impl postcard::ser_flavors::Flavor for SinkFlavor<'_> {
 pub fn encode<T: Serialize + ?Sized>(item: &T, sink: &mut dyn Sink) -> Result<(), BufferFull> {
     // A sink that collects errors asks for a search for skipped fields, until the first error is found.
     if let Some(error) = sink.first_error() {
-        if error.is_none() {
-            *error = probe::count_unnamed_fields(item).err();
-        }
+        *error = error.take().or_else(|| probe::count_unnamed_fields(item).err());
         #[cfg(feature = "alloc")]
         sink.on_type(core::any::type_name::<T>());
     }
