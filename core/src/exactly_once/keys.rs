@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "slow"]
+    #[ignore = "slow: .ci/deep runs it"]
     fn default_table_takes_11_000_keys_a_second() {
         let mut keys = Keys::default();
         for number in 0..11_000 * 180 {

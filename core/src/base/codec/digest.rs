@@ -114,7 +114,7 @@ struct Hasher {
     part: Part,
 }
 
-/// What serde has shown of the part of the value that is being hashed.
+/// The type and the location of the part of the value that is being hashed.
 #[derive(Clone, Copy)]
 struct Part {
     /// A piece of the name of the type as which serde shows the part.

@@ -17,7 +17,7 @@ const MAX_PATH_BYTES: usize = 256;
 pub struct SchemaChange {
     /// The place and its change, as in "`State.peak` was added".
     pub what: String,
-    /// What the reader does with the bytes.
+    /// The effect of the change on a reader of the old bytes.
     pub severity: Severity,
     advice: &'static str,
 }

@@ -130,7 +130,7 @@ impl Checks {
         .into())
     }
 
-    /// Has all tables checked again, because their schemas may have changed.
+    /// Forgets the passed checks, because the schemas of the tables may have changed.
     pub(super) fn clear(&self) {
         self.passed.take();
     }
