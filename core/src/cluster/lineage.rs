@@ -2,25 +2,33 @@
 //! remember its earlier runs.
 
 use crate::NodeId;
+use core::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 
 /// Identifies one run of a node: the number of the run on this storage, counted from 1, and 32 random bits.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Incarnation(u64);
+pub struct Incarnation(NonZeroU64);
+
+/// Precedes the first run.
+impl Default for Incarnation {
+    fn default() -> Self {
+        Self(NonZeroU64::MIN)
+    }
+}
 
 impl Incarnation {
     /// A placeholder that no node ever runs under. Recording it for a peer makes that peer conclude that it
     /// has lost data.
-    const REJECTED: Self = Self(u64::MAX);
+    const REJECTED: Self = Self(NonZeroU64::MAX);
 
     /// The count in the upper 32 bits, and the random bits in the lower ones.
     pub const fn get(self) -> u64 {
-        self.0
+        self.0.get()
     }
 
     const fn count(self) -> u64 {
-        self.0 >> 32
+        self.get() >> 32
     }
 }
 
@@ -122,7 +130,8 @@ impl<const PEERS: usize, const RUNS: usize> Lineage<PEERS, RUNS> {
     pub fn begin(&mut self, random: u32) {
         const { assert!(RUNS >= 2, "a node lists its current incarnation and the one before") };
         // The upper 32 bits count the runs, and the lower 32 bits are random.
-        let incarnation = Incarnation((self.incarnation().count() + 1) << 32 | u64::from(random));
+        let bits = (self.incarnation().count() + 1) << 32 | u64::from(random);
+        let incarnation = NonZeroU64::new(bits).map(Incarnation).unwrap_or_default();
 
         if self.own.is_full() {
             self.own.remove(0);
