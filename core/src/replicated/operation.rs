@@ -9,7 +9,7 @@ use crate::codec::encoded_bytes;
 use crate::space::{Profile, Standard};
 use crate::{Command, LimitsHash, Timestamp};
 use core::fmt::Debug;
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Deserializer, Serialize, de::DeserializeOwned};
 
 /// An entry of the replicated log: an operation, and the time at which the leader appended it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,6 +20,7 @@ pub struct StampedOperation<C, P: Profile = Standard> {
     /// The leader's time of day. The compact profile has none.
     pub wall_time: P::LoggedWallTime,
     /// The operation, which is applied after the application's tick to `time`.
+    #[serde(deserialize_with = "decode_operation::<_, C, P>")]
     pub operation: LogOperation<C>,
 }
 
@@ -62,6 +63,33 @@ pub enum LogOperation<C> {
         /// The leader's [limits](super::Replicated::limits_in) in that version.
         limits: LimitsHash,
     },
+}
+
+/// The encoding of a [`LogOperation`] in the compact profile, where an operation of a session is malformed.
+#[derive(Deserialize)]
+enum CompactOperation<C> {
+    Tick,
+    OpenSession,
+    Apply,
+    Call { call: Call, command: Option<C> },
+    Upgrade { version: u8, limits: LimitsHash },
+}
+
+fn decode_operation<'de, D: Deserializer<'de>, C: Deserialize<'de>, P: Profile>(
+    deserializer: D,
+) -> Result<LogOperation<C>, D::Error> {
+    if !P::IS_COMPACT {
+        return LogOperation::deserialize(deserializer);
+    }
+
+    match CompactOperation::deserialize(deserializer)? {
+        CompactOperation::Tick => Ok(LogOperation::Tick),
+        CompactOperation::Call { call, command } => Ok(LogOperation::Call { call, command }),
+        CompactOperation::Upgrade { version, limits } => Ok(LogOperation::Upgrade { version, limits }),
+        CompactOperation::OpenSession | CompactOperation::Apply => {
+            Err(serde::de::Error::custom("the compact profile has no sessions"))
+        }
+    }
 }
 
 /// The version of the format of entries and snapshots. Each profile has its own format.

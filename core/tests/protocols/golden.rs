@@ -330,6 +330,19 @@ fn entry_of_a_call_has_no_time_of_day() {
 }
 
 #[test]
+fn compact_profile_decodes_no_operation_of_a_session() {
+    let upgrade = LogOperation::Upgrade { version: 2, limits: LimitsHash::NONE };
+    for operation in operations().into_iter().chain([upgrade]) {
+        let has_session = matches!(operation, LogOperation::OpenSession { .. } | LogOperation::Apply { .. });
+        let entry = StampedOperation::<u32, Compact> { time: Timestamp::default(), wall_time: (), operation };
+
+        let decoded = decode_exact(&encoded(|sink| encode(&entry, sink)));
+
+        assert_eq!(decoded, if has_session { Err(Malformed::Content) } else { Ok(entry) });
+    }
+}
+
+#[test]
 fn wrapped_raft_message_bytes_are_stable() {
     let time = Timestamp::from_micros(1000);
     let wall_time = WallTime::from_unix(core::time::Duration::from_micros(6));
