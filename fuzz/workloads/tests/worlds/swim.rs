@@ -24,8 +24,10 @@ impl Workload<Member> for Visitors {
         Config { forget_after: Duration::MAX, ..Config::new(node, &[contact]) }
     }
 
-    fn prepare_start(&mut self, at: At, config: &mut Config<Space>, _: &mut Disk) -> bool {
+    fn prepare_start(&mut self, at: At, config: &mut Config<Space>, disk: &mut Disk) -> bool {
+        // Each start is that of a new member.
         config.id = self.address_id(at.node);
+        *disk = Disk::default();
         true
     }
 
