@@ -470,8 +470,12 @@ mod tests {
 
     #[test]
     fn greeting_has_golden_bytes() {
+        let mut lineage = Lineage::<1>::default();
+        lineage.begin(5);
+        let greeting = Greeting { claim: lineage.claim(PEER, None), asks: true, challenge: 300, echo: 9 };
+
         let mut bytes = Vec::<u8, 16>::new();
-        codec::encode(&Greeting { echo: 9, ..greeting(&mut Admission::default()) }, &mut bytes).unwrap();
-        assert_eq!(bytes, [0, 1, 0, 0, 1, 0xAC, 2, 9]);
+        codec::encode(&greeting, &mut bytes).unwrap();
+        assert_eq!(bytes, [0x85, 0x80, 0x80, 0x80, 0x10, 1, 0, 0, 1, 0xAC, 2, 9]);
     }
 }
