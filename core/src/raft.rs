@@ -94,6 +94,7 @@ pub use message::{Campaign, Content, Entry, Message, Round};
 pub use older::Span;
 pub use output::{Event, ReadTicket};
 pub use progress::FollowerStatus;
+pub(crate) use read::ConfirmedReads;
 pub use record::Record;
 pub use request::{Reason, Refusal, Request, Ticket};
 pub use retention::AbandonedCatchUp;

@@ -59,7 +59,7 @@ pub use upgrade::UpgradeError;
 
 use crate::application::{Application, Timestamp};
 use crate::machine::group::Trust;
-use crate::raft::{self, Member, Raft, ReadTicket, Status};
+use crate::raft::{self, Member, Raft, Status};
 use crate::space::{HeapOnly, Profile, Window};
 use crate::{
     Index, Input, Instant, Machine, NodeId, Output, Position, Rng, Space, SplitPoll, Term, WallTime,
@@ -89,15 +89,6 @@ enum OwnSession {
 struct Route {
     leader: Option<NodeId>,
     term: Term,
-}
-
-/// A read index that Raft has confirmed (thesis 6.4).
-#[derive(Clone, Copy, Debug, Default)]
-struct ConfirmedRead {
-    /// The latest read that may be answered at `index`.
-    through: ReadTicket,
-    /// The node must apply this entry before it answers the reads up to `through`.
-    index: Index,
 }
 
 /// How many entries the application may apply: see [`HostedMachine::pace`](crate::HostedMachine::pace).
@@ -210,10 +201,8 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     own_sequence: Sequence,
     /// This node has the replies to its commands up to this number.
     own_acknowledged: Sequence,
-    /// The read index for which the oldest queries wait.
-    readable: ConfirmedRead,
-    /// The latest read index.
-    confirmed: ConfirmedRead,
+    /// The application may lag behind the entries that Raft has delivered, so its queries wait longer.
+    confirmed: raft::ConfirmedReads,
     pending_change: Option<PendingChange>,
 
     // Tasks in progress.

@@ -4,6 +4,7 @@
 //! borrows the entries or bytes that the output carries.
 
 use super::message::{Campaign, Content, Entry, Message, Round};
+use super::read::ReadIndex;
 use super::record::Record;
 use super::role::{RoleState, Status};
 use super::{NoState, Raft, SnapshotState, timing};
@@ -24,12 +25,11 @@ pub enum Event<'a, C, A = NoState> {
         /// The entries, at least one. Not all of them are commands.
         entries: Batch<'a, Entry<C>>,
     },
-    /// Reads up to `through` may be answered once the state includes the entry at `read_index`.
+    /// The reads up to `through` may be answered now. Earlier events have delivered all entries that were
+    /// committed when those reads were requested (Raft 8).
     Readable {
         /// The latest read that this event confirms.
         through: ReadTicket,
-        /// Minimum applied index for these reads.
-        read_index: Index,
     },
     /// The role, the term or the leader has changed. The event is also emitted whenever the members may have
     /// changed.
@@ -97,7 +97,7 @@ pub enum MessagePlan {
 /// An event without its borrowed contents.
 pub enum EventPlan {
     Committed { after: Index, to: Index },
-    Readable { through: ReadTicket, read_index: Index },
+    Readable(ReadIndex),
     Status,
     SnapshotLoaded,
 }
@@ -241,8 +241,8 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             return Some(RaftPlan::Event(EventPlan::Committed { after, to }));
         }
 
-        if let Some((through, read_index)) = self.reads.take_ready() {
-            return Some(RaftPlan::Event(EventPlan::Readable { through, read_index }));
+        if let Some(read_index) = self.reads.take_readable(self.last_applied) {
+            return Some(RaftPlan::Event(EventPlan::Readable(read_index)));
         }
         if self.unwritten_snapshot.is_some()
             && let Some(request) = self.plan_write_snapshot()
@@ -361,7 +361,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             EventPlan::Committed { after, to } => {
                 Event::Committed { first_index: after.next(), entries: self.log.entries(after, to) }
             }
-            EventPlan::Readable { through, read_index } => Event::Readable { through, read_index },
+            EventPlan::Readable(read_index) => Event::Readable { through: read_index.through },
             EventPlan::Status => Event::Status(self.status()),
             EventPlan::SnapshotLoaded => match &self.loaded_state {
                 Some(loaded) => {

@@ -32,11 +32,52 @@ const MIN_QUORUM_WAIT_MICROS: u64 = 4_000;
 #[derive(Debug)]
 pub(super) struct Reads<S> {
     last_requested: u64,
-    last_confirmed: u64,
     in_flight: Option<ReadBatch>,
-    /// The last confirmed read, and the read index for all reads up to it.
-    ready: Option<(u64, Index)>,
+    confirmed: ConfirmedReads,
+    /// The last read that was reported as readable.
+    last_reported: u64,
     space: PhantomData<S>,
+}
+
+/// The reads up to `through` may be answered once the state includes the entry at `index`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ReadIndex {
+    pub(super) through: ReadTicket,
+    index: Index,
+}
+
+/// Reads that have their read index, and wait for the state to reach it.
+#[derive(Debug, Default)]
+pub(crate) struct ConfirmedReads {
+    /// The read index for which the oldest reads wait.
+    awaited: ReadIndex,
+    /// The index of a later read covers all writes that an earlier one has to see.
+    latest: ReadIndex,
+}
+
+impl ConfirmedReads {
+    pub(crate) const fn push(&mut self, latest: ReadIndex) {
+        self.latest = latest;
+    }
+
+    /// Returns the read index of the `oldest` unanswered read, if a state at `applied` may answer that read.
+    pub(crate) fn poll(&mut self, oldest: ReadTicket, applied: Index) -> Option<ReadIndex> {
+        if oldest > self.latest.through {
+            return None;
+        }
+
+        // Under a steady load of reads and writes, the latest read index may always be ahead of the state. A
+        // read that waited for that index would starve.
+        // Rule read.steady: Later reads do not raise the index for which a read waits.
+        if oldest > self.awaited.through {
+            self.awaited = self.latest;
+        }
+        // Rule read.applied: A read is answered only after the state reaches its read index.
+        if self.awaited.index > applied {
+            return None;
+        }
+        Some(self.awaited)
+    }
 }
 
 /// A batch of reads in flight: all unconfirmed ones up to `through`.
@@ -52,21 +93,22 @@ struct ReadBatch {
 impl<S: Space> Reads<S> {
     /// Numbers the reads from a start that depends on the incarnation. A delayed reply from before a restart
     /// then cannot confirm a new read.
-    pub(super) const fn new(incarnation: u64) -> Self {
+    pub(super) fn new(incarnation: u64) -> Self {
         // Halving the start leaves 2⁶³ numbers before an overflow.
-        let last_requested = incarnation >> 1;
+        let last_requested = if S::READS { incarnation >> 1 } else { 0 };
+        let latest = ReadIndex { through: ReadTicket(last_requested), index: Index::new(0) };
         Self {
             last_requested,
-            last_confirmed: last_requested,
             in_flight: None,
-            ready: None,
+            confirmed: ConfirmedReads { awaited: ReadIndex::default(), latest },
+            last_reported: last_requested,
             space: PhantomData,
         }
     }
 
     /// Returns true if any read waits for its read index.
     pub(super) const fn has_unconfirmed(&self) -> bool {
-        S::READS && self.last_requested > self.last_confirmed
+        S::READS && self.last_requested > self.confirmed.latest.through.0
     }
 
     /// Cancels the batch in flight after a change of role. Its reads join the next batch.
@@ -104,16 +146,18 @@ impl<S: Space> Reads<S> {
     /// flight.
     fn confirm(&mut self, through: u64, index: Index) {
         self.in_flight = None;
-        self.last_confirmed = through;
-        // The index of a later read covers all writes that an earlier one has to see.
-        self.ready = Some((through, index));
+        self.confirmed.push(ReadIndex { through: ReadTicket(through), index });
     }
 
-    pub(super) fn take_ready(&mut self) -> Option<(ReadTicket, Index)> {
+    /// Returns the next reads that a state at `applied` may answer.
+    pub(super) fn take_readable(&mut self, applied: Index) -> Option<ReadIndex> {
         if !S::READS {
             return None;
         }
-        self.ready.take().map(|(through, index)| (ReadTicket(through), index))
+
+        let readable = self.confirmed.poll(ReadTicket(self.last_reported + 1), applied)?;
+        self.last_reported = readable.through.0;
+        Some(readable)
     }
 }
 
@@ -137,8 +181,8 @@ impl<S: Space> Leader<S> {
 }
 
 impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
-    /// Requests a read index. [`Event::Readable`](super::Event::Readable) confirms this read and all earlier
-    /// ones. There is no confirmation while the cluster has no leader, and none without [`Space::READS`].
+    /// Requests a read index. [`Event::Readable`](super::Event::Readable) reports this read and all earlier
+    /// ones. There is no such event while the cluster has no leader, and none without [`Space::READS`].
     pub fn request_read_index(&mut self, now: Instant) -> ReadTicket {
         self.advance_clock(now);
         let is_first_unconfirmed_read = !self.reads.has_unconfirmed();

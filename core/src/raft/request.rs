@@ -14,7 +14,7 @@ pub enum Request<C, A = NoState> {
     /// index and term of the ticket. If the entry at that index has another term, the command was
     /// overwritten.
     Propose(C),
-    /// Requests a read index, on any node. [`Event::Readable`](super::Event::Readable) returns it.
+    /// Requests a linearizable read, on any node. Answer it at [`Event::Readable`](super::Event::Readable).
     Read,
     /// Replaces the log up to an applied entry by a snapshot, on any node. The driver writes the snapshot,
     /// and the entries are removed once it is durable. See

@@ -172,7 +172,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             own_sequence: Default::default(),
             own_acknowledged: Default::default(),
             pending_queries: Default::default(),
-            readable: Default::default(),
             confirmed: Default::default(),
             pending_change: None,
             leader_route: Default::default(),

@@ -1,9 +1,7 @@
 //! Outputs of a replicated application, derived from its state.
 
-use super::pending::{PendingChange, PendingQuery};
-use super::{
-    ConfirmedRead, Failure, LogOperation, Outcome, RefusedSnapshot, Replicated, StampedOperation, Ticket,
-};
+use super::pending::PendingChange;
+use super::{Failure, LogOperation, Outcome, RefusedSnapshot, Replicated, StampedOperation, Ticket};
 use crate::application::Application;
 use crate::batch::Batch;
 use crate::raft::output::{EventPlan, RaftPlan};
@@ -207,9 +205,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             let plan = self.raft.plan_output()?;
             match plan {
                 RaftPlan::Event(EventPlan::Committed { to, .. }) => self.commit_index = to,
-                RaftPlan::Event(EventPlan::Readable { through, read_index }) => {
-                    self.confirmed = ConfirmedRead { through, index: read_index };
-                }
+                RaftPlan::Event(EventPlan::Readable(read_index)) => self.confirmed.push(read_index),
                 RaftPlan::Save(_) | RaftPlan::Send { .. } | RaftPlan::Snapshot(_) | RaftPlan::Event(_) => {
                     return Some(ReplicatedPlan::Raft(plan));
                 }
@@ -223,19 +219,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return None;
         }
 
-        let is_confirmed = |query: &&PendingQuery<A>| query.read_ticket <= self.confirmed.through;
-        let oldest = self.pending_queries.get(0).filter(is_confirmed)?;
-
-        // Under a steady load of reads and writes, the latest read index may always be ahead of the state. A
-        // query that waited for that index would starve.
-        // Rule read.steady: Later reads do not raise the index for which a query waits.
-        if oldest.read_ticket > self.readable.through {
-            self.readable = self.confirmed;
-        }
-        // Rule read.applied: A query is answered only after the state reaches its read index.
-        if self.readable.index > self.applied.index {
-            return None;
-        }
+        let oldest = self.pending_queries.get(0)?;
+        self.confirmed.poll(oldest.read_ticket, self.applied.index)?;
 
         let ticket = oldest.ticket;
         let reply = self.application.query(self.clock.estimate(self.now), &oldest.query);

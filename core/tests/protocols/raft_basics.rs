@@ -4,7 +4,7 @@
 #[path = "../support/raft.rs"]
 mod support;
 
-use quorate::raft::{Event, Message, Reason, Request, Role};
+use quorate::raft::{Message, Reason, Request, Role};
 use std::time::Duration;
 use support::{Cluster, node};
 
@@ -100,10 +100,8 @@ fn read_on_any_node_sees_earlier_writes() {
         cluster.offer(id, Request::Read).expect("reads are never refused");
         cluster.poll(id);
         cluster.run();
-        let Some(Event::Readable { read_index, .. }) = cluster.app(id).readable.pop() else {
-            panic!("node {id} answers its read")
-        };
-        assert!(read_index >= at.index, "node {id} reads from {read_index}");
+        let read_index = cluster.app(id).readable.pop().expect("the read is answered");
+        assert!(read_index >= at.index.get(), "node {id} reads from {read_index}");
     }
 }
 

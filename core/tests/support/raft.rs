@@ -24,7 +24,8 @@ pub struct Values {
     /// The commands since the last start or snapshot.
     applied: Vec<u64>,
     next_index: Option<u64>,
-    pub readable: Vec<Event<'static, u64>>,
+    /// The last applied index at each `Readable`.
+    pub readable: Vec<u64>,
     /// The members in each snapshot of the cluster, which real snapshots contain.
     members: HashMap<SnapshotId, Vec<Member>>,
 }
@@ -45,9 +46,7 @@ impl App<Node> for Values {
                     }
                 });
             }
-            Event::Readable { through, read_index } => {
-                self.readable.push(Event::Readable { through, read_index })
-            }
+            Event::Readable { .. } => self.readable.push(self.next_index.map_or(0, |next| next - 1)),
             Event::SnapshotLoaded { last_included, .. } => {
                 self.applied.clear();
                 self.next_index = Some(last_included.index.next().get());

@@ -16,7 +16,7 @@ mod timeouts;
 mod transfer;
 mod votes;
 
-use quorate::raft::{Campaign, Content, Entry, Event, Message, Request, Role, Round};
+use quorate::raft::{Campaign, Content, Entry, Message, Request, Role, Round};
 use quorate::{Batch, Index, Input, Machine, NodeId, Position, SnapshotId, Term};
 use std::cell::Cell;
 use std::time::Duration;

@@ -20,10 +20,8 @@ fn new_leader_serves_reads_after_committing_in_its_term() {
     cluster.offer(2, Request::Read).expect("reads are never refused");
     cluster.wake(2);
     cluster.advance(Duration::from_millis(500));
-    let Some(Event::Readable { read_index, .. }) = cluster.app(2).readable.pop() else {
-        panic!("the read is confirmed")
-    };
-    assert!(read_index.get() >= 3, "the read index covers the first entry of the term: {read_index}");
+    let read_index = cluster.app(2).readable.pop().expect("the read is answered");
+    assert!(read_index >= 3, "the read index covers the first entry of the term: {read_index}");
 }
 
 /// etcd#20418, sofa-jraft#24: a leader that had been paused served stale reads.
@@ -41,10 +39,8 @@ fn paused_leader_does_not_serve_stale_reads() {
     cluster.poll(1);
     assert!(cluster.app(1).readable.is_empty());
     cluster.advance(Duration::from_secs(2));
-    let Some(Event::Readable { read_index, .. }) = cluster.app(1).readable.pop() else {
-        panic!("the read is confirmed")
-    };
-    assert!(cluster.node(next).status().commit <= read_index);
+    let read_index = cluster.app(1).readable.pop().expect("the read is answered");
+    assert!(cluster.node(next).status().commit.get() <= read_index);
     assert_eq!(cluster.values(1), [9]);
 }
 
@@ -114,10 +110,8 @@ fn restarted_single_node_reads_all_acknowledged_writes() {
     cluster.poll(1);
     assert!(cluster.app(1).readable.is_empty());
     cluster.advance(Duration::from_secs(1));
-    let Some(Event::Readable { read_index, .. }) = cluster.app(1).readable.pop() else {
-        panic!("the read is confirmed")
-    };
-    assert!(read_index.get() >= 2);
+    let read_index = cluster.app(1).readable.pop().expect("the read is answered");
+    assert!(read_index >= 2);
     assert_eq!(cluster.values(1), [7]);
 }
 

@@ -71,7 +71,8 @@ impl Proposals {
         Ok(())
     }
 
-    pub(super) fn on_readable(&mut self, at: At, through: ReadTicket, from: Index) -> Check {
+    pub(super) fn on_readable(&mut self, at: At, through: ReadTicket) -> Check {
+        let from = self.applied.applied(at.node);
         if self.pending[node_index(at.node)].role != Some(Role::Leader) {
             self.hit(Path::FollowerRead);
         }

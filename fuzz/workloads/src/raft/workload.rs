@@ -356,7 +356,7 @@ impl Workload<Machine> for Proposals {
     ) -> Check {
         match &event {
             Event::Committed { .. } => self.on_committed(at, &event, context),
-            Event::Readable { through, read_index } => self.on_readable(at, *through, *read_index),
+            Event::Readable { through } => self.on_readable(at, *through),
             Event::Status(status) => {
                 self.rounds.on_term(at.node, status.term);
                 let before = self.pending[node_index(at.node)].role.replace(status.role);
