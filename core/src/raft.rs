@@ -81,6 +81,7 @@ mod role;
 mod snapshot;
 mod stall;
 mod state;
+mod steering;
 mod timing;
 mod transfer;
 mod width;
@@ -101,6 +102,7 @@ pub use retention::AbandonedCatchUp;
 pub use role::{Role, Status};
 pub use state::{NoState, SnapshotState};
 pub(crate) use state::{decode_members, encode_members};
+pub use steering::ChangeProgress;
 
 use crate::machine::durable::{Epoch, Gated, Ledger};
 use crate::machine::quorum::{NodeSet, Quorum};

@@ -343,7 +343,14 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// Takes the next steps towards these members: see [`Raft::change_towards`].
-    pub fn change_towards(&mut self, now: Instant, wanted: &[raft::WantedMember]) -> bool {
+    ///
+    /// # Errors
+    /// Waiting will not lead to these members.
+    pub fn change_towards(
+        &mut self,
+        now: Instant,
+        wanted: &[raft::WantedMember],
+    ) -> Result<raft::ChangeProgress, raft::ChangeRefusal> {
         self.advance_clock(now);
         self.raft.change_towards(now, wanted)
     }

@@ -58,7 +58,7 @@ impl Controller {
                 member.role = WantedRole::Learner;
             }
         }
-        self.table_mut().change_towards(now, &wanted);
+        self.table_mut().steer(now, &wanted);
     }
 
     /// The role that the table wants for each node, sorted by ID. A member of a group has to leave if the

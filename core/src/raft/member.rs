@@ -97,6 +97,10 @@ pub enum ChangeRefusal {
     /// The leader is not in contact with a majority of the new voters, so the change could never be
     /// completed.
     QuorumUnreachable,
+    /// The list of wanted members gives this node two different roles.
+    TwoRoles(NodeId),
+    /// The list of wanted members leaves the cluster without a voter.
+    NoVoter,
 }
 
 impl fmt::Display for ChangeRefusal {
@@ -113,9 +117,13 @@ impl fmt::Display for ChangeRefusal {
                 write!(f, "the learner lacks {missing_entries} entries; retry when it has caught up")
             }
             Self::QuorumUnreachable => f.write_str("a majority of the new voters is unreachable; start them"),
+            Self::TwoRoles(id) => write!(f, "node {} is listed with two roles; keep one", id.get()),
+            Self::NoVoter => f.write_str("no voter would remain; list the new voters too"),
         }
     }
 }
+
+impl core::error::Error for ChangeRefusal {}
 
 impl MemberRole {
     /// The role of the node that `change` names, after that change.

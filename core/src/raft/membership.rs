@@ -34,10 +34,7 @@ use super::member::{LoggedChange, TooManyMembers, greatest_id, quorum_of, role_i
 use super::progress::{Progress, ProgressState};
 use super::role::{Follower, Leader, RoleState};
 use super::snapshot::PendingLoad;
-use super::{
-    ChangeRefusal, Content, Member, MemberRole, MembershipChange, Raft, Reason, SnapshotState, WantedMember,
-    WantedRole,
-};
+use super::{ChangeRefusal, Content, Member, MemberRole, MembershipChange, Raft, Reason, SnapshotState};
 use crate::codec::Malformed;
 use crate::space::List;
 use crate::{Command, Index, Instant, NodeId, Position, RestoreError, Space};
@@ -128,7 +125,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     }
 
     /// The greatest ID of any member so far.
-    fn greatest_id(&self) -> NodeId {
+    pub(super) fn greatest_id(&self) -> NodeId {
         // `self.members` forgets a former member when another node needs its slot.
         // Rule raft.members.greatest: The log determines which IDs are used, not the list of peers.
         greatest_id(&self.members_at(self.last_change))
@@ -166,125 +163,12 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         Ok(position)
     }
 
-    /// Takes the next steps towards the wanted members, if this node is the leader.
-    ///
-    /// A new voter first joins as a learner, and is promoted once it has caught up. Only then are live voters
-    /// removed or demoted, so fault tolerance does not drop while a node is replaced. Nodes that `wanted`
-    /// does not list keep their role.
-    ///
-    /// Returns whether this node has steps left. If so, call this again after a while. A follower has no
-    /// steps, and neither has a node whose space has fixed members: use
-    /// [`change_membership`](Self::change_membership) to learn why a change is refused.
-    pub fn change_towards(&mut self, now: Instant, wanted: &[WantedMember]) -> bool {
-        if !S::MEMBERSHIP_CHANGES || !matches!(self.state, RoleState::Leader(_)) {
-            return false;
-        }
-        self.advance_clock(now);
-
-        let mut has_steps_left = self.is_changing_members();
-        let mut awaits_new_voter = false;
-        for member in wanted.iter().filter(|member| member.role != WantedRole::Removed) {
-            let Some(change) = self.next_addition(member) else { continue };
-            has_steps_left = true;
-
-            let result = self.change_membership(now, change);
-            let is_promoted = result.is_ok() && matches!(change, MembershipChange::AddVoter(_));
-            if member.role == WantedRole::Voter && !is_promoted {
-                awaits_new_voter = true;
-            }
-        }
-
-        for member in wanted.iter().filter(|member| member.role != WantedRole::Voter) {
-            let Some(change) = self.next_removal(member) else { continue };
-            has_steps_left = true;
-
-            // A live voter stays until its replacement votes. A dead voter leaves at once, since it adds no
-            // fault tolerance.
-            if awaits_new_voter && self.is_replicating_to(member.id) {
-                continue;
-            }
-            let result = self.change_membership(now, change);
-            if result == Err(Reason::Membership(ChangeRefusal::IsLeader)) {
-                self.transfer_before_leaving(now, wanted);
-            }
-        }
-
-        has_steps_left && matches!(self.state, RoleState::Leader(_))
-    }
-
-    /// The next step for a node that should be a voter or a learner: adding it, or promoting it.
-    fn next_addition(&self, wanted: &WantedMember) -> Option<MembershipChange> {
-        let should_vote = wanted.role == WantedRole::Voter;
-        match self.role_of(wanted.id) {
-            MemberRole::Stranger if wanted.id > self.greatest_id() => {
-                Some(MembershipChange::AddLearner(wanted.id))
-            }
-            MemberRole::Learner | MemberRole::Outgoing | MemberRole::Demoting if should_vote => {
-                Some(MembershipChange::AddVoter(wanted.id))
-            }
-            MemberRole::Learner
-            | MemberRole::Outgoing
-            | MemberRole::Demoting
-            | MemberRole::Voter
-            | MemberRole::Incoming
-            | MemberRole::Former
-            | MemberRole::Stranger => None,
-        }
-    }
-
-    /// The next step for a node that should not vote: removing it, or demoting it.
-    fn next_removal(&self, wanted: &WantedMember) -> Option<MembershipChange> {
-        let should_leave = wanted.role == WantedRole::Removed;
-        match self.role_of(wanted.id) {
-            MemberRole::Voter | MemberRole::Incoming | MemberRole::Demoting if should_leave => {
-                Some(MembershipChange::RemoveVoter(wanted.id))
-            }
-            MemberRole::Learner if should_leave => Some(MembershipChange::RemoveLearner(wanted.id)),
-            MemberRole::Voter | MemberRole::Incoming | MemberRole::Outgoing if !should_leave => {
-                Some(MembershipChange::DemoteVoter(wanted.id))
-            }
-            MemberRole::Voter
-            | MemberRole::Incoming
-            | MemberRole::Outgoing
-            | MemberRole::Demoting
-            | MemberRole::Learner
-            | MemberRole::Former
-            | MemberRole::Stranger => None,
-        }
-    }
-
-    /// Hands the leadership to a node that stays a voter, because a leader cannot remove or demote itself.
-    fn transfer_before_leaving(&mut self, now: Instant, wanted: &[WantedMember]) {
-        self.resigned_until = self.resigned_until.max(now.after_micros(self.timing.timeout_micros));
-
-        // Nodes that should stop voting are excluded as successors, because they would only pass the
-        // leadership on.
-        let stops_voting =
-            |id| wanted.iter().any(|member| member.id == id && member.role != WantedRole::Voter);
-        let mut remaining_voters = self.other_voters();
-        for (peer, member) in self.members.iter().enumerate() {
-            if stops_voting(member.id) {
-                remaining_voters.remove(peer);
-            }
-        }
-
-        self.transfer_to_any(now, remaining_voters);
-    }
-
-    /// Returns true if this node is the leader, and `id` is this node or a follower that accepts its entries.
-    fn is_replicating_to(&self, id: NodeId) -> bool {
-        let RoleState::Leader(leader) = &self.state else { return false };
-        let progress = self.peer_index(id).and_then(|peer| leader.progress.get(peer));
-        id == self.config.id
-            || progress.is_some_and(|progress| matches!(progress.state, ProgressState::Replicate))
-    }
-
-    fn role_of(&self, id: NodeId) -> MemberRole {
+    pub(super) fn role_of(&self, id: NodeId) -> MemberRole {
         role_in(&self.members, id)
     }
 
     /// Returns true if this node is a leader that may append an entry which changes the members.
-    fn may_append_change(&self) -> bool {
+    pub(super) fn may_append_change(&self) -> bool {
         // An earlier leader may have left an uncommitted change on a few nodes. If this leader made a
         // different change to the same configuration, the two results could have disjoint quorums. Once an
         // entry of this term is committed, no node with that other change can be elected (Ongaro 2015).

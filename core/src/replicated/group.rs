@@ -94,7 +94,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Grou
     }
 
     fn steer(&mut self, now: Instant, wanted: &[WantedMember]) {
-        self.change_towards(now, wanted);
+        // The cluster compares the members with its table, and asks again.
+        let _ = self.change_towards(now, wanted);
     }
 
     fn require_version(&mut self, version: u8) {

@@ -115,7 +115,7 @@ fn run_random_steps<S: Space>(seed: u64, steps: u64) -> String {
                 let roles = [WantedRole::Voter, WantedRole::Learner, WantedRole::Removed];
                 let role = roles[usize::try_from(rng.below(3)).unwrap_or_default()];
                 let wanted = WantedMember { id: NodeId::new(rng.below(12)), role };
-                raft.change_towards(now, &[wanted]);
+                let _ = raft.change_towards(now, &[wanted]);
             }
             3 => {
                 let to = NodeId::new(rng.below(5));

@@ -11,7 +11,7 @@ fn want(cluster: &mut Cluster, roles: &[(u64, WantedRole)]) {
     let wanted: Vec<_> = roles.iter().map(|&(id, role)| WantedMember { id: node(id), role }).collect();
     for _ in 0..20 {
         let (id, now) = (leader(cluster), cluster.now);
-        cluster.node_mut(id).change_towards(now, &wanted);
+        cluster.node_mut(id).change_towards(now, &wanted).unwrap();
         cluster.wake(id);
         cluster.advance(SECOND / 10);
     }

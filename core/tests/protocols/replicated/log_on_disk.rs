@@ -86,7 +86,7 @@ fn evicted_entries_keep_their_terms_and_their_membership_changes() {
     let leader = cluster.leader();
     let follower = cluster.follower();
     let learner = WantedMember { id: NodeId::new(follower), role: WantedRole::Learner };
-    assert!(cluster.act(leader, |node, now| node.change_towards(now, &[learner])));
+    cluster.act(leader, |node, now| node.change_towards(now, &[learner])).unwrap();
     cluster.flood(leader, 100);
 
     cluster.restart(leader);

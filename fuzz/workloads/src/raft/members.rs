@@ -159,8 +159,11 @@ impl Operators {
             9 => return context.call(leader, move |machine, now| _ = machine.transfer_leadership(now, any)),
             10 => MembershipChange::DemoteVoter(any),
             _ => {
-                let wanted = self.random_roles(rng);
-                return context.call(leader, move |machine, now| _ = machine.change_towards(now, &wanted));
+                let mut wanted = self.random_roles(rng);
+                if any.get() == next.get() + 1 {
+                    wanted.extend([any, next].map(|id| WantedMember { id, role: WantedRole::Voter }));
+                }
+                return context.call(leader, move |machine, now| change_towards(machine, now, &wanted));
             }
         };
         self.change(leader, change, context);
@@ -204,6 +207,23 @@ impl Operators {
         let ids = members.iter().filter(|member| member.role.is_member()).map(|member| member.id);
         self.greatest = ids.fold(self.greatest, NodeId::max);
         self.members = members.to_vec();
+    }
+}
+
+/// Takes a step, and checks that it does not use up the ID of another wanted node.
+fn change_towards(machine: &mut Machine, now: Instant, wanted: &[WantedMember]) {
+    let members = |machine: &Machine| {
+        let members = machine.members().iter().filter(|member| member.role != MemberRole::Stranger);
+        Vec::from_iter(members.map(|member| member.id))
+    };
+    let greatest_before = members(machine).into_iter().max();
+
+    let _ = machine.change_towards(now, wanted);
+
+    let members = members(machine);
+    let new = wanted.iter().filter(|new| new.role != WantedRole::Removed && Some(new.id) > greatest_before);
+    for WantedMember { id, .. } in new {
+        assert!(members.contains(id) || Some(id) > members.iter().max(), "{id} can no longer be added");
     }
 }
 

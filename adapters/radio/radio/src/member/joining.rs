@@ -186,7 +186,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
         let wanted = |id, role| WantedMember { id, role };
         let machine = &mut *self.stored.machine;
-        match replaces {
+        // The board repeats its request until it has its role.
+        let _ = match replaces {
             Some(old) => machine
                 .change_towards(now, &[wanted(board, WantedRole::Voter), wanted(old, WantedRole::Removed)]),
             None => machine.change_towards(now, &[wanted(board, WantedRole::Learner)]),

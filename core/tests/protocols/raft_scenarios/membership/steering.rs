@@ -1,6 +1,81 @@
 //! A leader that works towards the wanted members.
 
 use super::*;
+use quorate::raft::ChangeProgress;
+
+fn replacing(old: &[u64], new: &[u64]) -> Vec<WantedMember> {
+    let with_role = |role| move |&id| WantedMember { id: node(id), role };
+    old.iter()
+        .map(with_role(WantedRole::Removed))
+        .chain(new.iter().map(with_role(WantedRole::Voter)))
+        .collect()
+}
+
+/// Calls the leader until its answer is final, for at most ten seconds.
+fn steer(cluster: &mut Cluster, wanted: &[WantedMember]) -> Result<ChangeProgress, ChangeRefusal> {
+    let step = |cluster: &mut Cluster| {
+        let leading = leader(cluster);
+        if cluster.node(leading).awaits_snapshot() {
+            cluster.compact(leading, 20);
+        }
+        let answer = cluster.act(leading, |raft, now| raft.change_towards(now, wanted));
+        cluster.advance(SECOND / 10);
+        answer
+    };
+
+    for _ in 0..100 {
+        if step(cluster)? == ChangeProgress::Complete {
+            return Ok(ChangeProgress::Complete);
+        }
+    }
+    step(cluster)
+}
+
+#[test]
+fn new_voters_may_be_listed_in_any_order() {
+    for new in [[4, 6, 5], [5, 4, 6], [6, 4, 5]] {
+        let mut cluster = three_nodes();
+        for _ in new {
+            cluster.join();
+        }
+
+        assert_eq!(steer(&mut cluster, &replacing(&[2, 3], &new)), Ok(ChangeProgress::Complete));
+        assert_eq!(voters(&cluster, 1), [1, 4, 5, 6]);
+    }
+}
+
+#[test]
+fn unreachable_members_are_refused_and_cost_no_voter() {
+    for (wanted, refusal) in [
+        (replacing(&[3], &[4, 0]), ChangeRefusal::IdUsed { greatest: node(4) }),
+        (replacing(&[3], &[1 << 40]), ChangeRefusal::IdTooLarge),
+        (replacing(&[3], &[7, 6, 5, 4]), ChangeRefusal::TooManyMembers),
+        (replacing(&[2, 3], &[3]), ChangeRefusal::TwoRoles(node(3))),
+        (replacing(&[1, 2, 3], &[]), ChangeRefusal::NoVoter),
+    ] {
+        let mut cluster = three_nodes();
+
+        assert_eq!(steer(&mut cluster, &wanted), Err(refusal));
+        assert_eq!(voters(&cluster, 1), [1, 2, 3]);
+    }
+}
+
+#[test]
+fn lagging_voter_stays_while_its_replacement_is_absent() {
+    let mut cluster = three_nodes();
+    cluster.host(3).is_paused = true;
+    cluster.propose(1, 8);
+    cluster.advance(SECOND);
+    cluster.compact(1, 20);
+    cluster.lose(|envelope| matches!(envelope.message(), Message::InstallSnapshot { .. }));
+    cluster.host(3).is_paused = false;
+    cluster.advance(SECOND);
+
+    let Ok(ChangeProgress::Waiting(reason)) = steer(&mut cluster, &replacing(&[3], &[4])) else { panic!() };
+
+    assert!(matches!(reason, Reason::Membership(ChangeRefusal::LearnerBehind { .. })), "{reason}");
+    assert_eq!(voters(&cluster, 1), [1, 2, 3]);
+}
 
 #[test]
 fn leader_works_towards_the_wanted_members_and_leaves_last() {
@@ -19,7 +94,7 @@ fn leader_works_towards_the_wanted_members_and_leaves_last() {
             if cluster.node_mut(id).awaits_snapshot() {
                 cluster.compact(id, 20);
             }
-            cluster.node_mut(id).change_towards(now, &wanted);
+            cluster.node_mut(id).change_towards(now, &wanted).unwrap();
             cluster.wake(id);
         }
         cluster.advance(SECOND / 10);
@@ -29,7 +104,7 @@ fn leader_works_towards_the_wanted_members_and_leaves_last() {
     }
     let leading = leader(&cluster);
     assert_eq!(voters(&cluster, leading), [2, 4, 5]);
-    assert!(!cluster.call(leading, |raft, now| raft.change_towards(now, &wanted)), "no steps are left");
+    assert_eq!(steer(&mut cluster, &wanted), Ok(ChangeProgress::Complete));
 }
 
 /// Found by the simulator: two leaders that had to leave returned the leadership to
@@ -45,7 +120,7 @@ fn leader_that_leaves_transfers_the_leadership_to_a_node_that_stays() {
     let wanted: Vec<_> = (1..=5).map(|id| WantedMember { id: node(id), role: role(id) }).collect();
     for _ in 0..50 {
         let (leading, now) = (leader(&cluster), cluster.now);
-        cluster.node_mut(leading).change_towards(now, &wanted);
+        cluster.node_mut(leading).change_towards(now, &wanted).unwrap();
         cluster.wake(leading);
         cluster.advance(SECOND / 10);
     }
@@ -63,7 +138,7 @@ fn spare_has_the_log_and_replaces_a_dead_voter_at_once() {
             if cluster.node_mut(leading).awaits_snapshot() {
                 cluster.compact(leading, 20);
             }
-            cluster.call(leading, |raft, now| raft.change_towards(now, roles));
+            cluster.call(leading, |raft, now| raft.change_towards(now, roles)).unwrap();
             cluster.wake(leading);
             cluster.advance(SECOND / 10);
         }
