@@ -68,6 +68,7 @@ mod membership;
 mod message;
 mod older;
 pub(crate) mod output;
+mod pacing;
 mod placeholder;
 mod progress;
 mod read;

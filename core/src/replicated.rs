@@ -26,7 +26,6 @@
 mod admission;
 mod apply;
 mod call;
-mod catch_up;
 mod clock;
 mod deferral;
 mod detached;

@@ -46,9 +46,8 @@ pub trait Space: sealed::Sealed + Copy + Debug + 'static {
     const COMMIT_NOTICES: bool = !Self::Profile::IS_COMPACT;
     /// A node decodes each command and each snapshot before it stores them. [`Standard`] only.
     const ENCODING_CHECKS: bool = !Self::Profile::IS_COMPACT;
-    /// A leader repeats unacknowledged entries with each heartbeat, and delays commands while a follower
-    /// receives a snapshot. [`Compact`] only.
-    const PACING: bool = Self::Profile::IS_COMPACT;
+    /// A leader repeats unacknowledged entries and chunks with each heartbeat. [`Compact`] only.
+    const RETRANSMISSIONS: bool = Self::Profile::IS_COMPACT;
     /// The periodic heartbeats [confirm a leader](crate::Replicated::current_at). [`Compact`] only.
     const CONFIRMATIONS: bool = Self::Profile::IS_COMPACT;
     /// A leader that [steps down](crate::Replicated::step_down) removes its uncommitted commands. [`Compact`]
@@ -327,7 +326,7 @@ pub trait Window<T>: Default + Debug {
 /// assert!(core::mem::size_of::<Raft<u32, Small>>() < 5 * 1024);
 ///
 /// type Board = fixed_space! { profile: Compact, requests: 1 };
-/// assert!(Board::PACING && !Board::READS);
+/// assert!(Board::RETRANSMISSIONS && !Board::READS);
 /// ```
 #[macro_export]
 macro_rules! fixed_space {

@@ -67,6 +67,9 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         self.incoming = None;
         if let RoleState::Leader(leader) = &mut self.state {
             for progress in leader.progress.iter_mut() {
+                if progress.snapshot_transfer::<S>().is_some() {
+                    progress.pace.on_overtaken();
+                }
                 if matches!(progress.state, ProgressState::Snapshot { .. }) {
                     progress.state = ProgressState::Snapshot { snapshot, received_bytes: 0 };
                 }
@@ -184,29 +187,5 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
         let responsive_peers = self.other_peers().intersection(leader.active_peers());
         responsive_peers.iter().any(|peer| leader.progress.get(peer).is_some_and(needs_log))
-    }
-
-    /// Returns true if the log, with `reserved_entries` more entries, has grown slightly faster than a
-    /// snapshot transfer allows. The caller then delays commands, so that the transfer ends before the log is
-    /// full.
-    ///
-    /// As the transfer advances, the allowed length grows from 3/16 to 11/16 of the window. The rest of the
-    /// window covers the time in which the follower installs the snapshot.
-    pub(crate) fn is_log_just_ahead_of_transfer(&self, reserved_entries: usize) -> bool {
-        let RoleState::Leader(leader) = &self.state else { return false };
-        leader.progress.iter().enumerate().any(|(peer, progress)| {
-            let ProgressState::Snapshot { snapshot, received_bytes } = progress.state else { return false };
-            // The whole transfer adds half a window to the allowed length. The 1 avoids a division by zero.
-            let bytes_per_entry = snapshot.size_bytes as usize / S::WINDOW.div_ceil(2) + 1;
-            let allowed_len = S::WINDOW * 3 / 16 + received_bytes as usize / bytes_per_entry;
-
-            // No command waits for a follower that is silent, or has stored nothing.
-            let is_receiving = received_bytes > 0 && leader.active_peers().contains(peer);
-            // Commands wait only while the log exceeds the allowed length by less than a quarter of the
-            // window. Beyond that, the log has overtaken the transfer, and commands continue.
-            is_receiving
-                && (allowed_len.saturating_sub(reserved_entries)..allowed_len + S::WINDOW / 4)
-                    .contains(&self.log.len())
-        })
     }
 }

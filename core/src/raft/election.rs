@@ -323,6 +323,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             transfer: Transfer::Inactive,
             transfer_expires_at: self.now,
             refusals: NodeSet::EMPTY,
+            pacing: Default::default(),
             lease: Default::default(),
         });
         self.status_due = true;

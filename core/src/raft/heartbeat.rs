@@ -37,15 +37,16 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             // An empty append follows the messages that a follower has not acknowledged. The follower rejects
             // it if they were lost.
             progress.append_due |= !is_caught_up && responsive_peers.contains(peer);
-            if S::PACING && progress.append_due {
+            if S::RETRANSMISSIONS && progress.append_due {
                 progress.assume_loss(self.log.base().index);
             }
         }
-        if S::PACING {
+        if S::RETRANSMISSIONS {
             self.retry_chunk_reads();
         }
         self.peers_due = self.other_peers();
 
+        self.renew_pacing();
         self.count_waits();
         if S::IS_ON_HEAP {
             self.check_catch_ups();
@@ -65,7 +66,8 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         let index = progress.matched;
         // A radio sends identical heartbeats as one frame, so heartbeats to lagging followers name no entry.
         // Those followers learn the commit index from their appends.
-        let index = if S::PACING && index < self.log.last().index { Index::default() } else { index };
+        let index =
+            if S::RETRANSMISSIONS && index < self.log.last().index { Index::default() } else { index };
         let matched = self.log.term_at(index).map_or(Position::ORIGIN, |term| Position { term, index });
         progress.sent_commit = progress.sent_commit.max(self.commit_index.min(matched.index));
 

@@ -1,6 +1,7 @@
 //! The leader's view of a follower.
 
 use super::message::Round;
+use super::pacing::Pace;
 use super::refill::Refill;
 use super::retention::CatchUp;
 use super::role::RoleState;
@@ -22,6 +23,9 @@ pub struct FollowerStatus {
     pub round: Round,
     /// The round trip of the latest answered heartbeat.
     pub round_trip: Option<Duration>,
+    /// The log keeps overtaking the snapshot transfer to this follower, even at the minimum rate of commands.
+    /// Enlarge the log or the chunks, repair the follower's link or disk, or remove the follower.
+    pub is_too_slow: bool,
 }
 
 /// The progress of a follower's log.
@@ -55,6 +59,7 @@ pub(super) struct Progress {
     /// The follower has lost entries that it had acknowledged.
     pub(super) has_lost_entries: bool,
     pub(super) catch_up: CatchUp,
+    pub(super) pace: Pace,
     /// The read index that the follower requested.
     pub(super) pending_read: Option<FollowerRead>,
     /// Set while the follower asks for a copy of the application's state.
@@ -110,6 +115,7 @@ impl Progress {
             append_due: true,
             has_lost_entries: false,
             catch_up: CatchUp::NONE,
+            pace: Pace::default(),
             pending_read: None,
             refill: None,
         }
@@ -127,6 +133,8 @@ impl Progress {
             ProgressState::Snapshot { snapshot, .. } if matched >= snapshot.last_included.index => {
                 self.state = ProgressState::Replicate
             }
+            // The follower has installed an earlier snapshot. That of a single chunk has no other reply.
+            ProgressState::Snapshot { .. } if matched > self.matched => self.pace.on_progress(),
             ProgressState::Replicate | ProgressState::Snapshot { .. } => {}
         }
 
@@ -171,6 +179,7 @@ impl Progress {
     /// Pauses replication to a follower that has not replied for an election timeout. The follower receives
     /// only heartbeats until it answers one.
     pub(super) fn on_silence(&mut self) {
+        self.pace.on_silence();
         self.backlog.heartbeats = 0;
         if matches!(self.state, ProgressState::Replicate) {
             self.state = ProgressState::Probe { sent: true };
@@ -207,6 +216,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             round: progress.acknowledged_round,
             round_trip: (progress.round_trip_micros > 0)
                 .then(|| Duration::from_micros(progress.round_trip_micros.into())),
+            is_too_slow: progress.pace.is_too_slow(),
         })
     }
 }

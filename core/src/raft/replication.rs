@@ -34,6 +34,9 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         if !self.accepts_command(size_bytes) {
             return Err((command, self.refusal()));
         }
+        if self.is_pacing(0) {
+            return Err((command, Reason::FollowerCatchingUp));
+        }
 
         // Followers apply what they decode. If encoding alters the command, a leader that applied the
         // original would diverge from its followers.

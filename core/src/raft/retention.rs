@@ -132,7 +132,7 @@ impl CatchUp {
 
 impl Progress {
     /// The follower needs all entries after this index: the end of its snapshot, or else its match index.
-    const fn needs_log_after(&self) -> Index {
+    pub(super) const fn needs_log_after(&self) -> Index {
         match self.state {
             ProgressState::Snapshot { snapshot, .. } => snapshot.last_included.index,
             ProgressState::Probe { .. } | ProgressState::Replicate => self.matched,
@@ -349,6 +349,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             // No transfer continues with a snapshot that the store deletes.
             if progress.snapshot_transfer::<S>().is_some_and(|(snapshot, _)| Some(snapshot) != self.snapshot)
             {
+                progress.pace.on_overtaken();
                 progress.end_snapshot_transfer();
                 self.peers_due.insert(peer);
             }

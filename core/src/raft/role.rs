@@ -4,6 +4,7 @@ use super::commit::NEVER;
 use super::confirmation::Confirmation;
 use super::lease::Lease;
 use super::message::{Campaign, Round};
+use super::pacing::PacingInterval;
 use super::progress::Progress;
 use crate::machine::durable::Gated;
 use crate::machine::quorum::NodeSet;
@@ -166,6 +167,7 @@ pub(super) struct Leader<S: Space> {
     pub(super) transfer_expires_at: Instant,
     /// Peers that have refused to take over since the last quorum check.
     pub(super) refusals: NodeSet,
+    pub(super) pacing: PacingInterval,
     pub(super) lease: S::HeapOnly<Lease>,
 }
 

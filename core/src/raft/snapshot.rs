@@ -347,10 +347,13 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
         // Any report that differs from the recorded transfer renews the follower's catch-up, even a report
         // for an earlier snapshot. Otherwise a slow follower could miss one snapshot after another.
-        if self.retention.get().is_some()
-            && progress.snapshot_transfer::<S>().is_some_and(|transfer| transfer != (snapshot, offset))
-        {
-            progress.catch_up = CatchUp::RENEWED;
+        if let Some(transfer @ (_, received_bytes)) = progress.snapshot_transfer::<S>() {
+            if offset != received_bytes {
+                progress.pace.on_progress();
+            }
+            if self.retention.get().is_some() && transfer != (snapshot, offset) {
+                progress.catch_up = CatchUp::RENEWED;
+            }
         }
 
         if let Some((current_snapshot, received_bytes)) = progress.snapshot_transfer_mut::<S>()

@@ -62,9 +62,6 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// That is so when applied entries fill half of the window, or when the log has no space for the largest
     /// command. A leader waits for the latter while a follower catches up. Ask on every node, after its
     /// events: a follower with a full log accepts no entries.
-    ///
-    /// The window has to hold the commands that arrive during the transfer of a snapshot. Otherwise a
-    /// follower catches up only when the load drops.
     pub fn is_compaction_due(&self) -> bool {
         if self.unwritten_snapshot.is_some() || !self.is_compactable(self.applied()) {
             return false;

@@ -76,7 +76,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// Returns true if the log is full, or waits for a follower that catches up.
     pub fn delays_calls(&self) -> bool {
-        self.is_waiting_for_snapshot_transfer() || (self.is_log_nearly_full() && !self.is_exhausted())
+        self.raft.is_pacing(0) || (self.is_log_nearly_full() && !self.is_exhausted())
     }
 
     /// Appends a call to the log. No event reports the outcome. Instead, the [status](Self::call_status) of

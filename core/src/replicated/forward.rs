@@ -102,7 +102,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         if self.is_applied(&operation) {
             return true;
         }
-        !self.is_waiting_for_snapshot_transfer() && self.propose_or_defer(operation)
+        self.propose_or_defer(operation)
     }
 
     /// Restarts the wait for the pending commands.

@@ -62,7 +62,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             };
             let operation = operation.clone();
 
-            let is_proposed = !self.is_waiting_for_snapshot_transfer() && self.propose_or_defer(operation);
+            let is_proposed = self.propose_or_defer(operation);
             if !is_proposed {
                 return;
             }

@@ -79,7 +79,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         let may_tick = self.clock.is_running()
             && !self.are_timers_paused()
             && self.raft.accepts_command(ENVELOPE_BYTES)
-            && !self.is_tick_waiting_for_snapshot_transfer();
+            // Ticks leave a slot to commands, which also advance cluster time.
+            && !self.raft.is_pacing(1);
         if !may_tick {
             return None;
         }

@@ -116,25 +116,16 @@ impl Site {
     }
 
     /// Restarts a node in quarantine, and causes the comparisons that end the other differences.
-    fn end_differences(&mut self, node: NodeId, status: &Status, is_copying: bool, context: &mut Context) {
+    fn end_differences(&mut self, node: NodeId, status: &Status, context: &mut Context) {
         for problem in &status.problems {
             match *problem {
                 Problem::Quarantined { .. } => context.restart(node, Duration::ZERO),
-                // Further commands could overtake each snapshot transfer, if the log is tiny.
-                Problem::Differs { .. }
-                    if excused(is_copying, "altered state: clients pause for a repair") => {}
                 Problem::Differs { .. } | Problem::Disputed { .. } => {
                     self.submit_command(node, context);
                 }
                 _ => {}
             }
         }
-    }
-
-    /// Returns true if the simulator has altered the state of a node, and that node now waits for a copy.
-    fn is_under_repair(&self, node: NodeId, status: &Status) -> bool {
-        let was_altered = self.hosts[node_index(node)].directory.differs;
-        was_altered && status.problems.iter().any(|problem| matches!(problem, Problem::Outvoted { .. }))
     }
 
     /// Returns true if a member and all its peers with data have moved, and neither side can dial the other.
@@ -163,7 +154,6 @@ impl Site {
     /// members at addresses that no host has any more. Also sends a command through each host.
     pub(super) fn tidy(&mut self, machines: &[(NodeId, &Node)], context: &mut Context) {
         self.attend(context);
-        let is_copying = machines.iter().any(|(node, machine)| self.is_under_repair(*node, machine.status()));
         let addresses = self.addresses();
         for &(node, machine) in machines {
             let host = self.host(node);
@@ -173,7 +163,7 @@ impl Site {
                     context.restart(node, Duration::ZERO);
                 }
             }
-            self.end_differences(node, machine.status(), is_copying, context);
+            self.end_differences(node, machine.status(), context);
             let host = self.host(node);
             // An old copy from before a move looks like the original of a copy that runs elsewhere.
             let is_forked =

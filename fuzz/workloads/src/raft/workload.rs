@@ -297,6 +297,7 @@ impl Workload<Machine> for Proposals {
                 | Reason::NotCompactable
                 | Reason::Unsupported
                 | Reason::Exhausted
+                | Reason::FollowerCatchingUp
                 | Reason::LeadershipTransfer
                 | Reason::Membership(_) => {}
             },

@@ -1,0 +1,150 @@
+//! Paces commands while a follower receives a snapshot.
+//!
+//! The follower then needs all entries after that snapshot. If the log fills first, the next snapshot
+//! restarts the transfer, maybe for ever. So the leader spreads the free slots of its log over the transfer:
+//!
+//! ```text
+//!  0         3/16                          11/16            1
+//!  |-- free ---|-- released chunk by chunk --|-- installing --|
+//! ```
+//!
+//! Commands never stop. In each *interval*, they may fill 1/64 of the log, and at least one slot. The log
+//! therefore overtakes a slower transfer, which is [reported](super::FollowerStatus::is_too_slow). No command
+//! waits for a follower that is silent, or that has stored no chunk for a whole interval.
+
+use super::progress::Progress;
+use super::role::RoleState;
+use super::{Raft, SnapshotState};
+use crate::space::Profile;
+use crate::time::duration_to_micros;
+use crate::{Command, Index, Instant, Space};
+
+/// An interval lasts one election timeout, and at least this long: a quarter of a usual request timeout.
+const MIN_INTERVAL_MICROS: u64 = 1_250_000;
+/// At the minimum rate, the log fills in this many intervals.
+const INTERVALS_PER_LOG: usize = 64;
+
+/// A leader's current interval.
+#[derive(Debug, Default)]
+pub(super) struct PacingInterval {
+    ends_at: Instant,
+    /// The last entry of the previous interval.
+    after: Index,
+}
+
+/// How a follower's snapshot transfers keep up with the log.
+#[derive(Debug, Default)]
+pub(super) struct Pace {
+    /// Commands wait for the follower in this many intervals, including the current one.
+    intervals_left: u8,
+    /// The transfers that have restarted although they advanced.
+    overtaken: u8,
+}
+
+impl Pace {
+    pub(super) const fn on_progress(&mut self) {
+        self.intervals_left = 2;
+    }
+
+    pub(super) const fn on_silence(&mut self) {
+        self.intervals_left = 0;
+    }
+
+    pub(super) const fn on_overtaken(&mut self) {
+        if self.is_awaited() && !self.is_too_slow() {
+            self.overtaken += 1;
+        }
+    }
+
+    /// The first transfer does not count, because it may have begun with an almost full log.
+    pub(super) const fn is_too_slow(&self) -> bool {
+        self.overtaken > 1
+    }
+
+    const fn is_awaited(&self) -> bool {
+        self.intervals_left > 0
+    }
+}
+
+impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
+    /// Returns true if the next command has to wait for a follower, when `reserved_slots` count as used. A
+    /// reply of the follower or a heartbeat ends the wait.
+    #[cfg_attr(target_pointer_width = "64", inline(always))]
+    pub(crate) fn is_pacing(&self, reserved_slots: usize) -> bool {
+        let RoleState::Leader(leader) = &self.state else { return false };
+        let holds_back = |progress: &Progress| {
+            progress.pace.is_awaited() && self.is_log_ahead_of(progress, reserved_slots)
+        };
+
+        leader.progress.iter().any(holds_back)
+            && self.slots_after(leader.pacing.after) >= S::WINDOW.div_ceil(INTERVALS_PER_LOG)
+    }
+
+    /// Begins the next interval if it is due. Runs with each heartbeat of a leader.
+    pub(super) fn renew_pacing(&mut self) {
+        let RoleState::Leader(leader) = &mut self.state else { return };
+        if self.now < leader.pacing.ends_at {
+            return;
+        }
+
+        let interval_micros = duration_to_micros(self.config.election_timeout).max(MIN_INTERVAL_MICROS);
+        leader.pacing =
+            PacingInterval { ends_at: self.now.after_micros(interval_micros), after: self.log.last().index };
+
+        for progress in leader.progress.iter_mut() {
+            progress.pace.intervals_left = progress.pace.intervals_left.saturating_sub(1);
+            if !progress.awaits_chunks::<S>() {
+                progress.pace.overtaken = 0;
+            }
+        }
+    }
+
+    #[cfg_attr(target_pointer_width = "64", cold)]
+    fn is_log_ahead_of(&self, progress: &Progress, reserved_slots: usize) -> bool {
+        let Some((snapshot, received_bytes)) = progress.snapshot_transfer::<S>() else { return false };
+        let free_slots = S::WINDOW * 3 / 16;
+        // The 1 avoids a division by zero.
+        let bytes_per_slot = snapshot.size_bytes as usize / S::WINDOW.div_ceil(2) + 1;
+        let allowed_slots = free_slots + received_bytes as usize / bytes_per_slot;
+
+        let start = if self.is_log_on_disk() { progress.needs_log_after() } else { self.log.base().index };
+        let used_slots = self.slots_after(start);
+        if used_slots < allowed_slots + S::WINDOW / 4 {
+            return used_slots + reserved_slots >= allowed_slots;
+        }
+
+        // This transfer is too far behind, and will restart. The next one begins with the entries that are
+        // not applied by then, so those must stay few.
+        self.slots_after(self.last_applied) > free_slots
+    }
+
+    /// The share of the log's capacity that the entries after `index` take, in slots of the window. The
+    /// compact profile counts no bytes, because its entries are small.
+    fn slots_after(&self, index: Index) -> usize {
+        let last = self.log.last().index;
+        let entries = (last.get() - index.get()) as usize;
+        if S::Profile::IS_COMPACT {
+            return entries;
+        }
+
+        let bytes = self.log.bytes_between(index, last);
+        match self.disk_usage() {
+            Some((_, limit_bytes)) => slots_of::<S>(bytes, limit_bytes),
+            // A log counts as full once it has no space for the largest command.
+            None => {
+                entries.max(slots_of::<S>(bytes, self.config.window_bytes - self.config.append_bytes as u64))
+            }
+        }
+    }
+}
+
+/// The slots that are to the window as `bytes` are to the capacity.
+fn slots_of<S: Space>(bytes: u64, capacity_bytes: u64) -> usize {
+    if S::IS_ON_HEAP {
+        return (bytes.saturating_mul(S::WINDOW as u64) / capacity_bytes.max(1)) as usize;
+    }
+
+    // A division of 64 bits would cost a chip a kilobyte of flash.
+    let capacity_bytes = usize::try_from(capacity_bytes).unwrap_or(usize::MAX);
+    (bytes as usize).saturating_mul(S::WINDOW) / capacity_bytes.max(1)
+}
