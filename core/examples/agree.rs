@@ -25,7 +25,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                 let _ = node.request(now, Request::Propose(42)); // Only the leader accepts it.
             }
             let send = |to, bytes: &[u8]| network.push((id, to, bytes.to_vec())); // Messages come out.
-            node.step(now, send, |event| event.apply_to(sum, |sum, number| *sum += number))?;
+            node.step(now, send, |event| event.apply_to(sum, |sum, _, number| *sum += number))?;
         }
     }
 

@@ -11,7 +11,7 @@ use quorate::{Raft, fixed_space};
 mod cluster;
 
 /// A command is a number, and the state is the sum of all commands.
-type Adder = Raft<u32, fixed_space! { nodes: 3, log_entries: 256 }, u64>;
+type Adder = Raft<u64, fixed_space! { nodes: 3, log_entries: 256 }, u64>;
 
 fn main() {
     let mut cluster = Cluster::<Adder>::new(Config::new);
@@ -41,7 +41,7 @@ fn main() {
 
 /// Applies the committed commands, and replaces a long log by the sum.
 fn tick(cluster: &mut Cluster<Adder>, sums: &mut [u64; 3]) {
-    cluster.tick(|index, event| event.apply_to(&mut sums[index], |sum, number| *sum += u64::from(*number)));
+    cluster.tick(|index, event| event.apply_to(&mut sums[index], |sum, _, number| *sum += number));
 
     for (node, sum) in cluster.nodes.iter_mut().zip(sums) {
         if node.machine().is_compaction_due() {

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 mod file_store;
 
-type Adder = Raft<u32, fixed_space! { nodes: 3, log_entries: 64, chunk_bytes: 1_024 }, u64>;
+type Adder = Raft<u64, fixed_space! { nodes: 3, log_entries: 64, chunk_bytes: 1_024 }, u64>;
 
 const IDS: [NodeId; 3] = [NodeId::new(1), NodeId::new(2), NodeId::new(3)];
 
@@ -41,7 +41,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         let earlier_sum = sum;
         // Raft repeats a message that could not be sent.
         let send = |to, bytes: &[u8]| drop(socket.send_to(bytes, address(to)));
-        node.step(now(), send, |event| event.apply_to(&mut sum, |sum, number| *sum += u64::from(*number)))?;
+        node.step(now(), send, |event| event.apply_to(&mut sum, |sum, _, number| *sum += number))?;
         if sum / 50 > earlier_sum / 50 {
             println!("{:?}: the sum is {sum}", node.machine().status().role);
         }

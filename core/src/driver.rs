@@ -50,7 +50,7 @@ use log::{LOG_ON_DISK, Log};
 /// let mut sum = 0;
 /// while sum == 0 {
 ///     let now = node.deadline().expect("Raft always has a timer");
-///     node.step(now, |_to, _bytes| {}, |event| event.apply_to(&mut sum, |sum, number| *sum += number))?;
+///     node.step(now, |_to, _bytes| {}, |event| event.apply_to(&mut sum, |sum, _, number| *sum += number))?;
 ///     // The node refuses commands until it has elected itself.
 ///     let _ = node.request(now, Request::Propose(42));
 /// }

@@ -125,7 +125,7 @@
 //!                     peer.borrow_mut().handle(now, Input::Message { from: *id, message });
 //!                 }
 //!                 Output::Snapshot(_) => unreachable!("this log is never compacted"),
-//!                 Output::Event(event) => event.apply_to(sum, |sum, number| *sum += number),
+//!                 Output::Event(event) => event.apply_to(sum, |sum, _, number| *sum += number),
 //!             }
 //!         }
 //!     }

@@ -148,7 +148,7 @@ use timing::Timing;
 ///         }
 ///         Output::Send { .. } => unreachable!("there are no peers"),
 ///         Output::Snapshot(_) => unreachable!("this log is never compacted"),
-///         Output::Event(event) => event.apply_to(&mut committed, |all, command| all.push(*command)),
+///         Output::Event(event) => event.apply_to(&mut committed, |all, _, command| all.push(*command)),
 ///     }
 ///     if raft.status().role == Role::Leader && raft.status().last.get() == 1 {
 ///         raft.request(now, Request::Propose(42)).unwrap();

@@ -45,14 +45,23 @@ pub enum Event<'a, C, A = NoState> {
 }
 
 impl<C: Command, A: Clone> Event<'_, C, A> {
-    /// Brings the application's state up to date: calls `apply` with each committed command, or replaces
-    /// the state with that of a snapshot. Other events change nothing.
-    pub fn apply_to(&self, state: &mut A, mut apply: impl FnMut(&mut A, &C)) {
+    /// Brings the application's state up to date: calls `apply` with each committed command and its index and
+    /// term, or replaces the state with that of a snapshot. Other events change nothing.
+    ///
+    /// A command has the position of its [ticket](super::Ticket::Proposed). If
+    /// [`applied`](Raft::applied) passes that index without such a call, the command was overwritten, or a
+    /// snapshot includes it.
+    pub fn apply_to(&self, state: &mut A, mut apply: impl FnMut(&mut A, Position, &C)) {
         match self {
-            Self::Committed { entries, .. } => entries.for_each(|entry| match &entry.content {
-                Content::Command(command) => apply(state, command),
-                Content::Noop | Content::Placeholder | Content::Membership(_) | Content::LeaveJoint => {}
-            }),
+            Self::Committed { first_index, entries } => {
+                let mut index = *first_index;
+                entries.for_each(|entry| {
+                    if let Content::Command(command) = &entry.content {
+                        apply(state, Position { term: entry.term, index }, command);
+                    }
+                    index = index.next();
+                });
+            }
             Self::SnapshotLoaded { state: loaded, .. } => state.clone_from(loaded),
             Self::Readable { .. } | Self::Status(_) => {}
         }

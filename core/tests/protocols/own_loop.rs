@@ -133,7 +133,7 @@ fn run<M: DurableMachine, A: Default>(
 fn run_raft(seed: u64) -> [(Driver<Log, FailingStore>, Vec<u64>); 3] {
     let mut history = Vec::new();
     let on_event = |commands: &mut Vec<u64>, event: raft::Event<'_, u64, Vec<u64>>| {
-        event.apply_to(commands, |commands, command| commands.push(*command));
+        event.apply_to(commands, |commands, _, command| commands.push(*command));
         history.extend_from_slice(commands.get(history.len()..).unwrap_or_default());
         assert!(history.starts_with(commands), "seed {seed}");
     };

@@ -17,7 +17,7 @@ impl App<Node> for Total {
     }
 
     fn on_event(&mut self, event: &Event<'_, u64, u64>) -> Option<Request<u64, u64>> {
-        event.apply_to(&mut self.0, |total, number| *total += number);
+        event.apply_to(&mut self.0, |total, _, number| *total += number);
         None
     }
 }
