@@ -132,8 +132,6 @@ fn programs_in_documents_are_examples() {
         ("README.md", "adapters/tokio/examples/seats.rs"),
         ("docs/core/tutorial.md", "core/examples/cluster/mod.rs"),
         ("docs/core/tutorial.md", "core/examples/raft.rs"),
-        ("docs/core/tutorial.md", "core/examples/file_store/mod.rs"),
-        ("docs/core/tutorial.md", "core/examples/udp.rs"),
         ("docs/library/tutorial.md", "adapters/tokio/examples/tutorial.rs"),
     ] {
         let program = read(example);

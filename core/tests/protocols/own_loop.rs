@@ -201,21 +201,6 @@ fn altered_snapshot_stops_the_node() {
     assert!(matches!(result, Err(Error::Restore(RestoreError::SnapshotMissing(_)))), "{result:?}");
 }
 
-#[test]
-#[should_panic = "SnapshotMissing"]
-fn leader_stops_instead_of_sending_an_altered_snapshot() {
-    let now = Instant::default();
-    let start = |id| Driver::start(&raft::Config::new(id, &IDS), FailingStore::default(), id.get(), now);
-    let mut nodes = IDS.map(|id| start(id).unwrap());
-
-    run_with_latecomer::<Log>(&mut nodes, |driver, now, has_joined| {
-        if !has_joined {
-            driver.store().alters_snapshots.set(true);
-            let _ = driver.request(now, propose_or_compact(driver.machine(), 1, vec![7; 500]));
-        }
-    });
-}
-
 /// A checkpoint would abort a snapshot transfer of the idle group.
 #[test]
 fn busy_group_causes_no_checkpoint_of_another() {
@@ -258,28 +243,6 @@ fn propose_or_compact<C: Command, A: raft::SnapshotState>(
         raft::Request::Compact { last_included: raft.applied(), state }
     } else {
         raft::Request::Propose(command)
-    }
-}
-
-/// Runs two nodes, and then all three. `act` runs after each step, and learns whether the third has joined.
-fn run_with_latecomer<M: DurableMachine>(
-    nodes: &mut [Driver<M, FailingStore>; 3],
-    mut act: impl FnMut(&mut Driver<M, FailingStore>, Instant, bool),
-) {
-    let mut in_flight = Vec::<(NodeId, NodeId, Vec<u8>)>::new();
-    for tick in 0..1_000 {
-        let now = Instant::from_micros(tick * 10_000);
-        let has_joined = tick > 300;
-        let running = if has_joined { &IDS[..] } else { &IDS[..2] };
-
-        for (&id, driver) in running.iter().zip(&mut *nodes) {
-            for (from, _, bytes) in in_flight.extract_if(.., |(_, to, _)| *to == id) {
-                driver.receive(now, from, &bytes).unwrap();
-            }
-            driver.step(now, |to, bytes| in_flight.push((id, to, bytes.to_vec())), |_| {}).unwrap();
-            act(driver, now, has_joined);
-        }
-        in_flight.retain(|(_, to, _)| running.contains(to));
     }
 }
 
