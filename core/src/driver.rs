@@ -16,20 +16,21 @@
 //! **Limits.** The store blocks, and the log stays in memory: leave `log_bytes` at 0. `quorate-node` has
 //! neither limit, and `quorate-radio` needs no allocator.
 
+mod error;
 mod log;
 mod memory;
 mod store;
 
+pub use error::Error;
 pub use memory::MemoryStore;
 pub use store::{Change, Contents, Store};
 
-use crate::codec::{BufferFull, Malformed};
+use crate::codec::Malformed;
 use crate::{
-    DurableMachine, GroupId, Input, Instant, NodeId, Output, Position, RestoreError, SnapshotId,
-    SnapshotRequest, SnapshotResult, StoredState,
+    DurableMachine, GroupId, Input, Instant, NodeId, Output, Position, SnapshotId, SnapshotRequest,
+    SnapshotResult, StoredState,
 };
 use alloc::vec::Vec;
-use core::fmt;
 use log::{LOG_ON_DISK, Log};
 
 /// One node: a machine with its store.
@@ -250,54 +251,3 @@ impl<M: DurableMachine, S: Store> Driver<M, S> {
         Ok(snapshot)
     }
 }
-
-/// Why a node cannot start or continue. `E` is the error of its [`Store`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Error<E = core::convert::Infallible> {
-    /// The store has failed. All that was synced before is intact.
-    Store(E),
-    /// The settings are invalid, or the stored data are damaged.
-    Restore(RestoreError),
-    /// The stored data are intact, but were written with other types of commands or state.
-    Undecodable(Malformed),
-    /// A message, a record or the state has no encoding. The store is intact.
-    Unencodable,
-    /// An earlier step has failed or panicked.
-    Stopped,
-}
-
-impl<E> From<RestoreError> for Error<E> {
-    fn from(error: RestoreError) -> Self {
-        // The store vouches for its records, and a digest for each snapshot. So this is no damage, and the
-        // advice to replace the node would destroy the data of one upgraded node after another.
-        if let RestoreError::Malformed(malformed) = error {
-            return Self::Undecodable(malformed);
-        }
-        Self::Restore(error)
-    }
-}
-
-/// A vector is never full, so the encoder itself has failed.
-impl<E> From<BufferFull> for Error<E> {
-    fn from(BufferFull: BufferFull) -> Self {
-        Self::Unencodable
-    }
-}
-
-impl<E: fmt::Display> fmt::Display for Error<E> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Store(error) => write!(f, "the store has failed ({error}): open it again, and restart"),
-            Self::Restore(error) => error.fmt(f),
-            Self::Undecodable(malformed) => write!(
-                f,
-                "the stored data do not fit the types of this program ({malformed}): keep the store, and \
-                 run the program that wrote it"
-            ),
-            Self::Unencodable => f.write_str("a command or the state has no encoding: check its `Serialize`"),
-            Self::Stopped => f.write_str("an earlier step has failed: open the store again, and restart"),
-        }
-    }
-}
-
-impl<E: fmt::Debug + fmt::Display> core::error::Error for Error<E> {}

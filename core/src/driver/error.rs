@@ -1,0 +1,56 @@
+//! The reasons for which a driver stops.
+
+use crate::RestoreError;
+use crate::codec::{BufferFull, Malformed};
+use core::fmt;
+
+/// Why a node cannot start or continue. `E` is the error of its store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Error<E = core::convert::Infallible> {
+    /// The store has failed. All that was synced before is intact.
+    Store(E),
+    /// The settings are invalid, or the stored data are damaged.
+    Restore(RestoreError),
+    /// The stored data are intact, but were written with other types of commands or state.
+    Undecodable(Malformed),
+    /// A message, a record or the state has no encoding. The store is intact.
+    Unencodable,
+    /// An earlier step has failed or panicked.
+    Stopped,
+}
+
+impl<E> From<RestoreError> for Error<E> {
+    fn from(error: RestoreError) -> Self {
+        // The store vouches for its records, and a digest for each snapshot. So this is no damage, and the
+        // advice to replace the node would destroy the data of one upgraded node after another.
+        if let RestoreError::Malformed(malformed) = error {
+            return Self::Undecodable(malformed);
+        }
+        Self::Restore(error)
+    }
+}
+
+/// A vector is never full, so the encoder itself has failed.
+impl<E> From<BufferFull> for Error<E> {
+    fn from(BufferFull: BufferFull) -> Self {
+        Self::Unencodable
+    }
+}
+
+impl<E: fmt::Display> fmt::Display for Error<E> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Store(error) => write!(f, "the store has failed ({error}): open it again, and restart"),
+            Self::Restore(error) => error.fmt(f),
+            Self::Undecodable(malformed) => write!(
+                f,
+                "the stored data do not fit the types of this program ({malformed}): keep the store, and \
+                 run the program that wrote it"
+            ),
+            Self::Unencodable => f.write_str("a command or the state has no encoding: check its `Serialize`"),
+            Self::Stopped => f.write_str("an earlier step has failed: open the store again, and restart"),
+        }
+    }
+}
+
+impl<E: fmt::Debug + fmt::Display> core::error::Error for Error<E> {}
