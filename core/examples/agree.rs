@@ -1,11 +1,11 @@
 //! Three Raft nodes agree on one command. The README begins with this program.
 
-use quorate::driver::{Driver, MemoryStore};
+use quorate::driver::{BlockingDriver, MemoryStore};
 use quorate::raft::{Config, Request};
 use quorate::{Instant, NodeId, Raft, space::Heap};
 
 /// A command is a number, and the state is the sum of all commands.
-type Node = Driver<Raft<u64, Heap, u64>>;
+type Node = BlockingDriver<Raft<u64, Heap, u64>>;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let ids = [1, 2, 3].map(NodeId::new);

@@ -1,7 +1,9 @@
-//! Runs any machine in a loop of your own: [`Driver`] takes and returns bytes, and keeps a [`Store`].
+//! Runs any machine in a loop of your own. [`Driver`] takes and returns bytes, and hands out [`Job`]s for the
+//! store. [`BlockingDriver`] also runs those jobs.
 //!
 //! **Guarantees.** Records are durable before the messages that depend on them are sent. Each snapshot
-//! request is answered. A restart continues from the store. One sync covers all records of a batch of inputs.
+//! request is answered. A restart continues from the store. One job runs at a time, and the next one holds
+//! all writes since. A failed write stops the node.
 //!
 //! **Assumes.** The caller supplies a monotonic clock, and a network that knows the sender of each message.
 //! That network may lose, repeat and reorder messages, but does not alter them. A node that has lost its
@@ -9,19 +11,25 @@
 //!
 //! ```text
 //!   request ---+                +---> send(to, bytes)
-//!              +---> step() ----+---> on_event(event)
-//!   receive ---+                +<--> Store
+//!   receive ---+---> poll() ----+---> on_event(event)
+//!   finish  ---+                +---> Job
+//!     ^                                |
+//!     +------ JobResult <--- store <---+
 //! ```
 //!
-//! **Limits.** The store blocks, and the log stays in memory: leave `log_bytes` at 0. `quorate-node` has
-//! neither limit, and `quorate-radio` needs no allocator.
+//! **Limits.** The log and the latest snapshot stay in memory, so leave `log_bytes` at 0. Records wait while
+//! a snapshot is written. `quorate-node` has neither limit, and `quorate-radio` needs no allocator.
 
+mod blocking;
 mod error;
+mod job;
 mod log;
 mod memory;
 mod store;
 
+pub use blocking::BlockingDriver;
 pub use error::Error;
+pub use job::{Job, JobResult};
 pub use memory::MemoryStore;
 pub use store::{Change, Contents, Store};
 
@@ -31,15 +39,17 @@ use crate::{
     SnapshotResult, StoredState,
 };
 use alloc::vec::Vec;
+use job::RunningJob;
 use log::{LOG_ON_DISK, Log};
 
-/// One node: a machine with its store.
+/// One node without I/O: a machine, and the writes that it waits for.
 ///
-/// Call [`request`](Self::request) and [`receive`](Self::receive) any number of times, then
-/// [`step`](Self::step). Call `step` again at the [`deadline`](Self::deadline).
+/// Call [`request`](Self::request), [`receive`](Self::receive) and [`finish`](Self::finish) any number of
+/// times, then [`poll`](Self::poll). Call `poll` again at the [`deadline`](Self::deadline). The example
+/// `own_loop` of `quorate-disk` does that on tokio.
 ///
 /// ```
-/// use quorate::driver::{Driver, MemoryStore};
+/// use quorate::driver::{Driver, MemoryStore, Store};
 /// use quorate::raft::{Config, Request};
 /// use quorate::{Instant, NodeId, Raft, space::Heap};
 ///
@@ -47,22 +57,30 @@ use log::{LOG_ON_DISK, Log};
 /// type Node = Driver<Raft<u64, Heap, u64>>;
 ///
 /// let id = NodeId::new(1);
-/// let mut node = Node::start(&Config::new(id, &[id]), MemoryStore::default(), 7, Instant::default())?;
+/// let mut store = MemoryStore::default();
+/// let mut node = Node::start(&Config::new(id, &[id]), store.load()?, 7, Instant::default())?;
 /// let mut sum = 0;
 /// while sum == 0 {
 ///     let now = node.deadline().expect("Raft always has a timer");
-///     node.step(now, |_to, _bytes| {}, |event| event.apply_to(&mut sum, |sum, _, number| *sum += number))?;
-///     // The node refuses commands until it has elected itself.
+///     let send = |_to, _bytes: &[u8]| {};
+///     let job = node.poll(now, send, |event| event.apply_to(&mut sum, |sum, _, number| *sum += number))?;
+///
+///     // The node keeps working while a job runs. It refuses commands until it has elected itself.
 ///     let _ = node.request(now, Request::Propose(42));
+///     if let Some(job) = job {
+///         node.finish(now, job.run(&mut store))?;
+///     }
 /// }
 /// assert_eq!(sum, 42);
-/// # Ok::<(), quorate::driver::Error>(())
+/// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
-pub struct Driver<M, S = MemoryStore> {
+pub struct Driver<M> {
     machine: M,
-    log: Log<S>,
+    log: Log,
+    running_job: Option<RunningJob>,
     state: State,
+    malformed_messages: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,25 +89,30 @@ enum State {
     Idle,
     /// The machine has had an input at this time, and was not polled since.
     Due(Instant),
-    /// A step has failed, so the store may lack a record.
+    /// The next job is full, so the machine keeps its outputs until the running job is finished.
+    Congested,
+    /// A call has failed, so the store may lack a record.
     Stopped,
 }
 
-impl<M: DurableMachine, S: Store> Driver<M, S> {
-    /// Starts a node from its store. An empty store gives a new node. `seed` is a random number, which
-    /// differs between nodes and between their restarts.
+impl<M: DurableMachine> Driver<M> {
+    /// Starts a node from the [contents](Store::load) of its store. An empty store gives a new node. `seed`
+    /// is a random number, which differs between nodes and between their restarts.
     ///
     /// # Errors
-    /// The store cannot be read, its contents are damaged, or the settings are invalid.
-    pub fn start(settings: &M::Settings, store: S, seed: u64, now: Instant) -> Result<Self, Error<S::Error>> {
-        let (log, Contents { records, snapshots }) = Log::open(store)?;
-        let stored = StoredState { records: records.iter().map(Vec::as_slice), snapshots: &snapshots };
+    /// The contents are damaged, or the settings are invalid or contradict them.
+    pub fn start(settings: &M::Settings, contents: Contents, seed: u64, now: Instant) -> Result<Self, Error> {
+        let Contents { records, snapshots } = contents;
+        let log = Log::new(&records, snapshots);
+
+        let stored =
+            StoredState { records: records.iter().map(Vec::as_slice), snapshots: &log.snapshots().sizes() };
         let machine = M::restore(settings, seed, now, stored)?;
-        Ok(Self { machine, log, state: State::Due(now) })
+        Ok(Self { machine, log, running_job: None, state: State::Due(now), malformed_messages: 0 })
     }
 
-    /// Passes a request of the application to the machine. Its outcome follows as an event, unless a
-    /// step fails or has failed.
+    /// Passes a request of the application to the machine. Its outcome follows as an event, unless the node
+    /// stops.
     ///
     /// # Errors
     /// The request and the reason why the machine refuses it.
@@ -102,61 +125,80 @@ impl<M: DurableMachine, S: Store> Driver<M, S> {
     /// Passes one message of a peer to the machine.
     ///
     /// # Errors
-    /// The bytes are no message. They have no effect, and the node can continue.
+    /// The bytes are no message. They are only [counted](Self::malformed_messages), and the node continues.
     pub fn receive(&mut self, now: Instant, from: NodeId, bytes: &[u8]) -> Result<(), Malformed> {
-        let message = M::decode_message(bytes)?;
+        let message = M::decode_message(bytes).inspect_err(|_| self.malformed_messages += 1)?;
         self.machine_mut(now).handle(now, Input::Message { from, message });
         Ok(())
     }
 
-    /// Runs the timers that have expired, and carries out all outputs of the machine. Calls `send` with each
-    /// message for a peer, and `on_event` with each event for the application.
+    /// Takes the result of the running job, and releases all that has waited for its writes.
     ///
     /// # Errors
-    /// The store has failed, a snapshot is damaged, or the log has other limits. The node then stays stopped:
-    /// open the store again, and [`start`](Self::start) a new driver.
-    pub fn step(
+    /// The job has failed. The node then stays stopped: open the store again, and [`start`](Self::start) a
+    /// new driver.
+    ///
+    /// # Panics
+    /// If another driver has handed out the job.
+    pub fn finish<E>(&mut self, now: Instant, result: JobResult<E>) -> Result<(), Error<E>> {
+        self.begin_call()?;
+        let finished = self.running_job.take_if(|job| job.has(&result));
+        assert!(finished.is_some(), "a result returns to the driver of its job");
+
+        let durable = result.into_durable().map_err(Error::Store)?;
+        for receipt in durable.receipts {
+            self.machine.handle(now, Input::Saved(receipt));
+        }
+        for snapshot in durable.snapshots {
+            self.machine.handle_snapshot_result(now, SnapshotResult::Written(snapshot))?;
+        }
+        for group in self.log.take_checkpoints_due(durable.checkpoint_candidates) {
+            self.machine.checkpoint_group(now, group);
+        }
+
+        self.state = State::Due(now);
+        Ok(())
+    }
+
+    /// Runs the timers that have expired, and carries out the outputs of the machine. Calls `send` with each
+    /// message for a peer, and `on_event` with each event for the application.
+    ///
+    /// Returns the waiting writes as a job, unless an earlier job still runs. Once 64 MiB wait behind that
+    /// job, the node has no outputs until the job is finished.
+    ///
+    /// # Errors
+    /// A job was dropped, a value has no encoding, or the log does not fit this program. The node then stays
+    /// stopped, as after an error of [`finish`](Self::finish).
+    pub fn poll(
         &mut self,
         now: Instant,
         mut send: impl FnMut(NodeId, &[u8]),
         mut on_event: impl FnMut(M::Event<'_>),
-    ) -> Result<(), Error<S::Error>> {
-        // A later sync could succeed, and its receipt would cover the record that was lost.
-        // Rule driver.stopped: A node does not continue after a failed write or sync.
-        if self.state == State::Stopped {
-            return Err(Error::Stopped);
-        }
-        // Only the end of this function undoes the stop, so neither an error nor a panic loses an output
-        // unnoticed.
-        self.state = State::Stopped;
-
-        for group in self.log.checkpoints_due.drain(..) {
-            self.machine.checkpoint_group(now, group);
-        }
+    ) -> Result<Option<Job>, Error> {
+        self.begin_call()?;
         self.machine.handle(now, Input::Wake);
 
-        // Receipts and snapshot results release further outputs. The loop ends because no other input
-        // arrives.
-        loop {
-            match self.drain(&mut send, &mut on_event)? {
-                Some(request) => self.serve(now, request)?,
-                None if self.log.unsynced.is_empty() => break,
-                None => self.sync(now)?,
-            }
+        // Snapshot results release further outputs. The loop ends because no other input arrives.
+        while let Some(request) = self.drain(&mut send, &mut on_event)? {
+            self.serve(now, request)?;
         }
         self.machine.check()?;
 
-        self.state = State::Idle;
-        Ok(())
+        self.state = match (self.log.is_full(), &self.running_job) {
+            (false, _) => State::Idle,
+            (true, None) => State::Due(now),
+            (true, Some(_)) => State::Congested,
+        };
+        Ok(self.next_job())
     }
 
-    /// The time of the next [`step`](Self::step), which may have passed. `None` if the node waits for an
-    /// input, or has stopped.
+    /// The time of the next [`poll`](Self::poll), which may have passed. `None` if the node waits for an
+    /// input or a job, or has stopped.
     pub fn deadline(&self) -> Option<Instant> {
         match self.state {
             State::Idle => self.machine.deadline(),
             State::Due(since) => Some(since),
-            State::Stopped => None,
+            State::Congested | State::Stopped => None,
         }
     }
 
@@ -165,15 +207,16 @@ impl<M: DurableMachine, S: Store> Driver<M, S> {
         &self.machine
     }
 
-    /// The machine, for calls such as a leadership transfer. Makes a step due. Leave `poll` to that step.
+    /// The machine, for calls such as a leadership transfer. Makes a [`poll`](Self::poll) due, so do not call
+    /// this in each turn of the loop. Leave the machine's own `poll` to the driver.
     pub fn machine_mut(&mut self, now: Instant) -> &mut M {
         self.on_input(now);
         &mut self.machine
     }
 
-    /// The store. A test restarts the node from a clone of a [`MemoryStore`].
-    pub const fn store(&self) -> &S {
-        &self.log.store
+    /// The number of messages that [`receive`](Self::receive) has dropped since the start.
+    pub const fn malformed_messages(&self) -> u64 {
+        self.malformed_messages
     }
 
     fn on_input(&mut self, now: Instant) {
@@ -182,18 +225,43 @@ impl<M: DurableMachine, S: Store> Driver<M, S> {
         }
     }
 
+    /// Stops the node until the end of the call, so neither an error nor a panic loses an output unnoticed.
+    fn begin_call<E>(&mut self) -> Result<(), Error<E>> {
+        let before = core::mem::replace(&mut self.state, State::Stopped);
+
+        // A later job could succeed, and its receipt would cover the record that was lost.
+        // Rule driver.stopped: A node does not continue after a failed or dropped job.
+        if before == State::Stopped || self.running_job.as_ref().is_some_and(RunningJob::is_dropped) {
+            return Err(Error::Stopped);
+        }
+        Ok(())
+    }
+
+    fn next_job(&mut self) -> Option<Job> {
+        // Rule driver.job.one: One job runs at a time, so that the store gets all changes in order.
+        if self.running_job.is_some() {
+            return None;
+        }
+
+        let (job, running) = Job::new(self.log.take_writes()?);
+        self.running_job = Some(running);
+        Some(job)
+    }
+
     /// Carries out the outputs that borrow from the machine, up to the first snapshot request.
     fn drain(
         &mut self,
         send: &mut impl FnMut(NodeId, &[u8]),
         on_event: &mut impl FnMut(M::Event<'_>),
-    ) -> Result<Option<SnapshotRequest>, Error<S::Error>> {
+    ) -> Result<Option<SnapshotRequest>, Error> {
         let mut buffer = Vec::new();
-        while let Some(output) = self.machine.poll() {
-            buffer.clear();
+        while !self.log.is_full()
+            && let Some(output) = self.machine.poll()
+        {
             match output {
-                Output::Save(write) => self.log.save::<M>(write, &mut buffer)?,
+                Output::Save(write) => self.log.save::<M>(write)?,
                 Output::Send { to, message } => {
+                    buffer.clear();
                     M::encode_message(&message, &mut buffer)?;
                     send(to, &buffer);
                 }
@@ -204,30 +272,19 @@ impl<M: DurableMachine, S: Store> Driver<M, S> {
         Ok(None)
     }
 
-    fn sync(&mut self, now: Instant) -> Result<(), Error<S::Error>> {
-        // Rule driver.sync: A receipt follows the sync of its record.
-        self.log.store.sync().map_err(Error::Store)?;
-
-        for pending in self.log.unsynced.drain(..) {
-            self.machine.handle(now, Input::Saved(pending.assert_durable()));
-        }
-        Ok(())
-    }
-
-    /// Does the work of a snapshot request, and returns the result to the machine.
-    fn serve(&mut self, now: Instant, request: SnapshotRequest) -> Result<(), Error<S::Error>> {
-        let bytes;
+    /// Adds a new snapshot to the next job, or reads one from memory.
+    fn serve(&mut self, now: Instant, request: SnapshotRequest) -> Result<(), Error> {
+        let snapshots = self.log.snapshots();
         let result = match request {
             SnapshotRequest::Write { group, last_included } => {
-                SnapshotResult::Written(self.write_snapshot(group, last_included)?)
+                return self.write_snapshot(group, last_included);
             }
             SnapshotRequest::Read { to, snapshot, offset, len } => {
-                bytes = self.log.read_for_transfer(snapshot, offset, len)?;
-                SnapshotResult::Read { to, snapshot, offset, bytes: &bytes }
+                let bytes = snapshots.read(snapshot, offset, len as u64)?;
+                SnapshotResult::Read { to, snapshot, offset, bytes }
             }
             SnapshotRequest::Load { snapshot } => {
-                bytes = self.log.read_snapshot(snapshot)?;
-                SnapshotResult::Loaded { snapshot, bytes: &bytes }
+                SnapshotResult::Loaded { snapshot, bytes: snapshots.read(snapshot, 0, snapshot.size_bytes)? }
             }
             SnapshotRequest::ReadEntries { .. } => return Err(LOG_ON_DISK.into()),
         };
@@ -235,19 +292,12 @@ impl<M: DurableMachine, S: Store> Driver<M, S> {
         Ok(self.machine.handle_snapshot_result(now, result)?)
     }
 
-    fn write_snapshot(
-        &mut self,
-        group: GroupId,
-        last_included: Position,
-    ) -> Result<SnapshotId, Error<S::Error>> {
+    fn write_snapshot(&mut self, group: GroupId, last_included: Position) -> Result<(), Error> {
         let state = self.machine.snapshot_to_write(group, last_included).ok_or(Error::Unencodable)?;
         let mut bytes = Vec::new();
         state.write(&mut bytes)?;
 
-        let snapshot = SnapshotId::of(last_included, &bytes).in_group(group);
-        self.log.write_snapshot(snapshot, 0, &bytes)?;
-        // Rule driver.snapshot.sync: A snapshot is durable before a checkpoint refers to it.
-        self.log.store.sync().map_err(Error::Store)?;
-        Ok(snapshot)
+        self.log.write_own_snapshot(SnapshotId::of(last_included, &bytes).in_group(group), bytes);
+        Ok(())
     }
 }

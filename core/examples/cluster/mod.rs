@@ -1,6 +1,6 @@
 //! Three nodes of any machine in one thread, with a simulated clock and network.
 
-use quorate::driver::{Driver, MemoryStore};
+use quorate::driver::{BlockingDriver, MemoryStore};
 use quorate::{DurableMachine, Instant, NodeId};
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ pub const IDS: [NodeId; 3] = [NodeId::new(1), NodeId::new(2), NodeId::new(3)];
 
 pub struct Cluster<M: DurableMachine> {
     pub now: Instant,
-    pub nodes: [Driver<M>; 3],
+    pub nodes: [BlockingDriver<M>; 3],
     /// The index of a node that does not run. Messages to it are lost.
     pub crashed: Option<usize>,
     settings: [M::Settings; 3],
@@ -18,7 +18,8 @@ impl<M: DurableMachine> Cluster<M> {
     pub fn new(settings: impl Fn(NodeId, &[NodeId]) -> M::Settings) -> Self {
         let now = Instant::default();
         let settings = IDS.map(|id| settings(id, &IDS));
-        let start = |index: usize| Driver::start(&settings[index], MemoryStore::default(), index as u64, now);
+        let start =
+            |index: usize| BlockingDriver::start(&settings[index], MemoryStore::default(), index as u64, now);
         let nodes = [0, 1, 2].map(|index| start(index).expect("the settings are valid"));
         Self { now, nodes, crashed: None, settings }
     }
@@ -28,7 +29,8 @@ impl<M: DurableMachine> Cluster<M> {
         let Some(index) = self.crashed.take() else { return };
         let store = self.nodes[index].store().clone();
         let seed = self.now.as_micros() + index as u64;
-        self.nodes[index] = Driver::start(&self.settings[index], store, seed, self.now).expect("it is whole");
+        self.nodes[index] =
+            BlockingDriver::start(&self.settings[index], store, seed, self.now).expect("it is whole");
     }
 
     /// Lets 5 ms pass, and gives each running node a turn. `on_event` gets the index of the node.

@@ -15,8 +15,20 @@ pub enum Error<E = core::convert::Infallible> {
     Undecodable(Malformed),
     /// A message, a record or the state has no encoding. The store is intact.
     Unencodable,
-    /// An earlier step has failed or panicked.
+    /// An earlier call has failed or panicked, or a [`Job`](super::Job) was dropped.
     Stopped,
+}
+
+impl Error {
+    /// The same error, among those of a store.
+    pub(super) const fn widen<E>(self) -> Error<E> {
+        match self {
+            Self::Restore(error) => Error::Restore(error),
+            Self::Undecodable(malformed) => Error::Undecodable(malformed),
+            Self::Unencodable => Error::Unencodable,
+            Self::Stopped => Error::Stopped,
+        }
+    }
 }
 
 impl<E> From<RestoreError> for Error<E> {
@@ -48,7 +60,9 @@ impl<E: fmt::Display> fmt::Display for Error<E> {
                  run the program that wrote it"
             ),
             Self::Unencodable => f.write_str("a command or the state has no encoding: check its `Serialize`"),
-            Self::Stopped => f.write_str("an earlier step has failed: open the store again, and restart"),
+            Self::Stopped => {
+                f.write_str("a call has failed, or a job was dropped: open the store again, and restart")
+            }
         }
     }
 }

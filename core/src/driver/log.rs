@@ -1,7 +1,9 @@
-//! The driver's use of its store: it checks snapshots, and bounds the log.
+//! The driver's view of its store: it collects the next job, keeps the snapshots, and bounds the log.
 
-use super::{Change, Contents, Error, Store};
-use crate::{DurableMachine, GroupId, Pending, RecordKind, RestoreError, SnapshotId, Write};
+use super::job::Writes;
+use super::memory::Snapshots;
+use super::{Change, Error};
+use crate::{DurableMachine, GroupId, RecordKind, RestoreError, SnapshotId, Write};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
@@ -10,19 +12,20 @@ pub(super) const LOG_ON_DISK: RestoreError =
 
 /// A shorter log is not worth a checkpoint.
 const CHECKPOINT_AFTER_BYTES: u64 = 1 << 20;
+/// Twice the default window of Raft, so that only a store that hangs silences a node.
+const MAX_WAITING_BYTES: usize = 64 << 20;
 
-/// The store, and the writes to it.
-#[derive(Debug)]
-pub(super) struct Log<S> {
-    pub(super) store: S,
-    /// The writes of this step that have no receipt yet.
-    pub(super) unsynced: Vec<Pending>,
-    /// Groups whose logs have grown long. Some machines, such as registers, never compact by themselves.
-    pub(super) checkpoints_due: Vec<GroupId>,
+#[derive(Debug, Default)]
+pub(super) struct Log {
+    /// The writes for the next job.
+    waiting: Writes,
+    /// The size of their records. A machine writes one snapshot of a group at a time, so those do not count.
+    waiting_bytes: usize,
+    /// The snapshots that the store has after all writes so far.
+    snapshots: Snapshots,
     sizes: BTreeMap<GroupId, Size>,
     /// The size of the records from before the start. Their groups are unknown, so they count for each.
     loaded_bytes: u64,
-    intact_snapshots: Vec<SnapshotId>,
 }
 
 /// The size of the log of one group.
@@ -33,88 +36,96 @@ struct Size {
     appended_bytes: u64,
 }
 
-impl<S: Store> Log<S> {
-    /// Returns the log and its contents, without the snapshots that a crash has torn.
-    pub(super) fn open(mut store: S) -> Result<(Self, Contents), Error<S::Error>> {
-        let Contents { records, snapshots: stored } = store.load().map_err(Error::Store)?;
-        let mut log = Self {
-            store,
-            unsynced: Vec::new(),
-            checkpoints_due: Vec::new(),
-            sizes: BTreeMap::new(),
-            loaded_bytes: records.iter().map(|record| record.len() as u64).sum(),
-            intact_snapshots: Vec::new(),
-        };
+impl Log {
+    pub(super) fn new(records: &[Vec<u8>], snapshots: Vec<(SnapshotId, Vec<u8>)>) -> Self {
+        let loaded_bytes = records.iter().map(|record| record.len() as u64).sum();
+        let mut log = Self { loaded_bytes, ..Self::default() };
 
-        let mut snapshots = Vec::new();
-        for (snapshot, stored_bytes) in stored {
-            if stored_bytes < snapshot.size_bytes {
+        for (snapshot, bytes) in snapshots {
+            let is_partial = (bytes.len() as u64) < snapshot.size_bytes;
+            if is_partial {
                 log.postpone_checkpoint(snapshot.group);
-                snapshots.push((snapshot, stored_bytes));
-                continue;
             }
-
             // Rule driver.snapshot.torn: A snapshot that a crash has torn does not replace the log.
-            if log.read_if_intact(snapshot)?.is_some() {
-                log.intact_snapshots.push(snapshot);
-                snapshots.push((snapshot, stored_bytes));
+            if is_partial || snapshot.matches(&bytes) {
+                log.snapshots.0.push((snapshot, bytes));
             }
         }
-        Ok((log, Contents { records, snapshots }))
+        log
     }
 
-    pub(super) fn save<M: DurableMachine>(
-        &mut self,
-        write: Write<M::Record<'_>>,
-        buffer: &mut Vec<u8>,
-    ) -> Result<(), Error<S::Error>> {
+    pub(super) const fn snapshots(&self) -> &Snapshots {
+        &self.snapshots
+    }
+
+    pub(super) const fn is_full(&self) -> bool {
+        self.waiting_bytes >= MAX_WAITING_BYTES
+    }
+
+    pub(super) fn take_writes(&mut self) -> Option<Writes> {
+        if self.waiting.pending.is_empty() && self.waiting.snapshots.is_empty() {
+            return None;
+        }
+
+        self.waiting_bytes = 0;
+        Some(core::mem::take(&mut self.waiting))
+    }
+
+    /// Adds the groups whose logs have grown long to the store's candidates. Some machines, such as
+    /// registers, never compact by themselves.
+    pub(super) fn take_checkpoints_due(&mut self, mut groups: Vec<GroupId>) -> Vec<GroupId> {
+        for (group, size) in &mut self.sizes {
+            // The threshold grows with the checkpoint, so that a large state is not written over and over.
+            if size.appended_bytes > CHECKPOINT_AFTER_BYTES + 2 * size.checkpoint_bytes {
+                size.appended_bytes = 0;
+                groups.push(*group);
+            }
+        }
+        groups
+    }
+
+    pub(super) fn save<M: DurableMachine>(&mut self, write: Write<M::Record<'_>>) -> Result<(), Error> {
         let (record, pending) = write.split();
         let group = M::record_group(&record);
+        let kind = M::record_kind(&record);
 
-        match M::record_kind(&record) {
-            RecordKind::Log | RecordKind::Entries { .. } => {
-                M::encode_record(&record, buffer)?;
-                self.append(group, buffer)?;
-            }
-            RecordKind::Checkpoint { snapshot } => {
-                M::encode_record(&record, buffer)?;
-                self.write_checkpoint(group, buffer, snapshot)?;
-            }
-            RecordKind::SnapshotChunk { snapshot, offset, bytes } => {
+        let mut bytes = Vec::new();
+        if let RecordKind::SnapshotChunk { bytes: chunk, .. } = kind {
+            bytes.extend_from_slice(chunk);
+        } else {
+            M::encode_record(&record, &mut bytes)?;
+        }
+        self.waiting_bytes += size_of::<Change>() + bytes.len();
+
+        match kind {
+            RecordKind::Log | RecordKind::Entries { .. } => self.append(group, bytes),
+            RecordKind::Checkpoint { snapshot } => self.write_checkpoint(group, bytes, snapshot),
+            RecordKind::SnapshotChunk { snapshot, offset, .. } => {
                 self.postpone_checkpoint(group);
-                self.write_snapshot(snapshot, offset, bytes)?;
+                self.write_snapshot(snapshot, offset, bytes);
             }
             RecordKind::PartialCheckpoint(_) => return Err(LOG_ON_DISK.into()),
         }
-
-        self.unsynced.push(pending);
+        self.waiting.pending.push(pending);
         Ok(())
     }
 
-    fn append(&mut self, group: GroupId, record: &[u8]) -> Result<(), Error<S::Error>> {
-        let loaded = Size { checkpoint_bytes: 0, appended_bytes: self.loaded_bytes };
-        let size = self.sizes.entry(group).or_insert(loaded);
-        size.appended_bytes += record.len() as u64;
-
-        // The threshold grows with the checkpoint, so that a large state is not written over and over.
-        if size.appended_bytes > CHECKPOINT_AFTER_BYTES + 2 * size.checkpoint_bytes {
-            size.appended_bytes = 0;
-            self.checkpoints_due.push(group);
-        }
-
-        self.store.write(Change::Append { group, record }).map_err(Error::Store)
+    pub(super) fn write_own_snapshot(&mut self, snapshot: SnapshotId, bytes: Vec<u8>) {
+        self.write_snapshot(snapshot, 0, bytes);
+        self.waiting.snapshots.push(snapshot);
     }
 
-    fn write_checkpoint(
-        &mut self,
-        group: GroupId,
-        record: &[u8],
-        snapshot: Option<SnapshotId>,
-    ) -> Result<(), Error<S::Error>> {
-        self.sizes.insert(group, Size { checkpoint_bytes: record.len() as u64, appended_bytes: 0 });
-        self.intact_snapshots.retain(|intact| intact.group != group || Some(*intact) == snapshot);
+    fn append(&mut self, group: GroupId, record: Vec<u8>) {
+        let loaded = Size { checkpoint_bytes: 0, appended_bytes: self.loaded_bytes };
+        self.sizes.entry(group).or_insert(loaded).appended_bytes += record.len() as u64;
 
-        self.store.write(Change::Checkpoint { group, record, snapshot }).map_err(Error::Store)
+        self.push(Change::Append { group, record });
+    }
+
+    fn write_checkpoint(&mut self, group: GroupId, record: Vec<u8>, snapshot: Option<SnapshotId>) {
+        self.sizes.insert(group, Size { checkpoint_bytes: record.len() as u64, appended_bytes: 0 });
+
+        self.push(Change::Checkpoint { group, record, snapshot });
     }
 
     /// A checkpoint would delete a partly received snapshot. The transfer ends with a checkpoint anyway.
@@ -122,55 +133,16 @@ impl<S: Store> Log<S> {
         self.sizes.entry(group).or_default().appended_bytes = 0;
     }
 
-    pub(super) fn write_snapshot(
-        &mut self,
-        snapshot: SnapshotId,
-        offset: u64,
-        bytes: &[u8],
-    ) -> Result<(), Error<S::Error>> {
-        // The log may depend on this snapshot, and a crash could tear it if it were written again.
-        if self.intact_snapshots.contains(&snapshot) {
-            return Ok(());
+    fn write_snapshot(&mut self, snapshot: SnapshotId, offset: u64, bytes: Vec<u8>) {
+        // The log may depend on a complete snapshot, and a crash could tear it if it were written again.
+        let is_complete = self.snapshots.read(snapshot, 0, snapshot.size_bytes).is_ok();
+        if !is_complete {
+            self.push(Change::Snapshot { snapshot, offset, bytes });
         }
-
-        if offset + bytes.len() as u64 == snapshot.size_bytes {
-            self.intact_snapshots.push(snapshot);
-        }
-        self.store.write(Change::Snapshot { snapshot, offset, bytes }).map_err(Error::Store)
     }
 
-    /// Reads a chunk. Checks the whole snapshot before its last one.
-    pub(super) fn read_for_transfer(
-        &mut self,
-        snapshot: SnapshotId,
-        offset: u64,
-        len: usize,
-    ) -> Result<Vec<u8>, Error<S::Error>> {
-        // The follower would discard the snapshot and ask for it again, without end.
-        // Rule driver.snapshot.sent: A leader stops instead of sending a damaged snapshot.
-        if offset + len as u64 == snapshot.size_bytes {
-            self.read_snapshot(snapshot)?;
-        }
-
-        let bytes = self.store.read_snapshot(snapshot, offset, len).map_err(Error::Store)?;
-        if bytes.len() != len {
-            return Err(RestoreError::SnapshotMissing(snapshot).into());
-        }
-        Ok(bytes)
-    }
-
-    pub(super) fn read_snapshot(&mut self, snapshot: SnapshotId) -> Result<Vec<u8>, Error<S::Error>> {
-        self.read_if_intact(snapshot)?.ok_or_else(|| RestoreError::SnapshotMissing(snapshot).into())
-    }
-
-    fn read_if_intact(&mut self, snapshot: SnapshotId) -> Result<Option<Vec<u8>>, Error<S::Error>> {
-        let Ok(len) = usize::try_from(snapshot.size_bytes) else { return Ok(None) };
-        let bytes = self.store.read_snapshot(snapshot, 0, len).map_err(Error::Store)?;
-
-        // Rule driver.snapshot.digest: A snapshot that the store has altered is not loaded.
-        if !snapshot.matches(&bytes) {
-            return Ok(None);
-        }
-        Ok(Some(bytes))
+    fn push(&mut self, change: Change) {
+        self.snapshots.apply(&change);
+        self.waiting.changes.push(change);
     }
 }

@@ -1,16 +1,17 @@
-//! `quorate::driver` under seeds: messages are lost, and stores fail at any write or sync.
+//! `quorate::driver` under seeds: messages are lost, jobs take time, and stores fail at any write or sync.
 
 use crate::driver::node;
 use crate::sum::{Sum, SumCommand};
 use quorate::cluster::{self, Cluster, NODE_GROUP};
-use quorate::driver::{Change, Contents, Driver, Error, MemoryStore, Store};
+use quorate::driver::{BlockingDriver, Change, Contents, Driver, Error, Job, MemoryStore, Store};
 use quorate::paxos::{Update, register};
 use quorate::space::Heap;
 use quorate::{
     ClusterId, Command, DurableMachine, GroupId, Instant, NodeId, Position, Raft, Replicated, RestoreError,
-    Rng, SnapshotId, codec, raft, replicated,
+    Rng, SnapshotId, raft, replicated,
 };
-use std::cell::Cell;
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 const IDS: [NodeId; 3] = [node(1), node(2), node(3)];
@@ -28,9 +29,9 @@ struct FailingStore {
     synced: MemoryStore,
     calls: u64,
     failing_call: u64,
-    alters_snapshots: Cell<bool>,
     /// The group of each checkpoint so far.
     checkpoints: Vec<GroupId>,
+    candidates: Vec<GroupId>,
 }
 
 impl FailingStore {
@@ -51,17 +52,19 @@ impl Store for FailingStore {
         Ok(self.synced.load().unwrap())
     }
 
-    fn write(&mut self, change: Change<'_>) -> Result<(), &'static str> {
-        if let Change::Checkpoint { group, .. } = change {
-            self.checkpoints.push(group);
-        }
+    fn write(&mut self, change: &Change) -> Result<(), &'static str> {
         self.call()?;
-        if let Change::Checkpoint { snapshot: Some(snapshot), .. } = change {
-            let bytes = self.synced.read_snapshot(snapshot, 0, snapshot.size_bytes as usize).unwrap();
-            assert!(snapshot.matches(&bytes), "it is durable");
-        }
-        if let Change::Snapshot { snapshot, offset, bytes } = change {
-            self.synced.write(Change::Snapshot { snapshot, offset, bytes: &vec![0; bytes.len()] }).unwrap();
+        match *change {
+            Change::Append { .. } => {}
+            Change::Checkpoint { group, snapshot, .. } => {
+                self.checkpoints.push(group);
+                let durable = self.synced.load().unwrap().snapshots;
+                assert!(snapshot.is_none_or(|id| durable.iter().any(|(_, bytes)| id.matches(bytes))));
+            }
+            Change::Snapshot { snapshot, offset, ref bytes } => {
+                let torn = Change::Snapshot { snapshot, offset, bytes: vec![0; bytes.len()] };
+                self.synced.write(&torn).unwrap();
+            }
         }
 
         self.written.write(change).unwrap();
@@ -74,31 +77,31 @@ impl Store for FailingStore {
         Ok(())
     }
 
-    fn read_snapshot(
-        &mut self,
-        snapshot: SnapshotId,
-        offset: u64,
-        len: usize,
-    ) -> Result<Vec<u8>, &'static str> {
-        let mut bytes = self.written.read_snapshot(snapshot, offset, len).unwrap();
-        if let Some(last) = bytes.last_mut() {
-            *last ^= u8::from(self.alters_snapshots.get());
-        }
-        Ok(bytes)
+    fn checkpoint_candidates(&mut self) -> Vec<GroupId> {
+        std::mem::take(&mut self.candidates)
     }
 }
 
-/// Runs three nodes, each with an application of type `A` that a crash resets. `act` runs after each step.
+/// A process with an application of type `A`, and its disk.
+struct Host<M, A> {
+    driver: Driver<M>,
+    application: A,
+    store: FailingStore,
+    job: Option<Job>,
+}
+
+/// Runs three nodes. A crash resets the application. `act` runs after each poll.
 fn run<M: DurableMachine, A: Default>(
     seed: u64,
     settings: fn(NodeId, &[NodeId]) -> M::Settings,
     mut on_event: impl FnMut(&mut A, M::Event<'_>),
-    mut act: impl FnMut(&mut Driver<M, FailingStore>, &A, Instant, u64),
-) -> [(Driver<M, FailingStore>, A); 3] {
+    mut act: impl FnMut(&mut Driver<M>, &A, Instant, u64),
+) -> [Host<M, A>; 3] {
     let mut rng = Rng::new(seed);
     let start = |id, store: &FailingStore, rng: &mut Rng, now| {
-        let store = store.reopen(1 + rng.below(400));
-        (Driver::start(&settings(id, &IDS), store, rng.next(), now).unwrap(), A::default())
+        let mut store = store.reopen(1 + rng.below(400));
+        let driver = Driver::start(&settings(id, &IDS), store.load().unwrap(), rng.next(), now).unwrap();
+        Host { driver, application: A::default(), store, job: None }
     };
     let mut nodes = IDS.map(|id| start(id, &FailingStore::default(), &mut rng, Instant::default()));
     let mut in_flight = Vec::<(NodeId, NodeId, Vec<u8>)>::new();
@@ -111,36 +114,45 @@ fn run<M: DurableMachine, A: Default>(
         });
 
         for (id, host) in IDS.into_iter().zip(&mut nodes) {
-            let (driver, application) = host;
+            let Host { driver, application, store, job } = host;
             for (from, _, bytes) in in_flight.extract_if(.., |(_, to, _)| *to == id) {
                 driver.receive(now, from, &bytes).unwrap();
             }
 
             let send = |to, bytes: &[u8]| in_flight.push((id, to, bytes.to_vec()));
-            match driver.step(now, send, |event| on_event(application, event)) {
-                Ok(()) => act(driver, application, now, tick),
-                Err(error) => {
-                    assert_eq!(error, Error::Store("no power"), "seed {seed}");
-                    assert_eq!(driver.step(now, |_, _| {}, |_| {}), Err(Error::Stopped));
-                    *host = start(id, driver.store(), &mut rng, now);
-                }
+            if let Some(next) = driver.poll(now, send, |event| on_event(application, event)).unwrap() {
+                assert!(job.replace(next).is_none(), "one job runs at a time");
+            }
+            act(driver, application, now, tick);
+
+            let Some(job) = job.take_if(|_| rng.below(1 + seed % 4) == 0) else { continue };
+            if let Err(error) = driver.finish(now, job.run(store)) {
+                assert_eq!(error, Error::Store("no power"), "seed {seed}");
+                assert_eq!(driver.poll(now, |_, _| {}, |_| {}).err(), Some(Error::Stopped));
+                *host = start(id, store, &mut rng, now);
             }
         }
     }
     nodes
 }
 
-fn run_raft(seed: u64) -> [(Driver<Log, FailingStore>, Vec<u64>); 3] {
+fn run_raft(seed: u64) -> [Host<Log, Vec<u64>>; 3] {
     let mut history = Vec::new();
+    let tickets = RefCell::new(BTreeMap::new());
     let on_event = |commands: &mut Vec<u64>, event: raft::Event<'_, u64, Vec<u64>>| {
-        event.apply_to(commands, |commands, _, command| commands.push(*command));
+        event.apply_to(commands, |commands, position, command| {
+            assert_eq!(tickets.borrow()[&position], *command, "seed {seed}");
+            commands.push(*command);
+        });
         history.extend_from_slice(commands.get(history.len()..).unwrap_or_default());
         assert!(history.starts_with(commands), "seed {seed}");
     };
 
     let nodes = run::<Log, _>(seed, raft::Config::new, on_event, |driver, commands, now, tick| {
-        if tick < FAULTY_TICKS {
-            let _ = driver.request(now, raft::Request::Propose(tick));
+        if tick < FAULTY_TICKS
+            && let Ok(position) = driver.machine_mut(now).propose(now, tick)
+        {
+            tickets.borrow_mut().insert(position, tick);
         }
         if driver.machine().is_compaction_due() {
             let last_included = driver.machine().applied();
@@ -149,7 +161,7 @@ fn run_raft(seed: u64) -> [(Driver<Log, FailingStore>, Vec<u64>); 3] {
     });
 
     assert!(history.len() > 100, "seed {seed}: {} commands", history.len());
-    assert!(nodes.iter().all(|(_, commands)| *commands == history), "seed {seed}");
+    assert!(nodes.iter().all(|host| host.application == history), "seed {seed}");
     nodes
 }
 
@@ -193,11 +205,13 @@ fn replicated_state_survives_crashes() {
 
 #[test]
 fn altered_snapshot_stops_the_node() {
-    let [(driver, _), ..] = run_raft(0);
-    let store = driver.store().reopen(0);
-    store.alters_snapshots.set(true);
+    let [Host { mut store, .. }, ..] = run_raft(0);
+    let mut contents = store.load().unwrap();
+    for (_, bytes) in &mut contents.snapshots {
+        bytes[0] ^= 1;
+    }
 
-    let result = Driver::<Log, _>::start(&raft::Config::new(IDS[0], &IDS), store, 1, Instant::default());
+    let result = Driver::<Log>::start(&raft::Config::new(IDS[0], &IDS), contents, 1, Instant::default());
     assert!(matches!(result, Err(Error::Restore(RestoreError::SnapshotMissing(_)))), "{result:?}");
 }
 
@@ -208,7 +222,7 @@ fn busy_group_causes_no_checkpoint_of_another() {
     let config = raft::Config::new(IDS[0], &IDS[..1]);
     let settings = cluster::Settings::fixed(ClusterId::new(7), IDS[0], [].into(), config);
     let mut driver =
-        Driver::<Node, _>::start(&settings, FailingStore::default(), 1, Instant::default()).unwrap();
+        BlockingDriver::<Node, _>::start(&settings, FailingStore::default(), 1, Instant::default()).unwrap();
 
     let mut at_start = 0;
     for tick in 0..500 {
@@ -249,11 +263,11 @@ fn propose_or_compact<C: Command, A: raft::SnapshotState>(
 #[test]
 fn changed_type_is_not_reported_as_damage() {
     type Upgraded = Raft<u64, Space, (Vec<u64>, u8)>;
-    let [(driver, _), ..] = run_raft(0);
+    let [host, ..] = run_raft(0);
 
     let now = Instant::default();
     let config = raft::Config::new(IDS[0], &IDS);
-    let mut driver = Driver::<Upgraded, _>::start(&config, driver.store().reopen(0), 1, now).unwrap();
+    let mut driver = BlockingDriver::<Upgraded, _>::start(&config, host.store.reopen(0), 1, now).unwrap();
     let error = driver.step(now, |_, _| {}, |_| {}).unwrap_err();
     assert!(error.to_string().contains("keep the store"), "{error}");
 }
@@ -262,7 +276,7 @@ fn changed_type_is_not_reported_as_damage() {
 fn commands_of_one_step_share_a_sync() {
     let config = raft::Config::new(IDS[0], &IDS[..1]);
     let mut driver =
-        Driver::<Log, _>::start(&config, FailingStore::default(), 1, Instant::default()).unwrap();
+        BlockingDriver::<Log, _>::start(&config, FailingStore::default(), 1, Instant::default()).unwrap();
     let now = Instant::default().after(Duration::from_secs(5));
     driver.step(now, |_, _| {}, |_| {}).unwrap();
     let calls = driver.store().calls;
@@ -282,7 +296,7 @@ fn log_of_a_register_stays_bounded() {
     type Register = register::Registers<Update<[u64; 32]>, Space, 1>;
     let now = Instant::default();
     let config = register::Config::new(IDS[0], &IDS[..1]);
-    let mut driver = Driver::<Register>::start(&config, MemoryStore::default(), 1, now).unwrap();
+    let mut driver = BlockingDriver::<Register>::start(&config, MemoryStore::default(), 1, now).unwrap();
 
     // These changes write more than 3 MB.
     for _ in 0..10_000 {
@@ -291,24 +305,25 @@ fn log_of_a_register_stays_bounded() {
         driver.step(now, |_, _| {}, |_| {}).unwrap();
     }
 
-    assert!(codec::encoded_bytes(driver.store()) < 1_200_000);
+    assert!(driver.store().clone().load().unwrap().records.concat().len() < 1_200_000);
 }
 
 #[test]
-fn checkpoint_in_memory_spares_other_groups_after_decoding() {
+fn checkpoint_in_memory_spares_other_groups() {
     let [one, two] = [1, 2].map(GroupId::new);
     let snapshot = SnapshotId::of(Position::ORIGIN, b"ab").in_group(two);
     let mut store = MemoryStore::default();
-    store.write(Change::Append { group: one, record: b"1" }).unwrap();
-    store.write(Change::Append { group: two, record: b"2" }).unwrap();
-    store.write(Change::Snapshot { snapshot: snapshot.in_group(one), offset: 0, bytes: b"ab" }).unwrap();
-    store.write(Change::Snapshot { snapshot, offset: 0, bytes: b"ab" }).unwrap();
+    store.write(&Change::Append { group: one, record: b"1".into() }).unwrap();
+    store.write(&Change::Append { group: two, record: b"2".into() }).unwrap();
+    store
+        .write(&Change::Snapshot { snapshot: snapshot.in_group(one), offset: 0, bytes: b"ab".into() })
+        .unwrap();
+    store.write(&Change::Snapshot { snapshot, offset: 0, bytes: b"ab".into() }).unwrap();
 
-    let mut store = codec::round_trip(&store).unwrap();
-    store.write(Change::Checkpoint { group: one, record: b"3", snapshot: None }).unwrap();
+    store.write(&Change::Checkpoint { group: one, record: b"3".into(), snapshot: None }).unwrap();
 
     assert_eq!(
         store.load(),
-        Ok(Contents { records: vec![b"2".into(), b"3".into()], snapshots: vec![(snapshot, 2)] })
+        Ok(Contents { records: vec![b"2".into(), b"3".into()], snapshots: vec![(snapshot, b"ab".into())] })
     );
 }

@@ -2,7 +2,7 @@
 
 use crate::driver::node;
 use crate::sum::{Sum, SumCommand};
-use quorate::driver::{Driver, Error, MemoryStore};
+use quorate::driver::{BlockingDriver, Error, MemoryStore};
 use quorate::lock_service::{Command, Enlarged, Limit, LockTable, Name, Reply, Ttl, Wait};
 use quorate::paxos::{Update, register};
 use quorate::replicated::{Event, Outcome, Request, Settings};
@@ -21,8 +21,9 @@ fn mistakes<M: DurableMachine>(
     settings: fn(NodeId, &[NodeId]) -> M::Settings,
     request: Option<M::Request>,
 ) -> [Option<Error>; 2] {
-    let start =
-        |id, nodes: &[NodeId], store| Driver::<M>::start(&settings(id, nodes), store, 7, Instant::default());
+    let start = |id, nodes: &[NodeId], store| {
+        BlockingDriver::<M>::start(&settings(id, nodes), store, 7, Instant::default())
+    };
     let mut first = start(node(1), &[node(1)], MemoryStore::default()).expect("it is new");
     let now = Instant::default().after(60 * SECOND);
     if let Some(request) = request {
@@ -80,7 +81,7 @@ type Table<const SIZE: usize> = LockTable<Heap, SIZE, SIZE, SIZE>;
 
 /// A cluster of one node.
 struct Locks<A: Application> {
-    driver: Driver<Replicated<A, Heap>>,
+    driver: BlockingDriver<Replicated<A, Heap>>,
     now: Instant,
 }
 
@@ -88,7 +89,7 @@ impl<A: Application<Command = Command, Reply = Reply>> Locks<A> {
     fn start(store: &MemoryStore, snapshot_entries: usize) -> Result<Self, Error> {
         let settings = Settings { snapshot_entries, ..Settings::new(node(1), &[node(1)]) };
         let now = Instant::default();
-        let mut locks = Self { driver: Driver::start(&settings, store.clone(), 7, now)?, now };
+        let mut locks = Self { driver: BlockingDriver::start(&settings, store.clone(), 7, now)?, now };
         locks.run()?;
         Ok(locks)
     }
@@ -160,7 +161,7 @@ fn empty_node_with_other_limits_applies_nothing() {
     // A node with space for more sessions gets the same messages as the follower.
     let settings = Settings::new(node(2), &[1, 2].map(node));
     let mut other =
-        Driver::<Replicated<Sum, Heap, 5>>::start(&settings, MemoryStore::default(), 7, cluster.now)
+        BlockingDriver::<Replicated<Sum, Heap, 5>>::start(&settings, MemoryStore::default(), 7, cluster.now)
             .expect("it is new");
     let result = cluster.sent.iter().filter(|sent| sent.to == 2).try_for_each(|sent| {
         other.receive(cluster.now, node(1), &sent.bytes).expect("it decodes");

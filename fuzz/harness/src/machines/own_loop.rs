@@ -2,16 +2,14 @@
 
 use super::{MAX_MESSAGES, MAX_STEPS, NODES};
 use crate::alter::alter;
-use crate::driver::encoded;
 use crate::tape::Tape;
-use quorate::codec::{decode_exact, encode};
-use quorate::driver::{Driver, Error, MemoryStore, Store};
+use quorate::driver::{BlockingDriver, Change, Error, MemoryStore, Store};
 use quorate::raft::{Config, Request};
 use quorate::space::Heap;
-use quorate::{DurableMachine, Instant, NodeId, Raft, SnapshotResult};
+use quorate::{DurableMachine, GroupId, Instant, NodeId, Raft, SnapshotResult};
 use std::collections::VecDeque;
 
-type Node = Driver<Raft<u8, Heap<4, 16>, String>>;
+type Node = BlockingDriver<Raft<u8, Heap<4, 16>, String>>;
 
 struct Cluster {
     nodes: [Node; 3],
@@ -66,7 +64,7 @@ impl Cluster {
             }
         }
 
-        let deadline = self.nodes.iter().filter_map(Node::deadline).min();
+        let deadline = self.nodes.iter().filter_map(|node| node.deadline()).min();
         self.now = self.now.max(deadline.unwrap_or_default());
 
         for (node, from) in self.nodes.iter_mut().zip(NODES) {
@@ -82,12 +80,21 @@ impl Cluster {
     }
 
     fn restart_with_altered_store(&mut self, at: usize, tape: &mut Tape<'_>) -> Result<(), Error> {
-        let mut file = encoded(|sink| encode(self.nodes[at].store(), sink));
-        alter(tape, &mut file);
-
-        if let Ok(store) = decode_exact(&file) {
-            self.nodes[at] = start(NODES[at], store, self.now)?;
+        let Ok(mut contents) = self.nodes[at].store().clone().load();
+        let position = tape.below(contents.records.len() + contents.snapshots.len() + 1);
+        let snapshots = contents.snapshots.iter_mut().map(|(_, bytes)| bytes);
+        if let Some(bytes) = contents.records.iter_mut().chain(snapshots).nth(position) {
+            alter(tape, bytes);
         }
+
+        let mut store = MemoryStore::default();
+        for record in contents.records {
+            let Ok(()) = store.write(&Change::Append { group: GroupId::default(), record });
+        }
+        for (snapshot, bytes) in contents.snapshots {
+            let Ok(()) = store.write(&Change::Snapshot { snapshot, offset: 0, bytes });
+        }
+        self.nodes[at] = start(NODES[at], store, self.now)?;
         Ok(())
     }
 
@@ -95,8 +102,7 @@ impl Cluster {
     fn restart_with_altered_snapshot(&mut self, at: usize, tape: &mut Tape<'_>) -> Result<(), Error> {
         let mut store = self.nodes[at].store().clone();
         let Ok(contents) = store.load();
-        let Some(&(snapshot, size_bytes)) = contents.snapshots.first() else { return Ok(()) };
-        let Ok(mut bytes) = store.read_snapshot(snapshot, 0, size_bytes as usize);
+        let Some((snapshot, mut bytes)) = contents.snapshots.into_iter().next() else { return Ok(()) };
         alter(tape, &mut bytes);
 
         self.nodes[at] = start(NODES[at], store, self.now)?;
