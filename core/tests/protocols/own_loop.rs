@@ -8,7 +8,7 @@ use quorate::paxos::{Update, register};
 use quorate::space::Heap;
 use quorate::{
     ClusterId, Command, DurableMachine, GroupId, Instant, NodeId, Position, Raft, Replicated, RestoreError,
-    Rng, SnapshotId, raft, replicated,
+    Rng, SnapshotId, fixed_space, raft, replicated,
 };
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -215,6 +215,84 @@ fn altered_snapshot_stops_the_node() {
     assert!(matches!(result, Err(Error::Restore(RestoreError::SnapshotMissing(_)))), "{result:?}");
 }
 
+/// The only voter of a cluster, after its election.
+fn leader<C: Command>(now: Instant) -> BlockingDriver<Raft<C, Heap>> {
+    let config = raft::Config::new(IDS[0], &IDS[..1]);
+    let config = raft::Config { append_bytes: 1 << 20, window_bytes: 1 << 30, ..config };
+    let mut leader = BlockingDriver::start(&config, MemoryStore::default(), 1, Instant::default()).unwrap();
+    leader.step(now, |_, _| {}, |_| {}).unwrap();
+    leader
+}
+
+fn propose<C: Command>(leader: &mut Driver<Raft<C, Heap>>, now: Instant, command: C) -> Option<Job> {
+    leader.request(now, raft::Request::Propose(command)).unwrap();
+    leader.poll(now, |_, _| {}, |event| panic!("{event:?} precedes its job")).unwrap()
+}
+
+#[test]
+fn dropped_job_or_result_stops_the_node() {
+    let now = Instant::from_micros(5_000_000);
+    for lose in [drop, |job: Job| drop(job.run(&mut MemoryStore::default()))] {
+        let mut leader = leader(now);
+
+        lose(propose(&mut leader, now, 7_u8).unwrap());
+
+        assert_eq!(leader.step(now, |_, _| {}, |_| {}), Err(Error::Stopped));
+    }
+}
+
+#[test]
+#[should_panic = "a result returns to the driver of its job"]
+fn result_of_another_driver_is_no_receipt() {
+    let now = Instant::from_micros(5_000_000);
+    let mut leaders = [leader(now), leader(now)];
+    let [_own, other] = leaders.each_mut().map(|leader| propose(leader, now, 7_u8).unwrap());
+
+    let _ = leaders[0].finish(now, other.run(&mut MemoryStore::default()));
+}
+
+#[test]
+fn writes_behind_a_hung_job_are_bounded_and_not_lost() {
+    let now = Instant::from_micros(5_000_000);
+    let mut leader = leader(now);
+    let mut store = MemoryStore::default();
+    let command = || Text("c".repeat(1_000_000));
+    let hung = propose(&mut leader, now, command()).unwrap();
+
+    for _ in 0..80 {
+        assert!(propose(&mut leader, now, command()).is_none());
+    }
+    assert_eq!(leader.deadline(), None);
+    leader.finish(now, hung.run(&mut store)).unwrap();
+
+    let next = leader.poll(now, |_, _| {}, |_| {}).unwrap().unwrap();
+    assert_eq!(next.changes().len(), (64_usize << 20).div_ceil(1_000_000));
+    leader.finish(now, next.run(&mut store)).unwrap();
+    leader.step(now, |_, _| {}, |_| {}).unwrap();
+    assert_eq!(leader.machine().applied().index.get(), 82);
+}
+
+#[test]
+fn store_gets_the_checkpoint_that_it_asks_for() {
+    let store = FailingStore { candidates: vec![GroupId::default()], ..FailingStore::default() };
+    let config = raft::Config::new(IDS[0], &IDS[..1]);
+    let mut driver = BlockingDriver::<Log, _>::start(&config, store, 1, Instant::default()).unwrap();
+
+    driver.step(Instant::from_micros(5_000_000), |_, _| {}, |_| {}).unwrap();
+
+    assert_eq!(driver.store().checkpoints, [GroupId::default()]);
+}
+
+#[test]
+fn malformed_message_is_dropped_and_counted() {
+    let now = Instant::from_micros(5_000_000);
+    let mut leader = leader::<u8>(now);
+
+    assert!(leader.receive(now, IDS[1], &[0xFF]).is_err());
+
+    assert_eq!((leader.malformed_messages(), leader.step(now, |_, _| {}, |_| {})), (1, Ok(())));
+}
+
 /// A checkpoint would abort a snapshot transfer of the idle group.
 #[test]
 fn busy_group_causes_no_checkpoint_of_another() {
@@ -258,6 +336,73 @@ fn propose_or_compact<C: Command, A: raft::SnapshotState>(
     } else {
         raft::Request::Propose(command)
     }
+}
+
+/// What the leader sees 30 s after a third node has started, under a steady load.
+#[derive(Debug)]
+struct CatchUp {
+    follower: raft::FollowerStatus,
+    /// The longest time without an accepted command.
+    longest_pause: Duration,
+}
+
+/// Clients offer `load` commands every 10 ms. A round trip takes as long.
+fn catch_up<S: quorate::Space>(window_bytes: u64, state_bytes: usize, load: usize) -> CatchUp {
+    let start = |id| {
+        let config = raft::Config { append_bytes: 256, window_bytes, ..raft::Config::new(id, &IDS) };
+        BlockingDriver::<Raft<u64, S, String>>::start(&config, Default::default(), 1, Instant::default())
+    };
+    let mut nodes = IDS.map(|id| start(id).unwrap());
+    let mut in_flight = Vec::<(NodeId, NodeId, Vec<u8>)>::new();
+    let mut accepted_at = None;
+    let mut longest_pause = Duration::ZERO;
+
+    for tick in 0..3_300 {
+        let now = Instant::from_micros(tick * 10_000);
+        let running = if tick > 300 { &IDS[..] } else { &IDS[..2] };
+
+        for (&id, driver) in running.iter().zip(&mut nodes) {
+            for (from, _, bytes) in in_flight.extract_if(.., |(_, to, _)| *to == id) {
+                driver.receive(now, from, &bytes).unwrap();
+            }
+            if driver.machine().is_compaction_due() {
+                let last_included = driver.machine().applied();
+                let state = "s".repeat(state_bytes);
+                driver.request(now, raft::Request::Compact { last_included, state }).unwrap();
+            }
+            for _ in 0..load {
+                let Ok(_) = driver.request(now, raft::Request::Propose(tick)) else { break };
+                longest_pause = longest_pause.max(now.since(accepted_at.unwrap_or(now)));
+                accepted_at = Some(now);
+            }
+            driver.step(now, |to, bytes| in_flight.push((id, to, bytes.to_vec())), |_| {}).unwrap();
+        }
+        in_flight.retain(|(_, to, _)| running.contains(to));
+    }
+
+    let mut followers = nodes.iter().flat_map(|driver| driver.machine().followers());
+    CatchUp { follower: followers.find(|follower| follower.id == IDS[2]).unwrap(), longest_pause }
+}
+
+#[test]
+fn follower_catches_up_under_steady_writes() {
+    let by_entries = catch_up::<fixed_space! { nodes: 3, log_entries: 32 }>;
+    let by_bytes = catch_up::<Heap<3, 4_096, 64>>;
+
+    for (state_bytes, load) in [(30_000, 1), (5_000, 9), (5_000, 100), (1, 100)] {
+        for run in [by_entries(1 << 20, state_bytes, load), by_bytes(2_000, state_bytes, load)] {
+            assert!(run.follower.snapshot.is_none(), "{state_bytes} bytes, load {load}: {run:?}");
+            assert!(!run.follower.is_too_slow, "{run:?}");
+        }
+    }
+}
+
+#[test]
+fn slow_follower_is_reported_and_stops_no_commands() {
+    let run = catch_up::<fixed_space! { nodes: 3, log_entries: 16, chunk_bytes: 1 }>(1 << 20, 20_000, 1);
+
+    assert!(run.follower.is_too_slow, "{run:?}");
+    assert!(run.longest_pause < Duration::from_millis(1_350), "{run:?}");
 }
 
 #[test]
@@ -326,4 +471,16 @@ fn checkpoint_in_memory_spares_other_groups() {
         store.load(),
         Ok(Contents { records: vec![b"2".into(), b"3".into()], snapshots: vec![(snapshot, b"ab".into())] })
     );
+}
+
+#[test]
+fn abandoned_transfers_do_not_pile_up() {
+    let [whole, abandoned, last] = [b"ab", b"cd", b"ef"].map(|bytes| SnapshotId::of(Position::ORIGIN, bytes));
+    let mut store = MemoryStore::default();
+
+    for (snapshot, bytes) in [(whole, "ab"), (abandoned, "c"), (last, "e")] {
+        store.write(&Change::Snapshot { snapshot, offset: 0, bytes: bytes.into() }).unwrap();
+    }
+
+    assert_eq!(store.load().unwrap().snapshots, [(whole, b"ab".into()), (last, b"e".into())]);
 }
