@@ -22,6 +22,16 @@ pub enum Error {
         /// The path that was to be opened.
         directory: PathBuf,
     },
+    /// [`DiskStore::open`](crate::DiskStore::open) has found no store. Nothing was created.
+    NoStore {
+        /// The path that was to be opened.
+        directory: PathBuf,
+    },
+    /// [`DiskStore::create`](crate::DiskStore::create) has found a store. Nothing was changed.
+    StoreExists {
+        /// The path that was to get a new store.
+        directory: PathBuf,
+    },
     /// The directory has no log, but contains a file of another program under a name that the log needs.
     /// Nothing was changed.
     ForeignFile {
@@ -132,6 +142,17 @@ impl fmt::Display for Error {
                  directory",
                 directory.display()
             ),
+            Self::NoStore { directory } => write!(
+                f,
+                "data directory {} has no store; check the path, and create a store only for a node ID that \
+                 has never run",
+                directory.display()
+            ),
+            Self::StoreExists { directory } => write!(
+                f,
+                "data directory {} has a store already; open that store, or choose another directory",
+                directory.display()
+            ),
             Self::ForeignFile { file } => write!(
                 f,
                 "{} is not a file of quorate, which would overwrite it; move it, or choose another directory",
@@ -206,6 +227,8 @@ impl std::error::Error for Error {
             | Self::RecordTooLong { .. }
             | Self::Options(_)
             | Self::SnapshotNotFound(_)
+            | Self::NoStore { .. }
+            | Self::StoreExists { .. }
             | Self::ChunkOutOfOrder { .. }
             | Self::Poisoned => None,
         }

@@ -139,6 +139,13 @@ impl IncomingSnapshots {
         self.partials.get(&group).map(|partial| partial.id)
     }
 
+    /// The snapshots of all groups, complete or not.
+    pub(crate) fn stored(&self) -> BTreeSet<SnapshotId> {
+        let mut stored = self.complete.all();
+        stored.extend(self.partials.values().map(|partial| partial.id));
+        stored
+    }
+
     /// Number of open files.
     #[cfg(test)]
     pub(crate) fn open(&self) -> usize {

@@ -1,5 +1,7 @@
 //! A crash-safe log and snapshots in files, for drivers with a file system.
 //!
+//! In a loop of your own, use [`DiskStore`], which runs the jobs of [`quorate::driver`] on that log.
+//!
 //! A driver appends the records of its machine to a [`RecordLog`] and syncs them together. After a crash, it
 //! restores the machine from [`RecordLog::records`]. The log also stores snapshots, which are received in
 //! chunks or written by the node itself.
@@ -47,6 +49,7 @@ mod shrinking;
 mod snapshot;
 mod snapshot_index;
 mod space;
+mod store;
 #[cfg_attr(unix, path = "unix.rs")]
 #[cfg_attr(windows, path = "windows.rs")]
 mod system;
@@ -64,3 +67,4 @@ pub use recovery::Recovered;
 pub use shrinking::ShrinkStep;
 pub use snapshot::{SnapshotReader, SnapshotWriter};
 pub use space::DiskSpace;
+pub use store::DiskStore;

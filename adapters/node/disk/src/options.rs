@@ -1,5 +1,7 @@
 //! Options and identifiers of a log.
 
+use quorate::{ClusterId, GroupId, Index, NodeId, Position, Term};
+
 use crate::error::Error;
 use crate::format::{
     FIRST_RECORD_OFFSET, LENGTH_BYTES, MAX_RECORD_HEADER_BYTES, SECTOR_BYTES, SEGMENT_HEADER_BYTES, padded,
@@ -46,6 +48,20 @@ impl Default for Options {
 }
 
 impl Options {
+    /// Options for a machine that keeps up to `window_bytes` of its log in memory. A checkpoint may store all
+    /// these bytes in one record, so records and segments may become that large. A segment grows to that size
+    /// only when such a record is written. A new directory takes 44 MiB.
+    #[must_use]
+    pub fn for_window(window_bytes: u64) -> Self {
+        const FRAMING_BYTES: u64 = 16 << 20;
+        let record_bytes = window_bytes + FRAMING_BYTES;
+        Self {
+            max_record_bytes: u32::try_from(record_bytes).unwrap_or(u32::MAX),
+            segment_bytes: record_bytes + FRAMING_BYTES,
+            ..Self::default()
+        }
+    }
+
     /// Maximum length of a batch with its header and padding.
     pub(crate) fn max_batch_bytes(&self) -> u64 {
         self.max_record_frame_bytes()
@@ -95,6 +111,13 @@ pub struct Identity {
     pub node: u64,
 }
 
+impl Identity {
+    /// The owner with these IDs.
+    pub const fn new(cluster: ClusterId, node: NodeId) -> Self {
+        Self { cluster: cluster.get(), node: node.get() }
+    }
+}
+
 /// The entries and snapshots that a [partial checkpoint](crate::RecordLog::partial_checkpoint) retains.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Retained {
@@ -118,4 +141,19 @@ pub struct SnapshotId {
     /// Digest of the contents, which the caller computes. Snapshots with different digests are stored
     /// separately.
     pub digest: u64,
+}
+
+impl From<quorate::SnapshotId> for SnapshotId {
+    fn from(snapshot: quorate::SnapshotId) -> Self {
+        let quorate::SnapshotId { group, last_included: Position { term, index }, size_bytes, digest } =
+            snapshot;
+        Self { group: group.get(), term: term.get(), index: index.get(), size: size_bytes, digest }
+    }
+}
+
+impl From<SnapshotId> for quorate::SnapshotId {
+    fn from(SnapshotId { group, term, index, size, digest }: SnapshotId) -> Self {
+        let last_included = Position { term: Term::new(term), index: Index::new(index) };
+        Self { group: GroupId::new(group), last_included, size_bytes: size, digest }
+    }
 }

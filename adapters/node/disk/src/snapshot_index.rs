@@ -28,6 +28,10 @@ impl SnapshotIndex {
         self.lock().iter().map(|id| id.size).max().unwrap_or(0)
     }
 
+    pub(crate) fn all(&self) -> BTreeSet<SnapshotId> {
+        self.lock().clone()
+    }
+
     /// Snapshots of one group.
     pub(crate) fn in_group(&self, group: u64) -> Vec<SnapshotId> {
         let first = SnapshotId { group, term: 0, index: 0, size: 0, digest: 0 };

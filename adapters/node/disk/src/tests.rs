@@ -9,6 +9,7 @@ mod format;
 mod groups;
 mod shrinking;
 mod snapshots;
+mod store;
 
 use std::sync::Arc;
 

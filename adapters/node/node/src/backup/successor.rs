@@ -95,7 +95,7 @@ impl<'t> FirstNode<'t> {
         let mut head = Vec::new();
         state.snapshot(id).write(&mut head).map_err(Error::setup_from)?;
 
-        let options = DiskStorage::options_for((layout.settings)().raft.window_bytes);
+        let options = quorate_disk::Options::for_window((layout.settings)().raft.window_bytes);
         let mut disk = DiskStorage::open(target.directory, identity.cluster, id, options)?;
         let writer = disk.begin_snapshot(GroupId::default(), last, head.len() as u64)?;
         let is_cancelled = || false;

@@ -98,5 +98,5 @@ pub(super) fn set_window(settings: &mut Settings<Space>, window_bytes: usize) {
 /// The options of the log on disk. One checkpoint holds all entries that are not applied yet, so a record may
 /// be as large as the log in memory.
 pub(super) fn disk_options() -> quorate_disk::Options {
-    crate::storage::DiskStorage::options_for(LOG_BYTES)
+    quorate_disk::Options::for_window(LOG_BYTES)
 }

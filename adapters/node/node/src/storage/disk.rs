@@ -6,7 +6,7 @@ use std::io::{ErrorKind, Write};
 use std::path::Path;
 
 use quorate::cluster::{DiskSpace, IdentityFile};
-use quorate::{ClusterId, GroupId, Index, NodeId, Position, Retained, SnapshotId, Term};
+use quorate::{ClusterId, GroupId, Index, NodeId, Position, Retained, SnapshotId};
 use quorate_disk::{DataDirectory, Error, Identity, Options, RecordLog};
 use tracing::info;
 
@@ -62,7 +62,7 @@ impl DiskStorage {
         node: NodeId,
         options: Options,
     ) -> Result<Self, StorageError> {
-        let state = State::open(&directory, to_owner(cluster, node), options)?;
+        let state = State::open(&directory, Identity::new(cluster, node), options)?;
         Ok(Self { directory: Box::new(directory), options, state })
     }
 
@@ -101,20 +101,6 @@ impl DiskStorage {
         Ok(Self { directory: Box::new(directory), options, state })
     }
 
-    /// Options for a machine that keeps up to `window_bytes` of its log in memory. A checkpoint may store all
-    /// these bytes in one record, so records and segments may become that large. A segment grows to that size
-    /// only when such a record is written. A new directory takes 44 MiB.
-    #[must_use]
-    pub fn options_for(window_bytes: u64) -> Options {
-        const FRAMING_BYTES: u64 = 16 << 20;
-        let record_bytes = window_bytes + FRAMING_BYTES;
-        Options {
-            max_record_bytes: u32::try_from(record_bytes).unwrap_or(u32::MAX),
-            segment_bytes: record_bytes + FRAMING_BYTES,
-            ..Options::default()
-        }
-    }
-
     /// The path with which the storage was opened.
     #[must_use]
     pub fn directory(&self) -> &Path {
@@ -141,7 +127,7 @@ impl State {
             info!(bytes, "truncated an incomplete write at the end of the log; it was never acknowledged");
         }
         let snapshots =
-            recovered.snapshots.into_iter().map(|(snapshot, bytes)| (from_disk(snapshot), bytes)).collect();
+            recovered.snapshots.into_iter().map(|(snapshot, bytes)| (snapshot.into(), bytes)).collect();
         Ok(Self::Open { log: Box::new(log), owner, snapshots })
     }
 }
@@ -250,7 +236,7 @@ impl Storage for DiskStorage {
         record: &[u8],
         keep: Option<SnapshotId>,
     ) -> Result<(), StorageError> {
-        Ok(self.log()?.checkpoint(group.get(), record, keep.map(to_disk))?)
+        Ok(self.log()?.checkpoint(group.get(), record, keep.map(Into::into))?)
     }
 
     fn append_entries(&mut self, group: GroupId, first: Index, record: &[u8]) -> Result<(), StorageError> {
@@ -287,7 +273,7 @@ impl Storage for DiskStorage {
         offset: u64,
         bytes: &[u8],
     ) -> Result<(), StorageError> {
-        Ok(self.log()?.write_snapshot_chunk(to_disk(snapshot), offset, bytes)?)
+        Ok(self.log()?.write_snapshot_chunk(snapshot.into(), offset, bytes)?)
     }
 
     fn sync(&mut self) -> Result<(), StorageError> {
@@ -301,7 +287,7 @@ impl Storage for DiskStorage {
         &mut self,
         snapshot: SnapshotId,
     ) -> Result<Option<Box<dyn SnapshotReader>>, StorageError> {
-        match self.log()?.snapshot_reader(to_disk(snapshot)) {
+        match self.log()?.snapshot_reader(snapshot.into()) {
             Ok(reader) => Ok(Some(Box::new(reader))),
             Err(Error::SnapshotNotFound(_)) => Ok(None),
             Err(error) => Err(error.into()),
@@ -358,7 +344,7 @@ impl SnapshotWriter for quorate_disk::SnapshotWriter {
 
     fn finish(self: Box<Self>, snapshot: SnapshotId) -> Result<(), StorageError> {
         let written = Self::finish(*self, snapshot.digest)?;
-        assert!(written == to_disk(snapshot), "the log stored the snapshot under another ID");
+        assert!(written == snapshot.into(), "the log stored the snapshot under another ID");
         Ok(())
     }
 }
@@ -371,6 +357,8 @@ impl From<Error> for StorageError {
             Error::Io { .. } if error.is_transient() => Self::transient(error),
             Error::Io { .. }
             | Error::Locked { .. }
+            | Error::NoStore { .. }
+            | Error::StoreExists { .. }
             | Error::ForeignFile { .. }
             | Error::IdentityMismatch { .. }
             | Error::Version { .. }
@@ -405,33 +393,12 @@ struct FileError {
     advice: &'static str,
 }
 
-const fn to_owner(cluster: ClusterId, node: NodeId) -> Identity {
-    Identity { cluster: cluster.get(), node: node.get() }
-}
-
 /// The owner of the log that an identity file belongs to. `None` if the node has no ID yet.
 const fn named_owner(file: &IdentityFile) -> Option<Identity> {
     match file {
-        IdentityFile::Member(identity) => Some(to_owner(identity.cluster, identity.id)),
+        IdentityFile::Member(identity) => Some(Identity::new(identity.cluster, identity.id)),
         IdentityFile::Empty => None,
     }
-}
-
-const fn to_disk(snapshot: SnapshotId) -> quorate_disk::SnapshotId {
-    let SnapshotId { group, last_included: Position { term, index }, size_bytes, digest } = snapshot;
-    quorate_disk::SnapshotId {
-        group: group.get(),
-        term: term.get(),
-        index: index.get(),
-        size: size_bytes,
-        digest,
-    }
-}
-
-const fn from_disk(snapshot: quorate_disk::SnapshotId) -> SnapshotId {
-    let quorate_disk::SnapshotId { group, term, index, size: size_bytes, digest } = snapshot;
-    let last_included = Position { term: Term::new(term), index: Index::new(index) };
-    SnapshotId { group: GroupId::new(group), last_included, size_bytes, digest }
 }
 
 impl std::fmt::Debug for DiskStorage {
@@ -443,6 +410,7 @@ impl std::fmt::Debug for DiskStorage {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quorate::Term;
 
     fn options() -> Options {
         Options { segment_bytes: 1 << 16, max_record_bytes: 1 << 12, reserve_bytes: 0, ..Options::default() }

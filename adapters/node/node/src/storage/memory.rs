@@ -140,7 +140,7 @@ impl fmt::Debug for MemoryDisk {
 
 /// The options of a log in memory. Segments start small, because their preallocated zeros take memory.
 fn options() -> Options {
-    Options { first_segment_bytes: 64 << 10, reserve_bytes: 0, ..DiskStorage::options_for(WINDOW_BYTES) }
+    Options { first_segment_bytes: 64 << 10, reserve_bytes: 0, ..Options::for_window(WINDOW_BYTES) }
 }
 
 fn open_files(files: &Arc<Files>) -> DiskStorage {

@@ -10,7 +10,7 @@ use std::path::Path;
 /// # Errors
 /// The directory is in use, has another version, or cannot be read.
 pub fn open_disk(directory: &Path) -> Result<DiskStorage, StorageError> {
-    DiskStorage::open_managed(directory, DiskStorage::options_for(MAX_WINDOW_BYTES))
+    DiskStorage::open_managed(directory, quorate_disk::Options::for_window(MAX_WINDOW_BYTES))
 }
 
 /// Creates the data directory of a founding voter of a new cluster.

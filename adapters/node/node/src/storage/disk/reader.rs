@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use quorate::{GroupId, Index, SnapshotId};
 use quorate_disk::{Error, LogReader, owner};
 
-use super::{from_disk, read_identity, to_disk};
+use super::read_identity;
 use crate::storage::{Contents, SnapshotReader, StorageError, body};
 
 /// The stored state of a node that is not running. The reader never changes the data directory.
@@ -41,7 +41,7 @@ impl DiskReader {
         let records =
             self.log.records().map(|found| found.map(|(_, record)| record)).collect::<Result<_, _>>()?;
         let snapshots =
-            self.log.snapshots().iter().map(|&(snapshot, bytes)| (from_disk(snapshot), bytes)).collect();
+            self.log.snapshots().iter().map(|&(snapshot, bytes)| (snapshot.into(), bytes)).collect();
         Ok(Contents { identity: read_identity(&self.directory)?, damage: None, records, snapshots })
     }
 
@@ -66,6 +66,6 @@ impl DiskReader {
         &self,
         snapshot: SnapshotId,
     ) -> Result<Box<dyn SnapshotReader>, StorageError> {
-        Ok(Box::new(self.log.snapshot_reader(to_disk(snapshot))?))
+        Ok(Box::new(self.log.snapshot_reader(snapshot.into())?))
     }
 }
