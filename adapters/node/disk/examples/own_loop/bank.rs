@@ -1,0 +1,190 @@
+//! Two-phase commit between accounts. Each node has one account, which begins with 100.
+//!
+//! | request | reply |
+//! |--|--|
+//! | `pay NODE AMOUNT` | `paid`; a request that is repeated to the same node pays once |
+//! | `balance` | this node's balance, unless a payment has locked it |
+
+use crate::network::Call;
+use crate::node::Service;
+use crate::{Result, parse_id};
+use quorate::driver::Driver;
+use quorate::two_phase::{ByRole, Config, Transaction, TwoPhase, coordinator, participant};
+use quorate::{Command, Instant, NodeId, TxId, codec, space::Heap};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+const ACCOUNT_FILE: &str = "account";
+
+type Space = Heap<8, 16>;
+type Machine = TwoPhase<Posting, Space>;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Posting {
+    Debit { amount: u64, client: u16, number: u64 },
+    Credit { amount: u64 },
+}
+
+impl Command for Posting {}
+
+/// Stands for the application's database. Two-phase commit stores only votes and decisions.
+#[derive(Default, Serialize, Deserialize)]
+struct Account {
+    balance: u64,
+    /// Recent transactions that the balance includes. A decision may be repeated after a crash.
+    applied: BTreeSet<TxId>,
+    /// The number of each client's latest payment.
+    latest: BTreeMap<u16, u64>,
+}
+
+impl Account {
+    fn allows(&self, posting: &Posting) -> bool {
+        match posting {
+            Posting::Debit { amount, client, number } => {
+                *amount <= self.balance && Some(number) > self.latest.get(client)
+            }
+            Posting::Credit { .. } => true,
+        }
+    }
+
+    fn apply(&mut self, tx: TxId, posting: &Posting) {
+        let is_new = self.applied.insert(tx);
+        match *posting {
+            _ if !is_new => {}
+            Posting::Debit { amount, client, number } => {
+                self.balance -= amount;
+                self.latest.insert(client, number);
+            }
+            Posting::Credit { amount } => self.balance += amount,
+        }
+    }
+
+    fn save(&self, directory: &Path) -> Result {
+        let mut bytes = Vec::new();
+        codec::encode(self, &mut bytes)?;
+        Ok(quorate_disk::replace_file(directory, ACCOUNT_FILE, &bytes)?)
+    }
+}
+
+pub struct Bank {
+    id: NodeId,
+    directory: PathBuf,
+    account: Account,
+    /// The undecided transactions that lock the account. Only a restart can leave more than one.
+    locked_by: BTreeSet<TxId>,
+    /// Votes and acknowledgements for the machine.
+    answers: Vec<participant::Request>,
+    calls: BTreeMap<TxId, Call>,
+}
+
+pub fn settings(id: NodeId, nodes: &[NodeId]) -> Config<Space> {
+    Config::new(id, nodes)
+}
+
+impl Bank {
+    pub fn create(directory: &Path) -> Result {
+        Account { balance: 100, ..Account::default() }.save(directory)
+    }
+
+    pub fn open(directory: &Path, id: NodeId) -> Result<Self> {
+        let file = directory.join(ACCOUNT_FILE);
+        let bytes =
+            std::fs::read(&file).map_err(|error| format!("cannot read {}: {error}", file.display()))?;
+        Ok(Self {
+            id,
+            directory: directory.into(),
+            account: codec::decode_exact(&bytes)?,
+            locked_by: BTreeSet::new(),
+            answers: Vec::new(),
+            calls: BTreeMap::new(),
+        })
+    }
+
+    fn participate(&mut self, event: participant::Event<'_, Posting>) {
+        use participant::{Event, Request};
+
+        let Self { account, locked_by, answers, .. } = self;
+        match event {
+            Event::Prepare { tx, .. } if account.applied.contains(&tx) => {
+                answers.push(Request::Acknowledge(tx))
+            }
+            Event::Prepare { tx, write_set, .. } if locked_by.is_empty() && account.allows(write_set) => {
+                locked_by.insert(tx);
+                answers.push(Request::VotePrepared(tx));
+            }
+            Event::Prepare { tx, .. } => answers.push(Request::VoteAbort(tx)),
+            Event::Decision { tx, commit, write_set } => {
+                locked_by.remove(&tx);
+                if commit {
+                    account.apply(tx, write_set);
+                    answers.push(Request::Acknowledge(tx));
+                }
+            }
+            Event::ReacquireLocks { tx, .. } if account.applied.contains(&tx) => {}
+            Event::ReacquireLocks { tx, .. } => _ = locked_by.insert(tx),
+            Event::Recovered => answers.extend(account.applied.iter().copied().map(Request::Acknowledge)),
+            Event::HeuristicMixed { .. } => unreachable!("no operator decides here"),
+        }
+    }
+}
+
+impl Service for Bank {
+    type Machine = Machine;
+
+    fn on_call(&mut self, driver: &mut Driver<Machine>, now: Instant, call: &Call) -> Result {
+        match call.words()[..] {
+            ["pay", _, _] if self.account.latest.get(&call.client) == Some(&call.number) => {
+                call.answer("paid")
+            }
+            ["pay", payee, amount] => {
+                let amount = amount.parse()?;
+                let debit = Posting::Debit { amount, client: call.client, number: call.number };
+                let parts = [(self.id, debit), (parse_id(payee)?, Posting::Credit { amount })];
+                let transaction = Transaction::of(parts).map_err(|_| "name another node")?;
+
+                match driver.request(now, ByRole::Coordinator(coordinator::Request::Begin(transaction))) {
+                    Ok(ByRole::Coordinator(coordinator::Ticket::Begun(tx))) => {
+                        _ = self.calls.insert(tx, call.clone())
+                    }
+                    Err(ByRole::Coordinator(refusal)) => call.refuse(refusal.reason),
+                    other => unreachable!("{other:?} does not answer `Begin`"),
+                }
+            }
+            ["balance"] if self.locked_by.is_empty() => call.answer(self.account.balance),
+            ["balance"] => call.refuse("a payment is undecided: retry"),
+            _ => call.refuse("send `pay NODE AMOUNT` or `balance`"),
+        }
+        Ok(())
+    }
+
+    fn on_event(&mut self, event: ByRole<coordinator::Event, participant::Event<'_, Posting>>) {
+        match event {
+            ByRole::Participant(event) => self.participate(event),
+            ByRole::Coordinator(coordinator::Event::Ended { tx, outcome, .. }) => {
+                match self.calls.remove(&tx) {
+                    Some(call) if outcome == coordinator::Outcome::Committed => call.answer("paid"),
+                    Some(call) => call.refuse(format_args!("{outcome:?}: retry with the same number")),
+                    None => {}
+                }
+            }
+            ByRole::Coordinator(coordinator::Event::HeuristicMixed { .. }) => {}
+        }
+    }
+
+    fn after_events(&mut self, driver: &mut Driver<Machine>, now: Instant) -> Result {
+        // A commit is durable before it is acknowledged. This write blocks the loop: give a real database a
+        // task of its own, and make the requests when that task reports.
+        if self.answers.iter().any(|answer| matches!(answer, participant::Request::Acknowledge(_))) {
+            let participant = driver.machine().participant();
+            self.account.applied.retain(|tx| participant.transactions().any(|active| active == *tx));
+            self.account.save(&self.directory)?;
+        }
+
+        for answer in self.answers.drain(..) {
+            // A vote is refused if its transaction has aborted meanwhile.
+            let _ = driver.request(now, ByRole::Participant(answer));
+        }
+        Ok(())
+    }
+}

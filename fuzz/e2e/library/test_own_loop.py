@@ -1,0 +1,160 @@
+"""The example `own_loop` of quorate-disk: core's driver on tokio and UDP."""
+
+import contextlib
+import functools
+import random
+import socket
+import time
+
+import pytest
+
+from cluster import LOOPBACK, repeating, until
+
+
+class Nodes:
+    """Three nodes of one service. The ID of a node is its port."""
+
+    def __init__(self, cluster, service):
+        self.cluster = cluster
+        self.service = service
+        first = cluster.port(6)
+        self.ids = [first, first + 1, first + 2]
+        self.modes = {}
+        self.processes = {}
+        for node in self.ids:
+            self.add(node, ",".join(map(str, self.ids)))
+
+    def command(self, node, mode):
+        return self.cluster.program("examples/own_loop"), self.service, f"node-{node}", node, mode
+
+    def add(self, node, mode):
+        self.cluster.run(*self.command(node, "init"))
+        self.modes[node] = mode
+        self.start(node)
+
+    def start(self, node):
+        log = self.cluster.directory / f"{node}.log"
+        self.processes[node] = self.cluster.spawn(*self.command(node, self.modes[node]), log=log)
+
+    def kill(self, node):
+        assert self.processes[node].poll() is None, "a node has stopped by itself"
+        self.processes[node].close()
+
+    def restart(self, nodes, meanwhile=lambda: None):
+        for node in nodes:
+            self.kill(node)
+        meanwhile()
+        for node in nodes:
+            self.start(node)
+
+
+class Client:
+    def __init__(self, nodes, client_id):
+        self.nodes = nodes
+        self.id = client_id
+        self.number = 0
+        self.socket = nodes.cluster.enter_context(socket.socket(type=socket.SOCK_DGRAM))
+        self.socket.bind((LOOPBACK, 0))
+        self.socket.settimeout(0.05)
+
+    def ask(self, text, node=None, status="ok"):
+        """Sends a request twice to one node or to all, and repeats that until a reply has this status."""
+        self.number += 1
+        prefix = f"{self.number} {status} "
+
+        def attempt():
+            for receiver in 2 * ([node] if node else self.nodes.ids):
+                self.socket.sendto(f"{self.id} {self.number} {text}".encode(), (LOOPBACK, receiver))
+            with contextlib.suppress(TimeoutError):
+                replies = iter(lambda: self.socket.recv(1500).decode(), None)
+                return next(reply for reply in replies if reply.startswith(prefix))
+
+        return until(attempt).removeprefix(prefix).strip()
+
+
+def assert_linearizable(history):
+    """Each `add` has added 1, so the replies give the only possible order, which must respect real time."""
+    totals = sorted(total for total, request, _, _ in history if request != "get")
+    assert totals == list(range(1, len(totals) + 1)), "each add takes effect once"
+
+    latest_call = 0
+    for total, request, called, returned in sorted(history):
+        assert returned >= latest_call and total <= len(totals), f"`{request}` with {total} is out of order"
+        latest_call = max(latest_call, called)
+
+
+def wait_for_more(items, count):
+    goal = len(items) + count
+    until(lambda: len(items) >= goal)
+
+
+@pytest.mark.parametrize("kills", [pytest.param(6, marks=pytest.mark.smoke), 300])
+def test_counter_is_linearizable_through_kills_and_replacements(cluster, seed, record_property, kills):
+    rng = random.Random(seed)
+    nodes = Nodes(cluster, "counter")
+    operator = Client(nodes, 0)
+    history = []
+
+    def call(client):
+        request = random.choice(["add 1", "get"])
+        called = time.monotonic()
+        total = int(client.ask(request))
+        history.append((total, request, called, time.monotonic()))
+
+    with repeating(*(functools.partial(call, Client(nodes, number)) for number in (1, 2, 3))):
+        for old in list(nodes.ids):
+            for _ in range(kills // 3):
+                victims = rng.sample(nodes.ids, rng.choice([1, 1, 1, 2, 3]))
+                # After 300 calls, the victim needs a snapshot.
+                missed = rng.choice([0, 10, 300]) if len(victims) == 1 else 0
+                nodes.restart(victims, functools.partial(wait_for_more, history, missed))
+                wait_for_more(history, rng.randrange(30))
+
+            nodes.add(old + 3, "join")
+            nodes.ids.append(old + 3)
+            assert operator.ask(f"replace {old} {old + 3}") == "replaced"
+            nodes.ids.remove(old)
+            nodes.kill(old)
+
+    assert_linearizable(history)
+    assert {int(operator.ask("get", node)) for node in nodes.ids} == {max(history)[0]}
+    record_property("operations", len(history))
+
+
+@pytest.mark.smoke
+def test_lock_survives_a_restart_and_a_malformed_datagram(cluster):
+    nodes = Nodes(cluster, "locks")
+    ann, bob = Client(nodes, 1), Client(nodes, 2)
+    sessions = {client: client.ask("open 3600") for client in (ann, bob)}
+    token = ann.ask(f"acquire {sessions[ann]} printer")
+
+    nodes.restart(nodes.ids)
+    until(lambda: "Held" in bob.ask(f"acquire {sessions[bob]} printer", nodes.ids[0], "error"))
+    bob.socket.sendto(b"\x01garbage", (LOOPBACK, nodes.ids[0]))
+    assert "malformed datagram, 1 in all" in nodes.processes[nodes.ids[0]].line()
+
+    ann.ask(f"release {sessions[ann]} printer {token}")
+    assert int(bob.ask(f"acquire {sessions[bob]} printer", nodes.ids[0])) > int(token)
+
+
+@pytest.mark.smoke
+def test_each_payment_commits_once_through_kills(cluster, seed):
+    rng = random.Random(seed)
+    nodes = Nodes(cluster, "bank")
+    client = Client(nodes, 1)
+    balances = dict.fromkeys(nodes.ids, 100)
+    payments = []
+
+    def pay():
+        payee, _, payer = sorted(balances, key=balances.get)
+        amount = random.randint(1, 100)
+        payments.append(client.ask(f"pay {payee} {amount}", payer))
+        balances[payer] -= amount
+        balances[payee] += amount
+
+    with repeating(pay):
+        for _ in range(20):
+            wait_for_more(payments, 2)
+            nodes.restart(rng.sample(nodes.ids, rng.randint(1, 3)))
+
+    assert {node: int(client.ask("balance", node)) for node in nodes.ids} == balances
