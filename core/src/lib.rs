@@ -65,7 +65,7 @@
 //! - [`machine`]: [the contract](#the-contract) between a protocol and its driver. `quorate-tokio` and
 //!   `quorate-threads` run a [`DurableMachine`] on servers, `quorate-radio` on microcontrollers, and
 //!   `quorate-sim` in a simulation.
-//! - `driver` (feature `alloc`): runs any machine in your own loop, with a store in memory or yours.
+//! - `driver` (feature `alloc`): runs any machine in your own loop, with a blocking or an async store.
 //! - [`codec`]: the encoding of frames, messages and records.
 //! - [`space`]: collections with a fixed capacity, inline or on the heap.
 //!

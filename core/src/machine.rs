@@ -25,7 +25,7 @@ use core::fmt::Debug;
 /// executes it before the next call. The driver may execute actions in any order and concurrently, but
 /// must write records in the order of `poll`. It may call `handle` any number of times before `poll`.
 ///
-/// `driver::Driver` (feature `alloc`) carries out all actions, for storage that blocks.
+/// `driver::Driver` (feature `alloc`) carries out all actions, and leaves the I/O to your loop.
 ///
 /// [`handle`]: Machine::handle
 /// [`poll`]: Machine::poll

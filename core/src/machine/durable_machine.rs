@@ -9,8 +9,8 @@ use core::fmt;
 
 /// A machine that a driver can run without knowing its protocol.
 ///
-/// `driver::Driver` (feature `alloc`) calls these methods for you. Call them yourself if your storage does
-/// not block, or you have no allocator:
+/// `driver::Driver` (feature `alloc`) calls these methods for you. Call them yourself if you have no
+/// allocator, as the example `no_alloc` does:
 ///
 /// | when | methods |
 /// |--|--|

@@ -132,12 +132,18 @@ fn programs_in_documents_are_examples() {
         ("README.md", "adapters/tokio/examples/seats.rs"),
         ("docs/core/tutorial.md", "core/examples/cluster/mod.rs"),
         ("docs/core/tutorial.md", "core/examples/raft.rs"),
+        ("docs/core/tutorial.md", "adapters/node/disk/examples/udp.rs"),
         ("docs/library/tutorial.md", "adapters/tokio/examples/tutorial.rs"),
     ] {
         let program = read(example);
         let (_, code) = program.split_once("\n\nuse ").expect("it has a heading");
         assert!(read(page).contains(code), "{page} differs from the example {example}");
     }
+
+    let example = read("adapters/node/disk/examples/own_loop/node.rs");
+    let async_loop =
+        example.split("\n}\n\n").find(|item| item.contains("pub async fn run")).expect("the loop");
+    assert!(read("docs/core/tutorial.md").contains(async_loop), "the tutorial has another loop");
 }
 
 #[test]
