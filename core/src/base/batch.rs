@@ -95,15 +95,26 @@ impl<'a, T> Batch<'a, T> {
     /// # Errors
     /// The error that `visit` returned.
     pub fn try_for_each<E>(&self, mut visit: impl FnMut(&T) -> Result<(), E>) -> Result<(), E> {
-        match self.0 {
-            BatchSource::Window(front, back) => {
-                front.iter().try_for_each(|slot| visit(&slot.item))?;
-                back.iter().try_for_each(|slot| visit(&slot.item))
-            }
-            BatchSource::Slice(items) => items.iter().try_for_each(visit),
-            BatchSource::Encoded { mut bytes, len, decode_next } => {
-                (0..len).map_while(|_| decode_next(&mut bytes)).try_for_each(|item| visit(&item))
-            }
+        // One loop serves all kinds of batch. `visit` thus has a single call site, and the compiler inlines
+        // it.
+        let mut remaining = self.0;
+        loop {
+            let decoded;
+            let item = match &mut remaining {
+                BatchSource::Window(front, back) => {
+                    front.split_off_first().or_else(|| back.split_off_first()).map(|slot| &slot.item)
+                }
+                BatchSource::Slice(items) => items.split_off_first(),
+                BatchSource::Encoded { len: 0, .. } => None,
+                BatchSource::Encoded { bytes, len, decode_next } => {
+                    *len -= 1;
+                    decoded = decode_next(bytes);
+                    decoded.as_ref()
+                }
+            };
+
+            let Some(item) = item else { return Ok(()) };
+            visit(item)?;
         }
     }
 
@@ -123,8 +134,6 @@ impl<'a, T> Batch<'a, T> {
     where
         T: Clone,
     {
-        // One loop serves all kinds of batch. `visit` thus has a single call site, and the compiler inlines
-        // it.
         let mut remaining = *self;
         while let Some(item) = remaining.pop_first() {
             visit(item)?;

@@ -422,6 +422,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     }
 
     /// Runs the timers that have expired.
+    #[cfg_attr(target_pointer_width = "32", inline(never))]
     pub(super) fn on_wake(&mut self) {
         let is_heartbeat_due = self.now >= self.heartbeat_at;
         if is_heartbeat_due {

@@ -190,6 +190,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
     /// Chooses the next message. The peers take turns, so that a long backlog for one does not starve the
     /// others.
+    #[cfg_attr(target_pointer_width = "32", inline(never))]
     fn plan_send(&mut self) -> Option<RaftPlan> {
         while let Some(to) = self.peers_due.next_wrapping(self.next_peer) {
             let message = match (self.plan_reply(to), &self.state) {
