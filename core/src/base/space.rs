@@ -127,8 +127,7 @@ impl Profile for Standard {
 ///   [not saved](crate::raft::Config::saves_idle_commit) while the log is idle.
 /// - Nothing checks that commands and snapshots [decode again](crate::codec::round_trip). A type that does
 ///   not decode makes the store unreadable, so test the application on a host.
-/// - With each heartbeat, a leader repeats the entries that are not acknowledged. It slows commands while a
-///   follower receives a snapshot, so that the log lasts until the transfer ends.
+/// - With each heartbeat, a leader repeats the entries that are not acknowledged.
 ///
 /// Node IDs, terms and indexes have `NUMBER_BITS` bits, from 8 to 64. Raft refuses settings, records and
 /// messages with greater numbers, and [stops](crate::Raft::is_exhausted) before its own numbers overflow.
@@ -280,20 +279,12 @@ pub trait Window<T>: Default + Debug {
     /// The items at the positions `from..to`, in two slices because the queue may wrap around. Positions
     /// beyond the end are ignored.
     fn range(&self, from: usize, to: usize) -> (&[T], &[T]) {
-        if from >= to {
-            return (&[], &[]);
-        }
-
         let (front, back) = self.as_slices();
-        if let Some(part) = front.get(from..to) {
-            return (part, &[]);
-        }
-
-        let front_position = |position: usize| position.min(front.len());
-        let back_position = |position: usize| position.saturating_sub(front.len()).min(back.len());
+        let back_from = from.saturating_sub(front.len());
+        let back_to = to.saturating_sub(front.len());
         (
-            front.get(front_position(from)..front_position(to)).unwrap_or_default(),
-            back.get(back_position(from)..back_position(to)).unwrap_or_default(),
+            front.get(from..to.min(front.len())).unwrap_or_default(),
+            back.get(back_from..back_to.min(back.len())).unwrap_or_default(),
         )
     }
 

@@ -186,6 +186,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         };
 
         let responsive_peers = self.other_peers().intersection(leader.active_peers());
-        responsive_peers.iter().any(|peer| leader.progress.get(peer).is_some_and(needs_log))
+        let mut peers = leader.progress.iter().enumerate();
+        peers.any(|(peer, progress)| responsive_peers.contains(peer) && needs_log(progress))
     }
 }
