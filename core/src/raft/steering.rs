@@ -50,7 +50,10 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         match addition.and(removal) {
             Ok(()) if is_committed => Ok(ChangeProgress::Complete),
             Ok(()) => Ok(ChangeProgress::Waiting(IN_PROGRESS)),
-            // A removal that is under way may free a slot.
+            // A removal that is under way may free a slot, and so may a voter that turns out to be dead.
+            Err(reason @ Reason::Membership(ChangeRefusal::TooManyMembers)) if self.has_unheard_voter() => {
+                Ok(ChangeProgress::Waiting(reason))
+            }
             Err(Reason::Membership(refusal)) if is_lasting(refusal) && is_committed => Err(refusal),
             Err(reason) => Ok(ChangeProgress::Waiting(reason)),
         }
@@ -162,6 +165,12 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     /// Returns true if the node votes in the newest configuration.
     fn votes(&self, id: NodeId) -> bool {
         matches!(self.role_of(id), MemberRole::Voter | MemberRole::Incoming)
+    }
+
+    /// Returns true if a voter has neither answered this leader, nor been silent for an election timeout.
+    fn has_unheard_voter(&self) -> bool {
+        let RoleState::Leader(leader) = &self.state else { return false };
+        !self.other_voters().difference(leader.active_peers()).difference(leader.silent).is_empty()
     }
 
     /// Returns true if the node adds fault tolerance. That includes a voter that is behind, and one that has

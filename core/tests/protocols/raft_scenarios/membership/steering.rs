@@ -61,6 +61,17 @@ fn unreachable_members_are_refused_and_cost_no_voter() {
 }
 
 #[test]
+fn new_leader_waits_for_the_slot_of_its_dead_predecessor() {
+    let mut cluster = Cluster::new(6);
+    cluster.elect(6);
+    cluster.host(6).is_paused = true;
+    cluster.elect(1);
+    let new = cluster.join();
+
+    assert_eq!(steer(&mut cluster, &replacing(&[6], &[new])), Ok(ChangeProgress::Complete));
+}
+
+#[test]
 fn lagging_voter_stays_while_its_replacement_is_absent() {
     let mut cluster = three_nodes();
     cluster.host(3).is_paused = true;
