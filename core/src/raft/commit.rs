@@ -8,7 +8,7 @@
 use super::role::RoleState;
 use super::{CommitPropagation, Raft, SnapshotState};
 use crate::machine::quorum::NodeSet;
-use crate::{Command, Index, Instant, NodeId, Space};
+use crate::{Command, Index, Instant, Space};
 
 /// How long a leader waits for an append that can carry a new commit index, before it sends a commit notice.
 /// A nearby client usually sends its next command within this time.
@@ -113,13 +113,11 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         self.announce_commit(self.other_peers(), self.commit_index);
     }
 
-    /// On a leader, notifies `follower` without delay whenever an entry that is now in the log commits.
-    pub(crate) fn announce_commit_to(&mut self, follower: NodeId) {
+    /// On a leader, notifies another `peer` without delay whenever an entry that is now in the log commits.
+    pub(crate) fn announce_commit_to(&mut self, peer: usize) {
         let mut peers = NodeSet::EMPTY;
-        if let Some(peer) = self.peer_index(follower) {
-            peers.insert(peer);
-        }
-        self.announce_commit(peers.intersection(self.other_peers()), self.log.last().index);
+        peers.insert(peer);
+        self.announce_commit(peers.intersection(self.replicas), self.log.last().index);
     }
 
     /// On a leader, notifies `peers` without delay whenever an entry up to `index` commits.

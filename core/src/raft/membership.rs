@@ -131,9 +131,9 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         greatest_id(&self.members_at(self.last_change))
     }
 
-    /// Returns true if this node exchanges messages with `node`.
-    pub(crate) fn is_peer(&self, node: NodeId) -> bool {
-        self.peer_index(node).is_some_and(|peer| peer != self.me)
+    /// The peer index of another node that this one knows.
+    pub(crate) fn other_peer(&self, node: NodeId) -> Option<usize> {
+        self.peer_index(node).filter(|&peer| peer != self.me)
     }
 
     /// Appends a membership change, if this node is the leader. The change is active at once, and complete

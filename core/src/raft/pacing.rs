@@ -8,9 +8,10 @@
 //!  |-- free ---|-- released chunk by chunk --|-- installing --|
 //! ```
 //!
-//! Commands never stop. In each *interval*, they may fill 1/64 of the log, and at least one slot. The log
-//! therefore overtakes a slower transfer, which is [reported](super::FollowerStatus::is_too_slow). No command
-//! waits for a follower that is silent, or that has stored no chunk for a whole interval.
+//! Commands never stop. In each *interval*, they may fill 1/64 of the log, and at least one slot. Each
+//! follower that forwards commands adds as much. The log therefore overtakes a slower transfer, which is
+//! [reported](super::FollowerStatus::is_too_slow). No command waits for a follower that is silent or removed,
+//! or that has stored no chunk for a whole interval.
 
 use super::progress::Progress;
 use super::role::RoleState;
@@ -28,7 +29,7 @@ const INTERVALS_PER_LOG: usize = 64;
 #[derive(Debug, Default)]
 pub(super) struct PacingInterval {
     ends_at: Instant,
-    /// The last entry of the previous interval.
+    /// The entries after this one count towards the minimum rate.
     after: Index,
 }
 
@@ -39,6 +40,8 @@ pub(super) struct Pace {
     intervals_left: u8,
     /// The transfers that have restarted although they advanced.
     overtaken: u8,
+    /// The commands that the follower forwards have had their turn in this interval.
+    has_had_turn: bool,
 }
 
 impl Pace {
@@ -51,8 +54,8 @@ impl Pace {
     }
 
     pub(super) const fn on_overtaken(&mut self) {
-        if self.is_awaited() && !self.is_too_slow() {
-            self.overtaken += 1;
+        if self.is_awaited() {
+            self.overtaken = self.overtaken.saturating_add(1);
         }
     }
 
@@ -72,12 +75,26 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     #[cfg_attr(target_pointer_width = "64", inline(always))]
     pub(crate) fn is_pacing(&self, reserved_slots: usize) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
-        let holds_back = |progress: &Progress| {
-            progress.pace.is_awaited() && self.is_log_ahead_of(progress, reserved_slots)
+        let holds_back = |(peer, progress): (usize, &Progress)| {
+            progress.pace.is_awaited()
+                && self.is_member(peer)
+                && self.is_log_ahead_of(progress, reserved_slots)
         };
 
-        leader.progress.iter().any(holds_back)
+        leader.progress.iter().enumerate().any(holds_back)
             && self.slots_after(leader.pacing.after) >= S::WINDOW.div_ceil(INTERVALS_PER_LOG)
+    }
+
+    /// Grants the minimum rate once more, to the commands that this peer has just forwarded. The leader's
+    /// own commands take each slot as it is released, so forwarded ones would never find one.
+    pub(crate) fn give_turn_to(&mut self, peer: usize) {
+        let RoleState::Leader(leader) = &mut self.state else { return };
+        let Some(progress) = leader.progress.get_mut(peer) else { return };
+
+        if !progress.pace.has_had_turn {
+            progress.pace.has_had_turn = true;
+            leader.pacing.after = self.log.last().index;
+        }
     }
 
     /// Begins the next interval if it is due. Runs with each heartbeat of a leader.
@@ -93,10 +110,16 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
 
         for progress in leader.progress.iter_mut() {
             progress.pace.intervals_left = progress.pace.intervals_left.saturating_sub(1);
+            progress.pace.has_had_turn = false;
             if !progress.awaits_chunks::<S>() {
                 progress.pace.overtaken = 0;
             }
         }
+    }
+
+    /// A removed node may still receive a snapshot, from which it learns of its removal.
+    fn is_member(&self, peer: usize) -> bool {
+        !S::MEMBERSHIP_CHANGES || self.members.get(peer).is_some_and(|member| member.role.is_member())
     }
 
     #[cfg_attr(target_pointer_width = "64", cold)]

@@ -66,7 +66,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         version: u8,
         operations: Batch<'_, LogOperation<A::Command>>,
     ) {
-        if !self.is_leader() || !self.raft.is_peer(from) || version > A::VERSION {
+        let Some(peer) = self.raft.other_peer(from) else { return };
+        if !self.is_leader() || version > A::VERSION {
             return;
         }
 
@@ -75,6 +76,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         // Rule clock.batch: A leader that was elected since the last poll sets its clock before it stamps an
         // entry.
         self.update_route();
+        // Rule replicated.forward.turn: Forwarded commands get slots while the leader paces its log.
+        self.raft.give_turn_to(peer);
 
         // The error only stops the iteration at the first operation that the log cannot accept.
         let _ = operations.try_for_each_owned(|operation| {
@@ -83,7 +86,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         });
 
         // A follower learns at once that its commands are committed.
-        self.raft.announce_commit_to(from);
+        self.raft.announce_commit_to(peer);
     }
 
     /// Appends a forwarded operation, unless it was applied before. Returns false if the log cannot accept it
@@ -180,7 +183,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// Schedules the reply to a `Flush`. The leader remembers one request only. If a later request replaces
     /// an earlier one, the earlier sender asks again, as after a lost message.
     pub(super) fn on_flush(&mut self, from: NodeId, id: u64) {
-        if !self.is_leader() || !self.raft.is_peer(from) {
+        if !self.is_leader() || self.raft.other_peer(from).is_none() {
             return;
         }
 

@@ -338,24 +338,15 @@ fn propose_or_compact<C: Command, A: raft::SnapshotState>(
     }
 }
 
-/// What the leader sees 30 s after a third node has started, under a steady load.
-#[derive(Debug)]
-struct CatchUp {
-    follower: raft::FollowerStatus,
-    /// The longest time without an accepted command.
-    longest_pause: Duration,
-}
-
-/// Clients offer `load` commands every 10 ms. A round trip takes as long.
-fn catch_up<S: quorate::Space>(window_bytes: u64, state_bytes: usize, load: usize) -> CatchUp {
-    let start = |id| {
-        let config = raft::Config { append_bytes: 256, window_bytes, ..raft::Config::new(id, &IDS) };
-        BlockingDriver::<Raft<u64, S, String>>::start(&config, Default::default(), 1, Instant::default())
-    };
+/// Runs two nodes for 3 s, and then three for 30 s. A tick takes 10 ms, as does a round trip.
+fn start_late<M: DurableMachine>(
+    settings: impl Fn(NodeId) -> M::Settings,
+    mut act: impl FnMut(NodeId, Instant, &mut BlockingDriver<M>),
+    mut on_event: impl FnMut(NodeId, Instant, M::Event<'_>),
+) -> [BlockingDriver<M>; 3] {
+    let start = |id| BlockingDriver::start(&settings(id), MemoryStore::default(), 1, Instant::default());
     let mut nodes = IDS.map(|id| start(id).unwrap());
     let mut in_flight = Vec::<(NodeId, NodeId, Vec<u8>)>::new();
-    let mut accepted_at = None;
-    let mut longest_pause = Duration::ZERO;
 
     for tick in 0..3_300 {
         let now = Instant::from_micros(tick * 10_000);
@@ -365,23 +356,59 @@ fn catch_up<S: quorate::Space>(window_bytes: u64, state_bytes: usize, load: usiz
             for (from, _, bytes) in in_flight.extract_if(.., |(_, to, _)| *to == id) {
                 driver.receive(now, from, &bytes).unwrap();
             }
-            if driver.machine().is_compaction_due() {
-                let last_included = driver.machine().applied();
-                let state = "s".repeat(state_bytes);
-                driver.request(now, raft::Request::Compact { last_included, state }).unwrap();
-            }
-            for _ in 0..load {
-                let Ok(_) = driver.request(now, raft::Request::Propose(tick)) else { break };
-                longest_pause = longest_pause.max(now.since(accepted_at.unwrap_or(now)));
-                accepted_at = Some(now);
-            }
-            driver.step(now, |to, bytes| in_flight.push((id, to, bytes.to_vec())), |_| {}).unwrap();
+            act(id, now, driver);
+
+            let send = |to, bytes: &[u8]| in_flight.push((id, to, bytes.to_vec()));
+            driver.step(now, send, |event| on_event(id, now, event)).unwrap();
         }
         in_flight.retain(|(_, to, _)| running.contains(to));
     }
+    nodes
+}
+
+/// Compacts the log if that is due, and offers `load` commands. Returns true if one is accepted.
+fn write<S: quorate::Space>(
+    driver: &mut Driver<Raft<u64, S, String>>,
+    now: Instant,
+    state_bytes: usize,
+    load: usize,
+) -> bool {
+    if driver.machine().is_compaction_due() {
+        let last_included = driver.machine().applied();
+        let state = "s".repeat(state_bytes);
+        driver.request(now, raft::Request::Compact { last_included, state }).unwrap();
+    }
+    (0..load).take_while(|_| driver.request(now, raft::Request::Propose(7)).is_ok()).count() > 0
+}
+
+/// What the leader sees 30 s after a third node has started, under a steady load.
+#[derive(Debug)]
+struct CatchUp {
+    follower: raft::FollowerStatus,
+    /// The entries that the follower lacks.
+    lag: u64,
+    /// The longest time without an accepted command.
+    longest_pause: Duration,
+}
+
+/// Clients offer `load` commands every 10 ms.
+fn catch_up<S: quorate::Space>(window_bytes: u64, state_bytes: usize, load: usize) -> CatchUp {
+    let settings = |id| raft::Config { append_bytes: 256, window_bytes, ..raft::Config::new(id, &IDS) };
+    let mut accepted_at = None;
+    let mut longest_pause = Duration::ZERO;
+
+    let act = |_, now: Instant, driver: &mut BlockingDriver<Raft<u64, S, String>>| {
+        if write(driver, now, state_bytes, load) {
+            longest_pause = longest_pause.max(now.since(accepted_at.unwrap_or(now)));
+            accepted_at = Some(now);
+        }
+    };
+    let nodes = start_late(settings, act, |_, _, _| {});
 
     let mut followers = nodes.iter().flat_map(|driver| driver.machine().followers());
-    CatchUp { follower: followers.find(|follower| follower.id == IDS[2]).unwrap(), longest_pause }
+    let follower = followers.find(|follower| follower.id == IDS[2]).unwrap();
+    let [first, second, late] = nodes.each_ref().map(|driver| driver.machine().applied().index.get());
+    CatchUp { follower, lag: first.max(second) - late, longest_pause }
 }
 
 #[test]
@@ -392,7 +419,7 @@ fn follower_catches_up_under_steady_writes() {
     for (state_bytes, load) in [(30_000, 1), (5_000, 9), (5_000, 100), (1, 100)] {
         for run in [by_entries(1 << 20, state_bytes, load), by_bytes(2_000, state_bytes, load)] {
             assert!(run.follower.snapshot.is_none(), "{state_bytes} bytes, load {load}: {run:?}");
-            assert!(!run.follower.is_too_slow, "{run:?}");
+            assert!(run.lag <= 2 * load as u64 && !run.follower.is_too_slow, "{run:?}");
         }
     }
 }
@@ -403,6 +430,67 @@ fn slow_follower_is_reported_and_stops_no_commands() {
 
     assert!(run.follower.is_too_slow, "{run:?}");
     assert!(run.longest_pause < Duration::from_millis(1_350), "{run:?}");
+}
+
+#[test]
+fn slow_follower_stops_pacing_commands_once_it_is_removed() {
+    type Small = fixed_space! { nodes: 4, log_entries: 8, chunk_bytes: 1, membership_changes: true };
+    let settings = |id| raft::Config { append_bytes: 256, ..raft::Config::new(id, &IDS) };
+    let removal = [raft::WantedMember { id: IDS[2], role: raft::WantedRole::Removed }];
+
+    let mut is_too_slow = false;
+    let mut accepted_in_last_second = 0;
+    let act = |_, now: Instant, driver: &mut BlockingDriver<Raft<u64, Small, String>>| {
+        is_too_slow |= driver.machine().followers().any(|follower| follower.is_too_slow);
+        if is_too_slow {
+            driver.machine_mut(now).change_towards(now, &removal).unwrap();
+        }
+        if write(driver, now, 20_000, 1) && now.as_micros() >= 32_000_000 {
+            accepted_in_last_second += 1;
+        }
+    };
+    start_late(settings, act, |_, _, _| {});
+
+    assert!(is_too_slow && accepted_in_last_second > 50, "{accepted_in_last_second}");
+}
+
+/// A state of 20 kB.
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+struct Ballast(String);
+
+impl quorate::State for Ballast {
+    type Command = ();
+    type Reply = ();
+
+    fn apply(&mut self, _: quorate::EntryMeta, (): &()) {
+        self.0 = "s".repeat(20_000);
+    }
+}
+
+#[test]
+fn forwarded_commands_pass_while_the_leader_paces_its_own() {
+    let waiting = RefCell::new(BTreeMap::new());
+    let mut was_paced = false;
+    let mut longest_wait = Duration::ZERO;
+
+    let act = |id, now, driver: &mut BlockingDriver<Replicated<Ballast, Heap<3, 256, 8>>>| {
+        was_paced |= driver.machine().delays_calls();
+        if id != IDS[2] && !waiting.borrow().contains_key(&id) {
+            driver.request(now, replicated::Request::Command(())).unwrap();
+            waiting.borrow_mut().insert(id, now);
+        }
+    };
+    start_late(
+        |id| replicated::Settings::new(id, &IDS),
+        act,
+        |id, now, event| {
+            if let replicated::Event::RequestCompleted { .. } = event {
+                longest_wait = longest_wait.max(now.since(waiting.borrow_mut().remove(&id).unwrap()));
+            }
+        },
+    );
+
+    assert!(was_paced && longest_wait < Duration::from_secs(2), "{longest_wait:?}");
 }
 
 #[test]

@@ -141,8 +141,9 @@ impl<N: ReplicaKind> Builder<N> {
         self
     }
 
-    /// The bytes of the log that a leader keeps on its disk while it transfers a snapshot to a node. If that
-    /// node falls further behind during the transfer, it needs another snapshot, and the leader logs an
+    /// The bytes of the log that a leader keeps on its disk while it transfers a snapshot to a node. If
+    /// commands would fill this size before the transfer ends, the leader slows them down, at most to 1/64 of
+    /// it in 1.25 s. A node that still falls further behind needs another snapshot, and the leader logs an
     /// error. The default is 8 GiB.
     ///
     /// Each node keeps up to an eighth of this size for nodes that were away, and up to five quarters in all.
