@@ -2,6 +2,7 @@
 
 pub(crate) mod raft;
 pub(crate) mod replicated;
+pub(crate) mod settings;
 pub(crate) mod timeouts;
 
 /// The violation for a step that fails this condition of its specification.

@@ -23,7 +23,6 @@ mod scenario;
 mod service;
 mod workload;
 
-pub(crate) use application::vary_snapshots;
 pub use application::{Chain, Link, ReplicatedChain};
 pub use path::Path;
 pub use workload::Site;

@@ -1,7 +1,7 @@
 //! Simulation of mutual exclusion: one resource, which each node wants again and again.
 
+use crate::checks::settings::{SettingsOf, wrong_lists};
 use crate::checks::timeouts::check_deadline;
-use crate::operator::{SettingsOf, wrong_lists};
 use quorate::space::Heap;
 use quorate::textbook::ricart_agrawala::{
     Acquired, Message, Reason, Refusal, Request, RicartAgrawala, SilentPeer, Ticket,

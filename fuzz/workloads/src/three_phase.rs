@@ -1,6 +1,6 @@
 //! Simulation of three-phase commit: transactions that some nodes commit while others abort.
 
-use crate::operator::{SettingsOf, wrong_lists};
+use crate::checks::settings::{SettingsOf, wrong_lists};
 use quorate::space::Heap;
 use quorate::textbook::three_phase::{Body, Event, Message, Record, Request, State, ThreePhase};
 use quorate::{ClusterConfig, Instant, NodeId, TxId};

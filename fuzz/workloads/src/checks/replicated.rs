@@ -12,7 +12,6 @@ pub(crate) use modelled::{ModelledClients, Node, NodeSpace, Replicas};
 pub(crate) use reference::{Model, Reference, agree};
 pub(crate) use time::{Stamp, fastest_micros};
 
-use crate::cluster::vary_snapshots;
 use quorate::raft::{CommitPropagation, Config};
 use quorate::replicated::Settings;
 use quorate::{Rng, Space};
@@ -31,6 +30,15 @@ pub(crate) fn random_settings<S: Space>(config: Config<S>, rng: &mut Rng) -> Set
     }
     settings.snapshot_entries = 4 + rng.below(40) as usize;
     vary_snapshots(settings, rng)
+}
+
+/// Some runs keep entries before their snapshots, and some write a snapshot for followers only when one needs
+/// it. Half of them have the log on the disk, with a limit of a few entries, of some windows, or none.
+pub(crate) fn vary_snapshots<S: Space>(mut settings: Settings<S>, rng: &mut Rng) -> Settings<S> {
+    settings.raft.trailing_entries = [0, 0, 1, 2, 9, 60][rng.below(6) as usize];
+    settings.is_state_durable = rng.below(3) == 0;
+    settings.log_bytes = [0, 0, 0, 300, 20_000, 1 << 30][rng.below(6) as usize];
+    settings
 }
 
 /// Random limits for the log and its messages. In half of the runs a few entries fill a message, a record and

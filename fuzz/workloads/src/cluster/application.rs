@@ -1,10 +1,11 @@
 //! The machine inside the cluster: a replicated chain of hashes.
 
+use crate::checks::replicated::vary_snapshots;
 use crate::views;
 use quorate::cluster::Cluster;
 use quorate::codec::{self, BufferFull, Malformed, Sink};
 use quorate::space::Heap;
-use quorate::{Application, EntryMeta, Index, NodeId, Replicated, Rng, Space, Timestamp, replicated};
+use quorate::{Application, EntryMeta, Index, NodeId, Replicated, Rng, Timestamp, replicated};
 use quorate_sim::{NodeView, SimRng};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -78,16 +79,4 @@ pub(super) fn draw_settings(rng: &mut SimRng) -> replicated::Settings<ChainSpace
 
 pub(super) fn view(replica: &ReplicatedChain) -> NodeView {
     views::raft(&replica.status()).field("commands", &replica.application().last.count)
-}
-
-/// Some runs keep entries before their snapshots, and some write a snapshot for followers only when one needs
-/// it. Half of them have the log on the disk, with a limit of a few entries, of some windows, or none.
-pub(crate) fn vary_snapshots<S: Space>(
-    mut settings: replicated::Settings<S>,
-    rng: &mut Rng,
-) -> replicated::Settings<S> {
-    settings.raft.trailing_entries = [0, 0, 1, 2, 9, 60][rng.below(6) as usize];
-    settings.is_state_durable = rng.below(3) == 0;
-    settings.log_bytes = [0, 0, 0, 300, 20_000, 1 << 30][rng.below(6) as usize];
-    settings
 }

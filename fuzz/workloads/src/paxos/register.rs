@@ -7,8 +7,8 @@ mod explored;
 
 pub use explored::{Changes, ExploredMachine};
 
+use crate::checks::settings::{SettingsOf, wrong_lists};
 use crate::checks::timeouts::Timeouts;
-use crate::operator::{SettingsOf, wrong_lists};
 use quorate::paxos::Change;
 use quorate::paxos::register::{
     AcceptorRequest, Answer, Config, Event, Message, Outcome, Reason, Record, Registers, Request, Ticket,

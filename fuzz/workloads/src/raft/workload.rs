@@ -9,7 +9,7 @@ use super::rounds::ReadRounds;
 use super::timers::Timers;
 use crate::checks::raft::{Observation, TimingChecker};
 use crate::checks::replicated::random_elections;
-use crate::operator::{SettingsOf, wrong_lists};
+use crate::checks::settings::{SettingsOf, wrong_lists};
 use quorate::raft::{
     CommitPropagation, Config, Event, Message, ReadTicket, Reason, Record, Request, Role, Ticket,
 };

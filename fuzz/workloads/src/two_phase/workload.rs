@@ -6,8 +6,8 @@ use super::accounts::{
 use super::path::Path;
 use super::steps::Steps;
 use super::transactions::{TransactionHistory, check_balances, check_serializable};
+use crate::checks::settings::{SettingsOf, wrong_lists};
 use crate::checks::timeouts::{Timeouts, check_deadline};
-use crate::operator::{SettingsOf, wrong_lists};
 use quorate::space::Heap;
 use quorate::two_phase::coordinator::{self, Outcome};
 use quorate::two_phase::participant::{self, Request};
