@@ -9,3 +9,5 @@ mod steps;
 mod workload;
 
 pub use workload::{Clients, Machine, Path, Table};
+
+type Command = <Table as quorate::Application>::Command;

@@ -1,5 +1,6 @@
 //! Compares the replies to clients with the guarantees of the lock service.
 
+use super::Command;
 use super::client::{LockClient, Pending};
 use super::steps::lock;
 use super::workload::{Clients, KEYS, Path, Table};
@@ -8,7 +9,6 @@ use quorate::lock_service::lease_holder::{Action, Input, Reason, Status};
 use quorate::lock_service::{Notification, Reply, SessionId};
 use quorate::replicated::{Failure, Outcome};
 use quorate::{EntryMeta, Index, Instant};
-use quorate_kv::service::LockCommand as Command;
 use quorate_sim::{At, BrokenInvariant, Check, ensure};
 use quorate_specification::lease::Step;
 use serde_json::json;

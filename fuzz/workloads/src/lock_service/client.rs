@@ -2,10 +2,10 @@
 //! connection has one command at a time, which it sends once, to any node. Without a reply the command is in
 //! doubt, and the holder repeats it.
 
+use super::Command;
 use quorate::Instant;
 use quorate::lock_service::lease_holder::{Action, Call, Input, LeaseHolder, Status};
 use quorate::lock_service::{LockOptions, Name, Reply, SessionId, Token, Ttl, Value, Wait};
-use quorate_kv::service::LockCommand as Command;
 use quorate_sim::SimRng;
 use std::collections::VecDeque;
 use std::num::NonZeroU32;

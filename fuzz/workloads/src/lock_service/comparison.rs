@@ -1,5 +1,6 @@
 //! Compares the lock table with its specification and its model after each entry.
 
+use super::Command;
 use super::steps::Steps;
 use super::workload::{LIMITS, Table, lock_names};
 use crate::checks::replicated::{self, Stamp, agree};
@@ -8,7 +9,6 @@ use quorate::lock_service::{
     Revision, SessionId, Token, Totals,
 };
 use quorate::{Application, EntryMeta, Index};
-use quorate_kv::service::LockCommand as Command;
 use quorate_sim::internals::Trace;
 use quorate_sim::{BrokenInvariant, Check, ensure};
 use quorate_support::lock_table_model::{Model, Request};

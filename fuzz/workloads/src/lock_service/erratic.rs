@@ -1,11 +1,11 @@
 //! A client that follows no protocol: it holds several locks, uses stale tokens and sessions, and cancels and
 //! repeats its requests. The reference checks each reply.
 
+use super::Command;
 use super::client::random_options;
 use super::workload::{LockReference, Table};
 use quorate::lock_service::{Name, Query, SessionId, Token, Ttl, Wait};
 use quorate::replicated::Request;
-use quorate_kv::service::LockCommand as Command;
 use quorate_sim::SimRng;
 use quorate_support::lock_table_model::Model;
 use std::time::Duration;

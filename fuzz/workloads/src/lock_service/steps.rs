@@ -1,12 +1,12 @@
 //! Translates stamps, the replies and notifications of the lock table, and the status of holders into steps
 //! of `Lease.tla`.
 
+use super::Command;
 use super::workload::KEYS;
 use crate::checks::refusal;
 use crate::checks::replicated::{Stamp, fastest_micros};
 use quorate::lock_service::{LockOptions, Name, Notification, Reply, SessionId};
 use quorate::{Index, Term};
-use quorate_kv::service::LockCommand as Command;
 use quorate_sim::{BrokenInvariant, Check};
 use quorate_specification::Conformance;
 use quorate_specification::lease::{Constants, Lease, Limit, Lock, Micros, Step};

@@ -1,5 +1,6 @@
 //! The clients of the lock service, and the calls from the simulator.
 
+use super::Command;
 use super::client::{LockClient, Pending};
 use super::comparison::Comparison;
 use super::erratic::ErraticClient;
@@ -10,7 +11,6 @@ use quorate::lock_service::{self, LockOptions, Name, Query};
 use quorate::raft::Role;
 use quorate::replicated::{Outcome, Request};
 use quorate::{Application, Index, Instant, NodeId};
-use quorate_kv::service::LockCommand as Command;
 use quorate_sim::internals::hash_snapshot;
 use quorate_sim::{At, Check, SimRng, WorkloadContext};
 use std::collections::BTreeSet;
