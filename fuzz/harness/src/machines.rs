@@ -8,11 +8,9 @@ use crate::alter::alter;
 use crate::driver::{Disk, Driver, Environment};
 use crate::tape::Tape;
 use protocols::Protocol;
-use quorate::cluster::Cluster;
 use quorate::driver::Error;
 use quorate::textbook::election::{Bully, Ring};
 use quorate::{NodeId, RestoreError};
-use quorate_workloads::{cluster, counters, election, mutex, swim, three_phase};
 use std::collections::VecDeque;
 
 const NODES: [NodeId; 3] = [NodeId::new(1), NodeId::new(2), NodeId::new(3)];
@@ -25,15 +23,15 @@ const MAX_MESSAGES: usize = 32;
 pub fn run(bytes: &[u8]) {
     let mut tape = Tape::new(bytes);
     let _ = match tape.below(10) {
-        0 => run_nodes::<Cluster<cluster::ReplicatedChain>>(tape),
+        0 => run_nodes::<protocols::ChainCluster>(tape),
         1 => run_nodes::<protocols::Register>(tape),
         2 => run_nodes::<protocols::PaxosLog>(tape),
-        3 => run_nodes::<swim::Machine>(tape),
-        4 => run_nodes::<counters::Machine>(tape),
-        5 => run_nodes::<mutex::Machine>(tape),
-        6 => run_nodes::<three_phase::Machine>(tape),
-        7 => run_nodes::<election::Machine<Bully>>(tape),
-        8 => run_nodes::<election::Machine<Ring>>(tape),
+        3 => run_nodes::<protocols::Swim>(tape),
+        4 => run_nodes::<protocols::Counters>(tape),
+        5 => run_nodes::<protocols::Mutex>(tape),
+        6 => run_nodes::<protocols::ThreePhase>(tape),
+        7 => run_nodes::<protocols::Election<Bully>>(tape),
+        8 => run_nodes::<protocols::Election<Ring>>(tape),
         _ => own_loop::run(tape),
     };
 }

@@ -15,6 +15,8 @@ pub mod world;
 #[cfg(feature = "std")]
 pub mod callgrind;
 #[cfg(feature = "std")]
+pub mod chain;
+#[cfg(feature = "std")]
 pub mod disk;
 #[cfg(feature = "std")]
 pub mod key_locks_model;

@@ -23,6 +23,6 @@ mod scenario;
 mod service;
 mod workload;
 
-pub use application::{Chain, Link, ReplicatedChain};
+pub use application::ReplicatedChain;
 pub use path::Path;
 pub use workload::Site;

@@ -10,15 +10,21 @@ use quorate::textbook::election;
 use quorate::textbook::multi_paxos::MultiPaxos;
 use quorate::textbook::ricart_agrawala;
 use quorate::textbook::three_phase;
-use quorate::{ClusterConfig, DurableMachine, NodeId, TxId, replicated, swim};
-use quorate_workloads::cluster::{Link, ReplicatedChain};
-use quorate_workloads::{self as workloads, counters};
+use quorate::{ClusterConfig, DurableMachine, NodeId, Replicated, TxId, crdt, replicated, swim};
+use quorate_support::chain::{Chain, Link};
+use quorate_support::stock::{self, Stock};
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_millis(300);
 
+pub type ChainCluster = Cluster<Replicated<Chain, Heap<20, 64, 64>, 16, 8>>;
 pub type Register = Registers<Increment, Heap<3, 16, 1, 4>, 2>;
 pub type PaxosLog = MultiPaxos<u64, Heap<3, 16, 64, 8>>;
+pub type Swim = swim::Swim<Heap<9, 1, 1, 64>, 16>;
+pub type Counters = crdt::Peer<Stock<Heap<9, 1, 1, 8>>, Heap<9, 1, 1, 8>>;
+pub type Mutex = ricart_agrawala::RicartAgrawala<Heap<9, 1>>;
+pub type ThreePhase = three_phase::ThreePhase<Heap<9, 1>>;
+pub type Election<A> = election::Election<A, Heap<9, 1>>;
 
 pub trait Protocol: DurableMachine {
     fn settings(id: NodeId) -> Self::Settings;
@@ -35,7 +41,7 @@ fn address(id: NodeId) -> &'static str {
     ["a:1", "b:1", "c:1"][id.get() as usize - 1]
 }
 
-impl Protocol for Cluster<ReplicatedChain> {
+impl Protocol for ChainCluster {
     fn settings(id: NodeId) -> Self::Settings {
         let nodes = NODES.map(|id| (id, address(id).to_owned())).into();
         let machine = replicated::Settings { snapshot_entries: 4, ..replicated::Settings::new(id, &NODES) };
@@ -99,7 +105,7 @@ impl Protocol for PaxosLog {
     }
 }
 
-impl Protocol for workloads::swim::Machine {
+impl Protocol for Swim {
     fn settings(id: NodeId) -> Self::Settings {
         swim::Config::new(id, &NODES)
     }
@@ -109,22 +115,22 @@ impl Protocol for workloads::swim::Machine {
     }
 }
 
-impl Protocol for counters::Machine {
+impl Protocol for Counters {
     fn settings(id: NodeId) -> Self::Settings {
         ClusterConfig::new(id, &NODES, TIMEOUT)
     }
 
     fn generate_request(tape: &mut Tape<'_>) -> Self::Request {
         match tape.below(4) {
-            0 => counters::Command::Count(tape.byte().cast_signed()),
-            1 => counters::Command::Increment(tape.byte()),
-            2 => counters::Command::Decrement(tape.byte()),
-            _ => counters::Command::SetOnline { node: tape.choose(&NODES), is_online: tape.flag() },
+            0 => stock::Command::Count(tape.byte().cast_signed()),
+            1 => stock::Command::Increment(tape.byte()),
+            2 => stock::Command::Decrement(tape.byte()),
+            _ => stock::Command::SetOnline { node: tape.choose(&NODES), is_online: tape.flag() },
         }
     }
 }
 
-impl Protocol for workloads::mutex::Machine {
+impl Protocol for Mutex {
     fn settings(id: NodeId) -> Self::Settings {
         ClusterConfig::new(id, &NODES, TIMEOUT)
     }
@@ -134,7 +140,7 @@ impl Protocol for workloads::mutex::Machine {
     }
 }
 
-impl Protocol for workloads::three_phase::Machine {
+impl Protocol for ThreePhase {
     fn settings(id: NodeId) -> Self::Settings {
         ClusterConfig::new(id, &NODES, TIMEOUT)
     }
@@ -148,7 +154,7 @@ impl Protocol for workloads::three_phase::Machine {
     }
 }
 
-impl<A: election::Algorithm> Protocol for workloads::election::Machine<A> {
+impl<A: election::Algorithm> Protocol for Election<A> {
     fn settings(id: NodeId) -> Self::Settings {
         ClusterConfig::new(id, &NODES, TIMEOUT)
     }

@@ -7,9 +7,11 @@ use crate::driver::{encoded, within_heap_limit};
 use crate::tape::Tape;
 use quorate::codec::decode;
 use quorate::exactly_once::sequencer::Sequencer;
+use quorate::lock_service::Name;
+use quorate::saga::SagaTable;
+use quorate::space::Heap;
 use quorate::{Application, EntryMeta, cluster};
 use quorate_kv::service::Service;
-use quorate_workloads::saga;
 use std::time::Duration;
 
 const MAX_COMMANDS: usize = 32;
@@ -18,7 +20,7 @@ pub fn run(what: u8, tape: Tape<'_>) {
     match what % 6 {
         0 => run_application::<Sequencer>(tape),
         1 => run_application::<cluster::Table>(tape),
-        2 => run_application::<saga::Table>(tape),
+        2 => run_application::<SagaTable<Heap<16, 64, 64>, Name, 40, 3>>(tape),
         #[cfg(feature = "radio")]
         3 => run_application::<quorate_radio::WithLocks<super::LockTable>>(tape),
         _ => run_application::<Service<2_000, 4, 3, 4>>(tape),

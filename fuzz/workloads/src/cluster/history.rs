@@ -1,12 +1,12 @@
 //! Checks that the cluster has one history of commands, and that its clients see that one.
 
-use super::application::{Chain, Link};
 use super::host::Skew;
 use super::scenario::Scenario;
 use super::workload::{Context, Site};
 use quorate::cluster::{Digest, Fact, Request};
 use quorate::{NodeId, replicated};
 use quorate_sim::{At, Check, ensure};
+use quorate_support::chain::{Chain, Link};
 use std::collections::BTreeMap;
 
 /// Replicas compare their states after every so many commands.
