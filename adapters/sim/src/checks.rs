@@ -2,7 +2,7 @@
 
 #[cfg(not(target_family = "wasm"))]
 pub(crate) mod application;
-#[cfg(feature = "simulator")]
+#[cfg(feature = "world")]
 pub(crate) mod availability;
 #[cfg(feature = "simulator")]
 pub(crate) mod protocol;

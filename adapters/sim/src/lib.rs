@@ -37,25 +37,27 @@
 //! [page](report::Page) below `target/` draws it.
 //!
 //! All but [`fuzz`] and [`check_schema`] needs the default feature `simulator`. A fuzz target builds much
-//! faster without it.
+//! faster without it. The feature `world` alone has [`World`], [`Script`], [`explore`] and the reports.
 #![forbid(unsafe_code)]
-#![cfg_attr(not(feature = "simulator"), allow(dead_code, reason = "the simulator shares these modules"))]
+#![cfg_attr(not(feature = "simulator"), allow(unused, reason = "the simulator shares these modules"))]
 
-#[cfg(feature = "simulator")]
+#[cfg(feature = "world")]
 pub mod explore;
 #[cfg(all(feature = "simulator", not(target_family = "wasm")))]
 pub mod nodes;
-#[cfg(feature = "simulator")]
+#[cfg(feature = "world")]
 pub mod report;
 
 mod base;
 mod checks;
-#[cfg(feature = "simulator")]
+#[cfg(feature = "world")]
 mod trace;
-#[cfg(feature = "simulator")]
+#[cfg(feature = "world")]
 mod world;
 
 pub use base::invariant::{BrokenInvariant, Check, ensure};
+#[cfg(feature = "simulator")]
+pub use checks::protocol::simulate;
 #[cfg(all(feature = "simulator", not(target_family = "wasm")))]
 pub use checks::state::runs::{check, check_corpus, replay, replay_in};
 #[cfg(not(target_family = "wasm"))]
@@ -64,10 +66,9 @@ pub use checks::{
     schema::check_schema,
     state::{Checker, Failure, Technique, fuzzing::fuzz},
 };
-#[cfg(feature = "simulator")]
+#[cfg(feature = "world")]
 pub use {
     checks::availability::Availability,
-    checks::protocol::simulate,
     trace::{Happening, NodeView, TRACE_VERSION, TraceEvent, read_trace, write_trace},
     world::aim::Deviation,
     world::coverage::{Coverage, Fault},
@@ -84,7 +85,7 @@ pub use {
 };
 
 /// Further items for the workloads and the playground of this repository. They may change in any release.
-#[cfg(feature = "simulator")]
+#[cfg(feature = "world")]
 #[doc(hidden)]
 pub mod internals {
     pub use crate::base::text::as_test;
