@@ -1,19 +1,32 @@
 //! A workload for each engine of `quorate`, under the name of the engine. [`MACHINES`] lists them.
+//!
+//! Without the default feature `full`, there are only [`RAFT`], [`LOCK`] and [`COMMIT`], which have fuzz
+//! targets of their own.
+#![cfg_attr(not(feature = "full"), allow(unused, reason = "the other workloads share these modules"))]
 
+#[cfg(feature = "full")]
 pub mod cluster;
+#[cfg(feature = "full")]
 pub mod counters;
+#[cfg(feature = "full")]
 pub mod election;
 pub mod lock_service;
+#[cfg(feature = "full")]
 pub mod mutex;
-#[cfg(not(target_family = "wasm"))]
+#[cfg(all(feature = "full", not(target_family = "wasm")))]
 pub mod operator;
+#[cfg(feature = "full")]
 pub mod paxos;
 pub mod raft;
+#[cfg(feature = "full")]
 pub mod saga;
-#[cfg(not(target_family = "wasm"))]
+#[cfg(all(feature = "full", not(target_family = "wasm")))]
 pub mod shards;
+#[cfg(feature = "full")]
 pub mod stores;
+#[cfg(feature = "full")]
 pub mod swim;
+#[cfg(feature = "full")]
 pub mod three_phase;
 pub mod two_phase;
 pub mod views;
@@ -21,11 +34,11 @@ pub mod views;
 mod checks;
 mod corner;
 mod machine;
-#[cfg(not(target_family = "wasm"))]
+#[cfg(all(feature = "full", not(target_family = "wasm")))]
 mod replica;
-#[cfg(not(target_family = "wasm"))]
+#[cfg(all(feature = "full", not(target_family = "wasm")))]
 mod services;
-#[cfg(not(target_family = "wasm"))]
+#[cfg(all(feature = "full", not(target_family = "wasm")))]
 mod xa;
 
 pub use checks::replicated::Checked;
@@ -36,15 +49,34 @@ use quorate_sim::{Fault, Simulation, explore};
 
 use quorate::textbook::election::{Bully, Ring};
 
-/// The protocols of this repository. `quorate-sim`, the fuzz targets, the tests and the checks
-/// run each of them. A new protocol needs its module above and one line here.
-pub const MACHINES: &[SimulatedMachine] = &[
+/// Raft alone.
+pub const RAFT: SimulatedMachine =
     SimulatedMachine::new("raft", "Raft alone: proposals, reads, snapshots", |run| {
         let leases = run.leases();
         run.workload(|seed| raft::Proposals::new(seed).with_leases(leases))
     })
     .prepared(|run| run.with_slowness().with_leases())
-    .explored(explore::search::<raft::Machine, raft::Proposals>),
+    .explored(explore::search::<raft::Machine, raft::Proposals>);
+
+/// The lock service.
+pub const LOCK: SimulatedMachine =
+    SimulatedMachine::new("lock", "Lock service: clients with sessions", |run| {
+        run.workload(lock_service::Clients::new)
+    })
+    .prepared(Simulation::with_slowness);
+
+/// Two-phase commit.
+pub const COMMIT: SimulatedMachine =
+    SimulatedMachine::new("commit", "Two-phase commit between nodes", |run| {
+        run.workload(two_phase::Transfers::new)
+    })
+    .explored(explore::search::<two_phase::Machine, two_phase::Transactions>);
+
+/// The protocols of this repository. `quorate-sim`, the fuzz targets, the tests and the checks
+/// run each of them. A new protocol needs its module above and one line here.
+#[cfg(feature = "full")]
+pub const MACHINES: &[SimulatedMachine] = &[
+    RAFT,
     SimulatedMachine::new("members", "Raft with members that join and leave", |run| {
         let run = run.with_more_nodes(raft::members::SPARE_NODES).with_slowness().with_leases();
         let leases = run.leases();
@@ -54,10 +86,7 @@ pub const MACHINES: &[SimulatedMachine] = &[
     SimulatedMachine::new("small", "The machine of a board, to the end of narrow numbers", |run| {
         run.workload(raft::small::Clients::new)
     }),
-    SimulatedMachine::new("lock", "Lock service: clients with sessions", |run| {
-        run.workload(lock_service::Clients::new)
-    })
-    .prepared(Simulation::with_slowness),
+    LOCK,
     SimulatedMachine::new("saga", "Sagas: customers, workers and services", |run| {
         run.workload(saga::Clients::new)
     }),
@@ -85,10 +114,7 @@ pub const MACHINES: &[SimulatedMachine] = &[
     SimulatedMachine::new("shards", "Machines that move the replicas of shards", shards::run)
         .prepared(shards::prepare)
         .only_with(&[Fault::Dropped, Fault::Split, Fault::Crash]),
-    SimulatedMachine::new("commit", "Two-phase commit between nodes", |run| {
-        run.workload(two_phase::Transfers::new)
-    })
-    .explored(explore::search::<two_phase::Machine, two_phase::Transactions>),
+    COMMIT,
     SimulatedMachine::new("register", "Registers without a leader", |run| {
         run.workload(paxos::register::Clients::new)
     })
@@ -159,6 +185,7 @@ const NO_WRITES: &[Fault] = &[
     Fault::ReceiptDelayed,
 ];
 
+#[cfg(feature = "full")]
 impl SimulatedMachine {
     /// The entry of [`MACHINES`] with this name.
     #[must_use]

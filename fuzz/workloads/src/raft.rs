@@ -1,6 +1,8 @@
 //! Simulation of Raft alone: proposals and reads on any node, snapshots, and the invariants of the paper.
 
+#[cfg(feature = "full")]
 pub mod members;
+#[cfg(feature = "full")]
 pub mod small;
 
 mod applied_history;
