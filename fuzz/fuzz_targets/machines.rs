@@ -1,5 +1,3 @@
 #![no_main]
 
-const TARGET: quorate_fuzz_harness::Target = quorate_fuzz_harness::target("machines");
-
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| TARGET.run(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| quorate_fuzz_harness::machines::run(bytes));

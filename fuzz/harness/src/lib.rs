@@ -41,124 +41,64 @@ pub mod script;
 pub mod spaces;
 mod tape;
 pub mod two_phase;
+pub mod worlds;
 
 pub use tape::Tape;
 
-use quorate_sim::Simulation;
-use quorate_workloads::{MACHINES, SimulatedMachine};
 use std::fs;
 use std::path::Path;
 
-/// Something that takes any bytes, and panics when it finds a defect.
-#[derive(Clone, Copy)]
-pub enum Target {
-    /// A function of this crate, with its name.
-    Function(&'static str, fn(&[u8])),
-    /// A machine of the simulator.
-    World(SimulatedMachine),
-}
+/// A function that takes any bytes, and panics when it finds a defect.
+pub type Target = fn(&[u8]);
 
-impl Target {
-    /// The name of the target and of its corpus.
-    #[must_use]
-    pub const fn name(&self) -> &'static str {
-        match self {
-            Self::Function(name, _) | Self::World(SimulatedMachine { name, .. }) => name,
-        }
-    }
-
-    /// Runs the target with one input.
-    pub fn run(&self, bytes: &[u8]) {
-        match self {
-            Self::Function(_, function) => function(bytes),
-            Self::World(machine) => simulate(machine.name, machine, bytes),
-        }
-    }
-}
-
-/// All targets. A `static` would have the code of all generated for each.
-pub const TARGETS: &[Target] = &[
+/// The targets, by the names of their programs and corpora.
+pub const TARGETS: &[(&str, Target)] = &[
     #[cfg(feature = "server")]
-    Target::Function("acl", acl::run),
+    ("acl", acl::run),
     #[cfg(feature = "server")]
-    Target::Function("backup", backup::run),
+    ("backup", backup::run),
     #[cfg(feature = "server")]
-    Target::Function("config", config::run),
-    Target::Function("disk_log", disk_log::run),
-    Target::Function("frame", frame::run),
+    ("config", config::run),
+    ("disk_log", disk_log::run),
+    ("frame", frame::run),
     #[cfg(feature = "server")]
-    Target::Function("import", import::run),
-    Target::Function("key_locks", key_locks::run),
-    Target::Function("machines", machines::run),
-    Target::Function("node", node::run),
-    Target::Function("operator", operator::run),
-    Target::Function("placement", placement::run),
+    ("import", import::run),
+    ("key_locks", key_locks::run),
+    ("machines", machines::run),
+    ("node", node::run),
+    ("operator", operator::run),
+    ("placement", placement::run),
     #[cfg(feature = "radio")]
-    Target::Function("radio", radio::run),
-    Target::Function("record", record::run),
+    ("radio", radio::run),
+    ("record", record::run),
     #[cfg(feature = "server")]
-    Target::Function("resp", resp::run),
+    ("resp", resp::run),
     #[cfg(feature = "server")]
-    Target::Function("script", script::run),
-    Target::Function("spaces", spaces::run),
-    Target::Function("two_phase", two_phase::run),
-    world("commit"),
-    world("lock"),
-    world("raft"),
+    ("script", script::run),
+    ("spaces", spaces::run),
+    ("two_phase", two_phase::run),
+    ("commit", worlds::commit),
+    ("lock", worlds::lock),
+    ("raft", worlds::raft),
     #[cfg(feature = "server")]
-    Target::Function("worlds", any_world),
+    ("worlds", worlds::any),
 ];
 
-/// The target of this name. A program that calls this in a constant contains no other target.
+/// The target of this name.
 ///
 /// # Panics
 /// If there is none.
 #[must_use]
-pub const fn target(name: &str) -> Target {
-    let mut at = 0;
-    while at < TARGETS.len() {
-        // `==` is not `const`.
-        if TARGETS[at].name().eq_ignore_ascii_case(name) {
-            return TARGETS[at];
-        }
-        at += 1;
-    }
-    panic!("no target has this name: see `fuzz/fuzz_targets`")
-}
-
-/// The machine of this name, as a target of its own.
-const fn world(name: &str) -> Target {
-    let mut at = 0;
-    while !MACHINES[at].name.eq_ignore_ascii_case(name) {
-        at += 1;
-    }
-    Target::World(MACHINES[at].without_search())
-}
-
-/// The first byte chooses a machine, by its position in `quorate-sim --list`.
-#[cfg(feature = "server")]
-fn any_world(bytes: &[u8]) {
-    let Some((&position, decisions)) = bytes.split_first() else { return };
-    let machines = Vec::from_iter(quorate_server_sim::machines());
-    simulate("worlds", machines[usize::from(position) % machines.len()], decisions);
-}
-
-/// A world whose faults, delays and client requests come from the input.
-fn simulate(target: &str, machine: &SimulatedMachine, bytes: &[u8]) {
-    let simulation = Simulation::from_input(bytes);
-    let Some(violation) = machine.run(simulation.clone()).violation else { return };
-    // Shrinking would exceed the time limit of a fuzzer, and `tmin` would repeat it for each input.
-    if cfg!(fuzzing) {
-        panic!("{violation}\n  for a page: cargo run --release -p quorate-fuzz-harness {target} FILE");
-    }
-    panic!("{}", machine.investigate(simulation).announce(&violation, machine.name).1);
+pub fn target(name: &str) -> Target {
+    let found = TARGETS.iter().find(|(known, _)| *known == name);
+    found.expect("a name that `cargo fuzz list` prints").1
 }
 
 /// Runs a target with each file, and with each file of each directory. Returns the number of files.
 ///
 /// # Panics
 /// If a file cannot be read, or the target finds a defect.
-pub fn replay(target: &Target, paths: impl IntoIterator<Item = impl AsRef<Path>>) -> usize {
+pub fn replay(target: Target, paths: impl IntoIterator<Item = impl AsRef<Path>>) -> usize {
     let mut count = 0;
     for path in paths {
         let path = path.as_ref();
@@ -169,7 +109,7 @@ pub fn replay(target: &Target, paths: impl IntoIterator<Item = impl AsRef<Path>>
             count += files.iter().map(|file| replay(target, [file])).sum::<usize>();
         } else {
             eprintln!("{}", path.display());
-            target.run(&fs::read(path).expect("a file that can be read"));
+            target(&fs::read(path).expect("a file that can be read"));
             count += 1;
         }
     }

@@ -5,6 +5,6 @@ fn main() {
     let name = arguments.next().expect("usage: quorate-fuzz-harness TARGET FILE_OR_FOLDER...");
     println!(
         "{name}: {} inputs passed",
-        quorate_fuzz_harness::replay(&quorate_fuzz_harness::target(&name), arguments)
+        quorate_fuzz_harness::replay(quorate_fuzz_harness::target(&name), arguments)
     );
 }

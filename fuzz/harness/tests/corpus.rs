@@ -9,8 +9,8 @@ fn corpus_of(target: &str) -> PathBuf {
 
 #[test]
 fn corpus_reveals_no_defect() {
-    for target in TARGETS {
-        assert!(replay(target, [corpus_of(target.name())]) > 0, "{} has no corpus", target.name());
+    for &(name, target) in TARGETS {
+        assert!(replay(target, [corpus_of(name)]) > 0, "{name} has no corpus");
     }
 }
 
@@ -20,7 +20,7 @@ fn each_world_runs_with_few_and_with_many_faults() {
         for step in 0..8_u32 {
             let mut input = vec![position as u8];
             input.extend((0..2_000).map(|at| (at * step) as u8));
-            target("worlds").run(&input);
+            target("worlds")(&input);
         }
     }
 }
@@ -44,7 +44,7 @@ fn each_corpus_belongs_to_a_target() {
     let corpora = Path::new(env!("CARGO_MANIFEST_DIR")).join("../corpus").read_dir().expect("the corpora");
     for corpus in corpora {
         let name = corpus.expect("a directory").file_name();
-        assert!(TARGETS.iter().any(|target| target.name() == name), "{} has no target", name.display());
+        assert!(TARGETS.iter().any(|(known, _)| *known == name), "{} has no target", name.display());
     }
 }
 
@@ -54,17 +54,15 @@ fn cargo_fuzz_knows_each_target() {
         |file: &str| std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file));
     let manifest = read("Cargo.toml").expect("the manifest");
     assert_eq!(manifest.matches("[[bin]]").count(), TARGETS.len());
-    for name in TARGETS.iter().map(|target| target.name()) {
+    for (name, _) in TARGETS {
         let file = format!("fuzz_targets/{name}.rs");
         assert!(
             manifest.contains(&format!("name = \"{name}\"\npath = \"{file}\"")),
             "fuzz/Cargo.toml lacks {name}"
         );
         assert!(
-            read(&file).is_ok_and(
-                |code| code.contains(&format!("Target = quorate_fuzz_harness::target(\"{name}\")"))
-            ),
-            "{file} does not choose its target in a constant"
+            read(&file).is_ok_and(|code| code.contains(&format!("::{name}"))),
+            "{file} runs another target"
         );
     }
 }
