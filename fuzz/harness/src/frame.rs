@@ -5,17 +5,14 @@ use crate::tape::Tape;
 use quorate::codec::{self, FrameHeader};
 use quorate::space::Heap;
 use quorate::{ClusterId, NodeId, Raft, Replicated, lock_service};
-use quorate_kv::service::Service;
 
 /// Three nodes with small limits.
-type Space = Heap<3, 16, 48>;
+pub(crate) type Space = Heap<3, 16, 48>;
 type LockTable = lock_service::LockTable<Space, 4, 3, 4>;
 /// Raft alone. Its snapshots contain no members, so these are fixed.
 pub type PlainRaft = Raft<Bytes, Heap<3, 16, 48, 16, false>, Bytes>;
 /// The lock service.
 pub type LockNode = Replicated<LockTable, Space, 4, 4>;
-/// The application of the server, with smaller limits.
-pub type ServiceNode = Replicated<Service<2_000, 4, 3, 4>, Space, 4, 4>;
 
 const HEADER: FrameHeader =
     FrameHeader { cluster: ClusterId::new(7), from: NodeId::new(2), to: NodeId::new(1) };
@@ -26,12 +23,11 @@ pub fn run(bytes: &[u8]) {
     let what = tape.byte();
     match what % 3 {
         0 => run_machine::<PlainRaft>(what / 3, tape),
-        1 => run_machine::<LockNode>(what / 3, tape),
-        _ => run_machine::<ServiceNode>(what / 3, tape),
+        _ => run_machine::<LockNode>(what / 3, tape),
     }
 }
 
-fn run_machine<M: FuzzMachine>(what: u8, mut tape: Tape<'_>) {
+pub(crate) fn run_machine<M: FuzzMachine>(what: u8, mut tape: Tape<'_>) {
     match what % 4 {
         0 => deliver_frame::<M>(tape.rest()),
         1 => {

@@ -12,6 +12,8 @@
 pub mod acl;
 mod alter;
 #[cfg(feature = "server")]
+pub mod applications;
+#[cfg(feature = "server")]
 pub mod backup;
 #[cfg(feature = "server")]
 pub mod config;
@@ -55,6 +57,8 @@ pub type Target = fn(&[u8]);
 pub const TARGETS: &[(&str, Target)] = &[
     #[cfg(feature = "server")]
     ("acl", acl::run),
+    #[cfg(feature = "server")]
+    ("applications", applications::run),
     #[cfg(feature = "server")]
     ("backup", backup::run),
     #[cfg(feature = "server")]

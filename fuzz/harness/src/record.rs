@@ -1,19 +1,17 @@
 //! Fuzzes the restore from arbitrary records and snapshots. It returns an error, or a machine that works.
 
-mod applications;
+pub(crate) mod applications;
 
 use crate::driver::{Disk, within_heap_limit};
-use crate::frame::{LockNode, PlainRaft, ServiceNode};
-use crate::generate::FuzzApplication;
+use crate::frame::{LockNode, PlainRaft};
+use crate::generate::{FuzzApplication, TableWithOptions};
 use crate::harness::{FuzzMachine, RaftDriver};
 use crate::records::{self, ConsistentLog};
 use crate::tape::Tape;
 use quorate::space::Heap;
 use quorate::{CommandIndex, EntryMeta, RestoreError, Timestamp, lock_service};
-use quorate_kv::keyspace::Keyspace;
-use quorate_kv::service::Service;
 
-type LockTable = lock_service::LockTable<Heap<1, 1>, 4, 3, 4>;
+pub(crate) type LockTable = lock_service::LockTable<Heap<1, 1>, 4, 3, 4>;
 
 /// Heap limit for a restore from an input of this length.
 const fn heap_limit(bytes: usize) -> usize {
@@ -30,17 +28,13 @@ pub fn run(bytes: &[u8]) {
 
     match what % 12 {
         0 => arbitrary_records::<PlainRaft>(tape),
-        1 => arbitrary_records::<LockNode>(tape),
-        2 => arbitrary_records::<ServiceNode>(tape),
+        1 | 2 => arbitrary_records::<LockNode>(tape),
         3 => consistent_records::<PlainRaft>(tape),
-        4 => consistent_records::<LockNode>(tape),
-        5 => consistent_records::<ServiceNode>(tape),
+        4 | 5 => consistent_records::<LockNode>(tape),
         6 => unrelated_records::<PlainRaft>(tape),
-        7 => unrelated_records::<LockNode>(tape),
-        8 => unrelated_records::<ServiceNode>(tape),
+        7 | 8 => unrelated_records::<LockNode>(tape),
         9 => application_state::<LockTable>(tape),
-        10 => application_state::<Keyspace<2_000>>(tape),
-        _ => application_state::<Service<2_000, 4, 3, 4>>(tape),
+        _ => application_state::<TableWithOptions>(tape),
     }
 }
 
@@ -51,21 +45,21 @@ fn restore_and_run<M: FuzzMachine>(disk: Disk, mut tape: Tape<'_>) -> Result<(),
 }
 
 /// Records of any bytes.
-fn arbitrary_records<M: FuzzMachine>(mut tape: Tape<'_>) {
+pub(crate) fn arbitrary_records<M: FuzzMachine>(mut tape: Tape<'_>) {
     let count = tape.below(6);
     let records = (0..count).map(|_| tape.length_prefixed_bytes().to_vec());
     let _ = restore_and_run::<M>(Disk::with_records(records), tape);
 }
 
 /// Valid records in an arbitrary order.
-fn unrelated_records<M: FuzzMachine>(mut tape: Tape<'_>) {
+pub(crate) fn unrelated_records<M: FuzzMachine>(mut tape: Tape<'_>) {
     let mut records = vec![Vec::new(); tape.below(8)];
     records.iter_mut().for_each(|record| records::put_unrelated_record::<M>(&mut tape, record));
     let _ = restore_and_run::<M>(Disk::with_records(records), tape);
 }
 
 /// A consistent sequence of records, which is then damaged.
-fn consistent_records<M: FuzzMachine>(mut tape: Tape<'_>) {
+pub(crate) fn consistent_records<M: FuzzMachine>(mut tape: Tape<'_>) {
     let mut log = ConsistentLog::generate::<M>(&mut tape);
     let is_damaged = records::corrupt_records(&mut tape, &mut log.records);
     let disk = Disk { snapshots: log.snapshots.clone(), ..Disk::with_records(log.records.drain(..)) };
@@ -88,7 +82,7 @@ fn consistent_records<M: FuzzMachine>(mut tape: Tape<'_>) {
 }
 
 /// Restores the state of an application from arbitrary bytes, then applies commands.
-fn application_state<A: FuzzApplication>(mut tape: Tape<'_>) {
+pub(crate) fn application_state<A: FuzzApplication>(mut tape: Tape<'_>) {
     let bytes = tape.length_prefixed_bytes();
     let Ok(mut restored) = within_heap_limit(heap_limit(bytes.len()), || A::restore(bytes)) else { return };
     restored.assert_invariants();

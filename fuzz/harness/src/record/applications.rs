@@ -4,6 +4,7 @@
 use super::heap_limit;
 use crate::alter::alter;
 use crate::driver::{encoded, within_heap_limit};
+use crate::generate::TableWithOptions;
 use crate::tape::Tape;
 use quorate::codec::decode;
 use quorate::exactly_once::sequencer::Sequencer;
@@ -11,7 +12,6 @@ use quorate::lock_service::Name;
 use quorate::saga::SagaTable;
 use quorate::space::Heap;
 use quorate::{Application, EntryMeta, cluster};
-use quorate_kv::service::Service;
 use std::time::Duration;
 
 const MAX_COMMANDS: usize = 32;
@@ -21,13 +21,11 @@ pub fn run(what: u8, tape: Tape<'_>) {
         0 => run_application::<Sequencer>(tape),
         1 => run_application::<cluster::Table>(tape),
         2 => run_application::<SagaTable<Heap<16, 64, 64>, Name, 40, 3>>(tape),
-        #[cfg(feature = "radio")]
-        3 => run_application::<quorate_radio::WithLocks<super::LockTable>>(tape),
-        _ => run_application::<Service<2_000, 4, 3, 4>>(tape),
+        _ => run_application::<TableWithOptions>(tape),
     }
 }
 
-fn run_application<A: Application>(mut tape: Tape<'_>) {
+pub fn run_application<A: Application>(mut tape: Tape<'_>) {
     let mut change = Tape::new(tape.bytes(12));
     let commands = tape.rest();
     let mut entry = EntryMeta { version: A::VERSION, ..EntryMeta::default() };
