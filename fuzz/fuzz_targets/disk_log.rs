@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| quorate_fuzz_harness::disk_log::run(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| quorate_fuzz_harness::adapters::disk_log::run(bytes));

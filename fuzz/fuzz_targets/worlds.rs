@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| quorate_fuzz_harness::worlds::any(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| quorate_fuzz_harness::adapters::worlds::run(bytes));

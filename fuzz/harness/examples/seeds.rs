@@ -255,7 +255,7 @@ fn main() {
         world.workload().write_seeds(&format!("lock-{seed}"), &mut seeds);
     }
     for number in 0..24_u64 {
-        for &(target, _) in quorate_fuzz_harness::TARGETS {
+        for (target, _) in quorate_fuzz_harness::targets() {
             let is_world =
                 target == "worlds" || quorate_server_sim::machines().any(|machine| machine.name == target);
             let longest = if is_world { 2_000 } else { 300 };

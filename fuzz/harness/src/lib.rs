@@ -8,38 +8,21 @@
 //! one decision, which helps the fuzzer, and a real run can be written down as an input.
 #![forbid(unsafe_code)]
 
-#[cfg(feature = "server")]
-pub mod acl;
-mod alter;
-#[cfg(feature = "server")]
-pub mod applications;
-#[cfg(feature = "server")]
-pub mod backup;
-#[cfg(feature = "server")]
-pub mod config;
-pub mod disk_log;
+#[cfg(feature = "adapters")]
+pub mod adapters;
+pub mod alter;
 mod driver;
 pub mod frame;
 mod generate;
 mod harness;
-#[cfg(feature = "server")]
-pub mod import;
 pub mod key_locks;
 pub mod machines;
-pub mod node;
-pub mod operator;
 mod peer;
 #[cfg(test)]
 mod peer_tests;
 pub mod placement;
-#[cfg(feature = "radio")]
-pub mod radio;
 pub mod record;
 mod records;
-#[cfg(feature = "server")]
-pub mod resp;
-#[cfg(feature = "server")]
-pub mod script;
 pub mod spaces;
 mod tape;
 pub mod two_phase;
@@ -53,40 +36,29 @@ use std::path::Path;
 /// A function that takes any bytes, and panics when it finds a defect.
 pub type Target = fn(&[u8]);
 
-/// The targets, by the names of their programs and corpora.
+/// The targets of core, by their names.
 pub const TARGETS: &[(&str, Target)] = &[
-    #[cfg(feature = "server")]
-    ("acl", acl::run),
-    #[cfg(feature = "server")]
-    ("applications", applications::run),
-    #[cfg(feature = "server")]
-    ("backup", backup::run),
-    #[cfg(feature = "server")]
-    ("config", config::run),
-    ("disk_log", disk_log::run),
     ("frame", frame::run),
-    #[cfg(feature = "server")]
-    ("import", import::run),
     ("key_locks", key_locks::run),
     ("machines", machines::run),
-    ("node", node::run),
-    ("operator", operator::run),
     ("placement", placement::run),
-    #[cfg(feature = "radio")]
-    ("radio", radio::run),
     ("record", record::run),
-    #[cfg(feature = "server")]
-    ("resp", resp::run),
-    #[cfg(feature = "server")]
-    ("script", script::run),
     ("spaces", spaces::run),
     ("two_phase", two_phase::run),
     ("commit", worlds::commit),
     ("lock", worlds::lock),
     ("raft", worlds::raft),
-    #[cfg(feature = "server")]
-    ("worlds", worlds::any),
 ];
+
+/// The targets of core and of the adapters.
+pub fn targets() -> impl Iterator<Item = (&'static str, Target)> {
+    let lists = [
+        TARGETS,
+        #[cfg(feature = "adapters")]
+        adapters::TARGETS,
+    ];
+    lists.into_iter().flatten().copied()
+}
 
 /// The target of this name.
 ///
@@ -94,7 +66,7 @@ pub const TARGETS: &[(&str, Target)] = &[
 /// If there is none.
 #[must_use]
 pub fn target(name: &str) -> Target {
-    let found = TARGETS.iter().find(|(known, _)| *known == name);
+    let found = targets().find(|(known, _)| *known == name);
     found.expect("a name that `cargo fuzz list` prints").1
 }
 

@@ -18,16 +18,8 @@ pub fn commit(bytes: &[u8]) {
     simulate("commit", const { &COMMIT.without_search() }, bytes);
 }
 
-/// The first byte chooses a machine, by its position in `quorate-sim --list`.
-#[cfg(feature = "server")]
-pub fn any(bytes: &[u8]) {
-    let Some((&position, decisions)) = bytes.split_first() else { return };
-    let machines = Vec::from_iter(quorate_server_sim::machines());
-    simulate("worlds", machines[usize::from(position) % machines.len()], decisions);
-}
-
 /// A world whose faults, delays and client requests come from the input.
-fn simulate(target: &str, machine: &SimulatedMachine, bytes: &[u8]) {
+pub(crate) fn simulate(target: &str, machine: &SimulatedMachine, bytes: &[u8]) {
     let simulation = Simulation::from_input(bytes);
     let Some(violation) = machine.run(simulation.clone()).violation else { return };
     // Shrinking would exceed the time limit of a fuzzer, and `tmin` would repeat it for each input.

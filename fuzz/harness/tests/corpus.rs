@@ -1,6 +1,6 @@
 //! Replays the corpus of each target: inputs that reached new code while fuzzing.
 
-use quorate_fuzz_harness::{TARGETS, replay, target};
+use quorate_fuzz_harness::{replay, target, targets};
 use std::path::{Path, PathBuf};
 
 fn corpus_of(target: &str) -> PathBuf {
@@ -9,7 +9,7 @@ fn corpus_of(target: &str) -> PathBuf {
 
 #[test]
 fn corpus_reveals_no_defect() {
-    for &(name, target) in TARGETS {
+    for (name, target) in targets() {
         assert!(replay(target, [corpus_of(name)]) > 0, "{name} has no corpus");
     }
 }
@@ -44,7 +44,7 @@ fn each_corpus_belongs_to_a_target() {
     let corpora = Path::new(env!("CARGO_MANIFEST_DIR")).join("../corpus").read_dir().expect("the corpora");
     for corpus in corpora {
         let name = corpus.expect("a directory").file_name();
-        assert!(TARGETS.iter().any(|(known, _)| *known == name), "{} has no target", name.display());
+        assert!(targets().any(|(known, _)| known == name), "{} has no target", name.display());
     }
 }
 
@@ -53,8 +53,8 @@ fn cargo_fuzz_knows_each_target() {
     let read =
         |file: &str| std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file));
     let manifest = read("Cargo.toml").expect("the manifest");
-    assert_eq!(manifest.matches("[[bin]]").count(), TARGETS.len());
-    for (name, _) in TARGETS {
+    assert_eq!(manifest.matches("[[bin]]").count(), targets().count());
+    for (name, _) in targets() {
         let file = format!("fuzz_targets/{name}.rs");
         assert!(
             manifest.contains(&format!("name = \"{name}\"\npath = \"{file}\"")),

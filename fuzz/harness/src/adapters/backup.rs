@@ -9,7 +9,7 @@ use std::io::{self, Read};
 use std::sync::LazyLock;
 
 /// A backup of a cluster with data of all kinds.
-const BACKUP: &[u8] = include_bytes!("../../../adapters/server/golden/version-1.backup");
+const BACKUP: &[u8] = include_bytes!("../../../../adapters/server/golden/version-1.backup");
 const KEY: BackupKey = [7; 32];
 /// Heap limit for an input of the fuzzer: mostly the blocks of an LZ4 frame, which have up to 4 MiB.
 const MAX_HEAP_BYTES: u64 = 24 << 20;
