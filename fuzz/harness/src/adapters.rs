@@ -13,7 +13,7 @@ pub mod resp;
 pub mod script;
 pub mod worlds;
 
-/// The targets of this module, by their names.
+/// The targets of the package in `fuzz/harness/fuzz`, by their names.
 pub const TARGETS: &[(&str, crate::Target)] = &[
     ("acl", acl::run),
     ("applications", applications::run),

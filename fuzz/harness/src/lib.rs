@@ -1,8 +1,8 @@
 //! Fuzz targets: functions that take any bytes and panic when a machine, a codec, a log or the server
 //! misbehaves.
 //!
-//! `fuzz/run` searches for failing inputs with libFuzzer. The test `corpus` replays the inputs in
-//! `fuzz/corpus` in any build. `docs/internals/guides/fuzzing.md` describes both.
+//! `fuzz/run` searches for failing inputs with libFuzzer. The test `corpus` replays the saved inputs in
+//! any build. `docs/internals/guides/fuzzing.md` describes both.
 //!
 //! A target reads its input from front to back, one byte per decision ([`Tape`]). A changed byte then changes
 //! one decision, which helps the fuzzer, and a real run can be written down as an input.
@@ -36,7 +36,7 @@ use std::path::Path;
 /// A function that takes any bytes, and panics when it finds a defect.
 pub type Target = fn(&[u8]);
 
-/// The targets of core, by their names.
+/// The targets of core, by their names. Their package is in `fuzz`.
 pub const TARGETS: &[(&str, Target)] = &[
     ("frame", frame::run),
     ("key_locks", key_locks::run),

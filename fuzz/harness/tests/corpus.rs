@@ -1,16 +1,18 @@
 //! Replays the corpus of each target: inputs that reached new code while fuzzing.
 
-use quorate_fuzz_harness::{replay, target, targets};
-use std::path::{Path, PathBuf};
+use quorate_fuzz_harness::{TARGETS, Target, adapters, replay};
+use std::fs;
+use std::path::Path;
 
-fn corpus_of(target: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../corpus").join(target)
-}
+/// The packages of cargo-fuzz, each with its targets. Their folders are relative to that of the harness.
+const PACKAGES: [(&str, &[(&str, Target)]); 2] = [("..", TARGETS), ("fuzz", adapters::TARGETS)];
 
 #[test]
 fn corpus_reveals_no_defect() {
-    for (name, target) in targets() {
-        assert!(replay(target, [corpus_of(name)]) > 0, "{name} has no corpus");
+    for (package, targets) in PACKAGES {
+        for &(name, target) in targets {
+            assert!(replay(target, [format!("{package}/corpus/{name}")]) > 0, "{name} has no corpus");
+        }
     }
 }
 
@@ -20,7 +22,7 @@ fn each_world_runs_with_few_and_with_many_faults() {
         for step in 0..8_u32 {
             let mut input = vec![position as u8];
             input.extend((0..2_000).map(|at| (at * step) as u8));
-            target("worlds")(&input);
+            adapters::worlds::run(&input);
         }
     }
 }
@@ -29,40 +31,39 @@ fn each_world_runs_with_few_and_with_many_faults() {
 #[test]
 fn regression_inputs_choose_the_machine_in_their_name() {
     let machines = Vec::from_iter(quorate_server_sim::machines());
-    for file in corpus_of("worlds").read_dir().expect("the corpus") {
+    for file in fs::read_dir("fuzz/corpus/worlds").expect("the corpus") {
         let path = file.expect("a file").path();
         let stem = path.file_stem().expect("a name").to_string_lossy();
         let Some(machine) = stem.strip_prefix("crash-") else { continue };
 
-        let position = usize::from(std::fs::read(&path).expect("an input")[0]);
+        let position = usize::from(fs::read(&path).expect("an input")[0]);
         assert_eq!(machines[position % machines.len()].name, machine, "the first byte of {stem}");
     }
 }
 
 #[test]
 fn each_corpus_belongs_to_a_target() {
-    let corpora = Path::new(env!("CARGO_MANIFEST_DIR")).join("../corpus").read_dir().expect("the corpora");
-    for corpus in corpora {
-        let name = corpus.expect("a directory").file_name();
-        assert!(targets().any(|(known, _)| known == name), "{} has no target", name.display());
+    for (package, targets) in PACKAGES {
+        for corpus in fs::read_dir(format!("{package}/corpus")).expect("the corpora") {
+            let name = corpus.expect("a directory").file_name();
+            assert!(targets.iter().any(|(known, _)| *known == name), "{} has no target", name.display());
+        }
     }
 }
 
 #[test]
 fn cargo_fuzz_knows_each_target() {
-    let read =
-        |file: &str| std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file));
-    let manifest = read("Cargo.toml").expect("the manifest");
-    assert_eq!(manifest.matches("[[bin]]").count(), targets().count());
-    for (name, _) in targets() {
-        let file = format!("fuzz_targets/{name}.rs");
-        assert!(
-            manifest.contains(&format!("name = \"{name}\"\npath = \"{file}\"")),
-            "fuzz/Cargo.toml lacks {name}"
-        );
-        assert!(
-            read(&file).is_ok_and(|code| code.contains(&format!("::{name}"))),
-            "{file} runs another target"
-        );
+    for (package, targets) in PACKAGES {
+        let read = |file: &str| fs::read_to_string(Path::new(package).join(file)).expect(file);
+        let manifest = read("Cargo.toml");
+        assert_eq!(manifest.matches("[[bin]]").count(), targets.len());
+        assert!(!manifest.contains("required-features"), "a target in {package} needs a flag");
+
+        for (name, _) in targets {
+            let file = format!("fuzz_targets/{name}.rs");
+            let entry = format!("name = \"{name}\"\npath = \"{file}\"");
+            assert!(manifest.contains(&entry), "{package}/Cargo.toml lacks {name}");
+            assert!(read(&file).contains(&format!("::{name}")), "{file} runs another target");
+        }
     }
 }
