@@ -1,8 +1,10 @@
 //! Replays the corpus of each target: inputs that reached new code while fuzzing.
 
 use quorate_fuzz_harness::{TARGETS, Target, adapters, replay};
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 /// The packages of cargo-fuzz, each with its targets. Their folders are relative to that of the harness.
 const PACKAGES: [(&str, &[(&str, Target)]); 2] = [("..", TARGETS), ("fuzz", adapters::TARGETS)];
@@ -66,4 +68,28 @@ fn cargo_fuzz_knows_each_target() {
             assert!(read(&file).contains(&format!("::{name}")), "{file} runs another target");
         }
     }
+}
+
+/// A package of cargo-fuzz needs nightly and libFuzzer, so this asks for the dependencies of the harness.
+#[test]
+fn targets_of_core_need_no_node_server_or_other_workload() {
+    let manifest = fs::read_to_string("../Cargo.toml").expect("the manifest");
+    let dependencies = Vec::from_iter(manifest.lines().filter(|line| line.starts_with("quorate")));
+    assert_eq!(dependencies, [r#"quorate-fuzz-harness = { path = "harness", default-features = false }"#]);
+
+    let arguments = "tree --frozen --no-default-features --edges=normal --prefix=none --format={lib}:{f}";
+    let output = Command::new(env!("CARGO")).args(arguments.split(' ')).output().expect("cargo starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+    let tree = String::from_utf8_lossy(&output.stdout);
+    let crates = tree.split_whitespace().filter(|name| name.starts_with("quorate_"));
+    let with_features = BTreeSet::from([
+        "quorate_fuzz_harness:",
+        "quorate_sim:world",
+        "quorate_specification:",
+        "quorate_state:",
+        "quorate_support:default,std",
+        "quorate_workloads:",
+    ]);
+    assert_eq!(BTreeSet::from_iter(crates), with_features);
 }
