@@ -134,6 +134,9 @@ def test_lock_survives_a_restart_and_a_malformed_datagram(cluster):
     assert "malformed datagram, 1 in all" in nodes.processes[nodes.ids[0]].line()
 
     ann.ask(f"release {sessions[ann]} printer {token}")
+    # A copy of the earlier request arrives late.
+    ann.number -= 2
+    assert "greater number" in ann.ask(f"acquire {sessions[ann]} printer", status="error")
     assert int(bob.ask(f"acquire {sessions[bob]} printer", nodes.ids[0])) > int(token)
 
 

@@ -75,6 +75,8 @@ pub struct Bank {
     locked_by: BTreeSet<TxId>,
     /// Votes and acknowledgements for the machine.
     answers: Vec<participant::Request>,
+    /// The account may forget only a transaction that it has acknowledged since the start of this process.
+    acknowledged: BTreeSet<TxId>,
     calls: BTreeMap<TxId, Call>,
 }
 
@@ -97,6 +99,7 @@ impl Bank {
             account: codec::decode_exact(&bytes)?,
             locked_by: BTreeSet::new(),
             answers: Vec::new(),
+            acknowledged: BTreeSet::new(),
             calls: BTreeMap::new(),
         })
     }
@@ -177,13 +180,23 @@ impl Service for Bank {
         // task of its own, and make the requests when that task reports.
         if self.answers.iter().any(|answer| matches!(answer, participant::Request::Acknowledge(_))) {
             let participant = driver.machine().participant();
-            self.account.applied.retain(|tx| participant.transactions().any(|active| active == *tx));
+            let has_ended = |tx: &TxId| participant.transactions().all(|active| active != *tx);
+            for tx in self.acknowledged.extract_if(.., has_ended) {
+                self.account.applied.remove(&tx);
+            }
             self.account.save(&self.directory)?;
         }
 
-        for answer in self.answers.drain(..) {
+        for answer in std::mem::take(&mut self.answers) {
+            let result = driver.request(now, ByRole::Participant(answer));
             // A vote is refused if its transaction has aborted meanwhile.
-            let _ = driver.request(now, ByRole::Participant(answer));
+            let participant::Request::Acknowledge(tx) = answer else { continue };
+
+            match result {
+                Ok(_) => _ = self.acknowledged.insert(tx),
+                Err(_) if self.acknowledged.contains(&tx) => {}
+                Err(_) => self.answers.push(answer),
+            }
         }
         Ok(())
     }
