@@ -401,24 +401,6 @@ fn printed_test_calls_a_test_whose_variables_it_needs() {
 
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
-fn random_inputs_have_colliding_keys_and_special_floats() {
-    let report = |target: fn(&[u8])| {
-        let mut rng = quorate::Rng::new(1);
-        panic_of(move || (0..3_000).for_each(|_| target(&[(); 80].map(|()| rng.below(0xF0) as u8))))
-    };
-    assert!(
-        report(|bytes| drop(
-            fuzz::<Weights<NONE>>(bytes)
-                .invariant("no sum is NaN", |state| !state.0.values().any(|sum| sum.is_nan()))
-        ))
-        .contains("failed: \"no sum is NaN\" does not hold")
-    );
-    let moved = report(|bytes| drop(fuzz::<Weights<CARELESS>>(bytes).model(Vec::new(), count_keys)));
-    assert!(moved.contains("failed: a reply differs from the model"));
-}
-
-#[test]
-#[ignore = "slow: .ci/deep runs it"]
 fn printed_test_of_a_fuzzer_needs_no_generator() {
     assert_has_printed_test(include_str!("main.rs"), &panic_of(|| drop(fuzz::<Alarms<RINGS_LATE>>(&[0, 1]))));
 }

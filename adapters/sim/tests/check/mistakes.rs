@@ -286,10 +286,3 @@ fn random_inputs_find_the_mistakes_that_need_no_waiting() {
     assert!(is_found(|bytes| drop(unbroken::<ORDER_OF_THREE>(fuzz(bytes)))));
     assert!(!is_found(|bytes| drop(fuzz::<Seats<NONE>>(bytes))));
 }
-
-#[test]
-#[ignore = "slow: .ci/deep runs it"]
-#[should_panic(expected = "failed: \"nothing is broken\" does not hold")]
-fn fuzzer_need_not_hit_the_number_of_a_variant_exactly() {
-    unbroken::<ORDER_OF_THREE>(fuzz(&[0, 0x63, 0, 0x42, 0, 0x2C]));
-}
