@@ -36,8 +36,9 @@
 //! **A failure explains itself.** It is shrunk, and printed with its cause and as a test. A
 //! [page](report::Page) below `target/` draws it.
 //!
-//! All but [`fuzz`] and [`check_schema`] needs the default feature `simulator`. A fuzz target builds much
-//! faster without it. The feature `world` alone has [`World`], [`Script`], [`explore`] and the reports.
+//! All but [`fuzz`], [`fuzz_with`] and [`check_schema`] needs the default feature `simulator`. A fuzz target
+//! builds much faster without it. The feature `world` alone has [`World`], [`Script`], [`explore`] and the
+//! reports.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(feature = "simulator"), allow(unused, reason = "the simulator shares these modules"))]
 
@@ -59,12 +60,12 @@ pub use base::invariant::{BrokenInvariant, Check, ensure};
 #[cfg(feature = "simulator")]
 pub use checks::protocol::simulate;
 #[cfg(all(feature = "simulator", not(target_family = "wasm")))]
-pub use checks::state::runs::{check, check_corpus, replay, replay_in};
+pub use checks::state::runs::{check, check_corpus, check_corpus_with, check_with, replay, replay_in};
 #[cfg(not(target_family = "wasm"))]
 pub use checks::{
     application::Checkable,
     schema::check_schema,
-    state::{Checker, Failure, Technique, fuzzing::fuzz},
+    state::{Checker, Failure, Technique, fuzzing::fuzz, fuzzing::fuzz_with},
 };
 #[cfg(feature = "world")]
 pub use {

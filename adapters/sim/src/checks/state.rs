@@ -1,12 +1,15 @@
 //! The check of a user's application: alone, under a fuzzer, and in a cluster.
 
+mod clock;
 mod commands;
 mod copies;
+#[cfg(feature = "simulator")]
 mod edits;
 mod erased;
 mod failure;
 mod fields;
 pub(crate) mod fuzzing;
+mod generator;
 #[cfg(feature = "simulator")]
 mod hosts;
 #[cfg(feature = "simulator")]

@@ -86,7 +86,8 @@ fn long_check_shows_progress_and_has_two_budgets() {
 #[ignore = "slow: .ci/deep runs it"]
 fn commands_of_a_corpus_reach_a_cluster() {
     let corpus = tempfile::tempdir().expect("a directory");
-    std::fs::write(corpus.path().join("input"), [0, 0, 77]).expect("a file");
+    // A date, a gap, and `Ok(77)`.
+    std::fs::write(corpus.path().join("input"), [0, 0, 0, 1, 77]).expect("a file");
 
     // Only the clients of a cluster send the one command twice.
     let is_single = |orders: &Orders| orders.by_id.get(&2) != Some(&77);

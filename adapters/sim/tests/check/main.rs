@@ -33,6 +33,9 @@ use support::{assert_has_printed_test, output_of, panic_of};
 
 const NONE: u8 = 0;
 
+/// An input of a fuzzer: a date, a gap, and the command 1.
+const ONE: [u8; 4] = [0, 0, 0, 1];
+
 #[track_caller]
 fn assert_finds(check: Checker<impl Checkable>, invariant: &str) -> String {
     let failure = check.find().expect("the mistake is found");
@@ -129,7 +132,7 @@ fn deadline_that_stays_due_is_found() {
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn endless_tick_ends_a_fuzzer_with_a_report() {
-    let (passes, text) = output_of(&[("QUORATE_CALL_TIMEOUT", "1")], || drop(fuzz::<Alarms<LOOPS>>(&[0, 1])));
+    let (passes, text) = output_of(&[("QUORATE_CALL_TIMEOUT", "1")], || drop(fuzz::<Alarms<LOOPS>>(&ONE)));
     assert!(!passes && text.contains("failed: a call has not returned"));
 }
 
@@ -402,7 +405,7 @@ fn printed_test_calls_a_test_whose_variables_it_needs() {
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn printed_test_of_a_fuzzer_needs_no_generator() {
-    assert_has_printed_test(include_str!("main.rs"), &panic_of(|| drop(fuzz::<Alarms<RINGS_LATE>>(&[0, 1]))));
+    assert_has_printed_test(include_str!("main.rs"), &panic_of(|| drop(fuzz::<Alarms<RINGS_LATE>>(&ONE))));
 }
 
 #[test]
@@ -487,10 +490,10 @@ fn timer_that_floods_the_log_is_found() {
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn fuzzer_does_not_compare_two_applications() {
-    fuzz::<Totals<SWAPS_FIELDS>>(&[0, 1]);
+    fuzz::<Totals<SWAPS_FIELDS>>(&ONE);
     // An input is repeated once it is a second old.
     std::thread::sleep(Duration::from_millis(1_100));
-    fuzz::<Visitors<NONE>>(&[0, 1]);
+    fuzz::<Visitors<NONE>>(&ONE);
 }
 
 /// Flushes a second after its last entry, and so never while it is busy.

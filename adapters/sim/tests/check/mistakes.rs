@@ -1,5 +1,6 @@
 //! Mistakes that are planted in an application, and what `check` and `fuzz` say about them.
 
+use crate::support::fuzz_at_random;
 use quickcheck::{Arbitrary, Gen};
 use quorate::{EntryMeta, State};
 use quorate_sim::{Checker, Failure, Simulation, check, fuzz, replay};
@@ -22,7 +23,7 @@ const CACHE: u8 = 9;
 const IDLE: u8 = 10;
 const LATE_CLOCK: u8 = 11;
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, arbitrary::Arbitrary)]
 enum Command {
     Reserve { seat: u32, guest: String },
     Cancel { seat: u32 },
@@ -266,23 +267,10 @@ fn check_runs_at_the_end_of_its_statement() {
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn random_inputs_find_the_mistakes_that_need_no_waiting() {
-    fn is_found(target: fn(&[u8])) -> bool {
-        let mut rng = quorate::Rng::new(1);
-        let mut input = || {
-            Vec::from_iter(
-                (0..rng.below(24))
-                    .map(|_| [rng.below(5), rng.below(256)][usize::from(rng.below(8) == 0)] as u8),
-            )
-        };
-        (0..3_000).any(|_| {
-            let bytes = input();
-            std::panic::catch_unwind(|| target(&bytes)).is_err()
-        })
-    }
-    assert!(is_found(|bytes| drop(fuzz::<Seats<HASH_ORDER>>(bytes))));
-    assert!(is_found(|bytes| drop(fuzz::<Seats<FORGOTTEN_FIELD>>(bytes))));
-    assert!(is_found(|bytes| drop(fuzz::<Seats<NODE>>(bytes))));
-    assert!(is_found(|bytes| drop(fuzz::<Seats<OVERFLOW>>(bytes))));
-    assert!(is_found(|bytes| drop(unbroken::<ORDER_OF_THREE>(fuzz(bytes)))));
-    assert!(!is_found(|bytes| drop(fuzz::<Seats<NONE>>(bytes))));
+    assert!(fuzz_at_random(|bytes| fuzz::<Seats<HASH_ORDER>>(bytes).find()).is_some());
+    assert!(fuzz_at_random(|bytes| fuzz::<Seats<FORGOTTEN_FIELD>>(bytes).find()).is_some());
+    assert!(fuzz_at_random(|bytes| fuzz::<Seats<NODE>>(bytes).find()).is_some());
+    assert!(fuzz_at_random(|bytes| fuzz::<Seats<OVERFLOW>>(bytes).find()).is_some());
+    assert!(fuzz_at_random(|bytes| unbroken::<ORDER_OF_THREE>(fuzz(bytes)).find()).is_some());
+    assert!(fuzz_at_random(|bytes| fuzz::<Seats<NONE>>(bytes).find()).is_none());
 }

@@ -1,10 +1,17 @@
-//! The ways in which tests read a report.
+//! The ways in which tests get a report, and read it.
 
+use quorate_sim::Failure;
 use std::process::Command;
 
 pub fn panic_of(run: impl FnOnce() + std::panic::UnwindSafe) -> String {
     let panic = std::panic::catch_unwind(run).expect_err("it panics");
     panic.downcast_ref::<String>().expect("with a text").clone()
+}
+
+/// Stands for a fuzzer in its first second: gives a target 3,000 short random inputs, until one fails.
+pub fn fuzz_at_random(mut target: impl FnMut(&[u8]) -> Option<Failure>) -> Option<Failure> {
+    let mut rng = quorate::Rng::new(1);
+    (0..3_000).find_map(|_| target(&Vec::from_iter((0..rng.below(24)).map(|_| rng.next() as u8))))
 }
 
 /// Calls a function in a new process with these variables, once in a test. Returns whether it passes, and all

@@ -1,7 +1,7 @@
 //! Copies of an application that apply the same commands, without a cluster. This is fast, and easy to
 //! shrink.
 
-use super::commands::{Shrink, Step};
+use super::commands::{self, Shrink, Step};
 use super::erased::{AnyState, Application, Command, Opened, Reply};
 use super::regression::Setting;
 use super::timers::{Timers, WallClock};
@@ -29,8 +29,6 @@ const CLOSELY_CHECKED_COMMANDS: usize = 320;
 
 /// After this time, a clock that counts seconds has moved.
 pub(super) const CLOCK_TICK: Duration = Duration::from_millis(1_020);
-/// The time of day at which the cluster time of a copy begins: the start of 2030.
-const FIRST_DAY: WallTime = WallTime::from_unix(Duration::from_secs(1_893_456_000));
 
 type Invariant = (&'static str, Box<dyn Fn(&dyn AnyState) -> bool + Send + Sync>);
 
@@ -105,6 +103,14 @@ pub(super) struct Observation {
     pub(super) reply: String,
     pub(super) state: Option<String>,
     pub(super) time: Timestamp,
+    pub(super) wall_time: WallTime,
+}
+
+impl Observation {
+    /// An entry of which nothing else is known yet.
+    pub(super) fn at(entry: EntryMeta) -> Self {
+        Self { time: entry.time, wall_time: entry.wall_time, ..Self::default() }
+    }
 }
 
 /// Commands whose last one violates an invariant.
@@ -317,14 +323,12 @@ impl Copies {
         seen: &mut Vec<Observation>,
     ) -> Result<Timers<'_>, BrokenInvariant> {
         self.begin(steps);
-        let (mut copy, mut entries) = (
-            Instance::open(self.application)?,
-            vec![entry_of(0, Timestamp::default(), self.application.version)],
-        );
+        let mut copy = Instance::open(self.application)?;
+        let mut entries = Vec::with_capacity(steps.len() + 1);
+        entries.push(commands::origin(self.application.version));
         let (claims, models): (&[_], &[_]) =
             if mode == Mode::Original { (&self.claims, &self.models) } else { (&[], &[]) };
         let mut models = Vec::from_iter(models.iter().map(|new| new()));
-        entries.reserve(steps.len());
         let mut state_bytes = 0;
 
         for at in 0..=steps.len() {
@@ -332,9 +336,11 @@ impl Copies {
             let step = at.checked_sub(1).map(|at| &steps[at]);
             if let Some(step) = step {
                 self.note_call();
+                // The state may panic when it is asked for its deadline.
                 seen.push(Observation::default());
-                seen[at].time = step.time(entries[at - 1].time, &*copy.state);
-                entries.push(entry_of(at, seen[at].time, self.application.version));
+                entries.push(step.entry(entries[at - 1], &*copy.state));
+                seen[at] = Observation::at(entries[at]);
+
                 let mode = if has_state || sampling == Sampling::Dense { mode } else { Mode::Original };
                 let reply;
                 (reply, seen[at].reply) = copy.apply(entries[at], &step.command, mode)?;
@@ -370,7 +376,8 @@ impl Copies {
                 }
             }
         }
-        Ok(Timers { copies: self, copy, claims, last: entries[steps.len()], commands: steps.len() })
+        let last = entries[steps.len()];
+        Ok(Timers { copies: self, copy, claims, last_command: last, last })
     }
 
     /// Checks a state, and returns the text by which it is compared.
@@ -513,18 +520,6 @@ impl Instance {
         restored.commit(last.index)?;
         if self.application.is_durable { restored.crashed() } else { Ok(restored) }
     }
-}
-
-/// The earlier of the two deadlines of a state, in the cluster time of a copy.
-pub(super) fn next_deadline(state: &dyn AnyState) -> Option<Timestamp> {
-    let wall_deadline = state.wall_deadline().map(|time| Timestamp::default().after(time.since(FIRST_DAY)));
-    state.deadline().into_iter().chain(wall_deadline).min()
-}
-
-/// The entry of a step.
-pub(super) fn entry_of(step: usize, time: Timestamp, version: u8) -> EntryMeta {
-    let wall_time = FIRST_DAY.after(time.since(Timestamp::default()));
-    EntryMeta { index: CommandIndex::new(step as u64), time, wall_time, version }
 }
 
 /// The position of the first observation in which two copies differ, and the difference.

@@ -66,46 +66,6 @@ impl Editor {
     }
 }
 
-/// Edits a command of a fuzzer. Its floats become special, and half of its other fields repeat one of the
-/// first fields of the input, which `earlier` collects.
-pub(super) fn edit_input(fields: &mut [Field], earlier: &mut Vec<Field>, mut rng: Rng) {
-    for field in fields {
-        let alike = Vec::from_iter(earlier.iter().filter(|other| other.kind == field.kind));
-        match (&field.value, alike.get(rng.below(alike.len() as u64) as usize), rng.below(8)) {
-            (Scalar::Shape(_), ..) => {}
-            (Scalar::Float(_), ..) => field.value = special_float(field.kind, &mut rng),
-            (_, Some(other), 0) => field.value = twin(&other.value, &mut rng),
-            (_, Some(other), 1..=4) => field.value = other.value.clone(),
-            (..) if alike.len() < 3 => earlier.push(field.clone()),
-            (..) => {}
-        }
-    }
-}
-
-/// Replaces integers by little-endian ones from `bytes`, and returns the number of bytes that this takes.
-///
-/// A fuzzer copies the operands of comparisons into its input. As a varint, such an operand would be another
-/// number.
-pub(super) fn read_integers(fields: &mut [Field], bytes: &[u8]) -> usize {
-    let mut at = 0;
-    for field in fields {
-        let width = match field.kind {
-            "u16" | "i16" => 2,
-            "u32" | "i32" => 4,
-            "u64" | "i64" => 8,
-            _ => continue,
-        };
-        let Some(part) = bytes.get(at..at + width) else { break };
-        at += width;
-
-        let is_negative = field.kind.starts_with('i') && part[width - 1] >= 0x80;
-        let mut extended = [if is_negative { 0xFF } else { 0 }; 16];
-        extended[..width].copy_from_slice(part);
-        field.value = Scalar::Integer(i128::from_le_bytes(extended));
-    }
-    at
-}
-
 const fn size(value: &Scalar) -> Option<i128> {
     match value {
         Scalar::Integer(number) => Some(*number),

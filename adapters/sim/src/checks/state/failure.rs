@@ -1,13 +1,14 @@
 //! What a failed check tells its user: a text, a test and a page.
 
-use super::commands;
+use super::clock::{Clock, date_of};
+use super::commands::{self, Step};
 use super::copies::{Copies, Flaw, Observation, cut_off};
 use super::regression;
 use super::shrink::shrink;
 use crate::BrokenInvariant;
 use crate::base::laws;
 use crate::base::text::{repeat_test, test_name};
-use quorate::Timestamp;
+use quorate::WallTime;
 use std::fmt::{self, Debug, Write};
 use std::time::Duration;
 
@@ -195,16 +196,29 @@ fn listing(Flaw { steps, copies, .. }: &Flaw) -> String {
             [one, ..] if !one.is_empty() => format!(" -> {one}"),
             _ => String::new(),
         };
-        let gap = copies[0][number].time.since(copies[0][number - 1].time);
-        let is_known = copies[0][number].time != Timestamp::default();
-        let gap = if is_known { gap } else { Duration::from_millis(step.gap_millis()) };
-        let gap = (gap != Duration::from_millis(1)).then(|| format!("after {gap:?}: "));
-        let _ = writeln!(
-            text,
-            "  {number:>3} {}{}{reply}",
-            gap.unwrap_or_default(),
-            cut_off(&format!("{:?}", step.command))
-        );
+        let when = when(step, &copies[0][number - 1], &copies[0][number]);
+        let _ = writeln!(text, "  {number:>3} {when}{}{reply}", cut_off(&format!("{:?}", step.command)));
     }
     text
+}
+
+/// The gap before a command and its time of day, unless they are the usual ones.
+fn when(step: &Step, last: &Observation, seen: &Observation) -> String {
+    // A copy that has hung or failed earlier has not noted the times.
+    let is_known = seen.wall_time != WallTime::default();
+    let mut parts = Vec::new();
+
+    let gap = if is_known { seen.time.since(last.time) } else { step.gap() };
+    if gap != Duration::from_millis(1) {
+        parts.push(format!("after {gap:?}"));
+    }
+
+    match step.clock {
+        Clock::Runs => {}
+        Clock::Jumps { millis } => parts.push(format!("the clock jumps by {millis} ms")),
+        Clock::Shows(time) if time < last.wall_time => parts.push(format!("back at {}", date_of(time))),
+        Clock::Shows(time) => parts.push(format!("at {}", date_of(time))),
+    }
+
+    if parts.is_empty() { String::new() } else { parts.join(", ") + ": " }
 }

@@ -1,15 +1,19 @@
 //! The check of one input of a fuzzer.
 
-use super::commands::{self, Step};
+use super::commands::Step;
 use super::copies::{CLOCK_TICK, Copies, Flaw, Observation, Sampling};
 use super::failure::{Failure, Origin};
+use super::generator::{Generator, Input};
 use super::{Checkable, Checker, Run};
 use crate::base::watchdog::Watchdog;
+use arbitrary::{Arbitrary, Unstructured};
+use quorate_state::StateMachine;
 use std::cell::RefCell;
 use std::panic::Location;
 use std::time::Instant;
 
-/// Checks an application with the input of a fuzzer, at the end of its statement.
+/// Checks an application with the input of a fuzzer, at the end of its statement. The commands come from
+/// their [`Arbitrary`], derived or written by hand.
 ///
 /// ```ignore
 /// libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
@@ -17,19 +21,49 @@ use std::time::Instant;
 /// });
 /// ```
 ///
-/// The commands are decoded from the bytes, so they need no generator, and may be any values of their type.
-/// Two copies apply them under the laws of [`check`](crate::check). New processes and clusters are left to
-/// [`check_corpus`](crate::check_corpus), so a fuzz target can do without the feature `simulator`.
+/// The input also chooses the date, the time between the commands, and jumps of the clock. One input in eight
+/// is continued by up to 320 further commands of the generator, so that collections fill.
+///
+/// Copies apply the commands under the laws of [`check`](crate::check), and one restarts from snapshots. New
+/// processes and clusters are left to [`check_corpus`](crate::check_corpus), so a fuzz target can do without
+/// the feature `simulator`.
 ///
 /// # Panics
 /// With the [`Failure`], after it is shrunk. A call that does not return within 20 s ends the process.
 #[track_caller]
-pub fn fuzz<A: Checkable>(bytes: &[u8]) -> Checker<A> {
-    Checker::new("fuzz", run_of(bytes.to_vec()))
+pub fn fuzz<A>(bytes: &[u8]) -> Checker<A>
+where
+    A: Checkable + StateMachine<Command: for<'a> Arbitrary<'a>>,
+{
+    Checker::new("fuzz", run_of(bytes, Generator::new(|input| input.arbitrary::<A::Command>())))
 }
 
-fn run_of(bytes: Vec<u8>) -> Run {
-    Box::new(move |copies| copies.fuzz(&bytes))
+/// As [`fuzz`], with a function that generates a command. It may live in another crate than the command,
+/// which can then be `no_std`. An error of the generator skips that command.
+///
+/// ```ignore
+/// fn command(input: &mut Unstructured) -> arbitrary::Result<Command> {
+///     Ok(Command::Reserve(input.int_in_range(0..=59)?, input.arbitrary()?))
+/// }
+///
+/// libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
+///     quorate_sim::fuzz_with::<Seats>(bytes, command);
+/// });
+/// ```
+///
+/// # Panics
+/// As [`fuzz`] does.
+#[track_caller]
+pub fn fuzz_with<A: Checkable>(
+    bytes: &[u8],
+    generate: impl Fn(&mut Unstructured<'_>) -> arbitrary::Result<A::Command> + Send + Sync + 'static,
+) -> Checker<A> {
+    Checker::new("fuzz_with", run_of(bytes, Generator::new(generate)))
+}
+
+fn run_of(bytes: &[u8], generator: Generator) -> Run {
+    let bytes = bytes.to_vec();
+    Box::new(move |copies| copies.fuzz(&bytes, &generator))
 }
 
 /// An input that has passed.
@@ -42,16 +76,28 @@ struct Remembered {
 }
 
 impl Copies {
-    fn fuzz(&self, bytes: &[u8]) -> Option<Failure> {
-        let _watchdog =
-            Watchdog::start(self.call_timeout, "Pass the input to `replay` to see its commands.".into());
-        let steps = commands::decode(self.application, bytes, commands::MAX_FUZZED);
+    fn fuzz(&self, bytes: &[u8], generator: &Generator) -> Option<Failure> {
+        let advice = "`check_corpus` on the folder of the input shows its commands.";
+        let _watchdog = Watchdog::start(self.call_timeout, advice.into());
 
-        let flaw = match self.examine(&steps, Sampling::Sparse) {
-            Ok(seen) => self.examine_remembered(steps, seen)?,
-            Err(flaw) => flaw,
-        };
+        let flaw = self.examine_input(generator.read(bytes))?;
         Some(Failure::of(self, flaw, &Origin::here(None), None))
+    }
+
+    fn examine_input(&self, Input { steps, is_continued }: Input) -> Option<Flaw> {
+        let seen = match self.examine(&steps, Sampling::Sparse) {
+            Ok(seen) => seen,
+            Err(flaw) => return Some(flaw),
+        };
+
+        // The fuzzer keeps the first input that takes a branch a certain number of times. It cannot build on
+        // random commands, since each mutation replaces them. With a third copy, their counts differ from
+        // those of an input that spells its way to the same branch, so the fuzzer still keeps that one.
+        if is_continued && let Some(flaw) = self.compare_again(&steps, &seen, Sampling::Sparse) {
+            return Some(flaw);
+        }
+
+        self.examine_remembered(steps, seen)
     }
 
     /// A fuzzer cannot wait for the clock. So one input a second is kept, and repeated during a later one.

@@ -1,5 +1,6 @@
 //! Lists of commands from a seed.
 
+use super::clock::Clock;
 use super::commands::{Shrink, Step};
 use super::edits::Editor;
 use super::erased::{Application, Command};
@@ -11,9 +12,11 @@ const POOL: usize = 48;
 /// The commands of each size that an editor learns from. They suffice for a variant that one in 500 has.
 const SAMPLES: usize = 4_000;
 
+pub(super) type Generate = dyn Fn(&mut Gen) -> Command + Send + Sync;
+
 /// Two random keys are hardly ever equal. So most commands are shrunk at random, which makes their keys small
 /// and equal.
-pub(super) fn pool(seed: u64, generate: fn(&mut Gen) -> Command, shrink: Shrink) -> Vec<Command> {
+pub(super) fn pool(seed: u64, generate: &Generate, shrink: Shrink) -> Vec<Command> {
     let mut rng = Rng::new(seed);
     let mut generator = generator(seed);
     let command = |_| {
@@ -30,11 +33,7 @@ pub(super) fn pool(seed: u64, generate: fn(&mut Gen) -> Command, shrink: Shrink)
 
 /// Many short lists, because some mistakes need the first state, and a few longer ones. Each has only some
 /// commands of the pool (swarm testing).
-pub(super) fn lists(
-    seed: u64,
-    generate: fn(&mut Gen) -> Command,
-    shrink: Shrink,
-) -> impl Iterator<Item = Vec<Step>> {
+pub(super) fn lists(seed: u64, generate: &Generate, shrink: Shrink) -> impl Iterator<Item = Vec<Step>> {
     let (pool, mut rng) = (pool(seed, generate, shrink), Rng::new(!seed));
     std::iter::repeat_n(4, 40).chain([8, 8, 8, 8, 16, 16, 40, 120]).map(move |len| {
         let (first, kinds) =
@@ -42,14 +41,14 @@ pub(super) fn lists(
         let gaps = [1, 16][rng.below(2) as usize];
         let step = |_| {
             let command = pool[(first + rng.below(kinds)) as usize % POOL].clone();
-            Step { gap: rng.below(gaps) as u8, command }
+            Step::new(rng.below(gaps) as u8, command)
         };
         (0..len).map(step).collect()
     })
 }
 
 /// Commands from which an [`Editor`] learns the range of each field. They are the same for all seeds.
-pub(super) fn samples(generate: fn(&mut Gen) -> Command) -> impl Iterator<Item = Command> {
+pub(super) fn samples(generate: &Generate) -> impl Iterator<Item = Command> {
     (0..3).map(generator).flat_map(move |mut generator| (0..SAMPLES).map(move |_| generate(&mut generator)))
 }
 
@@ -57,13 +56,13 @@ pub(super) fn samples(generate: fn(&mut Gen) -> Command) -> impl Iterator<Item =
 pub(super) fn edited_lists(
     application: &'static Application,
     seed: u64,
-    generate: fn(&mut Gen) -> Command,
+    generate: &Generate,
     editor: &Editor,
 ) -> impl Iterator<Item = Vec<Step>> {
     let (mut rng, mut generator) = (Rng::new(seed), generator(seed));
     [4, 6, 16].into_iter().cycle().map(move |len| {
         let gaps = [1, 4, 16][rng.below(3) as usize];
-        let step = |_| Step { gap: rng.below(gaps) as u8, command: generate(&mut generator) };
+        let step = |_| Step::new(rng.below(gaps) as u8, generate(&mut generator));
         let mut steps = Vec::from_iter((0..len).map(step));
         let mut edit = editor.for_list(&mut rng);
         for step in &mut steps {
@@ -71,6 +70,22 @@ pub(super) fn edited_lists(
         }
         steps
     })
+}
+
+/// Gives a list its first date. In half of the lists, the clock also jumps during some of the gaps. Commands
+/// without gaps get no jumps, so they can fill a collection whose items expire.
+pub(super) fn set_clocks(steps: &mut [Step], rng: &mut Rng) {
+    let Some((first, rest)) = steps.split_first_mut() else { return };
+    first.clock = Clock::on_any_date(rng);
+    if rng.below(2) == 0 {
+        return;
+    }
+
+    for step in rest {
+        if step.gap != 0 && rng.below(3) == 0 {
+            step.clock = Clock::jump(rng.next() as u8);
+        }
+    }
 }
 
 fn generator(seed: u64) -> Gen {

@@ -8,7 +8,7 @@ use super::commands::Step;
 use super::copies::{Copies, DEFAULT_SEEDS, Flaw, Observation, Sampling};
 use super::erased::Command;
 use super::fields::Scalar;
-use super::lists;
+use super::lists::{self, Generate};
 use super::search::Tried;
 use crate::report::selected;
 use quickcheck::Gen;
@@ -98,11 +98,7 @@ type Variants = BTreeMap<Option<u64>, Vec<Command>>;
 
 impl Copies {
     /// Returns the first flaw, with its seed.
-    pub(super) fn examine_long_lists(
-        &self,
-        generate: fn(&mut Gen) -> Command,
-        tried: &mut Tried,
-    ) -> Option<(u64, Flaw)> {
+    pub(super) fn examine_long_lists(&self, generate: &Generate, tried: &mut Tried) -> Option<(u64, Flaw)> {
         let mut candidates =
             Vec::from_iter(selected(0..self.seeds).map(|seed| Candidate { seed, ..Candidate::default() }));
         let mut generator = Gen::from_size_and_seed(8, 0);
@@ -215,8 +211,11 @@ fn list(seed: u64, len: usize, generated: &Variants, pool: &Variants) -> Vec<Ste
             Some(pooled) if is_pooled => &pooled[rng.below(pooled.len() as u64) as usize],
             Some(_) | None => fresh.next().expect("a cycle does not end"),
         };
-        steps.push(Step { gap: rng.below(gaps) as u8, command: Arc::clone(command) });
+        steps.push(Step::new(rng.below(gaps) as u8, Arc::clone(command)));
     }
+
+    // The date must not depend on the length either.
+    lists::set_clocks(&mut steps, &mut Rng::new(seed.rotate_left(32)));
     steps
 }
 

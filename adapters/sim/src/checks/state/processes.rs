@@ -6,7 +6,7 @@
 //! results, and this one does the job and ends the process.
 
 use super::commands::{self, Step};
-use super::copies::{Copies, Flaw, Instance, Mode, Observation, Sampling, entry_of, first_difference};
+use super::copies::{Copies, Flaw, Instance, Mode, Observation, Sampling, first_difference};
 use super::hosts::{self, HOSTS, Host, Library, Reads};
 use super::{Failure, Technique, failed};
 use crate::base::directory::Scratch;
@@ -15,7 +15,7 @@ use crate::base::panics;
 use crate::base::text::paragraph;
 use crate::base::watchdog::Watchdog;
 use crate::{BrokenInvariant, Check};
-use quorate::{CommandIndex, Timestamp, codec};
+use quorate::{CommandIndex, EntryMeta, codec};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::cell::{Cell, RefCell};
 use std::io::{self, Write};
@@ -78,8 +78,8 @@ struct Task {
     /// The number of commands before the snapshot. Without one, the second process starts from the beginning,
     /// so that a first state which depends on the host differs.
     split: Option<usize>,
-    /// The first process writes it, with its time.
-    snapshot: Option<(Vec<u8>, Timestamp)>,
+    /// The first process writes it.
+    snapshot: Option<Vec<u8>>,
     seen: Vec<Observation>,
 }
 
@@ -328,37 +328,37 @@ impl Copies {
     }
 
     fn perform(&self, Task { commands, split, snapshot, seen }: &mut Task, sampling: Sampling) -> Check {
-        let steps = commands::decode(self.application, commands, usize::MAX);
+        let steps = commands::decode(self.application, commands)
+            .ok_or_else(|| BrokenInvariant::new(laws::READABLE_COMMAND, "a command cannot be decoded"))?;
         self.begin(&steps);
+
         let first = split.filter(|_| snapshot.is_some()).unwrap_or(0);
-        let mut reply = seen.drain(first..).next().unwrap_or_default().reply;
-        let (mut copy, mut time) = match snapshot {
-            Some((bytes, time)) => {
-                let restored = Instance::restore(self.application, self.application.version, bytes);
-                (restored.map_err(failed("restore"))?, *time)
+        let Observation { mut reply, time, wall_time, .. } = seen.drain(first..).next().unwrap_or_default();
+        let version = self.application.version;
+        let (mut copy, mut entry) = match snapshot {
+            Some(bytes) => {
+                let copy = Instance::restore(self.application, version, bytes).map_err(failed("restore"))?;
+                (copy, EntryMeta { index: CommandIndex::new(first as u64), time, wall_time, version })
             }
-            None => (Instance::open(self.application)?, Timestamp::default()),
+            None => (Instance::open(self.application)?, commands::origin(version)),
         };
+
         for at in first..=steps.len() {
             if at > first {
                 self.note_call();
-                time = steps[at - 1].time(time, &*copy.state);
-                (_, reply) = copy.apply(
-                    entry_of(at, time, self.application.version),
-                    &steps[at - 1].command,
-                    Mode::Original,
-                )?;
+                entry = steps[at - 1].entry(entry, &*copy.state);
+                (_, reply) = copy.apply(entry, &steps[at - 1].command, Mode::Original)?;
             }
-            copy.commit(CommandIndex::new(at as u64))?;
+            copy.commit(entry.index)?;
             let state = sampling.includes(at, steps.len()).then(|| (self.describe)(&*copy.state));
-            seen.push(Observation { reply: reply.clone(), state, time });
+            seen.push(Observation { reply: reply.clone(), state, ..Observation::at(entry) });
             if Some(at) == *split && snapshot.is_none() {
                 let mut bytes = Vec::new();
                 copy.state
                     .snapshot(self.application.version)
                     .and_then(|write| write(&mut bytes))
                     .map_err(failed("snapshot"))?;
-                *snapshot = Some((bytes, time));
+                *snapshot = Some(bytes);
             }
         }
         Ok(())

@@ -52,7 +52,7 @@ pub(super) fn test_of(copies: &Copies, test: Option<&str>, input: &[u8]) -> Stri
         (format!("b\"{}\"", input.escape_ascii()), test.and_then(|test| test.rsplit("::").next()));
     let (calls, portable): (Vec<_>, Vec<_>) =
         copies.settings.iter().map(|it| it.source(test.unwrap_or("main"))).unzip();
-    let is_search = matches!(copies.settings[0].name, "check" | "check_corpus");
+    let is_search = copies.settings[0].name.starts_with("check");
     if let Some(test) = test.filter(|_| is_search && portable.contains(&false)) {
         return as_test(&format!(
             "quorate_sim::replay_in({test}, {:?}, {bytes});",

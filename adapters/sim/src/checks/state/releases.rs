@@ -1,17 +1,16 @@
 //! Two releases of an application that share a log: copies change from one to the other and back, until the
 //! upgrade is finished. Without the code of an old release, the new one stands in for it.
 
-use super::commands::Step;
-use super::copies::{Copies, Flaw, Instance, Observation, entry_of, first_difference};
+use super::commands::{self, Step};
+use super::copies::{Copies, Flaw, Instance, Observation, first_difference};
 use super::erased::{Application, Command, Data, Reply};
 use super::{answer_of, failed};
 use crate::base::directory::Scratch;
 use crate::base::laws;
 use crate::base::panics;
 use crate::{BrokenInvariant, ensure};
-use quorate::{EntryMeta, Event, Timestamp};
+use quorate::{EntryMeta, Event};
 use std::ops::Range;
-use std::time::Duration;
 
 /// Only this many earlier versions are tried.
 const MAX_VERSIONS: u8 = 8;
@@ -103,7 +102,7 @@ fn follow(
         Schedule::First => Release::New(Instance::open(copies.application)?),
         Schedule::Last | Schedule::Restoring | Schedule::Alternating => Release::Old(Instance::open(old)?),
     };
-    let (mut last, mut time) = (EntryMeta::default(), Timestamp::default());
+    let mut last = commands::origin(1);
     for (at, step) in steps.iter().enumerate() {
         copies.note_call();
         let is_old = matches!(node, Release::Old(_));
@@ -115,9 +114,9 @@ fn follow(
                 Release::New(copy) => Release::Old(pass_on(copy, old, last, keeps_files)?),
             };
         }
-        time = time.after(Duration::from_millis(step.gap_millis()));
-        let entry =
-            entry_of(at + 1, time, if at < old_steps { old_version } else { copies.application.version });
+
+        let version = if at < old_steps { old_version } else { copies.application.version };
+        let entry = EntryMeta { version, ..step.entry_at(last, last.time.after(step.gap())) };
         // The cluster refuses a command of a later version.
         let command =
             Some(&step.command).filter(|command| (copies.application.version_of)(command) <= entry.version);
@@ -134,7 +133,7 @@ fn follow(
                     copies.application.decode_reply,
                     "the new release cannot decode a reply",
                 )?;
-                Observation { reply: format!("{:?}", (reply, events)), state: None, time }
+                Observation { reply: format!("{:?}", (reply, events)), ..Observation::at(entry) }
             }
             Release::New(new) => {
                 let (reply, events) = apply(new, (last, entry), command)?;
@@ -145,7 +144,8 @@ fn follow(
                 let digest = new.state.digest(entry.version).map_err(failed("digest"))?;
                 let text = (at >= old_steps).then(|| copies.inspect(&*new.state)).transpose()?;
                 let state = text.filter(|text| !text.is_empty());
-                Observation { reply, state: state.or(digest.map(|digest| format!("Digest({digest})"))), time }
+                let state = state.or(digest.map(|digest| format!("Digest({digest})")));
+                Observation { reply, state, ..Observation::at(entry) }
             }
         });
         last = entry;

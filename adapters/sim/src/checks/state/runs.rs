@@ -4,12 +4,15 @@ use super::commands::{self, Step};
 use super::copies::{Copies, Sampling};
 use super::erased::Command;
 use super::failure::{Failure, Origin};
-use super::{Checkable, Checker, lists, page, processes};
+use super::generator::Generator;
+use super::{Checkable, Checker, Run, lists, page, processes};
 use crate::base::watchdog::LOOKS;
 use crate::checks::replicas;
 use crate::report::Page;
 use crate::{Outcome, Simulation, Violation};
+use arbitrary::Unstructured;
 use quickcheck::{Arbitrary, Gen};
+use quorate::Rng;
 use quorate_state::StateMachine;
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
@@ -33,8 +36,9 @@ struct Replayed {
 
 thread_local!(static REPLAYED: Cell<Option<Replayed>> = const { Cell::new(None) });
 
-/// Checks a [`State`](quorate::State), or a [`StateMachine`] on disk, with commands from [`Arbitrary`]. The
-/// check runs at the end of its statement.
+/// Checks a [`State`](quorate::State), or a [`StateMachine`] on disk, with commands from quickcheck's
+/// [`Arbitrary`]. The check runs at the end of its statement. [`check_with`] takes the generator of a fuzz
+/// target instead.
 ///
 /// ```
 /// use quorate::{EntryMeta, State};
@@ -58,7 +62,8 @@ thread_local!(static REPLAYED: Cell<Option<Replayed>> = const { Cell::new(None) 
 /// First, copies of the application apply the lists of commands of each [seed](Checker::seeds). They must
 /// agree, also a second later, and also if one restarts from snapshots, crashes before a commit, or resumes
 /// in [a new process](crate::Technique::NewProcesses). Each must keep the [laws](quorate::State#laws) of
-/// timers and versions. Some lists have thousands of commands.
+/// timers and versions. Some lists have thousands of commands. The time of day begins on any date, and jumps
+/// in both directions.
 ///
 /// Then a few [clusters](Checker::clusters) of real replicas run it under faults of networks, disks, jobs and
 /// processes. Replicas must agree, no acknowledged command may be lost or applied twice, and replies and
@@ -74,10 +79,50 @@ pub fn check<A: Checkable + StateMachine<Command: Arbitrary>>() -> Checker<A> {
     let run = |mut copies: Copies| {
         copies.shrink = shrink::<A>;
         copies.watch_unless_replayed(|copies, origin| {
-            copies.search(generate::<A>, Copies::simulate::<A>, origin)
+            copies.search(&generate::<A>, Copies::simulate::<A>, origin)
         })
     };
     Checker::new("check", Box::new(run))
+}
+
+/// As [`check`], with a generator for the crate `arbitrary`, which a [fuzz target](crate::fuzz_with) can
+/// share. For a command that implements [`arbitrary::Arbitrary`], it is `|input| input.arbitrary()`.
+///
+/// ```
+/// # #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+/// # struct Seats(std::collections::BTreeSet<u8>);
+/// # impl quorate::State for Seats {
+/// #     type Command = u8;
+/// #     type Reply = bool;
+/// #     fn apply(&mut self, _: quorate::EntryMeta, seat: &u8) -> bool {
+/// #         *seat < 50 && self.0.insert(*seat)
+/// #     }
+/// # }
+/// fn seat(input: &mut arbitrary::Unstructured) -> arbitrary::Result<u8> {
+///     input.int_in_range(0..=59)
+/// }
+///
+/// quorate_sim::check_with::<Seats>(seat).seeds(3).clusters(1);
+/// ```
+///
+/// The generator gets 256 random bytes for each command. If it returns an error, it gets other ones.
+///
+/// # Panics
+/// As [`check`] does, or if the generator returns only errors.
+#[track_caller]
+pub fn check_with<A: Checkable>(
+    generate: impl Fn(&mut Unstructured<'_>) -> arbitrary::Result<A::Command> + Send + Sync + 'static,
+) -> Checker<A> {
+    let generator = Generator::new(generate);
+    let generate = move |random: &mut Gen| {
+        // One in ten of quickcheck's numbers is a special one, so a single number would be a poor seed.
+        let seed = quorate::codec::digest(&<[u64; 4]>::arbitrary(random));
+        generator.command(&mut Rng::new(seed))
+    };
+
+    let search =
+        move |copies: &Arc<Copies>, origin: &Origin| copies.search(&generate, Copies::simulate::<A>, origin);
+    Checker::new("check_with", Box::new(|copies| copies.watch_unless_replayed(search)))
 }
 
 /// As [`check`], with the commands of the corpus that a [`fuzz`](crate::fuzz) target has left in `directory`.
@@ -88,21 +133,41 @@ pub fn check<A: Checkable + StateMachine<Command: Arbitrary>>() -> Checker<A> {
 /// # Panics
 /// With the first [`Failure`], or if the directory has no input with a command.
 #[track_caller]
-pub fn check_corpus<A: Checkable>(directory: impl Into<PathBuf>) -> Checker<A> {
-    let directory = directory.into();
+pub fn check_corpus<A>(directory: impl Into<PathBuf>) -> Checker<A>
+where
+    A: Checkable + StateMachine<Command: for<'a> arbitrary::Arbitrary<'a>>,
+{
+    let generator = Generator::new(|input| input.arbitrary::<A::Command>());
+    Checker::new("check_corpus", search_corpus::<A>(directory.into(), generator))
+}
+
+/// As [`check_corpus`], for a target that calls [`fuzz_with`](crate::fuzz_with) with this generator.
+///
+/// # Panics
+/// As [`check_corpus`] does.
+#[track_caller]
+pub fn check_corpus_with<A: Checkable>(
+    directory: impl Into<PathBuf>,
+    generate: impl Fn(&mut Unstructured<'_>) -> arbitrary::Result<A::Command> + Send + Sync + 'static,
+) -> Checker<A> {
+    Checker::new("check_corpus_with", search_corpus::<A>(directory.into(), Generator::new(generate)))
+}
+
+fn search_corpus<A: Checkable>(directory: PathBuf, generator: Generator) -> Run {
     let search = move |copies: &Arc<Copies>, origin: &Origin| {
-        let lists = copies.read_corpus(&directory).unwrap_or_else(|error| {
+        let lists = copies.read_corpus(&directory, &generator).unwrap_or_else(|error| {
             panic!("cannot read the corpus {}: {error}; run the fuzzer first", directory.display())
         });
         copies.search_corpus(&lists, Copies::simulate::<A>, origin)
     };
-    Checker::new("check_corpus", Box::new(|copies| copies.watch_unless_replayed(search)))
+    Box::new(|copies| copies.watch_unless_replayed(search))
 }
 
-/// Repeats the commands of a [`Failure`], or an input of a fuzzer. This takes a second, to notice a clock.
+/// Repeats the commands of a [`Failure`]. The bytes hold them as the log does, so they depend on no
+/// generator. This takes a second, to notice a clock.
 ///
 /// # Panics
-/// With the [`Failure`].
+/// With the [`Failure`], or if the bytes are no commands of this application.
 #[track_caller]
 pub fn replay<A: Checkable>(bytes: &[u8]) -> Checker<A> {
     let bytes = bytes.to_vec();
@@ -129,7 +194,7 @@ impl<A: Checkable + StateMachine<Command: Arbitrary>> Checker<A> {
     #[must_use]
     pub fn simulate(mut self, simulation: Simulation) -> Outcome {
         let (copies, _) = self.pending.0.take().expect("a check runs once");
-        Arc::new(copies).simulate::<A>(&lists::pool(simulation.seed, generate::<A>, shrink::<A>), simulation)
+        Arc::new(copies).simulate::<A>(&lists::pool(simulation.seed, &generate::<A>, shrink::<A>), simulation)
     }
 }
 
@@ -148,7 +213,13 @@ pub(super) type RunCluster = fn(&Arc<Copies>, &[Command], Simulation) -> Outcome
 
 impl Copies {
     fn replay(self, bytes: &[u8]) -> Option<Failure> {
-        let steps = commands::decode(self.application, bytes, usize::MAX);
+        let steps = commands::decode(self.application, bytes).unwrap_or_else(|| {
+            panic!(
+                "these bytes are no commands of `{}`: if their type has changed, print the test again; \
+                 for an input of a fuzzer, call `check_corpus`",
+                self.application.name()
+            )
+        });
         self.watch(move |copies, origin| {
             let flaw = (0..REPLAYS)
                 .find_map(|_| copies.examine(&steps, Sampling::Dense).err())
@@ -158,15 +229,14 @@ impl Copies {
         })
     }
 
-    fn read_corpus(&self, directory: &Path) -> io::Result<Vec<Vec<Step>>> {
+    fn read_corpus(&self, directory: &Path, generator: &Generator) -> io::Result<Vec<Vec<Step>>> {
         let mut inputs = Vec::new();
         for entry in fs::read_dir(directory)? {
             inputs.push(fs::read(entry?.path())?);
         }
         inputs.sort();
 
-        let lists =
-            inputs.iter().map(|bytes| commands::decode(self.application, bytes, commands::MAX_FUZZED));
+        let lists = inputs.iter().inspect(|_| self.note_call()).map(|bytes| generator.read(bytes).steps);
         let lists = Vec::from_iter(lists.filter(|steps| !steps.is_empty()));
         if lists.is_empty() { Err(io::Error::other("it has no commands")) } else { Ok(lists) }
     }

@@ -6,12 +6,13 @@ use super::edits::Editor;
 use super::erased::Command;
 use super::failure::{Failure, Origin};
 use super::hosts::COMMON_VARIABLES;
+use super::lists::{self, Generate};
 use super::runs::RunCluster;
-use super::{Technique, lists, releases};
+use super::{Technique, releases};
 use crate::Simulation;
 use crate::base::text::paragraph;
 use crate::report::selected;
-use quickcheck::Gen;
+use quorate::Rng;
 use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -71,7 +72,7 @@ impl Tried {
 impl Copies {
     pub(super) fn search(
         self: &Arc<Self>,
-        generate: fn(&mut Gen) -> Command,
+        generate: &Generate,
         cluster: RunCluster,
         origin: &Origin,
     ) -> Option<Failure> {
@@ -118,11 +119,7 @@ impl Copies {
     }
 
     /// Returns the first flaw, with its seed.
-    fn examine_short_lists(
-        &self,
-        generate: fn(&mut Gen) -> Command,
-        tried: &mut Tried,
-    ) -> Option<(u64, Flaw)> {
+    fn examine_short_lists(&self, generate: &Generate, tried: &mut Tried) -> Option<(u64, Flaw)> {
         let samples = lists::samples(generate)
             .inspect(|_| self.note_call())
             .map(|command| (self.application.fields_of)(&command));
@@ -186,12 +183,17 @@ impl Copies {
         None
     }
 
-    fn lists(&self, seed: u64, generate: fn(&mut Gen) -> Command, editor: Option<&Editor>) -> Vec<Vec<Step>> {
+    fn lists(&self, seed: u64, generate: &Generate, editor: Option<&Editor>) -> Vec<Vec<Step>> {
         // Each copy of a state on disk takes milliseconds.
         let (skipped, edited) = if self.application.is_durable { (38, 3) } else { (0, 24) };
         let mut lists = Vec::from_iter(lists::lists(seed, generate, self.shrink).skip(skipped));
         if let Some(editor) = editor {
             lists.extend(lists::edited_lists(self.application, seed, generate, editor).take(edited));
+        }
+
+        let mut rng = Rng::new(seed.rotate_left(32));
+        for steps in &mut lists {
+            lists::set_clocks(steps, &mut rng);
         }
         lists
     }
@@ -203,6 +205,7 @@ impl Copies {
         let (mut tried, mut unseen) =
             (vec![format!("{commands} commands in {lists} lists of up to {longest}")], Vec::new());
         tried.push("restarts from snapshots".into());
+        tried.push("dates from 1970 to 2097, and jumps of the clock".into());
         let mut note = |is_tried: bool, done: &str, missed: &str| match is_tried {
             true => tried.push(done.to_owned()),
             false => unseen.push(missed.to_owned()),
@@ -262,8 +265,8 @@ impl Copies {
             unseen.push("a crash within a call, and a missing `fsync`".into());
         }
         tried.push(format!("{clusters} cluster{} under faults", if *clusters == 1 { "" } else { "s" }));
-        let source =
-            if has(&["check_corpus"]) > 0 { "the corpus lacks" } else { "`Arbitrary` does not make" };
+        let has_corpus = has(&["check_corpus", "check_corpus_with"]) > 0;
+        let source = if has_corpus { "the corpus lacks" } else { "your generator does not make" };
         unseen.push(format!("commands that {source}"));
         let reads = reads.unwrap_or_default();
         unseen.extend(reads.names().map(|names| format!("most values of {names}, which the state reads")));

@@ -1,5 +1,6 @@
 //! Shortens the commands of a flaw, and simplifies each one.
 
+use super::clock::Clock;
 use super::commands::Step;
 use super::copies::{Copies, Flaw, Mode, Sampling};
 use crate::base::laws;
@@ -27,8 +28,9 @@ struct Shrinker<'c> {
 pub(super) fn shrink(copies: &Copies, flaw: Flaw) -> Flaw {
     let budget = BUDGET_COMMANDS * if flaw.copies.len() == 1 { 10 } else { 1 };
     let mut shrinker = Shrinker { copies, best: flaw, budget };
+    shrinker.detach_clocks();
     // Each round uses up some of the budget.
-    while shrinker.remove_commands() | shrinker.simplify_commands() {}
+    while shrinker.remove_commands() | shrinker.simplify_clocks() | shrinker.simplify_commands() {}
     for _ in 0..CLOCK_ROUNDS {
         if shrinker.best.broken.invariant != laws::DETERMINISTIC || !shrinker.remove_commands_later() {
             break;
@@ -42,6 +44,32 @@ pub(super) fn shrink(copies: &Copies, flaw: Flaw) -> Flaw {
 }
 
 impl Shrinker<'_> {
+    /// Lets the clock only run, if the flaw allows that. Otherwise each command gets the time of day that it
+    /// had, which the removal of others then does not change.
+    fn detach_clocks(&mut self) {
+        let running = self.best.steps.iter().map(|step| Step::new(step.gap, step.command.clone()));
+        if self.adopt(running.collect()) {
+            return;
+        }
+
+        let seen = self.best.steps.iter().zip(&self.best.copies[0][1..]);
+        let fixed = seen.map(|(step, seen)| Step { clock: Clock::Shows(seen.wall_time), ..step.clone() });
+        self.adopt(fixed.collect());
+    }
+
+    fn simplify_clocks(&mut self) -> bool {
+        let mut has_changed = false;
+        for at in (0..self.best.steps.len()).rev() {
+            let is_set = self.best.steps.get(at).is_some_and(|step| step.clock != Clock::Runs);
+            if is_set && self.best.steps.len() < self.budget {
+                let mut steps = self.best.steps.clone();
+                steps[at].clock = Clock::Runs;
+                has_changed |= self.adopt(steps);
+            }
+        }
+        has_changed
+    }
+
     /// Delta debugging: removes halves, then quarters, and so on.
     fn remove_commands(&mut self) -> bool {
         let (before, mut size) = (self.best.steps.len(), self.best.steps.len().div_ceil(2));
@@ -60,12 +88,12 @@ impl Shrinker<'_> {
 
     fn simplify_commands(&mut self) -> bool {
         let (mut has_changed, mut at) = (false, 0);
-        while let Some(Step { gap, command }) = self.best.steps.get(at).cloned()
+        while let Some(Step { gap, command, .. }) = self.best.steps.get(at).cloned()
             && self.best.steps.len() < self.budget
         {
-            let sooner = (gap != 0).then(|| Step { gap: 0, command: command.clone() });
+            let sooner = (gap != 0).then(|| Step::new(0, command.clone()));
             let simpler =
-                (self.copies.shrink)(&command).take(MAX_SIMPLER).map(|command| Step { gap, command });
+                (self.copies.shrink)(&command).take(MAX_SIMPLER).map(|command| Step::new(gap, command));
             // Equal commands often have to stay equal, so they change together first.
             let text = format!("{command:?}");
             let equal: Vec<_> = (at..self.best.steps.len())
@@ -75,7 +103,9 @@ impl Shrinker<'_> {
             let is_simpler = sooner.into_iter().chain(simpler).any(|step| {
                 places[..equal.len().min(2)].iter().any(|places| {
                     let mut steps = self.best.steps.clone();
-                    places.iter().for_each(|place| steps[*place] = step.clone());
+                    for &place in *places {
+                        steps[place] = Step { clock: steps[place].clock, ..step.clone() };
+                    }
                     self.adopt(steps)
                 })
             });

@@ -1,7 +1,7 @@
 //! The laws of timers. After its last command, a copy gets a tick just before each deadline, and ticks at it.
 
-use super::commands::HORIZON;
-use super::copies::{Claim, Copies, Instance, cut_off, entry_of, next_deadline};
+use super::commands::{HORIZON, entry_after, next_deadline};
+use super::copies::{Claim, Copies, Instance, cut_off};
 use super::{Technique, failed};
 use crate::base::laws;
 use crate::base::value::Value;
@@ -30,22 +30,23 @@ pub(super) struct Timers<'c> {
     pub(super) copies: &'c Copies,
     pub(super) copy: Instance,
     pub(super) claims: &'c [Claim],
+    /// The clock runs on from this entry.
+    pub(super) last_command: EntryMeta,
     pub(super) last: EntryMeta,
-    /// The length of the list, each command of which may have set a timer.
-    pub(super) commands: usize,
 }
 
 impl Timers<'_> {
     /// A tick may do a bounded part of the work. A cluster would need hours for this many.
     fn max_ticks(&self) -> u32 {
         let least = if self.copy.application.is_durable { 1 << 12 } else { 1 << 14 };
-        (4 * self.commands as u32).next_power_of_two().max(least)
+        // Each command of the list may have set a timer.
+        (4 * self.last_command.index.get() as u32).next_power_of_two().max(least)
     }
 
     pub(super) fn check(mut self, clock: WallClock) -> Check {
         let horizon = self.last.time.after(HORIZON);
         for _ in 0..DEADLINES {
-            let deadline = next_deadline(&*self.copy.state).filter(|deadline| *deadline <= horizon);
+            let deadline = self.deadline().filter(|deadline| *deadline <= horizon);
             if deadline.is_none_or(|deadline| deadline > self.last.time)
                 && self.copies.uses(Technique::EarlyTicks)
             {
@@ -70,7 +71,7 @@ impl Timers<'_> {
 
     fn tick_until_pause(&mut self) -> Check {
         let end = self.last.index.get() + u64::from(self.max_ticks());
-        while let Some(deadline) = next_deadline(&*self.copy.state)
+        while let Some(deadline) = self.deadline()
             && self.last.time < deadline
             && deadline < self.last.time.after(PAUSE)
         {
@@ -83,8 +84,7 @@ impl Timers<'_> {
     }
 
     fn tick_early(&mut self, entry: EntryMeta) -> Check {
-        let look =
-            |this: &Self| ((this.copies.describe)(&*this.copy.state), next_deadline(&*this.copy.state));
+        let look = |this: &Self| ((this.copies.describe)(&*this.copy.state), this.deadline());
         let (before, deadline) = look(self);
         let has_events = self.tick(entry)?;
         self.copy.commit(entry.index)?;
@@ -104,13 +104,18 @@ impl Timers<'_> {
 
     fn tick_at(&mut self, deadline: Timestamp) -> Check {
         self.copies.has_met_deadline.store(true, Ordering::Relaxed);
-        let (time, mut has_moved) = (deadline.max(self.last.time), false);
+        let time = deadline.max(self.last.time);
+        let wall_deadline = self.copy.state.wall_deadline();
+
+        let mut has_moved = false;
         for ticks in 1..=self.max_ticks() {
             self.tick(self.next(time))?;
             // A state on disk shows its deadline only after a commit, and that takes time.
             if ticks.is_power_of_two() {
                 self.copy.commit(self.last.index)?;
-                has_moved = next_deadline(&*self.copy.state).is_none_or(|next| next > deadline);
+                // After a jump of the clock, the next time of day may be overdue too.
+                has_moved = self.deadline().is_none_or(|next| next > deadline)
+                    || self.copy.state.wall_deadline() > wall_deadline;
             }
             if has_moved {
                 break;
@@ -146,7 +151,11 @@ impl Timers<'_> {
     }
 
     fn next(&self, time: Timestamp) -> EntryMeta {
-        entry_of(self.last.index.get() as usize + 1, time, self.last.version)
+        EntryMeta { index: self.last.index.next(), ..entry_after(self.last_command, time) }
+    }
+
+    fn deadline(&self) -> Option<Timestamp> {
+        next_deadline(&*self.copy.state, self.last_command)
     }
 }
 
