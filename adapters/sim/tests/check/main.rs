@@ -3,6 +3,8 @@
 //! This file has the mistakes that all replicas make alike, and correct states that resemble them. They are
 //! in the root because the tests that reports print name their types by path.
 
+mod clocks;
+mod generators;
 mod hosts;
 mod long_lists;
 mod mistakes;
