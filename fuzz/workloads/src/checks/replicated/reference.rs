@@ -399,12 +399,14 @@ where
         let due = machine.application().deadline().filter(|due| is_idle && *due > time);
         let Some((due, interval)) = due.zip(self.tick_interval) else { return Ok(()) };
         let interval = (due.since(time) / 64).min(Duration::from_secs(120)).max(interval);
-        check_deadline(
-            at,
-            machine.deadline(),
-            due.min(time.after(interval)).since(machine.time()),
-            "next tick",
-        )
+        let mut tick = due.min(time.after(interval));
+
+        // A tick is an entry, so it is paced like a command: it passes in the next interval at the latest.
+        if machine.followers().any(|follower| follower.snapshot.is_some()) {
+            let pacing_interval = machine.election_timeout().max(Duration::from_millis(1_250));
+            tick = tick.max(time.after(2 * pacing_interval));
+        }
+        check_deadline(at, machine.deadline(), tick.since(machine.time()), "next tick")
     }
 }
 
