@@ -11,6 +11,7 @@ const TRUSTS_THE_ORDER: u8 = 1;
 const FORGETS_LEAP_DAYS: u8 = 2;
 const COUNTS_IN_31_BITS: u8 = 3;
 const EXPECTS_NO_GAP: u8 = 4;
+const TRUSTS_A_BURST: u8 = 5;
 
 const DAY_SECONDS: u64 = 86_400;
 
@@ -33,6 +34,8 @@ impl<const MISTAKE: u8> State for Meter<MISTAKE> {
 
         let (last_wall_time, last_time) = self.last.replace((entry.wall_time, entry.time))?;
         assert!(MISTAKE != TRUSTS_THE_ORDER || last_wall_time <= entry.wall_time);
+        let is_burst = entry.time.as_micros() == 1_000 * entry.index.get() && entry.index.get() >= 8;
+        assert!(MISTAKE != TRUSTS_A_BURST || !is_burst || last_wall_time <= entry.wall_time);
         let span = entry.wall_time.since(last_wall_time);
         assert!(MISTAKE != EXPECTS_NO_GAP || span <= entry.time.since(last_time));
         Some(span)
@@ -68,6 +71,13 @@ fn reports<const MISTAKE: u8>(commands: usize) -> [String; 2] {
 fn clock_jumps_in_both_directions() {
     assert!(reports::<TRUSTS_THE_ORDER>(2).iter().all(|report| report.contains("back at ")));
     reports::<EXPECTS_NO_GAP>(2);
+}
+
+/// In a list with long gaps, leases expire before a jump could matter.
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn clock_also_jumps_between_commands_without_gaps() {
+    assert!(check::<Meter<TRUSTS_A_BURST>>().clusters(0).find().is_some());
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use super::clock::Clock;
 use super::erased::{AnyState, Application, Command};
-use quorate::{CommandIndex, EntryMeta, Timestamp, WallTime, codec};
+use quorate::{CommandIndex, EntryMeta, Rng, Timestamp, WallTime, codec};
 use std::time::Duration;
 
 /// The cluster time that may pass before a command, in milliseconds.
@@ -61,6 +61,21 @@ impl Step {
     pub(super) fn entry_at(&self, last: EntryMeta, time: Timestamp) -> EntryMeta {
         let entry = entry_after(last, time);
         EntryMeta { wall_time: self.clock.read(entry.wall_time), ..entry }
+    }
+}
+
+/// Gives a list its first date. In half of the lists, the clock also jumps before every fourth command or so.
+pub(super) fn set_clocks(steps: &mut [Step], rng: &mut Rng) {
+    let Some((first, rest)) = steps.split_first_mut() else { return };
+    first.clock = Clock::on_any_date(rng);
+    if rng.below(2) == 0 {
+        return;
+    }
+
+    for step in rest {
+        if rng.below(4) == 0 {
+            step.clock = Clock::jump(rng.next() as u8);
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Commands from the user's generator for `arbitrary`: out of the input of a fuzzer, or out of random bytes.
 
 use super::clock::Clock;
-use super::commands::Step;
+use super::commands::{Step, set_clocks};
 use super::erased::{Command, Data};
 use arbitrary::Unstructured;
 use quorate::{Rng, codec};
@@ -73,8 +73,8 @@ impl Generator {
 
         if is_continued {
             steps.extend(self.continuation(sources, &mut rng));
-        }
-        if let Some(first) = steps.first_mut() {
+            set_clocks(&mut steps, &mut rng);
+        } else if let Some(first) = steps.first_mut() {
             first.clock = Clock::on_any_date(&mut Rng::new(date.into()));
         }
         Input { steps, is_continued }
@@ -106,13 +106,13 @@ impl Generator {
         }
 
         let len = *choose(&CONTINUATIONS, rng);
-        let times = *choose(&[1, 16, 256], rng);
+        let gaps = *choose(&[1, 16], rng);
         let mut steps = Vec::with_capacity(len);
         for _ in 0..len {
             let source = choose(&sources, rng);
             let varied = if rng.below(4) == 0 { None } else { self.vary(source, rng) };
             let command = Arc::clone(&varied.as_ref().unwrap_or(source).command);
-            steps.push(step(rng.below(times) as u8, command));
+            steps.push(Step::new(rng.below(gaps) as u8, command));
         }
         steps
     }

@@ -1,6 +1,5 @@
 //! Lists of commands from a seed.
 
-use super::clock::Clock;
 use super::commands::{Shrink, Step};
 use super::edits::Editor;
 use super::erased::{Application, Command};
@@ -70,22 +69,6 @@ pub(super) fn edited_lists(
         }
         steps
     })
-}
-
-/// Gives a list its first date. In half of the lists, the clock also jumps during some of the gaps. Commands
-/// without gaps get no jumps, so they can fill a collection whose items expire.
-pub(super) fn set_clocks(steps: &mut [Step], rng: &mut Rng) {
-    let Some((first, rest)) = steps.split_first_mut() else { return };
-    first.clock = Clock::on_any_date(rng);
-    if rng.below(2) == 0 {
-        return;
-    }
-
-    for step in rest {
-        if step.gap != 0 && rng.below(3) == 0 {
-            step.clock = Clock::jump(rng.next() as u8);
-        }
-    }
 }
 
 fn generator(seed: u64) -> Gen {

@@ -4,7 +4,7 @@
 //! longer lists than the last one, and runs those seeds that fit into its budget of work. Work is computed
 //! from the sizes of states and replies, and not from a clock, so all machines run the same lists.
 
-use super::commands::Step;
+use super::commands::{Step, set_clocks};
 use super::copies::{Copies, DEFAULT_SEEDS, Flaw, Observation, Sampling};
 use super::erased::Command;
 use super::fields::Scalar;
@@ -215,7 +215,7 @@ fn list(seed: u64, len: usize, generated: &Variants, pool: &Variants) -> Vec<Ste
     }
 
     // The date must not depend on the length either.
-    lists::set_clocks(&mut steps, &mut Rng::new(seed.rotate_left(32)));
+    set_clocks(&mut steps, &mut Rng::new(seed.rotate_left(32)));
     steps
 }
 

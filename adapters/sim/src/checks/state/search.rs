@@ -1,6 +1,6 @@
 //! The parts of a check, from the cheapest on, and the report of one that passes.
 
-use super::commands::Step;
+use super::commands::{Step, set_clocks};
 use super::copies::{Copies, DEFAULT_CLUSTERS, Flaw, Sampling};
 use super::edits::Editor;
 use super::erased::Command;
@@ -193,7 +193,7 @@ impl Copies {
 
         let mut rng = Rng::new(seed.rotate_left(32));
         for steps in &mut lists {
-            lists::set_clocks(steps, &mut rng);
+            set_clocks(steps, &mut rng);
         }
         lists
     }
