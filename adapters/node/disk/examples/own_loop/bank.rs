@@ -71,6 +71,8 @@ pub struct Bank {
     id: NodeId,
     directory: PathBuf,
     account: Account,
+    /// The file lacks a commit that the account has.
+    is_unsaved: bool,
     /// The undecided transactions that lock the account. Only a restart can leave more than one.
     locked_by: BTreeSet<TxId>,
     /// Votes and acknowledgements for the machine.
@@ -97,6 +99,7 @@ impl Bank {
             id,
             directory: directory.into(),
             account: codec::decode_exact(&bytes)?,
+            is_unsaved: false,
             locked_by: BTreeSet::new(),
             answers: Vec::new(),
             acknowledged: BTreeSet::new(),
@@ -107,7 +110,7 @@ impl Bank {
     fn participate(&mut self, event: participant::Event<'_, Posting>) {
         use participant::{Event, Request};
 
-        let Self { account, locked_by, answers, .. } = self;
+        let Self { account, is_unsaved, locked_by, answers, .. } = self;
         match event {
             Event::Prepare { tx, .. } if account.applied.contains(&tx) => {
                 answers.push(Request::Acknowledge(tx))
@@ -121,6 +124,7 @@ impl Bank {
                 locked_by.remove(&tx);
                 if commit {
                     account.apply(tx, write_set);
+                    *is_unsaved = true;
                     answers.push(Request::Acknowledge(tx));
                 }
             }
@@ -178,13 +182,14 @@ impl Service for Bank {
     fn after_events(&mut self, driver: &mut Driver<Machine>, now: Instant) -> Result {
         // A commit is durable before it is acknowledged. This write blocks the loop: give a real database a
         // task of its own, and make the requests when that task reports.
-        if self.answers.iter().any(|answer| matches!(answer, participant::Request::Acknowledge(_))) {
+        if self.is_unsaved {
             let participant = driver.machine().participant();
             let has_ended = |tx: &TxId| participant.transactions().all(|active| active != *tx);
             for tx in self.acknowledged.extract_if(.., has_ended) {
                 self.account.applied.remove(&tx);
             }
             self.account.save(&self.directory)?;
+            self.is_unsaved = false;
         }
 
         for answer in std::mem::take(&mut self.answers) {
