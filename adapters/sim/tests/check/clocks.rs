@@ -69,7 +69,9 @@ fn reports<const MISTAKE: u8>(commands: usize) -> [String; 2] {
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn clock_jumps_in_both_directions() {
-    assert!(reports::<TRUSTS_THE_ORDER>(2).iter().all(|report| report.contains("back at ")));
+    for report in reports::<TRUSTS_THE_ORDER>(2) {
+        assert!(report.contains("1 at ") && report.contains("back at "));
+    }
     reports::<EXPECTS_NO_GAP>(2);
 }
 

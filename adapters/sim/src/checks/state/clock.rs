@@ -2,11 +2,13 @@
 
 use quorate::{Rng, WallTime};
 use serde::{Deserialize, Serialize};
+use std::ops::Range;
 use std::time::Duration;
 
 const DAY_MICROS: u64 = 86_400_000_000;
-/// From 1970 to 2097, the calendar repeats every four years.
-const CYCLES: u64 = 32;
+/// From 1970 to 2097, the calendar repeats every four years. The first cycle is left out, because a correct
+/// state may look back from the date of a clock that is set.
+const CYCLES: Range<u64> = 1..32;
 const CYCLE_DAYS: u64 = 1_461;
 /// Days of a cycle: 1 January, 31 December, and in its leap year 28 and 29 February and the 366th day.
 const SPECIAL_DAYS: [u64; 5] = [0, 364, 788, 789, 1_095];
@@ -28,7 +30,7 @@ pub(super) enum Clock {
 impl Clock {
     /// Any date. The ends of days and years, and leap days, are frequent.
     pub(super) fn on_any_date(rng: &mut Rng) -> Self {
-        let cycle = rng.below(CYCLES);
+        let cycle = CYCLES.start + rng.below(CYCLES.end - CYCLES.start);
         let day = match rng.below(2) {
             0 => SPECIAL_DAYS[rng.below(SPECIAL_DAYS.len() as u64) as usize],
             _ => rng.below(CYCLE_DAYS),
@@ -83,5 +85,6 @@ mod tests {
         for edge in ["-01-01T00:00:00", "-02-28T23:59:59", "-02-29T", "-12-31T23:59:59", "197", "209"] {
             assert!(dates.iter().any(|date| date.contains(edge)), "no date has {edge}");
         }
+        assert!(dates.iter().all(|date| ("1974".."2098").contains(&date.as_str())));
     }
 }

@@ -77,7 +77,7 @@ struct Remembered {
 
 impl Copies {
     fn fuzz(&self, bytes: &[u8], generator: &Generator) -> Option<Failure> {
-        let advice = "`check_corpus` on the folder of the input shows its commands.";
+        let advice = "`check_corpus` or `check_corpus_with` shows the commands of the input.";
         let _watchdog = Watchdog::start(self.call_timeout, advice.into());
 
         let flaw = self.examine_input(generator.read(bytes))?;

@@ -216,7 +216,7 @@ impl Copies {
         let steps = commands::decode(self.application, bytes).unwrap_or_else(|| {
             panic!(
                 "these bytes are no commands of `{}`: if their type has changed, print the test again; \
-                 for an input of a fuzzer, call `check_corpus`",
+                 for an input of a fuzzer, call `check_corpus` or `check_corpus_with`",
                 self.application.name()
             )
         });

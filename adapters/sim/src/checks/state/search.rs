@@ -205,13 +205,14 @@ impl Copies {
         let (mut tried, mut unseen) =
             (vec![format!("{commands} commands in {lists} lists of up to {longest}")], Vec::new());
         tried.push("restarts from snapshots".into());
-        tried.push("dates from 1970 to 2097, and jumps of the clock".into());
+        tried.push("dates from 1974 to 2097, and jumps of the clock".into());
         let mut note = |is_tried: bool, done: &str, missed: &str| match is_tried {
             true => tried.push(done.to_owned()),
             false => unseen.push(missed.to_owned()),
         };
         let (edits, early) = ("colliding keys and special floats", "ticks before the deadline");
-        note(self.uses(Technique::EditedCommands), edits, edits);
+        let has_corpus = self.settings[0].name.starts_with("check_corpus");
+        note(self.uses(Technique::EditedCommands) && !has_corpus, edits, edits);
         note(self.uses(Technique::EarlyTicks), early, early);
         note(
             self.has_met_deadline.load(Ordering::Relaxed),
@@ -265,7 +266,6 @@ impl Copies {
             unseen.push("a crash within a call, and a missing `fsync`".into());
         }
         tried.push(format!("{clusters} cluster{} under faults", if *clusters == 1 { "" } else { "s" }));
-        let has_corpus = has(&["check_corpus", "check_corpus_with"]) > 0;
         let source = if has_corpus { "the corpus lacks" } else { "your generator does not make" };
         unseen.push(format!("commands that {source}"));
         let reads = reads.unwrap_or_default();

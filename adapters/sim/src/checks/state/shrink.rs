@@ -127,6 +127,7 @@ impl Shrinker<'_> {
             let ends = cuts.clone().filter(move |end| start < *end);
             ends.map(move |end| [&steps[..start], &steps[end..]].concat())
         });
+        let lists = lists.filter(|steps| has_first_date(steps));
         self.copies
             .examine_later(&Vec::from_iter(lists), Sampling::Dense)
             .map(|(_, flaw)| self.best = flaw)
@@ -144,6 +145,10 @@ impl Shrinker<'_> {
             };
         let Some(budget) = self.budget.checked_sub(steps.len() + overhead) else { return false };
         self.budget = budget;
+        if !has_first_date(&steps) {
+            return false;
+        }
+
         let flaw = match (self.best.copies.len(), invariant) {
             (1, _) => copies.observe(&steps, Mode::Original, Sampling::Never).err(),
             (_, laws::DETERMINISTIC) => {
@@ -160,4 +165,9 @@ impl Shrinker<'_> {
         };
         flaw.filter(|flaw| flaw.broken.invariant == invariant).map(|flaw| self.best = flaw).is_some()
     }
+}
+
+/// Returns false if only a later command has a date. The clock could jump by decades then.
+fn has_first_date(steps: &[Step]) -> bool {
+    steps.iter().position(|step| matches!(step.clock, Clock::Shows(_))).is_none_or(|first| first == 0)
 }
