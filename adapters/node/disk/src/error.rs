@@ -133,9 +133,11 @@ impl fmt::Display for Error {
                     file.display()
                 )
             }
-            Self::Io { file, source } => {
-                write!(f, "cannot access {}: {source}; check the disk, then restart the node", file.display())
-            }
+            Self::Io { file, source } => write!(
+                f,
+                "cannot access {}: {source}; check the path and the disk, then restart the node",
+                file.display()
+            ),
             Self::Locked { directory } => write!(
                 f,
                 "data directory {} is in use by another process; stop that process, or choose another \
@@ -177,8 +179,8 @@ impl fmt::Display for Error {
             Self::Corrupt { file, offset, evidence } => write!(
                 f,
                 "{} is damaged at byte {offset}: {evidence}; acknowledged writes may be missing, so this \
-                 node must not vote: keep its directory, and let this machine join the cluster as a new node \
-                 with another one",
+                 node must not vote: keep its directory, and let this machine join the cluster as a new \
+                 node, with another ID and directory",
                 file.display()
             ),
             Self::DiskFull { file } => write!(
