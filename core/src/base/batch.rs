@@ -95,8 +95,15 @@ impl<'a, T> Batch<'a, T> {
     /// # Errors
     /// The error that `visit` returned.
     pub fn try_for_each<E>(&self, mut visit: impl FnMut(&T) -> Result<(), E>) -> Result<(), E> {
-        // One loop serves all kinds of batch. `visit` thus has a single call site, and the compiler inlines
-        // it.
+        // A server spends its time on entries in memory, which plain loops visit fastest.
+        if cfg!(target_pointer_width = "64")
+            && let BatchSource::Window(front, back) = self.0
+        {
+            front.iter().try_for_each(|slot| visit(&slot.item))?;
+            return back.iter().try_for_each(|slot| visit(&slot.item));
+        }
+
+        // On a chip, one loop serves all kinds of batch, so `visit` is compiled once.
         let mut remaining = self.0;
         loop {
             let decoded;
