@@ -279,13 +279,7 @@ pub trait Window<T>: Default + Debug {
     /// The items at the positions `from..to`, in two slices because the queue may wrap around. Positions
     /// beyond the end are ignored.
     fn range(&self, from: usize, to: usize) -> (&[T], &[T]) {
-        let (front, back) = self.as_slices();
-        let back_from = from.saturating_sub(front.len());
-        let back_to = to.saturating_sub(front.len());
-        (
-            front.get(from..to.min(front.len())).unwrap_or_default(),
-            back.get(back_from..back_to.min(back.len())).unwrap_or_default(),
-        )
+        range_of(self.as_slices(), from, to)
     }
 
     /// Counts the leading items in `from..to` that satisfy `predicate`, by binary search. The items must be
@@ -295,6 +289,17 @@ pub trait Window<T>: Default + Debug {
         let count = front.partition_point(predicate);
         if count < front.len() { count } else { count + back.partition_point(predicate) }
     }
+}
+
+/// The items at the positions `from..to` of `front` followed by `back`.
+#[inline(always)]
+fn range_of<'a, T>((front, back): (&'a [T], &'a [T]), from: usize, to: usize) -> (&'a [T], &'a [T]) {
+    let back_from = from.saturating_sub(front.len());
+    let back_to = to.saturating_sub(front.len());
+    (
+        front.get(from..to.min(front.len())).unwrap_or_default(),
+        back.get(back_from..back_to.min(back.len())).unwrap_or_default(),
+    )
 }
 
 /// Declares a [`Fixed`] space by the names of its capacities, in any order.
@@ -517,7 +522,7 @@ pub use self::heap::{BoundedDeque, BoundedVec, Heap};
 
 #[cfg(feature = "alloc")]
 mod heap {
-    use super::{Debug, Deref, DerefMut, List, NodeId, Space, Standard, Window, sealed};
+    use super::{Debug, Deref, DerefMut, List, NodeId, Space, Standard, Window, range_of, sealed};
     use alloc::collections::VecDeque;
     use alloc::vec::Vec;
 
@@ -663,6 +668,15 @@ mod heap {
 
         fn as_slices(&self) -> (&[T], &[T]) {
             self.0.as_slices()
+        }
+
+        /// Most ranges do not wrap around. A chip has no flash for this shortcut.
+        fn range(&self, from: usize, to: usize) -> (&[T], &[T]) {
+            let slices @ (front, _) = self.0.as_slices();
+            match front.get(from..to) {
+                Some(items) => (items, &[]),
+                None => range_of(slices, from, to),
+            }
         }
     }
 }

@@ -16,7 +16,7 @@
 use super::progress::Progress;
 use super::role::RoleState;
 use super::{Raft, SnapshotState};
-use crate::space::Profile;
+use crate::space::{HeapOnly, Profile};
 use crate::time::duration_to_micros;
 use crate::{Command, Index, Instant, Space};
 
@@ -75,6 +75,10 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
     #[cfg_attr(target_pointer_width = "64", inline(always))]
     pub(crate) fn is_pacing(&self, reserved_slots: usize) -> bool {
         let RoleState::Leader(leader) = &self.state else { return false };
+        if leader.may_send_snapshot.get() == Some(&false) {
+            return false;
+        }
+
         let holds_back = |(peer, progress): (usize, &Progress)| {
             progress.pace.is_awaited()
                 && self.is_member(peer)
@@ -114,6 +118,10 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
             if !progress.awaits_chunks::<S>() {
                 progress.pace.overtaken = 0;
             }
+        }
+
+        if let Some(may_send) = leader.may_send_snapshot.get_mut() {
+            *may_send = leader.progress.iter().any(|progress| progress.snapshot_transfer::<S>().is_some());
         }
     }
 
