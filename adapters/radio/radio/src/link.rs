@@ -82,7 +82,7 @@ pub struct Received<'a> {
 /// that is queued already, byte for byte, is not queued again.
 ///
 /// Equal messages for several nodes with IDs from 1 to 64 share a frame. Each of these nodes gets a slot for
-/// its reply, in the order of their IDs.
+/// its reply. The order of the slots changes from frame to frame.
 ///
 /// ```
 /// use quorate::codec::Sink;
@@ -333,9 +333,15 @@ impl<const PEERS: usize, const QUEUE: usize, const MESSAGE: usize, const FRAME: 
         if let Some(rank) = header.to.rank(self.config.id)
             && sender == Sender::Peer
         {
-            self.channel.on_shared_message(now, rank, header.to.slots());
+            self.channel.on_shared_message(now, header.counter, rank, header.to.slots());
         }
         Some(message)
+    }
+
+    /// Sends the next frame after a random backoff, even if this node has a reply slot. Call this before a
+    /// message is repeated, because its slot may be the reason why it was lost.
+    pub(crate) fn leave_slot(&mut self, now: Instant) {
+        self.channel.leave_slot(now.as_micros());
     }
 
     pub(crate) fn count_drop(&mut self, why: DropReason) {

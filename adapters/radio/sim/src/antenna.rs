@@ -3,9 +3,9 @@
 
 use crate::World;
 use crate::medium::{Medium, Station};
-use crate::world::end_of_stall;
+use crate::world::{end_of_stall, stall};
 use embassy_time::Timer;
-use quorate::Instant;
+use quorate::{Instant, Rng};
 use quorate_embassy::radio::RadioError;
 use quorate_embassy::{Phy, Radio};
 use std::cell::RefCell;
@@ -28,6 +28,7 @@ pub struct Channel {
     pub recording: Option<Vec<Vec<u8>>>,
     pub(crate) now: Instant,
     receivers: Vec<Receiver>,
+    seed: u64,
 }
 
 #[derive(Debug, Default)]
@@ -39,13 +40,14 @@ struct Receiver {
 }
 
 impl Channel {
-    pub(crate) fn new(medium: Medium) -> Self {
+    pub(crate) fn new(medium: Medium, seed: u64) -> Self {
         Self {
             medium,
             last_frame: Vec::new(),
             recording: None,
             now: Instant::default(),
             receivers: Vec::new(),
+            seed,
         }
     }
 
@@ -61,6 +63,12 @@ impl Channel {
     #[must_use]
     pub fn powered(&self, board: usize) -> Duration {
         self.receivers.get(station_of(board).0).map_or(Duration::ZERO, |receiver| receiver.powered(self.now))
+    }
+
+    /// The microseconds that a station needs for each frame, in all of its boots.
+    fn processing_micros(&self, station: Station) -> u64 {
+        let longest_micros = self.medium.conditions().processing.as_micros() as u64;
+        Rng::new(self.seed.rotate_left(32) ^ station.0 as u64).below(longest_micros + 1)
     }
 
     pub(crate) fn advance(&mut self, now: Instant) {
@@ -97,8 +105,26 @@ const fn station_of(board: usize) -> Station {
 /// The radio of a board.
 #[derive(Debug)]
 pub struct Antenna {
-    pub(crate) channel: Rc<RefCell<Channel>>,
-    pub(crate) station: Station,
+    channel: Rc<RefCell<Channel>>,
+    station: Station,
+    /// The board has received a frame, and has not spent the time for it yet.
+    is_processing: bool,
+}
+
+impl Antenna {
+    pub(crate) const fn new(channel: Rc<RefCell<Channel>>, station: Station) -> Self {
+        Self { channel, station, is_processing: false }
+    }
+
+    /// Waits until the board has done its work. The time for a frame passes here, because a chip reads its
+    /// clock before it decrypts the frame.
+    async fn end_of_work(&mut self) {
+        if self.is_processing {
+            self.is_processing = false;
+            stall(self.channel.borrow().processing_micros(self.station));
+        }
+        end_of_stall().await;
+    }
 }
 
 impl Radio for Antenna {
@@ -109,7 +135,7 @@ impl Radio for Antenna {
     }
 
     async fn send(&mut self, frame: &[u8]) -> Result<(), RadioError> {
-        end_of_stall().await;
+        self.end_of_work().await;
         let airtime = {
             let channel = &mut *self.channel.borrow_mut();
             channel.power_off(self.station);
@@ -128,24 +154,28 @@ impl Radio for Antenna {
     }
 
     async fn receive(&mut self, buffer: &mut [u8]) -> Result<usize, RadioError> {
-        end_of_stall().await;
+        self.end_of_work().await;
         let listening = Listening(self);
-        poll_fn(|context| {
+        let len = poll_fn(|context| {
             let channel = &mut *listening.0.channel.borrow_mut();
             let receiver = &mut channel.receivers[listening.0.station.0];
             if let Some(frame) = receiver.frame.take().filter(|frame| frame.len() <= buffer.len()) {
                 buffer[..frame.len()].copy_from_slice(&frame);
-                return Poll::Ready(Ok(frame.len()));
+                return Poll::Ready(frame.len());
             }
             let ready = receiver.powered_since.get_or_insert(channel.now).after(RAMP_UP).max(channel.now);
             receiver.listener.get_or_insert_with(|| (ready, context.waker().clone()));
             Poll::Pending
         })
-        .await
+        .await;
+
+        drop(listening);
+        self.is_processing = true;
+        Ok(len)
     }
 
     async fn sleep(&mut self, _: embassy_time::Instant) {
-        end_of_stall().await;
+        self.end_of_work().await;
         self.channel.borrow_mut().power_off(self.station);
     }
 }

@@ -156,7 +156,7 @@ struct Run<A: Bounded, const NODES: usize> {
 
 impl<A: Workload, const NODES: usize> Run<A, NODES> {
     fn new(loss: f64, seed: u64) -> Self {
-        let conditions = Conditions { loss, corruption: 0.02, ..Conditions::default() };
+        let conditions = Conditions { corruption: 0.02, ..Conditions::drawn(loss, seed) };
         let mut cluster = Cluster::new(conditions, seed, |config| {
             config.sleep_interval = (seed & 2 != 0).then_some(Duration::from_millis(100));
             config.key = (seed & 4 != 0).then(|| Key::new([7; 32]));

@@ -29,10 +29,14 @@ pub struct Conditions {
     pub delay: Duration,
     /// Length of the longest frame in bytes. A longer one takes airtime but is not received.
     pub mtu: usize,
+    /// The longest time that a board needs for a received frame. Each board draws a time of its own from the
+    /// seed. Meanwhile it hears nothing, sends nothing, and runs no task.
+    pub processing: Duration,
 }
 
 impl Default for Conditions {
     /// IEEE 802.15.4 at 2.4 GHz, without loss: 250 kbit/s, 6 bytes before each frame, 192 µs to turn around.
+    /// A board needs up to 1 ms for a frame, which is about the time of an nRF52840 with a key.
     fn default() -> Self {
         Self {
             bits_per_second: 250_000,
@@ -43,11 +47,19 @@ impl Default for Conditions {
             corruption: 0.0,
             delay: Duration::ZERO,
             mtu: 127,
+            processing: Duration::from_millis(1),
         }
     }
 }
 
 impl Conditions {
+    /// The default channel with this share of lost frames, for runs under faults. The seed chooses
+    /// boards that need up to 0, 1, 2 or 3 ms for a frame.
+    pub(crate) fn drawn(loss: f64, seed: u64) -> Self {
+        let processing = Duration::from_millis(Rng::new(seed).below(4));
+        Self { loss, processing, ..Self::default() }
+    }
+
     /// LoRa at 125 kHz with a coding rate of 4/5, without loss. The duty cycle is a setting of each board.
     ///
     /// # Panics

@@ -88,14 +88,13 @@ impl World {
     /// A world without tasks.
     #[must_use]
     pub fn new(conditions: Conditions, seed: u64) -> Self {
-        let (channel, rng, clocks) =
-            (Channel::new(Medium::new(conditions, 0, seed)), Rng::new(seed), BTreeMap::new());
+        let channel = Channel::new(Medium::new(conditions, 0, seed), seed);
         Self {
             channel: Rc::new(RefCell::new(channel)),
-            rng,
+            rng: Rng::new(seed),
             max_drift_ppm: 200,
             watchdogs: BTreeMap::new(),
-            clocks,
+            clocks: BTreeMap::new(),
             stalls: BTreeMap::new(),
             tasks: Vec::new(),
         }
@@ -110,7 +109,7 @@ impl World {
     /// The radio of a board.
     #[must_use]
     pub fn antenna(&self, board: usize) -> Antenna {
-        Antenna { channel: self.channel.clone(), station: self.station(board) }
+        Antenna::new(self.channel.clone(), self.station(board))
     }
 
     /// The hardware generator for one boot of a board.

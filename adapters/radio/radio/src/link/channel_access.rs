@@ -75,17 +75,28 @@ impl ChannelAccess {
         self.next_attempt = self.reserved_until.max(now);
     }
 
-    /// Schedules this node's reply slot after a message for several nodes. `rank` of its `replies` come
-    /// before that of this node.
-    pub fn on_shared_message(&mut self, now: u64, rank: u32, replies: u32) {
+    /// Schedules this node's reply slot after a message for `replies` nodes, of which `rank` have a lower ID.
+    /// `counter` is that of the message's last frame.
+    pub fn on_shared_message(&mut self, now: u64, counter: u64, rank: u32, replies: u32) {
+        // A slow sender still processes one reply while the next arrives. In a fixed order, it would never
+        // hear some nodes. So all receivers rotate the order by the same random number.
+        let rotation = Rng::new(counter).below(replies.into()) as u32;
+        let position = (rank + rotation).checked_rem(replies).unwrap_or(0);
+
         // Each receiver of a frame replies in a slot of its own. The first slot stays empty, which gives the
         // receivers time to write to flash.
-        self.next_attempt = after(now, self.reply_micros.saturating_mul(rank + 1));
+        self.next_attempt = after(now, self.reply_micros.saturating_mul(position + 1));
         self.own_slot_until = after(self.next_attempt, self.reply_micros / 4);
 
         // The channel is clear between two slots, but a frame that begins there collides with the next reply.
         // A member does not send in the reply slots of other members.
         self.reserved_until = self.end_of_replies(now, replies);
+    }
+
+    /// Gives up this node's reply slot. The next frame follows the last slot, after a random backoff.
+    pub fn leave_slot(&mut self, now: u64) {
+        self.own_slot_until = 0;
+        self.on_queued(now);
     }
 
     /// Defers sending until the replies to an overheard frame have ended. `replies` is the number of nodes
@@ -334,7 +345,8 @@ mod tests {
     fn member_sends_only_its_reply_until_the_last_slot_has_ended() {
         let mut access = channel(DutyCycle::UNLIMITED);
         let slot = u64::from(access.reply_micros);
-        access.on_shared_message(0, 0, 6);
+        let counter = (0..100).find(|&counter| Rng::new(counter).below(6) == 0).unwrap();
+        access.on_shared_message(0, counter, 0, 6);
         access.on_queued(0);
         assert_eq!(access.next_attempt(), slot);
 
@@ -344,6 +356,31 @@ mod tests {
 
         access.on_sent(2 * slot, 500, 0, !has_more_fragments);
         assert!(access.next_attempt() > 7 * slot);
+    }
+
+    #[test]
+    fn each_member_gets_the_first_slot_whatever_the_step_of_the_counter() {
+        let mut access = channel(DutyCycle::UNLIMITED);
+        for (step, rank) in (1..=12).flat_map(|step| (0..4).map(move |rank| (step, rank))) {
+            let is_first = |heartbeat: u64| {
+                access.on_shared_message(0, heartbeat * step, rank, 4);
+                access.next_attempt() == u64::from(access.reply_micros)
+            };
+            assert!((0..30).any(is_first), "step {step}, rank {rank}");
+        }
+    }
+
+    #[test]
+    fn member_that_leaves_its_slot_sends_at_a_random_time_after_the_last() {
+        let mut access = channel(DutyCycle::UNLIMITED);
+        let times = [(); 2].map(|()| {
+            access.on_shared_message(0, 0, 0, 2);
+            access.leave_slot(0);
+            access.next_attempt()
+        });
+
+        assert_ne!(times[0], times[1]);
+        assert!(times.iter().all(|&time| time > 3 * u64::from(access.reply_micros)));
     }
 
     #[test]

@@ -107,13 +107,15 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             contact.nonce = contact.rng.next() as u32;
             contact.asked_at = now.as_micros();
             contact.is_answered = false;
+        } else if contact.is_answered {
+            return;
+        } else {
+            self.link.leave_slot(now);
         }
 
-        if !contact.is_answered {
-            let question = [contact.nonce.into(), 0, 0];
-            self.send_contact(now, leader, &question);
-            self.sleep.contact_until = now.as_micros() + self.timing.round_trip + self.timing.slot;
-        }
+        let question = [contact.nonce.into(), 0, 0];
+        self.send_contact(now, leader, &question);
+        self.sleep.contact_until = now.as_micros() + 2 * self.timing.round_trip;
     }
 
     pub(super) fn on_contact(&mut self, now: Instant, from: NodeId, message: &ContactMessage) {

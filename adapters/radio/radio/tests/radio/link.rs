@@ -287,12 +287,16 @@ fn replies_to_a_shared_frame_have_slots_of_their_own() {
     let (frames, sent_at) = transmit_all(&mut one, 127);
     let mut end = instant(sent_at).after(Phy::IEEE_802_15_4.airtime(frames[0].len()));
     let arrival = end.as_micros();
-    for id in 2..=7 {
+    let mut replies = [2, 3, 4, 5, 6, 7].map(|id| {
         let mut follower = link(id, 1);
         assert!(receive_at(&mut follower, arrival, &frames[0]).is_some());
         assert!(enqueue_at(&mut follower, arrival + 500, 1, MessageKind::Peer, &heartbeat_reply()));
-        let (reply, start) = transmit_all(&mut follower, 127);
-        assert!((end..end.after(Duration::from_millis(2))).contains(&instant(start)), "node {id}");
+        transmit_all(&mut follower, 127)
+    });
+
+    replies.sort_by_key(|(_, start)| *start);
+    for (reply, start) in replies {
+        assert!((end..end.after(Duration::from_millis(2))).contains(&instant(start)), "at {start}");
         end = instant(start).after(Phy::IEEE_802_15_4.airtime(reply[0].len()));
     }
     assert!(enqueue_at(&mut one, arrival, 2, MessageKind::Peer, b"next"));

@@ -62,7 +62,7 @@ struct Run<const NODES: usize> {
 
 impl<const NODES: usize> Run<NODES> {
     fn new(loss: f64, seed: u64) -> Self {
-        let mut world = World::new(Conditions { loss, corruption: 0.02, ..Conditions::default() }, seed);
+        let mut world = World::new(Conditions { corruption: 0.02, ..Conditions::drawn(loss, seed) }, seed);
         Self {
             flash: from_fn(|_| Chip(Rc::new(RefCell::new(Nor::new(PAGES, world.rng.next()))))),
             victim: world.rng.below(NODES as u64) as usize,

@@ -41,7 +41,7 @@ impl<'f> Site<'f> {
     }
 
     pub(super) fn with_outputs(firmware: &'f Firmware, outputs: Option<&'f Outputs>, seed: u64) -> Self {
-        let mut world = World::new(Conditions { loss: firmware.loss, ..Conditions::default() }, seed);
+        let mut world = World::new(Conditions::drawn(firmware.loss, seed), seed);
         let mut flash_bytes = firmware.flash_bytes;
         if outputs.is_some() {
             world.max_drift_ppm = outputs::DRIFT_PPM;

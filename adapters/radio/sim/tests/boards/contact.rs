@@ -122,3 +122,49 @@ fn follower_whose_frames_are_delayed_shows_no_old_state() {
     }
     assert!(members[victim].machine().status().leader.is_some());
 }
+
+/// Runs voters with a key on a channel without loss, and sends a command now and then. Returns how long it
+/// has taken until a board lost its state.
+fn time_until_a_state_is_lost<const NODES: usize>(
+    seed: u64,
+    sleep_interval: Option<Duration>,
+    commands: u32,
+    pause: Duration,
+) -> Option<Duration> {
+    let conditions = Conditions { processing: Duration::from_millis(3), ..Conditions::default() };
+    let mut cluster = Cluster::<Ledger, NODES>::new(conditions, seed, |config| {
+        config.key = Some(Key::new([7; 32]));
+        config.sleep_interval = sleep_interval;
+    });
+    cluster.boot_all();
+    cluster.world.run_for(2 * cluster.timeouts().contact());
+
+    (0..commands).find_map(|number| {
+        cluster.spawn(0, async |handle| assert!(handle.command((1, 0)).await.is_ok()));
+        let has_lost_state = || cluster.boards.iter().any(|board| !board.has_contact.get());
+        cluster.world.run_until(pause, has_lost_state).map(|took| number * pause + took)
+    })
+}
+
+#[test]
+fn slow_boards_keep_their_state_on_a_channel_without_loss() {
+    for seed in 0..3 {
+        assert_eq!(time_until_a_state_is_lost::<3>(seed, None, 2, 8 * SECOND), None, "seed {seed}");
+        assert_eq!(time_until_a_state_is_lost::<5>(seed, None, 2, 8 * SECOND), None, "seed {seed}");
+    }
+}
+
+#[test]
+fn slow_boards_that_sleep_keep_their_state_on_a_channel_without_loss() {
+    for seed in 0..3 {
+        let sleep = Some(SECOND / 2);
+        assert_eq!(time_until_a_state_is_lost::<5>(seed, sleep, 2, 60 * SECOND), None, "seed {seed}");
+    }
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn slow_boards_keep_their_state_for_an_idle_hour() {
+    assert_eq!(time_until_a_state_is_lost::<3>(3, None, 1, 3_600 * SECOND), None);
+    assert_eq!(time_until_a_state_is_lost::<5>(3, None, 1, 3_600 * SECOND), None);
+}
