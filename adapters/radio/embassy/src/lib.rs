@@ -51,8 +51,8 @@
 //! # Features
 //!
 //! None are enabled by default. `nrf`, `esp-now`, `udp`, `lora` and `serial` each add a [`radio`]. `auth`
-//! adds authenticated encryption. `defmt` logs new leaders and new voters, and lets errors be logged.
-//! `serial` also adds the task `bridge`, for a gateway.
+//! adds authenticated encryption. `defmt` logs new leaders, new voters and lost contact, and lets errors be
+//! logged. `serial` also adds the task `bridge`, for a gateway.
 #![no_std]
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
@@ -94,8 +94,8 @@ pub use {
     quorate::{Bounded, EntryMeta, State, Timestamp, lock_service::Token},
     quorate_radio::{
         CommandError, Config, ConfigError, Counters, CryptoRng, DutyCycle, Error, Fence, FenceDecision,
-        FlashError, HasLocks, Locks, MemberStatus, Members, Membership, Phy, Sizes, StateOrLock, Timeouts,
-        WithLocks,
+        FlashError, HasLocks, Locks, MemberStatus, Members, Membership, NoContact, Phy, Sizes, StateOrLock,
+        Timeouts, WithLocks,
     },
 };
 

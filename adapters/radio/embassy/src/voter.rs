@@ -7,7 +7,7 @@ use core::ops::Deref;
 use embassy_sync::blocking_mutex::CriticalSectionMutex;
 use embedded_storage::nor_flash::NorFlash;
 use quorate::{Bounded, raft};
-use quorate_radio::{Counters, Error, FRAME_BYTES, Member, Membership, Memory, Sizes};
+use quorate_radio::{Counters, Error, FRAME_BYTES, Member, Membership, Memory, NoContact, Sizes};
 
 /// The cluster and the radio, as one member sees them.
 #[derive(Clone, Copy, Debug)]
@@ -23,12 +23,14 @@ pub struct Status {
     pub link: Counters,
     /// Messages that the member could not decode, such as those of another application.
     pub malformed_messages: u32,
+    /// The reason why the member has no state, if it has none.
+    pub no_contact: Option<NoContact>,
 }
 
 #[cfg(feature = "defmt")]
 impl defmt::Format for Status {
     fn format(&self, f: defmt::Formatter<'_>) {
-        let Self { raft, version, is_voter, link, malformed_messages } = self;
+        let Self { raft, version, is_voter, link, malformed_messages, no_contact: _ } = self;
         let leader = raft.leader.map(quorate::NodeId::get);
         let applied = raft.applied.get();
         defmt::write!(
@@ -55,6 +57,29 @@ enum Published {
 impl Published {
     const fn status(self) -> Option<Status> {
         if let Self::Status(status) = self { Some(status) } else { None }
+    }
+}
+
+/// Logs why a board has no state: when it loses its state, and then every four seconds.
+#[cfg(feature = "defmt")]
+struct Warnings {
+    /// The period of the last warning. A board has the first period to catch up after its boot.
+    last_period: u32,
+}
+
+#[cfg(feature = "defmt")]
+impl Warnings {
+    fn log(&mut self, no_contact: Option<NoContact>) {
+        let Some(reason) = no_contact else {
+            self.last_period = u32::MAX;
+            return;
+        };
+
+        let period = (now().as_micros() >> 22) as u32;
+        if period != self.last_period {
+            self.last_period = period;
+            defmt::warn!("no state: {}", reason);
+        }
     }
 }
 
@@ -135,6 +160,8 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
 
         // The last entry of the state that `on_change` has.
         let mut shown = None;
+        #[cfg(feature = "defmt")]
+        let mut warnings = Warnings { last_period: 0 };
         let mut frame = [0; FRAME_BYTES];
         loop {
             match member.poll(now()) {
@@ -153,6 +180,8 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
                 shown = latest;
                 on_change(state);
             }
+            #[cfg(feature = "defmt")]
+            warnings.log(member.no_contact());
             self.handle.mailbox.respond(member.take_response());
 
             let receiver = member.receiver(now());
@@ -196,6 +225,7 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             is_voter,
             link: *member.link().counters(),
             malformed_messages,
+            no_contact: member.no_contact(),
         };
 
         let _earlier = self.status.lock(|cell| cell.replace(Published::Status(status))).status();

@@ -65,7 +65,7 @@ pub use link::{
     Received, Transmission,
 };
 pub use locks::{HasLocks, Locks, StateOrLock, WithLocks};
-pub use member::{Member, Membership, Memory, Receiver};
+pub use member::{Member, Membership, Memory, NoContact, Receiver};
 pub use phy::Phy;
 #[doc(no_inline)]
 pub use rand_core::CryptoRng;

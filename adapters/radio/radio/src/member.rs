@@ -8,6 +8,7 @@ mod sleep;
 mod start;
 mod upgrade;
 
+pub use contact::NoContact;
 pub use sleep::Receiver;
 pub use start::{Membership, Memory};
 

@@ -25,6 +25,41 @@ use embedded_storage::nor_flash::NorFlash;
 use quorate::codec::Malformed;
 use quorate::{Bounded, Index, Instant, NodeId, Rng};
 
+/// The reason why a member has no [state](Member::state).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NoContact {
+    /// The member hears no leader, or leads and hears no majority.
+    NoMajority,
+    /// The member hears the leader, but gets no answer to its questions.
+    Unanswered,
+    /// The leader answers, but the member has not applied the leader's entries yet.
+    Behind,
+}
+
+/// Defines the text of each reason once, for `Display` and for defmt.
+macro_rules! describe {
+    ($($reason:ident => $text:literal,)*) => {
+        impl core::fmt::Display for NoContact {
+            fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+                f.write_str(match self { $(Self::$reason => $text,)* })
+            }
+        }
+
+        #[cfg(feature = "defmt")]
+        impl defmt::Format for NoContact {
+            fn format(&self, f: defmt::Formatter<'_>) {
+                defmt::write!(f, "{=istr}", match self { $(Self::$reason => defmt::intern!($text),)* });
+            }
+        }
+    };
+}
+
+describe! {
+    NoMajority => "no majority is heard: check that the voters are on, in range, and have the same key",
+    Unanswered => "the leader is heard, but does not answer: check that it hears this board",
+    Behind => "this board lags behind the leader: look for lost long frames, or send fewer commands",
+}
+
 /// The lease of a member on its state. Times are in microseconds.
 pub(super) struct Contact {
     /// The end of the lease; `None` while the member has no contact.
@@ -92,6 +127,19 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         // A member without contact shows no state.
         let has_contact = self.contact.expires_at.is_some();
         has_contact.then(|| self.stored.machine.application())
+    }
+
+    /// The reason why [`state`](Self::state) is `None`, if it is.
+    pub fn no_contact(&self) -> Option<NoContact> {
+        if self.contact.expires_at.is_some() {
+            None
+        } else if self.leader.is_none() {
+            Some(NoContact::NoMajority)
+        } else if self.stored.machine.applied() < self.contact.offer.index {
+            Some(NoContact::Behind)
+        } else {
+            Some(NoContact::Unanswered)
+        }
     }
 
     /// Asks the leader about three times in each lease, and again until it answers. A follower calls this at

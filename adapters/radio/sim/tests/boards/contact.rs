@@ -1,6 +1,7 @@
 //! The states that a board shows, and when it shows none.
 
 use super::*;
+use quorate_embassy::NoContact;
 use std::cell::RefCell;
 
 #[test]
@@ -61,6 +62,21 @@ fn followers_keep_contact_through_loss_and_a_change_of_leader() {
         let in_contact = || cluster.boards.iter().filter(|board| board.has_contact.get()).count();
         assert_eq!(cluster.world.run_until(60 * SECOND, || in_contact() < 2), None);
     }
+}
+
+#[test]
+fn board_without_a_state_says_why() {
+    let (mut cluster, leader) = started::<Ledger, 3, false>();
+    let follower = (leader + 1) % 3;
+    let mut reason_after_cut = |from, to| {
+        cluster.world.set_cut(from, to, true);
+        cluster.world.run_for(cluster.timeouts().contact());
+        cluster.status(follower).expect("it runs").no_contact
+    };
+
+    assert_eq!(reason_after_cut(follower, (leader + 2) % 3), None);
+    assert_eq!(reason_after_cut(follower, leader), Some(NoContact::Unanswered));
+    assert_eq!(reason_after_cut(leader, follower), Some(NoContact::NoMajority));
 }
 
 #[test]
