@@ -36,6 +36,7 @@ mod group;
 mod limits;
 mod operation;
 pub(crate) mod output;
+mod peer_clock;
 mod pending;
 mod propose;
 mod request;
@@ -50,6 +51,7 @@ pub use detached::{DetachedState, Replayed, WallClock, WrongClock};
 pub use durable_machine::Settings;
 pub use operation::{LogOperation, StampedOperation};
 pub use output::{Event, Message};
+pub use peer_clock::ClockReading;
 pub use request::{Failure, Outcome, Reason, Refusal, Request, Ticket};
 pub use session::{Sequence, SessionId};
 pub use snapshot::StateSnapshot;
@@ -64,6 +66,7 @@ use crate::{
     Index, Input, Instant, Machine, NodeId, Output, Position, Rng, Space, SplitPoll, Term, WallTime,
 };
 use clock::ClusterClock;
+use peer_clock::PeerClock;
 use core::time::Duration;
 use durable_machine::Limits;
 use forward::Delivery;
@@ -176,6 +179,7 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
 
     // Position of the replicated state.
     clock: ClusterClock,
+    peer_clock: <S::Profile as Profile>::CompactOnly<PeerClock>,
     applied: Position,
     /// Entries up to this index may be applied.
     commit_index: Index,

@@ -90,6 +90,9 @@ pub trait Profile: sealed::Sealed + Copy + Debug + Eq + 'static {
     /// The time of day as a log entry holds it. It takes no byte in the compact profile.
     type LoggedWallTime: Copy + Debug + Default + Eq + Serialize + DeserializeOwned + 'static;
 
+    /// Holds a `T` in the compact profile. In the other, it costs neither memory nor code.
+    type CompactOnly<T: Debug + Default>: Debug + Default + AsRef<[T]> + AsMut<[T]>;
+
     /// Converts a time of day for the log.
     fn to_logged(time: WallTime) -> Self::LoggedWallTime;
 
@@ -106,6 +109,7 @@ impl Profile for Standard {
     const NUMBER_BITS: u32 = 64;
 
     type LoggedWallTime = WallTime;
+    type CompactOnly<T: Debug + Default> = [T; 0];
 
     fn to_logged(time: WallTime) -> WallTime {
         time
@@ -144,6 +148,7 @@ impl<const NUMBER_BITS: u32> Profile for Compact<NUMBER_BITS> {
     const NUMBER_BITS: u32 = NUMBER_BITS;
 
     type LoggedWallTime = ();
+    type CompactOnly<T: Debug + Default> = [T; 1];
 
     fn to_logged(_: WallTime) {}
 

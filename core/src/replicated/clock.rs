@@ -71,10 +71,9 @@ impl ClusterClock {
         self.heard_at = now;
     }
 
-    /// The estimated cluster time at which a leader was last known to be alive. `None` if the last applied
-    /// entry has already reached that time.
-    pub(super) fn unlogged_time(&self) -> Option<Timestamp> {
-        Some(self.estimate(self.heard_at)).filter(|time| *time > self.applied)
+    /// The local time at which a leader was last known to be alive.
+    pub(super) const fn heard_at(&self) -> Instant {
+        self.heard_at
     }
 
     /// Processes the timestamp of an applied entry. Returns the time at which the entry is applied.

@@ -157,6 +157,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             application: A::default(),
             sessions: Sessions::default(),
             clock: ClusterClock::starting_at(Timestamp::default(), now),
+            peer_clock: Default::default(),
             applied: Position::ORIGIN,
             commit_index: Position::ORIGIN.index,
             is_snapshot_loaded: false,

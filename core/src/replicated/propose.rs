@@ -1,7 +1,6 @@
 //! The leader's side: appends operations to the log, each with its header.
 
 use super::{LogOperation, Replicated, Route, StampedOperation};
-use crate::raft::Content;
 use crate::{Application, Space, Timestamp};
 
 impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
@@ -111,21 +110,18 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     #[cold]
     fn propose_unlogged_time(&mut self) {
         let Some(first_index) = self.raft.leader_first_index() else { return };
-        let may_have_timestamp = |offset| {
-            let entry = self.raft.entry(self.applied.index.forward(offset));
-            entry.is_none_or(|entry| matches!(entry.content, Content::Command(_)))
-        };
+        let reading = self.clock_reading();
 
-        // This node's estimate counts from the last applied timestamp, so it is safe only if the log has no
+        // The reading counts from the last timestamp up to its entry, so it is safe only if the log has no
         // later timestamp. A later entry may have renewed a lease, which the added time would shorten.
-        // Rule clock.unlogged: A new leader adds time only if it has applied all timestamps in its log.
-        let has_applied_all_timestamps = !(1..first_index.since(self.applied.index)).any(may_have_timestamp);
-        if let Some(time) = self.clock.unlogged_time()
-            && has_applied_all_timestamps
-            && self.has_deadline()
+        if reading.time > self.clock.applied()
+            // Rule clock.unlogged: A new leader adds time only if it counts from its last timestamp.
+            && !self.may_have_timestamp_between(reading.index, first_index)
+            // After a restart, the entry that has started a timer may not be applied yet.
+            && (self.has_deadline() || reading.index > self.applied.index)
             && !self.are_timers_paused()
         {
-            self.last_stamp = self.last_stamp.max(time);
+            self.last_stamp = self.last_stamp.max(reading.time);
             self.propose(LogOperation::Tick);
         }
     }

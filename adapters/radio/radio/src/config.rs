@@ -58,10 +58,10 @@ pub struct Config {
     /// A command then waits for the next heartbeat, and a failed leader is replaced after 7 to 14
     /// intervals. The default is `None`.
     pub sleep_interval: Option<Duration>,
-    /// While the application has a deadline, the time between two writes to the log. After all voters have
-    /// restarted, together or one after the other, deadlines are late by up to this interval. The default is
-    /// two minutes. A shorter one applies [near a deadline](quorate::replicated::Settings::tick_interval).
-    /// The interval is at least seven heartbeats.
+    /// While the application has a deadline, the time between two writes to the log. If a majority restarts
+    /// at once, deadlines may be late by up to this interval. The default is two minutes. A shorter one
+    /// applies [near a deadline](quorate::replicated::Settings::tick_interval). The interval is at least
+    /// seven heartbeats.
     pub tick_interval: Duration,
     /// The share of the time in which a board may send. Heartbeats take at most two fifths of that share. The
     /// default is no limit.

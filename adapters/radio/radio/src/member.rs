@@ -25,9 +25,10 @@ use heapless::Vec;
 use joining::Joining;
 use quorate::codec::{Malformed, Sink};
 use quorate::raft::{self, Role};
-use quorate::replicated::{Event, Message};
+use quorate::replicated::{ClockReading, Event, Message};
 use quorate::space::Compact;
 use quorate::{Bounded, DurableMachine, Index, Instant, Machine as _, NodeId, codec};
+use serde::{Deserialize, Serialize};
 use serve::{MAX_IN_PROGRESS, Origin};
 use sleep::Sleep;
 use upgrade::Roster;
@@ -35,6 +36,14 @@ use upgrade::Roster;
 /// The number of heartbeats at which a follower retransmits its unanswered claims, after it has received a
 /// claim or has joined.
 const CLAIM_RETRIES: u8 = 16;
+
+/// The fields that follow a claim in its message.
+#[derive(Serialize, Deserialize)]
+struct Trailer {
+    /// The application version that the sender knows to be active.
+    version: u8,
+    clock: ClockReading,
+}
 
 /// A voter or a learner: a machine with its flash and its link. [`Memory::start`] returns one.
 ///
@@ -109,8 +118,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                 self.roster.on_message(now, from, message, self.admission, self.stored.machine)
             }
             MessageKind::Claim => match codec::decode_exact(message) {
-                Ok((greeting, version)) => {
-                    self.on_greeting(now, &header, &greeting, version);
+                Ok((greeting, trailer)) => {
+                    self.on_greeting(now, &header, &greeting, &trailer);
                     Ok(())
                 }
                 Err(malformed) => Err(malformed),
@@ -229,8 +238,7 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         self.malformed
     }
 
-    /// Handles a claim. `version` is the application version that follows the claim in its message.
-    fn on_greeting(&mut self, now: Instant, header: &FrameHeader, greeting: &Greeting, version: u8) {
+    fn on_greeting(&mut self, now: Instant, header: &FrameHeader, greeting: &Greeting, trailer: &Trailer) {
         if CHANGES {
             self.make_space_for(header.from);
         }
@@ -244,7 +252,13 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         // A higher version would stop the founders that run older firmware.
         // The version of a new cluster is the lowest among its founders.
         if A::VERSION > 1 && is_new {
-            self.admission.version = self.admission.version.min(version);
+            self.admission.version = self.admission.version.min(trailer.version);
+        }
+
+        // Two boards exchange claims after each reset, and before any vote. A board that is not admitted may
+        // have the log of an earlier cluster.
+        if self.admission.is_settled(header.from) {
+            self.stored.machine.handle_clock_reading(now, trailer.clock);
         }
 
         self.claim_retries = CLAIM_RETRIES;
@@ -298,7 +312,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         for outdated in self.stored.machine.outdated_followers() {
             self.admission.reject(outdated);
         }
-        self.admission.send_claims(now, self.link, self.admission.version)
+
+        let trailer = Trailer { version: self.admission.version, clock: self.stored.machine.clock_reading() };
+        self.admission.send_claims(now, self.link, trailer)
     }
 }
 

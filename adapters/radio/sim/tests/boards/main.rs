@@ -13,6 +13,7 @@ mod lora_chip;
 mod membership;
 mod reads;
 mod register;
+mod timers;
 mod torn_boots;
 mod updates;
 
