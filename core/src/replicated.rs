@@ -66,10 +66,10 @@ use crate::{
     Index, Input, Instant, Machine, NodeId, Output, Position, Rng, Space, SplitPoll, Term, WallTime,
 };
 use clock::ClusterClock;
-use peer_clock::PeerClock;
 use core::time::Duration;
 use durable_machine::Limits;
 use forward::Delivery;
+use peer_clock::PeerClock;
 use pending::{PendingChange, PendingCommands, PendingQuery};
 use session::Sessions;
 use tick::HostTimer;

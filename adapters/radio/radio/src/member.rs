@@ -152,11 +152,12 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// The member has stopped. Drop it.
     #[inline(never)]
     pub fn poll(&mut self, now: Instant) -> Result<bool, Error<F::Error>> {
-        self.poll_version(now)?;
-        self.admission.save(&mut self.stored.stores[0], self.stored.buffer)?;
         if CHANGES && let Joining::Refused(refusal) = self.joining {
+            self.admission.save(&mut self.stored.stores[0], self.stored.buffer)?;
             return Err(refusal.error());
         }
+        self.poll_version(now)?;
+        self.admission.save(&mut self.stored.stores[0], self.stored.buffer)?;
 
         self.withdraw_overdue(now);
         self.poll_leader();

@@ -72,6 +72,8 @@ pub enum JoinRefusal {
     ClusterFull,
     /// Its firmware is older than the active version.
     Outdated,
+    /// The member that it shall replace has answered the leader since the request.
+    MemberRuns,
 }
 
 /// The reason why a command or a read has no result.

@@ -3,6 +3,10 @@
 //! The board first asks whether its ID is new, and stores the answer. Only then does it ask to become a
 //! member. A board with blank flash and a known ID must therefore have been erased. The leader detects that
 //! even if no reachable board remembers the erased one.
+//!
+//! A board replaces only a member that stays silent after the request. Otherwise a mistyped ID would cost a
+//! healthy voter. The refused board stores that refusal, or it would ask again after each reset, until the
+//! voter happens to be silent.
 
 use super::serve::Origin;
 use super::{CLAIM_RETRIES, Member};
@@ -10,11 +14,16 @@ use crate::config::micros;
 use crate::link::{DropReason, Sender};
 use crate::request::{Head, put_request};
 use crate::{Error, JoinRefusal, MessageKind, Request, Response};
+use core::task::Poll;
 use embedded_storage::nor_flash::NorFlash;
 use quorate::codec::Sink;
 use quorate::raft::{MemberRole, WantedMember, WantedRole};
 use quorate::replicated::CallStatus;
 use quorate::{Bounded, Instant, NodeId, codec};
+
+/// Takes the place of the active version in the flash of a board that has named a running member. No firmware
+/// has this version, so none continues from that flash.
+pub(super) const REFUSED_VERSION: u8 = u8::MAX;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Joining {
@@ -39,6 +48,9 @@ impl JoinRefusal {
             }
             Self::ClusterFull => Error::InvalidConfig(
                 "the cluster is full: check the ID to replace, or raise `NODES` on all boards",
+            ),
+            Self::MemberRuns => Error::InvalidConfig(
+                "the board to replace still runs: check its ID or switch it off, then erase this board",
             ),
         }
     }
@@ -118,7 +130,12 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                 head.call.number = head.call.number.wrapping_sub(1);
                 self.admission.confirm();
             }
-            Ok(Response::Joining(Err(refusal))) => self.joining = Joining::Refused(refusal),
+            Ok(Response::Joining(Err(refusal))) => {
+                self.joining = Joining::Refused(refusal);
+                if refusal == JoinRefusal::MemberRuns {
+                    self.admission.raise_version(REFUSED_VERSION);
+                }
+            }
             Ok(_) | Err(_) => {}
         }
         true
@@ -164,21 +181,12 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
 
         let board = NodeId::new(origin.head.call.client);
-        let last_entry_before = self.stored.machine.last_entry();
-        let members = self.stored.machine.members().iter().filter(|member| member.role.is_member());
-        let is_member = members.clone().any(|member| member.id == board);
-        let is_full = members.filter(|member| Some(member.id) != replaces).count() + 1 >= NODES;
-        // A board with outdated firmware does not join, because it would stop at once.
-        let is_outdated = firmware < self.stored.machine.version();
-        let refusal = match self.check_id(board) {
-            Err(refusal) => Some(refusal),
-            Ok(()) if is_outdated => Some(JoinRefusal::Outdated),
-            Ok(()) if is_full => Some(JoinRefusal::ClusterFull),
-            Ok(()) => None,
-        };
-        if !is_member && let Some(refusal) = refusal {
-            self.respond(now, origin, Some(Response::Joining(Err(refusal))));
-            return;
+        if !self.is_member(board) {
+            match self.check_join(now, origin, replaces, firmware) {
+                Poll::Pending => return,
+                Poll::Ready(Ok(())) => {}
+                Poll::Ready(refused) => return self.respond(now, origin, Some(Response::Joining(refused))),
+            }
         }
         if A::VERSION > 1 && self.stored.machine.is_upgrading() {
             return;
@@ -186,7 +194,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
         let wanted = |id, role| WantedMember { id, role };
         let machine = &mut *self.stored.machine;
-        // The board repeats its request until it has its role.
+        let last_entry_before = machine.last_entry();
+        // `check_join` has ruled out each lasting refusal. The board repeats its request until it has joined.
         let _ = match replaces {
             Some(old) => machine
                 .change_towards(now, &[wanted(board, WantedRole::Voter), wanted(old, WantedRole::Removed)]),
@@ -195,6 +204,41 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         if machine.last_entry() != last_entry_before {
             self.members_changed = machine.last_entry().index;
         }
+    }
+
+    /// Decides whether a board that is no member may join. The decision is pending while the member that the
+    /// board shall replace may still answer.
+    fn check_join(
+        &self,
+        now: Instant,
+        origin: &Origin,
+        replaces: Option<NodeId>,
+        firmware: u8,
+    ) -> Poll<Result<(), JoinRefusal>> {
+        self.check_id(NodeId::new(origin.head.call.client))?;
+        // A board with outdated firmware does not join, because it would stop at once.
+        if firmware < self.stored.machine.version() {
+            return Poll::Ready(Err(JoinRefusal::Outdated));
+        }
+
+        if let Some(old) = replaces.filter(|&old| self.is_member(old)) {
+            // This leader has issued the stamp after the board first asked. Earlier answers prove nothing,
+            // because the old board may have been switched off a moment ago.
+            if old == self.id || self.roster.has_heard_since(old, origin.head.stamp) {
+                return Poll::Ready(Err(JoinRefusal::MemberRuns));
+            }
+            if origin.age_micros(now) < self.timing.request_timeout / 2 {
+                return Poll::Pending;
+            }
+        }
+
+        let members = self.stored.machine.members().iter();
+        let staying = members.filter(|member| member.role.is_member() && Some(member.id) != replaces).count();
+        Poll::Ready(if staying + 1 < NODES { Ok(()) } else { Err(JoinRefusal::ClusterFull) })
+    }
+
+    fn is_member(&self, board: NodeId) -> bool {
+        self.stored.machine.members().iter().any(|member| member.id == board && member.role.is_member())
     }
 
     /// Frees space in the peer table for an unknown `board`, by forgetting the boards that have left the

@@ -44,7 +44,7 @@ pub(super) struct Origin {
 
 impl Origin {
     /// The time since the invitation. A stamp from the future counts as very old.
-    const fn age_micros(&self, now: Instant) -> u64 {
+    pub(super) const fn age_micros(&self, now: Instant) -> u64 {
         now.as_micros().wrapping_sub(self.head.stamp.as_micros())
     }
 }

@@ -1,7 +1,7 @@
 //! The memory of a member, and its start.
 
 use super::contact::Contact;
-use super::joining::Joining;
+use super::joining::{Joining, REFUSED_VERSION};
 use super::sleep::Sleep;
 use super::upgrade::{FIRMWARE_FLAG, Roster};
 use super::{Machine, Member};
@@ -10,7 +10,7 @@ use crate::caller::Caller;
 use crate::config::{Timing, WINDOW, micros, node_ids};
 use crate::link::to_micros;
 use crate::request::Head;
-use crate::{BoardLink, Config, CryptoRng, Error, Flash, Phy, Sizes, StoredMachine};
+use crate::{BoardLink, Config, CryptoRng, Error, Flash, JoinRefusal, Phy, Sizes, StoredMachine};
 use core::ops::Range;
 use embedded_storage::nor_flash::NorFlash;
 use heapless::Vec;
@@ -24,7 +24,8 @@ pub enum Membership<'m> {
     /// others.
     Founder(&'m [u64]),
     /// The board joins a running cluster, and replaces this voter. The board's own ID is greater than that of
-    /// any earlier member.
+    /// any earlier member. If the voter answers within half a [request timeout](crate::Timeouts::request),
+    /// the board is refused until it is erased.
     Replaces(u64),
     /// The board joins a running cluster, and receives the state without voting. Its ID is greater than that
     /// of any earlier member.
@@ -131,6 +132,9 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         self.link.begin(incarnation, rng.next())?;
         self.admission.restore(&mut flash, &mut self.buffer, rng.next() as u32)?;
 
+        if CHANGES && self.admission.version == REFUSED_VERSION {
+            return Err(JoinRefusal::MemberRuns.error());
+        }
         if self.admission.lineage.is_new() {
             self.admission.version = if let Membership::Founder(_) = membership { A::VERSION } else { 1 };
         }

@@ -76,7 +76,7 @@ impl<const NODES: usize> Roster<NODES> {
         if prefix < FIRMWARE_FLAG {
             // A member learns the active version before any data of that version.
             admission.raise_version(prefix);
-        } else if A::VERSION > 1 {
+        } else if A::VERSION > 1 || CHANGES {
             self.on_firmware(now, from, prefix - FIRMWARE_FLAG);
         }
 
@@ -101,6 +101,12 @@ impl<const NODES: usize> Roster<NODES> {
         self.forget_silent(now);
         self.followers.retain(|firmware| firmware.id != id);
         let _ = self.followers.push(Firmware { id, version, heard_at: ticks(now.as_micros()) });
+    }
+
+    /// Returns true if a follower has recently answered a heartbeat, and has done so after `time`.
+    pub(super) fn has_heard_since(&self, id: NodeId, time: Instant) -> bool {
+        let mut reports = self.followers.iter().filter(|firmware| u64::from(firmware.id) == id.get());
+        reports.any(|firmware| firmware.heard_at.wrapping_sub(ticks(time.as_micros())).cast_signed() > 0)
     }
 
     /// Returns true on a new leader, which may not have heard from each member yet. It ignores a request to

@@ -174,7 +174,8 @@ fn measure(boards: &Boards, sleep: Option<Duration>, lora: Option<u8>, seeds: u3
     let measure = if boards.voters == Voters::Three { figures::measure::<3> } else { figures::measure::<7> };
     let channel = lora.map_or_else(Conditions::default, Conditions::lora);
     // The figures are those of the radio, whatever the chip.
-    let conditions = Conditions { loss: f64::from(boards.loss) / 100.0, processing: Duration::ZERO, ..channel };
+    let conditions =
+        Conditions { loss: f64::from(boards.loss) / 100.0, processing: Duration::ZERO, ..channel };
     let run = |seed: u32| {
         measure(conditions.clone(), seed.into(), |config: &mut Config| {
             config.sleep_interval = sleep;

@@ -33,6 +33,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 const SECOND: Duration = Duration::from_secs(1);
+/// The leader waits 2.5 s for the old voter, and then has 3 s for the replacement.
+const REPLACEMENT: Duration = Duration::from_millis(5_500);
 
 fn started<A: Bounded, const NODES: usize, const CHANGES: bool>() -> (Cluster<A, NODES, CHANGES>, usize) {
     let mut cluster = Cluster::new(Conditions::default(), 1, |_| {});

@@ -60,14 +60,14 @@ fn replacement_votes_and_cannot_return_once_it_is_erased() {
     cluster.power_off(2);
     let new = cluster.add(4, Some(Membership::Replaces(3)));
     cluster.boot(new);
-    cluster.world.run_for(3 * SECOND);
+    cluster.world.run_for(REPLACEMENT);
     cluster.erase(new);
     cluster.boot(new);
     cluster.world.run_for(2 * SECOND);
     assert_eq!(cluster.boards[new].error.get(), Some(Error::DataLost));
     let newer = cluster.add(5, Some(Membership::Replaces(4)));
     cluster.boot(newer);
-    cluster.world.run_for(3 * SECOND);
+    cluster.world.run_for(REPLACEMENT);
     cluster.power_off(0);
     assert_eq!(count(&mut cluster, newer), Ok(1));
 }
@@ -79,7 +79,7 @@ fn erased_replacement_is_refused_by_a_leader_that_has_never_met_it() {
     [0, 4].into_iter().for_each(|at| cluster.power_off(at));
     let new = cluster.add(6, Some(Membership::Replaces(5)));
     cluster.boot(new);
-    cluster.world.run_for(4 * SECOND);
+    cluster.world.run_for(REPLACEMENT + SECOND);
     cluster.erase(new);
     cluster.boot(0);
     for _ in 0..40 {
@@ -131,7 +131,7 @@ fn former_member_that_was_forgotten_ends_its_claims() {
         cluster.power_off(old as usize - 1);
         let new = cluster.add(old + 1, Some(Membership::Replaces(old)));
         cluster.boot(new);
-        cluster.world.run_for(3 * SECOND);
+        cluster.world.run_for(REPLACEMENT);
     }
     cluster.boot(2);
     let [earlier, later] = [(); 2].map(|()| {
@@ -159,7 +159,7 @@ fn board_that_cannot_join_says_why() {
     cluster.power_off(2);
     let new = cluster.add(8, Some(Membership::Replaces(3)));
     cluster.boot(new);
-    cluster.world.run_for(3 * SECOND);
+    cluster.world.run_for(REPLACEMENT);
     for (id, membership, reason) in [
         (9, Membership::Learner, "full"),
         (10, Membership::Replaces(3), "full"),
@@ -239,4 +239,73 @@ fn flash_of_another_board_is_refused() {
     cluster.boot(1);
     cluster.world.run_for(SECOND);
     assert_eq!(cluster.boards[1].error.get(), Some(Error::Flash(FlashError::WrongNode)));
+}
+
+fn is_refused_for_a_running_voter(error: Option<Error<quorate_radio_sim::NorError>>) -> bool {
+    matches!(error, Some(Error::InvalidConfig(why)) if why.contains("still runs"))
+}
+
+#[test]
+fn spare_that_names_a_running_voter_is_refused_until_it_is_erased() {
+    for step in 0..2 {
+        let (mut cluster, leader) = started::<Ledger, 4, true>();
+        let named = (leader + step) % 3;
+        let spare = cluster.add(4, Some(Membership::Replaces(named as u64 + 1)));
+        cluster.boot(spare);
+        cluster.world.run_for(2 * SECOND);
+        assert!(is_refused_for_a_running_voter(cluster.boards[spare].error.get()));
+
+        // The watchdog resets the spare while the voter is silent.
+        cluster.power_off(named);
+        cluster.boot(spare);
+        cluster.world.run_for(8 * SECOND);
+        assert!(is_refused_for_a_running_voter(cluster.boards[spare].error.get()));
+        cluster.boot(named);
+        cluster.world.run_for(2 * SECOND);
+        assert!(cluster.status(named).is_some_and(|status| status.is_voter));
+
+        cluster.power_off(named);
+        cluster.erase(spare);
+        cluster.boot(spare);
+        cluster.world.run_for(8 * SECOND);
+        assert!(cluster.status(spare).is_some_and(|status| status.is_voter));
+    }
+}
+
+#[test]
+fn spare_replaces_a_voter_that_was_switched_off_just_before() {
+    let (mut cluster, leader) = started::<Ledger, 4, true>();
+    cluster.world.run_for(SECOND);
+    let old = (leader + 1) % 3;
+    let spare = cluster.add(4, Some(Membership::Replaces(old as u64 + 1)));
+    cluster.power_off(old);
+    cluster.boot(spare);
+
+    cluster.world.run_for(5 * SECOND);
+    assert!(cluster.status(spare).is_some_and(|status| status.is_voter));
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn spare_joins_or_fails_whenever_the_old_voter_returns() {
+    fn run<const NODES: usize>(absence: Duration) {
+        let (mut cluster, leader) = started::<Ledger, NODES, true>();
+        let old = (leader + 1) % 3;
+        let spare = cluster.add(4, Some(Membership::Replaces(old as u64 + 1)));
+        cluster.world.set_partition(old, 1);
+        cluster.boot(spare);
+        cluster.world.run_for(absence);
+        cluster.world.set_partition(old, 0);
+        cluster.world.run_for(8 * SECOND);
+
+        let (members, _) = cluster.call(leader, async |board| board.members().await).expect("it ends");
+        let ids = Vec::from_iter(members.expect("a leader").iter().map(|member| member.id));
+        let is_refused = is_refused_for_a_running_voter(cluster.boards[spare].error.get());
+        assert_eq!(ids.contains(&(old as u64 + 1)), is_refused, "{ids:?} after {absence:?}");
+        assert_eq!(cluster.status(spare).is_some_and(|status| status.is_voter), !is_refused, "{absence:?}");
+    }
+
+    for millis in (2_000..3_600).step_by(40) {
+        run::<4>(Duration::from_millis(millis));
+    }
 }

@@ -230,7 +230,7 @@ fn new_cluster_and_its_replacement_have_the_version_of_their_firmware() {
     cluster.power_off(2);
     let new = cluster.add(4, Some(Membership::Replaces(3)));
     cluster.boot(new);
-    cluster.world.run_for(Duration::from_secs(4));
+    cluster.world.run_for(crate::REPLACEMENT);
     assert_eq!(cluster.status(new).map(|status| (status.is_voter, status.version)), Some((true, 2)));
 }
 
@@ -259,7 +259,7 @@ fn spare_with_old_firmware_takes_no_place() {
     cluster.world.run_for(Duration::from_secs(4));
     assert_eq!(cluster.boards[old].error.get(), Some(Error::Outdated));
     cluster.boot(new);
-    cluster.world.run_for(Duration::from_secs(4));
+    cluster.world.run_for(crate::REPLACEMENT);
     assert_eq!(cluster.status(new).map(|status| status.is_voter), Some(true));
 }
 
