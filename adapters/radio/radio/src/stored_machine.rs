@@ -4,8 +4,8 @@ use crate::{Error, Flash, MessageBuffer};
 use embedded_storage::nor_flash::NorFlash;
 use quorate::codec::BufferFull;
 use quorate::{
-    DurableMachine, GroupId, Input, Instant, NodeId, Output, RecordKind, SnapshotId, SnapshotRequest,
-    SnapshotResult, StoredState, Unrestored,
+    DurableMachine, GroupId, Input, Instant, NodeId, Output, RecordKind, RestoreError, SnapshotId,
+    SnapshotRequest, SnapshotResult, StoredState, Unrestored,
 };
 
 /// An output of a machine that is not for the flash.
@@ -47,9 +47,20 @@ impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> StoredMachine<'n, M,
     /// The store is damaged, or the machine cannot be restored from it.
     pub fn restore(
         memory: &'n mut Unrestored<M>,
+        stores: [Flash<F>; LOGS],
+        buffer: &'n mut [u8],
+        seed: u64,
+    ) -> Result<Self, Error<F::Error>> {
+        Self::restore_or(memory, stores, buffer, seed, Error::from)
+    }
+
+    /// As [`restore`](Self::restore), but `explain` converts the machine's error.
+    pub(crate) fn restore_or(
+        memory: &'n mut Unrestored<M>,
         mut stores: [Flash<F>; LOGS],
         buffer: &'n mut [u8],
         seed: u64,
+        explain: impl FnOnce(RestoreError) -> Error<F::Error>,
     ) -> Result<Self, Error<F::Error>> {
         const { assert!(LOGS > 0, "a node needs a store") };
 
@@ -64,7 +75,7 @@ impl<'n, M: DurableMachine, F: NorFlash, const LOGS: usize> StoredMachine<'n, M,
         // Chain the records of all logs, one log after the other.
         let records = core::iter::from_fn(move || logs.iter_mut().find_map(|log| log.as_mut()?.next()));
         let snapshots = &stores.first().map(Flash::snapshots).unwrap_or_default();
-        let machine = memory.restore(seed, StoredState { records, snapshots })?;
+        let machine = memory.restore(seed, StoredState { records, snapshots }).map_err(explain)?;
         Ok(Self { machine, stores, buffer })
     }
 

@@ -15,7 +15,7 @@ use core::ops::Range;
 use embedded_storage::nor_flash::NorFlash;
 use heapless::Vec;
 use quorate::replicated::Settings;
-use quorate::{Bounded, Index, Instant, NodeId, Rng, Unrestored, raft};
+use quorate::{Bounded, Index, Instant, NodeId, RestoreError, Rng, Unrestored, raft};
 
 /// How a board becomes a member. Pass the same value at every boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,7 +143,8 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             return Err(Error::Outdated);
         }
 
-        let stored = StoredMachine::restore(&mut self.machine, [flash], &mut self.buffer, rng.next())?;
+        let stored =
+            StoredMachine::restore_or(&mut self.machine, [flash], &mut self.buffer, rng.next(), explain)?;
         if let Membership::Founder(founders) = membership {
             self.admission.meet_founders(config.id, founders);
         }
@@ -174,6 +175,16 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
             roster: Roster::new(&self.timing),
             stored,
         })
+    }
+}
+
+/// Explains a failed restore in the terms of a board. A board derives the settings of Raft, so only its
+/// founders and its `NODES` can make them invalid. The texts about those settings then take no flash.
+fn explain<E>(error: RestoreError) -> Error<E> {
+    if let RestoreError::InvalidSettings(_) | RestoreError::OtherList = error {
+        Error::InvalidConfig("list each founder once, and keep the founders and `NODES` of this flash")
+    } else {
+        Error::InvalidRecords
     }
 }
 

@@ -118,7 +118,7 @@ fn replacement_votes_soon_among_seven_members_that_compete_for_a_lock() {
         cluster.power_off(6);
         let new = cluster.add(8, Some(Membership::Replaces(7)));
         start(&mut cluster, new);
-        cluster.world.run_for(10 * SECOND);
+        cluster.world.run_for(REPLACEMENT + 7 * SECOND);
         assert!(cluster.status(new).expect("it runs").is_voter, "seed {seed}");
     }
 }
@@ -169,6 +169,7 @@ fn board_that_cannot_join_says_why() {
         (13, Membership::Founder(&[1, 13, 1 << 32]), "32 bits"),
         (11, Membership::Founder(&[1, 2, 3]), "not among"),
         (12, Membership::Founder(&[1, 2, 3, 12]), "one more"),
+        (14, Membership::Founder(&[1, 1, 14]), "each founder once"),
     ] {
         let at = cluster.add(id, Some(membership));
         cluster.boot(at);
