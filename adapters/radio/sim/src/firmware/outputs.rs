@@ -10,7 +10,9 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-const FAULTS: usize = 4;
+const ROUNDS: usize = 4;
+const MOVING_CUTS_PER_ROUND: usize = 3;
+const SHORTEST_CUT_MILLIS: u64 = 10;
 /// The most that the clocks of two boards differ, in parts per million. Leases allow for 1 %.
 pub(super) const DRIFT_PPM: u64 = 10_000;
 pub(super) const FLASH_BYTES: u32 = 128 * 1024;
@@ -24,8 +26,9 @@ type Invariant = dyn Fn(&[u32]) -> bool;
 /// The whole program of a voter, and an invariant over its outputs, for [`Firmware::outputs`].
 ///
 /// Boards hang until their watchdog resets them, are reset, lose power, and are cut off in one direction or
-/// both. Their clocks differ by up to 1 %. Buttons are pressed and clients send commands in bursts, with
-/// pauses in which leases can run out. `docs/boards/guides/outputs.md` has an example.
+/// both. Cuts last from 10 ms upwards, overlap, and move from board to board. Clocks differ by up to 1 %.
+/// Buttons are pressed and clients send commands in bursts, with pauses in which leases can run out.
+/// `docs/boards/guides/outputs.md` has an example.
 ///
 /// [`Firmware::outputs`]: super::Firmware::outputs
 pub struct Outputs {
@@ -105,11 +108,16 @@ impl Outputs {
     pub(super) fn run(&self, mut site: Site<'_>) -> Result<bool, Violation> {
         site.serve_clients()?;
 
-        for _ in 0..FAULTS {
-            // A fault is most telling while an output is active.
+        for _ in 0..ROUNDS {
             site.seen.borrow_mut().is_quiet = true;
-            site.run(self.longest_fault / 2, &|seen| active_board(seen).is_some())?;
-            self.fault(&mut site)?;
+            let command = site.world.rng.next();
+            send(&mut site, command)?;
+            site.pause(1_000)?;
+
+            for _ in 0..MOVING_CUTS_PER_ROUND {
+                self.moving_cut(&mut site, command)?;
+            }
+            self.long_fault(&mut site)?;
             burst(&mut site)?;
         }
 
@@ -118,10 +126,58 @@ impl Outputs {
         Ok(site.seen.borrow().actuators.as_ref().is_some_and(|actuators| actuators.was_active))
     }
 
-    /// Cuts a board off while the others get new commands. That board may then hang or be reset too.
-    fn fault(&self, site: &mut Site<'_>) -> Result<(), Violation> {
+    /// Chooses the board for the next fault, which is most telling while an output is active.
+    fn victim(&self, site: &mut Site<'_>) -> Result<usize, Violation> {
+        site.run(self.longest_fault / 2, &|seen| active_board(seen).is_some())?;
         let any = site.any_voter();
-        let at = active_board(&site.seen.borrow()).unwrap_or(any);
+        Ok(active_board(&site.seen.borrow()).unwrap_or(any))
+    }
+
+    /// Cuts a board off during two commands, so that it may skip a state without losing contact. The second
+    /// command repeats the `earlier` one, which often restores the state. The cut then moves to another
+    /// board, before that has learned of the second command.
+    fn moving_cut(&self, site: &mut Site<'_>, earlier: u64) -> Result<(), Violation> {
+        let first = self.victim(site)?;
+        let offset = 1 + site.world.rng.below(site.voters.len() as u64 - 1) as usize;
+        let second = (first + offset) % site.voters.len();
+
+        cut_off(site, first);
+        let command = site.world.rng.next();
+        send(site, command)?;
+        self.let_cut_last(site)?;
+        send(site, earlier)?;
+
+        let do_cuts_overlap = site.world.rng.below(4) == 0;
+        if do_cuts_overlap {
+            cut_off(site, second);
+            self.let_cut_last(site)?;
+        }
+        heal(site);
+        cut_off(site, second);
+        site.pause(2 * site.contact_timeout().as_millis() as u64)?;
+        heal(site);
+        Ok(())
+    }
+
+    /// Lets the time of a cut pass. Half of the cuts are a little shorter than the lease on the state,
+    /// because a board that keeps its lease keeps its outputs. The others have any order of magnitude.
+    fn let_cut_last(&self, site: &mut Site<'_>) -> Result<(), Violation> {
+        let lease_millis = site.contact_timeout().as_millis() as u64;
+        let longest_millis = self.longest_fault.as_millis() as u64;
+        let rng = &mut site.world.rng;
+
+        let millis = if rng.below(2) == 0 {
+            lease_millis - rng.below(lease_millis / 2)
+        } else {
+            rng.below(longest_millis)
+                >> rng.below((longest_millis / SHORTEST_CUT_MILLIS).max(1).ilog2().into())
+        };
+        site.run(Duration::from_millis(millis.max(SHORTEST_CUT_MILLIS)), &|_| false).map(drop)
+    }
+
+    /// Cuts a board off while the others get new commands. That board may then hang or be reset too.
+    fn long_fault(&self, site: &mut Site<'_>) -> Result<(), Violation> {
+        let at = self.victim(site)?;
         let longest_millis = self.longest_fault.as_millis() as u64;
 
         cut_off(site, at);
@@ -142,13 +198,25 @@ impl Outputs {
         site.run(self.longest_fault / 2, &|_| false)?;
 
         site.seen.borrow_mut().boards[at].hangs_before_clearing = false;
-        site.note("all boards hear each other again");
+        heal(site);
+        Ok(())
+    }
+}
+
+/// Lets the last client send the command that `seed` draws, and waits a moment for the reply.
+fn send(site: &mut Site<'_>, seed: u64) -> Result<(), Violation> {
+    let client = site.clients.end - 1;
+    site.seen.borrow_mut().boards[client].order(seed);
+    site.run(site.contact_timeout() / 4, &|seen| seen.boards[client].is_served).map(drop)
+}
+
+fn heal(site: &mut Site<'_>) {
+    site.note("all boards hear each other again");
+    for at in 0..site.clients.end {
+        site.world.set_partition(at, 0);
         for other in 0..site.clients.end {
-            site.world.set_partition(other, 0);
-            site.world.set_cut(other, at, false);
             site.world.set_cut(at, other, false);
         }
-        Ok(())
     }
 }
 

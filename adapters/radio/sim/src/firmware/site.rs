@@ -73,13 +73,23 @@ impl<'f> Site<'f> {
 
     /// The settings and the hardware for a boot.
     pub(super) fn parts(&mut self, at: usize) -> (Config, impl Radio + use<>, Chip) {
-        let mut config = Config::new(7, at as u64 + 1);
-        (self.firmware[at].configure)(&mut config);
         (
-            config,
+            self.config(at),
             ProbedRadio(self.world.antenna(at), Probe { at, seen: self.seen.clone() }),
             self.flash[at].clone(),
         )
+    }
+
+    fn config(&self, at: usize) -> Config {
+        let mut config = Config::new(7, at as u64 + 1);
+        (self.firmware[at].configure)(&mut config);
+        config
+    }
+
+    /// The lease of a voter on its state.
+    pub(super) fn contact_timeout(&self) -> Duration {
+        let phy = self.world.channel.borrow().medium.conditions().phy();
+        self.config(0).timeouts(phy, self.voters.len()).contact()
     }
 
     /// Switches a board off and on.

@@ -12,7 +12,9 @@ use serde::{Serialize, de::DeserializeOwned};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::future::poll_fn;
 use std::rc::Rc;
+use std::task::{Poll, Waker};
 
 /// The most deadlines that a state idles through: a periodic timer has no last one.
 const DEADLINES: usize = 100;
@@ -91,6 +93,10 @@ pub(crate) struct Boot {
     pub(crate) applied: u64,
     /// The attacker records all of its frames.
     pub(super) is_recorded: bool,
+    /// The seed of a command that the board sends at once, even in a quiet time.
+    order: Option<u64>,
+    /// Wakes the task that sends the commands.
+    sender: Option<Waker>,
     /// The pins freeze when the program next clears an output, and the board then hangs.
     pub(super) hangs_before_clearing: bool,
     pub(super) has_frozen_pins: bool,
@@ -103,6 +109,15 @@ pub(crate) struct Boot {
 }
 
 impl Boot {
+    /// Lets the board send the command that `seed` draws, and clears `is_served` until the reply.
+    pub(super) fn order(&mut self, seed: u64) {
+        self.order = Some(seed);
+        self.is_served = false;
+        if let Some(sender) = &self.sender {
+            sender.wake_by_ref();
+        }
+    }
+
     pub(super) const fn is_about_to_hang(&self) -> bool {
         self.has_frozen_pins && !self.is_hung
     }
@@ -126,8 +141,10 @@ impl Probe {
         let work = async {
             loop {
                 let is_finishing = self.seen.borrow().boards[self.at].is_finishing;
-                self.pause(&mut rng).await;
-                if is_finishing {
+                let due = select(self.pause(&mut rng), self.next_order()).await;
+                if let Either::Second(seed) = due {
+                    self.report(self.send(handle, commands(&mut Rng::new(seed))).await);
+                } else if is_finishing {
                     let finished = Some(handle.finish_upgrade().await);
                     let boot = &mut self.seen.borrow_mut().boards[self.at];
                     (boot.is_finishing, boot.finished) = (false, finished);
@@ -150,6 +167,15 @@ impl Probe {
                 return;
             }
         }
+    }
+
+    /// Waits for an [order](Boot::order), and returns its seed.
+    fn next_order(&self) -> impl Future<Output = u64> {
+        poll_fn(|context| {
+            let boot = &mut self.seen.borrow_mut().boards[self.at];
+            boot.sender = Some(context.waker().clone());
+            boot.order.take().map_or(Poll::Pending, Poll::Ready)
+        })
     }
 
     async fn send<A: Bounded>(&self, handle: &Handle<A>, command: A::Command) -> Result<(), String> {
