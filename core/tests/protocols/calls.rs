@@ -2,9 +2,9 @@
 
 use crate::driver::Driver;
 use quorate::fixed_space;
-use quorate::replicated::{Call, CallStatus, Reason, Settings};
+use quorate::replicated::{Call, CallStatus, ClockReading, Reason, Settings};
 use quorate::space::Compact;
-use quorate::{EntryMeta, Replicated, Rng, State};
+use quorate::{EntryMeta, Replicated, Rng, State, Timestamp};
 
 const CLIENTS: usize = 5;
 /// The only command that needs version 2.
@@ -105,6 +105,22 @@ fn call_of_a_later_version_is_refused_until_the_upgrade_is_applied() {
     assert_eq!(cluster.call(1, propose), Ok(()));
     cluster.drain(1);
     assert_eq!(cluster.node(1).application().0[0], NEW_STEP);
+}
+
+#[test]
+fn reading_of_a_peer_counts_until_the_next_timestamp() {
+    let mut cluster = leader();
+    let reading = ClockReading { index: cluster.node(1).applied(), time: Timestamp::from_micros(1 << 40) };
+    cluster.call(1, |node, now| node.handle_clock_reading(now, reading));
+    assert_eq!(cluster.node(1).clock_reading(), reading);
+
+    let call = Call { client: 0, number: 1, since: reading.index };
+    cluster.call(1, |node, now| node.propose_call(now, &call, Some((0, 1)))).unwrap();
+    cluster.drain(1);
+    assert!(cluster.node(1).clock_reading().time < reading.time);
+
+    cluster.call(1, |node, now| node.handle_clock_reading(now, reading));
+    assert!(cluster.node(1).clock_reading().time < reading.time);
 }
 
 type Voter = Replicated<Latest, fixed_space! { nodes: 3, requests: 1, profile: Compact }, 3, 1>;

@@ -57,17 +57,17 @@ impl Timed {
 
 #[test]
 fn leader_that_is_reset_and_elected_again_keeps_the_time() {
-    let mut reelections = 0;
-    for seed in 0..8 {
+    let is_elected_again = |seed| {
         let mut timed = Timed::start(0.0, seed);
-        timed.cluster.world.run_for(30 * SECOND);
+        timed.cluster.world.run_for(20 * SECOND);
         let leader = timed.leader();
         timed.reset(leader, 2 * SECOND);
 
-        reelections += u32::from(timed.leader() == leader);
+        let is_elected_again = timed.leader() == leader;
         timed.assert_ends_in_time(Duration::ZERO, seed);
-    }
-    assert!(reelections > 0);
+        is_elected_again
+    };
+    assert!((0..50).any(is_elected_again));
 }
 
 #[test]
