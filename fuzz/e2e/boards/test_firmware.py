@@ -285,7 +285,7 @@ def test_process_opens_a_valve_through_the_bridge(cluster, cargo, build, tmp_pat
 
     script.start()
     until(lambda: port.exists() or script.process.poll() is not None, timeout=3600)
-    for valve, state in [(2, "open: Some(2)"), (0, "open: None")]:
+    for valve, state in [(2, "board: Some(2)"), (0, "board: None")]:
         _, output = cluster.spawn(example, MODELS / "public.site", port, valve).result()
         assert [output.count(part) for part in (state, "is_voter: true", "is_leader: true")] == [1, 3, 1]
 

@@ -1,6 +1,7 @@
 //! The task of a board without a copy of the state.
 
 use crate::board::{Wake, check_radio, exchange};
+use crate::lease::LockLimits;
 use crate::{Config, CryptoRng, Handle, Radio, Watchdog, now};
 use core::ops::Deref;
 use quorate::Bounded;
@@ -44,11 +45,8 @@ impl<A: Bounded> Client<A> {
             Ok(client) => client,
             Err(error) => return error,
         };
-        mailbox.on_started(
-            config.id,
-            rng.next_u64(),
-            config.timeouts(radio.phy(), voters.len()).shortest_lease(),
-        );
+        let limits = LockLimits::new(config, radio.phy(), voters.len(), &watchdog);
+        mailbox.on_started(config.id, rng.next_u64(), limits);
 
         let mut frame = [0; FRAME_BYTES];
         loop {

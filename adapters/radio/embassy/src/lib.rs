@@ -2,8 +2,8 @@
 //!
 //! A [`Voter`] holds a copy of a [`State`], and a [`Client`] has none. Each is a `static` whose
 //! `run` takes the hardware of a [`Board`]. Any task can then send commands, read the state, or
-//! acquire a [`Lock`]. Chips that are too small for a log can replicate a single [`Register`] instead, which
-//! can have a [`RegisterLock`].
+//! acquire a [`Lock`]. An [`ExclusiveOutput`] is on at no more than one voter. Chips that are too small for a
+//! log can replicate a single [`Register`] instead, which can have a [`RegisterLock`].
 //!
 //! ```
 //! use postcard::experimental::max_size::MaxSize;
@@ -65,6 +65,7 @@ mod handle;
 mod lease;
 mod lock;
 mod mailbox;
+mod output;
 pub mod radio;
 mod register;
 mod turns;
@@ -77,14 +78,15 @@ pub use board::{Board, Region};
 pub use bridge::bridge;
 pub use client::Client;
 pub use handle::Handle;
-pub use lease::{LeaseTooShort, handover};
+pub use lease::LockError;
 pub use lock::{Guard, Lock};
+pub use output::{ExclusiveOutput, OutputOwner};
 pub use radio::Radio;
 pub use register::{
     Register, RegisterGuard, RegisterLock, RegisterStatus, RegisterValue, WithLock, WithoutLock,
 };
 pub use voter::{Status, Voter};
-pub use watchdog::{HEALTHY_RUN, NoWatchdog, Watchdog, back_off};
+pub use watchdog::{HEALTHY_RUN, NoWatchdog, Watchdog, WatchdogTooSlow, back_off};
 
 #[cfg(feature = "auth")]
 pub use quorate_radio::Key;

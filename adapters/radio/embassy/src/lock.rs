@@ -1,6 +1,6 @@
 //! A lock with a lease that renews itself, and a fencing token.
 
-use crate::lease::{LeaseTooShort, wait_for_handover};
+use crate::lease::{LockError, wait_for_handover};
 use crate::turns::{Turn, Turns};
 use crate::{Handle, now, on_clock};
 use core::cell::RefCell;
@@ -39,7 +39,8 @@ pub struct Lock<'h, A: Application = Locks, const NAME: usize = 16> {
     handle: &'h Handle<A>,
     name: &'h str,
     ttl: Ttl,
-    handover: Duration,
+    /// Set if the lock guards an output.
+    travel: Option<embassy_time::Duration>,
     /// Lets one task of this board use the lock at a time, from `acquire` until the guard is dropped.
     turns: Turns,
     shared: Shared,
@@ -68,23 +69,25 @@ impl<'h, A: HasLocks<NAME>, const NAME: usize> Lock<'h, A, NAME> {
 
         let holder = CriticalSectionMutex::new(RefCell::new(None));
         let shared = Shared { holder, requested: Signal::new(), owner: AtomicWaker::new() };
-        Self { handle, name, ttl, handover: Duration::ZERO, turns: Turns::new(), shared }
+        Self { handle, name, ttl, travel: None, turns: Turns::new(), shared }
     }
 
-    /// Makes [`acquire`](Self::acquire) wait this long after each grant. The default is zero.
+    /// Declares that the lock guards an output, whose actuator needs `travel` to reach its safe position.
     ///
-    /// A holder that hangs keeps its pins beyond its lease, and an actuator takes time to move. So for a lock
-    /// that guards an output, pass twice the timeout of the [`Watchdog`](crate::Watchdog) plus the travel of
-    /// the actuator, with their tolerances. A board may stall for almost one timeout, feed its watchdog, and
-    /// hang before it polls [`Guard::lost`].
+    /// A holder that hangs keeps its pins beyond its lease. So [`acquire`](Self::acquire) then waits after
+    /// each grant for twice the [`watchdog_limit`](crate::Config::watchdog_limit), and for the travel. A
+    /// board with a slower watchdog is never granted the lock.
     #[must_use]
-    pub const fn with_handover(mut self, handover: Duration) -> Self {
-        self.handover = handover;
+    pub const fn with_output(mut self, travel: embassy_time::Duration) -> Self {
+        self.travel = Some(travel);
         self
     }
 
     /// Waits for the lock, however long that takes. Dropping the future gives up the place in the queue.
     pub async fn acquire(&self) -> Guard<'_> {
+        // `run` reports the error.
+        let Ok(handover) = self.handover().await else { return core::future::pending().await };
+
         let shared = &self.shared;
         let mut guard = Guard { _turn: self.turns.take().await, token: Token::new(0), shared };
         loop {
@@ -102,7 +105,7 @@ impl<'h, A: HasLocks<NAME>, const NAME: usize> Lock<'h, A, NAME> {
 
             if let Status::Held { token, .. } = shared.until(|status| status != Status::Pending).await {
                 guard.token = token;
-                wait_for_handover(self.handover, guard.lost()).await;
+                wait_for_handover(handover, guard.lost()).await;
                 if guard.is_held() {
                     return guard;
                 }
@@ -115,9 +118,9 @@ impl<'h, A: HasLocks<NAME>, const NAME: usize> Lock<'h, A, NAME> {
     }
 
     /// Acquires, renews and releases the lock for [`acquire`](Self::acquire). Call it in one task. It returns
-    /// only if the radio cannot keep the lease.
-    pub async fn run(&self) -> LeaseTooShort {
-        if let Err(error) = self.handle.mailbox.check_lease(self.ttl.duration()).await {
+    /// only if the radio cannot keep the lease, or if the watchdog is too slow for the output.
+    pub async fn run(&self) -> LockError {
+        if let Err(error) = self.handover().await {
             return error;
         }
 
@@ -163,6 +166,11 @@ impl<'h, A: HasLocks<NAME>, const NAME: usize> Lock<'h, A, NAME> {
             }
             select(embassy_time::Timer::at(on_clock(deadline)), shared.requested.wait()).await;
         }
+    }
+
+    /// Waits until the board runs, and returns the pause after each grant.
+    async fn handover(&self) -> Result<embassy_time::Duration, LockError> {
+        self.handle.mailbox.lock_limits().await.handover(self.ttl.duration(), self.travel)
     }
 
     /// Returns the entry that has applied a command, and the table's reply. `None` if the outcome is unknown.

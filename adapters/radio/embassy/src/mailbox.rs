@@ -1,12 +1,11 @@
 //! Passes the requests of other tasks to the task that runs a board, one at a time.
 
-use crate::LeaseTooShort;
+use crate::lease::LockLimits;
 use crate::turns::Turns;
 use core::cell::RefCell;
 use core::future::poll_fn;
 use core::mem;
 use core::task::Poll;
-use core::time::Duration;
 use embassy_sync::blocking_mutex::CriticalSectionMutex;
 use embassy_sync::waitqueue::AtomicWaker;
 use quorate::{NodeId, Rng};
@@ -25,8 +24,7 @@ struct Shared<Q, R> {
     slot: Slot<Q, R>,
     /// Set once the board runs.
     rng: Option<Rng>,
-    /// Zero until the board runs.
-    shortest_lease: Duration,
+    lock_limits: LockLimits,
     has_stopped: bool,
 }
 
@@ -45,7 +43,7 @@ impl<Q, R> Mailbox<Q, R> {
         let shared = CriticalSectionMutex::new(RefCell::new(Shared {
             slot: Slot::Empty,
             rng: None,
-            shortest_lease: Duration::ZERO,
+            lock_limits: LockLimits::UNKNOWN,
             has_stopped: false,
         }));
         Self { turns: Turns::new(), shared, board: AtomicWaker::new(), caller: AtomicWaker::new() }
@@ -91,23 +89,24 @@ impl<Q, R> Mailbox<Q, R> {
         Running(self)
     }
 
-    /// Seeds [`unique`](Self::unique), and sets the limit for the locks of this board.
-    pub(crate) fn on_started(&self, id: NodeId, random: u64, shortest_lease: Duration) {
+    /// Seeds [`unique`](Self::unique), and sets the limits for the locks of this board.
+    pub(crate) fn on_started(&self, id: NodeId, random: u64, lock_limits: LockLimits) {
         // Two boards do not share a session, even if their generators are faulty.
         let seed = Rng::new(random).next() ^ id.get();
         self.with(|shared| {
             shared.rng = Some(Rng::new(seed));
-            shared.shortest_lease = shortest_lease;
+            shared.lock_limits = lock_limits;
         });
     }
 
-    /// Waits until the board runs, and checks that its radio can keep this lease.
-    pub(crate) async fn check_lease(&self, lease: Duration) -> Result<(), LeaseTooShort> {
+    /// Waits until the board runs, and returns the limits for its locks.
+    pub(crate) async fn lock_limits(&self) -> LockLimits {
         loop {
-            match self.with(|shared| shared.shortest_lease) {
-                Duration::ZERO => embassy_time::Timer::after_millis(50).await,
-                shortest => return LeaseTooShort::check(lease, shortest),
+            let limits = self.with(|shared| shared.lock_limits);
+            if limits.are_known() {
+                return limits;
             }
+            embassy_time::Timer::after_millis(50).await;
         }
     }
 

@@ -5,6 +5,7 @@ mod lock;
 pub use lock::{RegisterGuard, RegisterLock};
 
 use crate::board::{Wake, exchange};
+use crate::lease::LockLimits;
 use crate::mailbox::Mailbox;
 use crate::{Board, CryptoRng, Radio, Watchdog, now};
 use core::cell::Cell;
@@ -135,8 +136,8 @@ impl<T: RegisterValue, const NODES: usize, L: Change<Value: MaxSize>> Register<T
         };
         let has_lock = L::Value::POSTCARD_MAX_SIZE > 0;
         if has_lock {
-            let timeouts = board.config.timeouts(board.radio.phy(), NODES);
-            self.mailbox.on_started(board.config.id, board.rng.next_u64(), timeouts.shortest_lease());
+            let limits = LockLimits::new(&board.config, board.radio.phy(), NODES, &board.watchdog);
+            self.mailbox.on_started(board.config.id, board.rng.next_u64(), limits);
         }
 
         let mut frame = [0; FRAME_BYTES];

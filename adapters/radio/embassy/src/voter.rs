@@ -1,6 +1,7 @@
 //! The task of a member.
 
 use crate::board::{Wake, exchange};
+use crate::lease::LockLimits;
 use crate::{Board, CryptoRng, Handle, Radio, Watchdog, now};
 use core::cell::Cell;
 use core::ops::Deref;
@@ -129,8 +130,8 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
     ///   The outputs then have to return to their safe position. A frame that is being sent or a write to
     ///   flash delays that call, by less than the timeout of the [`Watchdog`].
     ///
-    /// Boards get a state at different times. So outputs that exclude each other need a pause between them:
-    /// see `docs/boards/guides/outputs.md` in the repository.
+    /// Boards get a state at different times. They also skip states. So outputs that exclude each other need
+    /// an [`ExclusiveOutput`](crate::ExclusiveOutput).
     pub async fn run<R: Radio, G: CryptoRng, W: Watchdog, F: NorFlash, const START: u32, const END: u32>(
         &self,
         mut board: Board<R, G, W, F, START, END>,
@@ -154,8 +155,8 @@ impl<A: Bounded, const NODES: usize, const CHANGES: bool, const BUFFER: usize>
         // Only a lock table has notifications, so other states omit this code.
         let has_locks = size_of::<A::Notification>() > 0;
         if has_locks {
-            let timeouts = board.config.timeouts(board.radio.phy(), NODES);
-            self.handle.mailbox.on_started(board.config.id, board.rng.next_u64(), timeouts.shortest_lease());
+            let limits = LockLimits::new(&board.config, board.radio.phy(), NODES, &board.watchdog);
+            self.handle.mailbox.on_started(board.config.id, board.rng.next_u64(), limits);
         }
 
         // The last entry of the state that `on_change` has.

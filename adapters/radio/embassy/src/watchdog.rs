@@ -1,5 +1,7 @@
 //! The interface to a hardware watchdog.
 
+use crate::Config;
+use core::fmt;
 use embassy_time::{Duration, Timer};
 
 /// Resets the chip unless it is fed in time.
@@ -11,6 +13,8 @@ pub trait Watchdog {
     /// The time from the last feed to the reset. It has to exceed the start of the board, a few erases of
     /// flash, and the longest send: a second with UDP, and over 5 s with LoRa at SF12. An idle board wakes
     /// twice in this time.
+    ///
+    /// Read it from the hardware, because a bootloader may have started the watchdog with another timeout.
     fn timeout(&self) -> Duration;
 
     /// Restarts the timeout.
@@ -28,6 +32,52 @@ impl Watchdog for NoWatchdog {
 
     fn feed(&mut self) {}
 }
+
+/// The watchdog of this board is slower than [`Config::watchdog_limit`]. If the board hung, its output would
+/// outlast the pause that the other boards keep.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub struct WatchdogTooSlow {
+    /// The timeout of the watchdog.
+    pub timeout_millis: u64,
+}
+
+impl WatchdogTooSlow {
+    /// Returns the limit of all boards, if this board's watchdog keeps it.
+    pub(crate) fn check(config: &Config, watchdog: &impl Watchdog) -> Result<Duration, Self> {
+        let timeout_millis = watchdog.timeout().as_millis();
+        let limit_millis = config.watchdog_limit.as_millis() as u64;
+        if timeout_millis > limit_millis {
+            return Err(Self { timeout_millis });
+        }
+        Ok(Duration::from_millis(limit_millis))
+    }
+}
+
+impl fmt::Display for WatchdogTooSlow {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "the watchdog takes {} ms, too long for an output: shorten it, also in the bootloader, or raise \
+             `Config::watchdog_limit` on all boards",
+            self.timeout_millis
+        )
+    }
+}
+
+#[cfg(feature = "defmt")]
+impl defmt::Format for WatchdogTooSlow {
+    fn format(&self, f: defmt::Formatter<'_>) {
+        defmt::write!(
+            f,
+            "the watchdog takes {=u64} ms, too long for an output: shorten it, also in the bootloader, or \
+             raise `Config::watchdog_limit` on all boards",
+            self.timeout_millis
+        );
+    }
+}
+
+impl core::error::Error for WatchdogTooSlow {}
 
 /// A board that has run for this long since its boot clears its count of failures: see [`back_off`].
 pub const HEALTHY_RUN: Duration = Duration::from_secs(8 * 3_600);

@@ -14,7 +14,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let config = Config::new(site.cluster, 100).with_keys(site.key, site.second_key());
     let mut gateway = Gateway::<valves::Valves>::open(config, Port::serial(port), &[1, 2, 3])?;
 
-    let board: u8 = board.parse()?;
+    let board: u32 = board.parse()?;
     gateway.command((board > 0).then_some(board))?;
     println!("{:?}", gateway.read()?);
     for member in gateway.members()? {

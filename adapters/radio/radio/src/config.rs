@@ -66,6 +66,10 @@ pub struct Config {
     /// The share of the time in which a board may send. Heartbeats take at most two fifths of that share. The
     /// default is no limit.
     pub duty_cycle: DutyCycle,
+    /// The longest timeout of the watchdog on any board with an exclusive output. The next owner of the
+    /// output waits for this long, because the previous one may hang. A board whose watchdog is slower gets
+    /// no such output. The default is 2 s. Raise it on all boards before a slower board starts.
+    pub watchdog_limit: Duration,
     /// The key of the cluster, if frames are authenticated and encrypted.
     #[cfg(feature = "auth")]
     pub key: Option<crate::Key>,
@@ -85,6 +89,7 @@ impl Config {
             sleep_interval: None,
             tick_interval: Duration::from_secs(120),
             duty_cycle: DutyCycle::UNLIMITED,
+            watchdog_limit: Duration::from_secs(2),
             #[cfg(feature = "auth")]
             key: None,
             #[cfg(feature = "auth")]

@@ -1,7 +1,7 @@
 //! The lock of a register. [`quorate::paxos::lock`] has its rules.
 
 use super::{Edit, Register, RegisterValue, WithLock};
-use crate::lease::{LeaseTooShort, wait_for_handover};
+use crate::lease::{LockError, wait_for_handover};
 use crate::turns::{Turn, Turns};
 use crate::{now, on_clock};
 use core::cell::RefCell;
@@ -39,7 +39,8 @@ const PAUSE_MILLIS: u32 = 50;
 pub struct RegisterLock<'r, T: RegisterValue, const NODES: usize> {
     register: &'r Register<T, NODES, WithLock>,
     ttl_millis: u32,
-    handover: Duration,
+    /// Set if the lock guards an output.
+    travel: Option<embassy_time::Duration>,
     /// Lets one task of this board use the lock at a time, from `acquire` until the guard is dropped.
     turns: Turns,
     shared: Shared,
@@ -84,19 +85,13 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
             holder: Holder::new(0, 0),
         }));
         let shared = Shared { state, runner: AtomicWaker::new(), owner: AtomicWaker::new() };
-        Self {
-            register,
-            ttl_millis: ttl.as_millis() as u32,
-            handover: Duration::ZERO,
-            turns: Turns::new(),
-            shared,
-        }
+        Self { register, ttl_millis: ttl.as_millis() as u32, travel: None, turns: Turns::new(), shared }
     }
 
-    /// As [`Lock::with_handover`](crate::Lock::with_handover).
+    /// As [`Lock::with_output`](crate::Lock::with_output).
     #[must_use]
-    pub const fn with_handover(mut self, handover: Duration) -> Self {
-        self.handover = handover;
+    pub const fn with_output(mut self, travel: embassy_time::Duration) -> Self {
+        self.travel = Some(travel);
         self
     }
 
@@ -105,12 +100,15 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
     /// A waiting board reads the lock about 100 times per lease. A board that has held the lock pauses for a
     /// 64th of a lease and some round trips, so that other boards can acquire it first.
     pub async fn acquire(&self) -> RegisterGuard<'_> {
+        // `run` reports the error.
+        let Ok(handover) = self.handover().await else { return core::future::pending().await };
+
         let shared = &self.shared;
         let mut guard = RegisterGuard { _turn: self.turns.take().await, token: Token::new(0), shared };
         loop {
             shared.update(|state| state.demand = Demand::Wanted);
             shared.until(&shared.owner, |state| state.demand != Demand::Wanted).await;
-            wait_for_handover(self.handover, guard.lost()).await;
+            wait_for_handover(handover, guard.lost()).await;
             if let Some(grant) = shared.grant() {
                 guard.token = Token::new(grant.token);
                 return guard;
@@ -119,11 +117,9 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
     }
 
     /// Acquires, renews and releases the lock for [`acquire`](Self::acquire). Call it in one task. It returns
-    /// only if the radio cannot keep the lease.
-    pub async fn run(&self) -> LeaseTooShort {
-        if let Err(error) =
-            self.register.mailbox.check_lease(Duration::from_millis(self.ttl_millis.into())).await
-        {
+    /// only if the radio cannot keep the lease, or if the watchdog is too slow for the output.
+    pub async fn run(&self) -> LockError {
+        if let Err(error) = self.handover().await {
             return error;
         }
 
@@ -152,6 +148,15 @@ impl<'r, T: RegisterValue, const NODES: usize> RegisterLock<'r, T, NODES> {
             };
             Timer::after_millis(wait_millis.into()).await;
         }
+    }
+
+    /// Waits until the board runs, and returns the pause after each grant.
+    async fn handover(&self) -> Result<embassy_time::Duration, LockError> {
+        self.register
+            .mailbox
+            .lock_limits()
+            .await
+            .handover(Duration::from_millis(self.ttl_millis.into()), self.travel)
     }
 
     /// Creates a holder with a new ID, and returns the change that acquires the lock. Returns `None` if the

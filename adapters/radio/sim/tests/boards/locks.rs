@@ -3,7 +3,7 @@
 use super::*;
 use embassy_futures::select::{Either3, select3};
 use quorate::CommandIndex;
-use quorate_embassy::{Client, Handle, NoWatchdog, Region, StateOrLock, Voter, WithLocks};
+use quorate_embassy::{Client, Handle, LockError, NoWatchdog, Region, StateOrLock, Voter, WithLocks};
 use quorate_radio_sim::{Firmware, Hardware, Outputs, Pins};
 
 #[test]
@@ -107,8 +107,9 @@ fn lease_that_lora_cannot_keep_is_refused_and_the_shortest_one_is_kept() {
 
     let minute = async |handle: &Handle<Locks>| Lock::new(handle, "pump", 60 * SECOND).run().await;
     let (refusal, _) = cluster.call(holder, minute).expect("it is refused");
+    let LockError::LeaseTooShort { shortest_seconds } = refusal else { panic!("{refusal}") };
 
-    let lease = Duration::from_secs(refusal.shortest_seconds);
+    let lease = Duration::from_secs(shortest_seconds);
     let is_held = Rc::new(Cell::new(false));
     let holding = is_held.clone();
     cluster.spawn(holder, async move |handle| {
@@ -130,10 +131,11 @@ fn lease_that_lora_cannot_keep_is_refused_and_the_shortest_one_is_kept() {
 type CountedPump = WithLocks<Ledger>;
 
 /// Boards take turns at a pump, which runs on for a second, and count their turns in a state with timers.
-fn pumps(handover: Duration) -> Firmware {
+fn pumps(guards_output: bool) -> Firmware {
     let program = async move |board: Hardware, pins: Pins| {
         let voter = Voter::<CountedPump, 3>::new();
-        let lock = Lock::new(voter.handle(), "pump", 6 * SECOND).with_handover(handover);
+        let lock = Lock::new(voter.handle(), "pump", 6 * SECOND);
+        let lock = if guards_output { lock.with_output(embassy_time::Duration::from_secs(1)) } else { lock };
         let pump = async {
             loop {
                 let millis = pins.pressed().await % 12_000;
@@ -162,16 +164,31 @@ fn pumps(handover: Duration) -> Firmware {
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn lock_beside_a_state_keeps_outputs_apart_only_with_a_handover() {
-    assert_eq!(pumps(Duration::from_millis(3_100)).check(0..2), Ok(()));
+    assert_eq!(pumps(true).check(0..2), Ok(()));
 
-    let violation = pumps(Duration::ZERO).check(0..20).expect_err("two pumps run");
+    let violation = pumps(false).check(0..20).expect_err("two pumps run");
     assert!(violation.message.contains("break the invariant"), "{violation}");
 }
 
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn lock_beside_a_state_keeps_outputs_apart_for_more_seeds() {
-    assert_eq!(pumps(Duration::from_millis(3_100)).check(2..10), Ok(()));
+    assert_eq!(pumps(true).check(2..10), Ok(()));
+}
+
+#[test]
+fn board_with_a_slow_watchdog_never_gets_the_lock_of_an_output() {
+    let (mut cluster, leader) = started::<Locks, 3, false>();
+    let acquire = async |handle: &Handle<Locks>| {
+        let lock = Lock::new(handle, "pump", 60 * SECOND).with_output(embassy_time::Duration::MIN);
+        let refusal = lock.run().await;
+        (refusal, select(lock.acquire(), Timer::after_secs(10)).await.is_first())
+    };
+
+    // The boards of a `Cluster` have no watchdog.
+    let ((refusal, is_granted), _) = cluster.call(leader, acquire).expect("it ends");
+    assert!(refusal.to_string().contains("watchdog_limit"), "{refusal}");
+    assert!(!is_granted);
 }
 
 #[test]

@@ -11,6 +11,7 @@ mod locks;
 mod lora;
 mod lora_chip;
 mod membership;
+mod outputs;
 mod reads;
 mod register;
 mod timers;

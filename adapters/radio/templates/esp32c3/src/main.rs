@@ -32,13 +32,11 @@ const ID: u64 = match u64::from_str_radix(env!("BOARD_ID", "set BOARD_ID to 1, 2
     Err(_) => panic!("BOARD_ID is no number"),
 };
 const RECORDS: Region<0x1C_0000, 0x20_0000> = Region;
-/// The time that the pump takes to stop, with a margin for the RC oscillator of the watchdog.
-const TRAVEL_MILLIS: u64 = 500;
-/// The previous holder may stall across the end of its lease, and then hang. Its pump runs until the reset.
-const HANDOVER: Duration = Duration::from_millis(2 * failure::WATCHDOG_TIMEOUT.as_millis() + TRAVEL_MILLIS);
+/// The time that the pump takes to stop.
+const TRAVEL: embassy_time::Duration = embassy_time::Duration::from_millis(500);
 
 static LOCKS: Voter<Locks, 3> = Voter::new();
-static PUMP: Lock = Lock::new(LOCKS.handle(), "pump", Duration::from_secs(60)).with_handover(HANDOVER);
+static PUMP: Lock = Lock::new(LOCKS.handle(), "pump", Duration::from_secs(60)).with_output(TRAVEL);
 
 #[esp_rtos::main]
 async fn main(_spawner: embassy_executor::Spawner) {

@@ -8,10 +8,8 @@ use quorate_embassy::{EntryMeta, Handle, Lock, State, WithLocks};
 
 /// A failed holder keeps the lock for this long. The tests on emulated boards set a shorter lease.
 const LEASE: Duration = Duration::from_secs(crate::number_or(option_env!("PUMP_LEASE_SECONDS"), 60));
-/// The time that the pump takes to stop, with a margin for clocks that differ.
-const TRAVEL_MILLIS: u64 = 500;
-/// The previous holder may stall across the end of its lease, and then hang. Its pump runs until the reset.
-const HANDOVER: Duration = Duration::from_millis(2 * crate::WATCHDOG_TIMEOUT.as_millis() + TRAVEL_MILLIS);
+/// The time that the pump takes to stop.
+const TRAVEL: embassy_time::Duration = embassy_time::Duration::from_millis(500);
 
 /// The state of the cluster.
 pub type Station = WithLocks<Runs>;
@@ -32,7 +30,7 @@ impl State for Runs {
 
 /// The lock of the pump.
 pub const fn lock(station: &Handle<Station>) -> Lock<'_, Station> {
-    Lock::new(station, "pump", LEASE).with_handover(HANDOVER)
+    Lock::new(station, "pump", LEASE).with_output(TRAVEL)
 }
 
 /// Runs the pump while the button is held, and counts each run. The LED stands for the pump.

@@ -2,12 +2,12 @@
 #![no_std]
 #![no_main]
 
-use boards::valves::{self, Valve};
+use boards::valves;
 use core::pin::pin;
 use embassy_time::Timer;
 use postcard::experimental::max_size::MaxSize;
 use quorate::codec::{self, BufferFull, Malformed, Sink};
-use quorate_embassy::{EntryMeta, Radio, State, Voter, Watchdog};
+use quorate_embassy::{EntryMeta, ExclusiveOutput, State, Voter};
 
 /// Board 1 finishes the upgrade when it has run for this long, so update it last. The tests on emulated
 /// boards set a shorter time.
@@ -19,11 +19,11 @@ struct Valves(valves::Valves, u64);
 
 impl State for Valves {
     const VERSION: u8 = 2;
-    type Command = Option<u8>;
+    type Command = Option<u32>;
     type Reply = ();
 
-    fn apply(&mut self, entry: EntryMeta, open: &Option<u8>) {
-        if entry.version >= 2 && open.is_some() && *open != self.0.open {
+    fn apply(&mut self, entry: EntryMeta, open: &Option<u32>) {
+        if entry.version >= 2 && open.is_some() && *open != self.0.open.get() {
             self.1 += 1;
         }
         self.0.apply(entry, open);
@@ -38,18 +38,18 @@ impl State for Valves {
     }
 }
 
-static VALVES: Voter<Valves, { boards::VOTERS }, false, 1024> = Voter::new();
+static VALVES: Voter<Valves, { boards::VOTERS }, false, 1088> = Voter::new();
 
 #[embassy_executor::main]
 async fn main(_spawner: embassy_executor::Spawner) {
     let boards::Parts { board, membership, mut button, mut led } = boards::init().await;
-    let me = board.config.id.get() as u8;
-    let timeouts = board.config.timeouts(board.radio.phy(), boards::VOTERS);
-    let handover = quorate_embassy::handover(&timeouts, board.watchdog.timeout(), valves::TRAVEL);
+    let me = board.config.id.get() as u32;
     // The LED stands for the valve, and is lit while its pin is low.
-    let valve = Valve::new(me, handover, |is_open| led.set_level((!is_open).into()));
+    let set_pin = |is_open: bool| led.set_level((!is_open).into());
+    let valve = ExclusiveOutput::new(&VALVES, &board, valves::TRAVEL, set_pin)
+        .unwrap_or_else(|error| boards::report(error));
     let show = |state: Option<&Valves>| {
-        valve.show(state.map(|valves| &valves.0));
+        valve.show(state.map(|valves| &valves.0.open));
         if let Some(valves) = state {
             defmt::info!("{=u64} openings", valves.1);
         }
@@ -61,7 +61,8 @@ async fn main(_spawner: embassy_executor::Spawner) {
     let press = async {
         loop {
             button.wait_for_falling_edge().await;
-            defmt::info!("command: {}", VALVES.command(valve.toggle()).await);
+            let owner = if valve.is_owner() { None } else { Some(me) };
+            defmt::info!("command: {}", VALVES.command(owner).await);
         }
     };
     let finish = async {
