@@ -8,6 +8,12 @@
 //! key <64 hexadecimal digits>
 //! next <64 hexadecimal digits>      or `previous`, and only while the key is being replaced
 //! ```
+//!
+//! An [`Identity`] gives one nRF52840 its place in the site.
+
+mod identity;
+
+pub use identity::Identity;
 
 use std::fs::{self, File};
 use std::io::{self, Write};
