@@ -1,18 +1,21 @@
 """Emulated nRF52840 boards in Renode.
 
-A fifth of all frames are lost. The firmware and the drivers of embassy-nrf are unchanged. The radio, the
-flash controller, the pins, the watchdog and the UART are models of ours (Models.cs).
+The firmware and the drivers of embassy-nrf are unchanged. The radio, the flash controller, the pins, the
+watchdog and the UART are models of ours (Models.cs).
 """
 
 import collections
 import json
 import re
+import struct
 import subprocess
 
 from cluster import ROOT
 
 MODELS = ROOT / "adapters/radio/templates/renode"
-CUSTOMER = 0x10001080
+NVMC_MODE = 0x4001E504
+NVMC_ERASE_UICR = 0x4001E514
+READ_MODE, WRITE_MODE, ERASE_MODE = range(3)
 UNUSED_FLASH = 0xBFFF0
 
 Event = collections.namedtuple("Event", "seconds board what")
@@ -21,23 +24,19 @@ Event = collections.namedtuple("Event", "seconds board what")
 class Script:
     """Commands for Renode, and the virtual time that they have taken."""
 
-    def __init__(self, cluster, image, boards, bridge=None):
+    def __init__(self, cluster, site_tool, loss_percent, image, boards, bridge=None):
         """A bridge is one more board, with that image and without an ID."""
         self.cluster = cluster
+        self.site_tool = site_tool
         self.images = {}
         self.now = 0.0
         self.lines = [f"include @{MODELS}/Models.cs", "logLevel 3", "emulation SetSeed 1"]
         self.lines += ['emulation CreateIEEE802_15_4Medium "wireless"', 'emulation SetGlobalQuantum "0.0002"']
         for board in range(1, boards + 1 + bool(bridge)):
             self.lines += [f'mach create "{board}"', f"machine LoadPlatformDescription @{MODELS}/chip.repl"]
-            self.on(board, "connector Connect sysbus.radio wireless", "radio LossPercent 20", "probe Paint")
+            self.on(board, "connector Connect sysbus.radio wireless", f"radio LossPercent {loss_percent}")
+            self.on(board, "probe Paint", "watchdog WatchSoftResets sysbus.nvic")
             self.on(board, f"pins LongestBreakMillis {30 * boards**3}")
-            # The pins for reset and NFC in UICR, which embassy-nrf would set.
-            self.on(
-                board,
-                *(f"sysbus WriteDoubleWord {at} 18" for at in (0x10001200, 0x10001204)),
-                "sysbus WriteDoubleWord 0x1000120C 1",
-            )
             if board <= boards:
                 self.identify(board, board, boards)
             self.install(board, image if board <= boards else bridge)
@@ -65,14 +64,12 @@ class Script:
         """Sends the processor into the loop `wfi; b`. Its interrupts are still served."""
         self.on(board, f"sysbus WriteDoubleWord {UNUSED_FLASH} 0xE7FDBF30", f"cpu PC {UNUSED_FLASH + 1}")
 
-    def identify(self, board, id, founders, replaces=0xFFFFFFFF):
-        self.on(
-            board,
-            *(
-                f"sysbus WriteDoubleWord {CUSTOMER + 4 * at} {word}"
-                for at, word in enumerate((id, founders, replaces))
-            ),
-        )
+    def identify(self, board, id, founders, replaces=None):
+        """Downloads the output of `quorate-site id` as probe-rs does, which erases the whole UICR first."""
+        numbers = [str(number) for number in (id, founders, replaces) if number is not None]
+        words = hex_words(subprocess.check_output([self.site_tool, "id", *numbers], text=True))
+        erase = [(NVMC_MODE, ERASE_MODE), (NVMC_ERASE_UICR, 1)]
+        self.on(board, *writes(*erase, (NVMC_MODE, WRITE_MODE), *words, (NVMC_MODE, READ_MODE)))
 
     def wait(self, seconds):
         """Returns the span that passes."""
@@ -128,6 +125,27 @@ class Script:
                 *frames, pending[board] = (pending[board] + bytes.fromhex(what[4:])).split(b"\0")
                 texts = [message(unstuff(frame), formats[board]) for frame in frames if frame]
             yield from (Event(int(micros) / 1e6, int(board), text) for text in texts)
+
+
+def writes(*words):
+    """The commands that write pairs of an address and a word."""
+    return [f"sysbus WriteDoubleWord {address:#x} {word:#x}" for address, word in words]
+
+
+def hex_words(text):
+    """The addresses and the words of a file in Intel HEX."""
+    base = 0
+    for line in text.splitlines():
+        record = bytes.fromhex(line.removeprefix(":"))
+        length, offset, kind = struct.unpack_from(">BHB", record)
+        data = record[4:-1]
+        assert (len(data), sum(record) % 256) == (length, 0)
+
+        if kind == 4:
+            base = int.from_bytes(data, "big") << 16
+        elif kind == 0:
+            for at, [word] in enumerate(struct.iter_unpack("<I", data)):
+                yield base + offset + 4 * at, word
 
 
 def symbols(image):

@@ -1,6 +1,8 @@
 """The programs of the nRF52840 template: their sizes, and their behaviour on emulated boards."""
 
+import functools
 import math
+import shutil
 import subprocess
 
 import pytest
@@ -51,13 +53,29 @@ def cargo(cluster, programs):
     return run
 
 
+@pytest.fixture(scope="module")
+def images(tmp_path_factory):
+    """The images that were built so far. Cargo would link them again, because of the site's build script."""
+    return tmp_path_factory.mktemp("images")
+
+
 @pytest.fixture
-def build(cargo):
-    def image(program, voters=3, has_key=False):
-        features = "" if has_key else "--no-default-features"
-        return cargo(f"build --release --bin {program} {features}", voters) / IMAGES / program
+def build(cargo, images):
+    def image(program, voters=3, has_key=True):
+        copy = images / f"{program}-{voters}-{has_key}"
+        if not copy.exists():
+            features = "" if has_key else "--no-default-features"
+            shutil.copy(cargo(f"build --release --bin {program} {features}", voters) / IMAGES / program, copy)
+        return copy
 
     return image
+
+
+@pytest.fixture(params=[0, 20], ids=["no_loss", "loss"])
+def emulate(request, cluster, cargo):
+    """Makes a `Script`. Each scenario also runs without loss, which can hide a frame that always fails."""
+    site_tool = cargo("build -p quorate-site", cwd=MODELS) / "debug/quorate-site"
+    return functools.partial(Script, cluster, site_tool, request.param)
 
 
 def sizes(image):
@@ -112,10 +130,10 @@ def test_lock_and_changes_take_flash_only_if_they_are_used(cargo, record_propert
 
 
 @pytest.mark.parametrize("boards", [3, 7])
-def test_one_pump_runs_at_a_time(cluster, build, record_property, boards):
+def test_one_pump_runs_at_a_time(emulate, build, record_property, boards):
     # The lease of a failed holder has to expire first.
     recovery = LEASE_SECONDS + PUMP_HANDOVER_SECONDS + 2 + boards
-    script = Script(cluster, build("pump", has_key=True), boards)
+    script = emulate(build("pump"), boards)
     last = boards
     spans = {"the boards start": script.wait(PUMP_HANDOVER_SECONDS + 3 + boards / 2)}
     script.on(1, "records CutAtWord 20")
@@ -159,11 +177,11 @@ def test_one_pump_runs_at_a_time(cluster, build, record_property, boards):
         assert script.run() == events
 
 
-def test_valves_fit_their_ram_during_a_snapshot_transfer(cluster, build, record_property):
+def test_valves_fit_their_ram_during_a_snapshot_transfer(emulate, build, record_property):
     image = build("valves")
     assert not [name for name in symbols(image) if name.startswith("__rust") and "alloc" in name]
 
-    script = Script(cluster, image, 3)
+    script = emulate(image, 3)
     everyone = (1, 2, 3)
     for board in everyone:
         script.on(board, "pins IsTapped true", "pins LongestBreakMillis 100", "pins IsScripted true")
@@ -195,8 +213,8 @@ def test_valves_fit_their_ram_during_a_snapshot_transfer(cluster, build, record_
     assert ram + stack <= RAM_LIMIT
 
 
-def test_register_counts_on_after_resets_and_an_erased_board(cluster, build):
-    script = Script(cluster, build("register"), 3)
+def test_register_counts_on_after_resets_and_an_erased_board(emulate, build):
+    script = emulate(build("register"), 3)
     for board in (1, 2, 3):
         script.on(board, "pins IsTapped true")
     spans = {"the boards start": script.wait(4)}
@@ -224,8 +242,8 @@ def test_register_counts_on_after_resets_and_an_erased_board(cluster, build):
     assert failed_boards(events) == {3}
 
 
-def test_board_that_hangs_or_panics_closes_its_valve_and_rejoins(cluster, build):
-    script = Script(cluster, build("valves"), 3)
+def test_board_that_hangs_or_panics_closes_its_valve_and_rejoins(emulate, build):
+    script = emulate(build("valves"), 3)
     for board in (1, 2, 3):
         script.on(board, "pins IsTapped true", "pins IsScripted true")
 
@@ -269,10 +287,10 @@ def test_board_that_hangs_or_panics_closes_its_valve_and_rejoins(cluster, build)
     assert 3 not in failed_boards(events)
 
 
-def test_process_opens_a_valve_through_the_bridge(cluster, cargo, build, tmp_path):
+def test_process_opens_a_valve_through_the_bridge(cluster, emulate, cargo, build, tmp_path):
     """The example runs in real time, so this run does not repeat exactly."""
     example = cargo("build -p quorate-gateway --example valve", cwd=MODELS) / "debug/examples/valve"
-    script = Script(cluster, build("valves", has_key=True), 3, build("bridge", has_key=True))
+    script = emulate(build("valves"), 3, build("bridge"))
     for board in (1, 2, 3):
         script.on(board, "pins IsScripted true")
     script.wait(2)
@@ -297,10 +315,10 @@ def test_process_opens_a_valve_through_the_bridge(cluster, cargo, build, tmp_pat
 
 
 @pytest.mark.parametrize("boards", [3, 7])
-def test_update_can_be_undone_until_it_is_finished(cluster, build, boards):
+def test_update_can_be_undone_until_it_is_finished(emulate, build, boards):
     old = build("valves", boards)
     new = build("valves2", boards)
-    script = Script(cluster, old, boards)
+    script = emulate(old, boards)
     everyone = range(1, boards + 1)
     break_millis = 200 * boards
     for board in everyone:

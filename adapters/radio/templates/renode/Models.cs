@@ -120,15 +120,16 @@ namespace Antmicro.Renode.Peripherals.Quorate
         int onAir, arrivals, changes;
     }
 
-    // The pages of the store.
-    public class Records : Model, IBytePeripheral
+    // The pages of the store, or the UICR.
+    public class Flash : Model, IBytePeripheral
     {
-        public Records(IMachine machine) : base(machine) { Erase(0, cells.Length); }
+        public Flash(IMachine machine, int size) : base(machine) { cells = new byte[size]; Erase(0, size); }
         public override long Size => cells.Length;
+        public bool IsWritable { get; set; }
         // The power fails during this write, counted from 1.
         public int CutAtWord { get; set; }
 
-        public override void Reset() { isOff = false; }
+        public override void Reset() { isOff = false; IsWritable = false; }
         public byte ReadByte(long at) => cells[at];
         public override uint ReadDoubleWord(long at) => BitConverter.ToUInt32(cells, (int)at);
         public void WriteByte(long at, byte value) => Trace("error a single byte is written");
@@ -136,6 +137,12 @@ namespace Antmicro.Renode.Peripherals.Quorate
         public override void WriteDoubleWord(long at, uint value)
         {
             if(isOff) return;
+            if(!IsWritable)
+            {
+                Trace($"error the word at {at} is written without the write mode");
+                return;
+            }
+
             if(!written.Add(at)) Trace($"error the word at {at} is written twice");
             if(--CutAtWord == 0)
             {
@@ -153,7 +160,7 @@ namespace Antmicro.Renode.Peripherals.Quorate
             written.RemoveWhere(at => at >= from && at < from + bytes);
         }
 
-        readonly byte[] cells = new byte[0x40000];
+        readonly byte[] cells;
         readonly HashSet<long> written = new HashSet<long>();
         bool isOff;
     }
@@ -161,15 +168,34 @@ namespace Antmicro.Renode.Peripherals.Quorate
     // The flash controller. The processor stands still while a page is erased.
     public class Nvmc : Model
     {
-        const long Ready = 0x400, ErasePage = 0x508;
+        const long Ready = 0x400, Mode = 0x504, ErasePage = 0x508, EraseUicr = 0x514;
+        const uint WriteMode = 1, EraseMode = 2;
 
-        public Nvmc(IMachine machine, Records records) : base(machine) { this.records = records; }
+        public Nvmc(IMachine machine, Flash records, Flash uicr) : base(machine)
+        {
+            this.records = records;
+            this.uicr = uicr;
+        }
+
         public override uint ReadDoubleWord(long at) => at == Ready ? 1 : base.ReadDoubleWord(at);
 
         public override void WriteDoubleWord(long at, uint value)
         {
-            if(at != ErasePage) return;
-            records.Erase((int)value - 0xC0000, 4096);
+            switch(at)
+            {
+            case ErasePage or EraseUicr when ReadDoubleWord(Mode) != EraseMode:
+                Trace("error flash is erased without the erase mode");
+                break;
+            case ErasePage: Erase(value); break;
+            case EraseUicr: uicr.Erase(0, (int)uicr.Size); break;
+            default: registers[at] = value; break;
+            }
+            records.IsWritable = uicr.IsWritable = ReadDoubleWord(Mode) == WriteMode;
+        }
+
+        void Erase(uint page)
+        {
+            records.Erase((int)page - 0xC0000, 4096);
             Trace("erase");
             halted = machine.SystemBus.GetCurrentCPU();
             halted.IsHalted = true;
@@ -179,7 +205,7 @@ namespace Antmicro.Renode.Peripherals.Quorate
         public override void Reset() { base.Reset(); Resume(); }
         void Resume() { if(halted != null) halted.IsHalted = false; halted = null; }
 
-        readonly Records records;
+        readonly Flash records, uicr;
         ICPU halted;
     }
 
@@ -250,10 +276,12 @@ namespace Antmicro.Renode.Peripherals.Quorate
         bool isPressed, isLit;
     }
 
-    // Crystals that start at once, and the reason for the last reset.
+    // Crystals that start at once, and the reason for the last reset. The slow clock keeps its source until
+    // it is stopped.
     public class Power : Model
     {
-        const long FastStarted = 0x100, SlowStarted = 0x104, ResetReasons = 0x400;
+        const long StartSlow = 0x008, StopSlow = 0x00C, FastStarted = 0x100, SlowStarted = 0x104;
+        const long ResetReasons = 0x400, SlowRuns = 0x414, SlowSource = 0x518;
 
         public Power(IMachine machine) : base(machine) { }
         public uint Reasons { get; set; }
@@ -261,12 +289,21 @@ namespace Antmicro.Renode.Peripherals.Quorate
         public override uint ReadDoubleWord(long at)
         {
             if(at == FastStarted || at == SlowStarted) return 1;
-            return at == ResetReasons ? Reasons : 0;
+            return at == ResetReasons ? Reasons : base.ReadDoubleWord(at);
         }
 
         public override void WriteDoubleWord(long at, uint value)
         {
-            if(at == ResetReasons) Reasons &= ~value;
+            switch(at)
+            {
+            case ResetReasons: Reasons &= ~value; break;
+            case StartSlow: registers[SlowRuns] = 1; break;
+            case StopSlow: registers[SlowRuns] = 0; break;
+            case SlowSource when ReadDoubleWord(SlowRuns) != 0 && value != ReadDoubleWord(SlowSource):
+                Trace("error the slow clock gets another source while it runs");
+                break;
+            case SlowSource: registers[at] = value; break;
+            }
         }
     }
 
@@ -284,21 +321,61 @@ namespace Antmicro.Renode.Peripherals.Quorate
         }
     }
 
+    // A running watchdog ignores new settings, and keeps running through a soft reset. `machine Reset` stands
+    // for the reset pin.
     public class Watchdog : Model
     {
-        const long Start = 0x000, Ticks = 0x504, Request = 0x600;
-        const uint Reload = 0x6E524635, Reason = 1 << 1;
+        const long Start = 0x000, Runs = 0x400, Awaited = 0x404, Ticks = 0x504, Enabled = 0x508;
+        const long Config = 0x50C, FirstRequest = 0x600, LastRequest = 0x61C, ResetControl = 0xD0C;
+        const uint Reload = 0x6E524635, Reason = 1 << 1, RunsInSleep = 1 << 0, SoftReset = 1 << 2;
 
-        public Watchdog(IMachine machine, Power power) : base(machine) { this.power = power; }
+        public Watchdog(IMachine machine, Power power) : base(machine) { this.power = power; Reset(); }
+
+        // Renode has one kind of reset, so this model watches for the processor's request.
+        public void WatchSoftResets(IBusPeripheral nvic)
+        {
+            machine.SystemBus.SetHookBeforePeripheralWrite<uint>(nvic, (value, at) =>
+            {
+                isSoftReset |= at == ResetControl && (value & SoftReset) != 0;
+                return value;
+            });
+        }
+
+        public override void Reset()
+        {
+            if(!isSoftReset)
+            {
+                base.Reset();
+                registers[Ticks] = uint.MaxValue;
+                registers[Enabled] = 1;
+                registers[Config] = RunsInSleep;
+            }
+            isSoftReset = false;
+        }
 
         public override void WriteDoubleWord(long at, uint value)
         {
-            registers[at] = value;
-            if(at == Start || at == Request && value == Reload)
+            var isRunning = ReadDoubleWord(Runs) != 0;
+            switch(at)
             {
-                expiresAt = Now + (ReadDoubleWord(Ticks) + 1L) * 1_000_000 / 32_768;
+            case Ticks or Enabled or Config when !isRunning: registers[at] = value; break;
+            case Start when !isRunning:
+                registers[Runs] = 1;
+                Restart();
+                // The processor sleeps nearly always, so a watchdog that pauses then does not expire.
+                if((ReadDoubleWord(Config) & RunsInSleep) != 0) Check();
+                break;
+            case >= FirstRequest and <= LastRequest when isRunning && value == Reload:
+                registers[Awaited] &= ~(1u << (int)(at - FirstRequest) / 4);
+                if(registers[Awaited] == 0) Restart();
+                break;
             }
-            if(at == Start) Check();
+        }
+
+        void Restart()
+        {
+            registers[Awaited] = ReadDoubleWord(Enabled);
+            expiresAt = Now + (ReadDoubleWord(Ticks) + 1L) * 1_000_000 / 32_768;
         }
 
         void Check()
@@ -318,6 +395,7 @@ namespace Antmicro.Renode.Peripherals.Quorate
 
         readonly Power power;
         long expiresAt;
+        bool isSoftReset;
     }
 
     // Channels that start tasks at an event, and the first group of them.
