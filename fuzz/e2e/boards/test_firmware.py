@@ -287,6 +287,31 @@ def test_board_that_hangs_or_panics_closes_its_valve_and_rejoins(emulate, build)
     assert 3 not in failed_boards(events)
 
 
+def alone(emulate, image):
+    """A cluster of one board, whose button only the script presses."""
+    script = emulate(image, 1)
+    script.on(1, "pins IsTapped true", "pins IsScripted true")
+    return script
+
+
+def test_board_without_an_id_logs_a_remedy_that_works(emulate, build):
+    script = alone(emulate, build("valves"))
+    script.on(1, "uicr Erase 0 0x1000")
+    blank = script.wait(0.5)
+    script.identify(1, 1, 1)
+    script.on(1, "machine Reset")
+    script.wait(1.5)
+    script.on(1, "pins Press")
+    pressed, _ = script.wait(0.5)
+
+    events = script.run()
+    [remedy] = select(events, "panicked at 'this board has no ID", blank)
+    assert "quorate-site id" in remedy.what
+    assert "probe-rs download" in remedy.what
+    assert select(events, "lit")[0].seconds > pressed
+    assert not select(events, "error")
+
+
 def test_process_opens_a_valve_through_the_bridge(cluster, emulate, cargo, build, tmp_path):
     """The example runs in real time, so this run does not repeat exactly."""
     example = cargo("build -p quorate-gateway --example valve", cwd=MODELS) / "debug/examples/valve"

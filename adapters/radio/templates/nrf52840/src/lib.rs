@@ -10,9 +10,9 @@ pub use failure::{WATCHDOG_TIMEOUT, Watchdog, report};
 use defmt_rtt as _;
 use embassy_nrf::config::{Config as Clocks, HfclkSource, LfclkSource};
 use embassy_nrf::gpio::{Input, Level, Output, OutputDrive, Pull};
+use embassy_nrf::pac::UICR;
 use embassy_nrf::{
-    Peri, Peripherals, bind_interrupts, mode::Blocking, nvmc::Nvmc, pac::UICR, peripherals::RADIO, radio,
-    rng::Rng,
+    Peri, Peripherals, bind_interrupts, mode::Blocking, nvmc::Nvmc, peripherals::RADIO, radio, rng::Rng,
 };
 use quorate_embassy::{Config, Membership, Region, radio::Ieee802154};
 
@@ -51,7 +51,7 @@ pub struct Parts {
 }
 
 /// Starts the chip. All boards run the same image, and read their identity from the first words of
-/// UICR.CUSTOMER:
+/// UICR.CUSTOMER. `quorate-site id` prints them as a file for `probe-rs download`:
 ///
 /// - word 0: the ID of the board;
 /// - word 1: the number of first voters, if that is not 3;
@@ -66,7 +66,12 @@ pub async fn init() -> Parts {
 
     // A word that was never written reads as all ones.
     let word = |at| Some(UICR.customer(at).read()).filter(|&word| word != u32::MAX);
-    let Some(id) = word(0) else { defmt::panic!("give this board an ID: probe-rs write b32 0x10001080 ID") };
+    let Some(id) = word(0) else {
+        defmt::panic!(
+            "this board has no ID: write the output of `quorate-site id ID` to id.hex, and run \
+             `probe-rs download --chip nRF52840_xxAA --binary-format hex id.hex`"
+        )
+    };
     let founders = FOUNDERS.get(..word(1).unwrap_or(3) as usize).unwrap_or_default();
 
     let config = Config::new(site::CLUSTER, id.into());
