@@ -16,6 +16,11 @@ MODELS = ROOT / "adapters/radio/templates/renode"
 NVMC_MODE = 0x4001E504
 NVMC_ERASE_UICR = 0x4001E514
 READ_MODE, WRITE_MODE, ERASE_MODE = range(3)
+SLOW_CLOCK_START = 0x40000008
+WDT_START = 0x40010000
+WDT_TICKS = 0x40010504
+WDT_REQUESTS = 0x40010508
+WDT_CONFIG = 0x4001050C
 UNUSED_FLASH = 0xBFFF0
 
 Event = collections.namedtuple("Event", "seconds board what")
@@ -59,6 +64,12 @@ class Script:
         self.on(board, f'macro reset "sysbus LoadELF @{image}"', "machine Reset")
         # Later resets keep the RAM, which loading an image would clear.
         self.on(board, 'macro reset "cpu VectorTableOffset 0"')
+
+    def add_bootloader(self, board, seconds, requests=0b1, runs_in_sleep=True):
+        """From now on, the slow clock and the watchdog run before the image, as with embassy-boot."""
+        settings = [(WDT_TICKS, seconds * 32_768), (WDT_REQUESTS, requests), (WDT_CONFIG, int(runs_in_sleep))]
+        commands = writes((SLOW_CLOCK_START, 1), *settings, (WDT_START, 1))
+        self.on(board, "macro reset", '"""', "cpu VectorTableOffset 0", *commands, '"""', "machine Reset")
 
     def hang(self, board):
         """Sends the processor into the loop `wfi; b`. Its interrupts are still served."""

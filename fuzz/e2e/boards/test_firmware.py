@@ -312,6 +312,62 @@ def test_board_without_an_id_logs_a_remedy_that_works(emulate, build):
     assert not select(events, "error")
 
 
+def test_board_runs_behind_a_bootloader(emulate, build):
+    script = alone(emulate, build("valves"))
+    script.add_bootloader(1, WATCHDOG_SECONDS, requests=0b1000_0101)
+    script.wait(WATCHDOG_SECONDS + 0.5)
+    script.on(1, "pins Press")
+    script.wait(0.5)
+
+    events = script.run()
+    assert select(events, "lit")
+    assert not failed_boards(events)
+
+
+def test_slow_watchdog_of_a_bootloader_lengthens_the_handover(emulate, build):
+    script = alone(emulate, build("valves"))
+    script.add_bootloader(1, 5)
+    script.wait(1)
+    # The valve opens, closes, and opens again.
+    for _ in range(3):
+        script.wait(0.5)
+        script.on(1, "pins Press")
+    handover = VALVE_HANDOVER_SECONDS + 5 - WATCHDOG_SECONDS
+    script.wait(handover + 0.5)
+
+    events = script.run()
+    [closed] = times(events, 1, "dark")
+    [reopened] = times(events, 1, "lit", closed)
+    assert reopened - closed == pytest.approx(handover, abs=0.5)
+
+
+@pytest.mark.parametrize(("seconds", "runs_in_sleep"), [(WATCHDOG_SECONDS, False), (1, True)])
+def test_unusable_watchdog_keeps_the_valve_closed(emulate, build, seconds, runs_in_sleep):
+    script = alone(emulate, build("valves"))
+    script.add_bootloader(1, seconds, runs_in_sleep=runs_in_sleep)
+    script.wait(1.5)
+    script.on(1, "pins Press")
+    script.wait(0.3)
+
+    events = script.run()
+    assert select(events, "panicked at 'the watchdog was already running")
+    assert not select(events, ("lit", "erase"))
+
+
+def test_overwritten_count_of_failures_causes_no_pause(emulate, build):
+    image = build("valves")
+    [count] = [at for name, at in symbols(image).items() if "FAILURES" in name]
+    script = alone(emulate, image)
+    script.wait(0.5)
+    script.hang(1)
+    script.on(1, f"sysbus WriteDoubleWord {count} 100")
+    script.wait(WATCHDOG_SECONDS + 0.5)
+
+    events = script.run()
+    [reset] = times(events, 1, "watchdog")
+    assert times(events, 1, "erase", reset)
+
+
 def test_process_opens_a_valve_through_the_bridge(cluster, emulate, cargo, build, tmp_path):
     """The example runs in real time, so this run does not repeat exactly."""
     example = cargo("build -p quorate-gateway --example valve", cwd=MODELS) / "debug/examples/valve"

@@ -10,14 +10,22 @@ use embassy_nrf::pac::{P0, POWER, WDT};
 use embassy_time::{Duration, Instant};
 use quorate_embassy::HEALTHY_RUN;
 
-/// A board that hangs keeps its pins for this long.
+/// A board that hangs keeps its pins for this long, unless a bootloader has chosen another timeout.
 pub const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(2);
-const WATCHDOG_HZ: u64 = 32_768;
+/// `back_off` feeds the watchdog once a second.
+const SHORTEST_TIMEOUT: Duration = Duration::from_millis(1_500);
+const RELOAD_REGISTERS: usize = 8;
 
-/// The failures since the last healthy run. A reset does not initialize this section.
+const _: () = assert!(embassy_time::TICK_HZ == 32_768, "the watchdog and the clock count the same ticks");
+
+/// The lowest byte counts the failures since the last healthy run, if the other bytes are those of `MARK`.
+///
+/// A reset does not initialize this section, but a bootloader or the reset itself may corrupt it. The
+/// retained registers of the chip are no alternative, because a reset by the watchdog clears them.
 #[used]
 #[unsafe(link_section = ".uninit.FAILURES")]
 static FAILURES: AtomicU32 = AtomicU32::new(0);
+const MARK: u32 = 0xB700_B700;
 
 /// Puts all outputs in their safe position. Add yours here. Pins float during a reset, so each of them also
 /// needs a resistor that pulls it to this position.
@@ -66,12 +74,28 @@ pub(crate) fn count() -> u32 {
     POWER.resetreas().write_value(reasons);
 
     let has_failed = reasons.dog() || reasons.lockup();
-    let failures = if has_failed { FAILURES.load(Relaxed).saturating_add(1) } else { 0 };
-    FAILURES.store(failures, Relaxed);
+    let earlier = u8::try_from(FAILURES.load(Relaxed) ^ MARK).unwrap_or(0);
+    let failures = if has_failed { earlier.saturating_add(1).into() } else { 0 };
+    FAILURES.store(failures ^ MARK, Relaxed);
     failures
 }
 
+/// Stops the board if a bootloader or an earlier program has left a watchdog that is of no use. A watchdog
+/// that pauses in sleep never ends a hang in which the processor sleeps.
+pub(crate) fn check_watchdog() {
+    let runs_in_sleep = WDT.config().read().sleep() == Sleep::Run;
+    if !runs_in_sleep || timeout() < SHORTEST_TIMEOUT {
+        defmt::panic!(
+            "the watchdog was already running, and pauses in sleep or expires within 1.5 s: let any \
+             bootloader start it with 2 s and `SleepConfig::Run`, and switch the board off and on"
+        );
+    }
+}
+
 /// The watchdog of the chip. It runs while the processor sleeps, and pauses while a debugger halts it.
+///
+/// A running watchdog ignores new settings, and a soft reset does not stop it. So the settings may be those
+/// of a bootloader, or of an earlier program.
 pub struct Watchdog(());
 
 impl Watchdog {
@@ -81,10 +105,10 @@ impl Watchdog {
             config.set_sleep(Sleep::Run);
             config.set_halt(Halt::Pause);
         });
-        WDT.crv().write_value((WATCHDOG_TIMEOUT.as_millis() * WATCHDOG_HZ / 1_000) as u32);
+        WDT.crv().write_value(WATCHDOG_TIMEOUT.as_ticks() as u32);
         WDT.tasks_start().write_value(1);
 
-        // After a soft reset, the watchdog is still running.
+        // A watchdog that was already running may be about to expire.
         reload();
         Self(())
     }
@@ -92,7 +116,7 @@ impl Watchdog {
 
 impl quorate_embassy::Watchdog for Watchdog {
     fn timeout(&self) -> Duration {
-        WATCHDOG_TIMEOUT
+        timeout()
     }
 
     fn feed(&mut self) {
@@ -103,6 +127,14 @@ impl quorate_embassy::Watchdog for Watchdog {
     }
 }
 
+/// The chip counts one more tick. That is left out, so that a bootloader's 2 s do not exceed a limit of 2 s.
+fn timeout() -> Duration {
+    Duration::from_ticks(WDT.crv().read().into())
+}
+
+/// The watchdog waits for all registers that a bootloader has enabled, and ignores the others.
 fn reload() {
-    WDT.rr(0).write(|request| request.set_rr(Rr::Reload));
+    for register in 0..RELOAD_REGISTERS {
+        WDT.rr(register).write(|request| request.set_rr(Rr::Reload));
+    }
 }

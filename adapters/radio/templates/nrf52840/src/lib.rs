@@ -10,7 +10,7 @@ pub use failure::{WATCHDOG_TIMEOUT, Watchdog, report};
 use defmt_rtt as _;
 use embassy_nrf::config::{Config as Clocks, HfclkSource, LfclkSource};
 use embassy_nrf::gpio::{Input, Level, Output, OutputDrive, Pull};
-use embassy_nrf::pac::UICR;
+use embassy_nrf::pac::{CLOCK, UICR};
 use embassy_nrf::{
     Peri, Peripherals, bind_interrupts, mode::Blocking, nvmc::Nvmc, peripherals::RADIO, radio, rng::Rng,
 };
@@ -62,6 +62,7 @@ pub async fn init() -> Parts {
     let failures = failure::count();
     let (chip, mut watchdog) = start_chip();
     let led = Output::new(chip.P0_13, Level::High, OutputDrive::Standard);
+    failure::check_watchdog();
     quorate_embassy::back_off(failures, &mut watchdog).await;
 
     // A word that was never written reads as all ones.
@@ -92,6 +93,10 @@ pub async fn init() -> Parts {
 /// Starts the watchdog and the crystals, for a program that does not call [`init`].
 pub fn start_chip() -> (Peripherals, Watchdog) {
     let watchdog = Watchdog::start();
+
+    // The source of a running clock must not be changed. A bootloader may have started this clock on the RC
+    // oscillator, which is too imprecise for leases.
+    CLOCK.tasks_lfclkstop().write_value(1);
 
     let mut clocks = Clocks::default();
     clocks.hfclk_source = HfclkSource::ExternalXtal;
