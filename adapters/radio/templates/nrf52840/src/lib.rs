@@ -10,7 +10,7 @@ pub use failure::{WATCHDOG_TIMEOUT, Watchdog, report};
 use defmt_rtt as _;
 use embassy_nrf::config::{Config as Clocks, HfclkSource, LfclkSource};
 use embassy_nrf::gpio::{Input, Level, Output, OutputDrive, Pull};
-use embassy_nrf::pac::{CLOCK, UICR};
+use embassy_nrf::pac::{CLOCK, NVMC, UICR};
 use embassy_nrf::{
     Peri, Peripherals, bind_interrupts, mode::Blocking, nvmc::Nvmc, peripherals::RADIO, radio, rng::Rng,
 };
@@ -90,9 +90,12 @@ pub async fn init() -> Parts {
     }
 }
 
-/// Starts the watchdog and the crystals, for a program that does not call [`init`].
+/// Starts the watchdog, the instruction cache and the crystals, for a program that does not call [`init`].
 pub fn start_chip() -> (Peripherals, Watchdog) {
     let watchdog = Watchdog::start();
+
+    // The cache is off after a reset, and flash is slower than the processor.
+    NVMC.icachecnf().write(|cache| cache.set_cacheen(true));
 
     // The source of a running clock must not be changed. A bootloader may have started this clock on the RC
     // oscillator, which is too imprecise for leases.
