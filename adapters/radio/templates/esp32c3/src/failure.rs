@@ -10,8 +10,11 @@ use esp_hal::rtc_cntl::{Rtc, RwdtStage, RwdtStageAction, SocResetReason};
 use portable_atomic::{AtomicU32, Ordering::Relaxed};
 use quorate_embassy::HEALTHY_RUN;
 
-/// A board that hangs keeps its pins for this long.
+/// A board that hangs keeps its pins for at most this long.
 pub const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(2);
+/// The watchdog counts on an RC oscillator, which esp-hal calibrates at boot and which then drifts with the
+/// temperature. So the chip gets a timeout that is a tenth shorter.
+const NOMINAL_TIMEOUT_MILLIS: u64 = WATCHDOG_TIMEOUT.as_millis() * 9 / 10;
 
 /// The failures since the last healthy run. A reset does not initialize this memory.
 #[esp_hal::ram(unstable(rtc_fast, persistent))]
@@ -47,10 +50,11 @@ pub struct Watchdog(Rtc<'static>);
 impl Watchdog {
     pub fn start(timer: RTC_TIMER<'static>) -> Self {
         let mut rtc = Rtc::new(timer);
-        let timeout = esp_hal::time::Duration::from_millis(WATCHDOG_TIMEOUT.as_millis());
+        let timeout = esp_hal::time::Duration::from_millis(NOMINAL_TIMEOUT_MILLIS);
         rtc.rwdt.set_timeout(RwdtStage::Stage0, timeout);
         rtc.rwdt.enable();
-        // This action resets the pins, and spares the RTC domain with the count of failures.
+        // This action resets the pins, and spares the RTC domain with the count of failures. It has to follow
+        // `enable`, which chooses another action.
         rtc.rwdt.set_stage_action(RwdtStage::Stage0, RwdtStageAction::ResetCore);
         rtc.rwdt.feed();
         Self(rtc)
