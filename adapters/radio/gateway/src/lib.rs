@@ -40,6 +40,7 @@ mod port;
 mod tests;
 mod udp;
 
+pub use clock::Clock;
 pub use error::Error;
 pub use gateway::{Counters, Gateway};
 pub use port::Port;

@@ -1,4 +1,8 @@
-//! The radio and the flash of a computer: a UDP socket and a file.
+//! The radio, the flash and the clock of a computer. The radio is a UDP socket, and the flash is a file.
+
+mod clock;
+
+pub use clock::replace_clock;
 
 use async_io::Async;
 use embedded_storage::nor_flash::{ErrorType, NorFlash, NorFlashError, NorFlashErrorKind, ReadNorFlash};
