@@ -178,7 +178,7 @@ def unstuff(frame):
 
 
 def message(frame, formats):
-    """Formats as much of defmt as the template uses: numbers, booleans and enums."""
+    """Formats as much of defmt as the template uses: numbers, booleans, enums and handwritten formats."""
     rest = bytearray(frame + bytes(16))
 
     def take(count):
@@ -187,12 +187,15 @@ def message(frame, formats):
         return value
 
     def argument(kind):
-        return str(take({"=u64": 8, "=bool": 1}[kind[1]])) if kind[1] in ("=u64", "=bool") else value()
+        if kind[1] == "=istr":
+            return formats[take(2)]
+        if kind[1] == "=__internal_FormatSequence":
+            return "".join(value(tag) for tag in iter(lambda: take(2), 0))
+        return str(take({"=u64": 8, "=bool": 1}[kind[1]])) if kind[1] in ("=u64", "=bool") else value(take(2))
 
-    def value():
-        variants = formats.get(take(2), "?").split("|")
-        return re.sub(
-            r"{(=u64|=bool|=\?|)}", argument, variants[take(1) % len(variants) if len(variants) > 1 else 0]
-        )
+    def value(tag):
+        variants = formats.get(tag, "?").split("|")
+        variant = variants[take(1) % len(variants) if len(variants) > 1 else 0]
+        return re.sub(r"{(=u64|=bool|=istr|=__internal_FormatSequence|=\?|)}", argument, variant)
 
-    return value()
+    return value(take(2))

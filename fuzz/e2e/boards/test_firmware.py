@@ -17,7 +17,7 @@ IMAGES = "thumbv7em-none-eabihf/release"
 LEASE_SECONDS = 5
 WATCHDOG_SECONDS = 2
 # The pauses before a pump starts, and between two valves.
-PUMP_HANDOVER_SECONDS = 2 * WATCHDOG_SECONDS + 0.5
+PUMP_HANDOVER_SECONDS = 4.7
 VALVE_HANDOVER_SECONDS = 7.8
 PROBATION_SECONDS = 0
 # The request timeout of `quorate-radio`, and the pause that Models.cs adds to each break between two taps.
@@ -188,7 +188,7 @@ def test_valves_fit_their_ram_during_a_snapshot_transfer(emulate, build, record_
     script.wait(1.5)
     # Among rapid taps, no valve stays chosen for a whole handover. So one board begins alone.
     script.on(2, "pins Press")
-    script.wait(0.5)
+    script.wait(VALVE_HANDOVER_SECONDS + 0.5)
     for board in everyone:
         script.on(board, "pins IsScripted false", "pins Press")
     # The stack has to cover a snapshot that is written, restored, sent and installed.
@@ -211,6 +211,19 @@ def test_valves_fit_their_ram_during_a_snapshot_transfer(emulate, build, record_
     stack = max(int(event.what.split()[1]) for event in select(events, "stack"))
     record_property("bytes", f"{ram} of RAM and {stack} of stack")
     assert ram + stack <= RAM_LIMIT
+
+
+def test_each_board_keeps_its_state_and_its_valve_in_an_idle_cluster(emulate, build):
+    script = emulate(build("valves"), 3)
+    for board in (1, 2, 3):
+        script.on(board, "pins IsTapped true", "pins IsScripted true")
+    script.wait(1.5)
+    script.on(3, "pins Press")
+    script.wait(VALVE_HANDOVER_SECONDS + 3)
+
+    events = script.run()
+    assert [(event.board, event.what) for event in select(events, ("lit", "dark"))] == [(3, "lit")]
+    assert not select(events, "no state")
 
 
 def test_register_counts_on_after_resets_and_an_erased_board(emulate, build):
@@ -252,9 +265,9 @@ def test_board_that_hangs_or_panics_closes_its_valve_and_rejoins(emulate, build)
         return script.wait(seconds)[0]
 
     script.wait(1.5)
-    press(1, 1)
+    press(1, VALVE_HANDOVER_SECONDS + 0.5)
     script.hang(1)
-    hang, _ = script.wait(WATCHDOG_SECONDS + 1.5)
+    hang, _ = script.wait(WATCHDOG_SECONDS + 1.5 + VALVE_HANDOVER_SECONDS)
     closing = press(1, 0.5)
     press(2, VALVE_HANDOVER_SECONDS + 0.5)
     script.on(2, "radio IsBroken true")
@@ -271,7 +284,7 @@ def test_board_that_hangs_or_panics_closes_its_valve_and_rejoins(emulate, build)
     reset = delay(1, "watchdog", hang)
     assert reset <= WATCHDOG_SECONDS + 0.001
     assert delay(1, "dark", hang) == pytest.approx(reset, abs=0.001)
-    assert delay(1, "lit", hang + reset) < 1.5
+    assert delay(1, "lit", hang + reset) < 1.5 + VALVE_HANDOVER_SECONDS
     assert times(events, 1, "command: Ok", closing)
 
     pause = delay(2, "lit", closing) - delay(1, "dark", closing)
@@ -302,7 +315,7 @@ def test_board_without_an_id_logs_a_remedy_that_works(emulate, build):
     script.on(1, "machine Reset")
     script.wait(1.5)
     script.on(1, "pins Press")
-    pressed, _ = script.wait(0.5)
+    pressed, _ = script.wait(VALVE_HANDOVER_SECONDS + 0.5)
 
     events = script.run()
     [remedy] = select(events, "panicked at 'this board has no ID", blank)
@@ -317,28 +330,21 @@ def test_board_runs_behind_a_bootloader(emulate, build):
     script.add_bootloader(1, WATCHDOG_SECONDS, requests=0b1000_0101)
     script.wait(WATCHDOG_SECONDS + 0.5)
     script.on(1, "pins Press")
-    script.wait(0.5)
+    script.wait(VALVE_HANDOVER_SECONDS + 0.5)
 
     events = script.run()
     assert select(events, "lit")
     assert not failed_boards(events)
 
 
-def test_slow_watchdog_of_a_bootloader_lengthens_the_handover(emulate, build):
+def test_slow_watchdog_of_a_bootloader_keeps_the_valve_closed(emulate, build):
     script = alone(emulate, build("valves"))
     script.add_bootloader(1, 5)
-    script.wait(1)
-    # The valve opens, closes, and opens again.
-    for _ in range(3):
-        script.wait(0.5)
-        script.on(1, "pins Press")
-    handover = VALVE_HANDOVER_SECONDS + 5 - WATCHDOG_SECONDS
-    script.wait(handover + 0.5)
+    script.wait(1.5)
 
     events = script.run()
-    [closed] = times(events, 1, "dark")
-    [reopened] = times(events, 1, "lit", closed)
-    assert reopened - closed == pytest.approx(handover, abs=0.5)
+    assert select(events, "stopped: the watchdog takes 5000 ms")
+    assert not select(events, ("lit", "erase"))
 
 
 @pytest.mark.parametrize(("seconds", "runs_in_sleep"), [(WATCHDOG_SECONDS, False), (1, True)])
@@ -373,8 +379,12 @@ def test_process_opens_a_valve_through_the_bridge(cluster, emulate, cargo, build
     example = cargo("build -p quorate-gateway --example valve", cwd=MODELS) / "debug/examples/valve"
     script = emulate(build("valves"), 3, build("bridge"))
     for board in (1, 2, 3):
-        script.on(board, "pins IsScripted true")
-    script.wait(2)
+        script.on(board, "pins IsTapped true", "pins IsScripted true")
+    # A valve opens at once only if all have been closed for a handover.
+    script.wait(1.5)
+    for seconds in (0.5, VALVE_HANDOVER_SECONDS):
+        script.on(1, "pins Press")
+        script.wait(seconds)
 
     port = tmp_path / "bridge"
     script.on(4, f'emulation CreateUartPtyTerminal "line" "{port}"', "connector Connect sysbus.uart line")

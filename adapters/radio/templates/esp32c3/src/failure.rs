@@ -11,7 +11,7 @@ use portable_atomic::{AtomicU32, Ordering::Relaxed};
 use quorate_embassy::HEALTHY_RUN;
 
 /// A board that hangs keeps its pins for at most this long.
-pub const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(2);
+const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(2);
 /// The watchdog counts on an RC oscillator, which esp-hal calibrates at boot and which then drifts with the
 /// temperature. So the chip gets a timeout that is a tenth shorter.
 const NOMINAL_TIMEOUT_MILLIS: u64 = WATCHDOG_TIMEOUT.as_millis() * 9 / 10;

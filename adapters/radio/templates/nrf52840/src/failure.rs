@@ -11,7 +11,7 @@ use embassy_time::{Duration, Instant};
 use quorate_embassy::HEALTHY_RUN;
 
 /// A board that hangs keeps its pins for this long, unless a bootloader has chosen another timeout.
-pub const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(2);
+const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(2);
 /// `back_off` feeds the watchdog once a second.
 const SHORTEST_TIMEOUT: Duration = Duration::from_millis(1_500);
 const RELOAD_REGISTERS: usize = 8;

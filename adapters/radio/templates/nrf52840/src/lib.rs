@@ -5,7 +5,7 @@ mod failure;
 pub mod pump;
 pub mod valves;
 
-pub use failure::{WATCHDOG_TIMEOUT, Watchdog, report};
+pub use failure::{Watchdog, report};
 
 use defmt_rtt as _;
 use embassy_nrf::config::{Config as Clocks, HfclkSource, LfclkSource};
