@@ -210,14 +210,16 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
     /// When to poll next, and whether to listen until then.
     #[inline(never)]
     pub fn receiver(&self, now: Instant) -> Receiver {
+        let join_retry_at =
+            if CHANGES && let Joining::Asking { next_at, .. } = self.joining { Some(next_at) } else { None };
+
         // Only a follower without requests in progress may switch its receiver off.
         let is_idle = self.in_progress.is_empty()
             && self.caller.deadline().is_none()
+            && join_retry_at.is_none()
             && self.stored.machine.status().role == Role::Follower;
         let Receiver { is_on, until } = self.sleep.receiver(now, self.timing);
 
-        let join_retry_at =
-            if CHANGES && let Joining::Asking { next_at, .. } = self.joining { Some(next_at) } else { None };
         let until = earlier(earlier(until, self.stored.machine.deadline()), self.contact.expires_at());
         let until = earlier(earlier(until, self.link.deadline()), self.caller.deadline());
         Receiver { is_on: is_on || !is_idle, until: earlier(until, join_retry_at) }

@@ -308,5 +308,24 @@ fn spare_joins_or_fails_whenever_the_old_voter_returns() {
 
     for millis in (2_000..3_600).step_by(40) {
         run::<4>(Duration::from_millis(millis));
+        run::<5>(Duration::from_millis(millis));
+    }
+}
+
+#[test]
+#[ignore = "slow: .ci/deep runs it"]
+fn spare_becomes_a_voter_among_followers_that_sleep() {
+    for seed in 0..30 {
+        let mut cluster = Cluster::<Ledger, 4, true>::new(Conditions::default(), seed, let_sleep);
+        cluster.boot_all();
+        let (leader, _) = cluster.wait_for_leader().expect("a leader");
+        cluster.world.run_for(5 * SECOND);
+
+        let old = (leader + 1) % 3;
+        cluster.power_off(old);
+        let spare = cluster.add(4, Some(Membership::Replaces(old as u64 + 1)));
+        cluster.boot(spare);
+        cluster.world.run_for(60 * cluster.timeouts().heartbeat());
+        assert!(cluster.status(spare).is_some_and(|status| status.is_voter), "seed {seed}");
     }
 }
