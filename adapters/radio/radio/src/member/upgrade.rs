@@ -98,7 +98,8 @@ impl<const NODES: usize> Roster<NODES> {
     /// Records the firmware version that a follower has just reported, in place of its earlier report.
     fn on_firmware(&mut self, now: Instant, from: NodeId, version: u8) {
         let Ok(id) = u32::try_from(from.get()) else { return };
-        self.forget_silent(now);
+        // The check of a member that a spare shall replace looks back twice as far as that of an upgrade.
+        self.forget_silent(now, 2 * self.max_age);
         self.followers.retain(|firmware| firmware.id != id);
         let _ = self.followers.push(Firmware { id, version, heard_at: ticks(now.as_micros()) });
     }
@@ -115,10 +116,9 @@ impl<const NODES: usize> Roster<NODES> {
         ticks(now.as_micros()).wrapping_sub(self.followed_at) <= self.max_age
     }
 
-    fn forget_silent(&mut self, now: Instant) {
+    fn forget_silent(&mut self, now: Instant, max_age: u32) {
         let now = ticks(now.as_micros());
-        // A silent member may have been rolled back, so it prevents an upgrade.
-        self.followers.retain(|firmware| now.wrapping_sub(firmware.heard_at) <= self.max_age);
+        self.followers.retain(|firmware| now.wrapping_sub(firmware.heard_at) <= max_age);
     }
 }
 
@@ -172,7 +172,8 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
 
     /// Returns true if this leader may activate the version that the request names.
     fn may_finish(&mut self, now: Instant, origin: &Origin) -> bool {
-        self.roster.forget_silent(now);
+        // A silent member may have been rolled back, so it prevents an upgrade.
+        self.roster.forget_silent(now, self.roster.max_age);
 
         let is_updated = |id: NodeId| {
             let mut followers = self.roster.followers.iter();
