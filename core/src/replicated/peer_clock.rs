@@ -39,7 +39,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         let own = ClockReading { index: self.applied.index, time: self.clock.estimate(heard_at) };
         let [PeerClock { reading, received_at }] = self.peer_clock.as_ref() else { return own };
 
-        // Time without a leader does not count, because no lease can be renewed in it.
+        // The time since the last sign of a leader does not count, because no lease can be renewed in it.
         let time = reading.time.after(heard_at.since(*received_at));
         // Rule clock.peer: The reading of a peer counts only until the next timestamp.
         let is_void = self.may_have_timestamp_between(reading.index, own.index.next());

@@ -10,7 +10,10 @@ use postcard::experimental::max_size::MaxSize;
 use serde::{Deserialize, Serialize};
 
 /// The field of a state that names the board whose [`ExclusiveOutput`] shall be on. The default is no board.
-#[derive(Clone, Debug, Default, PartialEq, Eq, MaxSize, Serialize, Deserialize)]
+///
+/// Change the field only with [`set`](Self::set), or reset it to the default. It cannot be cloned, because an
+/// old copy that is put back would hide the owners in between.
+#[derive(Debug, Default, PartialEq, Eq, MaxSize, Serialize, Deserialize)]
 pub struct OutputOwner {
     board: Option<u32>,
     /// The index of an entry since which no other board has been the owner, or 0 if none is known. A board

@@ -13,7 +13,8 @@ use quorate::{Bounded, ClusterId, NodeId, Replicated};
 pub const MAX_COMMAND_BYTES: usize = 128;
 /// Length of the longest frame that a board sends or receives.
 pub const FRAME_BYTES: usize = 127;
-/// The smallest frame length that a radio must support. It holds a claim with its header and authentication.
+/// The smallest frame length that a radio must support. It holds most claims with their header and
+/// authentication. Longer ones are sent in fragments.
 pub const MIN_FRAME_BYTES: usize = 80;
 
 pub(crate) const MAX_MEMBERS: usize = 10;

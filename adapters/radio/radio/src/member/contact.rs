@@ -28,7 +28,7 @@ use quorate::{Bounded, Index, Instant, NodeId, Rng};
 /// The reason why a member has no [state](Member::state).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoContact {
-    /// The member hears no leader, or leads and hears no majority.
+    /// The member hears no leader, has not joined yet, or leads and hears no majority.
     NoMajority,
     /// The member hears the leader, but gets no answer to its questions.
     Unanswered,
@@ -55,7 +55,7 @@ macro_rules! describe {
 }
 
 describe! {
-    NoMajority => "no majority is heard: check that the voters are on, in range, and have the same key",
+    NoMajority => "no majority is heard: if that lasts, check the power, range and key of the voters",
     Unanswered => "the leader is heard, but does not answer: check that it hears this board",
     Behind => "this board lags behind the leader: look for lost long frames, or send fewer commands",
 }

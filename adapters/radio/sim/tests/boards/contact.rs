@@ -80,6 +80,36 @@ fn board_without_a_state_says_why() {
 }
 
 #[test]
+fn repeated_question_leaves_its_slot() {
+    /// The kind of a frame is in the bits 5 to 3 of its first byte.
+    const BEACON: u8 = 3;
+    const CONTACT: u8 = 5;
+
+    let (mut cluster, leader) = started::<Ledger, 3, false>();
+    let follower = (leader + 1) % 3;
+    cluster.world.run_for(2 * SECOND);
+    cluster.world.set_cut(follower, leader, true);
+    cluster.world.run_for(2 * SECOND);
+
+    let channel = cluster.world.channel.clone();
+    let mut wait_for = |kind, sender: usize| {
+        channel.borrow_mut().last_frame.clear();
+        let is_sent = || match channel.borrow().last_frame[..] {
+            [flags, _cluster, from, ..] => flags >> 3 & 7 == kind && usize::from(from) == sender + 1,
+            _ => false,
+        };
+        cluster.world.run_until(SECOND, is_sent).expect("it is sent")
+    };
+    let delays = [(); 8].map(|()| {
+        wait_for(BEACON, leader);
+        wait_for(CONTACT, follower).as_micros() / 100
+    });
+
+    // Two followers have two slots.
+    assert!(std::collections::BTreeSet::from(delays).len() > 4, "{delays:?}");
+}
+
+#[test]
 fn voter_that_stops_withdraws_its_state() {
     let (mut cluster, leader) = started::<Ledger, 3, false>();
     assert_eq!(count(&mut cluster, leader), Ok(1));
