@@ -85,7 +85,8 @@ fn links_between_documents_resolve() {
             let target = fs::read_to_string(target).expect("text");
             let headings = target.lines().filter(|line| line.starts_with('#'));
             let mut anchors = headings.map(|line| {
-                line.trim_start_matches(['#', ' ']).to_lowercase().replace(['`', ','], "").replace(' ', "-")
+                let title = line.trim_start_matches(['#', ' ']).to_lowercase();
+                title.replace(['`', ',', '.'], "").replace(' ', "-")
             });
             assert!(anchors.any(|anchor| anchor == heading), "{}: {link}", path.display());
             resolved += 1;
