@@ -144,8 +144,9 @@ impl Firmware {
         }
 
         if self.outputs.is_some() && !has_set_output {
-            let message = "no board has set an output: draw commands that do, or run more seeds".into();
-            return Err(Violation { seed: seeds.start, message, steps: Vec::new() });
+            let message =
+                "no board has set an output: check the commands and the watchdog, or run more seeds";
+            return Err(Violation { seed: seeds.start, message: message.into(), steps: Vec::new() });
         }
         Ok(())
     }
