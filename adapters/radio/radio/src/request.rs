@@ -72,7 +72,7 @@ pub enum JoinRefusal {
     ClusterFull,
     /// Its firmware is older than the active version.
     Outdated,
-    /// The member that it shall replace has answered the leader since the request.
+    /// The member that it shall replace has answered since the request.
     MemberRuns,
 }
 

@@ -6,14 +6,14 @@
 //!
 //! A board replaces only a member that stays silent after the request. Otherwise a mistyped ID would cost a
 //! healthy voter. The refused board stores that refusal, or it would ask again after each reset, until the
-//! voter happens to be silent.
+//! voter happens to be silent. Without a majority no leader can refuse, so the board also asks that voter.
 
 use super::serve::Origin;
 use super::{CLAIM_RETRIES, Member};
 use crate::config::micros;
 use crate::link::{DropReason, Sender};
 use crate::request::{Head, put_request};
-use crate::{Error, JoinRefusal, MessageKind, Request, Response};
+use crate::{Error, JoinRefusal, MessageBuffer, MessageKind, Request, Response};
 use core::task::Poll;
 use embedded_storage::nor_flash::NorFlash;
 use quorate::codec::Sink;
@@ -91,10 +91,18 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
             Request::Join { replaces, firmware: A::VERSION }
         };
         let packet = head.packet();
-        self.link.broadcast(now, MessageKind::Request, |buffer| {
+        let put = |request: &Request<A::Command>, buffer: &mut MessageBuffer<'_>| {
             buffer.put(&packet)?;
-            put_request::<A>(&request, buffer)
-        });
+            put_request::<A>(request, buffer)
+        };
+        self.link.broadcast(now, MessageKind::Request, |buffer| put(&request, buffer));
+
+        // A member answers this probe without a leader. Once a leader has answered, it only costs airtime.
+        let awaits_leader = self.admission.lineage.is_new() && head.stamp == Instant::default();
+        if awaits_leader && let Some(old) = replaces {
+            let probe = Request::LastNotification;
+            self.link.enqueue(now, old, MessageKind::Request, |buffer| put(&probe, buffer));
+        }
 
         // This board may have become the leader before the old voter has left. It then serves its own
         // request.
@@ -130,12 +138,11 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
                 head.call.number = head.call.number.wrapping_sub(1);
                 self.admission.confirm();
             }
-            Ok(Response::Joining(Err(refusal))) => {
-                self.joining = Joining::Refused(refusal);
-                if refusal == JoinRefusal::MemberRuns {
-                    self.admission.raise_version(REFUSED_VERSION);
-                }
+            Ok(Response::Joining(Err(JoinRefusal::MemberRuns)) | Response::LastNotification(_)) => {
+                self.joining = Joining::Refused(JoinRefusal::MemberRuns);
+                self.admission.raise_version(REFUSED_VERSION);
             }
+            Ok(Response::Joining(Err(refusal))) => self.joining = Joining::Refused(refusal),
             Ok(_) | Err(_) => {}
         }
         true

@@ -163,7 +163,7 @@ fn board_that_cannot_join_says_why() {
     for (id, membership, reason) in [
         (9, Membership::Learner, "full"),
         (10, Membership::Replaces(3), "full"),
-        (7, Membership::Replaces(1), "greater ID"),
+        (7, Membership::Replaces(3), "greater ID"),
         (1 << 32, Membership::Replaces(1), "32 bits"),
         (u32::MAX.into(), Membership::Replaces(1), "32 bits"),
         (13, Membership::Founder(&[1, 13, 1 << 32]), "32 bits"),
@@ -270,6 +270,21 @@ fn spare_that_names_a_running_voter_is_refused_until_it_is_erased() {
         cluster.boot(spare);
         cluster.world.run_for(8 * SECOND);
         assert!(cluster.status(spare).is_some_and(|status| status.is_voter));
+    }
+}
+
+#[test]
+fn spare_that_names_a_running_voter_is_refused_without_a_majority() {
+    for named in 0..3 {
+        let (mut cluster, _) = started::<Ledger, 4, true>();
+        cluster.power_off((named + 1) % 3);
+        cluster.power_off((named + 2) % 3);
+        cluster.world.run_for(5 * SECOND);
+
+        let spare = cluster.add(4, Some(Membership::Replaces(named as u64 + 1)));
+        cluster.boot(spare);
+        cluster.world.run_for(2 * SECOND);
+        assert!(is_refused_for_a_running_voter(cluster.boards[spare].error.get()));
     }
 }
 
