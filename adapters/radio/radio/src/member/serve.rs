@@ -108,6 +108,9 @@ impl<A: Bounded, F: NorFlash, const NODES: usize, const CHANGES: bool> Member<'_
         }
 
         match request {
+            // A spare takes an answer as proof that the voter with this ID runs. A board with blank flash may
+            // be that voter after it was erased.
+            Ok(Request::LastNotification) if CHANGES && self.admission.lineage.is_new() => {}
             Ok(Request::LastNotification) => {
                 self.respond(now, origin, Some(Response::LastNotification(self.notified)))
             }

@@ -289,6 +289,26 @@ fn spare_that_names_a_running_voter_is_refused_without_a_majority() {
 }
 
 #[test]
+fn spare_replaces_an_erased_voter_that_is_still_switched_on() {
+    let (mut cluster, leader) = started::<Ledger, 4, true>();
+    let old = (leader + 1) % 3;
+    let spare = cluster.add(4, Some(Membership::Replaces(old as u64 + 1)));
+    cluster.erase(old);
+
+    // Only the spare hears the erased board, so nobody tells that board that it has lost data.
+    cluster.world.set_partition(old, 1);
+    cluster.world.set_partition(spare, 1);
+    cluster.boot(old);
+    cluster.boot(spare);
+    cluster.world.run_for(2 * SECOND);
+    assert_eq!(cluster.boards[spare].error.get(), None);
+
+    cluster.world.set_partition(spare, 0);
+    cluster.world.run_for(8 * SECOND);
+    assert!(cluster.status(spare).is_some_and(|status| status.is_voter));
+}
+
+#[test]
 fn spare_replaces_a_voter_that_was_switched_off_just_before() {
     let (mut cluster, leader) = started::<Ledger, 4, true>();
     cluster.world.run_for(SECOND);
