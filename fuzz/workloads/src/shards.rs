@@ -9,9 +9,11 @@ mod clients;
 mod members;
 mod moves;
 mod scenarios;
+mod shutdown;
 mod succession;
 
 pub use capacity::commits_per_second;
+pub use shutdown::shutdown_without_majority;
 
 use crate::operator::{Action, Deployed, Deployment, Runbook, Standing};
 use clients::{Counter, Record, Total};

@@ -128,11 +128,14 @@ impl<S: StateMachine, R: Spawn> Shards<S, R> {
     }
 
     /// Releases the locks of dropped guards, and shuts all replicas of this machine down. No replica moves.
+    /// Without a majority, this takes up to three timeouts.
     ///
     /// # Errors
     /// The machine had stopped before for another reason, or a disk or the application hangs.
     pub async fn shutdown(&self) -> Result<(), Error> {
-        self.router.finish_releases().await;
+        // The clients of the router would wait for two timeouts, and the replicas may need two more.
+        self.router.finish_releases(self.machine.replica.port.shared.timeout).await;
+
         self.machine.begin_stop();
         self.stopped().await
     }

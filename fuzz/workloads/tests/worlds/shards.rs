@@ -2,7 +2,8 @@
 
 use crate::support::{assert_passes_path, machine};
 use quorate_sim::{Faults, Simulation};
-use quorate_workloads::shards::commits_per_second;
+use quorate_workloads::shards::{commits_per_second, shutdown_without_majority};
+use std::time::Duration;
 
 /// Runs the scenario with this number. Each round makes other choices.
 fn passes(scenario: u64, rounds: u64) {
@@ -96,4 +97,10 @@ fn six_machines_commit_nearly_twice_as_much_as_three() {
     let [three, six] = [3, 6].map(commits_per_second);
     println!("{three} and {six} commands a second");
     assert!(three > 0 && six * 10 >= three * 18);
+}
+
+#[test]
+fn last_machine_waits_for_one_timeout_to_release_its_lock() {
+    let took = shutdown_without_majority();
+    assert!((Duration::from_secs(5)..Duration::from_secs(6)).contains(&took), "{took:?}");
 }

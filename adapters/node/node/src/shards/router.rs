@@ -3,6 +3,7 @@
 use std::fmt;
 use std::num::NonZeroU32;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use quorate::placement::Partition;
@@ -99,8 +100,8 @@ impl<S: StateMachine, R: Runtime> Router<S, R> {
         }
     }
 
-    pub(super) async fn finish_releases(&self) {
-        join_all(self.clients.iter().map(Client::finish_releases)).await;
+    pub(super) async fn finish_releases(&self, timeout: Duration) {
+        join_all(self.clients.iter().map(|client| client.access.finish_releases(timeout))).await;
     }
 }
 

@@ -214,11 +214,11 @@ impl Access {
         u64::from(self.owner) << 32 | u64::from(serial)
     }
 
-    /// Waits until the locks of all dropped guards are released. A lock whose release fails expires with its
-    /// lease.
-    pub(crate) async fn finish_releases(&self) {
+    /// Waits up to `timeout` until the locks of all dropped guards are released. A lock whose release fails
+    /// expires with its lease.
+    pub(crate) async fn finish_releases(&self, timeout: Duration) {
         let finished = self.releases.until(|count| (*count == 0).then_some(()));
-        self.tasks.until(self.tasks.now().after(self.timeout), finished).await;
+        self.tasks.until(self.tasks.now().after(timeout), finished).await;
     }
 }
 
