@@ -128,7 +128,7 @@ impl<S: StateMachine, R: Spawn> Shards<S, R> {
     }
 
     /// Releases the locks of dropped guards, and shuts all replicas of this machine down. No replica moves.
-    /// Without a majority, this takes up to three timeouts.
+    /// Without a majority, this takes up to 15 s with the default timeouts.
     ///
     /// # Errors
     /// The machine had stopped before for another reason, or a disk or the application hangs.
