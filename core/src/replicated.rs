@@ -200,8 +200,6 @@ pub struct Replicated<A: Application, S: Space, const SESSIONS: usize = 16, cons
     // Requests of this node.
     last_ticket: u64,
     own_session: OwnSession,
-    /// The sequence number of the latest command in this node's own session.
-    own_sequence: Sequence,
     /// This node has the replies to its commands up to this number.
     own_acknowledged: Sequence,
     /// The application may lag behind the entries that Raft has delivered, so its queries wait longer.
@@ -392,8 +390,8 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     }
 
     /// The number of commands in the node's own session that have no reply yet.
-    const fn own_in_flight(&self) -> u64 {
-        self.own_sequence.get() - self.own_acknowledged.get()
+    fn own_in_flight(&self) -> usize {
+        self.pending_commands.in_flight() - usize::from(matches!(self.own_session, OwnSession::Opening(_)))
     }
 
     /// Asserts the invariants that hold between any two calls, whatever peers send and disks contain. Takes
@@ -405,11 +403,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             return;
         }
 
-        assert!(self.own_acknowledged <= self.own_sequence, "only replies to sent commands are acknowledged");
-        assert!(
-            self.own_in_flight() <= REPLIES as u64,
-            "the session caches a reply for each of its commands"
-        );
+        assert!(self.own_in_flight() <= REPLIES, "the session caches a reply for each of its commands");
         let is_absent = matches!(self.own_session, OwnSession::Absent);
         assert!(!is_absent || self.own_in_flight() == 0, "own commands have a session");
 

@@ -52,7 +52,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         // One slot is reserved for the operation that opens the node's own session.
         let is_full = self.pending_commands.len() + 1 >= S::REQUESTS
             || self.pending_commands.size_bytes() + command_bytes as u64 > self.raft.config().window_bytes
-            || self.own_in_flight() >= REPLIES as u64;
+            || self.own_in_flight() >= REPLIES;
         // Commands queue behind a slow snapshot. They are refused only when waiting has not helped.
         if self.is_blocked_by_snapshot() && (is_full || self.has_overdue_command()) {
             return Err(Reason::SnapshotPending);
@@ -98,16 +98,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             self.open_session();
         }
 
-        let session = match self.own_session {
-            OwnSession::Open(session) => session,
-            // A placeholder: the command is not sent until the session is open and has an ID.
-            OwnSession::Absent | OwnSession::Opening(_) => SessionId::default(),
-        };
-        self.own_sequence = self.own_sequence.next();
+        // The command gets its session and its numbers when it is sent.
         let operation = LogOperation::Apply {
-            session,
-            sequence: self.own_sequence,
-            acknowledged: self.own_acknowledged,
+            session: SessionId::default(),
+            sequence: Sequence::default(),
+            acknowledged: Sequence::default(),
             command: Some(command),
         };
 
@@ -132,7 +127,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     fn open_session(&mut self) {
         let client_id = self.rng.next();
         self.own_session = OwnSession::Opening(client_id);
-        self.own_sequence = Sequence::default();
         self.own_acknowledged = Sequence::default();
         let ticket = None; // No caller waits for this operation.
         let limits = Self::limits_in(1);

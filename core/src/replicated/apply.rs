@@ -131,8 +131,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
         self.own_session = OwnSession::Open(session);
         self.pending_commands.complete_oldest(None);
-        self.pending_commands.set_session(session);
-        self.note_progress();
+        self.resend_commands();
     }
 
     /// Handles an applied entry with a command of this node.
@@ -149,7 +148,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// Completes the oldest command in flight with the `cached` reply. Does nothing if `sequence` belongs to
     /// another command, such as a late duplicate of a completed one.
     fn complete_command(&mut self, sequence: Sequence, cached: CachedReply<A::Reply>) {
-        let is_oldest = self.own_in_flight() > 0 && sequence == self.own_acknowledged.next();
+        let is_oldest = self.pending_commands.in_flight() > 0 && sequence == self.own_acknowledged.next();
         if !is_oldest {
             return;
         }
@@ -167,10 +166,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
     /// Forgets the node's own session if it was evicted while idle, so that the next command opens a new one.
     /// A command that was sent in the evicted session would fail with an unknown outcome.
-    fn forget_evicted_session(&mut self) {
+    pub(super) fn forget_evicted_session(&mut self) {
         // Rule session.evicted: Restarts of other nodes leave no command of an idle node in doubt.
         if let OwnSession::Open(session) = self.own_session
-            && self.own_in_flight() == 0
+            && self.pending_commands.in_flight() == 0
             && !self.sessions.contains(session)
         {
             self.own_session = OwnSession::Absent;
@@ -181,12 +180,11 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
     /// replies. The node cannot tell whether those commands were executed, so it must not send them again in
     /// a new session.
     fn on_own_session_expired(&mut self) {
-        for _ in 0..self.own_in_flight() {
+        for _ in 0..self.pending_commands.in_flight() {
             self.pending_commands.complete_oldest(Some(CommandOutcome::Failed(Failure::SessionExpired)));
         }
 
         self.own_session = OwnSession::Absent;
-        self.own_acknowledged = self.own_sequence;
         self.note_progress();
     }
 
@@ -212,9 +210,10 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         self.forget_evicted_session();
 
         // This node never applies the entries in the snapshot, so it takes their replies from the session.
-        for _ in 0..self.own_in_flight() {
+        for _ in 0..self.pending_commands.in_flight() {
+            let oldest = self.pending_commands.completed_count();
             let Some(operation @ &LogOperation::Apply { sequence, .. }) =
-                self.pending_commands.oldest_in_flight()
+                self.pending_commands.prepare(oldest, self.own_session, self.own_acknowledged)
             else {
                 break;
             };

@@ -170,7 +170,6 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize> Dura
             last_ticket: 0,
             pending_commands: PendingCommands::default(),
             own_session: OwnSession::Absent,
-            own_sequence: Default::default(),
             own_acknowledged: Default::default(),
             pending_queries: Default::default(),
             confirmed: Default::default(),

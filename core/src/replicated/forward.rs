@@ -51,7 +51,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
 
         let until = self.pending_commands.batch_end(sendable_end, self.raft.config().append_bytes as u64);
         for position in from..until {
-            self.pending_commands.prepare(position, self.own_acknowledged);
+            self.pending_commands.prepare(position, self.own_session, self.own_acknowledged);
         }
         self.pending_commands.mark_sent(until);
 
@@ -146,11 +146,26 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             }
         };
         if is_lost {
-            self.pending_commands.resend();
+            self.resend_commands();
             self.is_out_of_order = false;
-            self.note_progress();
         }
         is_lost
+    }
+
+    /// Schedules the pending commands again, except those that have expired before they were sent. After an
+    /// outage each of those would take an entry, and delay the commands whose callers still wait.
+    pub(super) fn resend_commands(&mut self) {
+        if !S::FORWARDING {
+            return;
+        }
+
+        self.pending_commands.resend();
+        self.note_progress();
+
+        if let OwnSession::Open(_) = self.own_session {
+            self.pending_commands.withdraw_expired();
+            self.forget_evicted_session();
+        }
     }
 
     fn is_delivery_overdue(&self) -> bool {

@@ -9,7 +9,7 @@
 //!   0                             completed_count   sent_count            len
 //! ```
 
-use super::{Failure, LogOperation, Outcome, Sequence, SessionId, Ticket};
+use super::{Failure, LogOperation, Outcome, OwnSession, Sequence, Ticket};
 use crate::application::{Application, EntryMeta};
 use crate::batch::{Batch, WindowSlot};
 use crate::machine::durable::Epoch;
@@ -73,6 +73,8 @@ pub(super) struct PendingCommands<A: Application, S: Space> {
     completed_count: usize,
     /// The number of operations at the front that have completed or were sent.
     sent_count: usize,
+    /// An upper bound for the number of operations that were never sent. [`Self::resend`] makes it exact.
+    new_count: usize,
     /// The total size of all operations that were ever added. Each slot records this sum at its end.
     total_bytes: u64,
 }
@@ -84,6 +86,7 @@ impl<A: Application, S: Space> Default for PendingCommands<A, S> {
             operations: Default::default(),
             completed_count: 0,
             sent_count: 0,
+            new_count: usize::MAX,
             total_bytes: 0,
         }
     }
@@ -93,20 +96,12 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
     /// Adds an operation. The caller has checked that the queue has space.
     pub(super) fn push(&mut self, now: Instant, ticket: Option<Ticket>, operation: LogOperation<A::Command>) {
         self.total_bytes += operation.size_bytes() as u64;
+        self.new_count = self.new_count.saturating_add(1);
 
         let command = PendingCommand { ticket, requested_at: now, outcome: None };
         let slot = WindowSlot { item: operation, epoch: Epoch::default(), end_bytes: self.total_bytes };
         let fits = self.commands.push_back(command).is_ok() && self.operations.push_back(slot).is_ok();
         assert!(fits, "the queue has space, as `admit` checked");
-    }
-
-    /// Assigns a session that has just been opened to the commands that have waited for it.
-    pub(super) fn set_session(&mut self, opened: SessionId) {
-        for position in self.completed_count..self.len() {
-            if let Some(LogOperation::Apply { session, .. }) = self.operation_mut(position) {
-                *session = opened;
-            }
-        }
     }
 
     /// The position of the next operation to send.
@@ -124,15 +119,22 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
         self.sent_count > self.completed_count
     }
 
-    /// Prepares the operation at `position` for sending, and returns it. The operation gets the latest
-    /// acknowledged sequence number, so that the session can drop the replies up to that number.
+    /// Prepares the operation at `position` for sending, and returns it. A command gets its session, and the
+    /// sequence number that follows from its position. It also gets the latest acknowledged number, so that
+    /// the session can drop the replies up to that number.
     pub(super) fn prepare(
         &mut self,
         position: usize,
+        own_session: OwnSession,
         latest_acknowledged: Sequence,
     ) -> Option<&LogOperation<A::Command>> {
-        let operation = self.operation_mut(position)?;
-        if let LogOperation::Apply { acknowledged, .. } = operation {
+        let operation = &mut self.operations.get_mut(position)?.item;
+        if let LogOperation::Apply { session, sequence, acknowledged, .. } = operation
+            && let OwnSession::Open(open) = own_session
+        {
+            *session = open;
+            *sequence =
+                Sequence::new(latest_acknowledged.get() + (position - self.completed_count + 1) as u64);
             *acknowledged = latest_acknowledged;
         }
 
@@ -162,14 +164,32 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
     }
 
     /// Schedules all operations in flight again.
-    pub(super) const fn resend(&mut self) {
+    pub(super) fn resend(&mut self) {
+        // Rule session.withdraw.unsent: An operation that may be in a log keeps its sequence number.
+        self.new_count = self.new_count.min(self.len() - self.sent_count);
         self.sent_count = self.completed_count;
     }
 
-    /// The next operation to complete.
-    pub(super) fn oldest_in_flight(&self) -> Option<&LogOperation<A::Command>> {
-        let slot = self.operations.get(self.completed_count)?;
-        Some(&slot.item)
+    /// Drops the expired commands that were never sent. Follows [`Self::resend`] in an open session.
+    ///
+    /// Commands expire in order, so all commands before such a command have expired too. Those are all
+    /// alike, so the oldest one can leave the queue in its place.
+    pub(super) fn withdraw_expired(&mut self) {
+        while self.commands.get(self.len() - self.new_count).is_some_and(|command| command.ticket.is_none()) {
+            self.new_count -= 1;
+            self.completed_count += 1;
+        }
+        self.sent_count = self.completed_count;
+    }
+
+    /// The number of operations that have not completed.
+    pub(super) fn in_flight(&self) -> usize {
+        self.len() - self.completed_count
+    }
+
+    /// The position of the next operation to complete.
+    pub(super) const fn completed_count(&self) -> usize {
+        self.completed_count
     }
 
     /// Completes the oldest operation in flight. An operation that opens the session has no outcome.
@@ -212,10 +232,10 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
 
     /// Expires the request at `position`, and returns its ticket.
     ///
-    /// The operation stays in flight without its command. Otherwise the session would wait for its number for
-    /// ever, and execute none of the later commands.
+    /// The operation stays in flight without its command, unless it is [withdrawn](Self::withdraw_expired).
+    /// Otherwise the session would wait for its number for ever, and execute none of the later commands.
     pub(super) fn expire(&mut self, position: usize) -> Option<Ticket> {
-        if let Some(LogOperation::Apply { command, .. }) = self.operation_mut(position) {
+        if let LogOperation::Apply { command, .. } = &mut self.operations.get_mut(position)?.item {
             *command = None;
         }
 
@@ -244,9 +264,5 @@ impl<A: Application, S: Space> PendingCommands<A, S> {
         assert!(self.commands.len() == self.operations.len(), "each pending command has its operation");
         assert!(self.completed_count <= self.sent_count, "a completed command is not sent again");
         assert!(self.sent_count <= self.commands.len(), "only pending commands are sent");
-    }
-
-    fn operation_mut(&mut self, position: usize) -> Option<&mut LogOperation<A::Command>> {
-        self.operations.get_mut(position).map(|slot| &mut slot.item)
     }
 }

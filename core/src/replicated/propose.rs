@@ -20,8 +20,7 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
             // The next leader may lack any entry that is not committed. If it has the entry, the session
             // discards the second copy.
             // Rule session.resend: Pending commands are sent again when the leader changes.
-            self.pending_commands.resend();
-            self.note_progress();
+            self.resend_commands();
             self.propose_unlogged_time();
         }
 
@@ -56,7 +55,9 @@ impl<A: Application, S: Space, const SESSIONS: usize, const REPLIES: usize>
         }
 
         for position in self.pending_commands.sent_count()..self.sendable_end() {
-            let Some(operation) = self.pending_commands.prepare(position, self.own_acknowledged) else {
+            let Some(operation) =
+                self.pending_commands.prepare(position, self.own_session, self.own_acknowledged)
+            else {
                 return;
             };
             let operation = operation.clone();

@@ -321,6 +321,73 @@ fn requests_without_a_quorum_time_out() {
 }
 
 #[test]
+fn command_that_expires_before_it_is_sent_takes_no_entry() {
+    for has_session in [false, true] {
+        let mut cluster = Cluster::new();
+        let follower = cluster.follower();
+        let total = if has_session { cluster.add(follower, 1) } else { 0 };
+        cluster.isolated = vec![follower];
+        cluster.advance(Duration::from_secs(2));
+
+        for _ in 0..5 {
+            cluster.request(follower, Request::Command(SumCommand::Add(100)));
+        }
+        cluster.advance(Duration::from_secs(8));
+        let ticket = cluster.request(follower, Request::Command(SumCommand::Add(10)));
+        let leader = cluster.leader();
+        let before = cluster.node(leader).last_entry().index.get();
+        cluster.isolated.clear();
+        cluster.advance(Duration::from_secs(2));
+
+        assert_outcome!(cluster, follower, ticket, Outcome::Applied { .. });
+        assert_eq!(cluster.node(leader).last_entry().index.get() - before, if has_session { 1 } else { 2 });
+        assert_eq!(cluster.add(follower, 10), total + 20);
+    }
+}
+
+#[test]
+fn command_that_expires_while_its_session_opens_takes_no_entry() {
+    let mut cluster = Cluster::new();
+    let follower = cluster.follower();
+    cluster.lose(is_append_to(follower));
+    cluster.request(follower, Request::Command(SumCommand::Add(100)));
+    cluster.advance(Duration::from_secs(8));
+
+    let leader = cluster.leader();
+    let before = cluster.node(leader).last_entry().index;
+    cluster.heal();
+    cluster.advance(Duration::from_secs(2));
+    assert_eq!(cluster.node(leader).last_entry().index, before);
+    assert_eq!(cluster.add(follower, 10), 10);
+}
+
+#[test]
+fn command_that_expires_after_it_was_sent_keeps_its_number() {
+    let mut cluster = Cluster::new();
+    let follower = cluster.follower();
+    cluster.add(follower, 1);
+
+    // The cluster applies the command, and its sender does not learn of that.
+    cluster.lose(is_append_to(follower));
+    cluster.request(follower, Request::Command(SumCommand::Add(100)));
+    cluster.run();
+    cluster.isolated = vec![follower];
+    cluster.advance(Duration::from_secs(2));
+
+    // These are never sent.
+    for _ in 0..2 {
+        cluster.request(follower, Request::Command(SumCommand::Add(1000)));
+    }
+    cluster.advance(Duration::from_secs(8));
+
+    let ticket = cluster.request(follower, Request::Command(SumCommand::Add(10)));
+    cluster.heal();
+    cluster.isolated.clear();
+    cluster.advance(Duration::from_secs(2));
+    assert_outcome!(cluster, follower, ticket, Outcome::Applied { reply: 111, .. });
+}
+
+#[test]
 fn full_node_refuses_and_returns_the_request() {
     let mut cluster = Cluster::new();
     cluster.isolated = vec![1, 2, 3];
