@@ -273,8 +273,9 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         self.stage_checkpoint();
 
         // The snapshot may name other voters, which the node learns only when the application has loaded it.
-        // Rule raft.members.installed: A candidate that installs a snapshot abandons its election.
-        if matches!(self.state, RoleState::Candidate(_)) {
+        // And a vote that is not sent yet may be for a log that the snapshot has overtaken.
+        // Rule raft.members.installed: A node that installs a snapshot withdraws from an election.
+        if self.leader().is_none() {
             self.become_follower(self.term, None);
         }
         if let RoleState::Follower(follower) = &mut self.state {

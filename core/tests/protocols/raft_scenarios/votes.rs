@@ -306,3 +306,28 @@ fn split_votes_are_resolved() {
     cluster.advance(Duration::from_secs(5));
     assert!(leader(&cluster).is_some());
 }
+
+/// Seed 1799068730001 of `saga` with five nodes.
+#[test]
+fn unsent_vote_is_dropped_when_a_snapshot_overtakes_the_candidate() {
+    let mut cluster = Cluster::new(3);
+    cluster.elect(1);
+    cluster.isolated = vec![3];
+    cluster.propose(1, 7);
+    cluster.run();
+    cluster.compact(1, 10);
+
+    // Node 3 receives the snapshot, and then votes. Neither is durable yet.
+    cluster.isolated.clear();
+    cluster.host(3).is_disk_stalled = true;
+    cluster.advance(Duration::from_millis(200));
+    let ask = Message::RequestVote { term: term(2), last_log: position(1, 1), campaign: Campaign::Transfer };
+    deliver_as(&mut cluster, 2, 3, ask);
+
+    cluster.host(3).is_disk_stalled = false;
+    cluster.sync(3);
+    cluster.sync(3);
+    let status = cluster.node(3).status();
+    assert_eq!((status.term, status.last), (term(2), Index::new(2)));
+    assert!(!take_sent(&mut cluster, 3, 2).iter().any(|envelope| is_vote_reply(envelope, true)));
+}
