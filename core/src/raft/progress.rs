@@ -142,8 +142,7 @@ impl Progress {
         if advanced {
             self.matched_round = round;
             // A follower that acknowledges new entries counts as working, however far it is behind.
-            self.backlog.heartbeats = 0;
-            self.backlog.sync_micros = self.sync_micros;
+            self.on_stored();
             // The follower has acknowledged everything that was sent, so no large message is in flight.
             if matched.next() >= self.next {
                 self.backlog.largest_bytes = 0;
@@ -155,6 +154,12 @@ impl Progress {
         // Rule raft.acknowledge.next: A late acknowledgement does not make the leader send entries again.
         self.next = self.next.max(self.matched.next());
         advanced
+    }
+
+    /// Restarts the wait for a follower that has stored entries or a chunk.
+    pub(super) const fn on_stored(&mut self) {
+        self.backlog.heartbeats = 0;
+        self.backlog.sync_micros = self.sync_micros;
     }
 
     /// Schedules all unacknowledged entries again (go-back-N), unless the first of them is compacted. `base`

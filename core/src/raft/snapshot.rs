@@ -365,7 +365,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         {
             *received_bytes = offset;
             // A follower that stores chunks is not stalled, although it acknowledges no entries.
-            progress.backlog.heartbeats = 0;
+            progress.on_stored();
             leader.chunk_reads_due.insert(from);
         }
 

@@ -48,7 +48,7 @@ pub(super) struct Backlog {
     pub(super) heartbeats: u32,
     /// The size of the largest message since the follower last had all entries.
     pub(super) largest_bytes: u32,
-    /// The duration of the follower's syncs, as of its last acknowledgement.
+    /// The duration of the follower's syncs, when it last made progress.
     pub(super) sync_micros: u32,
 }
 

@@ -64,3 +64,31 @@ fn leader_whose_disk_hangs_ignores_the_slow_sync_of_a_silent_voter() {
         assert_eq!(leads, !is_silent, "it stays only while it hears that no quorum has faster disks");
     }
 }
+
+/// Seed 1799068731656 of `raft` with three nodes.
+#[test]
+fn leader_forgets_the_slow_sync_of_a_follower_that_stores_chunks_again() {
+    let mut cluster = Cluster::new(3);
+    cluster.elect(1);
+    cluster.host(3).is_disk_stalled = true;
+    cluster.propose(1, 7);
+    cluster.advance(6 * SECOND);
+
+    // Node 3 acknowledges that entry at last, but misses the next one.
+    cluster.lose(|sent| sent.to == 3 && matches!(sent.message(), Message::AppendEntries { .. }));
+    cluster.host(3).is_disk_stalled = false;
+    cluster.propose(1, 8);
+    cluster.run();
+    cluster.compact(1, 1000);
+    cluster.heal();
+
+    // It stores some chunks, reports its fast syncs, and stores some more. Then nothing is stored anywhere.
+    let is_chunk_after = |sent: &Envelope, end| matches!(sent.message(), Message::InstallSnapshot { offset, .. } if offset > end);
+    cluster.advance_dropping(SECOND / 2, |sent| is_chunk_after(sent, 250));
+    cluster.lose(move |sent| {
+        is_chunk_after(sent, 500) || sent.to == 2 && matches!(sent.message(), Message::AppendEntries { .. })
+    });
+    cluster.propose(1, 9);
+    let millis = millis_until_step_down(&mut cluster, 1);
+    assert!(millis < 3000, "{millis} ms");
+}
