@@ -83,7 +83,10 @@ fn leader_forgets_the_slow_sync_of_a_follower_that_stores_chunks_again() {
     cluster.heal();
 
     // It stores some chunks, reports its fast syncs, and stores some more. Then nothing is stored anywhere.
-    let is_chunk_after = |sent: &Envelope, end| matches!(sent.message(), Message::InstallSnapshot { offset, .. } if offset > end);
+    let is_chunk_after = |sent: &Envelope, end| match sent.message() {
+        Message::InstallSnapshot { offset, .. } => offset > end,
+        _ => false,
+    };
     cluster.advance_dropping(SECOND / 2, |sent| is_chunk_after(sent, 250));
     cluster.lose(move |sent| {
         is_chunk_after(sent, 500) || sent.to == 2 && matches!(sent.message(), Message::AppendEntries { .. })
