@@ -56,6 +56,9 @@ pub(crate) trait DataFile: Send + Sync {
     /// Reads until the buffer is full or the file ends. Returns the number of bytes.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize>;
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
+    /// Grows an empty file to `bytes` that read as zeros, and reserves their blocks without writing them.
+    /// Fails on a file system that cannot do that.
+    fn allocate(&self, bytes: u64) -> io::Result<()>;
     /// Makes written bytes and the length of the file durable.
     fn sync(&self) -> io::Result<()>;
     /// Writes [aligned](crate::direct::align) sectors, and makes them durable.
@@ -358,6 +361,15 @@ impl DataFile for RealFile {
         written
     }
 
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        self.reserve_growth(bytes)?;
+        let allocated = system::allocate(&self.file, bytes);
+        if allocated.is_err() {
+            self.release_unused_growth();
+        }
+        allocated
+    }
+
     fn sync(&self) -> io::Result<()> {
         self.file.sync_data()
     }
@@ -444,6 +456,23 @@ mod tests {
             file.read_at(&mut read, offset).expect("the disk works");
             assert_eq!(read, [byte; 4096]);
         }
+    }
+
+    #[test]
+    fn allocated_file_reads_as_zeros_and_counts_towards_the_limit() {
+        let data = tempfile::tempdir().expect("a temporary directory");
+        let directory = RealDirectory::open(data.path(), 12_288).expect("it is new");
+        let file = directory.create("1.log").expect("it is new");
+
+        let too_long = file.allocate(16_384).expect_err("the limit is lower");
+        assert_eq!(too_long.kind(), io::ErrorKind::StorageFull);
+
+        // A file system that cannot allocate leaves the file empty.
+        let length = if file.allocate(8192).is_ok() { 8192 } else { 0 };
+        let mut read = [1; 8192];
+        assert_eq!(file.read_at(&mut read, 0).expect("the disk works"), length);
+        assert!(read[..length].iter().all(|byte| *byte == 0));
+        assert_eq!(directory.free_bytes().expect("the disk works"), 12_288 - length as u64);
     }
 
     #[test]

@@ -356,7 +356,7 @@ impl RecordLog {
             self.preallocated.on_checkpoint();
         }
         self.high_water_mark.write(self.next_batch - 1)?;
-        self.preallocated.on_sync();
+        self.preallocated.on_sync(written);
         Ok(written)
     }
 

@@ -44,6 +44,8 @@ struct DiskState {
     failing_opens: Range<usize>,
     /// Maximum total size of all files.
     capacity: Option<u64>,
+    /// The file system cannot allocate blocks without writing them.
+    lacks_allocation: bool,
     /// An operation, and the free bytes that another program leaves at that point.
     squeeze: Option<(usize, u64)>,
     /// The largest number of bytes of a file that waited for a sync.
@@ -129,6 +131,11 @@ impl MemoryDisk {
 
     pub fn set_capacity(&self, capacity: Option<u64>) {
         self.lock().capacity = capacity;
+    }
+
+    /// Makes this a file system without `fallocate`.
+    pub fn disable_allocation(&self) {
+        self.lock().lacks_allocation = true;
     }
 
     /// Lowers the capacity at the operation with this number, so that `free_bytes` are left.
@@ -304,6 +311,15 @@ impl DiskState {
 
     fn used_bytes(&self) -> u64 {
         self.names.values().map(|file| self.files[*file].written.len() as u64).sum()
+    }
+
+    /// Fails if the disk has no space for `file` to grow to `end` bytes.
+    fn check_growth(&self, file: usize, end: usize) -> io::Result<()> {
+        let growth = end.saturating_sub(self.files[file].written.len()) as u64;
+        if growth > 0 && self.capacity.is_some_and(|capacity| self.used_bytes() + growth > capacity) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        Ok(())
     }
 
     fn change_names(&mut self, change: DirectoryChange) {
@@ -484,10 +500,7 @@ impl DataFile for MemoryFile {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         let mut state = self.disk.lock();
         let end = offset as usize + bytes.len();
-        let growth = end.saturating_sub(state.files[self.file].written.len()) as u64;
-        if growth > 0 && state.capacity.is_some_and(|capacity| state.used_bytes() + growth > capacity) {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
+        state.check_growth(self.file, end)?;
 
         let fault_result = state.count_operation();
         state.written_bytes += bytes.len() as u64;
@@ -500,6 +513,22 @@ impl DataFile for MemoryFile {
         let unsynced_bytes = contents.dirty.len() * SECTOR;
         state.max_unsynced_bytes = state.max_unsynced_bytes.max(unsynced_bytes);
         fault_result
+    }
+
+    fn allocate(&self, bytes: u64) -> io::Result<()> {
+        let mut state = self.disk.lock();
+        if state.lacks_allocation {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+        state.check_growth(self.file, bytes as usize)?;
+        state.count_operation()?;
+
+        // The new length is durable only after a sync.
+        let contents = &mut state.files[self.file];
+        assert!(contents.written.is_empty(), "only an empty file is allocated");
+        contents.written.resize(bytes as usize, 0);
+        contents.dirty.extend(0..(bytes as usize).div_ceil(SECTOR));
+        Ok(())
     }
 
     fn sync(&self) -> io::Result<()> {

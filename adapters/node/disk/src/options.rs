@@ -9,6 +9,8 @@ use crate::format::{
 
 /// Batches up to this size take one write and one sync.
 const USUAL_BATCH_BYTES: u64 = 1 << 20;
+/// The size of a sync from which allocating a segment is faster than writing zeros into it.
+const LARGE_SYNC_BYTES: u64 = 64 << 10;
 /// Segments grow until they are this many times as long as the first segment.
 const MAX_GROWTH: u64 = 8;
 
@@ -79,6 +81,12 @@ impl Options {
     /// log writes for the disk, and because shorter segments can be reused sooner.
     pub(crate) fn usual_segment_bytes(&self) -> u64 {
         self.first_segment_bytes().saturating_mul(MAX_GROWTH).min(self.segment_bytes)
+    }
+
+    /// Size from which a sync counts as large. It is lower for a log with tiny segments, so that simulated
+    /// logs have large syncs too.
+    pub(crate) fn large_sync_bytes(&self) -> u64 {
+        LARGE_SYNC_BYTES.min(self.first_segment_bytes() / 4)
     }
 
     /// Length of a batch that contains only the longest record.

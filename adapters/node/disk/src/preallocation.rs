@@ -1,5 +1,8 @@
 //! Preallocates segment files. Overwriting allocated blocks is the fastest durable write, and succeeds on a
 //! full disk.
+//!
+//! A new segment is usually filled with zeros, so that a sync need not update the metadata of its file. For
+//! large syncs, that update costs less than writing each block twice. Their segments are only allocated.
 
 use std::collections::VecDeque;
 use std::io;
@@ -28,6 +31,15 @@ pub(crate) enum Purpose {
     Checkpoint,
 }
 
+/// How a new file gets its blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fill {
+    /// The blocks are written, which takes their space even on a thinly provisioned volume.
+    Zeros,
+    /// The blocks are only reserved in the file system, if that can do so.
+    Allocation,
+}
+
 /// A file of zeros that becomes a segment.
 struct ReadySegment {
     name: String,
@@ -54,6 +66,7 @@ pub(crate) struct Preallocation {
     /// Maximum size of a segment.
     segment_bytes: u64,
     reserve_bytes: u64,
+    large_sync_bytes: u64,
     progress: Arc<AllocationProgress>,
 }
 
@@ -93,6 +106,8 @@ struct AllocationState {
     is_interrupted: bool,
     /// Time at which the disk was full, unless a checkpoint has freed space since.
     full_since: Option<Duration>,
+    /// An exponential moving average over about 16 syncs.
+    mean_sync_bytes: u64,
 }
 
 impl Preallocation {
@@ -136,6 +151,7 @@ impl Preallocation {
             is_closing: false,
             is_interrupted: false,
             full_since: None,
+            mean_sync_bytes: 0,
         };
 
         Ok(Arc::new(Self {
@@ -148,6 +164,7 @@ impl Preallocation {
                 .div_ceil(options.usual_segment_bytes()) as usize,
             segment_bytes,
             reserve_bytes,
+            large_sync_bytes: options.large_sync_bytes(),
             progress: Arc::new(AllocationProgress { state: state.into(), changed: Condvar::new() }),
         }))
     }
@@ -263,9 +280,11 @@ impl Preallocation {
         self.refill();
     }
 
-    /// Resumes an allocation that lacked a file descriptor.
-    pub(crate) fn on_sync(self: &Arc<Self>) {
+    /// Notes the size of a sync, and resumes an allocation that lacked a file descriptor.
+    pub(crate) fn on_sync(self: &Arc<Self>, bytes: u64) {
         let mut state = self.lock();
+        state.mean_sync_bytes = (15 * state.mean_sync_bytes + bytes) / 16;
+
         if !state.is_allocating && state.is_interrupted {
             state.is_interrupted = false;
             drop(state);
@@ -473,7 +492,8 @@ impl Preallocation {
 
         let is_reserve_missing = self.lock().reserve == Reserve::Missing;
         if is_reserve_missing {
-            let created = self.create_zeroed_file(names::RESERVE, self.reserve_bytes);
+            // Rule disk.reserve.written: The blocks of the reserve are written, not only allocated.
+            let created = self.create_file(names::RESERVE, self.reserve_bytes, Fill::Zeros);
             if created.is_ok() {
                 self.lock().reserve = Reserve::Available;
             }
@@ -488,7 +508,7 @@ impl Preallocation {
             }
 
             let name = self.lock().next_name();
-            let created = self.create_zeroed_file(&name, bytes);
+            let created = self.create_file(&name, bytes, Fill::Zeros);
             if created.is_err() {
                 return;
             }
@@ -514,9 +534,11 @@ impl Preallocation {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let name = state.next_name();
+        let has_large_syncs = state.mean_sync_bytes >= self.large_sync_bytes;
         drop(state);
 
-        self.create_zeroed_file(&name, bytes)?;
+        let fill = if purpose == Purpose::Append && has_large_syncs { Fill::Allocation } else { Fill::Zeros };
+        self.create_file(&name, bytes, fill)?;
 
         let mut state = self.lock();
         state.ready.push_back(ReadySegment { name, bytes });
@@ -526,11 +548,11 @@ impl Preallocation {
         Ok(())
     }
 
-    /// Creates a file of zeros. Renames it to `name` after all its blocks are durable.
-    fn create_zeroed_file(&self, name: &str, bytes: u64) -> io::Result<()> {
+    /// Creates a file that reads as zeros. Renames it to `name` after all its blocks are durable.
+    fn create_file(&self, name: &str, bytes: u64, fill: Fill) -> io::Result<()> {
         let unfinished = names::unfinished("zeros", 0);
         let result =
-            self.write_zeros(&unfinished, bytes).and_then(|()| self.directory.rename(&unfinished, name));
+            self.fill_file(&unfinished, bytes, fill).and_then(|()| self.directory.rename(&unfinished, name));
         if let Err(error) = &result {
             if is_full(error) {
                 self.lock().full_since = Some(self.directory.now());
@@ -544,9 +566,9 @@ impl Preallocation {
         result
     }
 
-    /// Creates the file `name` and durably fills it with `bytes` zeros, in chunks. Fails early if the log is
-    /// closing, or if other files take the space.
-    fn write_zeros(&self, name: &str, bytes: u64) -> io::Result<()> {
+    /// Creates the file `name` with `bytes` durable zeros. Fails early if the log is closing, or if other
+    /// files take the space.
+    fn fill_file(&self, name: &str, bytes: u64, fill: Fill) -> io::Result<()> {
         // Checks the free space first. Writing a file that does not fit would fill the disk, and other writes
         // would fail until the file is deleted.
         let Some(surplus_bytes) = self.directory.free_bytes()?.checked_sub(bytes) else {
@@ -558,6 +580,16 @@ impl Preallocation {
         // Reopens the file for direct writes. The zeros are never read, so caching them would only cost time
         // and evict other pages.
         let file = self.directory.open_direct(name)?;
+
+        if fill == Fill::Allocation {
+            match file.allocate(bytes) {
+                Ok(()) => return file.sync(),
+                // A partial allocation may remain, and keeps the disk full until the file is deleted.
+                Err(error) if is_full(&error) => return Err(error),
+                // Writing the zeros either works, or reports what is wrong.
+                Err(_) => {}
+            }
+        }
 
         let mut buffer = vec![0; SYNC_INTERVAL_BYTES.min(bytes) as usize];
         let zeros = &*align(&mut buffer);

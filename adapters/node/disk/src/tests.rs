@@ -7,6 +7,7 @@ mod entries;
 mod faults;
 mod format;
 mod groups;
+mod preallocation;
 mod shrinking;
 mod snapshots;
 mod store;

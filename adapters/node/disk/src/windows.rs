@@ -49,6 +49,10 @@ pub(crate) fn write_all_at(file: &File, bytes: &[u8], offset: u64) -> io::Result
     Ok(())
 }
 
+pub(crate) fn allocate(_: &File, _bytes: u64) -> io::Result<()> {
+    Err(io::ErrorKind::Unsupported.into())
+}
+
 pub(crate) fn file_system_bytes(path: &Path) -> io::Result<FileSystemBytes> {
     let statistics = fs4::statvfs(path)?;
     Ok(FileSystemBytes { total: statistics.total_space(), free: statistics.available_space() })
