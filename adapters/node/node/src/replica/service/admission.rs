@@ -25,6 +25,9 @@ use crate::replica::service::request::{Request, Waiter};
 pub(crate) const MAX_WAITERS: usize = 1 << 16;
 /// The most bytes of queued commands.
 const MAX_QUEUED_BYTES: usize = 256 << 20;
+/// A step submits no further batch after this many bytes of commands. The disk and the peers then begin with
+/// these, while the next step packs more.
+const STEP_BYTES: usize = Commands::MAX_BYTES * 3 / 2;
 
 /// The commands, lock calls and linearizable reads that wait for the log.
 #[derive(Default)]
@@ -256,7 +259,12 @@ impl StateService {
     }
 
     fn submit_lane(&mut self, lane: Lane, load: Load, machine: &mut Cluster<CommandLog>) {
+        let queued_before = self.admission.queued_bytes;
         while let Some(first) = self.admission.queues[lane as usize].front() {
+            if queued_before - self.admission.queued_bytes >= STEP_BYTES {
+                self.admission.retry();
+                return;
+            }
             if let Some(error) = self.reason_to_drop(first) {
                 self.admission.take(lane, 1).fail(&error);
                 continue;

@@ -1,12 +1,16 @@
 //! Requests that arrive together.
 
+use std::pin::pin;
+
 use futures_util::FutureExt;
 use futures_util::future::join_all;
+use quorate::exactly_once::sequencer::Commands;
 
 use super::append;
 use super::nodes::{Nodes, SNAPSHOT_ENTRIES, TIMEOUT};
 use crate::node::Control;
 use crate::replica::log::{CommandLog, last_committed_command};
+use crate::replica::service::request::Request;
 
 fn commit_index(nodes: &Nodes) -> u64 {
     nodes.progress(0).raft.expect("the node is a member").commit.get()
@@ -43,6 +47,26 @@ fn dropped_repeated_and_conflicting_commands_leave_their_batch_alone() {
     let replies = Vec::from_iter(nodes.complete(join_all(commands)).into_iter().map(Result::ok));
     assert_eq!(replies, [Some(1), Some(3), Some(3), None, Some(5)]);
     assert_eq!(nodes.complete(leader.read(|list| list.0.clone())), Ok(vec![1, 3, 5]));
+}
+
+#[test]
+fn step_submits_two_full_batches_and_leaves_the_others_to_the_next() {
+    let (mut nodes, [leader, ..]) = Nodes::start();
+    nodes.complete(append(&leader, 25));
+    let last_index = |nodes: &Nodes| nodes.progress(0).raft.expect("the node is a member").last.get();
+    let before = last_index(&nodes);
+
+    let mut commands = pin!(append(&leader, 5));
+    assert!(commands.as_mut().now_or_never().is_none());
+    let mut requests = nodes.take_requests(0);
+    for request in &mut requests {
+        let Request::Command(command, _) = request else { panic!("only commands were sent") };
+        command.bytes = vec![0; Commands::MAX_BYTES].into();
+    }
+    nodes.pass_requests(0, requests);
+
+    let steps = [(); 3].map(|()| (nodes.step_node(0), last_index(&nodes) - before));
+    assert_eq!(steps, [(true, 2), (true, 4), (false, 5)]);
 }
 
 #[test]

@@ -109,6 +109,11 @@ impl Nodes {
         }
     }
 
+    /// Lets a node take one step, and carries out none of its actions. Returns true if it has more work.
+    pub(super) fn step_node(&mut self, at: usize) -> bool {
+        self.hosts[at].node.step(|| self.now)
+    }
+
     pub(super) fn progress(&self, at: usize) -> Progress {
         *lock(&self.hosts[at].handle.port.published.progress)
     }
