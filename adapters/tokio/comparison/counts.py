@@ -10,10 +10,11 @@ import statistics
 import subprocess
 import sys
 
-from compare import build, cluster, measure
+from compare import Case, Cluster, build
 
 ROUNDS = 5
 SECONDS = 2
+LONE_WRITE = Case("put", 1, 256)
 
 
 def sleeps(nodes):
@@ -29,7 +30,8 @@ def sleeps(nodes):
     return counts
 
 
-def count_round(nodes):
+def count_round(cluster):
+    nodes = cluster.nodes
     processes = ",".join(str(node.pid) for node in nodes)
     # perf counts from the first line of this shell until its input ends.
     shell = ["sh", "-c", "echo; cat"]
@@ -40,7 +42,7 @@ def count_round(nodes):
             sys.exit(f"perf cannot count system calls: run this as root\n{perf.stderr.read()}")
 
         before = sleeps(nodes)
-        writes = measure(nodes, "put:1:256", SECONDS)["count"]
+        writes = cluster.measure(LONE_WRITE, SECONDS)["count"]
         slept = sum(count - before.get(thread, 0) for thread, count in sleeps(nodes).items())
         calls = int(re.search(r"^(\d+),", perf.communicate()[1], re.M)[1])
     return {"sleeps": slept / writes, "system calls": calls / writes}
@@ -48,9 +50,10 @@ def count_round(nodes):
 
 def main():
     build()
-    with cluster("quorate") as nodes:
-        measure(nodes, "put:64:256", SECONDS)  # warms up
-        rounds = [count_round(nodes) for _ in range(ROUNDS)]
+    with Cluster() as cluster:
+        cluster.start("quorate", LONE_WRITE)
+        cluster.measure(Case("put", 64, 256), SECONDS)  # warms up
+        rounds = [count_round(cluster) for _ in range(ROUNDS)]
 
     for name in rounds[0]:
         print(f"{name:13}{statistics.median(counts[name] for counts in rounds):6.1f}")

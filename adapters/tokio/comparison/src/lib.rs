@@ -45,23 +45,25 @@ pub trait Service: Clone + Send + 'static {
     fn is_leader(&self) -> bool;
 }
 
-/// The command line: `ID DIRECTORY ADDRESS...`. IDs count the addresses from 1.
+/// The command line of all programs.
+#[derive(clap::Parser)]
 pub struct Arguments {
+    /// Counts the addresses from 1. The ID 0 is a client outside the cluster.
+    #[arg(long)]
     pub id: u64,
+    #[arg(long)]
     pub directory: String,
+    /// Differs from the node's own address if that belongs to a relay.
+    #[arg(long)]
+    pub listen: String,
+    /// The commands after which a `Replica` with its default settings takes a snapshot.
+    #[arg(long)]
+    pub snapshot_commands: u64,
+    /// The certificates. Only quorate uses them.
+    #[arg(long)]
+    pub tls: Option<String>,
+    /// The addresses at which the nodes reach each other.
     pub addresses: Vec<String>,
-}
-
-impl Arguments {
-    pub fn parse() -> Self {
-        let arguments: Vec<String> = std::env::args().skip(1).collect();
-        let [id, directory, addresses @ ..] = &arguments[..] else { panic!("start this with compare.py") };
-        Self { id: id.parse().expect("an ID"), directory: directory.clone(), addresses: addresses.to_vec() }
-    }
-
-    pub fn own_address(&self) -> &str {
-        &self.addresses[self.id as usize - 1]
-    }
 }
 
 /// Answers each line of the input with a line of JSON. `is-leader` asks for the role, and
@@ -92,8 +94,8 @@ async fn measure(service: &impl Service, clients: u32, value: Option<Bytes>, dur
     latencies.sort_unstable();
     let count = latencies.len();
     let rate = count as f64 / seconds;
-    let p99_ms = latencies[latencies.len() * 99 / 100].as_secs_f64() * 1e3;
-    println!(r#"{{"count": {count}, "rate": {rate}, "p99_ms": {p99_ms}}}"#);
+    let [p50_ms, p99_ms] = [50, 99].map(|percent| latencies[count * percent / 100].as_secs_f64() * 1e3);
+    println!(r#"{{"count": {count}, "rate": {rate}, "p50_ms": {p50_ms}, "p99_ms": {p99_ms}}}"#);
 }
 
 /// Writes `value`, or reads if there is none, one operation after the other. Returns their latencies.

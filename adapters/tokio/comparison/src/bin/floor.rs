@@ -10,6 +10,7 @@ use std::io::{self, BufReader, Read, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::time::Duration;
 
+use clap::Parser;
 use comparison::{Arguments, Put, Service, Table};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -56,7 +57,7 @@ async fn main() -> io::Result<()> {
     let log = Log::create(&arguments.directory)?;
 
     let service = if arguments.id == 1 {
-        let listener = TcpListener::bind(arguments.own_address()).await?;
+        let listener = TcpListener::bind(&arguments.listen).await?;
         let followers = [listener.accept().await?.0, listener.accept().await?.0];
         let (sender, requests) = mpsc::unbounded_channel();
         tokio::spawn(lead(followers, log, requests));

@@ -7,6 +7,7 @@ mod log;
 mod network;
 mod store;
 
+use clap::Parser;
 use comparison::{Arguments, Put, Service};
 use log::FileLog;
 use network::Network;
@@ -47,13 +48,13 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         election_timeout_min: 3000,
         election_timeout_max: 4000,
         heartbeat_interval: 500,
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(131_072),
-        max_in_snapshot_log_to_keep: 65_536,
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(arguments.snapshot_commands),
+        max_in_snapshot_log_to_keep: arguments.snapshot_commands / 2,
         ..Config::default()
     };
-    let (log, store) = (FileLog::open(&arguments.directory), Store::default());
+    let (log, store) = (FileLog::open(&arguments.directory), Store::new(arguments.directory.clone()));
     let raft = Raft::new(arguments.id, Arc::new(config.validate()?), Network, log, store.clone()).await?;
-    let (listener, for_peers) = (TcpListener::bind(arguments.own_address()).await?, raft.clone());
+    let (listener, for_peers) = (TcpListener::bind(&arguments.listen).await?, raft.clone());
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(network::answer(for_peers.clone(), stream));

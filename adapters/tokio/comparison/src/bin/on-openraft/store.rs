@@ -6,21 +6,27 @@ use futures_util::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::type_config::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
 use openraft::{EntryPayload, RaftSnapshotBuilder};
+use std::fs::File;
 use std::io;
 use std::sync::{Arc, Mutex};
 
 #[derive(Default)]
 struct Applied {
+    directory: String,
     last: Option<LogIdOf<Types>>,
     members: StoredMembershipOf<Types>,
     table: Table,
     snapshot: Option<SnapshotOf<Types, Vec<u8>>>,
 }
 
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct Store(Arc<Mutex<Applied>>);
 
 impl Store {
+    pub fn new(directory: String) -> Self {
+        Self(Arc::new(Mutex::new(Applied { directory, ..Applied::default() })))
+    }
+
     pub fn length_of(&self, key: u32) -> usize {
         self.0.lock().unwrap().table.length_of(key)
     }
@@ -34,6 +40,9 @@ impl RaftSnapshotBuilder<Types> for Store {
         let meta =
             SnapshotMetaOf::<Types> { last_log_id: state.last, last_membership: state.members.clone() };
         let snapshot = SnapshotOf::<Types, _> { meta, snapshot: postcard::to_stdvec(&state.table).unwrap() };
+
+        // `compare.py` counts these empty files.
+        File::create(format!("{}/{}.snapshot", state.directory, state.last.map_or(0, |last| last.index)))?;
         Ok(state.snapshot.insert(snapshot).clone())
     }
 }
