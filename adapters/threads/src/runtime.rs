@@ -10,7 +10,9 @@ use std::time::{Duration, Instant};
 
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Token};
-use quorate_node::replica::{Error, ReplicaLaunch, ReplicaRuntime, RunningReplica};
+use quorate_node::replica::{
+    ClientLaunch, Error, ReplicaLaunch, ReplicaRuntime, RunningClient, RunningReplica,
+};
 use quorate_node::system::{self, Watchdog, WatchedTask, Workers};
 use quorate_node::transactions::Spawn;
 use quorate_node::{Clock, Drivable, EventLoop, Io, Launch, Limits, Runtime, Task};
@@ -61,6 +63,10 @@ impl Runtime for Threads {
 
 impl ReplicaRuntime for Threads {
     fn launch_replica(launch: ReplicaLaunch) -> Starting<RunningReplica> {
+        launch.run::<Self>()
+    }
+
+    fn launch_client(launch: ClientLaunch) -> Starting<RunningClient> {
         launch.run::<Self>()
     }
 }

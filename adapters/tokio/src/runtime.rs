@@ -13,7 +13,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate_node::replica::{Error, ReplicaLaunch, ReplicaRuntime, RunningReplica, StateMachine};
+use quorate_node::replica::{
+    ClientLaunch, Error, ReplicaLaunch, ReplicaRuntime, RunningClient, RunningReplica, StateMachine,
+};
 use quorate_node::services::RegisterValue;
 use quorate_node::system::{self, Workers};
 use quorate_node::transactions::Spawn;
@@ -72,6 +74,10 @@ impl Runtime for Tokio {
 
 impl ReplicaRuntime for Tokio {
     fn launch_replica(launch: ReplicaLaunch) -> BoxFuture<'static, Result<RunningReplica, Error>> {
+        launch.run::<Self>()
+    }
+
+    fn launch_client(launch: ClientLaunch) -> BoxFuture<'static, Result<RunningClient, Error>> {
         launch.run::<Self>()
     }
 }

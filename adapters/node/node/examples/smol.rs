@@ -7,7 +7,9 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
-use quorate_node::replica::{Error, Replica, ReplicaLaunch, ReplicaRuntime, RunningReplica};
+use quorate_node::replica::{
+    ClientLaunch, Error, Replica, ReplicaLaunch, ReplicaRuntime, RunningClient, RunningReplica,
+};
 use quorate_node::system::{self, Workers};
 use quorate_node::{Clock, Drivable, Io, Launch, Limits, Runtime, Start, Task};
 use smol::future::{Boxed, poll_fn};
@@ -37,6 +39,10 @@ impl Runtime for Smol {
 
 impl ReplicaRuntime for Smol {
     fn launch_replica(launch: ReplicaLaunch) -> Boxed<Result<RunningReplica, Error>> {
+        launch.run::<Self>()
+    }
+
+    fn launch_client(launch: ClientLaunch) -> Boxed<Result<RunningClient, Error>> {
         launch.run::<Self>()
     }
 }

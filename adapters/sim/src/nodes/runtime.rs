@@ -6,7 +6,9 @@ use super::{Disk, Fault, HostPath, Site};
 use crate::ensure;
 use futures_util::future::BoxFuture;
 use quorate_disk::memory::out_of_descriptors;
-use quorate_node::replica::{Error, Remote, ReplicaLaunch, ReplicaRuntime, RunningReplica};
+use quorate_node::replica::{
+    ClientLaunch, Error, Remote, ReplicaLaunch, ReplicaRuntime, RunningClient, RunningReplica,
+};
 use quorate_node::transactions::Spawn;
 use quorate_node::{Clock, Drivable, EventLoop, Io, Launch, Runtime, Task};
 use std::any::TypeId;
@@ -123,6 +125,10 @@ impl Runtime for Simulated {
 
 impl ReplicaRuntime for Simulated {
     fn launch_replica(launch: ReplicaLaunch) -> BoxFuture<'static, Result<RunningReplica, Error>> {
+        launch.run::<Self>()
+    }
+
+    fn launch_client(launch: ClientLaunch) -> BoxFuture<'static, Result<RunningClient, Error>> {
         launch.run::<Self>()
     }
 }

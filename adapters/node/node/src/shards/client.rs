@@ -18,11 +18,11 @@ use quorate::{ClusterId, CommandIndex};
 use super::layout::assignment_name;
 use super::router::{Router, Routes};
 use crate::error::{Error, ErrorKind};
-use crate::event_loop::{Runtime, Start};
+use crate::event_loop::Start;
 use crate::network::clients::ClientKind;
 #[cfg(feature = "tls")]
 use crate::network::tls::{Certificates, Purpose};
-use crate::replica::{Client, ClientBuilder, StateMachine};
+use crate::replica::{Client, ClientBuilder, ReplicaRuntime, StateMachine};
 
 /// A client of the [`Shards`](super::Shards) of a state `S`, on the runtime `R`. It has all methods of a
 /// [`Router`], and a connection for each shard that it has used.
@@ -52,7 +52,7 @@ pub(super) struct ClientOptions {
     pub(super) certificates: Option<Certificates>,
 }
 
-impl<S: StateMachine, R: Runtime> ShardsClient<S, R> {
+impl<S: StateMachine, R: ReplicaRuntime> ShardsClient<S, R> {
     /// Configures a client of the cluster that has any of these machines, as `host:port`. End with
     /// [`connect`](ShardsClientBuilder::connect).
     pub fn of(machines: impl IntoIterator<Item = impl Into<String>>) -> ShardsClientBuilder<S, R> {
@@ -67,7 +67,7 @@ impl<S: StateMachine, R: Runtime> ShardsClient<S, R> {
     }
 }
 
-impl<S: StateMachine, R: Runtime> ShardsClientBuilder<S, R> {
+impl<S: StateMachine, R: ReplicaRuntime> ShardsClientBuilder<S, R> {
     /// [Encrypts](ClientBuilder::tls) the connections.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, directory: impl Into<PathBuf>) -> Self {
@@ -122,7 +122,7 @@ impl<S: StateMachine, R: Runtime> ShardsClientBuilder<S, R> {
 }
 
 /// Waits for an announcement. If none comes, the error of a read beside it names the cause.
-async fn first_routes<R: Runtime>(
+async fn first_routes<R: ReplicaRuntime>(
     source: &Client<Assignment, R>,
     timeout: Duration,
 ) -> Result<Routes, Error> {
@@ -134,7 +134,7 @@ async fn first_routes<R: Runtime>(
     select(pin!(source.announcement()), pin!(failure)).await.factor_first().0
 }
 
-async fn follow<S: StateMachine, R: Runtime>(
+async fn follow<S: StateMachine, R: ReplicaRuntime>(
     source: Client<Assignment, R>,
     router: Router<S, R>,
     mut known: Routes,
@@ -162,21 +162,21 @@ impl ClientOptions {
     }
 
     /// The settings of a lazy client of the cluster with this name.
-    pub(super) fn builder<S: StateMachine, R: Runtime>(
+    pub(super) fn builder<S: StateMachine, R: ReplicaRuntime>(
         &self,
         name: String,
         nodes: Vec<String>,
     ) -> ClientBuilder<S, R> {
         let mut builder = Client::of(nodes).name(name).timeout(self.timeout).lazy();
-        builder.kind = self.kind;
+        builder.launch.kind = self.kind;
         #[cfg(feature = "tls")]
-        builder.certificates.clone_from(&self.certificates);
+        builder.launch.certificates.clone_from(&self.certificates);
         builder
     }
 
     /// Reads from a cluster with a client of its own. Returns the index of the read, or `None` if the cluster
     /// does not serve within the timeout.
-    pub(super) async fn probe<S: StateMachine, R: Runtime>(
+    pub(super) async fn probe<S: StateMachine, R: ReplicaRuntime>(
         &self,
         name: String,
         cluster: ClusterId,

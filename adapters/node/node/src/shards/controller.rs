@@ -18,8 +18,7 @@ use super::machine::{Machine, View};
 use super::router::{Router, Routes};
 use crate::admin::Health;
 use crate::error::{Error, ErrorKind};
-use crate::event_loop::Runtime;
-use crate::replica::{Query, StateError, StateMachine};
+use crate::replica::{Query, ReplicaRuntime, StateError, StateMachine};
 use crate::sync::lock;
 
 /// The time for which a restarted machine waits for the current assignment, before it uses its stored copy.
@@ -58,7 +57,7 @@ impl Query<Assignment> for Latest {
     }
 }
 
-impl<S: StateMachine, R: Runtime> Controller<S, R> {
+impl<S: StateMachine, R: ReplicaRuntime> Controller<S, R> {
     pub(super) fn new(
         machine: Arc<Machine>,
         router: Router<S, R>,

@@ -15,8 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::client::ClientOptions;
 use super::layout::{replica_address, shard_name};
 use crate::error::Error;
-use crate::event_loop::Runtime;
-use crate::replica::{Client, ClientHandle, Query, StateMachine};
+use crate::replica::{Client, ClientHandle, Query, ReplicaRuntime, StateMachine};
 
 /// The requests to the shards of a state `S`. They are the same on a [machine](super::Shards) and on a
 /// [client](super::ShardsClient).
@@ -44,7 +43,7 @@ pub(super) struct Route {
     replicas: Vec<String>,
 }
 
-impl<S: StateMachine, R: Runtime> Router<S, R> {
+impl<S: StateMachine, R: ReplicaRuntime> Router<S, R> {
     /// The commands, queries, locks and watches of the shard that owns a key.
     pub fn shard(&self, key: impl AsRef<[u8]>) -> &ClientHandle<S> {
         &self.clients[self.shard_of(key)]
@@ -86,7 +85,7 @@ impl<S: StateMachine, R: Runtime> Router<S, R> {
         let mut clients = Vec::new();
         for shard in 0..count {
             let mut builder = options.builder(shard_name(name, shard, count), Vec::new());
-            builder.waits_for_request = true;
+            builder.launch.waits_for_request = true;
             clients.push(builder.launch().await?);
         }
         Ok(Self { partition, clients: clients.into() })

@@ -166,6 +166,18 @@ impl StoredBody {
         is_cancelled: &dyn Fn() -> bool,
         consume: impl FnOnce(&mut dyn Read) -> T,
     ) -> Result<T, StorageError> {
+        let mut consume = Some(consume);
+        let mut result = None;
+        self.read_once(is_cancelled, &mut |body| result = consume.take().map(|consume| consume(body)))?;
+        Ok(result.expect("the body was consumed"))
+    }
+
+    /// Is not generic, so that the decompression is not compiled again in each program.
+    fn read_once(
+        &self,
+        is_cancelled: &dyn Fn() -> bool,
+        consume: &mut dyn FnMut(&mut dyn Read),
+    ) -> Result<(), StorageError> {
         let empty_id = SnapshotId::new(self.snapshot_id.last_included, 0).in_group(self.snapshot_id.group);
         let mut chunks = Chunks {
             body: self,
@@ -180,12 +192,8 @@ impl StoredBody {
         let bytes_before_body = self.offset as u64;
         let _ = io::copy(&mut chunks.by_ref().take(bytes_before_body), &mut io::sink());
 
-        let result = consume(&mut FrameDecoder::new(&mut chunks));
-
-        match chunks.failure {
-            Some(failure) => Err(failure),
-            None => Ok(result),
-        }
+        consume(&mut FrameDecoder::new(&mut chunks));
+        chunks.failure.map_or(Ok(()), Err)
     }
 }
 

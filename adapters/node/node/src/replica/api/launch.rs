@@ -32,7 +32,7 @@ use crate::replica::apply::state_type::StateType;
 use crate::replica::log::{self, CommandLog, MAX_MEMBERS};
 use crate::replica::recovery::{self, CopyState, plan};
 use crate::replica::service::{self, ClientAccess, MAX_WAITERS};
-use crate::replica::{ReplicaKind, StateMachine, StateService};
+use crate::replica::{ClientLaunch, ReplicaKind, RunningClient, StateMachine, StateService};
 use crate::start::directory::claim_directory;
 use crate::start::{Settings, application_id, check_address, check_reachable};
 use crate::storage::{DiskStorage, Storage, StorageError};
@@ -63,14 +63,17 @@ pub struct ReplicaSettings {
     pub(crate) http: Option<String>,
 }
 
-/// A runtime that runs replicas, and the services on them.
+/// A runtime that runs replicas, their clients, and the services on them.
+///
+/// Implement both methods as `launch.run::<Self>()`. They have no default, to save compile time: `run`
+/// instantiates the generic code of a whole node or client. A default method would be compiled in each
+/// program that calls it. An implementation is compiled only once, in the crate of the runtime.
 pub trait ReplicaRuntime: Runtime {
-    /// Starts the node of a replica. Implement it as `launch.run::<Self>()`.
-    ///
-    /// This method has no default, to save compile time: `launch.run` instantiates the generic code of the
-    /// whole node. A default method would be compiled in each program that starts a replica. An
-    /// implementation is compiled only once, in the crate of the runtime.
+    /// Starts the node of a replica.
     fn launch_replica(launch: ReplicaLaunch) -> BoxFuture<'static, Result<RunningReplica, Error>>;
+
+    /// Starts a client.
+    fn launch_client(launch: ClientLaunch) -> BoxFuture<'static, Result<RunningClient, Error>>;
 }
 
 /// All settings of a replica, for [`ReplicaRuntime::launch_replica`].

@@ -8,6 +8,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use quorate::exactly_once::MAX_REQUESTS;
 use quorate::{ClusterId, Rng};
 use serde::Serialize;
@@ -27,7 +29,7 @@ use crate::replica::api::client::Access;
 use crate::replica::api::port::{Port, RemotePort};
 use crate::replica::parcel::Parcel;
 use crate::replica::schema::Interface;
-use crate::replica::{ClientHandle, StateMachine};
+use crate::replica::{ClientHandle, ReplicaRuntime, StateMachine};
 use crate::start::{application_id, check_address};
 use crate::sync::Monitor;
 
@@ -43,14 +45,22 @@ use crate::sync::Monitor;
 /// [`Restored`](crate::error::ErrorKind::Restored) once.
 pub struct Client<S: StateMachine, R> {
     handle: ClientHandle<S>,
-    driver: Arc<Shared<Remote>>,
-    announcement: Arc<Monitor<Option<Parcel>>>,
+    running: RunningClient,
     runtime: PhantomData<fn() -> R>,
 }
 
 /// The settings of a client. Create the builder with [`Client::of`], then call [`connect`](Self::connect).
 #[must_use = "a builder does nothing until it connects"]
 pub struct ClientBuilder<S, R> {
+    pub(crate) launch: ClientLaunch,
+    types: PhantomData<fn() -> (S, R)>,
+}
+
+/// All settings of a client, for [`ReplicaRuntime::launch_client`].
+pub struct ClientLaunch {
+    /// The [`VERSION`](StateMachine::VERSION) of this program.
+    release: u8,
+    describe: fn() -> Interface,
     nodes: Vec<String>,
     name: String,
     timeout: Duration,
@@ -60,7 +70,14 @@ pub struct ClientBuilder<S, R> {
     pub(crate) kind: ClientKind,
     #[cfg(feature = "tls")]
     pub(crate) certificates: Option<Certificates>,
-    types: PhantomData<fn() -> (S, R)>,
+}
+
+/// A client that has started, without the types of its application.
+#[derive(Clone)]
+pub struct RunningClient {
+    access: Arc<Access>,
+    driver: Arc<Shared<Remote>>,
+    announcement: Arc<Monitor<Option<Parcel>>>,
 }
 
 impl<S: StateMachine, R: Runtime> Client<S, R> {
@@ -68,7 +85,9 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
     /// [serve clients](crate::replica::ReplicaBuilder::serve_clients). End with
     /// [`connect`](ClientBuilder::connect).
     pub fn of(nodes: impl IntoIterator<Item = impl Into<String>>) -> ClientBuilder<S, R> {
-        ClientBuilder {
+        let launch = ClientLaunch {
+            release: S::VERSION,
+            describe: Interface::of::<S>,
             nodes: nodes.into_iter().map(Into::into).collect(),
             name: S::default_name(),
             timeout: Duration::from_secs(30),
@@ -77,8 +96,8 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
             kind: ClientKind::External,
             #[cfg(feature = "tls")]
             certificates: None,
-            types: PhantomData,
-        }
+        };
+        ClientBuilder { launch, types: PhantomData }
     }
 
     /// Replaces the nodes that the client began with, for a cluster whose members may all change while the
@@ -90,7 +109,7 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
     pub fn redirect(&self, cluster: ClusterId, nodes: impl IntoIterator<Item = impl Into<String>>) {
         let nodes = nodes.into_iter().map(Into::into).collect();
         // This fails only if the client has stopped with its runtime.
-        drop(self.driver.inbox.send(Input::Control(RemoteControl::Redirect(cluster, nodes))));
+        drop(self.running.driver.inbox.send(Input::Control(RemoteControl::Redirect(cluster, nodes))));
     }
 
     /// Waits for the next [announcement](crate::replica::ReplicaHandle::announce), or returns the latest one
@@ -100,7 +119,7 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
     /// # Errors
     /// The value is no `T`.
     pub async fn announcement<T: Serialize + DeserializeOwned>(&self) -> Result<T, Error> {
-        self.announcement.until(Option::take).await.unpack::<S, T>("the announcement")
+        self.running.announcement.until(Option::take).await.unpack::<S, T>("the announcement")
     }
 
     /// Waits up to the timeout until the locks of all dropped guards are released. A lock that is not
@@ -110,36 +129,36 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
     }
 
     pub(crate) fn tasks(&self) -> &dyn Tasks {
-        &*self.driver
+        &*self.running.driver
     }
 }
 
-impl<S: StateMachine, R: Runtime> ClientBuilder<S, R> {
+impl<S: StateMachine, R: ReplicaRuntime> ClientBuilder<S, R> {
     /// Encrypts the connection, with the files that [`issue_client`](crate::tls::Authority::issue_client) has
     /// made. Renewed certificates are used without a restart.
     #[cfg(feature = "tls")]
     pub fn tls(mut self, directory: impl Into<PathBuf>) -> Self {
-        self.certificates = Some(Certificates::Directory(directory.into()));
+        self.launch.certificates = Some(Certificates::Directory(directory.into()));
         self
     }
 
     /// The [name](crate::replica::ReplicaBuilder::name) of the application, if the nodes set one.
     pub fn name(mut self, name: impl Into<String>) -> Self {
-        self.name = name.into();
+        self.launch.name = name.into();
         self
     }
 
     /// The time for which a request is repeated. A command is in doubt only if the cluster is out of reach
     /// for that long. The default is 30 s.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.launch.timeout = timeout;
         self
     }
 
     /// Lets [`connect`](Self::connect) return before a node serves the client. Such a client may begin
     /// without nodes, and get them from [`redirect`](Client::redirect).
     pub const fn lazy(mut self) -> Self {
-        self.is_lazy = true;
+        self.launch.is_lazy = true;
         self
     }
 
@@ -156,34 +175,42 @@ impl<S: StateMachine, R: Runtime> ClientBuilder<S, R> {
         R::start(Box::pin(self.launch()))
     }
 
-    /// Spawns the driver of the client, and waits until a node has answered a first request.
     pub(crate) async fn launch(self) -> Result<Client<S, R>, Error> {
-        let clock = R::clock();
-        let mut seeds = Rng::new(R::seed());
-        let now = clock.now();
-        let seed = seeds.next();
-        let timeout = self.timeout;
-        let is_lazy = self.is_lazy;
-        let remote = Box::new(R::unblock(move || self.prepare(now, seed)).await?);
+        let running = R::launch_client(self.launch).await?;
+        Ok(Client { handle: ClientHandle::new(Arc::clone(&running.access)), running, runtime: PhantomData })
+    }
+}
 
-        let limits = Limits { queued_requests: MAX_REQUESTS, ..Limits::default() };
-        let shared = Shared::new(View::default(), &limits, clock, Arc::default(), None);
-        let port =
-            Port::Remote(RemotePort { driver: Arc::clone(&shared), cluster: Arc::clone(&remote.cluster) });
-        let access = Access::new(port, Arc::clone(&shared) as _, timeout, S::VERSION, seeds.next());
-        let client = Client {
-            handle: ClientHandle::new(access),
-            driver: Arc::clone(&shared),
-            announcement: Arc::clone(&remote.announcement),
-            runtime: PhantomData,
-        };
-        let launch = Launch { listener: None, limits, node: remote, shared, span: Span::none() };
-        R::spawn(launch).map_err(StartError::Thread)?;
+impl ClientLaunch {
+    /// Starts the client on a runtime, and waits until a node has answered a first request. The crate that
+    /// calls this with a concrete runtime compiles the client.
+    pub fn run<R: Runtime>(self) -> BoxFuture<'static, Result<RunningClient, Error>> {
+        async {
+            let clock = R::clock();
+            let mut seeds = Rng::new(R::seed());
+            let now = clock.now();
+            let seed = seeds.next();
+            let Self { timeout, release, is_lazy, .. } = self;
+            let remote = Box::new(R::unblock(move || self.prepare(now, seed)).await?);
 
-        if !is_lazy {
-            client.index().await?;
+            let limits = Limits { queued_requests: MAX_REQUESTS, ..Limits::default() };
+            let driver = Shared::new(View::default(), &limits, clock, Arc::default(), None);
+            let port = RemotePort { driver: Arc::clone(&driver), cluster: Arc::clone(&remote.cluster) };
+            let tasks = Arc::clone(&driver);
+            let running = RunningClient {
+                access: Access::new(Port::Remote(port), tasks, timeout, release, seeds.next()),
+                driver: Arc::clone(&driver),
+                announcement: Arc::clone(&remote.announcement),
+            };
+            let launch = Launch { listener: None, limits, node: remote, shared: driver, span: Span::none() };
+            R::spawn(launch).map_err(StartError::Thread)?;
+
+            if !is_lazy {
+                running.access.port.index().await?;
+            }
+            Ok(running)
         }
-        Ok(client)
+        .boxed()
     }
 
     /// Checks the addresses, loads the certificates, and creates the client's state. It may block on files.
@@ -196,7 +223,7 @@ impl<S: StateMachine, R: Runtime> ClientBuilder<S, R> {
         }
 
         let application = application_id(&self.name);
-        let mut remote = Remote::new(now, seed, Interface::of::<S>(), self.nodes, application, self.timeout);
+        let mut remote = Remote::new(now, seed, (self.describe)(), self.nodes, application, self.timeout);
         remote.is_dormant = self.waits_for_request;
         remote.kind = self.kind;
         #[cfg(feature = "tls")]
@@ -217,12 +244,7 @@ impl<S: StateMachine, R: Runtime> Deref for Client<S, R> {
 
 impl<S: StateMachine, R: Runtime> Clone for Client<S, R> {
     fn clone(&self) -> Self {
-        Self {
-            handle: self.handle.clone(),
-            driver: Arc::clone(&self.driver),
-            announcement: Arc::clone(&self.announcement),
-            runtime: PhantomData,
-        }
+        Self { handle: self.handle.clone(), running: self.running.clone(), runtime: PhantomData }
     }
 }
 
@@ -234,6 +256,18 @@ impl<S: StateMachine, R: Runtime> fmt::Debug for Client<S, R> {
 
 impl<S, R> fmt::Debug for ClientBuilder<S, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ClientBuilder({} at {:?})", self.name, self.nodes)
+        write!(f, "ClientBuilder({} at {:?})", self.launch.name, self.launch.nodes)
+    }
+}
+
+impl fmt::Debug for ClientLaunch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "ClientLaunch({} at {:?})", self.name, self.nodes)
+    }
+}
+
+impl fmt::Debug for RunningClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("RunningClient")
     }
 }
