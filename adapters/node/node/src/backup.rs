@@ -28,7 +28,6 @@ pub(crate) use recovery::Survivor;
 pub use recovery::Survivors;
 pub use staging::{all_or_nothing, check_not_interrupted};
 pub(crate) use staging::{files_in, move_files, remove};
-pub(crate) use successor::Body;
 pub use successor::Target;
 
 use std::io::{self, ErrorKind, Read, Write};

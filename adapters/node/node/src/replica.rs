@@ -11,7 +11,7 @@
 //! application in its backlog. Further entries wait in the log, and a node that falls far behind needs a
 //! snapshot like any slow follower.
 //!
-//! The node is the same code for all applications. Only the handles, and the applier that calls the state,
+//! The node is the same code for all applications. Only the handles, and a thin layer over the state,
 //! know the type of that state.
 
 pub(crate) mod api;

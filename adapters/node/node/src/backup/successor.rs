@@ -51,7 +51,7 @@ pub(crate) struct Predecessor {
 }
 
 /// Writes the part of a state that lives outside its machine.
-pub(crate) type Body<'b> = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + 'b>;
+pub(super) type Body<'b> = Box<dyn FnOnce(&mut dyn Write) -> io::Result<()> + 'b>;
 
 /// The only node of the new cluster, before it is written.
 pub(crate) struct FirstNode<'t> {

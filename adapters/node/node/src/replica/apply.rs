@@ -1,5 +1,6 @@
 //! Applies committed commands to the state of the application, in jobs that may run beside the node.
 
+pub(super) mod any_state;
 pub(super) mod applier;
 pub(super) mod backlog;
 mod journal;

@@ -22,9 +22,10 @@ use quorate_disk::exists;
 use serde::{Deserialize, Serialize};
 
 use super::apply::state_directory::OpenState;
+use super::apply::state_type::StateType;
 use super::log::{self, CommandLog};
-use super::{ReplicaKind, ReplicaSettings, StateError, StateMachine};
-use crate::backup::{Body, Survivor, Survivors, Target, all_or_nothing, check_not_interrupted, files_in};
+use super::{ReplicaKind, ReplicaSettings, StateError};
+use crate::backup::{Survivor, Survivors, Target, all_or_nothing, check_not_interrupted, files_in};
 use crate::error::Error;
 use crate::event_loop::Runtime;
 use crate::node::reason::panic_message;
@@ -202,16 +203,16 @@ impl Recovery<'_> {
         log.application().schemas().check(&build)?;
 
         let directory = state_directory(target, (first_node.identity.cluster, first_node.identity.id));
-        let mut state = (self.replica.copy_state)(
+        let mut state = copy_survivor_state(
+            self.replica.state_type,
             &survivor,
             snapshot,
             log.application().last_delivered().index,
             &directory,
         )?;
 
-        let (applied, _) = state.progress();
         // A command is skipped only on a state from before it.
-        if let Some(command) = self.skipped.iter().find(|command| command.index <= applied) {
+        if let Some(command) = self.skipped.iter().find(|command| command.index <= state.applied) {
             return Err(format!(
                 "the state of node {} has already applied the command {command}",
                 survivor.identity.id.get()
@@ -224,21 +225,37 @@ impl Recovery<'_> {
             if entry.log_index <= known_commit {
                 last_committed_command = entry.last().index;
             }
-            self.replay_entry(&mut *state, entry)
+            self.replay_entry(&mut state, entry)
         })?;
-        check_log_reaches_state(log.application().last_delivered(), state.progress())?;
+        check_log_reaches_state(
+            log.application().last_delivered(),
+            (state.applied, state.journal.version()),
+        )?;
 
-        first_node.write(&log::LAYOUT, log, Some(state.finish(last_committed_command)?))?;
+        // A recovered state learns which of its entries may not be committed.
+        state.amend(|state| (self.replica.on_recovery)(state, last_committed_command));
+        state.sync()?;
+        first_node.write(&log::LAYOUT, log, Some(state.body(true)?))?;
         Ok(())
     }
 
     /// Applies one entry, and commits the state at regular indexes.
-    fn replay_entry(&self, state: &mut dyn RecoveredState, entry: &Entry) -> Result<(), StateError> {
+    fn replay_entry(&self, state: &mut OpenState, entry: &Entry) -> Result<(), StateError> {
+        let commands = &mut *(self.replica.state_type.new_commands)();
         for step in entry.steps() {
             let command = CommandRef::of(&step);
             let is_skipped = command.is_some_and(|command| self.skipped.contains(&command));
 
-            catch_panic(|| state.replay(step, is_skipped)).map_err(|error| match command {
+            let replay = || {
+                if is_skipped {
+                    state.skip(step, commands)?;
+                } else {
+                    state.apply(step, commands)?;
+                }
+                drop(state.take_events());
+                Ok(())
+            };
+            catch_panic(replay).map_err(|error| match command {
                 Some(command) if !is_skipped => {
                     format!("{error}; correct the program, or skip the command {command}")
                 }
@@ -326,81 +343,26 @@ pub(super) fn read_survivors(
     Ok(Survivors::read(directories, &log::LAYOUT)?)
 }
 
-/// The state of any application during a recovery. A program compiles only this part for its own type.
-pub(crate) trait RecoveredState {
-    /// The last index that the state has applied, and its version.
-    fn progress(&self) -> (CommandIndex, u8);
-
-    fn replay(&mut self, step: Step<'_>, is_skipped: bool) -> Result<(), StateError>;
-
-    fn commit(&mut self) -> Result<(), StateError>;
-
-    /// Makes the state durable, and returns the body of its snapshot. Commands up to `committed` are known
-    /// to be committed.
-    fn finish(&mut self, committed: CommandIndex) -> Result<Body<'static>, StateError>;
-}
-
-struct StateOf<N: ReplicaKind>(OpenState<N::State>);
-
-impl<N: ReplicaKind> RecoveredState for StateOf<N> {
-    fn progress(&self) -> (CommandIndex, u8) {
-        (self.0.applied, self.0.journal.version())
-    }
-
-    fn replay(&mut self, step: Step<'_>, is_skipped: bool) -> Result<(), StateError> {
-        if is_skipped {
-            self.0.skip(step)?;
-        } else {
-            self.0.apply(step)?;
-        }
-        drop(self.0.take_events());
-        Ok(())
-    }
-
-    fn commit(&mut self) -> Result<(), StateError> {
-        self.0.commit().map(drop)
-    }
-
-    fn finish(&mut self, committed: CommandIndex) -> Result<Body<'static>, StateError> {
-        // A recovered state learns which of its entries may not be committed.
-        self.0.amend(|state| N::on_recovery(state, committed));
-        self.0.sync()?;
-        Ok(self.0.body(true)?)
-    }
-}
-
-/// [`copy_state`] for some type of node.
-pub(super) type CopyState =
-    fn(&Survivor, Option<SnapshotId>, CommandIndex, &Path) -> Result<Box<dyn RecoveredState>, StateError>;
-
-pub(super) fn copy_state<N: ReplicaKind>(
-    node: &Survivor,
-    snapshot: Option<SnapshotId>,
-    last: CommandIndex,
-    directory: &Path,
-) -> Result<Box<dyn RecoveredState>, StateError> {
-    Ok(Box::new(StateOf::<N>(copy_survivor_state(node, snapshot, last, directory)?)))
-}
-
 /// Copies the state of a surviving node to `directory`. The copy includes at least the entries up to `last`,
 /// at which the survivor's snapshot ends. Without a snapshot, the state starts empty.
-fn copy_survivor_state<S: StateMachine>(
+fn copy_survivor_state(
+    state_type: StateType,
     node: &Survivor,
     snapshot: Option<SnapshotId>,
     last: CommandIndex,
     directory: &Path,
-) -> Result<OpenState<S>, StateError> {
-    let Some(snapshot) = snapshot else { return OpenState::open(directory) };
+) -> Result<OpenState, StateError> {
+    let Some(snapshot) = snapshot else { return OpenState::open(state_type, directory) };
     let loaded = body::load(snapshot, node.reader.open_snapshot(snapshot)?)?;
     let body = loaded.and_then(|(_, body)| body).ok_or("a snapshot is incomplete")?;
-    if let Some(restored) = body.read(&|| false, |body| OpenState::restore(directory, body))?? {
+    if let Some(restored) = body.read(&|| false, |body| OpenState::restore(state_type, directory, body))?? {
         return Ok(restored);
     }
 
     // The snapshot has no state, so the survivor's own state on disk is the source.
     let survivor_directory = state_directory(&node.directory, (node.identity.cluster, node.identity.id));
     let mut source =
-        exists(&survivor_directory)?.then(|| OpenState::<S>::open(&survivor_directory)).transpose()?;
+        exists(&survivor_directory)?.then(|| OpenState::open(state_type, &survivor_directory)).transpose()?;
     let source = source.as_mut().filter(|source| source.applied >= last);
     let source =
         source.ok_or_else(|| format!("{} is missing or an old copy", survivor_directory.display()))?;
@@ -408,9 +370,11 @@ fn copy_survivor_state<S: StateMachine>(
     let body = source.body(true)?;
 
     // One side writes the body and the other reads it, so they run on two threads with a pipe between them.
-    let (from, mut to) = io::pipe()?;
+    let (mut from, mut to) = io::pipe()?;
     let writer = std::thread::Builder::new().spawn(move || body(&mut to))?;
-    let restored = OpenState::restore(directory, from)?;
+    let restored = OpenState::restore(state_type, directory, &mut from)?;
+    // The writer fails, and does not wait, if the reader has left bytes in the pipe.
+    drop(from);
     writer.join().map_err(|_| "the application panicked")??;
     restored.ok_or_else(|| "the state was not copied".into())
 }

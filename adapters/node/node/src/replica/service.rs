@@ -268,15 +268,15 @@ impl StateService {
         let publisher = &self.health.publisher;
         if effects.commands > 0 {
             match self.difference {
-                None => publisher.on_changes(|| applier.changes()),
+                None => publisher.on_changes(|| applier.commands.changes()),
                 Some(_) => publisher.on_skipped(),
             }
         }
         publisher.on_applied(applier.applied());
         self.history.on_applied(applier.applied(), std::mem::take(&mut effects.events), effects.gap);
 
-        self.log.state_deadline = applier.deadline();
-        self.log.wall_deadline = applier.wall_deadline();
+        self.log.state_deadline = applier.deadline;
+        self.log.wall_deadline = applier.wall_deadline;
         if let Some(hashing) = effects.hashing.take() {
             self.on_hashing(hashing, took);
         }

@@ -11,7 +11,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use quorate::cluster::{self, Config, Identity, IdentityFile, Role};
 use quorate::exactly_once::KeyLimits;
-use quorate::{ClusterId, NodeId};
+use quorate::{ClusterId, CommandIndex, NodeId};
 use tracing::Span;
 
 use super::admin::{self, Extension};
@@ -28,9 +28,10 @@ use crate::network::operators::OperatorSession;
 #[cfg(feature = "tls")]
 use crate::network::tls::Purpose;
 use crate::node::{Setup, StartError};
+use crate::replica::apply::any_state::AnyState;
 use crate::replica::apply::state_type::StateType;
 use crate::replica::log::{self, CommandLog, MAX_MEMBERS};
-use crate::replica::recovery::{self, CopyState, plan};
+use crate::replica::recovery::plan;
 use crate::replica::service::{self, ClientAccess, MAX_WAITERS};
 use crate::replica::{ClientLaunch, ReplicaKind, RunningClient, StateMachine, StateService};
 use crate::start::directory::claim_directory;
@@ -41,7 +42,8 @@ use crate::storage::{DiskStorage, Storage, StorageError};
 /// them.
 pub struct ReplicaSettings {
     pub(crate) state_type: StateType,
-    pub(crate) copy_state: CopyState,
+    /// Calls [`ReplicaKind::on_recovery`].
+    pub(crate) on_recovery: fn(&mut dyn AnyState, CommandIndex),
     pub(crate) role: Role,
     pub(crate) version: u8,
     pub(crate) rejoins: bool,
@@ -109,7 +111,7 @@ impl ReplicaSettings {
     pub(crate) fn of<N: ReplicaKind>() -> Self {
         Self {
             state_type: StateType::of::<N::State>(),
-            copy_state: recovery::copy_state::<N>,
+            on_recovery: |state, committed| N::on_recovery(state.downcast(), committed),
             role: Role::Voter,
             version: N::State::VERSION,
             rejoins: false,

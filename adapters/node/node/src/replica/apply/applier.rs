@@ -1,9 +1,6 @@
 //! The jobs of the application. A job owns the state while it runs.
-//!
-//! The node sees only the trait [`Applier`]. The type of the state stays behind it, in [`StateApplier`].
 
 use std::any::Any;
-use std::collections::VecDeque;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
@@ -12,20 +9,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate::cluster::Digest;
 use quorate::exactly_once::sequencer::{Comparison, Entry, Step};
-use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Index, Position, Timestamp, WallTime, codec};
+use quorate::{CommandIndex, Event, FrozenDigest, Index, Position, Timestamp, WallTime};
 use tracing::info;
 
+use super::any_state::AppliedCommands;
 use super::journal::Journal;
 use super::pauses::PauseSignal;
 use super::state_directory::{OpenState, set_aside_others};
+use super::state_type::StateType;
 use crate::error::{Error, ErrorKind};
 use crate::node::reason::panic_message;
 use crate::node::{Reply, Work};
-use crate::replica::api::updates::AnyChange;
 use crate::replica::service::Turn;
-use crate::replica::{
-    Change, DamagedState, EncodingCheck, SnapshotCost, StateError, StateMachine, find_cause,
-};
+use crate::replica::{DamagedState, EncodingCheck, SnapshotCost, StateError, find_cause};
 use crate::storage::{Body, StorageError, StoredBody};
 
 /// The largest normal gap between the indexes of two applied entries. Small gaps occur because the log does
@@ -80,7 +76,7 @@ impl<'s> Seen<'s> {
 
 /// One or more calls of the application.
 pub struct Job {
-    pub(crate) applier: Box<dyn Applier>,
+    pub(crate) applier: Box<Applier>,
     pub(crate) task: Task,
     pub(crate) is_short: bool,
     pub(crate) signals: Arc<Signals>,
@@ -145,7 +141,7 @@ impl Backup {
 
 /// The result of a [`Job`].
 pub struct Done {
-    pub(crate) applier: Box<dyn Applier>,
+    pub(crate) applier: Box<Applier>,
     pub(crate) effects: Effects,
     /// The error ends the sentence "node stopped because".
     pub(crate) outcome: Result<Outcome, Error>,
@@ -215,42 +211,13 @@ impl Work for Job {
     }
 }
 
-/// The state of any application, as its node uses it.
-pub(crate) trait Applier: Send {
-    /// Carries out a task, which may block. After an error or a panic, the state is closed.
-    fn run_job(&mut self, task: Task, effects: &mut Effects, signals: &Signals) -> Result<Outcome, Error>;
-
-    /// The last entry that was applied to the state.
-    fn applied(&self) -> CommandIndex;
-
-    fn is_committed(&self) -> bool;
-
-    /// The time at which the state has work to do, as of the last job.
-    fn deadline(&self) -> Option<Timestamp>;
-
-    /// The time of day at which the state has work to do, as of the last job.
-    fn wall_deadline(&self) -> Option<WallTime>;
-
-    /// Returns an error if the state is damaged, or reveals a [bug of the
-    /// application](OpenState::application_bug).
-    fn defect(&self) -> Option<Error>;
-
-    /// Copies the commands of the last job that the state has not refused.
-    fn changes(&self) -> Vec<AnyChange>;
-
-    /// Returns the reply to the command at `index`, if the last job has applied that command. Discards the
-    /// buffered commands up to `index`.
-    fn take_reply(&mut self, index: CommandIndex) -> Option<Result<Value, Error>>;
-
-    fn forget_commands(&mut self);
-}
-
-/// The `Applier` for the application `S`. It owns the open state, and the results of the last job.
-pub(crate) struct StateApplier<S: StateMachine> {
+/// Owns the open state, and the results of the last job.
+pub(crate) struct Applier {
+    state_type: StateType,
     /// The directory of the state, while the node has an ID.
     directory: Option<PathBuf>,
     /// `None` while the state is closed, damaged or lost.
-    open: Option<OpenState<S>>,
+    open: Option<OpenState>,
     /// The damage for which the state was closed. Cleared when a state is opened or restored.
     damage: Option<DamagedState>,
     /// This applier has opened a state before, possibly under another node ID.
@@ -260,11 +227,12 @@ pub(crate) struct StateApplier<S: StateMachine> {
     /// A hash of all replies since the last comparison, if this node has computed all of them.
     replies_hash: Option<u64>,
     digest_scheme: u64,
-    deadline: Option<Timestamp>,
-    wall_deadline: Option<WallTime>,
-    /// The commands of the last job with their replies, in their concrete types. A reply is boxed only if a
-    /// caller on this node waits for it.
-    commands: VecDeque<Applied<S>>,
+    /// The time at which the state has work to do, as of the last job.
+    pub(crate) deadline: Option<Timestamp>,
+    /// The time of day at which the state has work to do, as of the last job.
+    pub(crate) wall_deadline: Option<WallTime>,
+    /// The commands of the last job.
+    pub(crate) commands: Box<dyn AppliedCommands>,
 }
 
 #[derive(Clone, Copy)]
@@ -273,15 +241,25 @@ struct Applying {
     runs_migration: bool,
 }
 
-struct Applied<S: StateMachine> {
-    entry: EntryMeta,
-    command: S::Command,
-    command_bytes: usize,
-    /// An error if the state has refused the command.
-    reply: Result<S::Reply, Error>,
-}
+impl Applier {
+    /// Takes the [scheme](crate::replica::schema::NodeTypes::digest_scheme) of its digests.
+    pub(crate) fn new(state_type: StateType, digest_scheme: u64) -> Self {
+        Self {
+            state_type,
+            directory: None,
+            open: None,
+            damage: None,
+            has_opened: false,
+            applying: None,
+            replies_hash: None,
+            digest_scheme,
+            deadline: None,
+            wall_deadline: None,
+            commands: (state_type.new_commands)(),
+        }
+    }
 
-impl<S: StateMachine> Applier for StateApplier<S> {
+    /// Carries out a task, which may block. After an error or a panic, the state is closed.
     fn run_job(&mut self, task: Task, effects: &mut Effects, signals: &Signals) -> Result<Outcome, Error> {
         let run = || {
             let outcome = self.run(task, effects, signals);
@@ -301,72 +279,21 @@ impl<S: StateMachine> Applier for StateApplier<S> {
         outcome
     }
 
-    fn applied(&self) -> CommandIndex {
+    /// The last entry that was applied to the state.
+    pub(crate) fn applied(&self) -> CommandIndex {
         self.open.as_ref().map(|open| open.applied).unwrap_or_default()
     }
 
-    fn is_committed(&self) -> bool {
+    pub(crate) fn is_committed(&self) -> bool {
         self.open.as_ref().is_none_or(OpenState::is_committed)
     }
 
-    fn deadline(&self) -> Option<Timestamp> {
-        self.deadline
-    }
-
-    fn wall_deadline(&self) -> Option<WallTime> {
-        self.wall_deadline
-    }
-
-    fn defect(&self) -> Option<Error> {
+    /// Returns an error if the state is damaged, or reveals a [bug of the
+    /// application](OpenState::application_bug).
+    pub(crate) fn defect(&self) -> Option<Error> {
         match &self.open {
             Some(open) => open.application_bug(),
             None => self.damage.is_some().then(|| self.no_state_error()),
-        }
-    }
-
-    fn changes(&self) -> Vec<AnyChange> {
-        let mut changes = Vec::new();
-        for Applied { entry, command, command_bytes, reply } in &self.commands {
-            let Ok(reply) = reply else { continue };
-            let size_bytes = command_bytes + codec::encoded_bytes(reply);
-            let change = Change::Applied { entry: *entry, command: command.clone(), reply: reply.clone() };
-            changes.push(AnyChange::Applied { change: Arc::new(change), size_bytes });
-        }
-        changes
-    }
-
-    fn take_reply(&mut self, index: CommandIndex) -> Option<Result<Value, Error>> {
-        while self.commands.front()?.entry.index < index {
-            self.commands.pop_front();
-        }
-
-        // A caller gets the reply to its own command, or none.
-        let is_own = self.commands.front()?.entry.index == index;
-        if !is_own {
-            return None;
-        }
-        let reply = self.commands.pop_front()?.reply;
-        Some(reply.map(|reply| Box::new(reply) as Value))
-    }
-
-    fn forget_commands(&mut self) {
-        self.commands.clear();
-    }
-}
-
-impl<S: StateMachine> StateApplier<S> {
-    pub(crate) const fn new(digest_scheme: u64) -> Self {
-        Self {
-            directory: None,
-            open: None,
-            damage: None,
-            has_opened: false,
-            applying: None,
-            replies_hash: None,
-            digest_scheme,
-            deadline: None,
-            wall_deadline: None,
-            commands: VecDeque::new(),
         }
     }
 
@@ -447,13 +374,13 @@ impl<S: StateMachine> StateApplier<S> {
         // Without a directory, the state is only closed. The node may be stopping, so receivers of changes
         // get no `Skipped` yet.
         let Some(directory) = &self.directory else { return Ok(Outcome::Unchanged) };
-        if S::IS_DURABLE {
+        if self.state_type.is_durable {
             set_aside_others(directory)?;
         }
 
         // Damage is only noted here, and a later job reports it. The next task may restore this node's own
         // snapshot, which replaces the damaged state.
-        let opened = OpenState::open(directory);
+        let opened = OpenState::open(self.state_type, directory);
         self.open = self.unless_damaged(opened)?;
         // The hash is comparable only if it covers all replies, so it starts here only for an empty state.
         self.replies_hash = (self.applied() == CommandIndex::default()).then_some(0);
@@ -476,7 +403,7 @@ impl<S: StateMachine> StateApplier<S> {
         self.replies_hash = None;
 
         info!("restoring the state from a snapshot: this node counts as far behind until that has ended");
-        match body.read(is_cancelled, |body| OpenState::restore(directory, body)) {
+        match body.read(is_cancelled, |body| OpenState::restore(self.state_type, directory, body)) {
             Ok(restored) => self.open = restored?,
             Err(_) if is_cancelled() => return Ok(Outcome::Unchanged),
             Err(error) => return Ok(Outcome::Unreadable(error)),
@@ -549,14 +476,9 @@ impl<S: StateMachine> StateApplier<S> {
         let index = step.meta.index;
 
         self.applying = Some(Applying { index, runs_migration: step.previous_version < step.meta.version });
-        if let Some((command, reply)) = open.apply(step)? {
-            // The hash leaves out the text of a refusal. That text may differ between builds, for example if
-            // it names a type.
-            let accepted = reply.as_ref().ok();
-            self.replies_hash = self.replies_hash.map(|hash| codec::digest(&(hash, accepted)));
-
-            let command_bytes = step.command.map_or(0, |command| command.bytes.len());
-            self.commands.push_back(Applied { entry: step.meta, command, command_bytes, reply });
+        let has_applied_command = open.apply(step, &mut *self.commands)?;
+        if has_applied_command {
+            self.replies_hash = self.replies_hash.map(|hash| self.commands.hash_last_reply(hash));
             effects.commands += 1;
             effects.last_command = index;
         }

@@ -78,7 +78,7 @@ struct WaitingRead {
 }
 
 enum Activity {
-    Idle(Box<dyn Applier>),
+    Idle(Box<Applier>),
     /// A job is running, and owns the applier until it ends.
     Running(RunningJob),
 }
@@ -107,7 +107,7 @@ impl RunningJob {
 impl Backlog {
     pub(crate) fn new(state_type: StateType, digest_scheme: u64, period: Duration, max_bytes: usize) -> Self {
         Self {
-            activity: Activity::Idle((state_type.new_applier)(digest_scheme)),
+            activity: Activity::Idle(Box::new(Applier::new(state_type, digest_scheme))),
             is_state_durable: state_type.is_durable,
             steps: VecDeque::new(),
             size_bytes: 0,
@@ -326,7 +326,7 @@ impl Backlog {
 
         // The job for an earlier machine answers no caller of a later one.
         if job.is_cancelled() {
-            self.applier().forget_commands();
+            self.applier().commands.clear();
             return outcome.map(|_| Outcome::Unchanged);
         }
 
@@ -370,9 +370,9 @@ impl Backlog {
         }
     }
 
-    fn applier(&mut self) -> &mut dyn Applier {
+    fn applier(&mut self) -> &mut Applier {
         match &mut self.activity {
-            Activity::Idle(applier) => &mut **applier,
+            Activity::Idle(applier) => applier,
             Activity::Running(_) => unreachable!("the job has ended"),
         }
     }
@@ -389,10 +389,10 @@ impl Backlog {
     fn answer_commands(&mut self, through: CommandIndex) {
         while self.commands.front().is_some_and(|(index, _)| *index <= through) {
             let Some((index, waiter)) = self.commands.pop_front() else { break };
-            let reply = self.applier().take_reply(index).unwrap_or_else(|| Err(Error::reply_lost()));
+            let reply = self.applier().commands.take_reply(index).unwrap_or_else(|| Err(Error::reply_lost()));
             waiter.reply.answer(reply.map(|reply| (reply, index)));
         }
-        self.applier().forget_commands();
+        self.applier().commands.clear();
     }
 
     /// Fails the callers that have arrived at `cutoff` or earlier, and forgets those that have left.

@@ -5,17 +5,17 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate::codec::decode_exact;
 use quorate::exactly_once::sequencer::{Accepted, Step};
 use quorate::{CommandIndex, EntryMeta, Event, FrozenDigest, Timestamp, WallTime};
 use quorate_disk::{exists, sync_directory};
 use tracing::info;
 
+use super::any_state::{AnyState, AppliedCommands};
 use super::applier::Seen;
 use super::journal::{Journal, Record};
+use super::state_type::StateType;
 use crate::error::{Error, ErrorKind};
-use crate::replica::parcel::Parcel;
-use crate::replica::{DamagedState, EncodingCheck, Refusal, SnapshotCost, StateError, StateMachine};
+use crate::replica::{DamagedState, EncodingCheck, Refusal, SnapshotCost, StateError};
 use crate::start::directory::{JOURNAL_FILE, PREVIOUS_STATE, is_state};
 use crate::storage::Body;
 
@@ -25,9 +25,6 @@ const NO_STATE: u8 = 0;
 
 /// The delay before a refused tick is retried.
 const TICK_RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// A command with its reply, or with the error for its refusal.
-type Applied<S> = (<S as StateMachine>::Command, Result<<S as StateMachine>::Reply, Error>);
 
 /// Renames any state directory beside `current` to `state-previous`, and deletes an older `state-previous`.
 /// Such a directory belongs to a former identity of the node.
@@ -47,9 +44,10 @@ pub(crate) fn set_aside_others(current: &Path) -> io::Result<()> {
     Ok(())
 }
 
-pub(crate) struct OpenState<S> {
+pub(crate) struct OpenState {
+    state_type: StateType,
     /// Readers see the state through [`commit`](Self::commit) only.
-    state: S,
+    state: Box<dyn AnyState>,
     pub(crate) applied: CommandIndex,
     committed: CommandIndex,
     pub(crate) journal: Journal,
@@ -59,16 +57,25 @@ pub(crate) struct OpenState<S> {
     refused_tick: Option<(Timestamp, Error)>,
 }
 
-impl<S: StateMachine> OpenState<S> {
-    const fn new(state: S, applied: CommandIndex, committed: CommandIndex, journal: Journal) -> Self {
-        Self { state, applied, committed, journal, events: Vec::new(), refused_tick: None }
+impl OpenState {
+    /// A state that has committed the entries up to `applied`.
+    fn new(state_type: StateType, state: Box<dyn AnyState>, applied: CommandIndex, journal: Journal) -> Self {
+        Self {
+            state_type,
+            state,
+            applied,
+            committed: applied,
+            journal,
+            events: Vec::new(),
+            refused_tick: None,
+        }
     }
 
     /// Opens the state in `directory`. For a state on disk, also loads the journal, and starts with an empty
     /// directory after an interrupted restore.
-    pub(crate) fn open(directory: &Path) -> Result<Self, StateError> {
+    pub(crate) fn open(state_type: StateType, directory: &Path) -> Result<Self, StateError> {
         // A state that was restored in part is never opened.
-        if S::IS_DURABLE && (exists(&incomplete_marker(directory))? || !exists(directory)?) {
+        if state_type.is_durable && (exists(&incomplete_marker(directory))? || !exists(directory)?) {
             clear(directory)?;
             mark_complete(directory)?;
         }
@@ -77,34 +84,38 @@ impl<S: StateMachine> OpenState<S> {
             "its state cannot be opened (if {} is damaged, delete it, and the other nodes send a new copy)",
             directory.display()
         );
-        let state = S::open(directory).map_err(Failure::of(context))?;
+        let state = (state_type.open)(directory).map_err(Failure::of(context))?;
         let applied = state.applied();
 
         let journal_path = directory.with_file_name(JOURNAL_FILE);
         let mut journal = Journal::default();
-        if S::IS_DURABLE {
+        if state_type.is_durable {
             // An empty state ignores the journal, which an earlier state may have left.
             if applied > CommandIndex::default() && exists(&journal_path)? {
                 journal = Journal::read(File::open(&journal_path)?, applied)?;
             }
             journal.store(&journal_path)?;
         }
-        Ok(Self::new(state, applied, applied, journal))
+        Ok(Self::new(state_type, state, applied, journal))
     }
 
     /// Replaces the contents of the directory by the state in the body of a snapshot. Returns `None`, and
     /// changes nothing, if the body has no state.
-    pub(crate) fn restore(directory: &Path, mut body: impl Read) -> Result<Option<Self>, StateError> {
+    pub(crate) fn restore(
+        state_type: StateType,
+        directory: &Path,
+        body: &mut dyn Read,
+    ) -> Result<Option<Self>, StateError> {
         let mut version = [0];
         body.read_exact(&mut version)?;
         let [version] = version;
         if version == NO_STATE {
             return Ok(None);
         }
-        if version > S::VERSION {
+        if version > state_type.release {
             return Err(format!("a snapshot has version {version} of the state: upgrade this node").into());
         }
-        if S::IS_DURABLE {
+        if state_type.is_durable {
             clear(directory)?;
         }
 
@@ -112,31 +123,36 @@ impl<S: StateMachine> OpenState<S> {
         body.read_exact(numbers.as_flattened_mut())?;
         let [applied, journal_bytes] = numbers.map(u64::from_le_bytes);
         let applied = CommandIndex::new(applied);
-        let mut journal = Journal::read((&mut body).take(journal_bytes), applied)?;
+        let mut journal = Journal::read(body.take(journal_bytes), applied)?;
 
-        let state = S::restore(directory, version, &mut body);
+        let state = (state_type.restore)(directory, version, body);
         let state = state.map_err(Failure::of("its state cannot be restored from a snapshot"))?;
         // The application may not have read all bytes, and the digest is checked only with the last ones.
-        io::copy(&mut body, &mut io::sink())?;
-        if S::IS_DURABLE {
+        io::copy(body, &mut io::sink())?;
+        if state_type.is_durable {
             journal.store(&directory.with_file_name(JOURNAL_FILE))?;
         }
 
-        let mut restored = Self::new(state, applied, CommandIndex::default(), journal);
+        let mut restored = Self::new(state_type, state, applied, journal);
+        restored.committed = CommandIndex::default();
         restored.sync()?;
-        if S::IS_DURABLE {
+        if state_type.is_durable {
             mark_complete(directory)?;
         }
         Ok(Some(restored))
     }
 
-    /// Applies one step of an entry. Returns its command with the reply, or `None` if the step has no command
-    /// or was applied before.
-    pub(crate) fn apply(&mut self, step: Step<'_>) -> Result<Option<Applied<S>>, StateError> {
+    /// Applies one step of an entry. Adds its command to `commands` and returns true, unless the step has no
+    /// command or was applied before.
+    pub(crate) fn apply(
+        &mut self,
+        step: Step<'_>,
+        commands: &mut dyn AppliedCommands,
+    ) -> Result<bool, StateError> {
         let Step { meta, previous_version, command, forgotten } = step;
         let index = meta.index.get();
         let version = meta.version;
-        if version > S::VERSION {
+        if version > self.state_type.release {
             return Err(format!("entry {index} has version {version} of the application: upgrade it").into());
         }
 
@@ -150,14 +166,8 @@ impl<S: StateMachine> OpenState<S> {
         if meta.index <= self.applied {
             // A power failure may have cut the end of the journal, and nothing else removes a small reply.
             self.journal.forget(forgotten);
-            return Ok(None);
+            return Ok(false);
         }
-
-        let undecodable =
-            |_| format!("entry {index} has a command that this release cannot decode: upgrade it");
-        let keeps_reply = command.is_some_and(|command| command.keeps_reply);
-        let decode = |command: &Accepted| decode_exact(&command.bytes).map_err(undecodable);
-        let command = command.map(decode).transpose()?;
 
         // The entry that raises the version runs each migration up to it.
         for version in (previous_version..version).map(|before| before + 1) {
@@ -168,25 +178,27 @@ impl<S: StateMachine> OpenState<S> {
         }
 
         self.tick(meta)?;
-        let reply = match &command {
-            Some(command) => Some(self.call(meta, |state| state.apply(meta, command))?),
-            None => None,
-        };
+        if let Some(command) = command {
+            self.apply_command(meta, command, commands)?;
+        }
 
         self.journal.forget(forgotten);
-        if keeps_reply && let Some(reply) = &reply {
+        if command.is_some_and(|command| command.keeps_reply) {
             // A repeated command gets the error of the first one.
-            let reply = reply.as_ref().map_err(Error::clone).and_then(Parcel::of_reply::<S>);
-            self.journal.add(Record::Reply(meta.index, reply));
+            self.journal.add(Record::Reply(meta.index, commands.pack_last_reply()));
         }
         self.applied = meta.index;
-        Ok(command.zip(reply))
+        Ok(command.is_some())
     }
 
     /// Applies a step as if the state had refused its command, without showing the command to the state.
-    pub(crate) fn skip(&mut self, step: Step<'_>) -> Result<(), StateError> {
+    pub(crate) fn skip(
+        &mut self,
+        step: Step<'_>,
+        commands: &mut dyn AppliedCommands,
+    ) -> Result<(), StateError> {
         // The time and the version of a skipped command still apply.
-        self.apply(Step { command: None, ..step })?;
+        self.apply(Step { command: None, ..step }, commands)?;
 
         // The retry of a skipped command is refused.
         if step.command.is_some_and(|command| command.keeps_reply) {
@@ -196,25 +208,46 @@ impl<S: StateMachine> OpenState<S> {
         Ok(())
     }
 
-    fn tick(&mut self, entry: EntryMeta) -> Result<(), StateError> {
-        let refusal = self.call(entry, |state| state.tick(entry))?.err();
-        self.refused_tick = refusal.map(|error| (entry.time, error));
+    fn apply_command(
+        &mut self,
+        entry: EntryMeta,
+        command: &Accepted,
+        commands: &mut dyn AppliedCommands,
+    ) -> Result<(), StateError> {
+        self.keep_events();
+        let Some(result) = commands.apply(&mut *self.state, entry, &command.bytes) else {
+            let index = entry.index.get();
+            return Err(
+                format!("entry {index} has a command that this release cannot decode: upgrade it").into()
+            );
+        };
+
+        if let Some(refusal) = self.refusal_in(entry, result)? {
+            commands.add_refused(entry, refusal);
+        }
         Ok(())
     }
 
-    /// Makes a call that the state may refuse. The inner error is a refusal, which is the same on all
-    /// replicas. The outer error is a failure of this node.
-    fn call<T>(
+    fn tick(&mut self, entry: EntryMeta) -> Result<(), StateError> {
+        self.keep_events();
+        let result = self.state.tick(entry);
+        self.refused_tick = self.refusal_in(entry, result)?.map(|error| (entry.time, error));
+        Ok(())
+    }
+
+    /// Takes the events from the state, so that the refusal of a later call does not undo them.
+    fn keep_events(&mut self) {
+        self.events.append(&mut self.state.take_events());
+    }
+
+    /// Returns the refusal in the result of a call, which is the same on all replicas. Any other error is a
+    /// failure of this node.
+    fn refusal_in(
         &mut self,
         entry: EntryMeta,
-        call: impl FnOnce(&mut S) -> Result<T, StateError>,
-    ) -> Result<Result<T, Error>, StateError> {
-        // A refusal keeps the events that came before its call.
-        self.events.append(&mut self.state.take_events());
-        let error = match call(&mut self.state) {
-            Ok(value) => return Ok(Ok(value)),
-            Err(error) => error,
-        };
+        result: Result<(), StateError>,
+    ) -> Result<Option<Error>, StateError> {
+        let Err(error) = result else { return Ok(None) };
 
         // A refusal fails one call, and stops no node.
         let refusal = Refusal::find(&*error).map(super::refusal::error_of);
@@ -224,12 +257,12 @@ impl<S: StateMachine> OpenState<S> {
 
         // A refused call has no events.
         drop(self.state.take_events());
-        Ok(Err(refusal))
+        Ok(Some(refusal))
     }
 
     /// Commits all applied entries, and returns the state. Before the commit, a read may miss those entries,
     /// like a read outside the open write transaction of a database.
-    pub(crate) fn commit(&mut self) -> Result<&S, StateError> {
+    pub(crate) fn commit(&mut self) -> Result<&mut dyn AnyState, StateError> {
         // A read sees the state only after all applied entries are committed.
         if self.committed < self.applied {
             // The replies of an entry are stored before a restart can skip it.
@@ -237,7 +270,7 @@ impl<S: StateMachine> OpenState<S> {
             self.state.commit(self.applied).map_err(Failure::of("its state cannot be stored"))?;
             self.committed = self.applied;
         }
-        Ok(&self.state)
+        Ok(&mut *self.state)
     }
 
     pub(crate) fn digest(&mut self) -> Result<Option<u64>, StateError> {
@@ -246,12 +279,12 @@ impl<S: StateMachine> OpenState<S> {
     }
 
     /// Changes a state in memory outside of the log, before it becomes the first state of a new cluster.
-    pub(crate) fn amend(&mut self, change: impl FnOnce(&mut S)) {
-        change(&mut self.state);
+    pub(crate) fn amend(&mut self, change: impl FnOnce(&mut dyn AnyState)) {
+        change(&mut *self.state);
     }
 
     pub(crate) fn take_events(&mut self) -> Vec<Event> {
-        self.events.append(&mut self.state.take_events());
+        self.keep_events();
         std::mem::take(&mut self.events)
     }
 
@@ -278,7 +311,7 @@ impl<S: StateMachine> OpenState<S> {
 
     pub(crate) fn read_view(&self, time: Timestamp) -> Option<Seen<'_>> {
         let is_readable = self.is_committed() && self.damage().is_none();
-        is_readable.then_some(Seen { state: &self.state, journal: &self.journal, index: self.applied, time })
+        is_readable.then_some(Seen { state: &*self.state, journal: &self.journal, index: self.applied, time })
     }
 
     pub(crate) fn damage(&self) -> Option<DamagedState> {
@@ -306,7 +339,7 @@ impl<S: StateMachine> OpenState<S> {
         self.state.shrink().map_err(Failure::of("its state cannot release unused space"))?;
 
         let estimate = self.state.size_bytes(self.journal.version());
-        if estimate.is_none() && S::IS_DURABLE {
+        if estimate.is_none() && self.state_type.is_durable {
             return Ok(directory_bytes(directory).ok());
         }
         Ok(estimate)
@@ -410,14 +443,15 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let file = directory.path().join(JOURNAL_FILE);
         let index = CommandIndex::new(1);
-        let mut open = OpenState::<Locks>::open(directory.path()).expect("it is empty");
+        let state_type = StateType::of::<Locks>();
+        let mut open = OpenState::open(state_type, directory.path()).expect("it is empty");
         // As for a state on disk.
         open.journal.store(&file).expect("there is space");
 
         let meta = EntryMeta::new(index, Timestamp::default());
         let command = Accepted { bytes: bytes::Bytes::new(), keeps_reply: true };
         let step = Step { meta, previous_version: 1, command: Some(&command), forgotten: &[] };
-        open.apply(step).expect("it is valid");
+        open.apply(step, &mut *(state_type.new_commands)()).expect("it is valid");
         open.commit().expect("there is space");
         let stored = Journal::read(File::open(file).expect("it exists"), index).expect("it is whole");
         assert!(stored.reply(index).is_some());

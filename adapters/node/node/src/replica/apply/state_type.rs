@@ -1,15 +1,21 @@
 //! The type of a state, as a value.
 //!
 //! The node is the same code for all applications, so a program does not compile it again for each type of
-//! state. Only the [applier](super::applier), the handles and the functions of this file know that type.
+//! state. Only the handles, [`any_state`](super::any_state) and the functions of this file know that type.
+
+use std::io::Read;
+use std::path::Path;
 
 use quorate::codec::{self, InvalidValue};
 
-use super::applier::{Applier, StateApplier, Value, downcast};
+use super::any_state::{AnyState, AppliedCommands, CommandsOf};
+use super::applier::{Value, downcast};
 use crate::error::Error;
-use crate::replica::StateMachine;
 use crate::replica::parcel::Parcel;
 use crate::replica::schema::NodeTypes;
+use crate::replica::{StateError, StateMachine};
+
+type Opened = Result<Box<dyn AnyState>, StateError>;
 
 /// The constants of a [`StateMachine`], and the functions that need its types.
 #[derive(Clone, Copy)]
@@ -18,8 +24,9 @@ pub(crate) struct StateType {
     /// The [`VERSION`](StateMachine::VERSION) of this program.
     pub(crate) release: u8,
     pub(crate) describe: fn() -> NodeTypes,
-    /// Takes the [scheme](NodeTypes::digest_scheme) of its digests.
-    pub(crate) new_applier: fn(u64) -> Box<dyn Applier>,
+    pub(crate) open: fn(&Path) -> Opened,
+    pub(crate) restore: fn(&Path, u8, &mut dyn Read) -> Opened,
+    pub(crate) new_commands: fn() -> Box<dyn AppliedCommands>,
     /// Fails if no value of the command's type can be decoded.
     pub(crate) check_command_type: fn() -> Result<(), InvalidValue>,
     /// Decodes a command, and returns the first version that knows it. `None` if the bytes are no command.
@@ -36,7 +43,9 @@ impl StateType {
             is_durable: S::IS_DURABLE,
             release: S::VERSION,
             describe: NodeTypes::of::<S>,
-            new_applier: |scheme| Box::new(StateApplier::<S>::new(scheme)),
+            open: |directory| Ok(Box::new(S::open(directory)?)),
+            restore: |directory, version, from| Ok(Box::new(S::restore(directory, version, from)?)),
+            new_commands: || Box::new(CommandsOf::<S>::new()),
             check_command_type: codec::check_type::<S::Command>,
             version_of: |bytes| codec::decode_exact(bytes).ok().map(|command| S::version_of(&command)),
             pack_reply: |reply| Parcel::of_reply::<S>(&downcast(reply)),

@@ -13,6 +13,7 @@ use crate::replica::StateMachine;
 use crate::replica::api::node_port::NodePort;
 use crate::replica::apply::applier::Frozen;
 use crate::replica::apply::state_directory::OpenState;
+use crate::replica::apply::state_type::StateType;
 use crate::replica::service::request::Request;
 use crate::storage::Body;
 
@@ -49,11 +50,12 @@ fn describe(port: &NodePort, Frozen { last, head, body }: Frozen) -> Result<Back
 }
 
 /// Changes the state in the body of a backup.
-pub(super) fn edit_body<S: StateMachine>(body: &[u8], edit: impl FnOnce(&mut S)) -> io::Result<Body> {
+pub(super) fn edit_body<S: StateMachine>(mut body: &[u8], edit: impl FnOnce(&mut S)) -> io::Result<Body> {
     // A state in memory needs no directory.
-    let state = OpenState::<S>::restore(Path::new(""), body).map_err(io::Error::other)?;
+    let state =
+        OpenState::restore(StateType::of::<S>(), Path::new(""), &mut body).map_err(io::Error::other)?;
     let mut state = state.ok_or_else(|| io::Error::other("it has no state"))?;
 
-    state.amend(edit);
+    state.amend(|state| edit(state.downcast()));
     state.body(true).map_err(io::Error::other)
 }

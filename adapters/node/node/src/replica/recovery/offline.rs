@@ -16,7 +16,8 @@ use crate::backup::{
     check_not_interrupted, explain, write_state,
 };
 use crate::error::Error;
-use crate::replica::{CommandLog, CommandRef, StateMachine, log};
+use crate::replica::apply::state_type::StateType;
+use crate::replica::{CommandLog, CommandRef, StateError, StateMachine, log};
 use crate::start::directory;
 
 /// The services that have fixed members, and no log of commands.
@@ -101,14 +102,16 @@ pub(crate) fn read_state<S: StateMachine + Clone>(
     directories: &[PathBuf],
 ) -> Result<S, Error> {
     let Survivors { chosen, mut log, snapshot, .. } = read_survivors(application, directories)?;
-    let mut replay = || {
+    let state_type = StateType::of::<S>();
+    let mut replay = || -> Result<S, StateError> {
         // A state in memory needs no directory.
         let last = log.application().last_delivered().index;
-        let mut state = super::copy_survivor_state::<S>(&chosen, snapshot, last, Path::new(""))?;
+        let mut state = super::copy_survivor_state(state_type, &chosen, snapshot, last, Path::new(""))?;
         super::replay_log(&chosen, &mut log, None, &[], &mut |entry| {
-            entry.steps().try_for_each(|step| state.apply(step).map(drop))
+            let commands = &mut *(state_type.new_commands)();
+            entry.steps().try_for_each(|step| state.apply(step, commands).map(drop))
         })?;
-        state.commit().cloned()
+        Ok(state.commit()?.downcast::<S>().clone())
     };
     replay().map_err(Error::setup_from)
 }
