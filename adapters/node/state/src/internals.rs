@@ -4,7 +4,11 @@ use std::error::Error as StdError;
 
 /// The name of a type without its module and its parameters.
 pub fn short_name<T: ?Sized>() -> &'static str {
-    let path = std::any::type_name::<T>().split('<').next().unwrap_or_default();
+    shorten(std::any::type_name::<T>())
+}
+
+fn shorten(name: &str) -> &str {
+    let path = name.split('<').next().unwrap_or_default();
     path.rsplit("::").next().unwrap_or(path)
 }
 

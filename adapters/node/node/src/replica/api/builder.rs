@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 use super::launch::{ReplicaLaunch, ReplicaSettings};
 use super::query::{self, Query};
 use crate::error::Error;
+use crate::event_loop::Runtime;
 use crate::limits::Limits;
 use crate::replica::service::ClientAccess;
 use crate::replica::{Replica, ReplicaRuntime, StateMachine};
@@ -95,12 +96,7 @@ impl<N: ReplicaKind> Builder<N> {
     where
         Q: Query<N::State, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned,
     {
-        let earlier = self.replica().queries.insert(Q::name(), query::handle::<N::State, Q>);
-        assert!(
-            earlier.is_none(),
-            "two queries have the name {}: implement `Query::name` for one",
-            Q::name()
-        );
+        self.replica().add_query(Q::name(), query::handle::<N::State, Q>);
         self.serve_clients()
     }
 
@@ -173,7 +169,7 @@ impl<N: ReplicaKind> Builder<N> {
     /// valid.
     pub fn init(mut self) -> Result<Self, Error> {
         let replica: &mut ReplicaSettings = self.own.borrow_mut();
-        replica.init::<N::Runtime>(&mut self.settings)?;
+        replica.init(&mut self.settings, N::Runtime::bind, N::Runtime::seed())?;
         Ok(self)
     }
 
@@ -183,7 +179,7 @@ impl<N: ReplicaKind> Builder<N> {
     /// The port is in use, or a certificate or a setting is not valid.
     pub fn check(&self) -> Result<(), Error> {
         let replica: &ReplicaSettings = self.own.borrow();
-        replica.check_start::<N::Runtime>(&self.settings)
+        replica.check_start(&self.settings, N::Runtime::bind)
     }
 
     fn replica(&mut self) -> &mut ReplicaSettings {

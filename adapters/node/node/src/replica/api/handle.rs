@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::{Arc, Mutex};
 
-use quorate::cluster::{Leadership, NodeState, Operation, Role};
+use quorate::cluster::{Leadership, Operation, Role};
 use quorate::{CommandIndex, NodeId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -143,7 +143,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// The members and their leader, as this node sees them.
     #[must_use]
     pub fn status(&self) -> Status {
-        self.port.report(|report| report.status.clone())
+        self.port.status()
     }
 
     /// The status now, and after each change. A slow receiver gets the latest one.
@@ -158,22 +158,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// # Errors
     /// The node has stopped.
     pub async fn ready(&self) -> Result<(), Error> {
-        let is_active = |status: &Status| {
-            let this_member = status.members.iter().find(|member| Some(member.id) == status.id);
-            this_member.is_some_and(|member| member.state == NodeState::Active)
-        };
-
-        // Bounded by the life of the node. A node that runs on an old copy of its data may first look active,
-        // and then have to join under a new ID.
-        loop {
-            // Until a restarted node serves, its status may show the members from before the restart.
-            self.port.until_serving().await?;
-            self.port.status_where(is_active).await?;
-            match self.read(|_| ()).await {
-                Err(_) if self.port.node.stop_reason().is_none() => self.port.pause().await,
-                result => return result,
-            }
-        }
+        self.port.ready().await
     }
 
     /// Returns the verdict of this node, which `quorate status` and the status page show too. A problem of
@@ -189,9 +174,9 @@ impl<S: StateMachine> ReplicaHandle<S> {
     /// The same for a service, which updates its problem in `check_service` once the replica has caught up.
     pub(crate) async fn health_after(
         &self,
-        check_service: impl Future<Output = ()>,
+        check_service: impl Future<Output = ()> + Send,
     ) -> Result<Verdict, Error> {
-        self.port.health(check_service).await
+        self.port.health(Box::pin(check_service)).await
     }
 
     /// Activates the [version](quorate::State::VERSION) of this release, and returns when this node has run
@@ -252,7 +237,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
 
     /// Waits until the node has stopped and has closed its state. Returns why.
     pub async fn closed(&self) -> Error {
-        self.port.node.stopped().await.into()
+        self.port.stopped().await
     }
 
     pub(crate) async fn shutdown(&self) -> Result<(), Error> {

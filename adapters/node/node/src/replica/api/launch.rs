@@ -65,6 +65,9 @@ pub struct ReplicaSettings {
     pub(crate) http: Option<String>,
 }
 
+/// [`Runtime::bind`] of some runtime.
+type Bind = fn(&str) -> std::io::Result<Option<std::net::TcpListener>>;
+
 /// A runtime that runs replicas, their clients, and the services on them.
 ///
 /// Implement both methods as `launch.run::<Self>()`. They have no default, to save compile time: `run`
@@ -135,13 +138,18 @@ impl ReplicaSettings {
         }
     }
 
+    pub(crate) fn add_query(&mut self, name: &'static str, handler: Handler) {
+        let earlier = self.queries.insert(name, handler);
+        assert!(earlier.is_none(), "two queries have the name {name}: implement `Query::name` for one");
+    }
+
     /// Makes the node the only member of a new cluster.
-    pub(crate) fn init<R: Runtime>(&self, settings: &mut Settings) -> Result<(), Error> {
-        self.check_start::<R>(settings)?;
+    pub(crate) fn init(&self, settings: &mut Settings, bind: Bind, seed: u64) -> Result<(), Error> {
+        self.check_start(settings, bind)?;
         claim_directory(&settings.directory, &settings.application())?;
         plan::check_absent(&settings.directory)?;
 
-        let identity = self.first_identity(settings, R::seed());
+        let identity = self.first_identity(settings, seed);
         match &mut settings.storage {
             Some(storage) => storage.init(identity)?,
             None => open_disk(settings)?.init(identity)?,
@@ -151,7 +159,7 @@ impl ReplicaSettings {
 
     /// Checks the settings, the certificates and the port before a cluster is bootstrapped. Bootstrapping
     /// fills the directory, so a second attempt with corrected settings would be refused.
-    pub(crate) fn check_start<R: Runtime>(&self, settings: &Settings) -> Result<(), Error> {
+    pub(crate) fn check_start(&self, settings: &Settings, bind: Bind) -> Result<(), Error> {
         self.check(settings)?;
         #[cfg(feature = "tls")]
         settings.open_tls(Purpose::NodeWithClients)?;
@@ -160,7 +168,7 @@ impl ReplicaSettings {
         }
 
         let address = settings.listen_address();
-        match R::bind(address) {
+        match bind(address) {
             Err(source) if source.kind() == ErrorKind::AddrInUse => {
                 Err(StartError::Listen { address: address.into(), source }.into())
             }

@@ -9,7 +9,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_channel::oneshot;
-use futures_util::future::{Either, select};
+use futures_util::future::{BoxFuture, Either, select};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use quorate::exactly_once::sequencer::{Fence, LockCall};
@@ -192,51 +192,54 @@ impl Access {
 
     /// Spawns a task that acquires and renews the lock, and waits for the result of the acquisition. Returns
     /// `None` if the request is denied, as when the lock is held and `if_held` is `GiveUp`.
-    async fn acquire(
-        self: &Arc<Self>,
-        name: &str,
+    fn acquire<'a>(
+        self: &'a Arc<Self>,
+        name: &'a str,
         ttl: Duration,
         max_holders: NonZeroU32,
         if_held: IfHeld,
-    ) -> Result<Option<LockGuard>, Error> {
-        let name = Name::new(name).ok_or_else(|| refused("the name of a lock has at most 128 bytes"))?;
-        let ttl = Ttl::new(ttl).ok_or_else(|| refused("a lease lasts between a millisecond and a day"))?;
+    ) -> BoxFuture<'a, Result<Option<LockGuard>, Error>> {
+        Box::pin(async move {
+            let name = Name::new(name).ok_or_else(|| refused("the name of a lock has at most 128 bytes"))?;
+            let ttl =
+                Ttl::new(ttl).ok_or_else(|| refused("a lease lasts between a millisecond and a day"))?;
 
-        let holder_id = self.new_holder();
-        let open_call = LockCall {
-            holder: holder_id,
-            action: Action::Open(holder_id, ttl),
-            name: name.clone(),
-            max_holders,
-            cluster: None,
-            token: None,
-            timeout: (if_held == IfHeld::Wait).then_some(self.timeout / 2),
-            is_of_client: false,
-        };
+            let holder_id = self.new_holder();
+            let open_call = LockCall {
+                holder: holder_id,
+                action: Action::Open(holder_id, ttl),
+                name: name.clone(),
+                max_holders,
+                cluster: None,
+                token: None,
+                timeout: (if_held == IfHeld::Wait).then_some(self.timeout / 2),
+                is_of_client: false,
+            };
 
-        let holder = LeaseHolder::new(self.tasks.now(), holder_id, ttl, self.timeout);
-        let status = Arc::new(Monitor::new(Some(holder.status())));
-        let (release, release_receiver) = oneshot::channel();
-        let origin = Arc::<Origin>::default();
-        let publisher = Publisher(Arc::clone(&status));
-        self.tasks.spawn(Box::pin(Arc::clone(self).hold(
-            holder,
-            open_call,
-            Arc::clone(&origin),
-            publisher,
-            release_receiver,
-        )));
-        let request = LockRequest { access: Arc::clone(self), status, origin, release: Some(release) };
+            let holder = LeaseHolder::new(self.tasks.now(), holder_id, ttl, self.timeout);
+            let status = Arc::new(Monitor::new(Some(holder.status())));
+            let (release, release_receiver) = oneshot::channel();
+            let origin = Arc::<Origin>::default();
+            let publisher = Publisher(Arc::clone(&status));
+            self.tasks.spawn(Box::pin(Arc::clone(self).hold(
+                holder,
+                open_call,
+                Arc::clone(&origin),
+                publisher,
+                release_receiver,
+            )));
+            let request = LockRequest { access: Arc::clone(self), status, origin, release: Some(release) };
 
-        match request.until(|status| status != Status::Pending).await {
-            Some(Status::Held { token, .. }) if !request.remaining().is_zero() => {
-                let cluster = *request.origin.cluster.get().expect("a cluster has opened the session");
-                Ok(Some(LockGuard { request, fence: Fence { cluster, holder: holder_id, name, token } }))
+            match request.until(|status| status != Status::Pending).await {
+                Some(Status::Held { token, .. }) if !request.remaining().is_zero() => {
+                    let cluster = *request.origin.cluster.get().expect("a cluster has opened the session");
+                    Ok(Some(LockGuard { request, fence: Fence { cluster, holder: holder_id, name, token } }))
+                }
+                Some(status) if status.reason() == Some(Reason::Denied) => Ok(None),
+                Some(_) => Err(request.lost().await),
+                None => Err(self.port.closed().await),
             }
-            Some(status) if status.reason() == Some(Reason::Denied) => Ok(None),
-            Some(_) => Err(request.lost().await),
-            None => Err(self.port.closed().await),
-        }
+        })
     }
 
     /// Runs a lease holder until it has finished: sends its calls, passes it the answers, and publishes its

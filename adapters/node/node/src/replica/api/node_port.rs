@@ -1,11 +1,15 @@
 //! Passes the requests of a handle to the node in the same process.
+//!
+//! The future of an `async fn` is compiled again in each program that awaits it. So only commands and reads
+//! have such futures, and rarer requests return boxed ones.
 
+use std::future::ready;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
-use quorate::cluster::Operation;
+use futures_util::future::{BoxFuture, Either, select};
+use quorate::cluster::{NodeState, Operation};
 use quorate::exactly_once::sequencer::Encoded;
 
 use super::updates::{Latest, Published};
@@ -59,24 +63,24 @@ impl NodePort {
         let (reply, result) = reply();
         let request = make_request(reply);
         let is_write = request.is_write();
-        if !self.send(request) {
-            return Err(if self.node.0.inbox.is_closed() {
-                self.stopped().await
-            } else {
-                Error::overloaded()
-            });
+        if let Err(refusal) = self.send(request) {
+            return Err(refusal.await);
         }
-
-        // The node has dropped the request without an answer. A write may still have taken effect.
-        result.await.unwrap_or_else(|_| {
-            let error = Error::from(self.node.stop_reason().unwrap_or(StopReason::NotMember));
-            Err(if is_write { error.in_doubt() } else { error })
-        })
+        result.await.unwrap_or_else(|_| Err(self.unanswered(is_write)))
     }
 
-    /// Returns false if the inbox of the node is full or closed.
-    fn send(&self, request: Request) -> bool {
-        self.node.0.inbox.try_request(request).is_ok()
+    /// Queues a request. If the inbox of the node is full or closed, returns the future of the error.
+    fn send(&self, request: Request) -> Result<(), BoxFuture<'_, Error>> {
+        let inbox = &self.node.0.inbox;
+        let refusal =
+            |_| if inbox.is_closed() { self.stopped() } else { Box::pin(ready(Error::overloaded())) };
+        inbox.try_request(request).map_err(refusal)
+    }
+
+    /// The error for a request that the node has dropped. A write may still have taken effect.
+    fn unanswered(&self, is_write: bool) -> Error {
+        let error = Error::from(self.node.stop_reason().unwrap_or(StopReason::NotMember));
+        if is_write { error.in_doubt() } else { error }
     }
 
     /// Calls a function with the state. `request` selects the kind of read: linearizable or local.
@@ -103,49 +107,81 @@ impl NodePort {
         if command.version <= 1 {
             return self.ask(|reply| Request::Command(command, reply)).await;
         }
-        // The future of an upgrade is large and rarely needed. Boxing it keeps the future of an ordinary
-        // command small.
-        Box::pin(self.command_with_upgrade(command)).await
+        self.command_with_upgrade(command).await
     }
 
     /// Sends a command that needs a version above 1. If the cluster refuses the command as outdated,
     /// activates that version, and sends the command again.
-    async fn command_with_upgrade(&self, command: Encoded) -> Result<Executed, Error> {
-        let version = command.version;
-        let deadline = self.node.now().after(self.shared.timeout.saturating_mul(2));
-        match self.ask(|reply| Request::Command(command.clone(), reply)).await {
-            Err(error) if error.kind() == ErrorKind::Outdated => {}
-            result => return result,
-        }
-        // The command has had no effect so far. Its error is therefore not marked as in doubt, even if the
-        // outcome of the upgrade is unknown.
-        let refused = |error: Error| error.certain().context(format!("the command needs version {version}"));
-        let upgrade = async {
-            self.operate(Operation::Upgrade(version)).await?;
-            self.status_where(|status| status.version >= version).await
-        };
-        let tasks = self.node.tasks();
-        tasks.until(deadline, upgrade).await.unwrap_or_else(|| Err(self.unavailable())).map_err(refused)?;
-        let result = tasks.until(deadline, self.ask(|reply| Request::Command(command, reply))).await;
-        result.unwrap_or_else(|| Err(self.unavailable().in_doubt()))
+    fn command_with_upgrade(&self, command: Encoded) -> BoxFuture<'_, Result<Executed, Error>> {
+        Box::pin(async move {
+            let version = command.version;
+            let deadline = self.node.now().after(self.shared.timeout.saturating_mul(2));
+            match self.ask(|reply| Request::Command(command.clone(), reply)).await {
+                Err(error) if error.kind() == ErrorKind::Outdated => {}
+                result => return result,
+            }
+            // The command has had no effect so far. Its error is therefore not marked as in doubt, even if
+            // the outcome of the upgrade is unknown.
+            let refused =
+                |error: Error| error.certain().context(format!("the command needs version {version}"));
+            let upgrade = async {
+                self.operate(Operation::Upgrade(version)).await?;
+                self.status_where(|status| status.version >= version).await
+            };
+            let tasks = self.node.tasks();
+            tasks
+                .until(deadline, upgrade)
+                .await
+                .unwrap_or_else(|| Err(self.unavailable()))
+                .map_err(refused)?;
+            let result = tasks.until(deadline, self.ask(|reply| Request::Command(command, reply))).await;
+            result.unwrap_or_else(|| Err(self.unavailable().in_doubt()))
+        })
+    }
+
+    /// See `ReplicaHandle::ready`.
+    pub(crate) fn ready(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let is_active = |status: &Status| {
+                let this_member = status.members.iter().find(|member| Some(member.id) == status.id);
+                this_member.is_some_and(|member| member.state == NodeState::Active)
+            };
+
+            // Bounded by the life of the node. A node that runs on an old copy of its data may first look
+            // active, and then have to join under a new ID.
+            loop {
+                // Until a restarted node serves, its status may show the members from before the restart.
+                self.until_serving().await?;
+                self.status_where(is_active).await?;
+                match self.catch_up().await {
+                    Err(_) if self.node.stop_reason().is_none() => self.pause().await,
+                    result => return result,
+                }
+            }
+        })
     }
 
     /// See `ReplicaHandle::health_after`.
-    pub(crate) async fn health(&self, check_service: impl Future<Output = ()>) -> Result<Verdict, Error> {
-        let read = self.probe().await;
-        match read {
-            Ok(()) => check_service.await,
-            Err(error) if self.node.stop_reason().is_some() => return Err(error),
-            Err(_) => {}
-        }
+    pub(crate) fn health<'a>(
+        &'a self,
+        check_service: BoxFuture<'a, ()>,
+    ) -> BoxFuture<'a, Result<Verdict, Error>> {
+        Box::pin(async move {
+            let read = self.probe().await;
+            match read {
+                Ok(()) => check_service.await,
+                Err(error) if self.node.stop_reason().is_some() => return Err(error),
+                Err(_) => {}
+            }
 
-        let verdict = self.judge(&read);
-        let has_service_problem = lock(&self.published.service_problem).is_some();
-        let defect = self.report(|report| report.defect.as_ref().map(Error::kind));
-        match defect.or(read.err().map(|error| error.kind())) {
-            None if verdict.is_ready() && !has_service_problem => Ok(verdict),
-            kind => Err(Error::new(kind.unwrap_or(ErrorKind::Unavailable), verdict.to_string())),
-        }
+            let verdict = self.judge(&read);
+            let has_service_problem = lock(&self.published.service_problem).is_some();
+            let defect = self.report(|report| report.defect.as_ref().map(Error::kind));
+            match defect.or(read.err().map(|error| error.kind())) {
+                None if verdict.is_ready() && !has_service_problem => Ok(verdict),
+                kind => Err(Error::new(kind.unwrap_or(ErrorKind::Unavailable), verdict.to_string())),
+            }
+        })
     }
 
     /// Judges this node, within [`READ_TIMEOUT`].
@@ -185,41 +221,45 @@ impl NodePort {
     }
 
     /// See `ReplicaHandle::finish_upgrade`.
-    pub(crate) async fn finish_upgrade(&self) -> Result<(), Error> {
-        let version = self.shared.version;
-        let status = self.report(|report| report.status.clone());
-        if status.version >= version && status.members.iter().any(|member| member.version > version) {
-            return Err(Error::new(
-                ErrorKind::Outdated,
-                "other members run a later release: upgrade this node first",
-            ));
-        } else if status.version < version {
-            // A member that was down when the call began prevents the upgrade.
-            self.node.tasks().sleep(UPGRADE_DELAY).await;
-            self.operate(Operation::Upgrade(version)).await?;
-        }
-        let migrated = async {
-            while self.read(Request::Read, |seen| seen.journal.version()).await? < version {
-                self.pause().await;
+    pub(crate) fn finish_upgrade(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let version = self.shared.version;
+            let status = self.status();
+            if status.version >= version && status.members.iter().any(|member| member.version > version) {
+                return Err(Error::new(
+                    ErrorKind::Outdated,
+                    "other members run a later release: upgrade this node first",
+                ));
+            } else if status.version < version {
+                // A member that was down when the call began prevents the upgrade.
+                self.node.tasks().sleep(UPGRADE_DELAY).await;
+                self.operate(Operation::Upgrade(version)).await?;
             }
-            Ok(())
-        };
-        self.within_timeout(migrated).await.map_err(Error::in_doubt)
+            let migrated = async {
+                while self.read(Request::Read, |seen| seen.journal.version()).await? < version {
+                    self.pause().await;
+                }
+                Ok(())
+            };
+            self.within_timeout(migrated).await.map_err(Error::in_doubt)
+        })
     }
 
-    pub(crate) async fn stopped(&self) -> Error {
-        self.node.stopped().await.into()
+    pub(crate) fn stopped(&self) -> BoxFuture<'_, Error> {
+        Box::pin(async move { self.node.stopped().await.into() })
     }
 
     /// Runs an administrative operation. If the operation has failed without effect because the node is
     /// stopping, returns the reason for the stop.
-    pub(crate) async fn operate(&self, operation: Operation) -> Result<(), Error> {
-        match self.node.operate(operation).await.map_err(Error::from) {
-            Err(error) if self.node.0.inbox.is_closed() && !error.may_have_taken_effect() => {
-                Err(self.stopped().await)
+    pub(crate) fn operate(&self, operation: Operation) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            match self.node.operate(operation).await.map_err(Error::from) {
+                Err(error) if self.node.0.inbox.is_closed() && !error.may_have_taken_effect() => {
+                    Err(self.stopped().await)
+                }
+                result => result,
             }
-            result => result,
-        }
+        })
     }
 
     /// Waits for a status that satisfies `is_awaited`. Fails if the node stops first.
@@ -234,12 +274,16 @@ impl NodePort {
     }
 
     /// Waits until the node can serve, or has stopped.
-    pub(crate) async fn until_serving(&self) -> Result<(), Error> {
+    async fn until_serving(&self) -> Result<(), Error> {
         let readiness = |latest: &mut Latest| {
             let is_settled = latest.has_ended || latest.report.can_serve;
             is_settled.then_some(!latest.has_ended)
         };
         if self.published.latest.until(readiness).await { Ok(()) } else { Err(self.stopped().await) }
+    }
+
+    pub(crate) fn status(&self) -> Status {
+        self.report(|report| report.status.clone())
     }
 
     pub(crate) fn report<T>(&self, read: impl FnOnce(&Report) -> T) -> T {
@@ -261,7 +305,9 @@ impl NodePort {
     }
 
     /// Waits before a request is repeated.
-    pub(crate) async fn pause(&self) {
-        self.node.tasks().sleep((self.shared.timeout / 50).min(MAX_PAUSE)).await;
+    pub(crate) fn pause(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.node.tasks().sleep((self.shared.timeout / 50).min(MAX_PAUSE)).await;
+        })
     }
 }

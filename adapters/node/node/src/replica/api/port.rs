@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, TryFutureExt};
 use quorate::exactly_once::sequencer::LockCall;
 use quorate::{ClusterId, CommandIndex};
 
@@ -100,15 +101,19 @@ impl Port {
 impl RemotePort {
     /// Sends a call, and waits for its answer.
     pub(crate) async fn call(&self, call: Call) -> Result<Answer, Error> {
-        let inbox = &self.driver.inbox;
         let (reply, result) = reply();
-
-        // The wait for space is rare. Its future is boxed, so that it does not enlarge that of each command.
-        let sent = inbox.try_request(RemoteRequest(call, reply));
-        if let Err(waiting) = sent.map_err(|request| inbox.request(request).boxed()) {
-            waiting.await.map_err(|_| Error::client_stopped())?;
+        if let Err(waiting) = self.send(RemoteRequest(call, reply)) {
+            waiting.await?;
         }
         result.await.unwrap_or_else(|_| Err(Error::client_stopped().in_doubt()))
+    }
+
+    /// Queues a request, or returns a future that waits for space. That wait is rare. Its future is boxed, so
+    /// that it does not enlarge that of each command.
+    fn send(&self, request: RemoteRequest) -> Result<(), BoxFuture<'_, Result<(), Error>>> {
+        let inbox = &self.driver.inbox;
+        let wait = |request| inbox.request(request).map_err(|_| Error::client_stopped()).boxed();
+        inbox.try_request(request).map_err(wait)
     }
 }
 
