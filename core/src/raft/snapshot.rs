@@ -273,7 +273,7 @@ impl<C: Command, S: Space, A: SnapshotState> Raft<C, S, A> {
         self.stage_checkpoint();
 
         // The snapshot may name other voters, which the node learns only when the application has loaded it.
-        // And a vote that is not sent yet may be for a log that the snapshot has overtaken.
+        // The node must also drop an unsent vote, because its log may now be newer than the candidate's.
         // Rule raft.members.installed: A node that installs a snapshot withdraws from an election.
         if self.leader().is_none() {
             self.become_follower(self.term, None);
