@@ -31,6 +31,9 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// The limit for look-ups in progress, for the IP addresses of one name, and for the nodes whose errors are
 /// kept.
 const MAX_ADDRESSES: usize = 16;
+/// The requests that are encoded before any of them is sent. The cluster then works on these while the client
+/// encodes the next ones. Without a limit, all callers would move in one batch, and each side would idle.
+const MAX_TURN_REQUESTS: usize = 64;
 
 /// The state machine that an [`EventLoop`](crate::EventLoop) runs for a client.
 pub struct Remote {
@@ -287,7 +290,7 @@ impl Drivable for Remote {
     }
 
     fn capacity(&self) -> usize {
-        usize::MAX
+        MAX_TURN_REQUESTS
     }
 
     fn request(&mut self, RemoteRequest(mut call, reply): RemoteRequest) {
