@@ -203,18 +203,19 @@ struct Part<'de> {
 
 impl<'de> Probe<'de> {
     /// Advances to the next part on the path, or stops at its end.
-    fn enter(
-        self,
-        id: Option<&'static str>,
-        kind: &'static str,
-        parts: &[impl AsRef<str>],
-    ) -> Result<Part<'de>, Stop> {
+    fn enter(self, id: Option<&'static str>, kind: &'static str, parts: &[&str]) -> Result<Part<'de>, Stop> {
         let Some(&target) = self.path.get(self.depth) else {
-            let parts = parts.iter().map(|name| plain(name.as_ref())).collect();
+            let parts = parts.iter().map(|name| plain(name)).collect();
             return Err(Stop::Found(Found { id, kind, is_converted: self.is_converted, parts }));
         };
         let probe = Self { depth: self.depth + 1, declared: "", is_converted: false, ..self };
         Ok(Part { probe, target, passed: 0, name: None })
+    }
+
+    /// The parts of a tuple are named by their positions.
+    fn enter_tuple(self, id: Option<&'static str>, len: usize) -> Result<Part<'de>, Stop> {
+        let positions = Vec::from_iter((0..len).map(|at| at.to_string()));
+        self.enter(id, "struct", &Vec::from_iter(positions.iter().map(String::as_str)))
     }
 
     /// Stops at a type whose parts need no probe.
@@ -248,7 +249,7 @@ impl<'de> Probe<'de> {
 
     /// A derived visitor also takes the field as a sequence, which shows its declared type.
     fn newtype<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Stop> {
-        if type_name::<V>().contains("::__Visitor") {
+        if is_derived(type_name::<V>()) {
             return visitor.visit_seq(Part { probe: self, target: 0, passed: 0, name: None });
         }
         visitor.visit_newtype_struct(self)
@@ -260,7 +261,7 @@ impl<'de> Probe<'de> {
         len: usize,
         visitor: V,
     ) -> Result<V::Value, Stop> {
-        visitor.visit_seq(self.enter(id, "struct", &Vec::from_iter((0..len).map(|at| at.to_string())))?)
+        visitor.visit_seq(self.enter_tuple(id, len)?)
     }
 
     fn fields<V: Visitor<'de>>(
@@ -284,6 +285,14 @@ impl<'de> Probe<'de> {
 }
 
 impl<'de> Part<'de> {
+    /// Moves past an element that precedes the target. Returns its path, and the sample to decode it from.
+    fn pass_element(&mut self) -> (Vec<usize>, &'de [u8]) {
+        let element = self.probe.path_to(self.probe.depth - 1, self.passed);
+        let bytes = self.probe.samples.get(&element).map_or(&[0; SAMPLE_BYTES], |(_, bytes)| bytes);
+        self.passed += 1;
+        (element, bytes)
+    }
+
     /// Selects a field or a variant by its name.
     fn select<T: DeserializeSeed<'de>>(&self, seed: T) -> Result<T::Value, Stop> {
         let identifier = seed.deserialize(StrDeserializer::<Stop>::new(self.name.unwrap_or_default()))?;
@@ -298,6 +307,10 @@ impl<'de> Part<'de> {
 
 fn id<'de, V: Visitor<'de>>() -> Option<&'static str> {
     Some(type_name::<(V, V::Value)>())
+}
+
+fn is_derived(visitor: &str) -> bool {
+    visitor.contains("::__Visitor")
 }
 
 const fn leaf(kind: &'static str) -> Stop {
@@ -395,9 +408,7 @@ impl<'de> de::SeqAccess<'de> for Part<'de> {
         if self.passed == self.target {
             return self.probe.deserialize(seed).map(Some);
         }
-        let element = self.probe.path_to(self.probe.depth - 1, self.passed);
-        let bytes = self.probe.samples.get(&element).map_or(&[0; SAMPLE_BYTES], |(_, bytes)| bytes);
-        self.passed += 1;
+        let (element, bytes) = self.pass_element();
         seed.deserialize(&mut postcard::Deserializer::from_bytes(bytes))
             .map(Some)
             .or(Err(Stop::Refused(element)))
