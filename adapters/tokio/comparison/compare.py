@@ -133,7 +133,7 @@ def compare(case, seconds, count):
     with contextlib.ExitStack() as stack:
         clusters = [stack.enter_context(Cluster()).start(name, case) for name in PROGRAMS]
         for cluster in clusters:
-            cluster.measure(Case("put", 64, 256), 1)  # warms up
+            cluster.measure(Case("put", 64, case.value_bytes or 256), 1)  # warms up
 
         rounds, shares = [], []
         for number in range(count):
@@ -198,6 +198,7 @@ def draw(rows, path):
     axes.set(xlabel="throughput (writes a second)", ylabel="latency (ms)")
     axes.xaxis.set_major_formatter("{x:,.0f}")
     axes.yaxis.set_major_formatter("{x:g}")
+    axes.margins(0.1)
     axes.grid(alpha=0.3)
     axes.legend()
     figure.savefig(path, metadata={"Creator": None, "Date": None} if path.suffix == ".svg" else None)
