@@ -37,6 +37,8 @@ class Store:
         # The reply to each write, by its number.
         self.acknowledged = {}
         self.has_served = set()
+        # Enlarges each write.
+        self.padding = ""
 
     def start(self, node):
         node.execute(*self.command(node))
@@ -50,9 +52,9 @@ class Store:
                 self.has_served.add(process)
             time.sleep(PAUSE)
 
-    def write_next(self, node, padding=""):
+    def write_next(self, node):
         number = next(self.numbers)
-        if reply := self.write(node, number, padding):
+        if reply := self.write(node, number, self.padding):
             self.acknowledged[number] = reply
         return reply
 

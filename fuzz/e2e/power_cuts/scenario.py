@@ -135,10 +135,17 @@ class Scenario:
         node = self.random.choice(self.nodes)
         segments = lambda: sorted(node.data.glob("*.log"))
         is_long = lambda: sum(segment.stat().st_size for segment in segments()[:-1]) > MIN_LOG_BYTES
+        self.program.padding = "x" * 500_000
         for _ in range(200):
-            until(lambda: self.program.write_next(node, "x" * 500_000))
+            until(lambda: self.program.write_next(node))
             if is_long():
                 break
+
+        # The segments for such writes are only allocated, so each sync has to update their metadata too.
+        self.cut("load", is_total=True)
+        self.program.padding = ""
+        self.verify()
+
         # The node would give up an unfinished segment, and then have so much space that it keeps its log.
         until(lambda: not any(node.data.glob("*zeros-*")))
         oldest = segments()[0]
