@@ -31,9 +31,9 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
 /// The limit for look-ups in progress, for the IP addresses of one name, and for the nodes whose errors are
 /// kept.
 const MAX_ADDRESSES: usize = 16;
-/// The requests that are encoded before any of them is sent. The cluster then works on these while the client
-/// encodes the next ones. Without a limit, all callers would move in one batch, and each side would idle.
-const MAX_TURN_REQUESTS: usize = 64;
+/// The requests that one step encodes and sends. The cluster works on these while the client encodes the next
+/// ones. Without a limit, all callers would move in one batch, and each side would wait for the other.
+const STEP_REQUESTS: usize = 64;
 
 /// The state machine that an [`EventLoop`](crate::EventLoop) runs for a client.
 pub struct Remote {
@@ -290,7 +290,7 @@ impl Drivable for Remote {
     }
 
     fn capacity(&self) -> usize {
-        MAX_TURN_REQUESTS
+        usize::MAX
     }
 
     fn request(&mut self, RemoteRequest(mut call, reply): RemoteRequest) {
@@ -456,7 +456,10 @@ impl Drivable for Remote {
             }
         }
 
-        while let Some(action) = self.session.poll(self.now) {
+        let mut sent_count = 0;
+        while sent_count < STEP_REQUESTS
+            && let Some(action) = self.session.poll(self.now)
+        {
             match action {
                 exactly_once::Action::Connect(node) => self.look_up(node),
                 exactly_once::Action::Disconnect => {
@@ -467,11 +470,12 @@ impl Drivable for Remote {
                     if let Some(connection) = &mut self.connection {
                         connection.send(&request);
                     }
+                    sent_count += 1;
                 }
                 exactly_once::Action::Complete(number, result) => self.complete(number, result),
             }
         }
-        false
+        sent_count == STEP_REQUESTS
     }
 
     fn unsent(&mut self, id: ConnectionId) -> &[u8] {
