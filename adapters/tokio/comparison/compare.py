@@ -4,12 +4,15 @@
 Each has three processes on loopback that sync their logs to disk, and the load runs in the leader's process.
 Each case gets new clusters, in which both libraries take a snapshot after the same number of commands.
 
-A case is put or get (linearizable), the operations in flight, and the bytes of a value. It may end with:
+A case is put or get (linearizable), the operations in flight, and the bytes of a value, as in put:256:256.
+It may end with:
   :far     all messages between nodes are delayed by 1 ms, and quorate alone uses TLS
   :client  the load on quorate comes from a Client in a fourth process; the others have no client
 
 Figures are medians of the rounds. The ratio is quorate's rate divided by openraft's, with its lowest and
 highest round. The floor only sends, syncs and applies. Its rate is also given as a multiple of openraft's.
+
+Two or more cases of the form put:IN_FLIGHT:256 also give a picture, which needs matplotlib.
 """
 
 import argparse
@@ -54,14 +57,19 @@ class Case(typing.NamedTuple):
     def parse(cls, text):
         if not (match := re.fullmatch(r"(put|get):([1-9]\d*):(\d+)(?::(far|client))?", text)):
             raise argparse.ArgumentTypeError("write put:IN_FLIGHT:BYTES or get:IN_FLIGHT:0; see --help")
-        return cls(match[1], int(match[2]), int(match[3]), match[4] or "")
+
+        case = cls(match[1], int(match[2]), int(match[3]), match[4] or "")
+        if case.value_bytes > 1_000_000 or case.in_flight > 4096:
+            raise argparse.ArgumentTypeError("use at most 4096 in flight, and values of 1000000 bytes")
+        return case
 
     def __str__(self):
         return ":".join(map(str, self)).removesuffix(":")
 
 
 def build():
-    subprocess.run(["cargo", "build", "--release", "--locked", "--target-dir", TARGET], cwd=CRATE, check=True)
+    if subprocess.call(["cargo", "build", "--release", "--locked", "--target-dir", TARGET], cwd=CRATE):
+        sys.exit("the programs cannot be built: see cargo's messages above")
 
 
 def free_addresses(count):
@@ -207,10 +215,12 @@ def draw(rows, path):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument("cases", nargs="*", type=Case.parse, metavar="CASE", help="such as put:256:256")
+    parser.add_argument("cases", nargs="*", type=Case.parse, metavar="CASE", help="default: twelve cases")
     parser.add_argument("--seconds", type=int, default=2, help="length of a load (default: 2)")
     parser.add_argument("--rounds", type=int, default=5, help="loads for each case and library (default: 5)")
-    parser.add_argument("--picture", type=pathlib.Path, default=TARGET / "latency.svg", metavar="FILE")
+    parser.add_argument(
+        "--picture", type=pathlib.Path, default=TARGET / "latency.svg", metavar="FILE", help="SVG or PNG"
+    )
     parser.add_argument("-o", "--output", choices=["table", "json"], default="table")
     options = parser.parse_args()
     if min(options.seconds, options.rounds) < 1:
