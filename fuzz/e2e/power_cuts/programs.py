@@ -238,9 +238,8 @@ class Transfers:
 
     def acknowledged(self, process):
         """The number of committed transfers from each account."""
-        return collections.Counter(
-            turn % 10 for turn, line in enumerate(process.output().splitlines()) if line == "committed"
-        )
+        outcomes = [line for line in process.output().splitlines() if not line.startswith("quorate audit:")]
+        return collections.Counter(turn % 10 for turn, line in enumerate(outcomes) if line == "committed")
 
     def serves(self, node):
         return bool(self.acknowledged(node.process))
