@@ -80,6 +80,8 @@ class Scenario:
         self.cuts = []
         # The first identity of each node.
         self.identities = {}
+        # The IDs under which a node has run.
+        self.stored_ids = set()
         # The nodes that have received a snapshot since they were verified.
         self.copied = set()
 
@@ -259,8 +261,16 @@ class Scenario:
     def expect_no_healing(self):
         """Peers would hide the loss of a node that heals."""
         for node in self.nodes:
+            self.stored_ids.update(re.findall(r"started as a member node=n(\d+)", node.process.output()))
+
+        for node in self.nodes:
             assert node.process.poll() in (None, 0), f"{node} has ended"
-            assert "Q401" not in node.process.output(), f"{node} reports that it has lost data"
+            for report in re.findall(".*Q401", node.process.output()):
+                # A node that is cut off before it has stored its first ID asks for another one. It has lost
+                # nothing, but its peers cannot know that.
+                peer = re.search(r"node (\d+) has lost data", report)
+                assert peer and peer[1] not in self.stored_ids, f"{node} reports a loss of data: {report}"
+
             # A cut between a new log and its identity leaves a log without batches, which the next start sets
             # aside. An interrupted restore leaves a log too, beside which no node starts.
             for log in set(node.data.glob("*/*.log")) - set(node.data.glob("unfinished-bootstrap/*")):
