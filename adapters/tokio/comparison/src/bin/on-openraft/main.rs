@@ -52,9 +52,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         max_in_snapshot_log_to_keep: arguments.snapshot_commands / 2,
         ..Config::default()
     };
-    let (log, store) = (FileLog::open(&arguments.directory), Store::new(arguments.directory.clone()));
+    let log = FileLog::open(&arguments.directory);
+    let store = Store::new(arguments.directory.clone());
     let raft = Raft::new(arguments.id, Arc::new(config.validate()?), Network, log, store.clone()).await?;
-    let (listener, for_peers) = (TcpListener::bind(&arguments.listen).await?, raft.clone());
+
+    let listener = TcpListener::bind(&arguments.listen).await?;
+    let for_peers = raft.clone();
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             tokio::spawn(network::answer(for_peers.clone(), stream));
