@@ -1,4 +1,4 @@
-//! Which new files are written with zeros, and which are only allocated.
+//! The log fills a new file with zeros, unless the file is a segment for large syncs.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
