@@ -1,7 +1,7 @@
 //! Three-phase commit, which does not wait for a silent node, and therefore can split a transaction.
 //!
 //! The protocol treats silence as a crash. After a partition, or a single message that is late by more than
-//! the timeout, some nodes may commit while others abort. `quorate-sim --machine three-phase` finds such
+//! the timeout, some nodes may commit while others abort. `quorate-sim --workload three-phase` finds such
 //! schedules within a second. Use [`two_phase`](crate::two_phase), which waits instead, or `xa`, whose
 //! coordinator survives failures.
 //!

@@ -1,4 +1,4 @@
-//! Schedules of `xa` that whole nodes seldom or never reach, and its bytes. `quorate-sim --machine xa` has
+//! Schedules of `xa` that whole nodes seldom or never reach, and its bytes. `quorate-sim --workload xa` has
 //! the rest.
 
 use quorate::two_phase::xa::{

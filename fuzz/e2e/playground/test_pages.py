@@ -56,7 +56,7 @@ def test_report_of_each_machine_repeats_and_steps(browser, simulator, tmp_path):
     for machine in simulator("--list").split():
         pages = [tmp_path / f"{machine}{copy}.html" for copy in ["", "-again"]]
         for page in pages:
-            simulator("--machine", machine, "--nodes", 3, "--seed", 2, "--report", page)
+            simulator("--workload", machine, "--nodes", 3, "--seed", 2, "--report", page)
         assert pages[0].read_bytes() == pages[1].read_bytes(), machine
         step_through(browser, pages[0])
 
@@ -72,7 +72,7 @@ def test_planted_bug_is_shown_shrunk_and_whole(browser, cluster):
 
 
 def test_report_of_a_search_selects_messages_and_filters_nodes(browser, simulator, tmp_path):
-    simulator("explore", "--machine", "three-phase", "--report", tmp_path / "explore.html")
+    simulator("explore", "--workload", "three-phase", "--report", tmp_path / "explore.html")
     step_through(browser, tmp_path / "explore.html")
     browser.click("[data-frame]")
     assert browser.js("document.querySelectorAll('#events .now.chosen').length") >= 1
@@ -83,7 +83,7 @@ def test_report_of_a_search_selects_messages_and_filters_nodes(browser, simulato
 
 def test_example_of_the_readme_opens_at_its_partition(browser, simulator, tmp_path):
     page = tmp_path / "cause.html"
-    simulator("--machine", "three-phase", "--nodes", 5, "--seed", 4, "--report", page)
+    simulator("--workload", "three-phase", "--nodes", 5, "--seed", 4, "--report", page)
     browser.open(page)
     assert f"(step {browser.js('view.cursor')}), a partition" in browser.text("cause")
     assert "PreCommit" in browser.each("#lanes text.bad", "it.textContent")
@@ -92,7 +92,7 @@ def test_example_of_the_readme_opens_at_its_partition(browser, simulator, tmp_pa
 
 
 def test_report_of_20000_steps_is_below_2_mb(browser, simulator, tmp_path, record_property):
-    run = ["--machine", "lock", "--nodes", 5, "--seed"]
+    run = ["--workload", "lock", "--nodes", 5, "--seed"]
     counts = (json.loads(simulator(*run, seed, "-o", "json"))["events"] for seed in range(500))
     seed, count = next((seed, count) for seed, count in enumerate(counts) if 20_000 <= count < 22_000)
     page = tmp_path / "large.html"

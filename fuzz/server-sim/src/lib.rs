@@ -1,8 +1,8 @@
 //! The quorate server in the simulator: the real frontend and the real state, with clients that send bytes.
 //!
-//! [`SERVER`] is `quorate-sim --machine server`. It runs the frontend without a driver, which makes its seeds
-//! fast. [`Standalone`] is one such node without faults, for tests and fuzzers. [`SERVER_NODES`] runs whole
-//! nodes, which join, heal and shut down.
+//! [`SERVER`] is `quorate-sim --workload server`. It runs the frontend without a driver, which makes its
+//! seeds fast. [`Standalone`] is one such node without faults, for tests and fuzzers. [`SERVER_NODES`] runs
+//! whole nodes, which join, heal and shut down.
 
 mod history;
 mod model;

@@ -59,9 +59,9 @@ impl Summary {
     }
 
     /// Declared faults, rare paths and known violations that never occurred, except for the exempt faults.
-    fn unreached(&self, machine: &SimulatedMachine) -> Vec<&'static str> {
-        let faults = self.faults.unreached().filter(|name| machine.meets(name));
-        let violation = machine.known_violation.filter(|_| self.known_violations.is_empty());
+    fn unreached(&self, workload: &SimulatedMachine) -> Vec<&'static str> {
+        let faults = self.faults.unreached().filter(|name| workload.meets(name));
+        let violation = workload.known_violation.filter(|_| self.known_violations.is_empty());
         faults.chain(self.paths.unreached()).chain(violation).collect()
     }
 }
@@ -119,7 +119,7 @@ impl<'o> Campaign<'o> {
             self.options.with.iter().find(|action| sum.paths.iter().all(|(name, _)| name != **action))
             && sum.violations.is_empty()
         {
-            return Err(io::Error::other(format!("--with: no run of this machine has the action {action}")));
+            return Err(io::Error::other(format!("--with: no run of this workload has the action {action}")));
         }
 
         let has_passed = self.print_summary(&sum, begin.elapsed());
@@ -138,9 +138,9 @@ impl<'o> Campaign<'o> {
 
     /// Runs a seed, and writes the files that were asked for.
     fn run_one(&self, simulation: Simulation) -> io::Result<Outcome> {
-        let Options { machine, trace, history, steps, .. } = self.options;
+        let Options { workload, trace, history, steps, .. } = self.options;
         let outcome =
-            machine.run(if trace.is_some() { simulation.clone().recorded() } else { simulation.clone() });
+            workload.run(if trace.is_some() { simulation.clone().recorded() } else { simulation.clone() });
         if let Some(path) = trace {
             let is_json = path.extension().is_some_and(|extension| extension == "jsonl");
             save(path, |to| {
@@ -152,15 +152,15 @@ impl<'o> Campaign<'o> {
             })?;
         }
         if let Some(path) = history {
-            let none = || io::Error::other("--history: only the clients of --machine lock record one");
+            let none = || io::Error::other("--history: only the clients of --workload lock record one");
             let lines = outcome.history.as_ref().ok_or_else(none)?;
             save(path, |to| lines.iter().try_for_each(|line| writeln!(to, "{line}")))?;
         }
         if let Some(path) = steps {
-            let (_, traces) = quorate_specification::record(|| machine.run(simulation.clone()));
+            let (_, traces) = quorate_specification::record(|| workload.run(simulation.clone()));
             if traces.is_empty() {
                 return Err(io::Error::other(
-                    "--steps: this machine has no specification; try raft, commit or lock",
+                    "--steps: this workload has no specification; try raft, commit or lock",
                 ));
             }
             save(path, |to| traces.iter().try_for_each(|trace| write!(to, "{trace}")))?;
@@ -172,7 +172,7 @@ impl<'o> Campaign<'o> {
     fn write_report(&self, path: &Path) -> io::Result<()> {
         let spinner = ProgressBar::new_spinner().with_message("recording, and looking for a cause");
         spinner.enable_steady_tick(Duration::from_millis(100));
-        let mut page = self.options.machine.investigate(self.simulation(self.seeds.start));
+        let mut page = self.options.workload.investigate(self.simulation(self.seeds.start));
         spinner.finish_and_clear();
         page.repeat = self.repeat_command(self.seeds.start);
         eprint!("{}", page.summary());
@@ -205,7 +205,7 @@ impl<'o> Campaign<'o> {
             ));
         }
         let unreached = match summary.worlds {
-            MIN_SEEDS_FOR_COVERAGE.. => summary.unreached(self.options.machine),
+            MIN_SEEDS_FOR_COVERAGE.. => summary.unreached(self.options.workload),
             _ => Vec::new(),
         };
         for name in &unreached {
@@ -220,11 +220,11 @@ impl<'o> Campaign<'o> {
 
     /// The command that repeats the run of a seed.
     fn repeat_command(&self, seed: u64) -> String {
-        let machine = self.options.machine;
+        let workload = self.options.workload;
         let nodes = self.nodes(seed);
         let actions = String::from_iter(self.options.with.iter().map(|name| format!("--with {name} ")));
         format!(
-            "cargo run --release -p quorate-sim-cli -- --machine {machine} --nodes {nodes} --seed {seed} \
+            "cargo run --release -p quorate-sim-cli -- --workload {workload} --nodes {nodes} --seed {seed} \
              {actions}--report run.html"
         )
     }
@@ -244,7 +244,7 @@ impl<'o> Campaign<'o> {
         say(format_args!(
             "{}{}: {} seeds, {} events ({rate:.0} a second), {} faults, \
              {:.0} s simulated ({load:.0} times real time), digest {:016x}, {} failed{}",
-            self.options.machine,
+            self.options.workload,
             self.options.nodes.map(|nodes| format!(" of {nodes} nodes")).unwrap_or_default(),
             summary.worlds,
             summary.events,
@@ -264,7 +264,7 @@ impl<'o> Campaign<'o> {
             coverage.iter().map(|(name, count)| (name.to_owned(), count.into())).collect()
         };
         serde_json::json!({
-            "machine": self.options.machine.to_string(),
+            "workload": self.options.workload.to_string(),
             "nodes": self.options.nodes,
             "seeds": summary.worlds,
             "events": summary.events,

@@ -1,6 +1,6 @@
 //! The command `quorate-sim explore`.
 
-use crate::options::machine_parser;
+use crate::options::workload_parser;
 use crate::{pages, say};
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
@@ -20,8 +20,8 @@ use std::time::{Duration, Instant};
 #[derive(Debug, Args)]
 pub(crate) struct Exploration {
     /// Protocol to search.
-    #[arg(long, default_value = "raft", value_parser = machine_parser(|machine| machine.search.is_some()))]
-    machine: &'static SimulatedMachine,
+    #[arg(long, default_value = "raft", value_parser = workload_parser(|workload| workload.search.is_some()))]
+    workload: &'static SimulatedMachine,
     /// Number of nodes.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=5))]
     nodes: u8,
@@ -64,7 +64,7 @@ impl Exploration {
     /// Searches, and prints the result. Returns whether it is the expected one.
     pub(crate) fn run(&self) -> io::Result<bool> {
         let Self {
-            machine,
+            workload,
             nodes,
             timeouts,
             ref requests,
@@ -89,7 +89,7 @@ impl Exploration {
         let style = ProgressStyle::with_template("{spinner} {human_pos} states, {per_sec}, {msg}");
         let bar = ProgressBar::new_spinner().with_style(style.expect("the template is well-formed"));
         bar.enable_steady_tick(Duration::from_millis(200));
-        let search = machine.search.expect("the parser accepts explored machines only");
+        let search = workload.search.expect("the parser accepts explored workloads only");
         let report = search(bounds, &mut |depth, states| {
             bar.set_position(states as u64);
             bar.set_message(format!("schedules of {depth} steps"));
@@ -101,7 +101,7 @@ impl Exploration {
                 let named = RequestKind::NAMED.into_iter().find(|(_, named)| *named == kind);
                 let (name, _) = named.expect("each kind has a name");
                 let problem =
-                    format!("the search of {machine} cannot submit `{name}`: change --requests or --setup");
+                    format!("the search of {workload} cannot submit `{name}`: change --requests or --setup");
                 return Err(io::Error::other(problem));
             }
         };
@@ -111,15 +111,15 @@ impl Exploration {
             run.test = counterexample.to_string();
             self.report
                 .iter()
-                .try_for_each(|path| pages::write(path, Page::of(machine.name, run.clone()).html()))?;
+                .try_for_each(|path| pages::write(path, Page::of(workload.name, run.clone()).html()))?;
         } else if self.report.is_some() {
             eprintln!("no page is written, because no schedule violates an invariant");
         }
         let violated = report.counterexample.as_ref().map(|counterexample| counterexample.broken.invariant);
-        let is_expected = violated == machine.known_violation;
+        let is_expected = violated == workload.known_violation;
         let seconds = begin.elapsed().as_secs_f64();
         say(format_args!(
-            "{machine}: {} states, up to {} steps, {seconds:.1} s ({:.1} million states a minute), {}",
+            "{workload}: {} states, up to {} steps, {seconds:.1} s ({:.1} million states a minute), {}",
             HumanCount(report.states as u64),
             report.depth,
             report.states as f64 * 60e-6 / seconds,

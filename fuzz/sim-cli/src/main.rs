@@ -1,10 +1,10 @@
-//! Runs a simulated machine with many seeds, and prints violations and coverage.
+//! Runs a workload with many seeds, and prints violations and coverage.
 //!
 //! ```text
-//! quorate-sim --machine raft --seeds 1000
-//! quorate-sim --machine raft --seeds 7000.. --seconds 60 --jobs 2
-//! quorate-sim --machine raft --nodes 5 --seed 77 --report run.html
-//! quorate-sim explore --machine raft --timeouts 2 --requests write
+//! quorate-sim --workload raft --seeds 1000
+//! quorate-sim --workload raft --seeds 7000.. --seconds 60 --jobs 2
+//! quorate-sim --workload raft --nodes 5 --seed 77 --report run.html
+//! quorate-sim explore --workload raft --timeouts 2 --requests write
 //! quorate-sim playground
 //! ```
 

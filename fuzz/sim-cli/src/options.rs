@@ -15,16 +15,16 @@ use std::str::FromStr;
 ///
 /// Each seed draws faults of the network, disks, processes and clocks. The exit status is 1 if an invariant
 /// is violated, or if 300 seeds or more never reach a declared fault, rare path or known violation. A search
-/// with --seconds only lists those, because its number of seeds depends on the computer.
+/// with --seconds only lists those, because its number of seeds depends on the host.
 #[derive(Debug, Parser)]
 #[command(name = "quorate-sim", version, args_conflicts_with_subcommands = true)]
 pub(crate) struct Options {
     #[command(subcommand)]
     pub(crate) command: Option<Command>,
     /// Protocol to simulate.
-    #[arg(long, default_value = "raft", value_parser = machine_parser(|_| true))]
-    pub(crate) machine: &'static SimulatedMachine,
-    /// Prints the names of the machines, one a line, and exits.
+    #[arg(long, default_value = "raft", value_parser = workload_parser(|_| true))]
+    pub(crate) workload: &'static SimulatedMachine,
+    /// Prints the names of the workloads, one a line, and exits.
     #[arg(long, exclusive = true)]
     pub(crate) list: bool,
     /// Number of nodes. By default each seed draws it: three for half of the seeds, five for a quarter.
@@ -50,7 +50,7 @@ pub(crate) struct Options {
     /// --seed.
     #[arg(long, requires = "seed", value_name = "FILE")]
     pub(crate) trace: Option<PathBuf>,
-    /// Writes the operations of the clients to this file, one JSON object a line. Needs --seed and --machine
+    /// Writes the operations of the clients to this file, one JSON object a line. Needs --seed and --workload
     /// lock.
     #[arg(long, requires = "seed", value_name = "FILE")]
     pub(crate) history: Option<PathBuf>,
@@ -75,14 +75,14 @@ pub(crate) enum Command {
 }
 
 /// Accepts the names of [`machines`], and describes them in `--help`.
-pub(crate) fn machine_parser(
+pub(crate) fn workload_parser(
     is_accepted: fn(&SimulatedMachine) -> bool,
 ) -> impl TypedValueParser<Value = &'static SimulatedMachine> {
     let names = machines()
-        .filter(|machine| is_accepted(machine))
-        .map(|machine| PossibleValue::new(machine.name).help(machine.about));
+        .filter(|workload| is_accepted(workload))
+        .map(|workload| PossibleValue::new(workload.name).help(workload.about));
     PossibleValuesParser::new(names).map(|name| {
-        machines().find(|machine| machine.name == name).expect("the parser accepts names of machines only")
+        machines().find(|workload| workload.name == name).expect("the parser accepts names of workloads only")
     })
 }
 

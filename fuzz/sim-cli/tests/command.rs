@@ -15,14 +15,15 @@ fn summary(arguments: &str) -> Value {
 
 #[test]
 fn summary_can_be_json() {
-    let summary = summary("--machine commit --nodes 3 --seeds 2");
+    let summary = summary("--workload commit --nodes 3 --seeds 2");
     assert_eq!((&summary["seeds"], &summary["violations"]), (&2.into(), &Value::Array(Vec::new())));
 }
 
 #[test]
 fn seed_draws_a_number_of_nodes_that_repeats_its_run() {
     let drawn = |seed| {
-        let digest = |nodes: &str| summary(&format!("--machine mutex --seed {seed}{nodes}"))["digest"].take();
+        let digest =
+            |nodes: &str| summary(&format!("--workload mutex --seed {seed}{nodes}"))["digest"].take();
         let wanted = digest("");
         (1..=7).find(|nodes| digest(&format!(" --nodes {nodes}")) == wanted).expect("an equal run")
     };
@@ -32,8 +33,8 @@ fn seed_draws_a_number_of_nodes_that_repeats_its_run() {
 
 #[test]
 fn search_without_a_last_seed_ends_with_its_time() {
-    assert_eq!(summary("--machine mutex --seeds 7.. --seconds 0 --jobs 2")["seeds"], 1);
-    assert_eq!(summary("--machine mutex --seeds 7..9 --seconds 9999")["seeds"], 2);
+    assert_eq!(summary("--workload mutex --seeds 7.. --seconds 0 --jobs 2")["seeds"], 1);
+    assert_eq!(summary("--workload mutex --seeds 7..9 --seconds 9999")["seeds"], 2);
     assert_eq!(quorate_sim("--seeds 7..").status.code(), Some(2));
 }
 
@@ -41,33 +42,33 @@ fn search_without_a_last_seed_ends_with_its_time() {
 fn list_names_each_machine() {
     let output = quorate_sim("--list");
     let names = String::from_utf8(output.stdout).expect("text");
-    assert!(output.status.success() && names.lines().eq(machines().map(|machine| machine.name)));
+    assert!(output.status.success() && names.lines().eq(machines().map(|workload| workload.name)));
 }
 
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
 fn history_is_written_or_rejected() {
     let file = std::env::temp_dir().join(format!("quorate-sim-history-{}", std::process::id()));
-    for machine in machines() {
+    for workload in machines() {
         let output =
-            quorate_sim(&format!("--machine {machine} --nodes 3 --seed 5 --history {}", file.display()));
+            quorate_sim(&format!("--workload {workload} --nodes 3 --seed 5 --history {}", file.display()));
         let errors = String::from_utf8(output.stderr).expect("text");
-        if machine.name == "lock" {
+        if workload.name == "lock" {
             assert!(output.status.success(), "{errors}");
             let history = std::fs::read_to_string(&file).expect("the history was written");
             std::fs::remove_file(&file).expect("the history was written");
             assert!(history.lines().count() > 3, "{history}");
         } else {
             assert_eq!(output.status.code(), Some(2), "{errors}");
-            assert!(errors.contains("only the clients of --machine lock record one"), "{errors}");
-            assert!(!file.exists(), "{machine} wrote a history");
+            assert!(errors.contains("only the clients of --workload lock record one"), "{errors}");
+            assert!(!file.exists(), "{workload} wrote a history");
         }
     }
 }
 
 #[test]
 fn search_fails_without_the_known_violation() {
-    let search = |timeouts| quorate_sim(&format!("explore --machine three-phase --timeouts {timeouts}"));
+    let search = |timeouts| quorate_sim(&format!("explore --workload three-phase --timeouts {timeouts}"));
     assert!(search(3).status.success());
     let output = search(0);
     let text = String::from_utf8_lossy(&output.stdout);
@@ -78,7 +79,7 @@ fn search_fails_without_the_known_violation() {
 #[test]
 fn report_names_the_partition_that_loses_pre_commit() {
     let page = format!("{}/split.html", env!("CARGO_TARGET_TMPDIR"));
-    let output = quorate_sim(&format!("--machine three-phase --nodes 5 --seed 4 --report {page}"));
+    let output = quorate_sim(&format!("--workload three-phase --nodes 5 --seed 4 --report {page}"));
     let text = Vec::from_iter(String::from_utf8_lossy(&output.stderr).split_whitespace()).join(" ");
     for part in [", 1 fault ", "a partition cuts", "so the messages PreCommit", "the same run passes"] {
         assert!(text.contains(part), "{text}");
@@ -101,7 +102,7 @@ fn trace_becomes_a_page_unless_it_has_another_version() {
     let [trace, page] =
         ["trace.jsonl", "trace.html"].map(|name| format!("{}/{name}", env!("CARGO_TARGET_TMPDIR")));
     let view = || quorate_sim(&format!("view {trace} --report {page}"));
-    assert!(quorate_sim(&format!("--machine bully --nodes 3 --seed 1 --trace {trace}")).status.success());
+    assert!(quorate_sim(&format!("--workload bully --nodes 3 --seed 1 --trace {trace}")).status.success());
     assert!(
         view().status.success()
             && std::fs::read_to_string(&page).is_ok_and(|page| page.contains("page-data"))

@@ -18,7 +18,7 @@ use std::fmt;
 /// ```
 #[derive(Clone, Copy, Debug)]
 pub struct SimulatedMachine {
-    /// Value of `quorate-sim --machine`.
+    /// Value of `quorate-sim --workload`.
     pub name: &'static str,
     /// One line for `quorate-sim --help`.
     pub about: &'static str,

@@ -1,4 +1,4 @@
-//! The life of a cluster, as scripts. `quorate-sim --machine cluster` draws such schedules at random.
+//! The life of a cluster, as scripts. `quorate-sim --workload cluster` draws such schedules at random.
 
 mod addresses;
 mod bootstrap;

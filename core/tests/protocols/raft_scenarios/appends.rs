@@ -446,8 +446,8 @@ fn leader_survives_a_follower_that_lost_acknowledged_entries() {
     assert!(cluster.node(2).status().commit <= cluster.node(2).status().last);
 }
 
-/// `quorate-sim explore --machine members` found it: a restart makes a follower forget the heartbeat round of
-/// its rejection, so the acknowledgement after it has an earlier round.
+/// `quorate-sim explore --workload members` found it: a restart makes a follower forget the heartbeat round
+/// of its rejection, so the acknowledgement after it has an earlier round.
 #[test]
 fn rejection_from_before_a_restart_does_not_prove_lost_entries() {
     let take = |cluster: &mut Cluster, from: u64, to: u64| {

@@ -289,7 +289,7 @@ fn change_waits_for_an_entry_of_the_leaders_own_term() {
     append(&mut cluster, 2, change).expect("its first entry is committed");
 }
 
-/// `quorate-sim --machine members` found the early `LeaveJoint`. This schedule leads on to two histories.
+/// `quorate-sim --workload members` found the early `LeaveJoint`. This schedule leads on to two histories.
 #[test]
 fn new_leader_leaves_a_joint_configuration_after_its_own_commit() {
     let mut cluster = Cluster::with(3, |config| config.append_bytes = 8);

@@ -1,4 +1,4 @@
-//! The scenarios of `quorate-sim --machine server-nodes`, without random faults.
+//! The scenarios of `quorate-sim --workload server-nodes`, without random faults.
 
 use quorate_server_sim::{NodeScenario, SERVER_NODES, run_node_scenario};
 use quorate_sim::{Faults, Simulation};

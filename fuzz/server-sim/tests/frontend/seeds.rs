@@ -1,4 +1,4 @@
-//! A few seeds of `quorate-sim --machine server`, for the rules that only a cluster with faults can break.
+//! A few seeds of `quorate-sim --workload server`, for the rules that only a cluster with faults can break.
 
 use quorate_server_sim::{SERVER, run_scenario, scenarios};
 use quorate_sim::{Faults, Simulation};
