@@ -55,7 +55,7 @@
 //! - [`paxos`]: registers and locks without a leader.
 //! - [`saga`]: an application that completes or undoes work in several steps, and work queues.
 //! - [`placement`]: consistent hashing and load balancing. Its module `shards` (feature `alloc`) assigns the
-//!   clusters of a partitioned state to machines.
+//!   clusters of a partitioned state to hosts.
 //! - [`swim`]: the running members of a fleet, and a [failure detector](swim::failure_detector).
 //! - [`crdt`]: counters, quotas and sets that nodes change without agreement.
 //! - [`textbook`]: Ricart-Agrawala, Multi-Paxos, Paxos Commit, three-phase commit and elections, for study.

@@ -47,7 +47,7 @@ use core::fmt::Debug;
 ///
 /// For targets with names, use the [`hash`] of the name.
 pub trait PlacementTarget: Copy + Debug {
-    /// Number that identifies the target on all machines.
+    /// Number that identifies the target on all hosts.
     fn number(self) -> u64;
 }
 

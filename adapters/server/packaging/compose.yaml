@@ -1,6 +1,6 @@
-# Three nodes on one machine, to try them out: docker compose -f adapters/server/packaging/compose.yaml up
+# Three nodes on one host, to try them out: docker compose -f adapters/server/packaging/compose.yaml up
 # Bootstrap the cluster once: docker compose -p quorate exec node1 quorate init --connect 127.0.0.1:7411
-# Clients connect to the ports 7411 to 7413. There is no authentication, so these are open to this machine only.
+# Clients connect to the ports 7411 to 7413. There is no authentication, so these are open to this host only.
 name: quorate
 
 x-node: &node

@@ -1,4 +1,4 @@
-# Three nodes, each on a machine of its own: kubectl apply -f kubernetes.yaml
+# Three nodes, each on a host of its own: kubectl apply -f kubernetes.yaml
 # Bootstrap a new cluster once: kubectl exec quorate-1 -- quorate init --connect 127.0.0.1:7411
 # Clients use quorate:7411. There is no authentication: restrict who can connect with a NetworkPolicy.
 # A node whose volume is lost gets a new ID, and copies the data from the others. Needs Kubernetes 1.31.

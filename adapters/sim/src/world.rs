@@ -52,7 +52,7 @@ pub(crate) const MAX_STEPS: u64 = 20_000_000;
 const CHECK_INTERVAL_MICROS: u64 = 100_000;
 
 /// A simulated cluster. The same seed, faults and workload give the same run, byte for byte, on every
-/// computer and in every build.
+/// host and in every build.
 ///
 /// A run has two phases. In the first, faults occur and the workload checks its invariants. In the liveness
 /// phase the faults stop, for all nodes or for a majority, and the cluster must make progress.

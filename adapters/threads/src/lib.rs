@@ -1,6 +1,6 @@
 //! Replicated state, locks and two-phase commit on plain threads, without an async runtime.
 //!
-//! A [`Replica`] is one node of a state that is replicated on several machines. The replica stores its data,
+//! A [`Replica`] is one node of a state that is replicated on several hosts. The replica stores its data,
 //! finds its cluster, and recovers from its peers after losing its disk.
 //!
 //! ```

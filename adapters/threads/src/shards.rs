@@ -10,7 +10,7 @@ use pollster::block_on;
 use quorate_node::admin::Verdict;
 use quorate_node::replica::{Error, Query, StateMachine};
 pub use quorate_node::shards::{
-    MachineStatus, MoveStatus, ShardStatus, ShardsBuilder, ShardsClientBuilder, ShardsStatus,
+    HostStatus, MoveStatus, ShardStatus, ShardsBuilder, ShardsClientBuilder, ShardsStatus,
 };
 use quorate_node::{Start, shards};
 use serde::Serialize;
@@ -19,11 +19,11 @@ use serde::de::DeserializeOwned;
 use crate::runtime::Starting;
 use crate::{ClientHandle, ReplicaHandle, Threads};
 
-/// One of the [machines](shards::Shards) that host the shards of a state. It has all methods of a [`Router`].
-/// Clones refer to the same machine, which stops as in a crash when the last one is dropped.
-#[must_use = "dropping a machine stops it as in a crash"]
+/// One of the [hosts](shards::Shards) that run the shards of a state. It has all methods of a [`Router`].
+/// Clones refer to the same host, which stops as in a crash when the last one is dropped.
+#[must_use = "dropping a host stops it as in a crash"]
 pub struct Shards<S: StateMachine> {
-    machine: shards::Shards<S, Threads>,
+    host: shards::Shards<S, Threads>,
     router: Router<S>,
 }
 
@@ -38,62 +38,62 @@ pub struct ShardsClient<S: StateMachine> {
 pub struct Router<S: StateMachine>(shards::Router<S, Threads>);
 
 impl<S: StateMachine> Shards<S> {
-    /// [Configures](shards::Shards::at) the machine at `address`, which also uses the next `count` ports.
+    /// [Configures](shards::Shards::at) the host at `address`, which also uses the next `count` ports.
     pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> ShardsBuilder<S, Threads> {
         shards::Shards::at(address, directory)
     }
 
-    /// Waits without a limit until this machine has joined, and its replicas are ready.
+    /// Waits without a limit until this host has joined, and its replicas are ready.
     pub fn ready(&self) -> Result<(), Error> {
-        block_on(self.machine.ready())
+        block_on(self.host.ready())
     }
 
-    /// Returns the [verdict](shards::Shards::health) of this machine. Fails if the machine is not ready.
+    /// Returns the [verdict](shards::Shards::health) of this host. Fails if the host is not ready.
     pub fn health(&self) -> Result<Verdict, Error> {
-        block_on(self.machine.health())
+        block_on(self.host.health())
     }
 
-    /// The machines, their shards and the moves, as this machine sees them.
+    /// The hosts, their shards and the moves, as this host sees them.
     #[must_use]
     pub fn status(&self) -> ShardsStatus {
-        self.machine.status()
+        self.host.status()
     }
 
-    /// The replica of a shard on this machine, if there is one now.
+    /// The replica of a shard on this host, if there is one now.
     #[must_use]
     pub fn local(&self, shard: usize) -> Option<ReplicaHandle<S>> {
-        self.machine.local(shard).map(ReplicaHandle::new)
+        self.host.local(shard).map(ReplicaHandle::new)
     }
 
-    /// Begins to [move all replicas off](shards::Shards::drain) the machines at these addresses.
+    /// Begins to [move all replicas off](shards::Shards::drain) the hosts at these addresses.
     pub fn drain(&self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Result<(), Error> {
-        block_on(self.machine.drain(addresses))
+        block_on(self.host.drain(addresses))
     }
 
     /// Activates the version of this release in all shards.
     pub fn finish_upgrade(&self) -> Result<(), Error> {
-        block_on(self.machine.finish_upgrade())
+        block_on(self.host.finish_upgrade())
     }
 
-    /// Releases the locks of dropped guards, and shuts all replicas of this machine down.
+    /// Releases the locks of dropped guards, and shuts all replicas of this host down.
     pub fn shutdown(&self) -> Result<(), Error> {
-        block_on(self.machine.shutdown())
+        block_on(self.host.shutdown())
     }
 
-    /// Waits until the machine has stopped. Fails unless it was shut down.
+    /// Waits until the host has stopped. Fails unless it was shut down.
     pub fn stopped(&self) -> Result<(), Error> {
-        block_on(self.machine.stopped())
+        block_on(self.host.stopped())
     }
 
-    fn new(machine: shards::Shards<S, Threads>) -> Self {
-        Self { router: Router((*machine).clone()), machine }
+    fn new(host: shards::Shards<S, Threads>) -> Self {
+        Self { router: Router((*host).clone()), host }
     }
 }
 
 impl<S: StateMachine> ShardsClient<S> {
-    /// Configures a client of the cluster that has any of these machines, as `host:port`.
-    pub fn of(machines: impl IntoIterator<Item = impl Into<String>>) -> ShardsClientBuilder<S, Threads> {
-        shards::ShardsClient::of(machines)
+    /// Configures a client of the cluster that has any of these hosts, as `host:port`.
+    pub fn of(hosts: impl IntoIterator<Item = impl Into<String>>) -> ShardsClientBuilder<S, Threads> {
+        shards::ShardsClient::of(hosts)
     }
 
     fn new(client: shards::ShardsClient<S, Threads>) -> Self {
@@ -144,13 +144,13 @@ impl<S: StateMachine> Deref for Shards<S> {
 
 impl<S: StateMachine> Clone for Shards<S> {
     fn clone(&self) -> Self {
-        Self::new(self.machine.clone())
+        Self::new(self.host.clone())
     }
 }
 
 impl<S: StateMachine> fmt::Debug for Shards<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.machine.fmt(f)
+        self.host.fmt(f)
     }
 }
 

@@ -122,7 +122,7 @@ class Cluster(contextlib.ExitStack):
     def measure(self, case, seconds, is_in_leader=False):
         leaders = [node for node in self.nodes if ask(node, "is-leader")]
         if len(leaders) != 1:
-            sys.exit(f"{self.nodes[0].args[0].name} is in an election: try again on an idle machine")
+            sys.exit(f"{self.nodes[0].args[0].name} is in an election: try again on an idle host")
         request = f"{case.operation} {case.in_flight} {case.value_bytes} {seconds}"
         figures = ask(leaders[0] if is_in_leader or not self.client else self.client, request, seconds)
         self.commands += figures["count"] if case.operation == "put" else 0
@@ -133,7 +133,7 @@ def ask(process, request, seconds=0):
     print(request, file=process.stdin, flush=True)
     is_readable = select.select([process.stdout], [], [], seconds + TIMEOUT_SECONDS)[0]
     if not (is_readable and (line := process.stdout.readline())):
-        sys.exit(f"{process.args[0].name} did not answer '{request}': try again on an idle machine")
+        sys.exit(f"{process.args[0].name} did not answer '{request}': try again on an idle host")
     return json.loads(line)
 
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Prints the sleeps of threads and the system calls that a lone write takes on three nodes.
 
-These counts vary with the load of the machine. Needs Linux, perf, and the right to read tracepoints.
+These counts vary with the load of the host. Needs Linux, perf, and the right to read tracepoints.
 """
 
 import pathlib

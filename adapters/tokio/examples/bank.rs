@@ -1,4 +1,4 @@
-//! Transfers between accounts in different shards, with a saga. It runs three machines in one process.
+//! Transfers between accounts in different shards, with a saga. It runs three hosts in one process.
 //!
 //! No command is atomic across shards. So a saga withdraws, then deposits, and refunds if the deposit is
 //! refused. Between the steps, the money is in neither account.
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
 
-const MACHINES: [&str; 3] = ["127.0.0.1:7510", "127.0.0.1:7520", "127.0.0.1:7530"];
+const HOSTS: [&str; 3] = ["127.0.0.1:7510", "127.0.0.1:7520", "127.0.0.1:7530"];
 const COORDINATORS: [&str; 3] = ["127.0.0.1:7501", "127.0.0.1:7502", "127.0.0.1:7503"];
 
 /// An account, and the amount that is added to it.
@@ -97,10 +97,10 @@ async fn perform(
     if is_accepted { Ok(()) } else { Err(Failure::Final("the booking is refused".into())) }
 }
 
-/// Starts the shards of one machine, its node of the saga table, and a worker.
-async fn start_machine(number: usize, data: &Path) -> Result<(Shards<Accounts>, Sagas), Error> {
-    let bank = Shards::<Accounts>::at(MACHINES[number], data.join(format!("bank-{number}")));
-    let mut bank = bank.cluster(MACHINES).count(4).serve_query::<Balances>();
+/// Starts the shards of one host, its node of the saga table, and a worker.
+async fn start_host(number: usize, data: &Path) -> Result<(Shards<Accounts>, Sagas), Error> {
+    let bank = Shards::<Accounts>::at(HOSTS[number], data.join(format!("bank-{number}")));
+    let mut bank = bank.cluster(HOSTS).count(4).serve_query::<Balances>();
     let mut sagas =
         Sagas::at(COORDINATORS[number], data.join(format!("sagas-{number}"))).cluster(COORDINATORS);
     // Each run has new directories. A real deployment runs `quorate init` once instead.
@@ -127,9 +127,9 @@ async fn start_machine(number: usize, data: &Path) -> Result<(Shards<Accounts>, 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let data = tempfile::tempdir()?;
-    let machines =
-        futures_util::future::try_join_all((0..3).map(|number| start_machine(number, data.path()))).await?;
-    let (bank, sagas) = &machines[0];
+    let hosts =
+        futures_util::future::try_join_all((0..3).map(|number| start_host(number, data.path()))).await?;
+    let (bank, sagas) = &hosts[0];
 
     for account in ["ann", "bob"] {
         bank.shard(account).command(Command::Open((account.into(), 100))).await?;

@@ -1,7 +1,7 @@
-//! Machines of shards, and clients that check or load them. `fuzz/e2e/library/test_shards.py` runs it.
+//! Hosts of shards, and clients that check or load them. `fuzz/e2e/library/test_shards.py` runs it.
 //!
 //! The variable `TLS` names a directory with certificates, `RELEASE=1` runs the first version, and `LOG`
-//! prints warnings. A machine has its status page 99 ports above its own.
+//! prints warnings. A host has its status page 99 ports above its own.
 
 use futures_util::future::try_join_all;
 use quorate::{EntryMeta, Event, State, Timestamp};
@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-const USAGE: &str = "usage: machine PORT SHARDS ADDRESS... | replica PORT ADDRESS... | total ADDRESS... | \
+const USAGE: &str = "usage: host PORT SHARDS ADDRESS... | replica PORT ADDRESS... | total ADDRESS... | \
     check ADDRESS... | load sharded|unsharded IN_FLIGHT WRITES ADDRESS...";
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -71,9 +71,9 @@ impl Query<Store> for Total {
     }
 }
 
-async fn machine(port: u16, count: usize, machines: &[&str]) -> Result<(), Error> {
+async fn host(port: u16, count: usize, hosts: &[&str]) -> Result<(), Error> {
     let mut builder = Shards::<Store>::at(format!("127.0.0.1:{port}"), format!("data-{port}"))
-        .cluster(machines.iter().copied())
+        .cluster(hosts.iter().copied())
         .count(count)
         .serve_query::<Total>()
         .http(format!("127.0.0.1:{}", port + 99));
@@ -84,10 +84,10 @@ async fn machine(port: u16, count: usize, machines: &[&str]) -> Result<(), Error
         builder = builder.max_version(1);
     }
 
-    let machine = builder.start().await?;
-    machine.ready().await?;
+    let host = builder.start().await?;
+    host.ready().await?;
     report_work();
-    machine.stopped().await
+    host.stopped().await
 }
 
 /// A node without shards, for comparison.
@@ -109,8 +109,8 @@ fn report_work() {
     });
 }
 
-async fn connect(machines: &[&str]) -> Result<ShardsClient<Store>, Error> {
-    let builder = ShardsClient::of(machines.iter().copied()).timeout(CLIENT_TIMEOUT);
+async fn connect(hosts: &[&str]) -> Result<ShardsClient<Store>, Error> {
+    let builder = ShardsClient::of(hosts.iter().copied()).timeout(CLIENT_TIMEOUT);
     match std::env::var("TLS") {
         Ok(directory) => builder.tls(directory).connect().await,
         Err(_) => builder.connect().await,
@@ -176,14 +176,14 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match &arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        ["machine", port, count, machines @ ..] => machine(port.parse()?, count.parse()?, machines).await?,
+        ["host", port, count, hosts @ ..] => host(port.parse()?, count.parse()?, hosts).await?,
         ["replica", port, nodes @ ..] => replica(port.parse()?, nodes).await?,
-        ["total", machines @ ..] => {
-            println!("{}", connect(machines).await?.query_all(Total).await?.iter().sum::<u64>())
+        ["total", hosts @ ..] => {
+            println!("{}", connect(hosts).await?.query_all(Total).await?.iter().sum::<u64>())
         }
-        ["check", machines @ ..] => check(connect(machines).await?).await?,
-        ["load", "sharded", in_flight, writes, machines @ ..] => {
-            let client = connect(machines).await?;
+        ["check", hosts @ ..] => check(connect(hosts).await?).await?,
+        ["load", "sharded", in_flight, writes, hosts @ ..] => {
+            let client = connect(hosts).await?;
             load(|key| client.shard(key.to_le_bytes()).clone(), in_flight.parse()?, writes.parse()?).await?;
         }
         ["load", "unsharded", in_flight, writes, nodes @ ..] => {

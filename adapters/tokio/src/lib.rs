@@ -1,6 +1,6 @@
 //! Replicated state, locks and two-phase commit on tokio.
 //!
-//! A [`Replica`] is one node of a state that is replicated on several machines. The replica stores its data,
+//! A [`Replica`] is one node of a state that is replicated on several hosts. The replica stores its data,
 //! finds its cluster, and recovers from its peers after losing its disk.
 //!
 //! ```
@@ -34,7 +34,7 @@
 //!
 //! The page of [`Replica`] lists the requests, and [`Builder`](replica::Builder) the settings. A
 //! [`StateMachine`] may live on disk. Each replica grants [locks](ClientHandle::lock), and [`Transactions`]
-//! commits to several databases together. [`Shards`] spreads a state over more machines. [The guide](guide)
+//! commits to several databases together. [`Shards`] spreads a state over more hosts. [The guide](guide)
 //! leads through all of it.
 //!
 //! [`Registers`], [`Mutex`], [`SharedCounter`], [`Quota`] and [`Fleet`] run the other engines. The module
@@ -100,7 +100,7 @@ pub mod transactions {
 /// [`quorate_node::transactions::Transactions`] has its requests.
 pub type Transactions<T> = quorate_node::transactions::Transactions<T, Tokio>;
 
-/// One of the machines that host the shards of a state. Create it with `at`. [`shards::Shards`] has its
+/// One of the hosts that run the shards of a state. Create it with `at`. [`shards::Shards`] has its
 /// requests.
 pub type Shards<S> = shards::Shards<S, Tokio>;
 

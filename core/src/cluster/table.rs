@@ -65,7 +65,7 @@ pub enum Removal {
     Replaced,
     /// A spare took the node's place. The removed node's machine may return as a spare.
     Silent,
-    /// The node vanished while it was joining. Its machine may try again.
+    /// The node vanished while it was joining. Its host may try again.
     Withdrawn,
 }
 
@@ -415,7 +415,7 @@ impl Table {
         let mut new_row = self.row_for(join)?;
 
         // If the joiner replaces a node that is itself still joining, that node is an earlier attempt of the
-        // same machine to join, and is withdrawn.
+        // same host to join, and is withdrawn.
         for row in &mut self.rows {
             if row.joining.is_some() && new_row.replaces.contains(&row.id) {
                 row.removal.get_or_insert(Removal::Withdrawn);
@@ -459,11 +459,11 @@ impl Table {
     /// with the joiner's address or data.
     fn predecessor_and_role(&self, join: &Join) -> Result<(Option<&Row>, Role), Rejection> {
         let has_same_address = |row: &&Row| row.node.address == join.node.address;
-        let is_same_machine = |row: &&Row| has_same_address(row) || Some(row.id) == join.previous;
+        let is_same_host = |row: &&Row| has_same_address(row) || Some(row.id) == join.previous;
         let matching_member =
-            self.members().rfind(has_same_address).or_else(|| self.members().find(is_same_machine));
+            self.members().rfind(has_same_address).or_else(|| self.members().find(is_same_host));
 
-        // The joiner's data are merely an old copy if its machine has since become a member under a later ID.
+        // The joiner's data are merely an old copy if its host has since become a member under a later ID.
         let is_old_copy =
             |row: &&Row| matching_member.is_some_and(|later| later.id > row.id && later.joining.is_none());
         let row_of_data = join.previous.and_then(|id| self.row(id)).filter(|row| !is_old_copy(row));
@@ -473,12 +473,12 @@ impl Table {
             return Err(Rejection::Removed);
         }
 
-        let predecessor = matching_member.or_else(|| self.rows.iter().rfind(is_same_machine));
+        let predecessor = matching_member.or_else(|| self.rows.iter().rfind(is_same_host));
         let result = match (predecessor.map(|row| (row.removal, row.role)), join.as_new) {
             // The joiner replaces a member, and takes that member's role. The joiner's settings may still
             // name the role of its first start, which an operator may have changed since.
             (Some((None, role)), _) => (predecessor, role),
-            // A spare has taken the vote of this machine.
+            // A spare has taken the vote of this host.
             (Some((Some(Removal::Silent), _)), _) if join.relieves.is_none() => (predecessor, Role::Spare),
             // An empty node inherits nothing from any other removed node.
             (_, Some(role)) if join.previous.is_none() => (None, role),

@@ -38,7 +38,7 @@ const LATEST: u64 = (1 << 53) / ENTRIES_PER_SECOND;
 /// ahead of the data, but behind an earlier restore, goes unnoticed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WallClock {
-    /// The reading of this machine's clock.
+    /// The reading of this host's clock.
     pub now: Duration,
     /// A time at or before the writing of the data, such as the date of a backup. Zero if none is known.
     pub written_at: Duration,
@@ -133,12 +133,12 @@ impl fmt::Display for WrongClock {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotSet => f.write_str(
-                "the clock of this machine is not set, and new fencing tokens are derived from it: set the \
+                "the clock of this host is not set, and new fencing tokens are derived from it: set the \
                  clock",
             ),
             Self::Behind { seconds } => write!(
                 f,
-                "the clock of this machine is {seconds} s behind the data, so fencing tokens could repeat: \
+                "the clock of this host is {seconds} s behind the data, so fencing tokens could repeat: \
                  set the clock. If it is right, an earlier one was ahead: wait that long, or set this one \
                  ahead for the restore"
             ),

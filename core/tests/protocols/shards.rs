@@ -11,8 +11,8 @@ use std::time::Duration;
 const CLUSTER: ClusterId = ClusterId::new(7);
 const RECOVERED: ClusterId = ClusterId::new(8);
 
-fn name(machine: usize) -> String {
-    format!("m{machine:04}")
+fn name(host: usize) -> String {
+    format!("m{host:04}")
 }
 
 fn with_space(spare_bytes: u64) -> Condition {
@@ -31,7 +31,7 @@ struct Site {
 }
 
 impl Site {
-    /// Bootstraps the shards on the machines 0 to 2.
+    /// Bootstraps the shards on the hosts 0 to 2.
     fn new(count: usize) -> Self {
         let empty = Observation { cluster: CLUSTER, last_id: NodeId::new(0), members: [].into() };
         let mut site = Self {
@@ -51,17 +51,17 @@ impl Site {
         self.assignment.apply(EntryMeta::new(CommandIndex::new(1), self.now), &command)
     }
 
-    fn add(&mut self, machines: impl IntoIterator<Item = usize>) {
-        for machine in machines.into_iter().map(name) {
-            self.roster.voters.insert(machine.clone(), None);
+    fn add(&mut self, hosts: impl IntoIterator<Item = usize>) {
+        for host in hosts.into_iter().map(name) {
+            self.roster.voters.insert(host.clone(), None);
             let command =
-                Command::Register { machine, count: self.shards.len(), condition: with_space(1 << 40) };
+                Command::Register { host, count: self.shards.len(), condition: with_space(1 << 40) };
             self.apply(command).expect("the counts are equal");
         }
     }
 
-    fn drain(&mut self, machines: impl IntoIterator<Item = usize>) -> Result<(), Refusal> {
-        self.apply(Command::Drain(machines.into_iter().map(name).collect()))
+    fn drain(&mut self, hosts: impl IntoIterator<Item = usize>) -> Result<(), Refusal> {
+        self.apply(Command::Drain(hosts.into_iter().map(name).collect()))
     }
 
     fn begin_move(&mut self, from: usize, to: usize) {
@@ -69,7 +69,7 @@ impl Site {
         self.apply(Command::Step(self.assignment.epoch, step)).expect("the epoch is current");
     }
 
-    /// Restores the only shard on machine 0, and waits until its replica votes.
+    /// Restores the only shard on host 0, and waits until its replica votes.
     fn restore(&mut self) {
         self.assignment = self.assignment.restored(&name(0), &[RECOVERED]);
         self.shards[0] = Observation { cluster: RECOVERED, last_id: NodeId::new(3), members: [].into() };
@@ -77,15 +77,15 @@ impl Site {
         self.advance(0);
     }
 
-    /// Proposes a cluster that machine 0 has prepared for shard 0, while it hears these machines.
+    /// Proposes a cluster that host 0 has prepared for shard 0, while it hears these hosts.
     fn replace(&mut self, new: ClusterId, running: &[usize]) -> Result<(), Refusal> {
         let running = running.iter().copied().map(name).collect();
-        self.apply(Command::Replace(0, Replacement { old: CLUSTER, new, machine: name(0), running }))
+        self.apply(Command::Replace(0, Replacement { old: CLUSTER, new, host: name(0), running }))
     }
 
-    fn report_replica(&mut self, machine: usize, replica: ReplicaCondition) {
+    fn report_replica(&mut self, host: usize, replica: ReplicaCondition) {
         let condition = Condition { replicas: [(0, replica)].into(), ..with_space(1 << 40) };
-        self.apply(Command::Report(name(machine), condition)).expect("it is registered");
+        self.apply(Command::Report(name(host), condition)).expect("it is registered");
     }
 
     /// Lets the members of a shard take one step, and reports them.
@@ -97,10 +97,10 @@ impl Site {
             member.stage = Stage::Voter;
         }
 
-        for machine in &row.machines {
-            if members.values().all(|member| member.machine != *machine) {
+        for host in &row.hosts {
+            if members.values().all(|member| member.host != *host) {
                 *last_id = last_id.next();
-                members.insert(*last_id, Member { machine: machine.clone(), stage: Stage::Joining });
+                members.insert(*last_id, Member { host: host.clone(), stage: Stage::Joining });
             }
         }
         self.apply(Command::Observe(number, self.shards[number].clone())).expect("the shard exists");
@@ -117,8 +117,8 @@ impl Site {
         }
 
         let Some(step) = plan(&self.assignment, &self.roster, self.now) else { return false };
-        if let Step::Release(machine) = &step {
-            self.roster.voters.remove(machine);
+        if let Step::Release(host) = &step {
+            self.roster.voters.remove(host);
         }
         self.apply(Command::Step(self.assignment.epoch, step)).expect("the epoch is current");
         true
@@ -133,13 +133,13 @@ impl Site {
     }
 
     fn loads(&self) -> Vec<usize> {
-        self.assignment.machines.keys().map(|machine| self.assignment.load(machine)).collect()
+        self.assignment.hosts.keys().map(|host| self.assignment.load(host)).collect()
     }
 
     fn leaderships(&self) -> Vec<usize> {
         let leaders = self.assignment.shards.iter().filter_map(|shard| shard.preferred_leader.as_ref());
-        let count = |machine| leaders.clone().filter(|leader| *leader == machine).count();
-        self.assignment.machines.keys().map(count).collect()
+        let count = |host| leaders.clone().filter(|leader| *leader == host).count();
+        self.assignment.hosts.keys().map(count).collect()
     }
 
     fn stages(&self) -> Vec<(u64, Stage)> {
@@ -151,9 +151,9 @@ impl Site {
 fn growth_to_nine_and_back_moves_the_minimum() {
     let mut site = Site::new(12);
 
-    // The machines start a second apart.
-    for machine in 3..9 {
-        site.add([machine]);
+    // The hosts start a second apart.
+    for host in 3..9 {
+        site.add([host]);
         site.tick();
     }
     assert_eq!((site.assignment.move_count, site.assignment.moves_left()), (0, 24));
@@ -174,11 +174,11 @@ fn loads_stay_within_one_through_joins_and_drains() {
         let mut needed = 0;
 
         for new in 3..40 {
-            let machines = Vec::from_iter(site.roster.voters.keys().cloned());
-            if machines.len() == 3 || (machines.len() < 15 && site.rng.below(5) < 3) {
+            let hosts = Vec::from_iter(site.roster.voters.keys().cloned());
+            if hosts.len() == 3 || (hosts.len() < 15 && site.rng.below(5) < 3) {
                 site.add([new]);
             } else {
-                let drained = machines[site.rng.below(machines.len() as u64) as usize].clone();
+                let drained = hosts[site.rng.below(hosts.len() as u64) as usize].clone();
                 site.apply(Command::Drain([drained].into())).expect("three are left");
             }
             needed += site.assignment.moves_left();
@@ -187,16 +187,14 @@ fn loads_stay_within_one_through_joins_and_drains() {
             for counts in [site.loads(), site.leaderships()] {
                 assert!(counts.iter().all(|one| counts.iter().all(|other| *one <= other + 1)), "{counts:?}");
             }
-            assert!(
-                site.assignment.shards.iter().all(|shard| shard.is_settled() && shard.machines.len() == 3)
-            );
+            assert!(site.assignment.shards.iter().all(|shard| shard.is_settled() && shard.hosts.len() == 3));
         }
         assert!(moved * 10 <= needed * 11, "{moved} moves instead of {needed}, with {count} shards");
     }
 }
 
 #[test]
-fn silent_machine_pauses_balancing_until_it_is_drained() {
+fn silent_host_pauses_balancing_until_it_is_drained() {
     let mut site = Site::new(12);
     site.roster.voters.insert(name(0), Some(Duration::from_secs(86_400)));
     site.add([3]);
@@ -209,10 +207,10 @@ fn silent_machine_pauses_balancing_until_it_is_drained() {
 
 #[test]
 fn few_moves_run_at_a_time_and_stuck_ones_give_way() {
-    for (machines, at_a_time, in_all) in [(4, 2, 9), (6, 4, 12)] {
+    for (hosts, at_a_time, in_all) in [(4, 2, 9), (6, 4, 12)] {
         let mut site = Site::new(12);
         site.stuck = (0..12).collect();
-        site.add(3..machines);
+        site.add(3..hosts);
         for _ in 0..25 {
             site.tick();
         }
@@ -276,7 +274,7 @@ fn drain_passes_over_a_target_that_does_not_start() {
 }
 
 #[test]
-fn silent_machines_are_released_first_once_the_roster_has_them() {
+fn silent_hosts_are_released_first_once_the_roster_has_them() {
     let mut site = Site::new(1);
     site.add(3..6);
     site.drain(3..6).expect("three are left");
@@ -307,7 +305,7 @@ fn source_leaves_after_the_target_votes() {
 }
 
 #[test]
-fn shard_relies_on_each_machine_whose_member_may_vote() {
+fn shard_relies_on_each_host_whose_member_may_vote() {
     let mut site = Site::new(1);
     let relied_on = |site: &Site, has_kept_data| {
         Vec::from_iter((0..5).filter(|at| site.assignment.shards[0].relies_on(&name(*at), has_kept_data)))
@@ -355,7 +353,7 @@ fn no_observation_replaces_the_cluster_of_a_shard() {
 }
 
 #[test]
-fn shard_is_not_replaced_while_another_machine_runs_with_its_data() {
+fn shard_is_not_replaced_while_another_host_runs_with_its_data() {
     let mut site = Site::new(1);
     site.add([3]);
     assert_eq!(site.replace(RECOVERED, &[0, 2]), Err(Refusal::NotLost(0, name(2))));
@@ -374,14 +372,14 @@ fn shard_is_not_replaced_while_another_machine_runs_with_its_data() {
 }
 
 #[test]
-fn shard_is_not_replaced_while_a_third_machine_hears_its_replica() {
+fn shard_is_not_replaced_while_a_third_host_hears_its_replica() {
     let mut site = Site::new(1);
     site.add([3]);
     let condition = Condition { running: [name(2)].into(), ..with_space(1 << 40) };
     site.apply(Command::Report(name(3), condition)).expect("it is registered");
 
     assert_eq!(site.replace(RECOVERED, &[0, 3]), Err(Refusal::NotLost(0, name(2))));
-    // The report of a silent machine may be old.
+    // The report of a silent host may be old.
     assert_eq!(site.replace(RECOVERED, &[0]), Ok(()));
 }
 
@@ -404,7 +402,7 @@ fn withdrawn_recovery_is_refused_in_a_later_outage() {
 }
 
 #[test]
-fn machine_expects_replicas_until_restored_shards_have_three() {
+fn host_expects_replicas_until_restored_shards_have_three() {
     let mut site = Site::new(1);
     site.restore();
     site.add(1..4);
@@ -435,16 +433,16 @@ fn restored_shard_drops_no_voter_before_it_has_three_others() {
 }
 
 #[test]
-fn shards_are_placed_once_the_first_machines_agree_on_their_number() {
+fn shards_are_placed_once_the_first_hosts_agree_on_their_number() {
     let mut site = Site::new(3);
     site.assignment = Assignment::default();
-    let mistake = Command::Register { machine: name(0), count: 4, condition: with_space(0) };
+    let mistake = Command::Register { host: name(0), count: 4, condition: with_space(0) };
     site.apply(mistake).expect("it is the first");
     site.add([1, 2]);
 
     assert!(!site.tick());
     assert_eq!(site.assignment.check_count(3), Ok(()));
-    assert_eq!(site.assignment.check_count(4), Err(Refusal::OtherCount { cluster: 3, machine: 4 }));
+    assert_eq!(site.assignment.check_count(4), Err(Refusal::OtherCount { cluster: 3, host: 4 }));
 
     site.add([0]);
     site.tick();
@@ -456,30 +454,30 @@ fn refused_commands_change_nothing() {
     let mut site = Site::new(2);
     site.add([3]);
     let before = site.assignment.clone();
-    let register = |count| Command::Register { machine: name(9), count, condition: with_space(0) };
+    let register = |count| Command::Register { host: name(9), count, condition: with_space(0) };
     let late_placement = Command::Step(3, Step::Place(vec![(0..3).map(name).collect()]));
 
-    assert_eq!(site.apply(register(3)), Err(Refusal::OtherCount { cluster: 2, machine: 3 }));
+    assert_eq!(site.apply(register(3)), Err(Refusal::OtherCount { cluster: 2, host: 3 }));
     assert_eq!(site.apply(register(65)), Err(Refusal::InvalidCount(65)));
     assert_eq!(site.apply(late_placement), Err(Refusal::Outdated));
-    assert_eq!(site.drain([0, 1]), Err(Refusal::TooFewMachines(2)));
-    assert_eq!(site.drain([9]), Err(Refusal::UnknownMachine(name(9))));
+    assert_eq!(site.drain([0, 1]), Err(Refusal::TooFewHosts(2)));
+    assert_eq!(site.drain([9]), Err(Refusal::UnknownHost(name(9))));
     assert_eq!(site.assignment, before);
 }
 
 #[test]
 fn commands_and_state_have_these_bytes() {
-    let member = Member { machine: "a".into(), stage: Stage::Voter };
+    let member = Member { host: "a".into(), stage: Stage::Voter };
     let id = NodeId::new(4);
     let observation = Observation { cluster: CLUSTER, last_id: id, members: [(id, member)].into() };
     let commands = [
-        Command::Register { machine: "a".into(), count: 1, condition: with_space(5) },
+        Command::Register { host: "a".into(), count: 1, condition: with_space(5) },
         Command::Observe(0, observation.clone()),
         Command::Drain(["a".into()].into()),
         Command::Step(6, Step::Move { shard: 0, from: None, to: "b".into() }),
         Command::Replace(
             0,
-            Replacement { old: CLUSTER, new: RECOVERED, machine: "a".into(), running: [].into() },
+            Replacement { old: CLUSTER, new: RECOVERED, host: "a".into(), running: [].into() },
         ),
         Command::Withdraw(0, RECOVERED),
     ];

@@ -237,7 +237,7 @@ class ShardsNode(ReplicaNode):
     def check_settled(self, members):
         super().check_settled(members)
         status = json.loads(self.operate("status", "-o", "json"))
-        if not status["is_current"] or not status["is_balanced"] or len(status["machines"]) != len(members):
+        if not status["is_current"] or not status["is_balanced"] or len(status["hosts"]) != len(members):
             raise Failure(f"the status is {status}")
 
         for number, shard in enumerate(status["shards"]):

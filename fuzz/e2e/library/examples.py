@@ -78,7 +78,7 @@ class Deployment:
         return result.stdout if status in (0, 3) else result.stderr
 
     def insist(self, words, at, status=0):
-        """Repeats a command that does no harm twice, since a busy machine may cause an election."""
+        """Repeats a command that does no harm twice, since a busy host may cause an election."""
         return until(lambda: self.quorate(words, at, status), ignore=AssertionError)
 
     def set_aside(self, *nodes):

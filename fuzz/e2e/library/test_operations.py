@@ -71,7 +71,7 @@ def test_only_an_operator_is_served(cluster):
     assert seats.states() == {1: "member", 2: "member", 3: "member"}
 
 
-def test_machine_is_replaced_and_the_log_names_the_operator(seats):
+def test_host_is_replaced_and_the_log_names_the_operator(seats):
     one, _, three = seats.nodes
     until(lambda: json.loads(seats.insist("status -o json", one))["verdict"]["health"] == "healthy")
     three.kill()

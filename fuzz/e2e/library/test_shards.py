@@ -1,4 +1,4 @@
-"""Operates machines of shards, the example `shard_drill`, with the command line."""
+"""Operates hosts of shards, the example `shard_drill`, with the command line."""
 
 import json
 import os
@@ -14,26 +14,26 @@ import pytest
 from cluster import LOOPBACK, http_request, until
 from library.examples import Deployment, start_ready, try_request
 
-# The shards of a machine follow its own port, and its status page has the last one.
+# The shards of a host follow its own port, and its status page has the last one.
 PORTS = 100
 
 
-def page_address(machine):
-    return f"{LOOPBACK}:{machine.peer_port + PORTS - 1}"
+def page_address(host):
+    return f"{LOOPBACK}:{host.peer_port + PORTS - 1}"
 
 
 class Site(Deployment):
-    """Starts the founders, and leaves further machines to the test. Without shards, they are replicas."""
+    """Starts the founders, and leaves further hosts to the test. Without shards, they are replicas."""
 
-    def __init__(self, cluster, shards, machines=3, founders=3, has_tls=False):
+    def __init__(self, cluster, shards, hosts=3, founders=3, has_tls=False):
         super().__init__(cluster, has_tls)
         self.program = cluster.program("examples/shard_drill")
-        self.machines = [self.add(cluster.port(PORTS)) for _ in range(machines)]
-        self.contacts = [node.peer_address for node in self.machines[:founders]]
-        for node in self.machines:
-            role = ["machine", node.peer_port, shards] if shards else ["replica", node.peer_port]
+        self.hosts = [self.add(cluster.port(PORTS)) for _ in range(hosts)]
+        self.contacts = [node.peer_address for node in self.hosts[:founders]]
+        for node in self.hosts:
+            role = ["host", node.peer_port, shards] if shards else ["replica", node.peer_port]
             node.command = [self.program, *role, *self.contacts]
-        self.bootstrap(*self.machines[:founders])
+        self.bootstrap(*self.hosts[:founders])
 
     def client(self, *words):
         environment = self.environment("user-web")
@@ -50,21 +50,21 @@ class Site(Deployment):
         return self.client("total").line()
 
     def page(self):
-        address = page_address(self.machines[0])
+        address = page_address(self.hosts[0])
         return json.loads(until(lambda: try_request(address, "/status"))[1])["sharding"]
 
-    def recover(self, machine, options=""):
-        """Prepares the recovery of a stopped machine, and returns the output."""
-        old = machine.data.rename(machine.data.with_name(f"old-{machine.number}"))
-        words = f"recover --from {old.name} --data {machine.data.name} {options}"
+    def recover(self, host, options=""):
+        """Prepares the recovery of a stopped host, and returns the output."""
+        old = host.data.rename(host.data.with_name(f"old-{host.number}"))
+        words = f"recover --from {old.name} --data {host.data.name} {options}"
         assert "nothing was changed" in self.quorate(words, status=1)
         return self.quorate(f"{words} --accept-data-loss")
 
-    def settle(self, machines):
+    def settle(self, hosts):
         def is_settled():
             status = self.page()
             is_healthy = not status["problems"] and all(shard["leader"] for shard in status["shards"])
-            return is_healthy and status["is_balanced"] and len(status["machines"]) == machines
+            return is_healthy and status["is_balanced"] and len(status["hosts"]) == hosts
 
         until(is_settled, timeout=600)
 
@@ -74,11 +74,11 @@ def site(cluster):
     return Site(cluster, shards=3, has_tls=True)
 
 
-def test_machine_joins_and_is_drained(cluster):
-    site = Site(cluster, shards=3, machines=4, has_tls=True)
-    one, _, three, four = site.machines
+def test_host_joins_and_is_drained(cluster):
+    site = Site(cluster, shards=3, hosts=4, has_tls=True)
+    one, _, three, four = site.hosts
     checker = site.start_checker()
-    until(lambda: "add machines first" in site.quorate(f"drain {three.peer_address}", one, status=1))
+    until(lambda: "add hosts first" in site.quorate(f"drain {three.peer_address}", one, status=1))
     assert "quorate drain" in site.quorate("members remove 3", one, status=1)
     shard = f"--connect {LOOPBACK}:{one.peer_port + 1} --tls certificates/operator-ann"
     assert "port of one shard" in site.quorate(f"members remove 3 {shard}", status=1)
@@ -94,14 +94,14 @@ def test_machine_joins_and_is_drained(cluster):
     assert checker.ask("") == site.total()
 
 
-def test_upgrade_needs_all_machines_and_is_final(site):
-    one, _, three = site.machines
-    for machine in site.machines:
-        if machine is not one:
+def test_upgrade_needs_all_hosts_and_is_final(site):
+    one, _, three = site.hosts
+    for node in site.hosts:
+        if node is not one:
             until(lambda: "earlier release" in site.quorate("upgrade", one, status=1))
-        machine.kill()
-        machine.host.environment["RELEASE"] = "2"
-        start_ready(machine)
+        node.kill()
+        node.host.environment["RELEASE"] = "2"
+        start_ready(node)
     assert "version 2" in site.insist("upgrade", one)
 
     three.kill()
@@ -109,8 +109,8 @@ def test_upgrade_needs_all_machines_and_is_final(site):
     assert "upgrade" in three.start().line()
 
 
-def test_backup_without_one_machine_is_restored(site, tmp_path):
-    one, two, three = site.machines
+def test_backup_without_one_host_is_restored(site, tmp_path):
+    one, two, three = site.hosts
     total = site.start_checker().ask("")
     three.kill()
     assert "3 shards" in site.insist("backup all", one)
@@ -128,7 +128,7 @@ def test_backup_without_one_machine_is_restored(site, tmp_path):
     assert http_request(page_address(one), "/livez")[0] == 200
     assert 'quorate_readable{shard="2"} 0' in http_request(page_address(one), "/metrics")[1]
     del one.host.environment["LOG"]
-    site.set_aside(*site.machines)
+    site.set_aside(*site.hosts)
 
     location = f"--data {one.data.name} --peer-address {one.peer_address}"
     (tmp_path / "short").write_bytes((tmp_path / "all").read_bytes()[:-100])
@@ -141,32 +141,32 @@ def test_backup_without_one_machine_is_restored(site, tmp_path):
     assert site.total() == total
 
 
-def test_machine_is_recovered_from_its_replicas_and_a_backup(site, cluster):
-    one, *others = site.machines
+def test_host_is_recovered_from_its_replicas_and_a_backup(site, cluster):
+    one, *others = site.hosts
     total = site.start_checker().ask("")
     site.insist("backup all", one)
-    cluster.kill(*site.machines)
+    cluster.kill(*site.hosts)
     site.set_aside(*others)
     shutil.rmtree(one.data / "shard-2")
 
     assert "shard-N" in site.quorate(f"inspect {one.data.name}", status=1)
-    assert "whole machine" in site.quorate(f"recover --from {one.data.name}/shard-1 --data new", status=1)
+    assert "whole host" in site.quorate(f"recover --from {one.data.name}/shard-1 --data new", status=1)
     printed = site.recover(one, "--backup all")
     assert re.search(r"1  this replica .*\n +2  the backup", printed) and "is replaced" in printed
 
-    start_ready(*site.machines)
+    start_ready(*site.hosts)
     site.settle(3)
     assert site.total() == total
 
 
 def test_lost_shard_is_left_out_of_a_backup_and_recovered_alone(site, cluster, tmp_path):
-    one, two, three = site.machines
+    one, two, three = site.hosts
     total = site.start_checker().ask("")
     site.insist("backup complete", one)
     cluster.kill(two, three)
-    for machine in two, three:
-        shutil.rmtree(machine.data / "shard-1")
-        machine.start()
+    for host in two, three:
+        shutil.rmtree(host.data / "shard-1")
+        host.start()
 
     until(lambda: "no leader in shard 1:" in site.insist("status", one, status=3))
     assert "shard 1 was not copied" in site.quorate("backup all", one, status=1)
@@ -174,18 +174,18 @@ def test_lost_shard_is_left_out_of_a_backup_and_recovered_alone(site, cluster, t
     assert not (tmp_path / "all").exists() and (tmp_path / "all.partial.2").exists()
     assert "lacks shard 1" in site.quorate("backup inspect all.partial", status=1)
 
-    cluster.kill(*site.machines)
+    cluster.kill(*site.hosts)
     inspect = f"inspect {one.data.name}/shard-1 -o json"
     skipped = re.findall(r'"(\d+:[0-9a-f]{8})"', site.quorate(inspect))[-1]
     printed = site.recover(one, f"--lost shard-1 --backup all.partial --skip {skipped}")
     assert re.search(r"lose\n +1  this replica", printed) and "are not changed" in printed
-    start_ready(*site.machines)
+    start_ready(*site.hosts)
     site.settle(3)
     assert int(site.total()) == int(total) - 1
 
 
 def test_recovery_of_a_shard_that_serves_is_withdrawn(site):
-    one, *_ = site.machines
+    one, *_ = site.hosts
     checker = site.start_checker()
     one.kill()
     site.recover(one, "--lost shard-0")
@@ -209,7 +209,7 @@ def connect_idle_client(port, application):
 
 def test_thousand_clients_lock_out_neither_peers_nor_operators(cluster):
     site = Site(cluster, shards=12)
-    one, two, three = site.machines
+    one, two, three = site.hosts
     resource.prlimit(one.process.pid, resource.RLIMIT_NOFILE, (1024, 1024))
     checker = site.start_checker()
 
@@ -222,7 +222,7 @@ def test_thousand_clients_lock_out_neither_peers_nor_operators(cluster):
     accepted = [attempt for attempt in attempts if isinstance(attempt, socket.socket)]
     assert 300 < len(accepted) <= 384
 
-    # The first machine has to accept its peer again, and is then needed for each majority.
+    # The first host has to accept its peer again, and is then needed for each majority.
     two.kill()
     start_ready(two)
     three.kill()
@@ -236,36 +236,36 @@ def test_thousand_clients_lock_out_neither_peers_nor_operators(cluster):
 
 @pytest.mark.release
 def test_twelve_shards_grow_through_kills_and_keep_their_leases(cluster):
-    site = Site(cluster, shards=12, machines=6, has_tls=True)
+    site = Site(cluster, shards=12, hosts=6, has_tls=True)
     checker = site.start_checker()
-    for machine in site.machines[3:]:
-        machine.start()
+    for host in site.hosts[3:]:
+        host.start()
 
     for kill in range(7):
         time.sleep(4)
-        machine = site.machines[kill % 6]
-        machine.kill()
-        machine.start()
+        host = site.hosts[kill % 6]
+        host.kill()
+        host.start()
     site.settle(6)
     assert checker.ask("") == site.total()
 
 
 @pytest.mark.release
-def test_three_machines_grow_to_nine_and_back_with_few_moves(cluster, tmp_path, record_property):
-    site = Site(cluster, shards=12, machines=9)
+def test_three_hosts_grow_to_nine_and_back_with_few_moves(cluster, tmp_path, record_property):
+    site = Site(cluster, shards=12, hosts=9)
     checker = site.start_checker()
-    start_ready(*site.machines[3:])
+    start_ready(*site.hosts[3:])
     site.settle(9)
-    until(lambda: all(len(list(machine.data.glob("shard*"))) == 4 for machine in site.machines))
+    until(lambda: all(len(list(host.data.glob("shard*"))) == 4 for host in site.hosts))
 
     moves = site.page()["move_count"]
-    for machine in site.machines:
-        machine.kill()
-        start_ready(machine)
+    for host in site.hosts:
+        host.kill()
+        start_ready(host)
         site.settle(9)
     assert site.page()["move_count"] == moves
 
-    added = [machine.peer_address for machine in site.machines[3:]]
+    added = [host.peer_address for host in site.hosts[3:]]
     cluster.quorate("drain", *added, "--connect", site.contacts[0], timeout=None)
     site.settle(3)
     assert checker.ask("") == site.total()
@@ -275,34 +275,34 @@ def test_three_machines_grow_to_nine_and_back_with_few_moves(cluster, tmp_path, 
     assert site.page()["move_count"] <= 1.1 * 48
 
 
-def processor_seconds(machine):
-    ticks = Path(f"/proc/{machine.process.pid}/stat").read_text().split()[13:15]
+def processor_seconds(host):
+    ticks = Path(f"/proc/{host.process.pid}/stat").read_text().split()[13:15]
     return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
 
 
-def work(machine):
-    files = Path(f"/proc/{machine.process.pid}")
+def work(host):
+    files = Path(f"/proc/{host.process.pid}")
     return {
-        "µs": processor_seconds(machine) * 1e6,
-        "applied commands": int(machine.process.ask("")),
+        "µs": processor_seconds(host) * 1e6,
+        "applied commands": int(host.process.ask("")),
         "bytes to the disk": int(re.search(r"write_bytes: (\d+)", (files / "io").read_text())[1]),
     }
 
 
 @pytest.mark.benchmark
 @pytest.mark.parametrize(("in_flight", "writes"), [(1728, 345_600), (144, 86_400)])
-@pytest.mark.parametrize(("machines", "shards"), [(3, 0), (6, 2), (9, 3), (6, 12)])
-def test_work_of_the_busiest_machine(cluster, record_property, machines, shards, in_flight, writes):
-    site = Site(cluster, shards, machines, founders=machines)
+@pytest.mark.parametrize(("hosts", "shards"), [(3, 0), (6, 2), (9, 3), (6, 12)])
+def test_work_of_the_busiest_host(cluster, record_property, hosts, shards, in_flight, writes):
+    site = Site(cluster, shards, hosts, founders=hosts)
     if shards:
-        time.sleep(4)  # the leaders move to their machines first
-    leader = None if shards else json.loads(site.insist("status -o json", site.machines[0]))["leader"]
-    contact = next(machine for machine in site.machines if shards or machine.id == leader)
+        time.sleep(4)  # the leaders move to their hosts first
+    leader = None if shards else json.loads(site.insist("status -o json", site.hosts[0]))["leader"]
+    contact = next(host for host in site.hosts if shards or host.id == leader)
 
-    before = [work(machine) for machine in site.machines]
+    before = [work(host) for host in site.hosts]
     load = ["load", "sharded" if shards else "unsharded", in_flight, writes, contact.peer_address]
     cluster.run(site.program, *load, timeout=None)
-    after = [work(machine) for machine in site.machines]
+    after = [work(host) for host in site.hosts]
     for unit in before[0]:
         most = max(end[unit] - start[unit] for start, end in zip(before, after))
         record_property(f"{unit} for each write", round(most / writes, 2))

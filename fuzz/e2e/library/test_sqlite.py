@@ -96,7 +96,7 @@ STATEMENTS = [
 
 
 def insist(node, line):
-    """Repeats a statement that does no harm twice, since a busy machine may let one time out."""
+    """Repeats a statement that does no harm twice, since a busy host may let one time out."""
     return until(lambda: re.match("Ok.*", node.process.ask(line)))[0]
 
 

@@ -111,7 +111,7 @@ pub const MACHINES: &[SimulatedMachine] = &[
     .prepared(Simulation::for_replicas)
     .only_with(&[Fault::Dropped, Fault::Split, Fault::Crash]),
     #[cfg(not(target_family = "wasm"))]
-    SimulatedMachine::new("shards", "Machines that move the replicas of shards", shards::run)
+    SimulatedMachine::new("shards", "Hosts that move the replicas of shards", shards::run)
         .prepared(shards::prepare)
         .only_with(&[Fault::Dropped, Fault::Split, Fault::Crash]),
     COMMIT,

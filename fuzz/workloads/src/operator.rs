@@ -59,7 +59,7 @@ quorate_sim::paths! {
         /// The backup is restored on each member, and not on one.
         RestoreOnEachNode = "restore-on-each-node",
         /// Hosts run with their data from before a restore or a recovery for a while.
-        OldMachinesReturn = "old-machines-return",
+        OldHostsReturn = "old-hosts-return",
         /// An unrelated cluster has the address of a member for a while.
         ReuseAddress = "reuse-address",
     }

@@ -1,7 +1,7 @@
 //! Simulates [`Shards`] on the harness for whole nodes, with six hosts.
 //!
 //! With an even seed, an [operator](crate::operator) acts among the faults, and crashes aim at each phase
-//! of a move. With an odd seed, the faults hit the bootstrap of the first three machines, and a scenario
+//! of a move. With an odd seed, the faults hit the bootstrap of the first three hosts, and a scenario
 //! follows.
 
 mod capacity;
@@ -38,10 +38,10 @@ const HOSTS: usize = 6;
 const FOUNDERS: Range<usize> = 0..3;
 const OWN_ACTIONS: &[Action] = {
     use Action::*;
-    &[Drain, BackUp, Restore, RestoreOnEachNode, Recover, OldMachinesReturn]
+    &[Drain, BackUp, Restore, RestoreOnEachNode, Recover, OldHostsReturn]
 };
 
-type Machine = Shards<Counter, Simulated>;
+type ShardsNode = Shards<Counter, Simulated>;
 
 quorate_sim::paths! {
     /// The rare paths that the seeds should reach.
@@ -49,13 +49,13 @@ quorate_sim::paths! {
         CrashWhileStarting = "a crash hit a move whose target had no ID",
         CrashWhileCopying = "a crash hit a move that copied data",
         CrashWhileRemoving = "a crash hit a move whose source was leaving",
-        Drained = "a drained machine stopped",
+        Drained = "a drained host stopped",
         Deleted = "a former replica was deleted",
     }
 }
 
 struct World {
-    nodes: Nodes<Machine>,
+    nodes: Nodes<ShardsNode>,
     count: usize,
     deployment: Deployment,
     has_operator: bool,
@@ -101,13 +101,13 @@ pub(crate) fn run(mut simulation: Simulation) -> Outcome {
 }
 
 impl Program for World {
-    type Node = Machine;
+    type Node = ShardsNode;
 
-    async fn build(&self, at: usize) -> Result<Machine, Error> {
+    async fn build(&self, at: usize) -> Result<ShardsNode, Error> {
         let settings = self.settings(at).clone();
         let election_timeout = Duration::from_millis(if self.seed.is_multiple_of(3) { 300 } else { 1000 });
         let directory = self.host(at).directory.clone();
-        let builder = Machine::at(address(at), directory)
+        let builder = ShardsNode::at(address(at), directory)
             .cluster(settings.list.into_iter().map(address))
             .listen(format!("127.0.0.1:{}", address_of(at).port()))
             .count(self.count)
@@ -119,8 +119,8 @@ impl Program for World {
         if self.is_first_start(at) { builder.init()? } else { builder }.start().await
     }
 
-    async fn shutdown(machine: &Machine) -> Result<(), Error> {
-        machine.shutdown().await
+    async fn shutdown(host: &ShardsNode) -> Result<(), Error> {
+        host.shutdown().await
     }
 
     fn is_enabled(&self, at: usize) -> bool {
@@ -133,22 +133,22 @@ impl Program for World {
         is_drained
     }
 
-    async fn check_stop(&self, at: usize, machine: Machine, _: bool) -> Check {
+    async fn check_stop(&self, at: usize, host: ShardsNode, _: bool) -> Check {
         // The reason is known only if no replica was running, because those have ended with the process.
-        let reason = format!("{:?}", self.tasks.within(1, machine.stopped()).await);
+        let reason = format!("{:?}", self.tasks.within(1, host.stopped()).await);
 
         let Process { started_at, is_shutting_down, .. } = self.host(at).process;
         let lacked_threads = self.host(at).short_until > started_at;
         if is_shutting_down
             || self.excuses_failure(at)
             || self.excuses_full_disk(at)
-            || excused(lacked_threads, "shortage of threads: a machine stops")
+            || excused(lacked_threads, "shortage of threads: a host stops")
         {
             return Ok(());
         }
 
         self.on_drained(at);
-        ensure(self.host(at).was_removed, "a machine stops only for a reason", || {
+        ensure(self.host(at).was_removed, "a host stops only for a reason", || {
             format!("{}: {reason}", address(at))
         })
     }
@@ -158,16 +158,16 @@ impl Program for World {
         self.spawn(Rc::clone(self).check_deletions());
         self.spawn(Rc::clone(self).run_operator());
         if self.has_operator {
-            // The first actions meet the moves to this machine.
+            // The first actions meet the moves to this host.
             self.enable([FOUNDERS.end]);
             self.spawn(Rc::clone(self).crash_moves());
         }
     }
 
-    fn on_start(self: &Rc<Self>, at: usize, machine: Machine) {
-        self.spawn_on(at, Rc::clone(self).send_requests((*machine).clone(), 2 * SECOND));
+    fn on_start(self: &Rc<Self>, at: usize, host: ShardsNode) {
+        self.spawn_on(at, Rc::clone(self).send_requests((*host).clone(), 2 * SECOND));
         for shard in 0..self.count {
-            self.spawn_on(at, Rc::clone(self).follow_replica(at, shard, machine.clone()));
+            self.spawn_on(at, Rc::clone(self).follow_replica(at, shard, host.clone()));
         }
     }
 
@@ -189,26 +189,26 @@ impl Deployed for World {
         &self.deployment
     }
 
-    async fn is_ready(machine: &Machine) -> bool {
-        machine.ready().await.is_ok()
+    async fn is_ready(host: &ShardsNode) -> bool {
+        host.ready().await.is_ok()
     }
 
-    fn lists(machine: &Machine, at: usize) -> bool {
-        machine.status().machines.iter().any(|machine| machine.address == address(at))
+    fn lists(host: &ShardsNode, at: usize) -> bool {
+        host.status().hosts.iter().any(|host| host.address == address(at))
     }
 
-    fn describe(machine: &Machine) -> String {
-        machine.status().to_string()
+    fn describe(host: &ShardsNode) -> String {
+        host.status().to_string()
     }
 
     async fn remove(&self, asked: usize, at: usize) -> bool {
-        let Some(machine) = self.node(asked) else { return false };
-        machine.drain([address(at)]).await.is_ok()
+        let Some(host) = self.node(asked) else { return false };
+        host.drain([address(at)]).await.is_ok()
     }
 
     async fn finish_upgrade(&self, asked: usize) -> bool {
-        let Some(machine) = self.node(asked) else { return false };
-        machine.finish_upgrade().await.is_ok()
+        let Some(host) = self.node(asked) else { return false };
+        host.finish_upgrade().await.is_ok()
     }
 
     async fn take(self: &Rc<Self>, action: Action) -> Check {
@@ -217,7 +217,7 @@ impl Deployed for World {
             Action::Restore => self.restore(&[self.any_member()]).await.map(drop),
             Action::RestoreOnEachNode => self.restore(&self.members()).await.map(drop),
             Action::Recover => self.recover().await,
-            Action::OldMachinesReturn => self.bring_back_old_machines().await,
+            Action::OldHostsReturn => self.bring_back_old_hosts().await,
             common => self.take_common(common).await,
         }
     }
@@ -229,19 +229,19 @@ impl Deployed for World {
         self.forget_files(at);
     }
 
-    /// The moves have ended, the machines have their shares, and no former replica has files.
+    /// The moves have ended, the hosts have their shares, and no former replica has files.
     fn check_settled(&self) -> Check {
         let enabled = Vec::from_iter(self.all().filter(|at| self.is_enabled(*at)));
         let mut loads = BTreeSet::new();
 
         for &at in &enabled {
-            let status = self.node(at).map(|machine| machine.status());
+            let status = self.node(at).map(|host| host.status());
             let is_settled = |status: &&ShardsStatus| {
-                let machines = status.machines.iter().map(|machine| host_of(&machine.address));
+                let hosts = status.hosts.iter().map(|host| host_of(&host.address));
                 status.is_current
                     && status.is_balanced
                     && status.problems.is_empty()
-                    && machines.eq(enabled.clone())
+                    && hosts.eq(enabled.clone())
             };
             let Some(status) = status.as_ref().filter(is_settled) else {
                 let shown = status.map_or("it is down".into(), |status| status.to_string());
@@ -250,7 +250,7 @@ impl Deployed for World {
                 });
             };
 
-            let own = status.machines.iter().find(|machine| machine.address == address(at));
+            let own = status.hosts.iter().find(|host| host.address == address(at));
             let assigned =
                 own.iter().flat_map(|own| &own.shards).map(|shard| self.shard_directory(at, *shard));
             let stored = self.shard_directories(at);
@@ -268,13 +268,13 @@ impl Deployed for World {
 
 impl World {
     fn votes(&self, at: usize, shard: usize) -> bool {
-        let replica = self.node(at).and_then(|machine| machine.local(shard));
+        let replica = self.node(at).and_then(|host| host.local(shard));
         let status = replica.map(|replica| replica.status()).unwrap_or_default();
         status.members.iter().map(|member| member.state).eq([NodeState::Active; 3])
             && status.members.iter().any(|member| Some(member.id) == status.id)
     }
 
-    /// A drained machine stops by itself, and its supervisor does not start it again.
+    /// A drained host stops by itself, and its supervisor does not start it again.
     fn on_drained(&self, at: usize) {
         let mut settings = self.settings(at);
         if settings.standing == Standing::Leaving {
@@ -292,7 +292,7 @@ impl World {
         check()
     }
 
-    /// The status of any machine that reaches a majority.
+    /// The status of any host that reaches a majority.
     fn current_status(&self) -> Option<ShardsStatus> {
         self.all().filter_map(|at| Some(self.node(at)?.status())).find(|status| status.is_current)
     }
@@ -318,8 +318,8 @@ impl World {
         }
     }
 
-    fn machine(&self, at: usize) -> Machine {
-        self.node(at).expect("the machine runs")
+    fn running(&self, at: usize) -> ShardsNode {
+        self.node(at).expect("the host runs")
     }
 
     fn reach(&self, path: Path) {
@@ -328,7 +328,7 @@ impl World {
 }
 
 impl Deref for World {
-    type Target = Nodes<Machine>;
+    type Target = Nodes<ShardsNode>;
 
     fn deref(&self) -> &Self::Target {
         &self.nodes
@@ -353,7 +353,7 @@ fn address(at: usize) -> String {
     address_of(at).to_string()
 }
 
-/// The host of a machine or of a replica.
+/// The number of the host that has this address, or a replica at it.
 fn host_of(address: &str) -> usize {
     (0..HOSTS).find(|at| address.starts_with(&format!("{}:", address_of(*at).ip()))).expect("a host")
 }

@@ -179,7 +179,7 @@ impl fmt::Display for Error {
             Self::Corrupt { file, offset, evidence } => write!(
                 f,
                 "{} is damaged at byte {offset}: {evidence}; acknowledged writes may be missing, so this \
-                 node must not vote: keep its directory, and let this machine join the cluster as a new \
+                 node must not vote: keep its directory, and let this host join the cluster as a new \
                  node, with another ID and directory",
                 file.display()
             ),

@@ -15,7 +15,7 @@ mod status;
 mod verdict;
 
 pub use crate::network::operators::{HELLO, WELCOME};
-pub use shards::{MachineStatus, MoveStatus, ShardStatus, ShardsStatus};
+pub use shards::{HostStatus, MoveStatus, ShardStatus, ShardsStatus};
 pub use status::{
     ClusterReport, LogStatus, MemberReport, NodeMembership, client_address, leadership_name, not_member,
 };
@@ -41,7 +41,7 @@ pub(crate) const MAX_LISTED_TRANSACTIONS: usize = 1000;
 /// Precedes the name of a saga in a list of transactions, since the name alone could look like an ID.
 pub const SAGA_PREFIX: &str = "saga:";
 /// The refusal of a [`Request::Drain`] by a cluster without shards.
-pub const NOT_SHARDED: &str = "only `Shards` has machines to drain: connect to the first port of a machine";
+pub const NOT_SHARDED: &str = "only `Shards` has hosts to drain: connect to the first port of a host";
 
 /// A request of an operator. Unless it names another [`Answer`], it gets [`Answer::Done`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,10 +71,10 @@ pub enum Request {
     Backup,
     /// Asks for the next [`Answer::Block`] of the connection's backup. [`Answer::Done`] follows the last one.
     NextBlock,
-    /// Asks for [`Answer::Shards`]. Any other node than a machine of shards answers [`Answer::Done`]. Needs
+    /// Asks for [`Answer::Shards`]. Any other node than a host of shards answers [`Answer::Done`]. Needs
     /// no majority.
     Shards,
-    /// Begins to move all shards off the machines at these addresses.
+    /// Begins to move all shards off the hosts at these addresses.
     Drain(Vec<String>),
     /// Decides the saga with this name if it is in doubt. [`Answer::Found`] tells whether the saga has this
     /// decision afterwards.
@@ -98,7 +98,7 @@ pub enum Answer {
     Transactions(Vec<PendingTransaction>),
     /// A block of a [backup](crate::backup), neither compressed nor encrypted.
     Block(Bytes),
-    /// The machines, their shards, and the moves.
+    /// The hosts, their shards, and the moves.
     Shards(ShardsStatus),
 }
 
@@ -224,7 +224,7 @@ impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let verb = |decision: &Decision| if *decision == Decision::Commit { "commit" } else { "abort" };
         match self {
-            Self::Drain(machines) => write!(f, "drain {machines:?}"),
+            Self::Drain(hosts) => write!(f, "drain {hosts:?}"),
             Self::Status | Self::Shards => f.write_str("status"),
             Self::Members => f.write_str("members"),
             Self::Change(Operation::Init) => f.write_str("init"),

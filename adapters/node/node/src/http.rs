@@ -121,7 +121,7 @@ async fn answer(
 
     match request.uri().path() {
         "/" => reply(StatusCode::OK, HTML, include_str!("http/status.html")),
-        // The names of locks are shown only to clients on this machine.
+        // The names of locks are shown only to clients on this host.
         "/status" => match monitor.page(is_local(from, request)).await {
             Ok(values) => reply(StatusCode::OK, JSON, values.to_string()),
             Err(verdict) => {
@@ -144,8 +144,8 @@ async fn answer(
     }
 }
 
-/// Returns true if the request comes directly from this machine. A request through a proxy is not local. A
-/// request from a web page whose host name resolves to this machine (DNS rebinding) is not local either.
+/// Returns true if the request comes directly from this host. A request through a proxy is not local. A
+/// request from a web page whose host name resolves to this host (DNS rebinding) is not local either.
 fn is_local<B>(from: SocketAddr, request: &Request<B>) -> bool {
     let host = request.headers().get(header::HOST).and_then(|host| Authority::try_from(host.as_bytes()).ok());
     let is_localhost_or_ip =
@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_requests_from_this_machine_to_its_own_names_are_local() {
+    fn only_requests_from_this_host_to_its_own_names_are_local() {
         let [local, mapped, other] = ["127.0.0.1:9", "[::ffff:127.0.0.1]:9", "10.0.0.1:9"]
             .map(|from| from.parse().expect("an address"));
         for (from, host, expected) in [

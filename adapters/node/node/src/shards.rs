@@ -1,7 +1,7 @@
-//! A state that is partitioned by key, so that more machines give more capacity.
+//! A state that is partitioned by key, so that more hosts give more capacity.
 //!
 //! Each shard is an ordinary cluster of three [`Replica`](crate::replica::Replica)s. One further cluster, of
-//! all machines, replicates the [`Assignment`](quorate::placement::shards::Assignment). A machine with the
+//! all hosts, replicates the [`Assignment`](quorate::placement::shards::Assignment). A host with the
 //! address `host:7500` has these parts:
 //!
 //! ```text
@@ -12,7 +12,7 @@
 //!  `shard(key)`      a client of each shard <---------- the router tells it where the shard is
 //! ```
 //!
-//! Requests always pass through a [`Client`](crate::replica::Client), also to a replica on the same machine.
+//! Requests always pass through a [`Client`](crate::replica::Client), also to a replica on the same host.
 //! So commands, locks and watches outlive the replica that served them.
 
 mod admin;
@@ -21,15 +21,15 @@ mod client;
 mod controller;
 mod factory;
 mod health;
+mod host;
 mod launch;
 mod layout;
-mod machine;
 pub mod offline;
 mod router;
 mod status;
 mod supervisor;
 
-pub use crate::admin::{MachineStatus, MoveStatus, ShardStatus, ShardsStatus};
+pub use crate::admin::{HostStatus, MoveStatus, ShardStatus, ShardsStatus};
 pub use builder::ShardsBuilder;
 pub use client::{ShardsClient, ShardsClientBuilder};
 pub use router::Router;
@@ -46,59 +46,59 @@ use crate::node::StopReason;
 use crate::replica::{ReplicaHandle, StateMachine};
 use crate::sync::lock;
 use crate::transactions::Spawn;
-use machine::Machine;
+use host::Host;
 use supervisor::LocalReplicas;
 
-/// One of up to 15 machines that host the shards of a state `S`, on the runtime `R`. It has all methods of a
+/// One of up to 15 hosts that run the shards of a state `S`, on the runtime `R`. It has all methods of a
 /// [`Router`], which sends requests to any shard.
 ///
-/// Clones refer to the same machine. Dropping the last clone stops its replicas as a crash would.
-#[must_use = "dropping a machine stops it as in a crash"]
+/// Clones refer to the same host. Dropping the last clone stops its replicas as a crash would.
+#[must_use = "dropping a host stops it as in a crash"]
 pub struct Shards<S: StateMachine, R> {
-    machine: Arc<Machine>,
+    host: Arc<Host>,
     router: Router<S, R>,
     replicas: Arc<LocalReplicas<S>>,
-    /// The task of the machine ends when this is dropped.
+    /// The task of the host ends when this is dropped.
     keeps_running: Arc<oneshot::Sender<()>>,
 }
 
 impl<S: StateMachine, R: Spawn> Shards<S, R> {
-    /// Waits without a limit until this machine has joined, and its replicas are
-    /// [ready](ReplicaHandle::ready). The next machine may then be restarted, or lose its disk.
+    /// Waits without a limit until this host has joined, and its replicas are
+    /// [ready](ReplicaHandle::ready). The next host may then be restarted, or lose its disk.
     ///
-    /// Shards of other machines do not count, nor does a replica that is being moved here. A restarted
-    /// machine needs no majority of all machines. After a restore, a machine also waits until it has its
+    /// Shards of other hosts do not count, nor does a replica that is being moved here. A restarted
+    /// host needs no majority of all hosts. After a restore, a host also waits until it has its
     /// share of the shards.
     ///
     /// # Errors
-    /// The machine has stopped, for example because its cluster has another number of shards.
+    /// The host has stopped, for example because its cluster has another number of shards.
     pub async fn ready(&self) -> Result<(), Error> {
-        match self.machine.unless_stopping(self.machine.until_ready()).await {
+        match self.host.unless_stopping(self.host.until_ready()).await {
             Some(()) => Ok(()),
             None => Err(self.stop_error().await),
         }
     }
 
-    /// Returns the verdict of this machine, which `/readyz` shows too. A problem of another machine, or of a
+    /// Returns the verdict of this host, which `/readyz` shows too. A problem of another host, or of a
     /// shard that is elsewhere, makes the verdict degraded, and is no error.
     ///
     /// # Errors
-    /// The machine is not [ready](Self::ready), or has stopped. The text of the error is the verdict.
+    /// The host is not [ready](Self::ready), or has stopped. The text of the error is the verdict.
     pub async fn health(&self) -> Result<Verdict, Error> {
-        match self.machine.unless_stopping(self.machine.verdict()).await {
+        match self.host.unless_stopping(self.host.verdict()).await {
             Some(verdict) if verdict.is_ready() => Ok(verdict),
             Some(verdict) => Err(Error::new(ErrorKind::Unavailable, verdict.to_string())),
             None => Err(self.stop_error().await),
         }
     }
 
-    /// The machines, their shards and the moves, as this machine sees them.
+    /// The hosts, their shards and the moves, as this host sees them.
     #[must_use]
     pub fn status(&self) -> ShardsStatus {
-        self.machine.status()
+        self.host.status()
     }
 
-    /// The replica of a shard on this machine, if there is one now. It has the metrics, and reads without
+    /// The replica of a shard on this host, if there is one now. It has the metrics, and reads without
     /// encoding. Its requests fail once it has moved. Send commands through [`shard`](Router::shard): here,
     /// one of a new version would upgrade this shard alone.
     #[must_use]
@@ -106,47 +106,47 @@ impl<S: StateMachine, R: Spawn> Shards<S, R> {
         lock(&self.replicas).get(&shard).cloned()
     }
 
-    /// Moves all replicas off the machines at these addresses, whether or not they run. Returns when a
-    /// majority has stored the decision. Each machine then leaves the [`status`](Self::status), and stops.
-    /// Name all machines in one call, so that no replica moves twice.
+    /// Moves all replicas off the hosts at these addresses, whether or not they run. Returns when a
+    /// majority has stored the decision. Each host then leaves the [`status`](Self::status), and stops.
+    /// Name all hosts in one call, so that no replica moves twice.
     ///
     /// # Errors
-    /// An address belongs to no machine, fewer than three machines would be left, their disks are too full,
+    /// An address belongs to no host, fewer than three hosts would be left, their disks are too full,
     /// or no majority has answered in time.
     pub async fn drain(&self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Result<(), Error> {
-        self.machine.drain(addresses.into_iter().map(Into::into).collect()).await
+        self.host.drain(addresses.into_iter().map(Into::into).collect()).await
     }
 
     /// Activates the [version](quorate::State::VERSION) of this release in all shards. The call is safe to
     /// repeat.
     ///
     /// # Errors
-    /// Some machine is down or runs an earlier release, and no shard has changed. Or a shard is unavailable,
+    /// Some host is down or runs an earlier release, and no shard has changed. Or a shard is unavailable,
     /// and follows once it serves again.
     pub async fn finish_upgrade(&self) -> Result<(), Error> {
-        self.machine.finish_upgrade().await
+        self.host.finish_upgrade().await
     }
 
-    /// Releases the locks of dropped guards, and shuts all replicas of this machine down. No replica moves.
+    /// Releases the locks of dropped guards, and shuts all replicas of this host down. No replica moves.
     /// Without a majority, this takes up to 15 s with the default timeouts.
     ///
     /// # Errors
-    /// The machine had stopped before for another reason, or a disk or the application hangs.
+    /// The host had stopped before for another reason, or a disk or the application hangs.
     pub async fn shutdown(&self) -> Result<(), Error> {
         // The clients of the router would wait for two timeouts, and the replicas may need two more.
-        self.router.finish_releases(self.machine.replica.port.shared.timeout).await;
+        self.router.finish_releases(self.host.replica.port.shared.timeout).await;
 
-        self.machine.begin_stop();
+        self.host.begin_stop();
         self.stopped().await
     }
 
-    /// Waits until the machine has stopped and closed its files. The failure of one shard's replica does not
-    /// stop the machine: that replica restarts, and the machine is not [ready](Self::ready) meanwhile.
+    /// Waits until the host has stopped and closed its files. The failure of one shard's replica does not
+    /// stop the host: that replica restarts, and the host is not [ready](Self::ready) meanwhile.
     ///
     /// # Errors
-    /// The machine was not shut down: it was drained or refused, or its disk has failed.
+    /// The host was not shut down: it was drained or refused, or its disk has failed.
     pub async fn stopped(&self) -> Result<(), Error> {
-        self.machine.stopped().await
+        self.host.stopped().await
     }
 
     async fn stop_error(&self) -> Error {
@@ -165,7 +165,7 @@ impl<S: StateMachine, R> Deref for Shards<S, R> {
 impl<S: StateMachine, R> Clone for Shards<S, R> {
     fn clone(&self) -> Self {
         Self {
-            machine: Arc::clone(&self.machine),
+            host: Arc::clone(&self.host),
             router: self.router.clone(),
             replicas: Arc::clone(&self.replicas),
             keeps_running: Arc::clone(&self.keeps_running),
@@ -175,6 +175,6 @@ impl<S: StateMachine, R> Clone for Shards<S, R> {
 
 impl<S: StateMachine, R> fmt::Debug for Shards<S, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Shards({})", self.machine.layout.address)
+        write!(f, "Shards({})", self.host.layout.address)
     }
 }

@@ -16,7 +16,7 @@ const RECEIVE_PAUSE: Duration = Duration::from_millis(2);
 /// A gateway has one request at a time, and a request or a reply has at most four fragments.
 type Queue = Channel<NoopRawMutex, heapless::Vec<u8, FRAME_BYTES>, 8>;
 
-/// Passes frames between a radio and the serial line to a computer that runs `quorate-gateway`.
+/// Passes frames between a radio and the serial line to a host that runs `quorate-gateway`.
 ///
 /// The board needs no ID, key or flash. It keeps listening while it writes to the line. The `reader` has to
 /// buffer received bytes. [`Bridge`] describes which frames pass.

@@ -1,4 +1,4 @@
-//! The time of a computer among boards.
+//! The time of a host among boards.
 
 use quorate::Instant;
 use rustix::time::{ClockId, clock_gettime};
@@ -10,7 +10,7 @@ const CLOCK: ClockId = ClockId::Boottime;
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 const CLOCK: ClockId = ClockId::Monotonic;
 
-/// The clock of a gateway, which a computer that votes needs too. Tests can replace it.
+/// The clock of a gateway, which a host that votes needs too. Tests can replace it.
 pub struct Clock {
     /// Reads the time, which never decreases.
     pub now: Box<dyn FnMut() -> Instant + Send>,
@@ -19,7 +19,7 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// A clock that runs while the computer is suspended, unlike [`std::time::Instant`].
+    /// A clock that runs while the host is suspended, unlike [`std::time::Instant`].
     #[must_use]
     pub fn system() -> Self {
         let now = || Instant::default().after(clock_gettime(CLOCK).try_into().unwrap_or_default());

@@ -66,7 +66,7 @@ impl<'v, A: Bounded> Gateway<'v, A> {
     /// Applies a command on all members, once, and returns its reply.
     ///
     /// The call waits for the leader's invitation and then for the reply, each up to the
-    /// [timeout of a request](Port::phy). The time for which the computer is suspended counts.
+    /// [timeout of a request](Port::phy). The time for which the host is suspended counts.
     ///
     /// # Errors
     /// The [`Error`] tells whether the command may have taken effect.

@@ -1,4 +1,4 @@
-//! Commands and reads a cluster of boards from a computer, through a board on a serial port or over UDP.
+//! Commands and reads a cluster of boards from a host, through a board on a serial port or over UDP.
 //!
 //! A [`Gateway`] is a client: it does not vote, and stores nothing. Its calls block, and it does nothing
 //! between them. The crate needs a Unix, and is tested on Linux.

@@ -172,7 +172,7 @@ fn command_takes_effect_once_across_a_reconnect() -> Result<(), Error> {
 
 #[test]
 fn command_is_not_sent_after_a_suspension() -> Result<(), Error> {
-    // The computer sleeps just when the invitation has arrived.
+    // The host sleeps just when the invitation has arrived.
     let mut gateway = connect(Way::Serial, config(GATEWAY), |site| {
         if site.suspended.is_zero() && site.passed.iter().any(|frame| is_reply(frame)) {
             site.suspended = Duration::from_secs(3 * 3_600);

@@ -4,7 +4,7 @@ use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, BorrowedFd};
 
-/// The socket behind [`Port::Udp`](crate::Port::Udp), which never blocks. A computer that votes can use it as
+/// The socket behind [`Port::Udp`](crate::Port::Udp), which never blocks. A host that votes can use it as
 /// its radio.
 #[derive(Debug)]
 pub struct Udp {
@@ -16,7 +16,7 @@ impl Udp {
     /// Binds a socket that sends each frame to all `peers`, which may be one broadcast address.
     ///
     /// # Errors
-    /// The address is in use, or belongs to another computer.
+    /// The address is in use, or belongs to another host.
     pub fn bind(listen: SocketAddr, peers: Vec<SocketAddr>) -> io::Result<Self> {
         let socket = UdpSocket::bind(listen)?;
         socket.set_broadcast(true)?;

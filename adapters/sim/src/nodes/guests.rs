@@ -1,4 +1,4 @@
-//! Processes with several nodes, such as the machines of shards.
+//! Processes with several nodes, such as the hosts of shards.
 //!
 //! The first node of a process is its main one: the process ends with it. All later nodes and clients are
 //! *guests*. They start and stop at any time, and share the faults of their host. A guest's log is on a

@@ -1,4 +1,4 @@
-//! A computer with a disk, its faults, and what the checks know about it. Times are in microseconds.
+//! A host with a disk, its faults, and what the checks know about it. Times are in microseconds.
 
 use super::network::Listener;
 use super::storage::Watch;
@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::task::Waker;
 
-/// A computer. Its faults last until the times in its fields.
+/// A host. Its faults last until the times in its fields.
 #[derive(Default)]
 pub struct Host {
     /// Has the name of the application, and its state. The log is on `disk`.

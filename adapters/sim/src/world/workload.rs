@@ -100,7 +100,7 @@ impl<M: Machine> WorkloadContext<M> {
     }
 
     /// Stops a node for good, and empties its disk. Drivers do this with a node that was removed, and with
-    /// one whose disk was emptied or is outdated: its computer comes back as a new node.
+    /// one whose disk was emptied or is outdated: its host comes back as a new node.
     pub fn retire(&mut self, node: NodeId) {
         self.retired.push(node);
     }

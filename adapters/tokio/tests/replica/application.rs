@@ -10,7 +10,7 @@ use quorate::machine::group::Stall;
 use quorate::{EntryMeta, State};
 use quorate_tokio::{Change, ErrorKind, Locks, MemoryDisk, Replica, StateMachine};
 
-use crate::nodes::{List, Machines, leader, ready, status_where, within};
+use crate::nodes::{Hosts, List, leader, ready, status_where, within};
 
 /// Blocks the application of a node until the result is dropped.
 async fn block<S: StateMachine>(node: &Replica<S>) -> mpsc::Sender<()> {
@@ -27,9 +27,9 @@ async fn block<S: StateMachine>(node: &Replica<S>) -> mpsc::Sender<()> {
 
 #[tokio::test]
 async fn leader_whose_application_hangs_says_so_hands_over_and_recovers() {
-    let machines = Machines::new();
-    let nodes = machines.three_with::<List>(|node| node.timeout(Duration::from_secs(1))).await;
-    let at = leader(&machines, &nodes[0]).await;
+    let hosts = Hosts::new();
+    let nodes = hosts.three_with::<List>(|node| node.timeout(Duration::from_secs(1))).await;
+    let at = leader(&hosts, &nodes[0]).await;
     let (hung, blocked) = (&nodes[at], block(&nodes[at]).await);
     let is_stall = |problem: &Problem| matches!(problem, Problem::Stalled { stall: Stall::Application, .. });
     status_where(hung, |status| status.problems.iter().any(is_stall)).await;
@@ -50,8 +50,8 @@ async fn leader_whose_application_hangs_says_so_hands_over_and_recovers() {
 #[tokio::test]
 #[ignore = "slow: .ci/deep runs it"]
 async fn requests_and_shutdown_end_although_the_application_hangs() {
-    let machines = Machines::new();
-    let node = ready(machines.unlisted::<List>(0).alone().timeout(Duration::from_millis(500))).await;
+    let hosts = Hosts::new();
+    let node = ready(hosts.unlisted::<List>(0).alone().timeout(Duration::from_millis(500))).await;
     let _blocked = block(&node).await;
     let (command, read) = within(async { tokio::join!(node.command(1), node.read_stale(|_| ())) }).await;
     assert_eq!(
@@ -64,8 +64,8 @@ async fn requests_and_shutdown_end_although_the_application_hangs() {
 
 #[tokio::test]
 async fn overload_has_no_effect_beyond_what_the_application_applies_in_time() {
-    let machines = Machines::new();
-    let node = ready(machines.unlisted::<List>(0).alone().timeout(Duration::from_millis(500))).await;
+    let hosts = Hosts::new();
+    let node = ready(hosts.unlisted::<List>(0).alone().timeout(Duration::from_millis(500))).await;
     let blocked = block(&node).await;
     let results = within(join_all((0..2000).map(|number| node.command(number)))).await;
     drop(blocked);
@@ -91,8 +91,8 @@ impl State for Echo {
 
 #[tokio::test]
 async fn receiver_that_is_not_polled_keeps_a_limited_size() {
-    let machines = Machines::new();
-    let node = ready(machines.unlisted::<Echo>(0).alone()).await;
+    let hosts = Hosts::new();
+    let node = ready(hosts.unlisted::<Echo>(0).alone()).await;
     let mut changes = node.changes();
     for _ in 0..10 {
         node.command(5 << 20).await.expect("it runs");
@@ -104,8 +104,8 @@ async fn receiver_that_is_not_polled_keeps_a_limited_size() {
 
 #[tokio::test]
 async fn dropped_wait_frees_its_function_at_once() {
-    let machines = Machines::new();
-    let (node, captured) = (ready(machines.unlisted::<List>(0).alone()).await, Arc::new(()));
+    let hosts = Hosts::new();
+    let (node, captured) = (ready(hosts.unlisted::<List>(0).alone()).await, Arc::new(()));
     let kept = Arc::clone(&captured);
     let mut wait = Box::pin(node.wait_for(move |_| Some(Arc::clone(&kept)).filter(|_| false)));
     assert!((&mut wait).now_or_never().is_none());
@@ -116,8 +116,8 @@ async fn dropped_wait_frees_its_function_at_once() {
 
 #[tokio::test]
 async fn lock_requests_that_are_dropped_at_any_point_leave_no_session() {
-    let (machines, disk) = (Machines::new(), MemoryDisk::default());
-    let locks = ready(machines.unlisted::<Locks>(0).storage(disk.open()).alone()).await;
+    let (hosts, disk) = (Hosts::new(), MemoryDisk::default());
+    let locks = ready(hosts.unlisted::<Locks>(0).storage(disk.open()).alone()).await;
     let guard = locks.lock("report").await.expect("it is free");
     for commits in 0..4 {
         disk.set_paused(commits == 0);

@@ -10,13 +10,13 @@ use quorate_tokio::Replica;
 use quorate_tokio::tls::Authority;
 
 use crate::durable::{Sum, add};
-use crate::nodes::{List, Machines, kill, numbers, ready, status_where, within};
+use crate::nodes::{Hosts, List, kill, numbers, ready, status_where, within};
 
 const KEY: [u8; 32] = [7; 32];
 
 #[tokio::test]
 async fn restored_cluster_has_the_state_greater_indexes_and_can_grow() {
-    let (old, new) = (Machines::new(), Machines::new());
+    let (old, new) = (Hosts::new(), Hosts::new());
     let (nodes, file) = (old.three::<List>().await, old.root.path().join("backup"));
     nodes[0].command(1).await.expect("a majority runs");
     assert!(nodes[1].backup(&file, Some(&KEY)).await.expect("there is space") > 0);
@@ -32,7 +32,7 @@ async fn restored_cluster_has_the_state_greater_indexes_and_can_grow() {
 #[tokio::test]
 #[ignore = "slow: .ci/deep runs it"]
 async fn cluster_with_tls_survives_a_restart_and_is_restored_from_its_backup() {
-    let (old, new) = (Machines::new(), Machines::new());
+    let (old, new) = (Hosts::new(), Hosts::new());
     let authority = Authority::open(old.root.path().join("authority"), "list").expect("there is space");
     let (tls, file) = (authority.issue_node("127.0.0.1").expect("a host"), old.root.path().join("backup"));
     // The second backup replaces the first one.
@@ -78,17 +78,17 @@ impl State for Alarm {
 
 #[tokio::test]
 async fn restored_node_has_no_effect_until_a_majority_of_its_list_has_joined() {
-    let machines = Machines::new();
-    let file = machines.root.path().join("backup");
-    let old = ready(machines.unlisted::<Alarm>(4).alone()).await;
+    let hosts = Hosts::new();
+    let file = hosts.root.path().join("backup");
+    let old = ready(hosts.unlisted::<Alarm>(4).alone()).await;
     old.command(()).await.expect("it runs");
     old.backup(&file, None).await.expect("there is space");
     old.shutdown().await.expect("it ran");
     HAS_RUNG.store(false, Ordering::SeqCst);
 
     // The list names four nodes, and one of them twice.
-    let alias = machines.addresses[1].replace("127.0.0.1", "localhost");
-    let node = |at| machines.unlisted::<Alarm>(at).cluster(machines.addresses[..4].iter().chain([&alias]));
+    let alias = hosts.addresses[1].replace("127.0.0.1", "localhost");
+    let node = |at| hosts.unlisted::<Alarm>(at).cluster(hosts.addresses[..4].iter().chain([&alias]));
     // A node has already waited in the directory of the restore.
     kill(node(0).start().await.expect("it starts")).await;
     let first = node(0).restore(&file, None).expect("it is intact").start().await.expect("it starts");
@@ -107,13 +107,12 @@ async fn restored_node_has_no_effect_until_a_majority_of_its_list_has_joined() {
 
 #[tokio::test]
 async fn unusable_backup_is_refused_and_leaves_nothing_behind() {
-    let machines = Machines::new();
-    let (node, file) =
-        (ready(machines.unlisted::<List>(0).alone()).await, machines.root.path().join("backup"));
+    let hosts = Hosts::new();
+    let (node, file) = (ready(hosts.unlisted::<List>(0).alone()).await, hosts.root.path().join("backup"));
     node.command(1).await.expect("it runs");
     node.backup(&file, None).await.expect("there is space");
     let refusal = |name: &str, key| {
-        machines.unlisted::<List>(1).name(name).restore(&file, key).expect_err("it is unusable").to_string()
+        hosts.unlisted::<List>(1).name(name).restore(&file, key).expect_err("it is unusable").to_string()
     };
     assert!(refusal("Other", None).contains("of the application 'List', and this is 'Other'"));
     assert!(refusal("List", Some(&KEY)).contains("not encrypted"));
@@ -122,8 +121,8 @@ async fn unusable_backup_is_refused_and_leaves_nothing_behind() {
         std::fs::write(&file, &bytes[..length]).expect("there is space");
         assert!(refusal("List", None).contains("truncated"), "{}", refusal("List", None));
     }
-    assert!(!machines.directory(1).exists());
-    assert!(node.backup(machines.root.path().join("missing/backup"), None).await.is_err());
+    assert!(!hosts.directory(1).exists());
+    assert!(node.backup(hosts.root.path().join("missing/backup"), None).await.is_err());
 }
 
 #[tokio::test]
@@ -131,58 +130,56 @@ async fn unusable_backup_is_refused_and_leaves_nothing_behind() {
 async fn survivor_with_the_longest_log_bootstraps_a_new_cluster() {
     // With a snapshot that lacks the state, and without any.
     for entries in [20, 1000] {
-        let machines = Machines::new();
-        let mut nodes = machines.three_with::<Sum>(|node| node.snapshot_entries(entries)).await;
+        let hosts = Hosts::new();
+        let mut nodes = hosts.three_with::<Sum>(|node| node.snapshot_entries(entries)).await;
         add(&nodes[0], 5).await;
         kill(nodes.remove(2)).await;
         add(&nodes[0], 45).await;
-        let in_use = machines.unlisted::<Sum>(3).recover([machines.directory(0)]);
+        let in_use = hosts.unlisted::<Sum>(3).recover([hosts.directory(0)]);
         assert!(in_use.is_err(), "the node runs");
         for node in nodes {
             kill(node).await;
         }
-        let recovered = machines.unlisted::<Sum>(3).recover([2, 0].map(|at| machines.directory(at)));
+        let recovered = hosts.unlisted::<Sum>(3).recover([2, 0].map(|at| hosts.directory(at)));
         let first = ready(recovered.expect("they are intact")).await;
         assert_eq!(first.command(1).await, Ok(51));
-        let second = ready(machines.unlisted::<Sum>(4).cluster([&machines.addresses[3]])).await;
+        let second = ready(hosts.unlisted::<Sum>(4).cluster([&hosts.addresses[3]])).await;
         assert_eq!(second.read(|state| state.sum).await, Ok(51));
     }
 }
 
 #[test]
 fn missing_directory_of_a_survivor_is_named() {
-    let machines = Machines::new();
-    let error = machines.unlisted::<List>(0).recover([machines.directory(1)]).expect_err("it is missing");
+    let hosts = Hosts::new();
+    let error = hosts.unlisted::<List>(0).recover([hosts.directory(1)]).expect_err("it is missing");
     assert!(error.to_string().ends_with("check the path"), "{error}");
 }
 
 #[tokio::test]
 async fn state_in_memory_is_recovered_from_its_snapshot_and_its_log() {
-    let machines = Machines::new();
-    let node = ready(machines.unlisted::<List>(0).alone().snapshot_entries(20)).await;
+    let hosts = Hosts::new();
+    let node = ready(hosts.unlisted::<List>(0).alone().snapshot_entries(20)).await;
     for number in 0..50 {
         node.command(number).await.expect("it runs");
     }
     kill(node).await;
-    let recovered = ready(machines.unlisted(1).recover([machines.directory(0)]).expect("it is intact")).await;
+    let recovered = ready(hosts.unlisted(1).recover([hosts.directory(0)]).expect("it is intact")).await;
     assert!(numbers(&recovered).await.into_iter().eq(0..50));
 }
 
 #[tokio::test]
 async fn bootstrap_can_be_repeated_after_its_port_was_in_use() {
-    let machines = Machines::new();
-    let (node, file) =
-        (ready(machines.unlisted::<List>(0).alone()).await, machines.root.path().join("backup"));
+    let hosts = Hosts::new();
+    let (node, file) = (ready(hosts.unlisted::<List>(0).alone()).await, hosts.root.path().join("backup"));
     node.backup(&file, None).await.expect("there is space");
-    // `machines` has bound all ports.
-    let unbound = |at: usize| Replica::<List>::at(&machines.addresses[at], machines.directory(at));
+    // `hosts` has bound all ports.
+    let unbound = |at: usize| Replica::<List>::at(&hosts.addresses[at], hosts.directory(at));
     for refused in [unbound(1).init(), unbound(2).restore(&file, None)] {
         let error = refused.expect_err("the port is in use").to_string();
         assert!(error.contains("stop the process that has this port"), "{error}");
     }
-    let _first = ready(machines.unlisted::<List>(1).init().expect("it is still empty")).await;
-    let _restored =
-        ready(machines.unlisted::<List>(2).restore(&file, None).expect("it is still empty")).await;
+    let _first = ready(hosts.unlisted::<List>(1).init().expect("it is still empty")).await;
+    let _restored = ready(hosts.unlisted::<List>(2).restore(&file, None).expect("it is still empty")).await;
 }
 
 #[tokio::test]
@@ -190,10 +187,10 @@ async fn directory_of_an_earlier_format_is_refused_and_unchanged() {
     /// The start of a segment: magic, version and checksum.
     const FORMAT_4: &[u8] = b"qrt-log\0\x04\0\0\0\x9d\x81\x41\x8e";
 
-    let machines = Machines::new();
-    kill(ready(machines.unlisted::<List>(0).alone()).await).await;
+    let hosts = Hosts::new();
+    kill(ready(hosts.unlisted::<List>(0).alone()).await).await;
     let files = || {
-        let entries = machines.directory(0).read_dir().expect("a directory").flatten();
+        let entries = hosts.directory(0).read_dir().expect("a directory").flatten();
         BTreeMap::from_iter(
             entries.map(|entry| (entry.path(), std::fs::read(entry.path()).unwrap_or_default())),
         )
@@ -203,8 +200,8 @@ async fn directory_of_an_earlier_format_is_refused_and_unchanged() {
     }
 
     let before = files();
-    let started = machines.unlisted::<List>(0).alone().start().await.map(drop);
-    let recovered = machines.unlisted::<List>(1).recover([machines.directory(0)]).map(drop);
+    let started = hosts.unlisted::<List>(0).alone().start().await.map(drop);
+    let recovered = hosts.unlisted::<List>(1).recover([hosts.directory(0)]).map(drop);
     for result in [started, recovered] {
         let error = result.expect_err("another format").to_string();
         assert!(error.contains("format version 4"), "{error}");

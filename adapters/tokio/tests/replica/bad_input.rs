@@ -6,7 +6,7 @@ use quorate::{EntryMeta, State};
 use quorate_tokio::{Error, ErrorKind, Locks, MemoryDisk, Replica, StateMachine};
 use serde::{Deserialize, Serialize};
 
-use crate::nodes::{List, Machines, kill, numbers, ready, status_where, within};
+use crate::nodes::{Hosts, List, kill, numbers, ready, status_where, within};
 
 #[track_caller]
 pub fn assert_says<T: std::fmt::Debug>(result: Result<T, Error>, kind: ErrorKind, text: &str) {
@@ -16,12 +16,12 @@ pub fn assert_says<T: std::fmt::Debug>(result: Result<T, Error>, kind: ErrorKind
 
 #[tokio::test]
 async fn error_of_the_system_is_among_the_sources() {
-    let machines = Machines::new();
-    std::fs::write(machines.directory(0), "a file").expect("it is written");
-    std::fs::create_dir_all(machines.directory(1).join("0000000000000001.log")).expect("it is created");
+    let hosts = Hosts::new();
+    std::fs::write(hosts.directory(0), "a file").expect("it is written");
+    std::fs::create_dir_all(hosts.directory(1).join("0000000000000001.log")).expect("it is created");
 
     for at in [0, 1] {
-        let error = machines.unlisted::<List>(at).alone().start().await.expect_err("it cannot be read");
+        let error = hosts.unlisted::<List>(at).alone().start().await.expect_err("it cannot be read");
         let mut sources = std::iter::successors(std::error::Error::source(&error), |cause| cause.source());
         assert!(sources.any(|cause| cause.is::<std::io::Error>()), "{error}");
     }
@@ -29,43 +29,43 @@ async fn error_of_the_system_is_among_the_sources() {
 
 #[tokio::test]
 async fn wrong_settings_are_refused_at_the_start() {
-    let machines = Machines::new();
-    let (node, address) = (ready(machines.unlisted::<List>(0).alone()).await, &machines.addresses[0]);
+    let hosts = Hosts::new();
+    let (node, address) = (ready(hosts.unlisted::<List>(0).alone()).await, &hosts.addresses[0]);
     node.command(1).await.expect("it runs");
-    let at = |address: &str| Replica::<List>::at(address, machines.directory(1));
+    let at = |address: &str| Replica::<List>::at(address, hosts.directory(1));
     for (builder, text) in [
         (at(address).alone(), "stop the process that has this port"),
         (at("localhost").alone(), "write it as HOST:PORT"),
         (at("0.0.0.0:7501").cluster([address]), "pass 0.0.0.0:7501 to `listen`"),
-        (machines.unlisted(1), "list them in `cluster`, or call `alone` or `init`"),
-        (machines.unlisted(1).cluster([1, 0, 1].map(|at| &machines.addresses[at])), "twice"),
-        (machines.builder(1).alone(), "remove one of the two"),
-        (machines.unlisted(1).alone().tls(machines.directory(7)), "ca.crt does not exist"),
-        (machines.unlisted(0), "in use"),
+        (hosts.unlisted(1), "list them in `cluster`, or call `alone` or `init`"),
+        (hosts.unlisted(1).cluster([1, 0, 1].map(|at| &hosts.addresses[at])), "twice"),
+        (hosts.builder(1).alone(), "remove one of the two"),
+        (hosts.unlisted(1).alone().tls(hosts.directory(7)), "ca.crt does not exist"),
+        (hosts.unlisted(0), "in use"),
     ] {
         assert_says(builder.start().await, ErrorKind::Setup, text);
     }
     kill(node).await;
     assert_says(
-        machines.unlisted::<Locks>(0).start().await,
+        hosts.unlisted::<Locks>(0).start().await,
         ErrorKind::Setup,
         "the application 'List', and this is 'Locks'",
     );
-    assert_says(machines.unlisted::<List>(0).init(), ErrorKind::Setup, "has the data of a node");
-    assert_eq!(numbers(&ready(machines.unlisted(0)).await).await, [1]);
+    assert_says(hosts.unlisted::<List>(0).init(), ErrorKind::Setup, "has the data of a node");
+    assert_eq!(numbers(&ready(hosts.unlisted(0)).await).await, [1]);
 }
 
 #[tokio::test]
 async fn directory_is_refused_if_a_foreign_file_would_be_lost() {
-    let machines = Machines::new();
-    let directory = machines.directory(0);
+    let hosts = Hosts::new();
+    let directory = hosts.directory(0);
     std::fs::create_dir_all(directory.join("lost+found")).expect("there is space");
     for name in ["mark", "reserve", "application.new", "identity.json", "identity.json.new", "state-previous"]
     {
         let file = directory.join(name);
         std::fs::write(&file, "precious").expect("there is space");
         let text = format!("{name} is not a file of quorate");
-        assert_says(machines.unlisted::<List>(0).alone().start().await, ErrorKind::Setup, &text);
+        assert_says(hosts.unlisted::<List>(0).alone().start().await, ErrorKind::Setup, &text);
         assert_eq!(std::fs::read(&file).expect("it is kept"), b"precious");
         std::fs::remove_file(file).expect("it exists");
         assert_eq!(std::fs::read_dir(&directory).expect("it exists").count(), 1, "nothing is added");
@@ -74,23 +74,22 @@ async fn directory_is_refused_if_a_foreign_file_would_be_lost() {
 
 #[tokio::test]
 async fn interrupted_claim_and_unrelated_files_do_not_prevent_a_start() {
-    let machines = Machines::new();
+    let hosts = Hosts::new();
     for (at, spare) in ["", "Li", "List\n", "\0\0\0\0\0\0"].into_iter().enumerate() {
-        let directory = machines.directory(at);
+        let directory = hosts.directory(at);
         std::fs::create_dir_all(directory.join("lost+found")).expect("there is space");
         for (name, content) in [("application.new", spare), ("lock", ""), ("state-machine.toml", "x")] {
             std::fs::write(directory.join(name), content).expect("there is space");
         }
-        kill(ready(machines.unlisted::<List>(at).alone()).await).await;
+        kill(ready(hosts.unlisted::<List>(at).alone()).await).await;
     }
 }
 
 #[tokio::test]
 async fn node_of_another_application_does_not_join() {
-    let machines = Machines::new();
-    let first = ready(machines.unlisted::<List>(0).init().expect("it is empty")).await;
-    let other =
-        machines.unlisted::<Locks>(1).cluster([&machines.addresses[0]]).timeout(Duration::from_millis(200));
+    let hosts = Hosts::new();
+    let first = ready(hosts.unlisted::<List>(0).init().expect("it is empty")).await;
+    let other = hosts.unlisted::<Locks>(1).cluster([&hosts.addresses[0]]).timeout(Duration::from_millis(200));
     let other = other.start().await.expect("it starts");
     within(async {
         while !other.health().await.expect_err("it is refused").to_string().contains("another application") {}
@@ -103,13 +102,13 @@ async fn node_of_another_application_does_not_join() {
 
 #[tokio::test]
 async fn node_joins_only_after_the_first_is_no_longer_alone() {
-    let machines = Machines::new();
-    let first = ready(machines.unlisted::<List>(0).alone()).await;
-    let second = || machines.unlisted::<List>(1).cluster([&machines.addresses[0]]);
+    let hosts = Hosts::new();
+    let first = ready(hosts.unlisted::<List>(0).alone()).await;
+    let second = || hosts.unlisted::<List>(1).cluster([&hosts.addresses[0]]);
     let refused = second().start().await.expect("it starts");
     assert_says(within(refused.stopped()).await, ErrorKind::Stopped, "runs `alone`");
     kill(first).await;
-    let _first = ready(machines.unlisted::<List>(0)).await;
+    let _first = ready(hosts.unlisted::<List>(0)).await;
     assert_eq!(ready(second()).await.status().members.len(), 2);
 }
 
@@ -128,14 +127,14 @@ impl<const IS_FIXED: bool> State for Quotients<IS_FIXED> {
 
 #[tokio::test]
 async fn panic_in_apply_stops_the_node_and_one_in_a_read_does_not() {
-    let machines = Machines::new();
-    let node = ready(machines.unlisted::<Quotients<false>>(0).alone()).await;
+    let hosts = Hosts::new();
+    let node = ready(hosts.unlisted::<Quotients<false>>(0).alone()).await;
     node.command(5).await.expect("it runs");
     assert_says(node.read(|state| state.0[7]).await, ErrorKind::Refused, "the read panicked");
     let error = node.command(0).await.expect_err("it panics");
     assert!(error.may_have_taken_effect() && error.to_string().contains("a divisor of zero"), "{error}");
     assert_says(within(node.stopped()).await, ErrorKind::Stopped, "panicked in entry");
-    let fixed = ready(machines.unlisted::<Quotients<true>>(0)).await;
+    let fixed = ready(hosts.unlisted::<Quotients<true>>(0)).await;
     assert_eq!(fixed.read(|state| state.0.clone()).await, Ok(vec![12, 0]));
 }
 
@@ -164,8 +163,8 @@ fn state_that_cannot_be_read_back_gives_no_snapshot() {
 
 #[tokio::test]
 async fn command_or_state_that_cannot_be_read_back_is_not_stored() {
-    let (machines, order) = (Machines::new(), |bytes| Order { note: Some("x".repeat(bytes)) });
-    let node = ready(machines.unlisted::<Order>(0).alone().snapshot_entries(4)).await;
+    let (hosts, order) = (Hosts::new(), |bytes| Order { note: Some("x".repeat(bytes)) });
+    let node = ready(hosts.unlisted::<Order>(0).alone().snapshot_entries(4)).await;
     assert_says(node.command(Order::default()).await, ErrorKind::Encoding, "note");
     assert_says(node.command(order(1 << 20)).await, ErrorKind::Refused, "split it");
     node.command(order((1 << 20) - 4)).await.expect("it fits");
@@ -173,15 +172,15 @@ async fn command_or_state_that_cannot_be_read_back_is_not_stored() {
     let error = node.health().await.expect_err("it cannot be stored").to_string();
     assert!(error.contains("bad_input::Order") && error.contains("`note`"), "{error}");
     kill(node).await;
-    let _restarted = ready(machines.unlisted::<Order>(0)).await;
+    let _restarted = ready(hosts.unlisted::<Order>(0)).await;
 }
 
 #[tokio::test]
 #[ignore = "slow: .ci/deep runs it"]
 async fn full_disk_is_named_and_the_node_continues_when_there_is_space() {
-    let (machines, disk) = (Machines::new(), MemoryDisk::default());
+    let (hosts, disk) = (Hosts::new(), MemoryDisk::default());
     let node =
-        ready(machines.unlisted::<List>(0).alone().storage(disk.open()).timeout(Duration::from_millis(500)))
+        ready(hosts.unlisted::<List>(0).alone().storage(disk.open()).timeout(Duration::from_millis(500)))
             .await;
     disk.set_full(true);
     within(async {
@@ -200,8 +199,8 @@ async fn full_disk_is_named_and_the_node_continues_when_there_is_space() {
 
 #[tokio::test]
 async fn timeout_names_a_refused_connection() {
-    let machines = Machines::new();
-    let builder = machines.unlisted::<List>(0).cluster(["127.0.0.1:1"]);
+    let hosts = Hosts::new();
+    let builder = hosts.unlisted::<List>(0).cluster(["127.0.0.1:1"]);
     let node = builder.timeout(Duration::from_millis(200)).start().await.expect("it starts");
     let mut error = String::new();
     within(async {

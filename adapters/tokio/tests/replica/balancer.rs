@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-use crate::nodes::{List, Machines, TIMEOUT, numbers, ready, within};
+use crate::nodes::{Hosts, List, TIMEOUT, numbers, ready, within};
 
 const CLOSED_CONNECTIONS: usize = 50;
 const MAX_PAUSE: Duration = Duration::from_secs(2);
@@ -197,16 +197,16 @@ async fn haproxy_and_restarts_cost_no_lock_and_no_command() {
 
 #[tokio::test]
 async fn certificate_has_to_name_the_host_that_the_client_dials() {
-    let machines = Machines::new();
-    let authority = Authority::open(machines.root.path().join("authority"), "list").expect("it is new");
+    let hosts = Hosts::new();
+    let authority = Authority::open(hosts.root.path().join("authority"), "list").expect("it is new");
     let client_files = authority.issue_client("worker").expect("a valid name");
 
     for (at, other_name) in ["balancer.example", "localhost"].into_iter().enumerate() {
-        let hosts = vec!["127.0.0.1".into(), other_name.into()];
-        let files = authority.issue(other_name, hosts, Role::Node, 365).expect("valid hosts");
-        let _node = ready(machines.unlisted::<List>(at).alone().serve_clients().tls(files)).await;
+        let names = vec!["127.0.0.1".into(), other_name.into()];
+        let files = authority.issue(other_name, names, Role::Node, 365).expect("valid hosts");
+        let _node = ready(hosts.unlisted::<List>(at).alone().serve_clients().tls(files)).await;
 
-        let public = machines.addresses[at].replace("127.0.0.1", "localhost");
+        let public = hosts.addresses[at].replace("127.0.0.1", "localhost");
         let client = within(Client::<List>::of([public]).tls(&client_files).timeout(TIMEOUT).connect()).await;
         assert_eq!(client.is_ok(), other_name == "localhost", "{client:?}");
     }

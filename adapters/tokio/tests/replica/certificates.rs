@@ -200,14 +200,14 @@ async fn new_certificate_is_used_without_a_restart() {
 
 #[tokio::test]
 async fn node_is_unhealthy_until_its_certificate_is_renewed() {
-    use crate::nodes::{List, Machines, ready, status_where};
+    use crate::nodes::{Hosts, List, ready, status_where};
     use quorate::cluster::Problem;
 
     // A handshake ignores the dates of an authority, so the node starts.
     let expired = Authority::expiring_in(2020);
     let files = expired.issue("1", "quorate://a/node", "127.0.0.1", |_| {});
-    let machines = Machines::new();
-    let node = ready(machines.unlisted::<List>(0).alone().tls(&files)).await;
+    let hosts = Hosts::new();
+    let node = ready(hosts.unlisted::<List>(0).alone().tls(&files)).await;
     status_where(&node, |status| status.problems == [Problem::CertificateExpired]).await;
     assert!(node.health().await.is_err_and(|error| error.to_string().contains("has expired")));
 

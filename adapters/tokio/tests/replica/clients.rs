@@ -11,7 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::durable::Sum;
-use crate::nodes::{List, Machines, TIMEOUT, kill, numbers, ready, within};
+use crate::nodes::{Hosts, List, TIMEOUT, kill, numbers, ready, within};
 
 /// Repeats the numbers of a list this many times.
 #[derive(Serialize, Deserialize)]
@@ -43,11 +43,11 @@ pub async fn client<S: StateMachine>(addresses: &[String]) -> Client<S> {
 
 #[tokio::test(start_paused = true)]
 async fn overload_of_a_node_reaches_its_client_as_a_kind() {
-    let machines = Machines::new();
-    let builder = machines.unlisted::<List>(0).alone().serve_clients();
+    let hosts = Hosts::new();
+    let builder = hosts.unlisted::<List>(0).alone().serve_clients();
     let _node = ready(builder.limits(|limits| limits.client_bytes = 0)).await;
 
-    let client = Client::<List>::of(&machines.addresses[..1]).timeout(Duration::from_secs(2));
+    let client = Client::<List>::of(&hosts.addresses[..1]).timeout(Duration::from_secs(2));
     let result = async { client.connect().await?.command(1).await }.await;
     assert_eq!(result.map_err(|error| error.kind()), Err(ErrorKind::Overloaded));
 }
@@ -57,12 +57,12 @@ async fn overload_of_a_node_reaches_its_client_as_a_kind() {
 #[ignore = "slow: .ci/deep runs it"]
 async fn rolling_restarts_leave_no_command_in_doubt_lost_or_doubled() {
     let restarts = std::env::var("QUORATE_RESTARTS").map_or(2, |count| count.parse().expect("a number"));
-    let machines = Machines::new();
-    let mut nodes = machines.three_with::<List>(|node| node.serve_clients()).await;
+    let hosts = Hosts::new();
+    let mut nodes = hosts.three_with::<List>(|node| node.serve_clients()).await;
     let is_over = &AtomicBool::new(false);
     let work = async |at: u32| {
         // It learns the other nodes from the first.
-        let (client, mut sent) = (client::<List>(&machines.addresses[..1]).await, Vec::new());
+        let (client, mut sent) = (client::<List>(&hosts.addresses[..1]).await, Vec::new());
         while !is_over.load(Ordering::Relaxed) {
             sent.push(at << 24 | sent.len() as u32);
             client.command(sent[sent.len() - 1]).await.expect("it is repeated");
@@ -81,7 +81,7 @@ async fn rolling_restarts_leave_no_command_in_doubt_lost_or_doubled() {
             } else {
                 node.shutdown().await.expect("it ran")
             }
-            nodes.push(ready(machines.builder(turn % 3).serve_clients()).await);
+            nodes.push(ready(hosts.builder(turn % 3).serve_clients()).await);
         }
         is_over.store(true, Ordering::Relaxed);
     };
@@ -94,14 +94,14 @@ async fn rolling_restarts_leave_no_command_in_doubt_lost_or_doubled() {
 
 #[tokio::test]
 async fn key_returns_its_first_reply_after_a_restart_of_everything() {
-    let machines = Machines::new();
-    let start = || ready(machines.unlisted::<Sum>(0).alone().serve_clients());
+    let hosts = Hosts::new();
+    let start = || ready(hosts.unlisted::<Sum>(0).alone().serve_clients());
     let node = start().await;
-    assert_eq!(client::<Sum>(&machines.addresses[..1]).await.command_with_key("order", 5).await, Ok(5));
+    assert_eq!(client::<Sum>(&hosts.addresses[..1]).await.command_with_key("order", 5).await, Ok(5));
     // A backup syncs the state, so the next start skips the command.
-    node.backup(machines.root.path().join("backup"), None).await.expect("there is space");
+    node.backup(hosts.root.path().join("backup"), None).await.expect("there is space");
     kill(node).await;
-    let (node, client) = (start().await, client::<Sum>(&machines.addresses[..1]).await);
+    let (node, client) = (start().await, client::<Sum>(&hosts.addresses[..1]).await);
     assert_eq!(client.command(1).await, Ok(6));
     assert_eq!(client.command_with_key("order", 5).await, Ok(5));
     for (key, command, cause) in [("order".into(), 6, "another command"), ("x".repeat(129), 5, "too long")] {
@@ -110,17 +110,17 @@ async fn key_returns_its_first_reply_after_a_restart_of_everything() {
     }
     assert_eq!(node.read(|state| state.sum).await, Ok(6));
 
-    let restored = machines.unlisted::<Sum>(1).restore(machines.root.path().join("backup"), None);
+    let restored = hosts.unlisted::<Sum>(1).restore(hosts.root.path().join("backup"), None);
     assert_eq!(ready(restored.expect("it is whole")).await.command_with_key("order", 5).await, Ok(5));
 }
 
 #[tokio::test]
 async fn client_with_a_certificate_has_queries_and_locks_and_is_no_member() {
-    let machines = Machines::new();
-    let authority = Authority::open(machines.root.path().join("ca"), "list").expect("a directory");
+    let hosts = Hosts::new();
+    let authority = Authority::open(hosts.root.path().join("ca"), "list").expect("a directory");
     let for_node = authority.issue_node("127.0.0.1").expect("a host");
     let node = ready(
-        machines
+        hosts
             .unlisted::<List>(0)
             .tls(for_node)
             .serve_query::<Numbers>()
@@ -129,7 +129,7 @@ async fn client_with_a_certificate_has_queries_and_locks_and_is_no_member() {
             .expect("it is empty"),
     )
     .await;
-    let of = || Client::<List>::of(&machines.addresses[..1]);
+    let of = || Client::<List>::of(&hosts.addresses[..1]);
     let client =
         of().tls(authority.issue_client("worker").expect("a name")).connect().await.expect("it is known");
 
@@ -142,9 +142,9 @@ async fn client_with_a_certificate_has_queries_and_locks_and_is_no_member() {
     drop((guard, client));
     drop(within(node.lock("report")).await.expect("the client releases it before it ends"));
 
-    let other = Authority::open(machines.root.path().join("other"), "list").expect("a directory");
+    let other = Authority::open(hosts.root.path().join("other"), "list").expect("a directory");
     let foreign = other.issue_client("worker").expect("a name");
-    std::fs::copy(machines.root.path().join("ca/ca.crt"), foreign.join("ca.crt")).expect("both exist");
+    std::fs::copy(hosts.root.path().join("ca/ca.crt"), foreign.join("ca.crt")).expect("both exist");
     for stranger in [of(), of().tls(foreign)] {
         stranger
             .timeout(Duration::from_millis(500))
@@ -156,10 +156,10 @@ async fn client_with_a_certificate_has_queries_and_locks_and_is_no_member() {
 
 #[tokio::test]
 async fn client_that_no_node_can_serve_learns_why() {
-    let machines = Machines::new();
-    let _closed = ready(machines.unlisted::<List>(0).alone()).await;
-    let _open = ready(machines.unlisted::<List>(1).alone().serve_clients().limits(|it| it.clients = 2)).await;
-    let of = |at: usize| Client::<List>::of([&machines.addresses[at]]).timeout(TIMEOUT);
+    let hosts = Hosts::new();
+    let _closed = ready(hosts.unlisted::<List>(0).alone()).await;
+    let _open = ready(hosts.unlisted::<List>(1).alone().serve_clients().limits(|it| it.clients = 2)).await;
+    let of = |at: usize| Client::<List>::of([&hosts.addresses[at]]).timeout(TIMEOUT);
     for (client, cause) in [(of(0), "`serve_clients`"), (of(1).name("Other"), "another application")] {
         let error = client.connect().await.expect_err("it is refused");
         assert!(error.kind() == ErrorKind::Setup && error.to_string().contains(cause), "{error}");
@@ -168,14 +168,14 @@ async fn client_that_no_node_can_serve_learns_why() {
     let error = first.query(Numbers(1)).await.expect_err("it is not served");
     assert!(error.to_string().contains("`serve_query`"), "{error}");
 
-    let of_other_release = Client::<Alarms>::of([&machines.addresses[1]]).name("List").timeout(TIMEOUT);
+    let of_other_release = Client::<Alarms>::of([&hosts.addresses[1]]).name("List").timeout(TIMEOUT);
     let error = of_other_release.connect().await.expect_err("its command is no number");
     assert!(
         error.kind() == ErrorKind::Setup && error.to_string().contains("`Command` has changed"),
         "{error}"
     );
 
-    let of_locks = Client::<quorate_tokio::Locks>::of([&machines.addresses[1]]).name("List").timeout(TIMEOUT);
+    let of_locks = Client::<quorate_tokio::Locks>::of([&hosts.addresses[1]]).name("List").timeout(TIMEOUT);
     let second = of_locks.connect().await.expect("there is capacity");
     let error = second.command(()).await.expect_err("it is no number");
     assert_eq!((error.kind(), error.may_have_taken_effect()), (ErrorKind::Outdated, false), "{error}");
@@ -220,9 +220,9 @@ impl State for Alarms {
 
 #[tokio::test]
 async fn watch_has_the_events_of_commands_and_timers_and_continues_at_another_node() {
-    let machines = Machines::new();
-    let mut nodes = machines.three_with::<Alarms>(|node| node.serve_clients()).await;
-    let client = client::<Alarms>(&machines.addresses[..1]).await;
+    let hosts = Hosts::new();
+    let mut nodes = hosts.three_with::<Alarms>(|node| node.serve_clients()).await;
+    let client = client::<Alarms>(&hosts.addresses[..1]).await;
     let mut watch = client.watch::<String>("jobs/", client.index().await.expect("a majority runs"));
     let mut next = async || within(watch.next()).await.map(|event| format!("{} {}", event.key, event.value));
     nodes[1].command(("jobs/1".into(), 3_600_000)).await.expect("a majority runs");
@@ -236,10 +236,10 @@ async fn watch_has_the_events_of_commands_and_timers_and_continues_at_another_no
 
 #[tokio::test]
 async fn watch_from_an_index_that_is_gone_says_so() {
-    let machines = Machines::new();
-    let small = machines.unlisted(0).alone().serve_clients().limits(|it| it.event_bytes = 1000);
+    let hosts = Hosts::new();
+    let small = hosts.unlisted(0).alone().serve_clients().limits(|it| it.event_bytes = 1000);
     let (node, client): (Replica<Alarms>, Client<Alarms>) =
-        (ready(small).await, client(&machines.addresses[..1]).await);
+        (ready(small).await, client(&hosts.addresses[..1]).await);
     let mut last = CommandIndex::default();
     for _ in 0..20 {
         last = node.command_with_index(("key".into(), 3_600_000)).await.expect("it runs").1;
@@ -254,13 +254,12 @@ async fn watch_from_an_index_that_is_gone_says_so() {
 
 #[tokio::test]
 async fn watch_notices_that_its_cluster_was_restored() {
-    let (machines, alarm) = (Machines::new(), ("key".to_owned(), 3_600_000));
-    let (old, file) =
-        (ready(machines.unlisted::<Alarms>(0).alone()).await, machines.root.path().join("backup"));
+    let (hosts, alarm) = (Hosts::new(), ("key".to_owned(), 3_600_000));
+    let (old, file) = (ready(hosts.unlisted::<Alarms>(0).alone()).await, hosts.root.path().join("backup"));
     old.command(alarm.clone()).await.expect("it runs");
     old.backup(&file, None).await.expect("there is space");
     let (_, lost) = old.command_with_index(alarm.clone()).await.expect("it runs");
-    let new = ready(machines.unlisted::<Alarms>(1).restore(&file, None).expect("it is whole")).await;
+    let new = ready(hosts.unlisted::<Alarms>(1).restore(&file, None).expect("it is whole")).await;
     new.command(alarm).await.expect("it runs");
     let error = within(new.watch::<String>("", lost).next()).await.expect_err("its last event is undone");
     assert_eq!(error.kind(), ErrorKind::TooOld, "{error}");
@@ -269,16 +268,16 @@ async fn watch_notices_that_its_cluster_was_restored() {
 #[tokio::test]
 #[ignore = "slow: .ci/deep runs it"]
 async fn client_continues_in_a_restored_cluster_without_its_guard() {
-    let machines = Machines::new();
-    let file = machines.root.path().join("backup");
-    let old = ready(machines.unlisted::<Alarms>(0).alone().serve_clients()).await;
-    let client = client::<Alarms>(&machines.addresses[..1]).await;
+    let hosts = Hosts::new();
+    let file = hosts.root.path().join("backup");
+    let old = ready(hosts.unlisted::<Alarms>(0).alone().serve_clients()).await;
+    let client = client::<Alarms>(&hosts.addresses[..1]).await;
     let guard = client.lock_with_ttl("job", Duration::from_secs(3600)).await.expect("it is free");
     old.backup(&file, None).await.expect("there is space");
     kill(old).await;
 
-    std::fs::remove_dir_all(machines.directory(0)).expect("it is closed");
-    let restored = machines.unlisted::<Alarms>(0).serve_clients().restore(&file, None).expect("it is whole");
+    std::fs::remove_dir_all(hosts.directory(0)).expect("it is closed");
+    let restored = hosts.unlisted::<Alarms>(0).serve_clients().restore(&file, None).expect("it is whole");
     let new = ready(restored).await;
     let (_, first) = new.read_with_index(|_| ()).await.expect("it runs");
     let mut watch = client.watch::<String>("", first);
@@ -324,10 +323,10 @@ where
 
 #[tokio::test]
 async fn value_of_another_release_is_the_same_or_an_error() {
-    let machines = Machines::new();
-    let _node = ready(machines.unlisted::<Echo<i64, 2>>(0).max_version(1).alone().serve_clients()).await;
-    let unchanged = client::<Echo<i64, 1>>(&machines.addresses[..1]).await;
-    let changed = client::<Echo<u64, 1>>(&machines.addresses[..1]).await;
+    let hosts = Hosts::new();
+    let _node = ready(hosts.unlisted::<Echo<i64, 2>>(0).max_version(1).alone().serve_clients()).await;
+    let unchanged = client::<Echo<i64, 1>>(&hosts.addresses[..1]).await;
+    let changed = client::<Echo<u64, 1>>(&hosts.addresses[..1]).await;
     let start = changed.index().await.expect("it runs");
 
     assert_eq!(unchanged.command(100).await, Ok(100));
@@ -341,11 +340,11 @@ async fn value_of_another_release_is_the_same_or_an_error() {
 
 #[tokio::test]
 async fn read_only_client_gets_queries_and_announcements() {
-    let machines = Machines::new();
-    let node = ready(machines.unlisted::<List>(0).alone().read_only_clients().serve_query::<Numbers>()).await;
+    let hosts = Hosts::new();
+    let node = ready(hosts.unlisted::<List>(0).alone().read_only_clients().serve_query::<Numbers>()).await;
     node.announce(&1_u32).expect("it is small");
 
-    let client = client::<List>(&machines.addresses[..1]).await;
+    let client = client::<List>(&hosts.addresses[..1]).await;
     assert_eq!(within(client.connection().announcement()).await, Ok(1_u32));
     node.announce(&2_u32).expect("it is small");
     assert_eq!(within(client.connection().announcement()).await, Ok(2_u32));
@@ -356,15 +355,15 @@ async fn read_only_client_gets_queries_and_announcements() {
 
 #[tokio::test]
 async fn announcement_of_another_cluster_is_ignored() {
-    let machines = Machines::new();
-    let other = ready(machines.unlisted::<List>(0).alone().serve_clients()).await;
-    let own = ready(machines.unlisted::<List>(1).alone().serve_clients()).await;
+    let hosts = Hosts::new();
+    let other = ready(hosts.unlisted::<List>(0).alone().serve_clients()).await;
+    let own = ready(hosts.unlisted::<List>(1).alone().serve_clients()).await;
     other.announce(&1_u32).expect("it is small");
 
     let client =
         Client::<List>::of(None::<String>).lazy().timeout(TIMEOUT).connect().await.expect("it starts");
     let (cluster, _) = own.node().joined().await.expect("it runs");
-    client.connection().redirect(cluster, &machines.addresses[..2]);
+    client.connection().redirect(cluster, &hosts.addresses[..2]);
     client.command(7).await.expect("the second address serves");
 
     assert_eq!(numbers(&own).await, [7]);
@@ -373,10 +372,10 @@ async fn announcement_of_another_cluster_is_ignored() {
 
 #[tokio::test]
 async fn key_outlasts_other_callers_and_a_restart_with_a_larger_table() {
-    let machines = Machines::new();
+    let hosts = Hosts::new();
     let node = |table_bytes| {
         let keys = quorate::exactly_once::KeyLimits { retention: 100 * TIMEOUT, table_bytes };
-        ready(machines.unlisted::<List>(0).alone().limits(|limits| limits.keys = keys))
+        ready(hosts.unlisted::<List>(0).alone().limits(|limits| limits.keys = keys))
     };
 
     let small = node(64).await;

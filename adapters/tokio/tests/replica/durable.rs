@@ -8,7 +8,7 @@ use quorate::codec::{decode_exact, encode};
 use quorate::{CommandIndex, EntryMeta};
 use quorate_tokio::{Replica, StateError, StateMachine, StateWriter};
 
-use crate::nodes::{Machines, kill, ready, within};
+use crate::nodes::{Hosts, kill, ready, within};
 
 /// A sum in a file. Only a sync writes it, so each stop is a power failure.
 #[derive(Default)]
@@ -98,8 +98,8 @@ async fn add_until_snapshot(node: &Replica<Sum>) -> u64 {
 
 #[tokio::test]
 async fn reads_between_commands_see_a_committed_state() {
-    let machines = Machines::new();
-    let node = ready(machines.unlisted::<Sum>(0).alone()).await;
+    let hosts = Hosts::new();
+    let node = ready(hosts.unlisted::<Sum>(0).alone()).await;
     let (release, released) = std::sync::mpsc::channel();
     let is_committed = |state: &Sum| state.committed == state.sum;
     // The first read blocks the application, so the jobs behind it form one batch.
@@ -122,8 +122,8 @@ async fn reads_between_commands_see_a_committed_state() {
 
 #[tokio::test]
 async fn state_resumes_where_it_was_synced_and_is_never_copied() {
-    let machines = Machines::new();
-    let start = || ready(machines.unlisted::<Sum>(0).alone().snapshot_entries(50));
+    let hosts = Hosts::new();
+    let start = || ready(hosts.unlisted::<Sum>(0).alone().snapshot_entries(50));
     let node = start().await;
     let sum = add_until_snapshot(&node).await;
     add(&node, 5).await;
@@ -139,12 +139,12 @@ async fn state_resumes_where_it_was_synced_and_is_never_copied() {
 
 #[tokio::test]
 async fn state_that_is_ahead_of_the_snapshot_applies_nothing_twice() {
-    let machines = Machines::new();
-    let start = || ready(machines.unlisted::<Sum>(0).alone());
+    let hosts = Hosts::new();
+    let start = || ready(hosts.unlisted::<Sum>(0).alone());
     let node = start().await;
     add(&node, 10).await;
     // A backup syncs the state, and leaves the log as it is.
-    node.backup(machines.root.path().join("backup"), None).await.expect("there is space");
+    node.backup(hosts.root.path().join("backup"), None).await.expect("there is space");
     add(&node, 3).await;
     kill(node).await;
     assert_eq!(look(&start().await, |state| (state.sum, state.applies)).await, (13, 3));
@@ -153,13 +153,13 @@ async fn state_that_is_ahead_of_the_snapshot_applies_nothing_twice() {
 #[tokio::test]
 #[ignore = "slow: .ci/deep runs it"]
 async fn only_a_node_that_is_far_behind_or_new_gets_the_state() {
-    let machines = Machines::new();
+    let hosts = Hosts::new();
     // An eighth of this log has fewer entries than memory keeps.
-    let start = |at| ready(machines.builder::<Sum>(at).snapshot_entries(400).log_on_disk(8 << 10));
-    let mut nodes = machines.three_with::<Sum>(|node| node.snapshot_entries(400).log_on_disk(8 << 10)).await;
+    let start = |at| ready(hosts.builder::<Sum>(at).snapshot_entries(400).log_on_disk(8 << 10));
+    let mut nodes = hosts.three_with::<Sum>(|node| node.snapshot_entries(400).log_on_disk(8 << 10)).await;
     // The node that stays has its snapshots from itself.
     nodes[0]
-        .set_leadership(&machines.addresses[0], quorate::cluster::Leadership::Preferred)
+        .set_leadership(&hosts.addresses[0], quorate::cluster::Leadership::Preferred)
         .await
         .expect("it votes");
     crate::nodes::status_where(&nodes[0], |status| status.is_leader).await;
@@ -183,16 +183,16 @@ async fn only_a_node_that_is_far_behind_or_new_gets_the_state() {
 
 #[tokio::test]
 async fn state_ahead_of_the_log_is_sent_to_a_node_that_the_quorum_needs() {
-    let machines = Machines::new();
-    let mut nodes = machines.three_with::<Sum>(|node| node.snapshot_entries(20).log_on_disk(1)).await;
+    let hosts = Hosts::new();
+    let mut nodes = hosts.three_with::<Sum>(|node| node.snapshot_entries(20).log_on_disk(1)).await;
     kill(nodes.remove(2)).await;
     add(&nodes[0], 85).await;
     // A backup syncs the state, which is then ahead of the last snapshot.
-    nodes[0].backup(machines.root.path().join("backup"), None).await.expect("there is space");
+    nodes[0].backup(hosts.root.path().join("backup"), None).await.expect("there is space");
     for node in nodes {
         kill(node).await;
     }
-    let start = |at| ready(machines.builder::<Sum>(at).snapshot_entries(20).log_on_disk(1));
+    let start = |at| ready(hosts.builder::<Sum>(at).snapshot_entries(20).log_on_disk(1));
     let (_ahead, behind) = tokio::join!(start(0), start(2));
     assert_eq!(behind.command(1).await.expect("a majority runs"), 86);
 }
@@ -208,14 +208,14 @@ async fn node_whose_state_is_lost_or_restored_in_part_catches_up_under_its_id() 
         },
     ];
     for damage in damages {
-        let machines = Machines::new();
-        let mut nodes = machines.three_with::<Sum>(|node| node.snapshot_entries(20).log_on_disk(1)).await;
+        let hosts = Hosts::new();
+        let mut nodes = hosts.three_with::<Sum>(|node| node.snapshot_entries(20).log_on_disk(1)).await;
         add_until_snapshot(&nodes[2]).await;
         let sum = add_until_snapshot(&nodes[2]).await;
         let id = nodes[2].status().id;
         kill(nodes.remove(2)).await;
-        damage(state_directory(&machines.directory(2)));
-        let healed = ready(machines.builder::<Sum>(2)).await;
+        damage(state_directory(&hosts.directory(2)));
+        let healed = ready(hosts.builder::<Sum>(2)).await;
         assert_eq!(look(&healed, |state| state.sum).await, sum);
         assert_eq!(healed.status().id, id);
     }
@@ -224,15 +224,15 @@ async fn node_whose_state_is_lost_or_restored_in_part_catches_up_under_its_id() 
 #[cfg(unix)]
 #[tokio::test]
 async fn state_that_cannot_be_reached_is_not_cleared() -> Result<(), StateError> {
-    let machines = Machines::new();
-    let builder = || machines.unlisted::<Sum>(0).alone().snapshot_entries(20).log_on_disk(1);
+    let hosts = Hosts::new();
+    let builder = || hosts.unlisted::<Sum>(0).alone().snapshot_entries(20).log_on_disk(1);
     let node = ready(builder()).await;
     let sum = add_until_snapshot(&node).await;
     kill(node).await;
 
     // Like a stale mount, a link to itself fails each access.
-    let state = state_directory(&machines.directory(0));
-    let elsewhere = machines.root.path().join("elsewhere");
+    let state = state_directory(&hosts.directory(0));
+    let elsewhere = hosts.root.path().join("elsewhere");
     fs::rename(&state, &elsewhere)?;
     std::os::unix::fs::symlink(&state, &state)?;
     let node = builder().start().await?;

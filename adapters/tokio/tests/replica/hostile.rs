@@ -14,18 +14,18 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::clients::{Numbers, client};
-use crate::nodes::{List, Machines, TIMEOUT, numbers, ready, within};
+use crate::nodes::{Hosts, List, TIMEOUT, numbers, ready, within};
 
 struct Raw(TcpStream);
 
 impl Raw {
     /// Returns once the node has said that it is ready.
-    async fn connect(machines: &Machines) -> Self {
+    async fn connect(hosts: &Hosts) -> Self {
         let mut hello =
             [&b"quorate\x03"[..], &SnapshotId::of(Position::ORIGIN, b"List").digest.to_le_bytes()].concat();
         hello.resize(289, 0);
         hello[32] = 2;
-        let mut stream = TcpStream::connect(&machines.addresses[0]).await.expect("it listens");
+        let mut stream = TcpStream::connect(&hosts.addresses[0]).await.expect("it listens");
         stream.write_all(&hello).await.expect("it reads");
         let mut reply = [0; 33];
         stream.read_exact(&mut reply).await.expect("it answers");
@@ -92,15 +92,15 @@ fn lock_call(holder: u64, action: Action, name: &str) -> Vec<u8> {
     request((1_u8, holder, action, name, 1_u8, [0_u8; 4]))
 }
 
-async fn start(machines: &Machines) -> Replica<List> {
-    ready(machines.unlisted::<List>(0).alone().serve_query::<Numbers>()).await
+async fn start(hosts: &Hosts) -> Replica<List> {
+    ready(hosts.unlisted::<List>(0).alone().serve_query::<Numbers>()).await
 }
 
 #[tokio::test]
 async fn calls_and_answers_have_their_golden_bytes() {
-    let machines = Machines::new();
-    let node = start(&machines).await;
-    let mut raw = Raw::connect(&machines).await;
+    let hosts = Hosts::new();
+    let node = start(&hosts).await;
+    let mut raw = Raw::connect(&hosts).await;
     let mut call = async |call: &[u8]| {
         raw.send([[&[1, 0], call].concat()].into_iter()).await.expect("it reads");
         raw.reply().await.expect("it answers")
@@ -120,8 +120,8 @@ async fn calls_and_answers_have_their_golden_bytes() {
 
 #[tokio::test]
 async fn no_message_of_a_client_stops_its_node() {
-    let (machines, mut rng, mut answered) = (Machines::new(), Rng::new(1), 0);
-    let (node, mut raw) = (start(&machines).await, Raw::connect(&machines).await);
+    let (hosts, mut rng, mut answered) = (Hosts::new(), Rng::new(1), 0);
+    let (node, mut raw) = (start(&hosts).await, Raw::connect(&hosts).await);
     let valid: [&[u8]; 4] = [
         &[1, 1, 0, 0, 9, 1, 0, 0, 1, 1, 7, 0, 1, 4, 9, 1, b'a', 5],
         &[1, 1, 0, 1, 1, b'k', 0, 1, 2, 0x80, 1, 0, 0],
@@ -139,7 +139,7 @@ async fn no_message_of_a_client_stops_its_node() {
         raw.send([message].into_iter()).await.expect("it reads");
         match raw.reply().await {
             Some(_) => answered += 1,
-            None => raw = Raw::connect(&machines).await,
+            None => raw = Raw::connect(&hosts).await,
         }
     }
     assert!(answered > 150, "{answered}");
@@ -148,13 +148,13 @@ async fn no_message_of_a_client_stops_its_node() {
 
 #[tokio::test]
 async fn client_that_floods_is_disconnected() {
-    let machines = Machines::new();
-    let (_node, mut raw) = (start(&machines).await, Raw::connect(&machines).await);
+    let hosts = Hosts::new();
+    let (_node, mut raw) = (start(&hosts).await, Raw::connect(&hosts).await);
     // Each of these watches waits for a minute.
     let watches = std::iter::repeat_n(request((4_u8, "a", 0_u8, 60_u8, 0_u8)), 20_000);
     let _ = raw.send(watches).await;
     assert_eq!(raw.reply().await, None);
-    client::<List>(&machines.addresses[..1]).await.command(1).await.expect("it serves the others");
+    client::<List>(&hosts.addresses[..1]).await.command(1).await.expect("it serves the others");
 }
 
 #[tokio::test]
@@ -169,11 +169,11 @@ async fn client_with_too_many_bytes_in_flight_is_disconnected() {
         fn apply(&mut self, _: EntryMeta, _: &String) {}
     }
 
-    let machines = Machines::new();
+    let hosts = Hosts::new();
     let disk = MemoryDisk::default();
-    let builder = machines.unlisted::<Texts>(0).name("List").storage(disk.open());
+    let builder = hosts.unlisted::<Texts>(0).name("List").storage(disk.open());
     let _node = ready(builder.timeout(Duration::from_secs(600)).alone().serve_clients()).await;
-    let mut raw = Raw::connect(&machines).await;
+    let mut raw = Raw::connect(&hosts).await;
 
     // No command completes while the disk is paused.
     disk.set_paused(true);
@@ -187,11 +187,11 @@ async fn client_with_too_many_bytes_in_flight_is_disconnected() {
 #[tokio::test]
 #[ignore = "slow: .ci/deep runs it"]
 async fn client_that_never_reads_is_disconnected() {
-    let machines = Machines::new();
+    let hosts = Hosts::new();
     // The system would end the connection by itself.
-    let builder = machines.unlisted::<List>(0).limits(|it| it.tcp_user_timeout = Duration::ZERO);
+    let builder = hosts.unlisted::<List>(0).limits(|it| it.tcp_user_timeout = Duration::ZERO);
     let node = ready(builder.alone().serve_query::<Numbers>()).await;
-    let mut raw = Raw::connect(&machines).await;
+    let mut raw = Raw::connect(&hosts).await;
     // The answers are refusals of less than 200 bytes, so they stay below the limit for all clients together.
     let unknown = request((2_u8, "x".repeat(64), [0_u8; 3]));
     let error = within(async {
@@ -211,9 +211,9 @@ async fn client_that_never_reads_is_disconnected() {
 
 #[tokio::test]
 async fn connection_has_one_lock_in_a_session_and_one_share_of_sessions() {
-    let machines = Machines::new();
-    let _node = start(&machines).await;
-    let mut raw = Raw::connect(&machines).await;
+    let hosts = Hosts::new();
+    let _node = start(&hosts).await;
+    let mut raw = Raw::connect(&hosts).await;
     let open = |holder| lock_call(holder, Action::Open(holder, Ttl::new(TIMEOUT).expect("it is valid")), "");
     let Some(Reply::Opened { session }) = raw.lock(open(9)).await else { panic!("there is capacity") };
 

@@ -8,7 +8,7 @@ use quorate_tokio::StateMachine;
 use quorate_tokio::redb::{Redb, RedbState, Result, Table, Transaction, View};
 use tokio::time::{advance, sleep};
 
-use crate::nodes::{Machines, kill, ready};
+use crate::nodes::{Hosts, kill, ready};
 
 const DAY: Duration = Duration::from_secs(86_400);
 const TEXTS: Table<u64, String> = Table::new("texts");
@@ -67,8 +67,8 @@ impl RedbState for Archive {
 
 #[tokio::test(start_paused = true)]
 async fn paused_test_skips_to_a_time_of_day_across_a_restart() {
-    let machines = Machines::new();
-    let start = || ready(machines.unlisted::<Archive>(0).alone());
+    let hosts = Hosts::new();
+    let start = || ready(hosts.unlisted::<Archive>(0).alone());
     let node = start().await;
     node.command("minutes".into()).await.expect("it runs");
     kill(node).await;
@@ -91,9 +91,9 @@ fn size_bytes(path: &Path) -> u64 {
 }
 
 async fn assert_directory_shrinks<S: StateMachine<Command = String>>() {
-    let machines = Machines::new();
-    let megabytes = || size_bytes(&machines.directory(0)) >> 20;
-    let node = ready(machines.unlisted::<S>(0).alone()).await;
+    let hosts = Hosts::new();
+    let megabytes = || size_bytes(&hosts.directory(0)) >> 20;
+    let node = ready(hosts.unlisted::<S>(0).alone()).await;
 
     // Random text keeps its size in a snapshot.
     let mut rng = Rng::new(1);

@@ -8,13 +8,13 @@ use quorate_tokio::{ErrorKind, Locks};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use crate::nodes::{List, Machines, TIMEOUT, kill, numbers, ready, within};
+use crate::nodes::{Hosts, List, TIMEOUT, kill, numbers, ready, within};
 
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: .ci/deep runs it"]
 async fn guard_renews_itself_and_passes_the_lock_on_when_it_is_dropped() {
-    let machines = Machines::new();
-    let nodes = machines.three::<Locks>().await;
+    let hosts = Hosts::new();
+    let nodes = hosts.three::<Locks>().await;
     let first = nodes[0].lock("report").await.expect("it is free");
     // A request that is given up does not keep its place.
     assert!(tokio::time::timeout(Duration::from_secs(3), nodes[2].lock("report")).await.is_err());
@@ -33,8 +33,8 @@ async fn guard_renews_itself_and_passes_the_lock_on_when_it_is_dropped() {
 
 #[tokio::test(start_paused = true)]
 async fn holder_that_is_cut_off_learns_of_its_loss_before_another_gets_the_lock() {
-    let machines = Machines::new();
-    let nodes = machines.three::<Locks>().await;
+    let hosts = Hosts::new();
+    let nodes = hosts.three::<Locks>().await;
     let first = nodes[0].lock("report").await.expect("it is free");
     nodes[0].status().members.iter().for_each(|member| nodes[0].node().set_cut(member.id, true));
     let second =
@@ -46,8 +46,8 @@ async fn holder_that_is_cut_off_learns_of_its_loss_before_another_gets_the_lock(
 
 #[tokio::test(start_paused = true)]
 async fn lock_is_lost_with_its_node_and_ends_after_a_restart() {
-    let machines = Machines::new();
-    let start = || ready(machines.unlisted::<Locks>(0).alone().snapshot_entries(4));
+    let hosts = Hosts::new();
+    let start = || ready(hosts.unlisted::<Locks>(0).alone().snapshot_entries(4));
     let node = start().await;
     assert_eq!(node.lock(&"x".repeat(129)).await.expect_err("it is too long").kind(), ErrorKind::Refused);
     let guard = node.lock("report").await.expect("it is free");
@@ -65,8 +65,8 @@ async fn lock_is_lost_with_its_node_and_ends_after_a_restart() {
 
 #[tokio::test(start_paused = true)]
 async fn shutdown_releases_the_locks_of_dropped_guards_only() {
-    let machines = Machines::new();
-    let start = || ready(machines.unlisted::<Locks>(0).alone());
+    let hosts = Hosts::new();
+    let start = || ready(hosts.unlisted::<Locks>(0).alone());
     let (node, hour) = (start().await, Duration::from_secs(3600));
     let _held = node.lock_with_ttl("held", hour).await.expect("it is free");
     drop(node.lock_with_ttl("dropped", hour).await.expect("it is free"));
@@ -79,8 +79,8 @@ async fn shutdown_releases_the_locks_of_dropped_guards_only() {
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: .ci/deep runs it"]
 async fn shutdown_without_a_majority_gives_up_on_a_release() {
-    let machines = Machines::new();
-    let nodes = machines.three::<Locks>().await;
+    let hosts = Hosts::new();
+    let nodes = hosts.three::<Locks>().await;
     let guard = nodes[0].lock("report").await.expect("it is free");
     nodes[0].status().members.iter().for_each(|member| nodes[0].node().set_cut(member.id, true));
     drop(guard);
@@ -90,8 +90,8 @@ async fn shutdown_without_a_majority_gives_up_on_a_release() {
 
 #[tokio::test(start_paused = true)]
 async fn shared_lock_and_semaphore_admit_their_holders_beside_a_state() {
-    let machines = Machines::new();
-    let node = ready(machines.unlisted::<List>(0).alone()).await;
+    let hosts = Hosts::new();
+    let node = ready(hosts.unlisted::<List>(0).alone()).await;
     let readers =
         tokio::try_join!(node.lock_shared("table"), node.lock_shared("table")).expect("they share it");
     assert!(node.try_lock("table").await.expect("it runs").is_none());
@@ -110,8 +110,8 @@ async fn shared_lock_and_semaphore_admit_their_holders_beside_a_state() {
 
 #[tokio::test(start_paused = true)]
 async fn singleton_moves_on_when_its_node_is_cut_off_and_its_old_guard_changes_nothing() {
-    let machines = Machines::new();
-    let nodes = machines.three::<List>().await;
+    let hosts = Hosts::new();
+    let nodes = hosts.three::<List>().await;
     let stale = nodes[0].lock("other").await.expect("it is free");
     let (running, mut runs) = tokio::sync::mpsc::unbounded_channel();
     let only_one = std::sync::Arc::new(tokio::sync::Mutex::new(()));
@@ -140,8 +140,8 @@ async fn singleton_moves_on_when_its_node_is_cut_off_and_its_old_guard_changes_n
 
 #[tokio::test(start_paused = true)]
 async fn singleton_does_not_continue_after_a_pause_that_outlasts_its_lease() {
-    let machines = Machines::new();
-    let node = ready(machines.unlisted::<Locks>(0).alone()).await;
+    let hosts = Hosts::new();
+    let node = ready(hosts.unlisted::<Locks>(0).alone()).await;
     let (begun, resumed) = (Notify::new(), Notify::new());
     let mut singleton = Box::pin(node.singleton("task", async |_| {
         begun.notify_one();

@@ -10,7 +10,7 @@ use quorate_tokio::replica::Builder;
 use quorate_tokio::{ErrorKind, Replica, ReplicaBuilder, Sagas, StateMachine, Status, Tokio};
 use tempfile::TempDir;
 
-/// Time limit for anything that a test waits for; generous, since the machine may be busy.
+/// Time limit for anything that a test waits for; generous, since the host may be busy.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn within<T>(future: impl Future<Output = T>) -> T {
@@ -35,14 +35,14 @@ pub async fn numbers(replica: &Replica<List>) -> Vec<u32> {
     within(replica.read(|list| list.0.clone())).await.expect("a majority runs")
 }
 
-/// The addresses and the directories of five machines. The first three are listed as the cluster.
-pub struct Machines {
+/// The addresses and the directories of five hosts. The first three are listed as the cluster.
+pub struct Hosts {
     pub listeners: Vec<TcpListener>,
     pub addresses: Vec<String>,
     pub root: TempDir,
 }
 
-impl Machines {
+impl Hosts {
     pub fn new() -> Self {
         let listeners = Vec::from([(); 5].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port")));
         let addresses =
@@ -124,7 +124,7 @@ pub async fn status_where<S: StateMachine>(replica: &Replica<S>, holds: impl Fn(
 }
 
 /// The position of the leader.
-pub async fn leader<S: StateMachine>(machines: &Machines, replica: &Replica<S>) -> usize {
+pub async fn leader<S: StateMachine>(hosts: &Hosts, replica: &Replica<S>) -> usize {
     let leader = status_where(replica, |status| status.leader.is_some()).await.leader;
-    machines.addresses.iter().position(|address| Some(address) == leader.as_ref()).expect("it is listed")
+    hosts.addresses.iter().position(|address| Some(address) == leader.as_ref()).expect("it is listed")
 }

@@ -6,7 +6,7 @@ use quorate::{CommandIndex, EntryMeta, Timestamp};
 use quorate_tokio::redb::{Redb, RedbState, Result, Table, Transaction, View};
 use quorate_tokio::{Change, Replica, ReplicaBuilder, Tokio};
 
-use crate::nodes::{Machines, kill, ready, status_where, within};
+use crate::nodes::{Hosts, kill, ready, status_where, within};
 
 const BALANCES: Table<u8, i64> = Table::new("balances");
 /// The same table from version 2 on.
@@ -50,8 +50,8 @@ fn balance(view: &View, account: u8) -> Result<i64> {
     Ok(balance.unwrap_or_default())
 }
 
-fn bank<const VERSION: u8>(machines: &Machines, at: usize) -> ReplicaBuilder<Redb<Bank<VERSION>>, Tokio> {
-    machines.builder(at).snapshot_entries(8).log_on_disk(1)
+fn bank<const VERSION: u8>(hosts: &Hosts, at: usize) -> ReplicaBuilder<Redb<Bank<VERSION>>, Tokio> {
+    hosts.builder(at).snapshot_entries(8).log_on_disk(1)
 }
 
 /// Pays into account 1, and returns the last index.
@@ -69,17 +69,17 @@ async fn paid<const VERSION: u8>(node: &Replica<Redb<Bank<VERSION>>>) -> Result<
 
 #[tokio::test]
 async fn state_survives_kills_and_is_copied_to_a_new_node() -> Result<()> {
-    let machines = Machines::new();
-    let nodes = machines.three_with::<Redb<Bank>>(|node| node.snapshot_entries(8).log_on_disk(1)).await;
+    let hosts = Hosts::new();
+    let nodes = hosts.three_with::<Redb<Bank>>(|node| node.snapshot_entries(8).log_on_disk(1)).await;
     pay(&nodes[0], 50).await?;
     let view = nodes[1].view().await?;
     for node in nodes {
         kill(node).await;
     }
-    let nodes = machines.three::<Redb<Bank>>().await;
+    let nodes = hosts.three::<Redb<Bank>>().await;
     drop(view);
     pay(&nodes[2], 1).await?;
-    let new = ready(bank::<1>(&machines, 3)).await;
+    let new = ready(bank::<1>(&hosts, 3)).await;
     for node in nodes.iter().chain([&new]) {
         assert_eq!(paid(node).await?, 51);
     }
@@ -89,8 +89,8 @@ async fn state_survives_kills_and_is_copied_to_a_new_node() -> Result<()> {
 
 #[tokio::test]
 async fn views_are_frozen_and_are_read_on_other_threads_during_writes() -> Result<()> {
-    let machines = Machines::new();
-    let (nodes, mut readers) = (machines.three::<Redb<Bank>>().await, Vec::new());
+    let hosts = Hosts::new();
+    let (nodes, mut readers) = (hosts.three::<Redb<Bank>>().await, Vec::new());
     for count in 1..=20 {
         let index = pay(&nodes[0], 1).await?;
         for view in [nodes[1].view_at_least(index).await?, nodes[2].view().await?] {
@@ -116,8 +116,8 @@ async fn views_are_frozen_and_are_read_on_other_threads_during_writes() -> Resul
 
 #[tokio::test]
 async fn view_that_is_kept_across_a_restore_shows_no_later_state() -> Result<()> {
-    let machines = Machines::new();
-    let nodes = machines.three_with::<Redb<Bank>>(|node| node.snapshot_entries(8).log_on_disk(1)).await;
+    let hosts = Hosts::new();
+    let nodes = hosts.three_with::<Redb<Bank>>(|node| node.snapshot_entries(8).log_on_disk(1)).await;
     pay(&nodes[0], 1).await?;
     nodes[2].shutdown().await?;
     pay(&nodes[0], 50).await?;
@@ -125,10 +125,10 @@ async fn view_that_is_kept_across_a_restore_shows_no_later_state() -> Result<()>
     for node in nodes {
         kill(node).await;
     }
-    let behind = bank::<1>(&machines, 2).start().await?;
+    let behind = bank::<1>(&hosts, 2).start().await?;
     let view = within(behind.wait_for(|bank| Some(bank.view()))).await?;
     let (before, mut changes) = (balance(&view, 1)?, behind.changes());
-    let _others = (bank::<1>(&machines, 0).start().await?, bank::<1>(&machines, 1).start().await?);
+    let _others = (bank::<1>(&hosts, 0).start().await?, bank::<1>(&hosts, 1).start().await?);
     assert_eq!(paid(&behind).await?, 51);
     while !matches!(within(changes.next()).await.expect("it runs"), Change::Skipped) {}
     // Pages in the cache may still be read.
@@ -142,11 +142,11 @@ async fn view_that_is_kept_across_a_restore_shows_no_later_state() -> Result<()>
 #[tokio::test]
 #[ignore = "slow: .ci/deep runs it"]
 async fn migration_rewrites_a_table_and_a_backup_has_its_version() -> Result<()> {
-    let (machines, other) = (Machines::new(), Machines::new());
-    let (old, mut new) = (machines.three::<Redb<Bank>>().await, Vec::new());
+    let (hosts, other) = (Hosts::new(), Hosts::new());
+    let (old, mut new) = (hosts.three::<Redb<Bank>>().await, Vec::new());
     for (at, node) in old.iter().enumerate() {
         node.shutdown().await?;
-        new.push(ready(bank::<2>(&machines, at)).await);
+        new.push(ready(bank::<2>(&hosts, at)).await);
         pay(&new[at], 1).await?;
     }
     assert_eq!(new[0].view().await?.get(BALANCES, &1)?, Some(3));
@@ -155,7 +155,7 @@ async fn migration_rewrites_a_table_and_a_backup_has_its_version() -> Result<()>
     pay(&new[1], 1).await?;
     assert_eq!(new[2].view().await?.get(ACCOUNTS, &1)?, Some(("EUR".into(), 301)));
 
-    let file = machines.root.path().join("backup");
+    let file = hosts.root.path().join("backup");
     new[1].backup(&file, None).await?;
     let restored = ready(other.unlisted::<Redb<Bank<2>>>(0).restore(&file, None)?).await;
     pay(&restored, 1).await?;
@@ -191,16 +191,16 @@ impl RedbState for Alarms {
 
 #[tokio::test]
 async fn timers_run_after_a_restart_and_another_application_is_refused() -> Result<()> {
-    let machines = Machines::new();
-    let node = ready(machines.unlisted::<Redb<Alarms>>(0).alone()).await;
+    let hosts = Hosts::new();
+    let node = ready(hosts.unlisted::<Redb<Alarms>>(0).alone()).await;
     let mut alarms = node.watch::<()>("alarm", node.view().await?.index());
     node.command(Duration::from_millis(1)).await?;
     within(alarms.next()).await?;
     node.command(Duration::from_millis(500)).await?;
     node.command(Duration::from_millis(600)).await?;
     kill(node).await;
-    let other = machines.unlisted::<Redb<Bank>>(0).alone().start().await.expect_err("it has another name");
+    let other = hosts.unlisted::<Redb<Bank>>(0).alone().start().await.expect_err("it has another name");
     assert!(other.to_string().contains("'Redb<Alarms>', and this is 'Redb<Bank>'"), "{other}");
-    let node = ready(machines.unlisted::<Redb<Alarms>>(0).alone()).await;
+    let node = ready(hosts.unlisted::<Redb<Alarms>>(0).alone()).await;
     Ok(within(node.wait_for(|alarms| (alarms.view().range(ALARMS, ..).count() == 0).then_some(()))).await?)
 }

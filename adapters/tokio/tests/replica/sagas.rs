@@ -8,13 +8,13 @@ use quorate_tokio::sagas::{Decision, Failure, Queue, Saga, SagaStatus};
 use quorate_tokio::{ErrorKind, Sagas};
 use tokio::sync::{mpsc, watch};
 
-use crate::nodes::{Machines, TIMEOUT, init_first, within};
+use crate::nodes::{Hosts, TIMEOUT, init_first, within};
 
 const SEATS: Queue<u8, String> = Queue::new("seats").lease(TIMEOUT.saturating_mul(10));
 const CARS: Queue<()> = Queue::new("cars").lease(Duration::from_secs(2));
 
-fn listed(machines: &Machines, at: usize) -> Builder<Sagas> {
-    machines.sagas(at).cluster(&machines.addresses[..3])
+fn listed(hosts: &Hosts, at: usize) -> Builder<Sagas> {
+    hosts.sagas(at).cluster(&hosts.addresses[..3])
 }
 
 async fn ready(builder: Builder<Sagas>) -> Sagas {
@@ -23,8 +23,8 @@ async fn ready(builder: Builder<Sagas>) -> Sagas {
     node
 }
 
-async fn three(machines: &Machines) -> Vec<Sagas> {
-    futures_util::future::join_all((0..3).map(|at| ready(init_first(at, listed(machines, at))))).await
+async fn three(hosts: &Hosts) -> Vec<Sagas> {
+    futures_util::future::join_all((0..3).map(|at| ready(init_first(at, listed(hosts, at))))).await
 }
 
 /// Stops a node as in a crash, and waits until its files are closed.
@@ -70,10 +70,10 @@ fn hang_on_cars(node: &Sagas) -> mpsc::UnboundedReceiver<u64> {
 #[tokio::test]
 #[ignore = "slow: .ci/deep runs it"]
 async fn step_of_a_dead_leader_passes_on_and_the_saga_is_undone() {
-    let machines = Machines::new();
-    let mut nodes = three(&machines).await;
+    let hosts = Hosts::new();
+    let mut nodes = three(&hosts).await;
     let leader = wait_for_leader(&nodes[0], true).await;
-    let leader = machines.addresses.iter().position(|address| Some(address) == leader.as_ref());
+    let leader = hosts.addresses.iter().position(|address| Some(address) == leader.as_ref());
     let dying = nodes.remove(leader.expect("it is listed"));
     let (mut cancelled, mut begun) = (book_seats(&nodes[0]), hang_on_cars(&dying));
     let trip = Saga::default().step(SEATS, 1).step(SEATS, 2).step(CARS, ());
@@ -98,10 +98,10 @@ async fn step_of_a_dead_leader_passes_on_and_the_saga_is_undone() {
 
 #[tokio::test]
 async fn answer_outlasts_the_loss_of_the_majority() {
-    let machines = Machines::new();
-    let mut nodes = three(&machines).await;
+    let hosts = Hosts::new();
+    let mut nodes = three(&hosts).await;
     kill(nodes.remove(2)).await;
-    let hasty = ready(listed(&machines, 2).timeout(Duration::from_millis(500))).await;
+    let hasty = ready(listed(&hosts, 2).timeout(Duration::from_millis(500))).await;
     let ((begin, mut begun), (open, gate)) = (mpsc::unbounded_channel(), watch::channel(false));
     let action = move |_| {
         let (_, mut gate) = (begin.send(()), gate.clone());
@@ -120,7 +120,7 @@ async fn answer_outlasts_the_loss_of_the_majority() {
     for _ in 0..3 {
         hasty.progress("trip").await.expect_err("no majority runs");
     }
-    let _back = ready(listed(&machines, 0)).await;
+    let _back = ready(listed(&hosts, 0)).await;
     let trip = within(ended).await.expect("no panic").expect("it exists");
     assert_eq!((trip.status, trip.results(SEATS)), (SagaStatus::Done, Ok(vec!["4A".into()])));
     assert!(begun.is_empty(), "the action has run once");
@@ -128,8 +128,8 @@ async fn answer_outlasts_the_loss_of_the_majority() {
 
 #[tokio::test(start_paused = true)]
 async fn deadline_frees_a_worker_whose_action_hangs() {
-    let machines = Machines::new();
-    let node = ready(machines.sagas(0).alone()).await;
+    let hosts = Hosts::new();
+    let node = ready(hosts.sagas(0).alone()).await;
     let _begun = hang_on_cars(&node);
     node.start("trip", Saga::default().step(CARS, ()).timeout(Duration::from_secs(1)))
         .await
@@ -147,8 +147,8 @@ async fn deadline_frees_a_worker_whose_action_hangs() {
 
 #[tokio::test]
 async fn saga_can_be_aborted_until_its_pivot_starts() {
-    let machines = Machines::new();
-    let node = ready(machines.sagas(0).alone()).await;
+    let hosts = Hosts::new();
+    let node = ready(hosts.sagas(0).alone()).await;
     for name in ["early", "late"] {
         node.start(name, Saga::default().pivot(CARS, ()).pivot(SEATS, 1).keep(Duration::ZERO))
             .await
@@ -162,21 +162,21 @@ async fn saga_can_be_aborted_until_its_pivot_starts() {
 
 #[tokio::test]
 async fn each_new_cluster_doubts_only_the_undecided_sagas() -> Result<(), quorate_tokio::Error> {
-    let machines = Machines::new();
-    let file = machines.root.path().join("backup");
+    let hosts = Hosts::new();
+    let file = hosts.root.path().join("backup");
     let plan = Saga::default().step(SEATS, 1);
-    let first = ready(machines.sagas(0).alone()).await;
+    let first = ready(hosts.sagas(0).alone()).await;
     first.start("first", plan.clone()).await?;
     first.shutdown().await?;
 
-    let second = ready(machines.sagas(1).recover([machines.directory(0)])?).await;
+    let second = ready(hosts.sagas(1).recover([hosts.directory(0)])?).await;
     second.start("second", plan).await?;
     assert_eq!(second.in_doubt().await?, ["first"]);
     assert!(second.resolve("first", Decision::Commit).await?);
     second.backup(&file, None).await?;
     second.shutdown().await?;
 
-    let third = ready(machines.sagas(2).restore(&file, None)?).await;
+    let third = ready(hosts.sagas(2).restore(&file, None)?).await;
     assert!(!third.resolve("first", Decision::Abort).await?);
     let mut cancelled = book_seats(&third);
     assert_eq!(within(third.ended("first")).await?.status, SagaStatus::Done);
@@ -190,8 +190,8 @@ async fn each_new_cluster_doubts_only_the_undecided_sagas() -> Result<(), quorat
 #[tokio::test]
 async fn bad_sagas_are_explained_and_do_not_stop_a_worker() {
     const TEXTS: Queue<String> = Queue::new("seats");
-    let machines = Machines::new();
-    let node = ready(machines.sagas(0).alone()).await;
+    let hosts = Hosts::new();
+    let node = ready(hosts.sagas(0).alone()).await;
     node.start("text", Saga::default().step(TEXTS, "window".into())).await.expect("it starts");
     for (saga, advice) in [
         (Saga::default().step(SEATS, 1), "choose another name"),

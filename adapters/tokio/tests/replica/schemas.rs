@@ -11,7 +11,7 @@ use quorate_tokio::{Client, Error, Replica, ReplicaBuilder, Tokio};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::nodes::{Machines, TIMEOUT, ready, within};
+use crate::nodes::{Hosts, TIMEOUT, ready, within};
 
 macro_rules! types {
     ($($item:item)*) => { $(#[derive(Clone, Debug, Serialize, Deserialize)] $item)* };
@@ -118,8 +118,8 @@ fn bytes(value: &impl Serialize) -> Vec<u8> {
     codec::encode_one_way(value).expect("it is valid")
 }
 
-fn node<C: Value, S: Value>(machines: &Machines, at: usize) -> ReplicaBuilder<Log<C, S>, Tokio> {
-    machines.unlisted(at).serve_clients().election_timeout(Duration::from_millis(50))
+fn node<C: Value, S: Value>(hosts: &Hosts, at: usize) -> ReplicaBuilder<Log<C, S>, Tokio> {
+    hosts.unlisted(at).serve_clients().election_timeout(Duration::from_millis(50))
 }
 
 /// Starts a node, and returns its state.
@@ -132,9 +132,9 @@ async fn state_of<C: Value, S: Value>(builder: ReplicaBuilder<Log<C, S>, Tokio>)
 
 /// Tries a build with commands `C` and values `S` on the data of the old build.
 async fn try_build<C: Value, S: Value>(row: Row, refusal: Option<&str>, of_client: Option<&str>) {
-    let machines = Machines::new();
-    let backup = machines.root.path().join("backup");
-    let old = ready(node::<Old, Old>(&machines, 0).init().expect("it is empty")).await;
+    let hosts = Hosts::new();
+    let backup = hosts.root.path().join("backup");
+    let old = ready(node::<Old, Old>(&hosts, 0).init().expect("it is empty")).await;
     let command = codec::decode(&mut &[1; 8][..]).expect("each old type has such a value");
     old.command(command).await.expect("it runs");
     old.backup(&backup, None).await.expect("it runs");
@@ -145,19 +145,19 @@ async fn try_build<C: Value, S: Value>(row: Row, refusal: Option<&str>, of_clien
         (Err(error), Some(change)) if error.to_string().contains::<&str>(change) => {}
         (result, _) => panic!("{row:?}, {step}: {result:?}"),
     };
-    let client = Client::<Log<C, S>>::of(&machines.addresses[..1]).timeout(TIMEOUT).connect().await;
+    let client = Client::<Log<C, S>>::of(&hosts.addresses[..1]).timeout(TIMEOUT).connect().await;
     expect("client", client.map(|_| state.clone()), of_client);
     old.shutdown().await.expect("it ran");
 
-    let restored = node::<C, S>(&machines, 1).restore(&backup, None).expect("it is empty");
+    let restored = node::<C, S>(&hosts, 1).restore(&backup, None).expect("it is empty");
     expect("restore", state_of(restored).await, refusal);
-    let recovered = async { state_of(node::<C, S>(&machines, 2).recover([machines.directory(0)])?).await };
+    let recovered = async { state_of(node::<C, S>(&hosts, 2).recover([hosts.directory(0)])?).await };
     expect("recovery", recovered.await, refusal);
-    expect("restart", state_of(node::<C, S>(&machines, 0)).await, refusal);
+    expect("restart", state_of(node::<C, S>(&hosts, 0)).await, refusal);
 
-    let old = ready(node::<Old, Old>(&machines, 0)).await;
+    let old = ready(node::<Old, Old>(&hosts, 0)).await;
     expect("way back", old.read(bytes).await, None);
-    expect("join", state_of(node::<C, S>(&machines, 3).cluster(&machines.addresses[..1])).await, refusal);
+    expect("join", state_of(node::<C, S>(&hosts, 3).cluster(&hosts.addresses[..1])).await, refusal);
     if refusal.is_some() {
         expect("after the join", old.read(bytes).await, None);
     }
@@ -190,10 +190,10 @@ async fn refused_node_gets_no_vote_while_its_state_opens() {
         fn apply(&mut self, _: EntryMeta, _: &Swapped) {}
     }
 
-    let machines = Machines::new();
-    let old = ready(node::<Range, Range>(&machines, 0).init().expect("it is empty")).await;
+    let hosts = Hosts::new();
+    let old = ready(node::<Range, Range>(&hosts, 0).init().expect("it is empty")).await;
 
-    let joiner = machines.unlisted::<Slow>(1).name("Log").cluster(&machines.addresses[..1]);
+    let joiner = hosts.unlisted::<Slow>(1).name("Log").cluster(&hosts.addresses[..1]);
     let joiner = joiner.start().await.expect("it knows no schema yet");
     let error = within(joiner.ready()).await.expect_err("its fields are swapped");
     assert!(error.to_string().contains("low` has moved"), "{error}");
@@ -203,14 +203,14 @@ async fn refused_node_gets_no_vote_while_its_state_opens() {
 
 #[tokio::test]
 async fn accepted_change_runs_beside_the_old_build() {
-    let machines = Machines::new();
-    let old = machines.three::<Log<Range, Range>>().await;
+    let hosts = Hosts::new();
+    let old = hosts.three::<Log<Range, Range>>().await;
     old[0].command(Range { low: 1, high: 2 }).await.expect("a majority runs");
     old[0].shutdown().await.expect("it ran");
 
-    let new: Replica<Log<Swapped, Range, true>> = ready(machines.builder(0).serve_clients()).await;
+    let new: Replica<Log<Swapped, Range, true>> = ready(hosts.builder(0).serve_clients()).await;
     new.command(Swapped { high: 3, low: 4 }).await.expect("the change is accepted");
     assert_eq!(old[1].read(bytes).await, Ok(vec![2, 1, 2, 3, 4]));
-    let client = Client::<Log<Range, Range>>::of(&machines.addresses[..1]).timeout(TIMEOUT);
+    let client = Client::<Log<Range, Range>>::of(&hosts.addresses[..1]).timeout(TIMEOUT);
     client.connect().await.expect("the node accepts the change");
 }

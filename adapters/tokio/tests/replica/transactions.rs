@@ -11,7 +11,7 @@ use quorate_tokio::tls::Authority;
 use quorate_tokio::transactions::Builder;
 use quorate_tokio::{Client, ErrorKind, Refusal, Resource, ResourceError, Transactions};
 
-use crate::nodes::{List, Machines, TIMEOUT, within};
+use crate::nodes::{Hosts, List, TIMEOUT, within};
 
 #[derive(Clone, Debug, Default)]
 struct Account {
@@ -66,41 +66,38 @@ impl Resource for Account {
     }
 }
 
-/// The first two machines are listed as the cluster.
+/// The first two hosts are listed as the cluster.
 struct Bank {
-    machines: Machines,
+    hosts: Hosts,
     accounts: [Account; 3],
     certificates: PathBuf,
 }
 
 impl Bank {
     fn new() -> Self {
-        let machines = Machines::new();
-        let authority = Authority::open(machines.root.path().join("tls"), "bank").expect("it is new");
+        let hosts = Hosts::new();
+        let authority = Authority::open(hosts.root.path().join("tls"), "bank").expect("it is new");
         Self {
-            machines,
+            hosts,
             accounts: Default::default(),
             certificates: authority.issue_node("127.0.0.1").expect("a host"),
         }
     }
 
     fn unlisted(&self, at: usize) -> Builder<Account> {
-        let node = Transactions::at(
-            &self.machines.addresses[at],
-            self.machines.directory(at),
-            self.accounts[at].clone(),
-        );
-        node.listener(self.machines.listeners[at].try_clone().expect("a socket"))
+        let node =
+            Transactions::at(&self.hosts.addresses[at], self.hosts.directory(at), self.accounts[at].clone());
+        node.listener(self.hosts.listeners[at].try_clone().expect("a socket"))
             .tls(&self.certificates)
             .timeout(TIMEOUT)
     }
 
     async fn start(&self, at: usize) -> Transactions<Account> {
-        self.unlisted(at).cluster(&self.machines.addresses[..2]).start().await.expect("it starts")
+        self.unlisted(at).cluster(&self.hosts.addresses[..2]).start().await.expect("it starts")
     }
 
     async fn pair(&self) -> [Transactions<Account>; 2] {
-        let first = self.unlisted(0).cluster(&self.machines.addresses[..2]).init().expect("it is empty");
+        let first = self.unlisted(0).cluster(&self.hosts.addresses[..2]).init().expect("it is empty");
         let nodes = [first.start().await.expect("it starts"), self.start(1).await];
         for node in &nodes {
             within(node.ready()).await.expect("it runs");
@@ -113,11 +110,11 @@ impl Bank {
         let stopped = node.stopped();
         drop(node);
         within(stopped).await.expect_err("it was killed");
-        std::fs::remove_dir_all(self.machines.directory(at)).expect("it is closed");
+        std::fs::remove_dir_all(self.hosts.directory(at)).expect("it is closed");
     }
 
     fn transfer(&self, from: usize, to: usize, amount: i64) -> [(&String, i64); 2] {
-        [(&self.machines.addresses[from], -amount), (&self.machines.addresses[to], amount)]
+        [(&self.hosts.addresses[from], -amount), (&self.hosts.addresses[to], amount)]
     }
 
     fn balances(&self) -> [i64; 3] {
@@ -131,7 +128,7 @@ async fn caller_gets_the_refusal_or_the_panic_of_a_resource() -> Result<(), Reso
     let [one, two] = bank.pair().await;
     one.applied(two.begin(None, bank.transfer(0, 1, 60)).await?).await?;
     let error = two.transact(bank.transfer(0, 1, 60)).await.expect_err("20 are missing");
-    assert_eq!(error.refusal(), Some((&*bank.machines.addresses[0], 20_i64)));
+    assert_eq!(error.refusal(), Some((&*bank.hosts.addresses[0], 20_i64)));
     let error = one.transact(bank.transfer(0, 1, 13)).await.expect_err("it panics");
     assert_eq!(
         (error.kind(), error.may_have_taken_effect(), error.refusal::<i64>()),
@@ -179,7 +176,7 @@ async fn pair_grows_and_keeps_its_keys_through_lost_disks() -> Result<(), Resour
 async fn backup_from_before_a_decision_leaves_it_in_doubt() -> Result<(), ResourceError> {
     let bank = Bank::new();
     let [one, two] = bank.pair().await;
-    let file = bank.machines.root.path().join("backup");
+    let file = bank.hosts.root.path().join("backup");
     bank.accounts[0].stored().fails_to_commit = true;
     let vote = bank.accounts[0].vote.lock().await;
     let tx = one.begin(Some("rent"), bank.transfer(0, 1, 30)).await?;
@@ -191,7 +188,7 @@ async fn backup_from_before_a_decision_leaves_it_in_doubt() -> Result<(), Resour
     bank.accounts[0].stored().fails_to_commit = false;
 
     let one = bank.unlisted(0).restore(&file, None)?.start().await?;
-    let two = bank.unlisted(1).cluster(&bank.machines.addresses[..1]).start().await?;
+    let two = bank.unlisted(1).cluster(&bank.hosts.addresses[..1]).start().await?;
     within(two.ready()).await?;
     assert!(
         two.transact_with_key("rent", bank.transfer(0, 1, 30))
@@ -211,9 +208,9 @@ async fn backup_from_before_a_decision_leaves_it_in_doubt() -> Result<(), Resour
 #[tokio::test]
 async fn client_takes_locks_but_cannot_vote_or_decide() -> Result<(), ResourceError> {
     let bank = Bank::new();
-    let address = bank.machines.addresses[0].clone();
+    let address = bank.hosts.addresses[0].clone();
     let node = bank.unlisted(0).name("shop").alone().serve_clients().start().await?;
-    let certificates = Authority::open(bank.machines.root.path().join("tls"), "bank")?.issue_client("eve")?;
+    let certificates = Authority::open(bank.hosts.root.path().join("tls"), "bank")?.issue_client("eve")?;
     let client = Client::<Coordinator>::of([&address]).name("Transactions: shop").tls(certificates);
     let client = client.connect().await?;
 
@@ -234,7 +231,7 @@ async fn client_takes_locks_but_cannot_vote_or_decide() -> Result<(), ResourceEr
 #[tokio::test]
 async fn directory_of_a_replica_is_refused() -> Result<(), ResourceError> {
     let bank = Bank::new();
-    bank.machines.unlisted::<List>(0).name("shop").alone().start().await?.shutdown().await?;
+    bank.hosts.unlisted::<List>(0).name("shop").alone().start().await?.shutdown().await?;
     let error = bank.unlisted(0).name("shop").alone().start().await.expect_err("it has other data");
     assert!(error.to_string().ends_with("choose another directory"), "{error}");
     Ok(())

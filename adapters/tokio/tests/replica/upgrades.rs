@@ -7,7 +7,7 @@ use quorate::{EntryMeta, State};
 use quorate_tokio::{Change, Client, ErrorKind, Replica, ReplicaBuilder, StateMachine, Tokio};
 use serde::{Deserialize, Serialize};
 
-use crate::nodes::{Machines, TIMEOUT, init_first, kill, leader, ready, status_where, within};
+use crate::nodes::{Hosts, TIMEOUT, init_first, kill, leader, ready, status_where, within};
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Old(u64);
@@ -71,18 +71,18 @@ impl<const VERSION: u8> State for New<VERSION> {
     }
 }
 
-fn release<S: StateMachine>(machines: &Machines, at: usize) -> ReplicaBuilder<S, Tokio> {
-    machines.builder(at).name("Sum").snapshot_entries(8)
+fn release<S: StateMachine>(hosts: &Hosts, at: usize) -> ReplicaBuilder<S, Tokio> {
+    hosts.builder(at).name("Sum").snapshot_entries(8)
 }
 
 #[tokio::test]
 async fn new_command_is_refused_until_all_nodes_know_it_and_nodes_can_go_back_until_then() {
-    let machines = Machines::new();
-    let old = machines.three_with::<Old>(|node| node.name("Sum")).await;
+    let hosts = Hosts::new();
+    let old = hosts.three_with::<Old>(|node| node.name("Sum")).await;
     let mut new = Vec::new();
     for at in [0, 1] {
         old[at].shutdown().await.expect("it ran");
-        new.push(ready(release::<New<2>>(&machines, at)).await);
+        new.push(ready(release::<New<2>>(&hosts, at)).await);
     }
     let refused = new[0].command(NewCommand::Double).await.expect_err("one node is old");
     assert_eq!((refused.kind(), refused.may_have_taken_effect()), (ErrorKind::Outdated, false), "{refused}");
@@ -92,37 +92,37 @@ async fn new_command_is_refused_until_all_nodes_know_it_and_nodes_can_go_back_un
         new[1].command(NewCommand::Add(1)).await.expect("all know it");
     }
     new[1].shutdown().await.expect("it ran");
-    let back = ready(release::<Old>(&machines, 1)).await;
+    let back = ready(release::<Old>(&hosts, 1)).await;
     assert_eq!(back.read(|state| state.0).await, Ok(30));
 
     for (at, node) in [(1, &back), (2, &old[2])] {
         node.shutdown().await.expect("it ran");
-        new.push(ready(release::<New<2>>(&machines, at)).await);
+        new.push(ready(release::<New<2>>(&hosts, at)).await);
     }
     status_where(&new[0], |status| status.members.iter().all(|member| member.version == 2 && member.is_live))
         .await;
     assert_eq!(new[0].command(NewCommand::Double).await, Ok(60));
     status_where(&new[3], |status| status.version == 2).await;
     new[3].shutdown().await.expect("it ran");
-    let too_late = release::<Old>(&machines, 2).start().await.expect_err("the upgrade is finished");
+    let too_late = release::<Old>(&hosts, 2).start().await.expect_err("the upgrade is finished");
     assert!(too_late.to_string().contains("uses version 2"), "{too_late}");
 }
 
 #[tokio::test]
 async fn node_that_cannot_decode_a_command_stops_with_the_reason_and_continues_after_its_upgrade() {
-    let machines = Machines::new();
-    let nodes = machines.three_with::<Old>(|node| node.name("Sum")).await;
+    let hosts = Hosts::new();
+    let nodes = hosts.three_with::<Old>(|node| node.name("Sum")).await;
     let old = &nodes[2];
     old.command(OldCommand::Add(4)).await.expect("a majority runs");
     nodes[0].shutdown().await.expect("it ran");
-    let first = ready(machines.builder::<New<1>>(0).name("Sum")).await;
+    let first = ready(hosts.builder::<New<1>>(0).name("Sum")).await;
     nodes[1].shutdown().await.expect("it ran");
-    let _second = ready(machines.builder::<New<1>>(1).name("Sum")).await;
+    let _second = ready(hosts.builder::<New<1>>(1).name("Sum")).await;
 
     first.command(NewCommand::Double).await.expect("nothing guards it");
     let stopped = within(old.stopped()).await.expect_err("it cannot follow");
     assert!(stopped.to_string().contains("cannot decode: upgrade it"), "{stopped}");
-    assert_eq!(ready(machines.builder::<New<1>>(2).name("Sum")).await.read(|state| state.sum).await, Ok(8));
+    assert_eq!(ready(hosts.builder::<New<1>>(2).name("Sum")).await.read(|state| state.sum).await, Ok(8));
 }
 
 /// Takes a fee from each deposit since version 2. Its migration pays a bonus, or panics.
@@ -148,17 +148,17 @@ impl<const PANICS: bool> State for Fee<PANICS> {
 #[tokio::test]
 #[ignore = "slow: .ci/deep runs it"]
 async fn upgrade_is_finished_without_a_command_and_a_replay_agrees() {
-    let machines = Machines::new();
-    let old = ready(machines.unlisted::<Old>(0).name("Sum").alone()).await;
+    let hosts = Hosts::new();
+    let old = ready(hosts.unlisted::<Old>(0).name("Sum").alone()).await;
     old.command(OldCommand::Add(10)).await.expect("it runs");
     old.shutdown().await.expect("it ran");
-    let broken = ready(machines.unlisted::<Fee<true>>(0).name("Sum").alone()).await;
+    let broken = ready(hosts.unlisted::<Fee<true>>(0).name("Sum").alone()).await;
     assert_eq!(broken.command(OldCommand::Add(10)).await, Ok(20));
     broken.finish_upgrade().await.expect_err("the migration panics");
     let stopped = within(broken.stopped()).await.expect_err("the migration panics").to_string();
     assert!(stopped.contains("migration") && stopped.contains("no such column"), "{stopped}");
 
-    let start = || ready(machines.unlisted::<Fee<false>>(0).name("Sum").alone());
+    let start = || ready(hosts.unlisted::<Fee<false>>(0).name("Sum").alone());
     let new = start().await;
     new.finish_upgrade().await.expect("it may be repeated");
     assert_eq!(new.command(OldCommand::Add(10)).await, Ok(1029));
@@ -167,11 +167,11 @@ async fn upgrade_is_finished_without_a_command_and_a_replay_agrees() {
 }
 
 /// Returns three idle nodes that run version 2, while version 1 is active.
-async fn upgraded(machines: &Machines) -> Vec<Replica<Fee<false>>> {
-    for old in machines.three_with::<Old>(|node| node.name("Sum")).await {
+async fn upgraded(hosts: &Hosts) -> Vec<Replica<Fee<false>>> {
+    for old in hosts.three_with::<Old>(|node| node.name("Sum")).await {
         kill(old).await;
     }
-    let nodes = machines.three_with(|node| node.name("Sum").timeout(Duration::from_secs(5))).await;
+    let nodes = hosts.three_with(|node| node.name("Sum").timeout(Duration::from_secs(5))).await;
     // The comparisons after a start are entries too.
     tokio::time::sleep(Duration::from_secs(20)).await;
     nodes
@@ -179,8 +179,8 @@ async fn upgraded(machines: &Machines) -> Vec<Replica<Fee<false>>> {
 
 #[tokio::test(start_paused = true)]
 async fn upgrade_takes_effect_in_an_idle_cluster() {
-    let machines = Machines::new();
-    let nodes = upgraded(&machines).await;
+    let hosts = Hosts::new();
+    let nodes = upgraded(&hosts).await;
     nodes[0].finish_upgrade().await.expect("all run the new release");
     assert_eq!(nodes[1].read(|state| state.0).await, Ok(1000));
 }
@@ -188,9 +188,9 @@ async fn upgrade_takes_effect_in_an_idle_cluster() {
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: .ci/deep runs it"]
 async fn member_that_has_just_stopped_prevents_an_upgrade() {
-    let machines = Machines::new();
-    let mut nodes = upgraded(&machines).await;
-    let follower = (leader(&machines, &nodes[0]).await + 1) % 3;
+    let hosts = Hosts::new();
+    let mut nodes = upgraded(&hosts).await;
+    let follower = (leader(&hosts, &nodes[0]).await + 1) % 3;
     kill(nodes.remove(follower)).await;
     nodes[0].finish_upgrade().await.expect_err("it may return with the old release");
     assert_eq!(nodes[0].status().version, 1);
@@ -213,12 +213,12 @@ impl State for Careless {
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: .ci/deep runs it"]
 async fn node_whose_replay_differs_gives_up_its_state_in_an_idle_cluster() {
-    let machines = Machines::new();
-    let old = machines.three_with::<Old>(|node| node.name("Sum")).await;
+    let hosts = Hosts::new();
+    let old = hosts.three_with::<Old>(|node| node.name("Sum")).await;
     old[2].command(OldCommand::Add(10)).await.expect("a majority runs");
     let id = old[2].status().id;
     old[2].shutdown().await.expect("it ran");
-    let careless = ready(machines.builder::<Careless>(2).name("Sum").timeout(Duration::from_secs(5))).await;
+    let careless = ready(hosts.builder::<Careless>(2).name("Sum").timeout(Duration::from_secs(5))).await;
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert_eq!(careless.read(|state| state.0).await, Ok(10));
 
@@ -238,7 +238,7 @@ async fn node_whose_replay_differs_gives_up_its_state_in_an_idle_cluster() {
     old[0].shutdown().await.expect("it ran");
     careless.shutdown().await.expect("it ran");
     let recover = |survivors: [usize; 2]| {
-        machines.unlisted::<Old>(3).name("Sum").recover(survivors.map(|at| machines.directory(at)))
+        hosts.unlisted::<Old>(3).name("Sum").recover(survivors.map(|at| hosts.directory(at)))
     };
     let error = recover([1, 2]).expect_err("the latest state has differed");
     assert!(error.to_string().contains("name it alone"), "{error}");
@@ -262,12 +262,12 @@ impl<const ERROR: u64> State for Erring<ERROR> {
 #[tokio::test(start_paused = true)]
 #[ignore = "slow: .ci/deep runs it"]
 async fn corrected_program_replays_the_command_on_which_all_nodes_differ() {
-    let machines = Machines::new();
+    let hosts = Hosts::new();
     let timeout = Duration::from_secs(10);
     let (first, second, third) = tokio::join!(
-        ready(init_first(0, machines.builder::<Erring<1>>(0).name("Sum").timeout(timeout))),
-        ready(machines.builder::<Erring<2>>(1).name("Sum").timeout(timeout)),
-        ready(machines.builder::<Erring<3>>(2).name("Sum").timeout(timeout)),
+        ready(init_first(0, hosts.builder::<Erring<1>>(0).name("Sum").timeout(timeout))),
+        ready(hosts.builder::<Erring<2>>(1).name("Sum").timeout(timeout)),
+        ready(hosts.builder::<Erring<3>>(2).name("Sum").timeout(timeout)),
     );
     tokio::time::sleep(timeout).await;
     first.command(OldCommand::Add(10)).await.expect("a majority runs");
@@ -282,7 +282,7 @@ async fn corrected_program_replays_the_command_on_which_all_nodes_differ() {
     assert!(refused.to_string().contains("no majority agrees"), "{refused}");
     let _ = tokio::join!(first.shutdown(), second.shutdown(), third.shutdown());
 
-    let corrected = machines.three_with::<Old>(|node| node.name("Sum").timeout(timeout)).await;
+    let corrected = hosts.three_with::<Old>(|node| node.name("Sum").timeout(timeout)).await;
     tokio::time::sleep(5 * timeout).await;
     for node in &corrected {
         assert_eq!(node.read(|state| state.0).await, Ok(10));
@@ -291,8 +291,8 @@ async fn corrected_program_replays_the_command_on_which_all_nodes_differ() {
 
 #[tokio::test]
 async fn entry_has_the_time_of_day() {
-    let machines = Machines::new();
-    let node = ready(machines.unlisted::<Old>(0).alone()).await;
+    let hosts = Hosts::new();
+    let node = ready(hosts.unlisted::<Old>(0).alone()).await;
     let (mut changes, now) = (node.changes(), || UNIX_EPOCH.elapsed().expect("the clock is set").as_micros());
     let before = now();
     node.command(OldCommand::Add(1)).await.expect("it runs");
@@ -322,9 +322,9 @@ impl State for Resettable {
 
 #[tokio::test]
 async fn command_keeps_the_version_of_its_client() {
-    let machines = Machines::new();
-    let _old = machines.three_with::<Old>(|node| node.name("Sum").serve_clients()).await;
-    let client = Client::<Resettable>::of(&machines.addresses[..3]).name("Sum").timeout(TIMEOUT);
+    let hosts = Hosts::new();
+    let _old = hosts.three_with::<Old>(|node| node.name("Sum").serve_clients()).await;
+    let client = Client::<Resettable>::of(&hosts.addresses[..3]).name("Sum").timeout(TIMEOUT);
     let client = client.connect().await.expect("the nodes run");
 
     assert_eq!(client.command(OldCommand::Add(5)).await, Ok(5));

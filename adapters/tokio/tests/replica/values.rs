@@ -11,7 +11,7 @@ use quorate_tokio::{Change, Client, Error, ErrorKind, Json, Query, Refusal, Repl
 use serde::{Deserialize, Serialize};
 
 use crate::bad_input::assert_says;
-use crate::nodes::{Machines, TIMEOUT, kill, ready, status_where, within};
+use crate::nodes::{Hosts, TIMEOUT, kill, ready, status_where, within};
 
 /// Without a coupon, a stock of 0 and the shelf 0 decode as a stock of 1 and no shelf.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -80,9 +80,9 @@ async fn health_where<S: StateMachine>(
 
 #[tokio::test]
 async fn reply_query_and_event_that_would_change_are_errors() -> Result<()> {
-    let machines = Machines::new();
-    let node = ready(machines.unlisted::<Shop>(0).alone().serve_query::<Echo>()).await;
-    let client = Client::<Shop>::of([&machines.addresses[0]]).timeout(TIMEOUT).connect().await?;
+    let hosts = Hosts::new();
+    let node = ready(hosts.unlisted::<Shop>(0).alone().serve_query::<Echo>()).await;
+    let client = Client::<Shop>::of([&hosts.addresses[0]]).timeout(TIMEOUT).connect().await?;
     let mut sold = client.watch::<Json<Item>>("sold", client.index().await?);
 
     for _ in 0..2 {
@@ -106,8 +106,8 @@ async fn reply_query_and_event_that_would_change_are_errors() -> Result<()> {
 
 #[tokio::test]
 async fn state_that_cannot_be_stored_fails_health_without_a_snapshot() {
-    let machines = Machines::new();
-    let node = ready(machines.unlisted::<Shop>(0).alone().timeout(Duration::from_secs(1))).await;
+    let hosts = Hosts::new();
+    let node = ready(hosts.unlisted::<Shop>(0).alone().timeout(Duration::from_secs(1))).await;
     within(async { while node.command(Some(Json(3.into()))).await.is_err() {} }).await;
 
     let health = health_where(&node, |it| it.as_ref().is_err_and(|it| it.kind() != ErrorKind::Unavailable));
@@ -126,8 +126,8 @@ async fn command_type_without_any_valid_value_is_refused_at_the_start() {
         fn apply(&mut self, _: EntryMeta, _: &serde_json::Value) {}
     }
 
-    let machines = Machines::new();
-    assert_says(machines.unlisted::<Documents>(0).alone().start().await, ErrorKind::Encoding, "`Json<T>`");
+    let hosts = Hosts::new();
+    assert_says(hosts.unlisted::<Documents>(0).alone().start().await, ErrorKind::Encoding, "`Json<T>`");
 }
 
 const TEXTS: Table<u8, String> = Table::new("texts");
@@ -200,9 +200,9 @@ impl Query<Redb<Notes>> for Text {
 
 #[tokio::test]
 async fn refused_command_leaves_no_trace_and_stops_no_node() -> Result<()> {
-    let (machines, other) = (Machines::new(), Machines::new());
-    let nodes = machines.three_with::<Redb<Notes>>(|node| node.serve_query::<Text>()).await;
-    let client = Client::<Redb<Notes>>::of(&machines.addresses[..3]).timeout(TIMEOUT).connect().await?;
+    let (hosts, other) = (Hosts::new(), Hosts::new());
+    let nodes = hosts.three_with::<Redb<Notes>>(|node| node.serve_query::<Text>()).await;
+    let client = Client::<Redb<Notes>>::of(&hosts.addresses[..3]).timeout(TIMEOUT).connect().await?;
     let mut texts = client.watch::<String>("text", client.index().await?);
     let mut changes = nodes[0].changes();
 
@@ -229,15 +229,15 @@ async fn refused_command_leaves_no_trace_and_stops_no_node() -> Result<()> {
     for node in nodes {
         kill(node).await;
     }
-    let recovered = ready(other.unlisted::<Redb<Notes>>(0).recover([machines.directory(0)])?).await;
+    let recovered = ready(other.unlisted::<Redb<Notes>>(0).recover([hosts.directory(0)])?).await;
     assert_eq!(recovered.view().await?.first(TEXTS)?, Some((1, "milk".into())));
     Ok(())
 }
 
 #[tokio::test]
 async fn refused_command_keeps_the_events_of_its_tick() -> Result<()> {
-    let machines = Machines::new();
-    let node = ready(machines.unlisted::<Redb<Notes>>(0).alone()).await;
+    let hosts = Hosts::new();
+    let node = ready(hosts.unlisted::<Redb<Notes>>(0).alone()).await;
     let index: u64 =
         node.command(Edit::RefuseWithIndex).await.expect_err("it is refused").to_string().parse()?;
 
@@ -248,8 +248,8 @@ async fn refused_command_keeps_the_events_of_its_tick() -> Result<()> {
 
 #[tokio::test]
 async fn refused_tick_fails_health_and_no_command() -> Result<()> {
-    let machines = Machines::new();
-    let node = ready(machines.unlisted::<Redb<Notes>>(0).alone()).await;
+    let hosts = Hosts::new();
+    let node = ready(hosts.unlisted::<Redb<Notes>>(0).alone()).await;
     node.command(Edit::Jam(true)).await?;
     assert_says(health_where(&node, Result::is_err).await, ErrorKind::Refused, "timers do not run");
 
@@ -288,20 +288,18 @@ enum Finder {
 
 #[tokio::test]
 async fn damaged_state_is_replaced_whoever_finds_the_damage() -> Result<()> {
-    let machines = Machines::new();
-    let mut nodes = machines.three::<Redb<Notes>>().await;
+    let hosts = Hosts::new();
+    let mut nodes = hosts.three::<Redb<Notes>>().await;
     nodes[0].command(Edit::Append(1, "pay 1000".into())).await?;
 
     for finder in [Finder::View, Finder::Query, Finder::Command, Finder::Backup, Finder::Start] {
         let id = nodes[0].status().id;
         nodes[0].shutdown().await?;
         match finder {
-            Finder::Start => std::fs::write(state_file(&machines.directory(0)), [7; 8192])?,
-            Finder::View | Finder::Query | Finder::Command | Finder::Backup => {
-                flip_bit(&machines.directory(0))?
-            }
+            Finder::Start => std::fs::write(state_file(&hosts.directory(0)), [7; 8192])?,
+            Finder::View | Finder::Query | Finder::Command | Finder::Backup => flip_bit(&hosts.directory(0))?,
         }
-        nodes[0] = ready(machines.builder(0)).await;
+        nodes[0] = ready(hosts.builder(0)).await;
 
         let node = &nodes[0];
         match finder {
@@ -311,7 +309,7 @@ async fn damaged_state_is_replaced_whoever_finds_the_damage() -> Result<()> {
             Finder::Query => assert_says(node.query(Text(1)).await, ErrorKind::Unavailable, "is damaged"),
             Finder::Command => nodes[1].command(Edit::Append(1, String::new())).await?,
             Finder::Backup => {
-                let backup = node.backup(machines.root.path().join("backup"), None).await;
+                let backup = node.backup(hosts.root.path().join("backup"), None).await;
                 assert_says(backup, ErrorKind::Setup, "is damaged");
             }
             Finder::Start => {}
@@ -327,13 +325,13 @@ async fn damaged_state_is_replaced_whoever_finds_the_damage() -> Result<()> {
 #[tokio::test]
 #[ignore = "slow: .ci/deep runs it"]
 async fn leader_with_a_damaged_state_gets_a_copy_from_its_successor() -> Result<()> {
-    let machines = Machines::new();
-    let mut nodes = machines.three::<Redb<Notes>>().await;
+    let hosts = Hosts::new();
+    let mut nodes = hosts.three::<Redb<Notes>>().await;
     nodes[0].command(Edit::Append(1, "pay 1000".into())).await?;
     nodes[0].shutdown().await?;
-    flip_bit(&machines.directory(0))?;
-    nodes[0] = ready(machines.builder(0)).await;
-    nodes[0].set_leadership(&machines.addresses[0], Leadership::Preferred).await?;
+    flip_bit(&hosts.directory(0))?;
+    nodes[0] = ready(hosts.builder(0)).await;
+    nodes[0].set_leadership(&hosts.addresses[0], Leadership::Preferred).await?;
     status_where(&nodes[0], |status| status.is_leader).await;
 
     assert_says(nodes[0].query(Text(1)).await, ErrorKind::Unavailable, "is damaged");
@@ -344,19 +342,19 @@ async fn leader_with_a_damaged_state_gets_a_copy_from_its_successor() -> Result<
 
 #[tokio::test]
 async fn damaged_state_is_kept_while_no_peer_has_a_copy() -> Result<()> {
-    let machines = Machines::new();
-    let node = ready(machines.unlisted::<Redb<Notes>>(0).alone()).await;
+    let hosts = Hosts::new();
+    let node = ready(hosts.unlisted::<Redb<Notes>>(0).alone()).await;
     node.command(Edit::Append(1, "pay 1000".into())).await?;
     node.command(Edit::Append(2, "intact".into())).await?;
     node.shutdown().await?;
-    flip_bit(&machines.directory(0))?;
+    flip_bit(&hosts.directory(0))?;
 
-    let node = ready(machines.unlisted::<Redb<Notes>>(0)).await;
+    let node = ready(hosts.unlisted::<Redb<Notes>>(0)).await;
     assert_says(node.query(Text(1)).await, ErrorKind::Unavailable, "is damaged");
     assert_says(node.health().await, ErrorKind::Unavailable, "restore a backup");
     node.shutdown().await?;
 
-    let node = ready(machines.unlisted::<Redb<Notes>>(0)).await;
+    let node = ready(hosts.unlisted::<Redb<Notes>>(0)).await;
     assert_eq!(node.query(Text(2)).await?.as_deref(), Some("intact"));
     Ok(())
 }

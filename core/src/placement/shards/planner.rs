@@ -1,6 +1,6 @@
 //! Chooses the next change of an assignment.
 
-use super::{Assignment, Machine, Phase, REPLICAS, Shard, Step, leaders};
+use super::{Assignment, Host, Phase, REPLICAS, Shard, Step, leaders};
 use crate::{NodeId, Timestamp};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -8,24 +8,24 @@ use alloc::vec::Vec;
 use core::cmp::Reverse;
 use core::time::Duration;
 
-/// The most moves that copy data at a time: in all, and to one machine.
+/// The most moves that copy data at a time: in all, and to one host.
 const MAX_MOVES: usize = 4;
 const MAX_INCOMING: usize = 2;
-/// No move begins for this long after a machine has registered. Machines are often added together, and the
+/// No move begins for this long after a host has registered. Hosts are often added together, and the
 /// first one would get replicas only to pass them on.
 const GROWTH_DELAY: Duration = Duration::from_secs(5);
 /// After these times, a move counts as stuck. It continues, and other moves begin beside it.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const COPY_TIMEOUT: Duration = Duration::from_secs(600);
-/// A drain stops waiting for a machine that is silent for this long.
+/// A drain stops waiting for a host that is silent for this long.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The cluster of the assignment, as the planning machine sees it.
+/// The cluster of the assignment, as the planning host sees it.
 #[derive(Clone, Debug, Default)]
 pub struct Roster {
-    /// The machines that vote, each with the time for which it has been silent, if it is.
+    /// The hosts that vote, each with the time for which it has been silent, if it is.
     pub voters: BTreeMap<String, Option<Duration>>,
-    /// The greatest ID of a present or former member. A restarted machine may not know the latest ones yet.
+    /// The greatest ID of a present or former member. A restarted host may not know the latest ones yet.
     pub last_id: NodeId,
 }
 
@@ -33,11 +33,11 @@ pub struct Roster {
 ///
 /// `now` is the cluster time of the assignment. The steps, from the most urgent on:
 ///
-/// 1. Place the shards, once the first machines have registered.
-/// 2. Move replicas off draining machines, and give each shard its three replicas after a restore.
-/// 3. Release a drained machine.
-/// 4. Move replicas from the fullest machines to the emptiest, unless a machine is silent.
-/// 5. Spread the preferred leaders, unless a machine is silent.
+/// 1. Place the shards, once the first hosts have registered.
+/// 2. Move replicas off draining hosts, and give each shard its three replicas after a restore.
+/// 3. Release a drained host.
+/// 4. Move replicas from the fullest hosts to the emptiest, unless a host is silent.
+/// 5. Spread the preferred leaders, unless a host is silent.
 pub fn plan(assignment: &Assignment, roster: &Roster, now: Timestamp) -> Option<Step> {
     let planner = Planner { assignment, roster, now };
     if !assignment.is_placed() {
@@ -45,9 +45,9 @@ pub fn plan(assignment: &Assignment, roster: &Roster, now: Timestamp) -> Option<
     }
 
     let needed = planner.replace_replica().or_else(|| planner.release());
-    // The silent machine may be restarting, and a move would load the shards that have lost their redundancy.
-    // Balancing pauses while a machine is silent.
-    let is_paused = assignment.staying().any(|machine| planner.is_silent(machine));
+    // The silent host may be restarting, and a move would load the shards that have lost their redundancy.
+    // Balancing pauses while a host is silent.
+    let is_paused = assignment.staying().any(|host| planner.is_silent(host));
     if needed.is_some() || is_paused {
         return needed;
     }
@@ -61,14 +61,13 @@ struct Planner<'p> {
 }
 
 impl<'p> Planner<'p> {
-    /// Deals the replicas to the machines in turn.
+    /// Deals the replicas to the hosts in turn.
     fn place(&self) -> Option<Step> {
-        let machines = &self.assignment.machines;
-        let mut counts =
-            machines.values().filter(|machine| !machine.is_draining).map(|machine| machine.count);
+        let hosts = &self.assignment.hosts;
+        let mut counts = hosts.values().filter(|host| !host.is_draining).map(|host| host.count);
         let count = counts.next()?;
         let do_all_agree = counts.all(|other| other == count);
-        let have_all_registered = self.roster.voters.keys().all(|voter| machines.contains_key(voter));
+        let have_all_registered = self.roster.voters.keys().all(|voter| hosts.contains_key(voter));
         if !have_all_registered || !do_all_agree || self.assignment.staying().count() < REPLICAS {
             return None;
         }
@@ -80,8 +79,8 @@ impl<'p> Planner<'p> {
     /// A move that a shard needs, whatever the balance is.
     fn replace_replica(&self) -> Option<Step> {
         self.shards().find_map(|(number, shard)| {
-            let source = self.unfit_machine(shard);
-            let lacks_replica = shard.machines.len() < REPLICAS && shard.do_all_vote();
+            let source = self.unfit_host(shard);
+            let lacks_replica = shard.hosts.len() < REPLICAS && shard.do_all_vote();
             if source.is_none() && !lacks_replica {
                 return None;
             }
@@ -91,80 +90,78 @@ impl<'p> Planner<'p> {
         })
     }
 
-    /// An assigned machine that has to be replaced, and can be now. A silent one comes first, because the
+    /// An assigned host that has to be replaced, and can be now. A silent one comes first, because the
     /// shard already lacks its vote.
-    fn unfit_machine(&self, shard: &'p Shard) -> Option<&'p String> {
-        let is_unfit = |machine: &&String| {
-            let is_draining = self.is_draining(machine);
-            if shard.votes(machine) {
+    fn unfit_host(&self, shard: &'p Shard) -> Option<&'p String> {
+        let is_unfit = |host: &&String| {
+            let is_draining = self.is_draining(host);
+            if shard.votes(host) {
                 return is_draining && shard.is_settled();
             }
 
             // A move is never cancelled. A second move takes the place of its target.
-            is_draining || self.failed_target(shard) == Some(*machine)
+            is_draining || self.failed_target(shard) == Some(*host)
         };
-        shard.machines.iter().filter(is_unfit).max_by_key(|machine| self.is_silent(machine))
+        shard.hosts.iter().filter(is_unfit).max_by_key(|host| self.is_silent(host))
     }
 
-    /// The target of a shard's move if its disk is full, or if it holds up a drain. The drained machine may
+    /// The target of a shard's move if its disk is full, or if it holds up a drain. The drained host may
     /// be dead, and the shard one failure away from stopping.
     fn failed_target(&self, shard: &'p Shard) -> Option<&'p String> {
         let moving = shard.moving.as_ref()?;
         let is_late = shard.phase() == Some(Phase::Starting) && self.now.since(moving.since) >= START_TIMEOUT;
         let is_stuck = is_late || self.silence(&moving.to) >= Some(SILENCE_TIMEOUT);
-        let holds_up_drain = is_stuck && shard.hosts().iter().any(|host| self.is_draining(host));
+        let holds_up_drain = is_stuck && shard.all_hosts().iter().any(|host| self.is_draining(host));
 
         (holds_up_drain || self.assignment.spare_bytes(&moving.to) == 0).then_some(&moving.to)
     }
 
-    /// A machine that still votes in the shard, or else one of the emptiest that can take it. If these are
-    /// busy, the shard waits: a fuller machine would have to pass a replica on.
+    /// A host that still votes in the shard, or else one of the emptiest that can take it. If these are
+    /// busy, the shard waits: a fuller host would have to pass a replica on.
     fn best_target(&self, number: usize, shard: &Shard) -> Option<&'p str> {
-        let others = self.assignment.staying().filter(|machine| !shard.machines.contains(*machine));
-        if let Some(voter) = others.clone().find(|machine| shard.votes(machine)) {
+        let others = self.assignment.staying().filter(|host| !shard.hosts.contains(*host));
+        if let Some(voter) = others.clone().find(|host| shard.votes(host)) {
             return Some(voter);
         }
 
-        let mut candidates = others.filter(|machine| self.can_host(machine, number));
-        let least_load = candidates.clone().map(|machine| self.assignment.load(machine)).min()?;
-        candidates.find(|machine| self.assignment.load(machine) == least_load && self.has_turn(machine))
+        let mut candidates = others.filter(|host| self.can_take(host, number));
+        let least_load = candidates.clone().map(|host| self.assignment.load(host)).min()?;
+        candidates.find(|host| self.assignment.load(host) == least_load && self.has_turn(host))
     }
 
-    /// Silent machines come first. Releasing a running one before them could cost the majority.
+    /// Silent hosts come first. Releasing a running one before them could cost the majority.
     fn release(&self) -> Option<Step> {
-        let released =
-            self.assignment.machines.iter().filter(|(address, machine)| self.is_drained(address, machine));
+        let released = self.assignment.hosts.iter().filter(|(address, host)| self.is_drained(address, host));
         let (address, _) = released.max_by_key(|(address, _)| self.silence(address))?;
         Some(Step::Release(address.clone()))
     }
 
-    fn is_drained(&self, address: &str, machine: &Machine) -> bool {
-        // A machine that is forgotten while it is a member would register again.
-        // Rule shards.release.known: A roster that has not reached the ID of a machine shows no removal.
-        let is_in_roster = machine.condition.id <= self.roster.last_id;
+    fn is_drained(&self, address: &str, host: &Host) -> bool {
+        // A host that is forgotten while it is a member would register again.
+        // Rule shards.release.known: A roster that has not reached the ID of a host shows no removal.
+        let is_in_roster = host.condition.id <= self.roster.last_id;
         // After a recovery, the source of a move may have no member.
         let is_source =
             |shard: &Shard| shard.moving.iter().any(|moving| moving.from.as_deref() == Some(address));
-        let is_host = self.shards().any(|(_, shard)| shard.hosts().contains(address) || is_source(shard));
+        let has_shard =
+            self.shards().any(|(_, shard)| shard.all_hosts().contains(address) || is_source(shard));
         let is_gone = self.silence(address) >= Some(SILENCE_TIMEOUT);
 
-        machine.is_draining && is_in_roster && !is_host && (machine.condition.replicas.is_empty() || is_gone)
+        host.is_draining && is_in_roster && !has_shard && (host.condition.replicas.is_empty() || is_gone)
     }
 
-    /// A move from a machine above its share to a machine below its share.
+    /// A move from a host above its share to a host below its share.
     fn balance_replicas(&self) -> Option<Step> {
-        let load = |machine: &str| self.assignment.load(machine);
+        let load = |host: &str| self.assignment.load(host);
         let shares = self.assignment.shares();
         let is_above_share =
-            |machine: &&String| shares.get(machine.as_str()).is_some_and(|share| load(machine) > *share);
+            |host: &&String| shares.get(host.as_str()).is_some_and(|share| load(host) > *share);
 
         let mut moves = Vec::new();
-        for (target, _) in
-            shares.iter().filter(|(machine, share)| load(machine) < **share && self.has_turn(machine))
-        {
+        for (target, _) in shares.iter().filter(|(host, share)| load(host) < **share && self.has_turn(host)) {
             for (number, shard) in self.shards() {
-                if shard.is_settled() && !shard.machines.contains(*target) && self.can_host(target, number) {
-                    let sources = shard.machines.iter().filter(is_above_share);
+                if shard.is_settled() && !shard.hosts.contains(*target) && self.can_take(target, number) {
+                    let sources = shard.hosts.iter().filter(is_above_share);
                     moves.extend(sources.map(|source| (number, source, *target)));
                 }
             }
@@ -186,14 +183,14 @@ impl<'p> Planner<'p> {
         (!is_unchanged).then(|| Step::PreferLeaders(leaders.into_iter().map(String::from).collect()))
     }
 
-    /// Returns true if a machine runs, and has the space for a shard beside those that it is still copying.
-    fn can_host(&self, machine: &str, number: usize) -> bool {
+    /// Returns true if a host runs, and has the space for a shard beside those that it is still copying.
+    fn can_take(&self, host: &str, number: usize) -> bool {
         // No replica moves to a disk that it would fill.
-        let has_space = self.assignment.free_bytes(machine) >= self.assignment.needed_bytes(number);
-        has_space && !self.is_silent(machine)
+        let has_space = self.assignment.free_bytes(host) >= self.assignment.needed_bytes(number);
+        has_space && !self.is_silent(host)
     }
 
-    /// Returns true if a further move to a machine may begin now.
+    /// Returns true if a further move to a host may begin now.
     fn has_turn(&self, target: &str) -> bool {
         self.now.since(self.assignment.grown_at) >= GROWTH_DELAY
             && self.active_targets().count() < MAX_MOVES
@@ -219,15 +216,15 @@ impl<'p> Planner<'p> {
         self.assignment.shards.iter().enumerate()
     }
 
-    fn is_draining(&self, machine: &str) -> bool {
-        self.assignment.staying().all(|staying| staying != machine)
+    fn is_draining(&self, host: &str) -> bool {
+        self.assignment.staying().all(|staying| staying != host)
     }
 
-    fn is_silent(&self, machine: &str) -> bool {
-        self.silence(machine).is_some()
+    fn is_silent(&self, host: &str) -> bool {
+        self.silence(host).is_some()
     }
 
-    fn silence(&self, machine: &str) -> Option<Duration> {
-        self.roster.voters.get(machine).copied().unwrap_or(Some(Duration::MAX))
+    fn silence(&self, host: &str) -> Option<Duration> {
+        self.roster.voters.get(host).copied().unwrap_or(Some(Duration::MAX))
     }
 }

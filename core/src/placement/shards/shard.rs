@@ -1,4 +1,4 @@
-//! One shard: the machines that should host it, and the members that it has reported.
+//! One shard: the hosts that should run it, and the members that it has reported.
 
 use super::REPLICAS;
 use crate::{ClusterId, NodeId, Timestamp};
@@ -14,13 +14,13 @@ const MAX_SUPERSEDED: usize = 16;
 pub struct Shard {
     /// `None` until the shard is bootstrapped. No request is sent to the shard before that.
     pub cluster: Option<ClusterId>,
-    /// The assigned machines. There are three, except after a restore.
-    pub machines: BTreeSet<String>,
-    /// The machine that should lead the shard whenever it can.
+    /// The assigned hosts. There are three, except after a restore.
+    pub hosts: BTreeSet<String>,
+    /// The host that should lead the shard whenever it can.
     pub preferred_leader: Option<String>,
     /// The members that have not left, as far as the shard has reported them.
     pub members: BTreeMap<NodeId, Member>,
-    /// The latest move, until the members match the assigned machines.
+    /// The latest move, until the members match the assigned hosts.
     pub moving: Option<Move>,
     /// The greatest ID that the shard has reported.
     last_id: NodeId,
@@ -31,8 +31,8 @@ pub struct Shard {
 /// A member of the cluster of a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// The address of the machine, and not that of the replica.
-    pub machine: String,
+    /// The address of the host, and not that of the replica.
+    pub host: String,
     /// The latest stage that the member is known to have reached.
     pub stage: Stage,
 }
@@ -48,12 +48,12 @@ pub enum Stage {
     Leaving,
 }
 
-/// A change of the assigned machines.
+/// A change of the assigned hosts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Move {
     /// `None` if the shard gains a replica after a restore.
     pub from: Option<String>,
-    /// The newly assigned machine.
+    /// The newly assigned host.
     pub to: String,
     /// The cluster time of the assignment at which the move began.
     pub since: Timestamp,
@@ -84,14 +84,14 @@ pub struct Observation {
 
 impl Shard {
     /// A shard without a cluster.
-    pub(super) fn on(machines: BTreeSet<String>) -> Self {
-        Self { machines, ..Self::default() }
+    pub(super) fn on(hosts: BTreeSet<String>) -> Self {
+        Self { hosts, ..Self::default() }
     }
 
     /// Adds an observation to what is known about the members. Observations may arrive in any order.
     pub fn observe(&mut self, observation: &Observation) {
-        let has_voter = |machine: &String| votes(&observation.members, machine);
-        let is_bootstrapped = !self.machines.is_empty() && self.machines.iter().all(has_voter);
+        let has_voter = |host: &String| votes(&observation.members, host);
+        let is_bootstrapped = !self.hosts.is_empty() && self.hosts.iter().all(has_voter);
         // Rule shards.bootstrap.once: No observation replaces the cluster of a shard.
         if self.cluster.is_none() && is_bootstrapped {
             self.cluster = Some(observation.cluster);
@@ -109,13 +109,13 @@ impl Shard {
         self.advance();
     }
 
-    /// Continues with a cluster that was made from old data. The assigned machines join it.
+    /// Continues with a cluster that was made from old data. The assigned hosts join it.
     pub(super) fn replace(&mut self, cluster: ClusterId) {
-        let machines = core::mem::take(&mut self.machines);
+        let hosts = core::mem::take(&mut self.hosts);
         let superseded = core::mem::take(&mut self.superseded);
         let old = self.cluster;
 
-        *self = Self { cluster: Some(cluster), superseded, ..Self::on(machines) };
+        *self = Self { cluster: Some(cluster), superseded, ..Self::on(hosts) };
         if let Some(old) = old {
             self.supersede(old);
         }
@@ -145,24 +145,23 @@ impl Shard {
 
     pub(super) fn begin(&mut self, new_move: Move) {
         if let Some(source) = &new_move.from {
-            self.machines.remove(source);
+            self.hosts.remove(source);
         }
-        self.machines.insert(new_move.to.clone());
+        self.hosts.insert(new_move.to.clone());
         self.moving = Some(new_move);
         self.advance();
     }
 
-    /// Tells the members on other than the assigned machines to leave, and ends the move once they have left.
+    /// Tells the members on other than the assigned hosts to leave, and ends the move once they have left.
     fn advance(&mut self) {
-        // Rule shards.move.votes: No member leaves before all assigned machines vote.
+        // Rule shards.move.votes: No member leaves before all assigned hosts vote.
         if !self.do_all_vote() {
             return;
         }
 
-        // Rule shards.move.three: A restored shard keeps its members until it has three machines.
-        if self.machines.len() >= REPLICAS {
-            for member in self.members.values_mut().filter(|member| !self.machines.contains(&member.machine))
-            {
+        // Rule shards.move.three: A restored shard keeps its members until it has three hosts.
+        if self.hosts.len() >= REPLICAS {
+            for member in self.members.values_mut().filter(|member| !self.hosts.contains(&member.host)) {
                 member.stage = Stage::Leaving;
             }
         }
@@ -171,14 +170,14 @@ impl Shard {
         }
     }
 
-    /// Returns true if the shard is bootstrapped, and its members are one voter on each assigned machine.
+    /// Returns true if the shard is bootstrapped, and its members are one voter on each assigned host.
     pub fn is_settled(&self) -> bool {
-        self.cluster.is_some() && self.members.len() == self.machines.len() && self.do_all_vote()
+        self.cluster.is_some() && self.members.len() == self.hosts.len() && self.do_all_vote()
     }
 
-    /// Returns true if each assigned machine has a voter.
+    /// Returns true if each assigned host has a voter.
     pub(super) fn do_all_vote(&self) -> bool {
-        self.machines.iter().all(|machine| self.votes(machine))
+        self.hosts.iter().all(|host| self.votes(host))
     }
 
     /// The progress of the move, if there is one.
@@ -193,36 +192,36 @@ impl Shard {
         })
     }
 
-    /// The assigned machines, and those that still have a member.
-    pub fn hosts(&self) -> BTreeSet<&str> {
-        let with_member = self.members.values().map(|member| &member.machine);
-        self.machines.iter().chain(with_member).map(String::as_str).collect()
+    /// The assigned hosts, and those that still have a member.
+    pub fn all_hosts(&self) -> BTreeSet<&str> {
+        let with_member = self.members.values().map(|member| &member.host);
+        self.hosts.iter().chain(with_member).map(String::as_str).collect()
     }
 
-    /// The machines whose member has voted, and has not been told to leave.
+    /// The hosts whose member has voted, and has not been told to leave.
     pub fn voters(&self) -> BTreeSet<&str> {
         let voters = self.members.values().filter(|member| member.stage == Stage::Voter);
-        voters.map(|member| member.machine.as_str()).collect()
+        voters.map(|member| member.host.as_str()).collect()
     }
 
-    /// Returns true if a machine should run a replica, even an empty one. The source of a move does until it
+    /// Returns true if a host should run a replica, even an empty one. The source of a move does until it
     /// may leave, because the move may take long.
-    pub fn needs(&self, machine: &str) -> bool {
-        self.machines.contains(machine) || has_member(&self.members, machine, Stage::Voter)
+    pub fn needs(&self, host: &str) -> bool {
+        self.hosts.contains(host) || has_member(&self.members, host, Stage::Voter)
     }
 
-    /// Returns true if a machine is not ready without its replica. Neither the target of a move nor a source
+    /// Returns true if a host is not ready without its replica. Neither the target of a move nor a source
     /// that may leave needs one, unless it has lost the data of a member.
-    pub fn relies_on(&self, machine: &str, has_kept_data: bool) -> bool {
-        let mut own_members = self.members.values().filter(|member| member.machine == machine);
+    pub fn relies_on(&self, host: &str, has_kept_data: bool) -> bool {
+        let mut own_members = self.members.values().filter(|member| member.host == host);
         // A member may have its vote before that is reported, and keeps it until it has left. With two lost
         // voters of four, the shard could not heal.
         if !has_kept_data && own_members.clone().next().is_some() {
             return true;
         }
 
-        let is_target = self.moving.iter().any(|moving| moving.to == machine && moving.from.is_some());
-        self.needs(machine) && !(is_target && own_members.all(|member| member.stage == Stage::Joining))
+        let is_target = self.moving.iter().any(|moving| moving.to == host && moving.from.is_some());
+        self.needs(host) && !(is_target && own_members.all(|member| member.stage == Stage::Joining))
     }
 
     /// Returns true if the shard has reported the removal of a member, so that its files may be deleted. The
@@ -237,16 +236,16 @@ impl Shard {
         was_reported && !self.members.contains_key(&id)
     }
 
-    pub(super) fn votes(&self, machine: &str) -> bool {
-        votes(&self.members, machine)
+    pub(super) fn votes(&self, host: &str) -> bool {
+        votes(&self.members, host)
     }
 }
 
-/// Returns true if a machine has a voter. A joining member beside it shows that the voter has lost its data.
-fn votes(members: &BTreeMap<NodeId, Member>, machine: &str) -> bool {
-    has_member(members, machine, Stage::Voter) && !has_member(members, machine, Stage::Joining)
+/// Returns true if a host has a voter. A joining member beside it shows that the voter has lost its data.
+fn votes(members: &BTreeMap<NodeId, Member>, host: &str) -> bool {
+    has_member(members, host, Stage::Voter) && !has_member(members, host, Stage::Joining)
 }
 
-fn has_member(members: &BTreeMap<NodeId, Member>, machine: &str, stage: Stage) -> bool {
-    members.values().any(|member| member.machine == machine && member.stage == stage)
+fn has_member(members: &BTreeMap<NodeId, Member>, host: &str, stage: Stage) -> bool {
+    members.values().any(|member| member.host == host && member.stage == stage)
 }

@@ -47,8 +47,8 @@ mod on_threads {
     mod shards;
 }
 
-/// The address of a machine with nine free ports, below those that outgoing connections get.
-fn free_machine() -> String {
+/// The address of a host with nine free ports, below those that outgoing connections get.
+fn free_host() -> String {
     let bind = |port: u16| TcpListener::bind(("127.0.0.1", port));
     for first in (16_000..17_000).step_by(10) {
         // The tenth port stays bound, and keeps the tests of all processes off the other nine.

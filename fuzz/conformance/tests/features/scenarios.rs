@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 const NODES: usize = 3;
 const NAME: &str = "account";
-/// Long enough for a busy machine.
+/// Long enough for a busy host.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 macro_rules! with_each_state {

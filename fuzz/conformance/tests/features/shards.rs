@@ -1,9 +1,9 @@
-//! Shards, through the handle of a machine and through a client.
+//! Shards, through the handle of a host and through a client.
 
 use super::library::{ErrorKind, Query, Shards, ShardsClient};
 use super::{events, wait};
 use crate::states::{Account, Balance, InMemory, InRedb, KEY};
-use crate::{SCENARIO_TIMEOUT, free_machine, run};
+use crate::{SCENARIO_TIMEOUT, free_host, run};
 use std::time::Duration;
 
 fn requests_outlive_their_replica<S: Account>()
@@ -11,7 +11,7 @@ where
     Balance: Query<S, Reply = u64>,
 {
     let root = tempfile::tempdir().expect("a directory");
-    let addresses = [(); 4].map(|()| free_machine());
+    let addresses = [(); 4].map(|()| free_host());
     let start = |at: usize, count| {
         let builder = Shards::<S>::at(&addresses[at], root.path().join(at.to_string()));
         let builder = builder.cluster(&addresses[..3]).count(count).serve_query::<Balance>();
@@ -21,12 +21,12 @@ where
     let [old, first, second] = [0, 1, 2].map(|at| start(at, 2).expect("it starts"));
     wait(old.ready()).expect("it runs");
 
-    // The guard and the watch belong to the machine whose replicas will leave.
+    // The guard and the watch belong to the host whose replicas will leave.
     let shard = old.shard("ann");
     let guard = wait(shard.lock("ann")).expect("it is free");
     let (_, index) = wait(shard.command_with_index(1)).expect("a majority runs");
     let mut balances = events(shard.watch::<u64>(KEY, index));
-    let refusal = wait(first.drain([&addresses[0]])).expect_err("two machines would be left");
+    let refusal = wait(first.drain([&addresses[0]])).expect_err("two hosts would be left");
     assert_eq!(refusal.kind(), ErrorKind::Refused);
 
     let refusal = wait(start(3, 3).expect("it starts").ready()).expect_err("it has another count");
@@ -34,7 +34,7 @@ where
     let new = start(3, 2).expect("it starts");
     wait(new.ready()).expect("it joins");
 
-    wait(first.drain([&addresses[0]])).expect("three machines are left");
+    wait(first.drain([&addresses[0]])).expect("three hosts are left");
     let end = wait(old.stopped()).expect_err("it was not shut down");
     assert!(end.to_string().contains("drained"), "{end}");
     assert!(!root.path().join("0/shard-0").exists());
@@ -45,7 +45,7 @@ where
     // The new replicas are needed for each majority now.
     wait(second.shutdown()).expect("it runs");
     let client = ShardsClient::<S>::of([&addresses[3]]).timeout(Duration::from_secs(120));
-    let client = wait(client.connect()).expect("the machine runs");
+    let client = wait(client.connect()).expect("the host runs");
     let all = wait(client.query_all(Balance)).expect("majorities run");
     assert_eq!((all[client.shard_of("ann")], all.iter().sum()), (300, 300));
 

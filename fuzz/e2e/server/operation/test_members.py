@@ -1,10 +1,10 @@
-"""Machines join, leave and change their roles on an operator's command."""
+"""Hosts join, leave and change their roles on an operator's command."""
 
 from cluster import Server, until
 from server.actions import REMOVED, join, wait_for_state
 
 
-def test_new_machine_replaces_a_dead_one_with_one_command(cluster):
+def test_new_host_replaces_a_dead_one_with_one_command(cluster):
     one, two, dead = cluster.serve()
     dead.kill()
 
@@ -14,7 +14,7 @@ def test_new_machine_replaces_a_dead_one_with_one_command(cluster):
     assert one.members()[3]["removed"]
 
 
-def test_emptied_machine_that_joins_replaces_itself(cluster):
+def test_emptied_host_that_joins_replaces_itself(cluster):
     one, _, three = cluster.serve()
     three.wipe()
 

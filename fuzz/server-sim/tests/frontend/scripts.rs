@@ -149,7 +149,7 @@ fn errors_end_a_script_unless_it_catches_them() {
 }
 
 #[test]
-fn script_has_no_access_to_the_machine_and_ends_in_time_and_memory() {
+fn script_has_no_access_to_the_host_and_ends_in_time_and_memory() {
     let (_server, mut client) = start();
     let unavailable = "return {tostring(os), tostring(io), tostring(require), tostring(dofile), \
         tostring(load), tostring(debug), tostring(coroutine), tostring(string.dump)}";

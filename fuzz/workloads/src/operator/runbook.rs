@@ -73,7 +73,7 @@ pub trait Runbook: Deployed {
             }
             Upgrade => !self.deployment().is_upgraded.get(),
             RestartInTurn | BackUp | Restore | Recover | Panic | ChangeList | ChangeType
-            | RestoreOnEachNode | OldMachinesReturn | ReuseAddress => true,
+            | RestoreOnEachNode | OldHostsReturn | ReuseAddress => true,
         }
     }
 
@@ -116,7 +116,7 @@ pub trait Runbook: Deployed {
             }
             WrongPath => self.start_with_wrong_path(&members[..1]).await,
             StartWithoutVolumes => self.start_with_wrong_path(&members).await,
-            BackUp | Restore | Recover | Panic | ChangeType | RestoreOnEachNode | OldMachinesReturn
+            BackUp | Restore | Recover | Panic | ChangeType | RestoreOnEachNode | OldHostsReturn
             | ReuseAddress => {
                 unreachable!("only a world that takes {action:?} draws it")
             }

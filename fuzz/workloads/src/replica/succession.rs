@@ -31,7 +31,7 @@ const OWN_ACTIONS: &[Action] = {
         ChangeType,
         RemoveAndShutDown,
         RestoreOnEachNode,
-        OldMachinesReturn,
+        OldHostsReturn,
         ReuseAddress,
     ]
 };
@@ -235,7 +235,7 @@ impl Deployed for Succession {
             Action::Recover => self.recover().await.map(drop),
             Action::Panic => self.skip_panic().await,
             Action::ChangeType => self.change_type().await,
-            Action::OldMachinesReturn => self.bring_back_old_machines().await,
+            Action::OldHostsReturn => self.bring_back_old_hosts().await,
             Action::ReuseAddress => self.reuse_address().await,
             common => self.take_common(common).await,
         }

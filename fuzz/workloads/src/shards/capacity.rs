@@ -27,20 +27,20 @@ impl State for Sink {
     fn apply(&mut self, _: EntryMeta, _: &String) {}
 }
 
-type Machine = Shards<Sink, Simulated>;
+type ShardsNode = Shards<Sink, Simulated>;
 
 struct Benchmark {
-    nodes: Nodes<Machine>,
+    nodes: Nodes<ShardsNode>,
     commits: Rc<Cell<u64>>,
 }
 
-/// The commands of 4 KiB that 12 shards commit in a simulated second, if each machine writes 4 MiB a second.
+/// The commands of 4 KiB that 12 shards commit in a simulated second, if each host writes 4 MiB a second.
 ///
 /// # Panics
 /// A command fails.
 #[must_use]
-pub fn commits_per_second(machines: usize) -> u64 {
-    let nodes = Nodes::new(Simulation::new(1, machines, Faults::none()), Setup::default());
+pub fn commits_per_second(hosts: usize) -> u64 {
+    let nodes = Nodes::new(Simulation::new(1, hosts, Faults::none()), Setup::default());
     let commits = Rc::default();
 
     let outcome = nodes::run(Benchmark { nodes, commits: Rc::clone(&commits) });
@@ -49,22 +49,22 @@ pub fn commits_per_second(machines: usize) -> u64 {
 }
 
 impl Program for Benchmark {
-    type Node = Machine;
+    type Node = ShardsNode;
 
-    async fn build(&self, at: usize) -> Result<Machine, Error> {
+    async fn build(&self, at: usize) -> Result<ShardsNode, Error> {
         let directory = self.host(at).directory.clone();
-        let builder = Machine::at(address(at), directory).cluster(self.all().map(address)).count(SHARDS);
+        let builder = ShardsNode::at(address(at), directory).cluster(self.all().map(address)).count(SHARDS);
         let builder =
             builder.storages(move |directory| open_storage(&nodes::current::<Self>(), at, directory));
         if self.is_first_start(at) { builder.init()? } else { builder }.start().await
     }
 
-    async fn shutdown(machine: &Machine) -> Result<(), Error> {
-        machine.shutdown().await
+    async fn shutdown(host: &ShardsNode) -> Result<(), Error> {
+        host.shutdown().await
     }
 
-    async fn check_stop(&self, at: usize, _: Machine, _: bool) -> Check {
-        ensure(false, "a machine stops only for a reason", || address(at))
+    async fn check_stop(&self, at: usize, _: ShardsNode, _: bool) -> Check {
+        ensure(false, "a host stops only for a reason", || address(at))
     }
 
     async fn run_scenarios(self: &Rc<Self>) -> Check {
@@ -81,7 +81,7 @@ impl Program for Benchmark {
             }
         }
 
-        // The leaders move to their machines first.
+        // The leaders move to their hosts first.
         self.tasks.sleep(4 * SECOND).await;
         self.commits.set(0);
         self.tasks.sleep(MEASURED_SECONDS * SECOND).await;
@@ -98,7 +98,7 @@ async fn write(shard: ClientHandle<Sink>, commits: Rc<Cell<u64>>) -> Check {
 }
 
 impl Deref for Benchmark {
-    type Target = Nodes<Machine>;
+    type Target = Nodes<ShardsNode>;
 
     fn deref(&self) -> &Self::Target {
         &self.nodes

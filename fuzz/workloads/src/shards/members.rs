@@ -1,6 +1,6 @@
 //! Checks the members of each shard against the statuses of its own replicas, and not against the assignment.
 
-use super::{Machine, Path, World, address, host_of};
+use super::{Path, ShardsNode, World, address, host_of};
 use quorate::NodeId;
 use quorate::cluster::NodeState;
 use quorate_node::replica::{Member, Status};
@@ -38,12 +38,12 @@ impl Members {
         };
         let (leaving, staying): (Vec<_>, Vec<_>) =
             status.members.iter().filter(votes).partition(|member| member.state == NodeState::Leaving);
-        let machines = BTreeSet::from_iter(staying.iter().map(|member| &member.address));
+        let hosts = BTreeSet::from_iter(staying.iter().map(|member| &member.address));
         let is_displaced = |member: &&Member| self.has_lost_with_successor(member);
         let has_three = leaving.is_empty()
-            || machines.len() >= 3
+            || hosts.len() >= 3
             || excused(
-                machines.len() == 2 && leaving.iter().all(is_displaced),
+                hosts.len() == 2 && leaving.iter().all(is_displaced),
                 "earlier directory: a replica leaves with its successor",
             );
         ensure(has_three, "a move leaves three voters", || status.to_string())
@@ -57,12 +57,12 @@ impl Members {
 }
 
 impl World {
-    /// Reads the statuses of each replica that a machine runs for a shard.
-    pub(super) async fn follow_replica(self: Rc<Self>, at: usize, shard: usize, machine: Machine) -> Check {
+    /// Reads the statuses of each replica that a host runs for a shard.
+    pub(super) async fn follow_replica(self: Rc<Self>, at: usize, shard: usize, host: ShardsNode) -> Check {
         // Bounded by the process.
         loop {
             self.tasks.sleep(POLL_MICROS).await;
-            let replica = machine.local(shard).filter(|_| !self.outdated.borrow().contains(&at));
+            let replica = host.local(shard).filter(|_| !self.outdated.borrow().contains(&at));
             let Some(mut statuses) = replica.map(|replica| replica.statuses()) else { continue };
             self.check_deletion(at, shard)?;
             let volume = Site::volume_of(&self.shard_directory(at, shard));
@@ -85,7 +85,7 @@ impl World {
             self.tasks.sleep(POLL_MICROS).await;
             for at in self.all() {
                 let is_stopped =
-                    |shard: &usize| self.node(at).is_none_or(|machine| machine.local(*shard).is_none());
+                    |shard: &usize| self.node(at).is_none_or(|host| host.local(*shard).is_none());
                 for shard in (0..self.count).filter(is_stopped) {
                     self.check_deletion(at, shard)?;
                 }

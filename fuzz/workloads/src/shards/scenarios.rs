@@ -1,4 +1,4 @@
-//! Schedules that have lost data in other systems. Each begins with the three founders, which host all
+//! Schedules that have lost data in other systems. Each begins with the three founders, which run all
 //! shards.
 
 use super::{Backup, FOUNDERS, HOSTS, World, address, host_of, succeeds};
@@ -21,13 +21,13 @@ impl World {
             4 => self.interrupt_deletion().await,
             5 => self.keeping_locks(self.fill_target()).await,
             6 => self.upgrade_and_back_up_during_move().await,
-            7 => self.lose_majority_of_machines().await,
+            7 => self.lose_majority_of_hosts().await,
             8 => self.lose_all_replicas_of_shard().await,
             9 => self.recover_beside_returning_majority().await,
             10 => self.restore_beside_old_minority().await,
             11 => self.recover_behind_partial_partition().await,
             12 => self.recover_from_lagging_replica().await,
-            _ => self.silence_restored_machine().await,
+            _ => self.silence_restored_host().await,
         }
     }
 
@@ -67,7 +67,7 @@ impl World {
         self.check_move_count(needed, "a rolling restart moves nothing")
     }
 
-    /// The sleeping machine wakes with an old assignment, and with replicas that were removed long ago.
+    /// The sleeping host wakes with an old assignment, and with replicas that were removed long ago.
     async fn replace_all_during_sleep(self: &Rc<Self>) -> Check {
         let sleeper = self.connect_client(0).await?;
         self.check_service(&sleeper, 0..self.count).await?;
@@ -126,14 +126,14 @@ impl World {
         self.until_move().await?;
         let disk = self.host(3).disk.clone();
         disk.set_capacity(Some(disk.used_bytes() + (1 << 20)));
-        // The copy does not end before the machine has measured its disk.
+        // The copy does not end before the host has measured its disk.
         self.host(3).far = Delay { micros: 300_000, until: self.now() + 5 * SECOND };
 
         let is_reported = |status: &ShardsStatus| {
             status.moves.is_empty() && status.problems.iter().any(|problem| problem.contains("disk space"))
         };
         let before = self.until_status("a full target is reported", is_reported).await?;
-        let refusal = self.machine(1).drain([address(0)]).await;
+        let refusal = self.running(1).drain([address(0)]).await;
         let is_refused = refusal.is_err_and(|error| error.to_string().contains("disk space"));
         ensure(is_refused, "a drain to a full disk is refused", || before.to_string())?;
 
@@ -156,16 +156,16 @@ impl World {
         // The upgrade first waits for 3 s, and the move for 5 s.
         self.tasks.sleep(2 * SECOND + self.below(2 * SECOND)).await;
 
-        let machine = self.machine(0);
+        let host = self.running(0);
         let (upgrade, backup) =
-            futures_util::future::join(machine.finish_upgrade(), self.back_up_during_move()).await;
+            futures_util::future::join(host.finish_upgrade(), self.back_up_during_move()).await;
         succeeds("an upgrade ends during a move", upgrade)?;
         backup?;
 
         self.settle().await?;
         let versions = || {
             let replicas =
-                (0..4).flat_map(|at| (0..self.count).filter_map(move |shard| self.machine(at).local(shard)));
+                (0..4).flat_map(|at| (0..self.count).filter_map(move |shard| self.running(at).local(shard)));
             Vec::from_iter(replicas.map(|replica| replica.status().version))
         };
         self.eventually(2, || ensure(!versions().contains(&1), "all shards are upgraded", String::new)).await
@@ -183,8 +183,8 @@ impl World {
         ensure(lacking == [missing], "a partial backup shows what it lacks", || format!("{lacking:?}"))
     }
 
-    /// Only two machines of shard 0 are left, and both restart.
-    async fn lose_majority_of_machines(self: &Rc<Self>) -> Check {
+    /// Only two hosts of shard 0 are left, and both restart.
+    async fn lose_majority_of_hosts(self: &Rc<Self>) -> Check {
         self.enable(3..5);
         self.settle().await?;
         let survivors = Vec::from_iter(self.all().filter(|at| self.shard_directory(*at, 0).exists()).skip(1));
@@ -195,10 +195,10 @@ impl World {
             self.start(at)?;
         }
 
-        self.check_service(&self.machine(survivors[0]), [0]).await?;
+        self.check_service(&self.running(survivors[0]), [0]).await?;
         self.check_service(&*self.connect_client(0).await?, [0]).await?;
 
-        let mut status = self.machine(survivors[0]).status();
+        let mut status = self.running(survivors[0]).status();
         status.shards.truncate(1);
         let backup =
             succeeds("a shard that serves is backed up", self.download_all(survivors[0], &status).await)?;
@@ -207,7 +207,7 @@ impl World {
         self.all().try_for_each(|at| self.start(at))
     }
 
-    /// The directories of a shard are missing on all its machines, and return later.
+    /// The directories of a shard are missing on all its hosts, and return later.
     async fn lose_all_replicas_of_shard(self: &Rc<Self>) -> Check {
         let aside = |at| self.host(at).directory.join("aside");
         for at in FOUNDERS {
@@ -218,9 +218,9 @@ impl World {
         }
 
         self.tasks.sleep(8 * SECOND).await;
-        let has_id = |at| self.machine(at).local(0).is_some_and(|replica| replica.status().id.is_some());
+        let has_id = |at| self.running(at).local(0).is_some_and(|replica| replica.status().id.is_some());
         ensure(!FOUNDERS.into_iter().any(has_id), "a shard is bootstrapped once", String::new)?;
-        self.check_service(&self.machine(0), [1]).await?;
+        self.check_service(&self.running(0), [1]).await?;
 
         for at in FOUNDERS {
             self.stop(at);
@@ -231,7 +231,7 @@ impl World {
         Ok(())
     }
 
-    /// The same for the logs of the assignment. A second assignment would stop the machines.
+    /// The same for the logs of the assignment. A second assignment would stop the hosts.
     async fn lose_all_assignments(self: &Rc<Self>) -> Check {
         let mut disks = Vec::new();
         for at in FOUNDERS {
@@ -241,26 +241,26 @@ impl World {
         }
 
         self.tasks.sleep(8 * SECOND).await;
-        self.check_service(&self.machine(0), 0..self.count).await?;
+        self.check_service(&self.running(0), 0..self.count).await?;
         FOUNDERS.zip(disks).try_for_each(|(at, disk)| self.restart_with(at, disk))
     }
 
-    /// Starts machines, and waits until they have registered.
+    /// Starts hosts, and waits until they have registered.
     async fn join(self: &Rc<Self>, hosts: impl Iterator<Item = usize>) -> Check {
         self.enable(hosts);
         let count = self.members().len();
-        self.until_status("machines join", |status| status.machines.len() == count).await.map(drop)
+        self.until_status("hosts join", |status| status.hosts.len() == count).await.map(drop)
     }
 
     async fn drain(&self, hosts: impl Iterator<Item = usize> + Clone, asked: usize) -> Check {
         for at in hosts.clone() {
             self.mark_leaving(at);
         }
-        succeeds("a drain is accepted", self.machine(asked).drain(hosts.map(address)).await)
+        succeeds("a drain is accepted", self.running(asked).drain(hosts.map(address)).await)
     }
 
     async fn until_move(&self) -> Result<ShardsStatus, BrokenInvariant> {
-        self.until_status("a new machine gets replicas", |status| !status.moves.is_empty()).await
+        self.until_status("a new host gets replicas", |status| !status.moves.is_empty()).await
     }
 
     async fn until_status(
@@ -275,7 +275,7 @@ impl World {
     }
 
     fn check_move_count(&self, expected: u64, invariant: &'static str) -> Check {
-        let count = self.machine(0).status().move_count;
+        let count = self.running(0).status().move_count;
         ensure(count == expected, invariant, || format!("{count} moves instead of {expected}"))
     }
 }

@@ -1,4 +1,4 @@
-//! The shutdown of the last machine of a cluster.
+//! The shutdown of the last host of a cluster.
 
 use super::{address, open_storage, succeeds};
 use quorate_node::replica::{Error, Locks};
@@ -10,50 +10,50 @@ use std::ops::Deref;
 use std::rc::Rc;
 use std::time::Duration;
 
-type Machine = Shards<Locks, Simulated>;
+type ShardsNode = Shards<Locks, Simulated>;
 
-struct LastMachine {
-    nodes: Nodes<Machine>,
+struct LastHost {
+    nodes: Nodes<ShardsNode>,
     took: Rc<Cell<Duration>>,
 }
 
-/// The simulated time that a machine needs to shut down, if it has no majority to release its lock.
+/// The simulated time that a host needs to shut down, if it has no majority to release its lock.
 ///
 /// # Panics
-/// The machine does not get the lock, or its shutdown does not end.
+/// The host does not get the lock, or its shutdown does not end.
 #[must_use]
 pub fn shutdown_without_majority() -> Duration {
     let nodes = Nodes::new(Simulation::new(1, 3, Faults::none()), Setup::default());
     let took = Rc::default();
 
-    let outcome = nodes::run(LastMachine { nodes, took: Rc::clone(&took) });
+    let outcome = nodes::run(LastHost { nodes, took: Rc::clone(&took) });
     assert_eq!(outcome.violation, None);
     took.get()
 }
 
-impl Program for LastMachine {
-    type Node = Machine;
+impl Program for LastHost {
+    type Node = ShardsNode;
 
-    async fn build(&self, at: usize) -> Result<Machine, Error> {
+    async fn build(&self, at: usize) -> Result<ShardsNode, Error> {
         let directory = self.host(at).directory.clone();
-        let builder = Machine::at(address(at), directory).cluster(self.all().map(address)).count(1);
+        let builder = ShardsNode::at(address(at), directory).cluster(self.all().map(address)).count(1);
         let builder =
             builder.storages(move |directory| open_storage(&nodes::current::<Self>(), at, directory));
         if self.is_first_start(at) { builder.init()? } else { builder }.start().await
     }
 
-    async fn shutdown(machine: &Machine) -> Result<(), Error> {
-        machine.shutdown().await
+    async fn shutdown(host: &ShardsNode) -> Result<(), Error> {
+        host.shutdown().await
     }
 
-    async fn check_stop(&self, at: usize, _: Machine, _: bool) -> Check {
-        ensure(self.host(at).process.is_shutting_down, "a machine stops only for a reason", || address(at))
+    async fn check_stop(&self, at: usize, _: ShardsNode, _: bool) -> Check {
+        ensure(self.host(at).process.is_shutting_down, "a host stops only for a reason", || address(at))
     }
 
     async fn run_scenarios(self: &Rc<Self>) -> Check {
         self.tasks.sleep(10 * SECOND).await;
-        let machine = self.node(0).expect("it runs");
-        let guard = succeeds("a lock is granted", machine.shard("key").lock("key").await)?;
+        let host = self.node(0).expect("it runs");
+        let guard = succeeds("a lock is granted", host.shard("key").lock("key").await)?;
 
         self.crash(1, false, Some(u64::MAX));
         self.crash(2, false, Some(u64::MAX));
@@ -66,8 +66,8 @@ impl Program for LastMachine {
     }
 }
 
-impl Deref for LastMachine {
-    type Target = Nodes<Machine>;
+impl Deref for LastHost {
+    type Target = Nodes<ShardsNode>;
 
     fn deref(&self) -> &Self::Target {
         &self.nodes

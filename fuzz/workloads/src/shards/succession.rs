@@ -120,7 +120,7 @@ impl World {
         Ok(old)
     }
 
-    /// A former machine joins a new assignment only without the old one, as its status says.
+    /// A former host joins a new assignment only without the old one, as its status says.
     fn wipe_spares(&self) {
         for at in self.deployment.hosts(Standing::Spare) {
             self.on_data_change(at);
@@ -165,21 +165,21 @@ impl World {
         members.iter().try_for_each(|at| self.start(*at))
     }
 
-    /// The restored machine is cut off when the others have joined, and before they have any replica.
-    pub(super) async fn silence_restored_machine(self: &Rc<Self>) -> Check {
+    /// The restored host is cut off when the others have joined, and before they have any replica.
+    pub(super) async fn silence_restored_host(self: &Rc<Self>) -> Check {
         let backup = self.back_up().await?;
         self.restore_on(&[0], &self.members(), &backup)?;
-        let has_joined = |at| self.node(at).is_some_and(|machine| machine.status().machines.len() == 3);
-        self.eventually(30, || ensure(has_joined(1) && has_joined(2), "machines join", String::new)).await?;
+        let has_joined = |at| self.node(at).is_some_and(|host| host.status().hosts.len() == 3);
+        self.eventually(30, || ensure(has_joined(1) && has_joined(2), "hosts join", String::new)).await?;
 
         self.tasks.sleep(2 * SECOND).await;
         self.isolate(0, self.now() + 8 * SECOND);
-        let is_ready = self.tasks.within(8 * SECOND, self.machine(1).ready()).await.is_some();
-        ensure(!is_ready, "a machine is not ready before a restored shard has spread", || self.describe_all())
+        let is_ready = self.tasks.within(8 * SECOND, self.running(1).ready()).await.is_some();
+        ensure(!is_ready, "a host is not ready before a restored shard has spread", || self.describe_all())
     }
 
     /// After a restore, a minority of the hosts boots from its old disks.
-    pub(super) async fn bring_back_old_machines(self: &Rc<Self>) -> Check {
+    pub(super) async fn bring_back_old_hosts(self: &Rc<Self>) -> Check {
         let mut old = self.restore(&[self.any_member()]).await?;
         old.truncate((old.len() - 1) / 2);
         let hosts = Vec::from_iter(old.iter().map(|(at, _)| *at));
@@ -195,7 +195,7 @@ impl World {
         self.settle().await
     }
 
-    /// Some machines lose their disks at once, and the operator follows the steps that `recover` prints.
+    /// Some hosts lose their disks at once, and the operator follows the steps that `recover` prints.
     pub(super) async fn recover(self: &Rc<Self>) -> Check {
         self.settle().await?;
         let backup = self.last_backup().await?;
@@ -211,7 +211,7 @@ impl World {
             self.wipe(at);
         }
 
-        let losses = Vec::from_iter(lost.iter().map(|at| Loss::Machine(address(*at))));
+        let losses = Vec::from_iter(lost.iter().map(|at| Loss::Host(address(*at))));
         let first = self.read_recovery(survivors[0], &losses, &backup)?;
         let replaces_assignment = first.replaces_assignment;
         if replaces_assignment {
@@ -227,9 +227,9 @@ impl World {
                 Source::Majority | Source::Nothing => None,
                 Source::Survivors { .. } => applied_on(survivors[0], shard),
                 Source::Backup(_) => Some(backup.totals[shard]),
-                Source::Elsewhere(machine) => {
-                    elsewhere.push((host_of(machine), Loss::Shard(shard)));
-                    applied_on(host_of(machine), shard)
+                Source::Elsewhere(host) => {
+                    elsewhere.push((host_of(host), Loss::Shard(shard)));
+                    applied_on(host_of(host), shard)
                 }
             });
         }
@@ -259,10 +259,10 @@ impl World {
     /// The total that each replica of a host has applied, or zero for the other shards.
     async fn applied_totals(&self, at: usize) -> Result<Vec<usize>, BrokenInvariant> {
         let read = async || {
-            let machine = self.node(at)?;
+            let host = self.node(at)?;
             let mut totals = Vec::new();
             for shard in 0..self.count {
-                let Some(replica) = machine.local(shard) else {
+                let Some(replica) = host.local(shard) else {
                     totals.push(0);
                     continue;
                 };
@@ -270,7 +270,7 @@ impl World {
             }
             Some(totals)
         };
-        self.retry("a machine shows its states", read).await
+        self.retry("a host shows its states", read).await
     }
 
     /// Stops a host, and reads its directory.
@@ -320,10 +320,10 @@ impl World {
         self.stop(at);
         let mut host = self.host(at);
         host.disk = Disk::default();
-        fs::remove_dir_all(host.directory.join(ASSIGNMENT)).expect("the machine has started before");
+        fs::remove_dir_all(host.directory.join(ASSIGNMENT)).expect("the host has started before");
     }
 
-    /// The machines that counted as lost return, and serve, before the recovered one starts.
+    /// The hosts that counted as lost return, and serve, before the recovered one starts.
     pub(super) async fn recover_beside_returning_majority(self: &Rc<Self>) -> Check {
         let backup = self.back_up().await?;
         let members = self.shuffled(self.members());
@@ -335,11 +335,11 @@ impl World {
         self.prepare_recovery(members[0], self.read_recovery(members[0], &[], &backup)?, &backup)?;
         members[1..].iter().try_for_each(|at| self.start(*at))?;
         self.await_ready(&members[1..]).await?;
-        self.check_service(&self.machine(members[1]), 0..self.count).await?;
+        self.check_service(&self.running(members[1]), 0..self.count).await?;
 
         self.start(members[0])?;
         self.tasks.sleep(15 * SECOND).await;
-        let status = self.machine(members[0]).status().to_string();
+        let status = self.running(members[0]).status().to_string();
         ensure(status.contains("only `assignment`"), "the status spares the shards", || status)?;
 
         self.remove_assignment(members[0]);
@@ -349,13 +349,13 @@ impl World {
         Ok(())
     }
 
-    /// A machine takes its shard for lost, because it hears all machines but the other two of that shard.
+    /// A host takes its shard for lost, because it hears all hosts but the other two of that shard.
     pub(super) async fn recover_behind_partial_partition(self: &Rc<Self>) -> Check {
         self.enable(3..5);
         self.settle().await?;
         let backup = self.back_up().await?;
         let hosts = Vec::from_iter(self.all().filter(|at| self.shard_directory(*at, 0).exists()));
-        let (&proposer, majority) = hosts.split_first().expect("a shard has three machines");
+        let (&proposer, majority) = hosts.split_first().expect("a shard has three hosts");
 
         self.begin_generation(Generation::recovered(&vec![None; self.count]));
         self.prepare_recovery(proposer, self.read_recovery(proposer, &[Loss::Shard(0)], &backup)?, &backup)?;
@@ -366,7 +366,7 @@ impl World {
         for &at in majority {
             self.cut(&|from, to| [(at, proposer), (proposer, at)].contains(&(from, to)), heals_at);
         }
-        let cluster = || self.machine(majority[0]).status().shards[0].cluster;
+        let cluster = || self.running(majority[0]).status().shards[0].cluster;
         let old = cluster();
         self.start(proposer)?;
         self.tasks.sleep_until(heals_at).await;
@@ -384,7 +384,7 @@ impl World {
         let old_backup = self.back_up().await?;
         self.stop(lagging);
         self.tasks.sleep(4 * SECOND).await;
-        self.check_service(&self.machine(recent), [0]).await?;
+        self.check_service(&self.running(recent), [0]).await?;
 
         let backup = self.back_up().await?;
         let sources = self.read_recovery(lagging, &losses, &backup)?.sources;
@@ -403,7 +403,7 @@ impl World {
             self.start(at)?;
 
             self.tasks.sleep(15 * SECOND).await;
-            let status = self.machine(lagging).status().to_string();
+            let status = self.running(lagging).status().to_string();
             ensure(status.contains("more recent"), "a recovery waits for another replica", || status)?;
         }
 
@@ -416,11 +416,11 @@ impl World {
     fn restart_without_shard(self: &Rc<Self>, at: usize, shard: usize) -> Check {
         self.stop(at);
         self.on_data_change(at);
-        fs::remove_dir_all(self.shard_directory(at, shard)).expect("the machine has a replica");
+        fs::remove_dir_all(self.shard_directory(at, shard)).expect("the host has a replica");
         self.start(at)
     }
 
-    /// Two of five machines keep running through a restore, and are the majority of an old shard.
+    /// Two of five hosts keep running through a restore, and are the majority of an old shard.
     pub(super) async fn restore_beside_old_minority(self: &Rc<Self>) -> Check {
         self.enable(3..5);
         self.settle().await?;
@@ -432,9 +432,9 @@ impl World {
         self.restore_on(&members[..1], &members, &backup)?;
         self.await_ready(&members).await?;
 
-        let runs_replica = |at: &usize| (0..self.count).any(|shard| self.machine(*at).local(shard).is_some());
+        let runs_replica = |at: &usize| (0..self.count).any(|shard| self.running(*at).local(shard).is_some());
         let have_stopped =
-            || ensure(!old.iter().any(runs_replica), "a replaced machine stops", || self.describe_all());
+            || ensure(!old.iter().any(runs_replica), "a replaced host stops", || self.describe_all());
         self.eventually(15, have_stopped).await?;
 
         // The successor is out of reach after the restart.

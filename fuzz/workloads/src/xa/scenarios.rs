@@ -328,7 +328,7 @@ impl Bank {
         let (tx, other) = (self.begin(&self.running(at)).await?, self.running((at + 1) % self.hosts.len()));
         self.tasks.sleep(PROMPT_MICROS).await;
         self.crash(at, true, Some(self.now() + 9 * SECOND));
-        self.soon(4 * SECOND, "no transaction waits for one machine", async || self.prepared() == 0).await?;
+        self.soon(4 * SECOND, "no transaction waits for one host", async || self.prepared() == 0).await?;
         fails(other.decided(tx).await, ErrorKind::Aborted, "a missing vote aborts")?;
         let result = self.transact(&other, self.new_order(self.all(), false)).await?;
         fails(result, ErrorKind::Unavailable, "no locks are taken for a node that is down")?;

@@ -56,7 +56,7 @@ fn actions_that_are_left_out_are_those_in_the_list_of_defects() {
 #[ignore = "slow: .ci/deep runs it"]
 fn clients_outlive_their_cluster() {
     use Action::*;
-    for action in [Restore, Recover, Panic, OldMachinesReturn, ReuseAddress] {
+    for action in [Restore, Recover, Panic, OldHostsReturn, ReuseAddress] {
         assert_survives(action);
     }
 }
@@ -65,7 +65,7 @@ fn clients_outlive_their_cluster() {
 #[ignore = "slow: .ci/deep runs it"]
 fn clients_outlive_their_shards() {
     use Action::*;
-    for action in [Restore, RestoreOnEachNode, Recover, OldMachinesReturn] {
+    for action in [Restore, RestoreOnEachNode, Recover, OldHostsReturn] {
         assert_passes_path(action.name(), 3, runs("shards", action));
     }
 }

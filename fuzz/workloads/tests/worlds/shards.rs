@@ -20,12 +20,12 @@ fn rolling_restart_moves_nothing() {
 
 #[test]
 #[ignore = "slow: .ci/deep runs it"]
-fn sleeping_machine_and_client_find_replaced_shards() {
+fn sleeping_host_and_client_find_replaced_shards() {
     passes(2, 1);
 }
 
 #[test]
-fn old_copy_of_a_machine_heals() {
+fn old_copy_of_a_host_heals() {
     passes(3, 1);
 }
 
@@ -46,7 +46,7 @@ fn upgrade_and_backup_end_during_a_move() {
 }
 
 #[test]
-fn shard_serves_without_a_majority_of_the_machines() {
+fn shard_serves_without_a_majority_of_the_hosts() {
     passes(7, 1);
 }
 
@@ -66,7 +66,7 @@ fn recovery_does_not_replace_a_shard_that_serves() {
 }
 
 #[test]
-fn recovery_does_not_replace_a_shard_that_only_other_machines_hear() {
+fn recovery_does_not_replace_a_shard_that_only_other_hosts_hear() {
     passes(11, 1);
 }
 
@@ -76,7 +76,7 @@ fn recovery_of_a_lagging_replica_yields_to_more_recent_data() {
 }
 
 #[test]
-fn no_machine_is_ready_while_a_silent_one_has_the_only_replicas() {
+fn no_host_is_ready_while_a_silent_one_has_the_only_replicas() {
     passes(13, 1);
 }
 
@@ -93,14 +93,14 @@ fn moves_survive_crashes() {
 }
 
 #[test]
-fn six_machines_commit_nearly_twice_as_much_as_three() {
+fn six_hosts_commit_nearly_twice_as_much_as_three() {
     let [three, six] = [3, 6].map(commits_per_second);
     println!("{three} and {six} commands a second");
     assert!(three > 0 && six * 10 >= three * 18);
 }
 
 #[test]
-fn last_machine_waits_for_one_timeout_to_release_its_lock() {
+fn last_host_waits_for_one_timeout_to_release_its_lock() {
     let took = shutdown_without_majority();
     assert!((Duration::from_secs(5)..Duration::from_secs(6)).contains(&took), "{took:?}");
 }

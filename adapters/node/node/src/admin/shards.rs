@@ -1,4 +1,4 @@
-//! The shards of each machine and the progress of moves, for people.
+//! The shards of each host and the progress of moves, for people.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,17 +9,17 @@ use serde::{Deserialize, Serialize};
 
 use super::{Health, Verdict};
 
-/// All machines and shards, as one machine sees them. It displays as tables.
+/// All hosts and shards, as one host sees them. It displays as tables.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct ShardsStatus {
-    /// False while this machine lacks a majority of the machines. Shards may then still serve, but nothing
+    /// False while this host lacks a majority of the hosts. Shards may then still serve, but nothing
     /// moves, and the other values may be old.
     pub is_current: bool,
-    /// All shards have their three voters, the machines have their shares, and none is draining.
+    /// All shards have their three voters, the hosts have their shares, and none is draining.
     pub is_balanced: bool,
     /// Sorted by address.
-    pub machines: Vec<MachineStatus>,
+    pub hosts: Vec<HostStatus>,
     /// In the order of their numbers.
     pub shards: Vec<ShardStatus>,
     /// The moves that have begun and not ended.
@@ -32,17 +32,17 @@ pub struct ShardsStatus {
     pub problems: Vec<String>,
 }
 
-/// A machine in a [`ShardsStatus`].
+/// A host in a [`ShardsStatus`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct MachineStatus {
-    /// The address with which the machine was started.
+pub struct HostStatus {
+    /// The address with which the host was started.
     pub address: String,
-    /// The reporting machine has heard from it within two seconds.
+    /// The reporting host has heard from it within two seconds.
     pub is_live: bool,
-    /// The machine gives up its replicas.
+    /// The host gives up its replicas.
     pub is_draining: bool,
-    /// The shards that are assigned to the machine, or still have a member there.
+    /// The shards that are assigned to the host, or still have a member there.
     pub shards: Vec<usize>,
 }
 
@@ -52,9 +52,9 @@ pub struct MachineStatus {
 pub struct ShardStatus {
     /// `None` until the shard is bootstrapped.
     pub cluster: Option<ClusterId>,
-    /// The machine that leads the shard, if one does and can commit.
+    /// The host that leads the shard, if one does and can commit.
     pub leader: Option<String>,
-    /// The voters on live machines, by machine. Each is the address at which operators reach the shard
+    /// The voters on live hosts, by host. Each is the address at which operators reach the shard
     /// itself.
     pub replicas: BTreeMap<String, String>,
 }
@@ -67,7 +67,7 @@ pub struct MoveStatus {
     pub shard: usize,
     /// `None` if the shard gains a replica after a restore.
     pub from: Option<String>,
-    /// The machine that gets the replica.
+    /// The host that gets the replica.
     pub to: String,
     /// The current phase of the move.
     pub phase: Phase,
@@ -86,10 +86,10 @@ impl ShardsStatus {
 
         let mut verdict = Verdict::default();
         if self.shards.is_empty() {
-            verdict.fail("this machine knows no shards yet");
+            verdict.fail("this host knows no shards yet");
         } else if !leaderless.is_empty() {
             verdict.fail(format!(
-                "no leader in shard {leaderless}: a shard needs two of its machines; if their data are lost \
+                "no leader in shard {leaderless}: a shard needs two of its hosts; if their data are lost \
                  for good, see `quorate recover --help`"
             ));
         }
@@ -98,27 +98,22 @@ impl ShardsStatus {
             verdict.add(Health::Degraded, problem);
         }
         if !self.is_current {
-            verdict.add(Health::Degraded, "no majority of the machines has confirmed this status");
+            verdict.add(Health::Degraded, "no majority of the hosts has confirmed this status");
         }
         verdict
     }
 
-    /// The tables of the machines and of the moves. They fit 80 columns with any IPv4 addresses.
+    /// The tables of the hosts and of the moves. They fit 80 columns with any IPv4 addresses.
     #[must_use]
     pub fn tables(&self) -> String {
         const SHARDS_PER_LINE: usize = 12;
-        let row = |machine: &str, state: &str, shards: &str| format!("{machine:<21}  {state:<8}  {shards}");
+        let row = |host: &str, state: &str, shards: &str| format!("{host:<21}  {state:<8}  {shards}");
 
-        let mut lines = vec![row("machine", "state", "shards (* leads, + arrives, - leaves)")];
-        for machine in &self.machines {
-            let shards =
-                Vec::from_iter(machine.shards.iter().map(|shard| self.marked(*shard, &machine.address)));
+        let mut lines = vec![row("host", "state", "shards (* leads, + arrives, - leaves)")];
+        for host in &self.hosts {
+            let shards = Vec::from_iter(host.shards.iter().map(|shard| self.marked(*shard, &host.address)));
             let mut parts = shards.chunks(SHARDS_PER_LINE).map(|part| part.join(" "));
-            lines.push(row(
-                &machine.address,
-                machine.state(),
-                &parts.next().unwrap_or_else(|| "none".into()),
-            ));
+            lines.push(row(&host.address, host.state(), &parts.next().unwrap_or_else(|| "none".into())));
             lines.extend(parts.map(|part| row("", "", &part)));
         }
 
@@ -132,19 +127,19 @@ impl ShardsStatus {
         lines.join("\n")
     }
 
-    fn marked(&self, shard: usize, machine: &str) -> String {
+    fn marked(&self, shard: usize, host: &str) -> String {
         let leader = self.shards.get(shard).and_then(|shard| shard.leader.as_deref());
         let mark = match self.moves.iter().find(|moving| moving.shard == shard) {
-            Some(moving) if moving.to == machine => "+",
-            Some(moving) if moving.from.as_deref() == Some(machine) => "-",
-            _ if leader == Some(machine) => "*",
+            Some(moving) if moving.to == host => "+",
+            Some(moving) if moving.from.as_deref() == Some(host) => "-",
+            _ if leader == Some(host) => "*",
             _ => "",
         };
         format!("{shard}{mark}")
     }
 }
 
-impl MachineStatus {
+impl HostStatus {
     const fn state(&self) -> &'static str {
         match (self.is_draining, self.is_live) {
             (true, _) => "draining",

@@ -32,7 +32,7 @@ pub struct Target<'t> {
 }
 
 impl<'t> Target<'t> {
-    /// A target with the current time of this machine.
+    /// A target with the current time of this host.
     #[must_use]
     pub fn new(address: &'t str, directory: &'t Path, release: u8) -> Self {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();

@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use quorate::{Instant, WallTime};
 
-/// The smallest difference between the two system clocks that counts as a suspension of the computer. Two
+/// The smallest difference between the two system clocks that counts as a suspension of the host. Two
 /// clocks that are read one after the other always differ a little. Leases allow for an error of this size.
 const SHORTEST_SUSPENSION: Duration = quorate::raft::MAX_CLOCK_ERROR;
 
@@ -30,10 +30,10 @@ impl Clock {
         Self { wall_time: Arc::new(wall_time), ..self }
     }
 
-    /// A clock that adds the time for which the computer was suspended to the `elapsed` time of a runtime.
+    /// A clock that adds the time for which the host was suspended to the `elapsed` time of a runtime.
     /// Leases expire during a suspension, although `std::time::Instant` may stand still.
     pub fn with_suspensions(elapsed: impl Fn() -> Duration + Send + Sync + 'static) -> Self {
-        // `Instant` may stand still while the computer is suspended, but `since_boot` continues. So the
+        // `Instant` may stand still while the host is suspended, but `since_boot` continues. So the
         // difference between their elapsed times is the time of suspension. The two clocks are read in one
         // order here, and in the opposite order in the closure. A pause between two readings therefore only
         // makes the difference smaller, and is never mistaken for a suspension.
@@ -70,7 +70,7 @@ impl Clock {
     }
 }
 
-/// Reads a clock that keeps running while the computer is suspended.
+/// Reads a clock that keeps running while the host is suspended.
 #[cfg(any(target_os = "linux", target_os = "android", target_vendor = "apple"))]
 fn since_boot() -> Duration {
     use rustix::time::{ClockId, clock_gettime};

@@ -260,7 +260,7 @@ async fn check_liveness(shard: Option<usize>, handle: &Handle<impl Service>) -> 
     let node_failure = match timeout(LIVENESS_TIMEOUT, handle.inspect(|_| ())).await {
         // A restart would not help a node that waits for its cluster.
         Ok(Ok(()) | Err(StopReason::NotMember)) => None,
-        // The machine restarts the replica of a shard by itself, without disturbing the other shards.
+        // The host restarts the replica of a shard by itself, without disturbing the other shards.
         Ok(Err(reason)) => shard.is_none().then(|| reason.to_string()),
         Err(_) => Some(format!("no answer within {} s", LIVENESS_TIMEOUT.as_secs())),
     };

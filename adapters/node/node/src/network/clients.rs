@@ -24,18 +24,18 @@ const HEADER: FrameHeader =
 /// Bytes that a node reads from all clients between two steps. The limit keeps its heartbeats on time.
 const MAX_STEP_BYTES: usize = 1 << 20;
 
-/// The places that a node reserves for the clients of other nodes: two for each machine of shards.
+/// The places that a node reserves for the clients of other nodes: two for each host of shards.
 const RESERVED_CLIENTS: usize = 32;
 
 /// The hello of a client has this byte instead of a lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClientKind {
     External = 2,
-    /// The client runs on a machine of the cluster, so external clients must not lock it out.
+    /// The client runs on a host of the cluster, so external clients must not lock it out.
     OfNode = 3,
 }
 
-/// Counts connections. Clones share the count, so the replicas of a machine can share one limit.
+/// Counts connections. Clones share the count, so the replicas of a host can share one limit.
 #[derive(Clone, Default)]
 pub(crate) struct Places(Arc<AtomicUsize>);
 

@@ -29,7 +29,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const NOT_SERVED: &str = "this port serves no operators: for the lock server, name its address for clients";
 const NO_CERTIFICATE: &str =
     "the certificate is not an operator's: `quorate certificates issue --operator NAME` makes one";
-const NOT_LOOPBACK: &str = "this node has no TLS, and its port is open to other machines, so it serves no \
+const NOT_LOOPBACK: &str = "this node has no TLS, and its port is open to other hosts, so it serves no \
     operators: start the nodes with certificates";
 const CROWDED: &str = "too many operators are connected to this node: retry, or name another node";
 

@@ -65,7 +65,7 @@ pub struct Tls {
 #[derive(Clone)]
 pub(crate) enum Certificates {
     Directory(PathBuf),
-    /// The replicas and the clients of a machine share one configuration, and its thread.
+    /// The replicas and the clients of a host share one configuration, and its thread.
     Shared(Arc<Tls>),
 }
 
@@ -175,7 +175,7 @@ pub fn explain_tls_error(error: io::Error) -> io::Error {
         }
         _ => return error,
     };
-    invalid(format!("the certificate of the other end {reason}, by the clock of this machine"))
+    invalid(format!("the certificate of the other end {reason}, by the clock of this host"))
 }
 
 fn invalid(message: String) -> io::Error {

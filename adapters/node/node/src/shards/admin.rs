@@ -1,4 +1,4 @@
-//! The requests of operators, at the port of a machine and at those of its shards.
+//! The requests of operators, at the port of a host and at those of its shards.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use quorate::NodeId;
 use quorate::cluster::{Operation, Rejection};
 use quorate::placement::shards::{Assignment, Command};
 
-use super::machine::Machine;
+use super::host::Host;
 use crate::admin::{Answer, Request};
 use crate::backup::Backup;
 use crate::error::{Error, ErrorKind};
@@ -20,20 +20,20 @@ use crate::replica::backup;
 /// The time for which a call waits until the shards have followed the assignment.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(30);
 
-impl Machine {
+impl Host {
     pub(super) async fn drain(&self, addresses: BTreeSet<String>) -> Result<(), Error> {
         self.command(Command::Drain(addresses.clone())).await?;
 
         // The next status has to show the drain.
         self.wait_until(|assignment| {
-            let mut rows = addresses.iter().filter_map(|address| assignment.machines.get(address));
-            rows.all(|machine| machine.is_draining)
+            let mut rows = addresses.iter().filter_map(|address| assignment.hosts.get(address));
+            rows.all(|host| host.is_draining)
         })
         .await;
         Ok(())
     }
 
-    /// Upgrades the assignment, which checks all machines. The leader of each shard then follows.
+    /// Upgrades the assignment, which checks all hosts. The leader of each shard then follows.
     pub(super) async fn finish_upgrade(&self) -> Result<(), Error> {
         self.replica.finish_upgrade().await?;
         let version = self.node.status().version;
@@ -41,7 +41,7 @@ impl Machine {
         let first_outdated = |assignment: &Assignment| {
             (0..assignment.shards.len()).find(|shard| {
                 let mut replicas =
-                    assignment.machines.values().filter_map(|machine| machine.condition.replicas.get(shard));
+                    assignment.hosts.values().filter_map(|host| host.condition.replicas.get(shard));
                 replicas.all(|replica| replica.version < version)
             })
         };
@@ -57,14 +57,14 @@ impl Machine {
         self.node.tasks().until(self.node.now().after(FOLLOW_TIMEOUT), reached).await;
     }
 
-    /// The address of a member of the assignment, if that member is a registered machine.
-    fn machine_with(&self, id: NodeId) -> Option<String> {
+    /// The address of a member of the assignment, if that member is a registered host.
+    fn host_with(&self, id: NodeId) -> Option<String> {
         let address = self.replica.status().members.into_iter().find(|member| member.id == id)?.address;
-        self.view().assignment.machines.contains_key(&address).then_some(address)
+        self.view().assignment.hosts.contains_key(&address).then_some(address)
     }
 }
 
-impl Extension for Machine {
+impl Extension for Host {
     fn serve(self: Arc<Self>, request: &Request) -> Option<BoxFuture<'static, Result<Answer, Error>>> {
         Some(match request {
             Request::Shards => ready(Ok(Answer::Shards(self.status()))).boxed(),
@@ -77,15 +77,13 @@ impl Extension for Machine {
             }
             Request::Change(
                 Operation::Remove(id) | Operation::SetRole(id, _) | Operation::Replace { replaced: id, .. },
-            ) => {
-                refuse(&format!("this machine hosts shards: use `quorate drain {}`", self.machine_with(*id)?))
-            }
-            // The machine may have lost only the directory of its assignment.
+            ) => refuse(&format!("this host runs shards: use `quorate drain {}`", self.host_with(*id)?)),
+            // The host may have lost only the directory of its assignment.
             Request::Change(Operation::Init) if self.was_member || self.view().assignment.is_placed() => {
                 refuse(&Rejection::Initialized.to_string())
             }
             Request::Locks(_) | Request::BreakLock(_) => {
-                refuse("each shard has its own locks: connect to a machine of shard N, at its port + 1 + N")
+                refuse("each shard has its own locks: connect to a host of shard N, at its port + 1 + N")
             }
             Request::Status
             | Request::Members
@@ -101,7 +99,7 @@ impl Extension for Machine {
     }
 
     /// The shards may still serve when the assignment has no majority. A restore needs only their families
-    /// from the assignment, so the copy of this machine is recent enough.
+    /// from the assignment, so the copy of this host is recent enough.
     fn backup(self: Arc<Self>) -> Option<BoxFuture<'static, Result<Backup, Error>>> {
         let known = self.view().assignment;
         if self.node.status().can_serve() || !known.is_placed() {
@@ -138,15 +136,14 @@ impl Extension for Machine {
 
 /// Keeps operators from changing the members or the version of one shard.
 pub(super) struct ShardPort {
-    /// The address of the machine.
-    pub(super) machine: String,
+    /// The address of the host.
+    pub(super) host: String,
 }
 
 impl Extension for ShardPort {
     fn serve(self: Arc<Self>, request: &Request) -> Option<BoxFuture<'static, Result<Answer, Error>>> {
-        matches!(request, Request::Change(_) | Request::FinishUpgrade | Request::Drain(_)).then(|| {
-            refuse(&format!("this is the port of one shard: connect to its machine, at {}", self.machine))
-        })
+        matches!(request, Request::Change(_) | Request::FinishUpgrade | Request::Drain(_))
+            .then(|| refuse(&format!("this is the port of one shard: connect to its host, at {}", self.host)))
     }
 
     fn bootstraps(&self) -> bool {

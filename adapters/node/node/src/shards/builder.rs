@@ -1,4 +1,4 @@
-//! The settings of a machine.
+//! The settings of a host.
 
 use std::path::{Path, PathBuf};
 
@@ -15,13 +15,13 @@ use crate::start::{Builder, NodeKind};
 use crate::storage::{Storage, StorageError};
 use crate::transactions::Spawn;
 
-/// The settings of a machine of [`Shards`]. [`Builder`] lists them.
+/// The settings of a host of [`Shards`]. [`Builder`] lists them.
 pub type ShardsBuilder<S, R> = Builder<Shards<S, R>>;
 
 type Configure<S, R> = Box<dyn Fn(ReplicaBuilder<S, R>) -> ReplicaBuilder<S, R> + Send + Sync>;
 type OpenStorage = Box<dyn Fn(&Path) -> Result<Box<dyn Storage>, StorageError> + Send + Sync>;
 
-/// The settings that a machine has besides those of all nodes.
+/// The settings that a host has besides those of all nodes.
 pub struct ShardsSettings<S: StateMachine, R: ReplicaRuntime> {
     pub(super) count: usize,
     pub(super) memory_bytes: usize,
@@ -37,12 +37,12 @@ pub struct ShardsSettings<S: StateMachine, R: ReplicaRuntime> {
 }
 
 impl<S: StateMachine, R: Spawn> Shards<S, R> {
-    /// Configures the machine that the others reach at `address`, as `host:port`, with its data in
-    /// `directory`. **The machine also uses the next `count` ports**, one for each shard, and keeps its
+    /// Configures the host that the others reach at `address`, as `host:port`, with its data in
+    /// `directory`. **The host also uses the next `count` ports**, one for each shard, and keeps its
     /// address for life. Set `cluster` and `count`, and end with [`start`](Builder::start).
     ///
-    /// The list in `cluster` works as for a replica: an empty machine joins the listed ones. A new cluster
-    /// needs `init` once, and places its shards when three machines have joined.
+    /// The list in `cluster` works as for a replica: an empty host joins the listed ones. A new cluster
+    /// needs `init` once, and places its shards when three hosts have joined.
     pub fn at(address: impl Into<String>, directory: impl Into<PathBuf>) -> ShardsBuilder<S, R> {
         let own = ShardsSettings {
             count: 0,
@@ -68,7 +68,7 @@ impl<S: StateMachine, R: Spawn> Builder<Shards<S, R>> {
         self
     }
 
-    /// Lets machines and clients send this query.
+    /// Lets hosts and clients send this query.
     ///
     /// # Panics
     /// At the start, if another query has the same [name](Query::name).
@@ -79,10 +79,10 @@ impl<S: StateMachine, R: Spawn> Builder<Shards<S, R>> {
         self.replicas(|replica| replica.serve_query::<Q>())
     }
 
-    /// The memory that the logs, the queues and the events of this machine's replicas may take together. The
-    /// default is 1 GiB. Use the same number on all machines.
+    /// The memory that the logs, the queues and the events of this host's replicas may take together. The
+    /// default is 1 GiB. Use the same number on all hosts.
     ///
-    /// A machine may come to host all shards, so each gets an equal part: at least 14 MiB, and at most the
+    /// A host may come to run all shards, so each gets an equal part: at least 14 MiB, and at most the
     /// 224 MiB of an unsharded replica. The states, their cached replies and the buffers of connections do
     /// not count.
     pub const fn memory(mut self, bytes: usize) -> Self {
@@ -90,12 +90,12 @@ impl<S: StateMachine, R: Spawn> Builder<Shards<S, R>> {
         self
     }
 
-    /// The connections of clients that this machine accepts, on all its ports together. A client has one for
-    /// its routes, and one for each shard that it has used, each to any machine. A third of them is for
+    /// The connections of clients that this host accepts, on all its ports together. A client has one for
+    /// its routes, and one for each shard that it has used, each to any host. A third of them is for
     /// routes.
     ///
     /// The default is 512, or less from nine shards on, so that 1,024 file descriptors suffice for up to 20
-    /// shards. Other machines and operators do not count. Raise `ulimit -n` together with this limit.
+    /// shards. Other hosts and operators do not count. Raise `ulimit -n` together with this limit.
     pub const fn clients(mut self, connections: usize) -> Self {
         self.own.clients = Some(connections);
         self
@@ -117,26 +117,26 @@ impl<S: StateMachine, R: Spawn> Builder<Shards<S, R>> {
         self
     }
 
-    /// Bootstraps a new cluster at the start of this machine, as `quorate init` does for a running one. Call
+    /// Bootstraps a new cluster at the start of this host, as `quorate init` does for a running one. Call
     /// this when a person asks for it, and not at each start.
     ///
     /// # Errors
-    /// The directory has the data of a machine, or cannot be read.
+    /// The directory has the data of a host, or cannot be read.
     pub fn init(mut self) -> Result<Self, Error> {
         layout::check_unused(&self.settings.directory)?;
         self.own.initializes = true;
         Ok(self)
     }
 
-    /// Lets a drained machine join again with its directory. Do not leave this set where stopped machines
+    /// Lets a drained host join again with its directory. Do not leave this set where stopped hosts
     /// restart by themselves: the restart would undo each drain.
     pub const fn rejoin(mut self) -> Self {
         self.own.rejoins = true;
         self
     }
 
-    /// Serves the status page, which shows the shards of all machines, over plain HTTP at `address`.
-    /// `/readyz` passes once the machine is [ready](Shards::ready). The metrics of each replica have
+    /// Serves the status page, which shows the shards of all hosts, over plain HTTP at `address`.
+    /// `/readyz` passes once the host is [ready](Shards::ready). The metrics of each replica have
     /// the label `shard`, and those without it are the assignment's.
     #[cfg(feature = "http")]
     pub fn http(mut self, address: impl Into<String>) -> Self {
@@ -144,7 +144,7 @@ impl<S: StateMachine, R: Spawn> Builder<Shards<S, R>> {
         self
     }
 
-    /// Stores each log in the storage that `open` returns for the directory of its replica. The machine
+    /// Stores each log in the storage that `open` returns for the directory of its replica. The host
     /// deletes a replica by deleting its directory, so a new directory has to get an empty storage.
     pub fn storages(
         mut self,

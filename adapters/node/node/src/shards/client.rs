@@ -1,4 +1,4 @@
-//! A client outside the machines.
+//! A client outside the hosts.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -27,7 +27,7 @@ use crate::replica::{Client, ClientBuilder, ReplicaRuntime, StateMachine};
 /// A client of the [`Shards`](super::Shards) of a state `S`, on the runtime `R`. It has all methods of a
 /// [`Router`], and a connection for each shard that it has used.
 ///
-/// Any one machine tells the client where the shards are, even without a majority of the machines. Clones
+/// Any one host tells the client where the shards are, even without a majority of the hosts. Clones
 /// share the connections. Keep one for as long as its guards and watches are in use.
 pub struct ShardsClient<S: StateMachine, R> {
     router: Router<S, R>,
@@ -38,7 +38,7 @@ pub struct ShardsClient<S: StateMachine, R> {
 /// The settings of a [`ShardsClient`]. They are those of a [`ClientBuilder`].
 #[must_use = "a builder does nothing until it connects"]
 pub struct ShardsClientBuilder<S, R> {
-    machines: Vec<String>,
+    hosts: Vec<String>,
     name: String,
     options: ClientOptions,
     types: PhantomData<fn() -> (S, R)>,
@@ -53,17 +53,17 @@ pub(super) struct ClientOptions {
 }
 
 impl<S: StateMachine, R: ReplicaRuntime> ShardsClient<S, R> {
-    /// Configures a client of the cluster that has any of these machines, as `host:port`. End with
+    /// Configures a client of the cluster that has any of these hosts, as `host:port`. End with
     /// [`connect`](ShardsClientBuilder::connect).
-    pub fn of(machines: impl IntoIterator<Item = impl Into<String>>) -> ShardsClientBuilder<S, R> {
+    pub fn of(hosts: impl IntoIterator<Item = impl Into<String>>) -> ShardsClientBuilder<S, R> {
         let options = ClientOptions {
             timeout: Duration::from_secs(30),
             kind: ClientKind::External,
             #[cfg(feature = "tls")]
             certificates: None,
         };
-        let machines = machines.into_iter().map(Into::into).collect();
-        ShardsClientBuilder { machines, name: S::default_name(), options, types: PhantomData }
+        let hosts = hosts.into_iter().map(Into::into).collect();
+        ShardsClientBuilder { hosts, name: S::default_name(), options, types: PhantomData }
     }
 }
 
@@ -75,7 +75,7 @@ impl<S: StateMachine, R: ReplicaRuntime> ShardsClientBuilder<S, R> {
         self
     }
 
-    /// The name of the application, if the machines set one.
+    /// The name of the application, if the hosts set one.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = name.into();
         self
@@ -87,11 +87,11 @@ impl<S: StateMachine, R: ReplicaRuntime> ShardsClientBuilder<S, R> {
         self
     }
 
-    /// Starts the client, and waits until a machine has named the shards. On tokio this returns a future, and
+    /// Starts the client, and waits until a host has named the shards. On tokio this returns a future, and
     /// on threads it blocks.
     ///
     /// # Errors
-    /// No machine has answered within the timeout, all machines refuse the client, or a certificate or an
+    /// No host has answered within the timeout, all hosts refuse the client, or a certificate or an
     /// address is not valid.
     pub fn connect(self) -> R::Output
     where
@@ -101,13 +101,13 @@ impl<S: StateMachine, R: ReplicaRuntime> ShardsClientBuilder<S, R> {
     }
 
     async fn launch(self) -> Result<ShardsClient<S, R>, Error> {
-        let Self { machines, name, options, .. } = self;
-        if machines.is_empty() {
-            return Err(Error::setup("a client needs the address of at least one machine"));
+        let Self { hosts, name, options, .. } = self;
+        if hosts.is_empty() {
+            return Err(Error::setup("a client needs the address of at least one host"));
         }
 
         let options = R::unblock(|| options.share_certificates()).boxed().await?;
-        let source = options.builder::<Assignment, R>(assignment_name(&name), machines).launch().await?;
+        let source = options.builder::<Assignment, R>(assignment_name(&name), hosts).launch().await?;
         let routes = first_routes(&source, options.timeout).await?;
         let router = Router::start(&name, routes.shards.len(), &options).await?;
         router.follow(&routes);
@@ -143,7 +143,7 @@ async fn follow<S: StateMachine, R: ReplicaRuntime>(
     loop {
         let announced = source.announcement::<Routes>().await;
         if let Some(routes) = announced.ok().filter(|routes| routes.are_newer_than(&known)) {
-            // All shards follow a restore together, whichever old machines still serve.
+            // All shards follow a restore together, whichever old hosts still serve.
             router.follow(&routes);
             known = routes;
         }
@@ -216,6 +216,6 @@ impl<S: StateMachine, R> fmt::Debug for ShardsClient<S, R> {
 
 impl<S, R> fmt::Debug for ShardsClientBuilder<S, R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "ShardsClientBuilder({} at {:?})", self.name, self.machines)
+        write!(f, "ShardsClientBuilder({} at {:?})", self.name, self.hosts)
     }
 }

@@ -1,4 +1,4 @@
-//! Follows the assignment, and reports the condition of this machine. On the leader of the assignment, it
+//! Follows the assignment, and reports the condition of this host. On the leader of the assignment, it
 //! also carries out the steps of the planner.
 
 use std::collections::BTreeMap;
@@ -13,33 +13,33 @@ use serde::{Deserialize, Serialize};
 use tracing::{debug, error, info};
 
 use super::client::ClientOptions;
+use super::host::{Host, View};
 use super::layout::{Stored, assignment_name};
-use super::machine::{Machine, View};
 use super::router::{Router, Routes};
 use crate::admin::Health;
 use crate::error::{Error, ErrorKind};
 use crate::replica::{Query, ReplicaRuntime, StateError, StateMachine};
 use crate::sync::lock;
 
-/// The time for which a restarted machine waits for the current assignment, before it uses its stored copy.
+/// The time for which a restarted host waits for the current assignment, before it uses its stored copy.
 /// That copy may lack replicas that have moved here.
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time in which a cluster has to answer a read to count as a successor that serves.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) struct Controller<S: StateMachine, R> {
-    machine: Arc<Machine>,
+    host: Arc<Host>,
     router: Router<S, R>,
     probes: ClientOptions,
-    /// The cluster in the file of the machine when it started.
+    /// The cluster in the file of the host when it started.
     former_cluster: Option<ClusterId>,
-    /// The content of that file, until the machine has published any assignment.
+    /// The content of that file, until the host has published any assignment.
     fallback: Option<Stored>,
     /// The index at which the latest assignment was read, by this process or by an earlier one.
     index: CommandIndex,
     /// The last time at which the replica of the assignment could serve, or else the time of the start.
     served_at: Instant,
-    /// The machines and the shards that this process has stored last.
+    /// The hosts and the shards that this process has stored last.
     stored: Option<(Vec<String>, Vec<Shard>)>,
     /// The last time at which each voter could serve, or at which this process first saw the voter.
     heard_at: BTreeMap<String, Instant>,
@@ -59,7 +59,7 @@ impl Query<Assignment> for Latest {
 
 impl<S: StateMachine, R: ReplicaRuntime> Controller<S, R> {
     pub(super) fn new(
-        machine: Arc<Machine>,
+        host: Arc<Host>,
         router: Router<S, R>,
         options: ClientOptions,
         stored: Option<Stored>,
@@ -69,50 +69,50 @@ impl<S: StateMachine, R: ReplicaRuntime> Controller<S, R> {
             index: stored.as_ref().map(|stored| stored.index).unwrap_or_default(),
             fallback: stored,
             probes: ClientOptions { timeout: PROBE_TIMEOUT, ..options },
-            served_at: machine.node.now(),
+            served_at: host.node.now(),
             stored: None,
             heard_at: BTreeMap::new(),
-            machine,
+            host,
             router,
         }
     }
 
-    /// Runs until the machine stops. Fails if the machine does not fit its cluster.
+    /// Runs until the host stops. Fails if the host does not fit its cluster.
     pub(super) async fn run(mut self) -> Result<(), Error> {
-        let machine = Arc::clone(&self.machine);
+        let host = Arc::clone(&self.host);
         let rounds = async {
-            // Bounded by the life of the machine.
+            // Bounded by the life of the host.
             loop {
                 match self.round().await {
                     Err(error) if error.kind() == ErrorKind::Setup => return Err(error),
                     Err(error) => debug!("the assignment is unavailable: {error}"),
                     Ok(()) => {}
                 }
-                machine.pause().await;
+                host.pause().await;
             }
         };
 
-        let result = machine.unless_stopping(rounds).await;
-        machine.begin_stop();
+        let result = host.unless_stopping(rounds).await;
+        host.begin_stop();
         result.unwrap_or(Ok(()))
     }
 
     async fn round(&mut self) -> Result<(), Error> {
-        // The members are older than the assignment, so a release cannot remove a later machine at its
+        // The members are older than the assignment, so a release cannot remove a later host at its
         // address.
-        let members = self.machine.node.status();
+        let members = self.host.node.status();
         if members.can_serve() {
-            self.served_at = self.machine.node.now();
-        } else if self.machine.node.now().since(self.served_at) >= MAJORITY_TIMEOUT {
+            self.served_at = self.host.node.now();
+        } else if self.host.node.now().since(self.served_at) >= MAJORITY_TIMEOUT {
             self.continue_without_majority(&members).await?;
         }
 
         let Some((cluster, own_id)) = members.member else { return Ok(()) };
-        // Nothing can be read or registered until a majority of the first machines votes.
+        // Nothing can be read or registered until a majority of the first hosts votes.
         if members.awaits_list {
             return self.claim_vote(&members, own_id).await;
         }
-        if self.machine.replica.status().leader.is_none() {
+        if self.host.replica.status().leader.is_none() {
             return Ok(());
         }
 
@@ -120,14 +120,14 @@ impl<S: StateMachine, R: ReplicaRuntime> Controller<S, R> {
         let roster = Roster { voters: self.measure_silence(&members), last_id };
 
         let now = self.read(cluster).await?;
-        let assignment = self.machine.view().assignment;
+        let assignment = self.host.view().assignment;
         if assignment.is_placed() {
             self.store(cluster, &assignment).await;
         }
         self.report(&assignment).await?;
         self.claim_vote(&members, own_id).await?;
 
-        if self.machine.replica.status().is_leader
+        if self.host.replica.status().is_leader
             && members.can_serve()
             && (assignment.is_placed() || !members.nodes.iter().any(is_arriving))
             && let Some(step) = plan(&assignment, &roster, now)
@@ -138,11 +138,11 @@ impl<S: StateMachine, R: ReplicaRuntime> Controller<S, R> {
     }
 
     /// Stops the replicas if a restore or a recovery has replaced the assignment. Otherwise lets a restarted
-    /// machine find its shards, which may have their majorities.
+    /// host find its shards, which may have their majorities.
     async fn continue_without_majority(&mut self, members: &cluster::Status) -> Result<(), Error> {
         let known = match &self.fallback {
             Some(stored) => Arc::new(stored.assignment.clone()),
-            None => self.machine.view().assignment,
+            None => self.host.view().assignment,
         };
         let own_cluster = members.member.map(|(cluster, _)| cluster);
         let Some(cluster) = own_cluster.or(self.former_cluster) else { return Ok(()) };
@@ -156,10 +156,10 @@ impl<S: StateMachine, R: ReplicaRuntime> Controller<S, R> {
         }
     }
 
-    /// The address of a machine that serves a cluster which was made from the data of `own`, and has begun
-    /// after the last read of this machine.
+    /// The address of a host that serves a cluster which was made from the data of `own`, and has begun
+    /// after the last read of this host.
     async fn find_successor(&self, own: ClusterId, members: &cluster::Status) -> Option<String> {
-        if self.machine.view().successor.is_some() {
+        if self.host.view().successor.is_some() {
             return None;
         }
 
@@ -169,7 +169,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Controller<S, R> {
                 continue;
             }
 
-            let name = assignment_name(&self.machine.layout.name);
+            let name = assignment_name(&self.host.layout.name);
             let answer = self.probes.probe::<Assignment, R>(name, *cluster, vec![address.clone()]).await;
             if let Ok(Some(index)) = answer
                 && cluster.first_index(index.to_log()) > self.index.to_log()
@@ -187,7 +187,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Controller<S, R> {
         mut assignment: Assignment,
         successor: String,
     ) -> Result<(), Error> {
-        error!(code = "Q404", "{}", self.machine.describe_successor(&successor));
+        error!(code = "Q404", "{}", self.host.describe_successor(&successor));
         assignment.shards.clear();
         self.fallback = None;
 
@@ -205,13 +205,13 @@ impl<S: StateMachine, R: ReplicaRuntime> Controller<S, R> {
             return Err(Error::setup(format!(
                 "the shards in {} belong to another cluster than its assignment: restore the whole \
                  directory, or use an empty one",
-                self.machine.layout.directory.display()
+                self.host.layout.directory.display()
             )));
         }
 
-        let known = self.machine.view.read(|view| view.is_confirmed.then_some(view.assignment.revision));
-        let ((now, changed), index) = self.machine.replica.query_with_index(Latest(known)).await?;
-        *lock(&self.machine.time) = now;
+        let known = self.host.view.read(|view| view.is_confirmed.then_some(view.assignment.revision));
+        let ((now, changed), index) = self.host.replica.query_with_index(Latest(known)).await?;
+        *lock(&self.host.time) = now;
         self.index = index;
         self.fallback = None;
 
@@ -226,29 +226,29 @@ impl<S: StateMachine, R: ReplicaRuntime> Controller<S, R> {
 
     /// Passes an assignment to the supervisors, and its routes to all clients.
     fn publish(&self, cluster: ClusterId, view: View) -> Result<(), Error> {
-        let previous = self.machine.view();
+        let previous = self.host.view();
         let has_new_routes = !previous.is_confirmed || previous.assignment.shards != view.assignment.shards;
         if view.assignment.is_placed() && has_new_routes {
-            self.machine.layout.check_count(&view.assignment)?;
+            self.host.layout.check_count(&view.assignment)?;
 
             let routes = Routes::of(cluster, self.index, &view.assignment);
             self.router.follow(&routes);
-            self.machine.replica.announce(&routes)?;
+            self.host.replica.announce(&routes)?;
         }
 
-        self.machine.view.update(|published| *published = view);
+        self.host.view.update(|published| *published = view);
         Ok(())
     }
 
     /// Replaces the stored assignment if it differs in more than the conditions. An older copy is safe, so a
-    /// full disk does not keep the machine from deleting replicas.
+    /// full disk does not keep the host from deleting replicas.
     async fn store(&mut self, cluster: ClusterId, assignment: &Assignment) {
-        let essentials = Some((assignment.machines.keys().cloned().collect(), assignment.shards.clone()));
+        let essentials = Some((assignment.hosts.keys().cloned().collect(), assignment.shards.clone()));
         if essentials == self.stored {
             return;
         }
 
-        let layout = self.machine.layout.clone();
+        let layout = self.host.layout.clone();
         let copy = assignment.clone();
         let index = self.index;
         let result = R::unblock(move || layout.store(cluster, index, copy)).boxed().await;
@@ -257,40 +257,40 @@ impl<S: StateMachine, R: ReplicaRuntime> Controller<S, R> {
         }
 
         let problem = result.err().map(|error| format!("cannot store the assignment: {error}"));
-        self.machine.replica.set_service_problem(problem.map(|problem| (Health::Degraded, problem)));
+        self.host.replica.set_service_problem(problem.map(|problem| (Health::Degraded, problem)));
     }
 
-    /// Registers this machine, or reports its condition if that has changed.
+    /// Registers this host, or reports its condition if that has changed.
     async fn report(&self, assignment: &Assignment) -> Result<(), Error> {
-        let machine = self.machine.layout.address.clone();
-        let count = self.machine.layout.count;
-        let condition = self.machine.condition();
+        let host = self.host.layout.address.clone();
+        let count = self.host.layout.count;
+        let condition = self.host.condition();
 
-        let Some(row) = assignment.machines.get(&machine).filter(|row| row.count == count) else {
-            let reply = self.machine.replica.command(Command::Register { machine, count, condition }).await?;
+        let Some(row) = assignment.hosts.get(&host).filter(|row| row.count == count) else {
+            let reply = self.host.replica.command(Command::Register { host, count, condition }).await?;
             return reply.map_err(Error::setup_from);
         };
 
-        self.machine.layout.check_count(assignment)?;
+        self.host.layout.check_count(assignment)?;
         if row.condition != condition {
-            self.machine.command(Command::Report(machine, condition)).await?;
+            self.host.command(Command::Report(host, condition)).await?;
         }
         Ok(())
     }
 
-    /// A machine joins as a learner, and votes only once it has registered. So a machine that is refused does
-    /// not weaken the majority. Only the first machines of a new cluster vote earlier.
+    /// A host joins as a learner, and votes only once it has registered. So a host that is refused does
+    /// not weaken the majority. Only the first hosts of a new cluster vote earlier.
     async fn claim_vote(&self, members: &cluster::Status, own_id: NodeId) -> Result<(), Error> {
         let own = members.nodes.iter().find(|node| node.row.id == own_id);
         if own.is_some_and(|own| own.state == NodeState::Active && own.row.role != Role::Voter) {
-            self.machine.node.operate(Operation::SetRole(own_id, Role::Voter)).await?;
+            self.host.node.operate(Operation::SetRole(own_id, Role::Voter)).await?;
         }
         Ok(())
     }
 
     /// The voters, each with the time for which it has been unable to serve, if it is.
     fn measure_silence(&mut self, members: &cluster::Status) -> BTreeMap<String, Option<Duration>> {
-        let now = self.machine.node.now();
+        let now = self.host.node.now();
         let voters =
             members.nodes.iter().filter(|node| node.row.role == Role::Voter && node.row.removal.is_none());
 
@@ -299,7 +299,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Controller<S, R> {
         for voter in voters {
             let address = &voter.row.node.address;
             let heard_at = self.heard_at.entry(address.clone()).or_insert(now);
-            // A machine without a leader cannot tell who is at fault.
+            // A host without a leader cannot tell who is at fault.
             if voter.can_serve || !members.can_serve() {
                 *heard_at = now;
             }
@@ -313,23 +313,23 @@ impl<S: StateMachine, R: ReplicaRuntime> Controller<S, R> {
     async fn carry_out(&self, epoch: u64, step: Step, members: &cluster::Status) -> Result<(), Error> {
         if let Step::Release(address) = &step {
             let mut remaining = members.nodes.iter().filter(|node| node.state != NodeState::Removed);
-            // The planner repeats the step until the machine has left.
+            // The planner repeats the step until the host has left.
             if let Some(member) = remaining.rfind(|node| node.row.node.address == *address) {
-                return Ok(self.machine.node.operate(Operation::Remove(member.row.id)).await?);
+                return Ok(self.host.node.operate(Operation::Remove(member.row.id)).await?);
             }
         }
 
-        self.machine.command(Command::Step(epoch, step.clone())).await?;
+        self.host.command(Command::Step(epoch, step.clone())).await?;
         match step {
             Step::Move { shard, from, to } => info!(shard, from, to, "a replica moves"),
-            Step::Release(machine) => info!(machine, "a drained machine has left"),
+            Step::Release(host) => info!(host, "a drained host has left"),
             Step::Place(_) | Step::PreferLeaders(_) => {}
         }
         Ok(())
     }
 }
 
-/// Returns true for a machine that is about to vote. The first placement waits for it, which saves moves.
+/// Returns true for a host that is about to vote. The first placement waits for it, which saves moves.
 fn is_arriving(cluster::NodeStatus { row, is_live, .. }: &cluster::NodeStatus) -> bool {
     row.role != Role::Voter && row.removal.is_none() && (*is_live || row.joining.is_some())
 }

@@ -1,4 +1,4 @@
-//! Derives the settings of each replica and client from those of their machine.
+//! Derives the settings of each replica and client from those of their host.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -27,7 +27,7 @@ use crate::start::Settings;
 const MEMORY_UNITS: usize = 14;
 const MAX_UNIT_BYTES: usize = 16 << 20;
 pub(super) const MIN_REPLICA_BYTES: usize = MEMORY_UNITS << 20;
-/// A machine runs many clusters, whose heartbeats add up and whose syncs wait for one disk.
+/// A host runs many clusters, whose heartbeats add up and whose syncs wait for one disk.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The default for the connections of clients is this number, less those that each shard may need.
 const CONNECTIONS: usize = 768;
@@ -51,7 +51,7 @@ pub(super) struct Factory<S: StateMachine, R: ReplicaRuntime> {
 pub(super) struct Entrance {
     /// The only cluster that the replica joins. `None` until the assignment has recorded one.
     pub(super) cluster: Option<ClusterId>,
-    pub(super) machines: Vec<String>,
+    pub(super) hosts: Vec<String>,
 }
 
 impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
@@ -87,13 +87,13 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
             .limits(|limits| limits.clients = self.max_route_clients())
             .snapshot_entries(4096)
             .read_only_clients();
-        builder.complete_recovery("repeat `quorate recover` from the old directory of the machine")?;
+        builder.complete_recovery("repeat `quorate recover` from the old directory of the host")?;
 
-        // The listed machines may have been drained.
+        // The listed hosts may have been drained.
         if let Some(stored) = stored
             && self.read_identity(&directory)?.is_none()
         {
-            let known = stored.assignment.machines.keys().filter(|known| !listed.contains(known));
+            let known = stored.assignment.hosts.keys().filter(|known| !listed.contains(known));
             builder = builder.cluster(listed.iter().chain(known));
         }
         if self.own.rejoins {
@@ -110,7 +110,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Factory<S, R> {
 
     /// The settings of a shard's replica. This may block on files.
     pub(super) fn member(&self, shard: usize, entrance: &Entrance) -> Result<ReplicaBuilder<S, R>, Error> {
-        let replicas = entrance.machines.iter().map(|machine| replica_address(machine, shard));
+        let replicas = entrance.hosts.iter().map(|host| replica_address(host, shard));
         let mut builder = self.replica(shard).cluster(replicas);
         if let Some(cluster) = entrance.cluster {
             builder = builder.join(cluster);

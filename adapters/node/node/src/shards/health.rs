@@ -1,24 +1,24 @@
-//! The verdict of a machine, which follows from those of its replicas.
+//! The verdict of a host, which follows from those of its replicas.
 
 use futures_util::future::join_all;
 use quorate::cluster::{NodeState, NodeStatus, Role};
 use quorate::placement::shards::Shard;
 
-use super::machine::{Machine, View};
+use super::host::{Host, View};
 use crate::admin::{Health, Verdict};
 use crate::sync::lock;
 
-impl Machine {
-    /// Waits until the verdict lets an operator take the next machine down.
+impl Host {
+    /// Waits until the verdict lets an operator take the next host down.
     pub(super) async fn until_ready(&self) {
-        // Bounded by the life of the machine.
+        // Bounded by the life of the host.
         while !self.verdict().await.is_ready() {
             self.pause().await;
         }
     }
 
-    /// The machine is unavailable while a replica that its shards rely on is. Any other problem only degrades
-    /// the machine, which still serves the other shards.
+    /// The host is unavailable while a replica that its shards rely on is. Any other problem only degrades
+    /// the host, which still serves the other shards.
     pub(super) async fn verdict(&self) -> Verdict {
         let view = self.view();
         let shards = view.assignment.shards.iter().enumerate();
@@ -34,7 +34,7 @@ impl Machine {
         verdict
     }
 
-    /// The reason why this machine has not taken its place in the assignment.
+    /// The reason why this host has not taken its place in the assignment.
     fn obstacle(&self, View { assignment, successor, .. }: &View) -> Option<String> {
         if let Some(successor) = successor {
             return Some(self.describe_successor(successor));
@@ -46,19 +46,19 @@ impl Machine {
         };
 
         let has_joined = assignment.is_placed()
-            && assignment.machines.contains_key(address)
+            && assignment.hosts.contains_key(address)
             && self.node.status().nodes.iter().any(is_own_voter);
         if !has_joined {
-            return Some("this machine has not joined its cluster, or knows no shards yet".into());
+            return Some("this host has not joined its cluster, or knows no shards yet".into());
         }
 
-        // The only replica may be on the machine that an operator takes down next, even if that one is
+        // The only replica may be on the host that an operator takes down next, even if that one is
         // silent.
         let awaits_replica = assignment.may_get_replica(address);
-        awaits_replica.then(|| "this machine waits for replicas of restored shards".into())
+        awaits_replica.then(|| "this host waits for replicas of restored shards".into())
     }
 
-    /// The reason why a shard cannot count on this machine, if the shard has to.
+    /// The reason why a shard cannot count on this host, if the shard has to.
     async fn obstacle_in(&self, number: usize, shard: &Shard) -> Option<String> {
         let local = lock(&self.findings).get(&number).cloned().unwrap_or_default();
         if !shard.relies_on(&self.layout.address, local.has_kept_data) {
@@ -66,7 +66,7 @@ impl Machine {
         }
 
         let reason = match local.port {
-            Some(_) if shard.cluster.is_none() => "it is not bootstrapped: start all its machines".into(),
+            Some(_) if shard.cluster.is_none() => "it is not bootstrapped: start all its hosts".into(),
             Some(port) => {
                 let verdict = port.verdict().await;
                 if verdict.is_ready() {

@@ -1,4 +1,4 @@
-//! Checks the settings of a machine, and runs its tasks.
+//! Checks the settings of a host, and runs its tasks.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use quorate::placement::shards::Assignment;
 
 use super::controller::Controller;
 use super::factory::{Factory, MIN_REPLICA_BYTES};
+use super::host::Host;
 use super::layout::{self, Layout, Stored, assignment_name};
-use super::machine::Machine;
 use super::router::{self, Router};
 use super::supervisor::Supervisor;
 use super::{Shards, ShardsBuilder};
@@ -28,7 +28,7 @@ pub(super) async fn launch<S: StateMachine, R: Spawn>(
 ) -> Result<Shards<S, R>, Error> {
     let ShardsBuilder { settings, own } = builder;
     if settings.listener.is_some() || settings.storage.is_some() {
-        return Err(Error::setup("a machine has several ports and logs: use `listen` and `storages`"));
+        return Err(Error::setup("a host has several ports and logs: use `listen` and `storages`"));
     }
 
     let factory = Arc::new(R::unblock(|| Factory::new(settings, own)).boxed().await?);
@@ -37,24 +37,24 @@ pub(super) async fn launch<S: StateMachine, R: Spawn>(
 
     let layout = &factory.layout;
     let launch = ReplicaLaunch::new(builder.settings, builder.own);
-    let extend = |replica: &_, node: &_| Machine::new(layout.clone(), stored.is_some(), replica, node);
-    let (assignment, machine) = Replica::launch_extended(launch, extend).await?;
+    let extend = |replica: &_, node: &_| Host::new(layout.clone(), stored.is_some(), replica, node);
+    let (assignment, host) = Replica::launch_extended(launch, extend).await?;
     let router = Router::start(&layout.name, layout.count, &factory.client_options()).await?;
 
     let replicas = Arc::default();
-    let supervisors = (0..layout.count).map(|shard| Supervisor::new(shard, &machine, &factory, &replicas));
+    let supervisors = (0..layout.count).map(|shard| Supervisor::new(shard, &host, &factory, &replicas));
     let tasks = Tasks {
-        controller: Controller::new(Arc::clone(&machine), router.clone(), factory.client_options(), stored),
+        controller: Controller::new(Arc::clone(&host), router.clone(), factory.client_options(), stored),
         supervisors: supervisors.collect(),
         assignment,
-        end: End(Arc::clone(&machine)),
+        end: End(Arc::clone(&host)),
     };
 
     let (keeps_running, dropped) = oneshot::channel();
     R::spawn_call(Box::pin(async {
         select(pin!(tasks.run()), dropped).await;
     }));
-    Ok(Shards { machine, router, replicas, keeps_running: Arc::new(keeps_running) })
+    Ok(Shards { host, router, replicas, keeps_running: Arc::new(keeps_running) })
 }
 
 /// The blocking part of the start.
@@ -69,11 +69,11 @@ fn prepare<S: StateMachine, R: ReplicaRuntime>(
     claim_directory(&layout.directory, &assignment_name(&layout.name))?;
     let stored = layout.load()?;
     if stored.is_none() && layout.listed.iter().all(|listed| *listed == layout.address) {
-        return Err(Error::setup("shards need three machines: list them in `cluster`"));
+        return Err(Error::setup("shards need three hosts: list them in `cluster`"));
     }
 
     for shard in 0..layout.count {
-        // Any shard may move here later, when nobody watches the machine start.
+        // Any shard may move here later, when nobody watches the host start.
         factory.replica(shard).check().map_err(|error| error.context(format!("shard {shard}")))?;
 
         let directory = layout.shard_directory(shard);
@@ -94,7 +94,7 @@ fn check_memory(bytes: usize, count: usize) -> Result<(), Error> {
     Ok(())
 }
 
-/// Checks that the ports of the machine exist, and that no listed machine has one of them.
+/// Checks that the ports of the host exist, and that no listed host has one of them.
 fn check_ports(Layout { address, count, listed, .. }: &Layout) -> Result<(), Error> {
     check_address(address)?;
     let (host, port) = layout::split(address);
@@ -119,7 +119,7 @@ fn check_ports(Layout { address, count, listed, .. }: &Layout) -> Result<(), Err
     }
 }
 
-/// Owns the replicas of a machine. Dropping it stops them as a crash would.
+/// Owns the replicas of a host. Dropping it stops them as a crash would.
 struct Tasks<S: StateMachine, R: ReplicaRuntime> {
     controller: Controller<S, R>,
     supervisors: Vec<Supervisor<S, R>>,
@@ -135,7 +135,7 @@ impl<S: StateMachine, R: Spawn> Tasks<S, R> {
 
         let mut of_assignment = self.assignment.shutdown().await;
         if let StopReason::Rejected(Rejection::Removed) = self.assignment.node().stopped().await {
-            let message = "this machine was drained: switch it off, or start it with `rejoin`";
+            let message = "this host was drained: switch it off, or start it with `rejoin`";
             of_assignment = Err(Error::new(ErrorKind::Stopped, message));
         }
         self.end.0.on_stopped(of_controller.and(of_assignment).and(of_shards.into_iter().collect()));
@@ -146,7 +146,7 @@ impl<S: StateMachine, R: Spawn> Tasks<S, R> {
 /// the future drops the task.
 async fn supervise<S: StateMachine, R: Spawn>(
     supervisor: Supervisor<S, R>,
-    machine: &Machine,
+    host: &Host,
 ) -> Result<(), Error> {
     let (mut sender, result) = oneshot::channel();
     R::spawn_call(Box::pin(async move {
@@ -157,12 +157,12 @@ async fn supervise<S: StateMachine, R: Spawn>(
     }));
 
     let result = result.await;
-    machine.begin_stop();
+    host.begin_stop();
     result.unwrap_or_else(|_| Err(Error::setup("the task of a shard has panicked, or has found no thread")))
 }
 
 /// Tells the handles if the runtime drops the tasks.
-struct End(Arc<Machine>);
+struct End(Arc<Host>);
 
 impl Drop for End {
     fn drop(&mut self) {

@@ -1,8 +1,8 @@
-//! The names, ports and files of a machine.
+//! The names, ports and files of a host.
 //!
 //! ```text
 //!  application          the name, which keeps other programs out of the directory
-//!  machine.json         the address of the machine, and its latest copy of the assignment
+//!  host.json            the address of the host, and its latest copy of the assignment
 //!  assignment/          the replica of the assignment
 //!  shard-7/             the replica of shard 7
 //!  shard-7/replaces     the cluster that this replica was prepared to replace, if any
@@ -25,7 +25,7 @@ use crate::storage::read_identity;
 
 /// The prefix of the application's name in the cluster of the assignment.
 pub(super) const ENGINE: &str = "Shards";
-const MACHINE_FILE: &str = "machine.json";
+const HOST_FILE: &str = "host.json";
 const REPLACES_FILE: &str = "replaces";
 const FORMAT: u32 = 2;
 pub(super) const ASSIGNMENT_DIRECTORY: &str = "assignment";
@@ -36,20 +36,20 @@ pub(super) struct Layout {
     pub(super) count: usize,
     pub(super) address: String,
     pub(super) directory: PathBuf,
-    /// The machines from `Builder::cluster`.
+    /// The hosts from `Builder::cluster`.
     pub(super) listed: Vec<String>,
 }
 
-/// The content of [`MACHINE_FILE`].
+/// The content of [`HOST_FILE`].
 #[derive(Serialize, Deserialize)]
-struct MachineFile {
+struct HostFile {
     format: u32,
     /// The CRC-32 of `stored` as JSON.
     checksum: u32,
     stored: Stored,
 }
 
-/// A machine's copy of the assignment. A restarted replica applies nothing until it has a leader, so without
+/// A host's copy of the assignment. A restarted replica applies nothing until it has a leader, so without
 /// this copy no shard could be found while the assignment lacks its majority.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Stored {
@@ -61,17 +61,17 @@ pub(super) struct Stored {
 }
 
 impl Stored {
-    /// Reads the copy in the directory of a machine, if there is one.
+    /// Reads the copy in the directory of a host, if there is one.
     pub(super) fn read(directory: &Path) -> Result<Option<Self>, Error> {
-        let path = directory.join(MACHINE_FILE);
+        let path = directory.join(HOST_FILE);
         let Some(bytes) = read_if_present(&path)? else { return Ok(None) };
 
-        match serde_json::from_slice::<MachineFile>(&bytes) {
+        match serde_json::from_slice::<HostFile>(&bytes) {
             Ok(file) if file.format == FORMAT && file.stored.checksum().ok() == Some(file.checksum) => {
                 Ok(Some(file.stored))
             }
             Ok(_) | Err(_) => Err(Error::setup(format!(
-                "{} is damaged, or belongs to another release: delete it, and the machine writes it again",
+                "{} is damaged, or belongs to another release: delete it, and the host writes it again",
                 path.display()
             ))),
         }
@@ -91,12 +91,12 @@ impl Layout {
         self.directory.join(shard_directory_name(shard))
     }
 
-    /// Reads the stored assignment, and checks that it belongs to this machine.
+    /// Reads the stored assignment, and checks that it belongs to this host.
     pub(super) fn load(&self) -> Result<Option<Stored>, Error> {
         let Some(stored) = Stored::read(&self.directory)? else { return Ok(None) };
         if stored.address != self.address {
             return Err(Error::setup(format!(
-                "{} belongs to the machine {}, and a machine cannot change its address: use that address, or \
+                "{} belongs to the host {}, and a host cannot change its address: use that address, or \
                  an empty directory",
                 self.directory.display(),
                 stored.address
@@ -113,8 +113,8 @@ impl Layout {
         assignment: Assignment,
     ) -> io::Result<()> {
         let stored = Stored { address: self.address.clone(), cluster, index, assignment };
-        let file = MachineFile { format: FORMAT, checksum: stored.checksum()?, stored };
-        quorate_disk::replace_file(&self.directory, MACHINE_FILE, &serde_json::to_vec(&file)?)
+        let file = HostFile { format: FORMAT, checksum: stored.checksum()?, stored };
+        quorate_disk::replace_file(&self.directory, HOST_FILE, &serde_json::to_vec(&file)?)
     }
 
     pub(super) fn check_count(&self, assignment: &Assignment) -> Result<(), Error> {
@@ -122,14 +122,14 @@ impl Layout {
     }
 }
 
-/// Refuses the directory of a machine that has belonged to a cluster.
+/// Refuses the directory of a host that has belonged to a cluster.
 pub(super) fn check_unused(directory: &Path) -> Result<(), Error> {
-    let has_shards = quorate_disk::exists(&directory.join(MACHINE_FILE)).map_err(Error::setup_from)?;
+    let has_shards = quorate_disk::exists(&directory.join(HOST_FILE)).map_err(Error::setup_from)?;
     let assignment = directory.join(ASSIGNMENT_DIRECTORY);
     offline::check_no_recovery(&assignment)?;
     if has_shards || identity_in(&assignment)?.is_some() {
         let directory = directory.display();
-        return Err(Error::setup(format!("{directory} has the data of a machine: start it without `init`")));
+        return Err(Error::setup(format!("{directory} has the data of a host: start it without `init`")));
     }
     Ok(())
 }
@@ -180,19 +180,19 @@ pub fn shard_of(application: &str) -> Option<usize> {
     count.parse::<usize>().and(shard.parse()).ok()
 }
 
-/// The address of a machine's replica of a shard.
-pub(super) fn replica_address(machine: &str, shard: usize) -> String {
-    let (host, port) = split(machine);
-    format!("{host}:{}", port + 1 + shard)
+/// The address of a host's replica of a shard.
+pub(super) fn replica_address(host: &str, shard: usize) -> String {
+    let (name, port) = split(host);
+    format!("{name}:{}", port + 1 + shard)
 }
 
 /// The inverse of [`replica_address`].
-pub(super) fn machine_address(replica: &str, shard: usize) -> String {
-    let (host, port) = split(replica);
-    format!("{host}:{}", port.saturating_sub(1 + shard))
+pub(super) fn host_address(replica: &str, shard: usize) -> String {
+    let (name, port) = split(replica);
+    format!("{name}:{}", port.saturating_sub(1 + shard))
 }
 
-/// The host and the port. The port is zero if the address has none.
+/// The host name and the port. The port is zero if the address has none.
 pub(super) fn split(address: &str) -> (&str, usize) {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     (host, port.parse::<u16>().unwrap_or_default().into())
@@ -294,7 +294,7 @@ mod tests {
         let assignment = assignment.restored("a:1", &[ClusterId::new(8)]);
         layout.store(ClusterId::new(7), CommandIndex::new(9), assignment.clone()).expect("there is space");
 
-        let path = root.path().join(MACHINE_FILE);
+        let path = root.path().join(HOST_FILE);
         let intact = fs::read(&path).expect("it was written");
         for bit in 0..8 * intact.len() {
             let mut damaged = intact.clone();
@@ -303,7 +303,7 @@ mod tests {
 
             match layout.load() {
                 Ok(stored) => assert_eq!(stored.expect("it exists").assignment, assignment),
-                Err(error) => assert!(error.to_string().contains("machine.json is damaged"), "{error}"),
+                Err(error) => assert!(error.to_string().contains("host.json is damaged"), "{error}"),
             }
         }
     }

@@ -29,15 +29,15 @@ pub struct BackedUpShard {
     pub state_bytes: u64,
 }
 
-/// The name of the sharded application, if this is the full name of a machine or of a backup of all shards.
+/// The name of the sharded application, if this is the full name of a host or of a backup of all shards.
 #[must_use]
 pub fn name_of(application: &str) -> Option<&str> {
     application.strip_prefix(ENGINE)?.strip_prefix(": ")
 }
 
-/// Returns true if a directory of this application holds only one of the replicas of a machine.
+/// Returns true if a directory of this application holds only one of the replicas of a host.
 #[must_use]
-pub fn is_part_of_machine(application: &str, directory: &Path) -> bool {
+pub fn is_part_of_host(application: &str, directory: &Path) -> bool {
     let is_assignment =
         name_of(application).is_some() && matches!(quorate_disk::owner(directory), Ok(Some(_)));
     is_assignment || shard_of(application).is_some()
@@ -62,7 +62,7 @@ pub fn check_backup(
     Ok(shards)
 }
 
-/// Writes the machine at `address` into an empty `directory`, with the only replica of each shard. `blocks`
+/// Writes the host at `address` into an empty `directory`, with the only replica of each shard. `blocks`
 /// are those after the first header of `file`, and `now` is the Unix time.
 ///
 /// # Errors
@@ -103,7 +103,7 @@ pub fn restore(
         let mut edited = offline::edit_backup(&mut of_assignment, replace).map_err(explain)?;
         offline::restore_part(file, first, &mut edited, address, &layout.assignment_directory(), now)?;
 
-        // Several machines may have been restored, so no shard runs before the assignment serves.
+        // Several hosts may have been restored, so no shard runs before the assignment serves.
         restored.shards.clear();
         Ok(layout.store(first.cluster, CommandIndex::default(), restored)?)
     })

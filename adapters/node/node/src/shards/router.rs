@@ -17,7 +17,7 @@ use super::layout::{replica_address, shard_name};
 use crate::error::Error;
 use crate::replica::{Client, ClientHandle, Query, ReplicaRuntime, StateMachine};
 
-/// The requests to the shards of a state `S`. They are the same on a [machine](super::Shards) and on a
+/// The requests to the shards of a state `S`. They are the same on a [host](super::Shards) and on a
 /// [client](super::ShardsClient).
 ///
 /// Each shard has its own log and its own locks. The indexes and the fencing tokens of two shards cannot be
@@ -27,7 +27,7 @@ pub struct Router<S: StateMachine, R> {
     clients: Arc<[Client<S, R>]>,
 }
 
-/// Where the shards are. Each machine announces this to its clients.
+/// Where the shards are. Each host announces this to its clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Routes {
     /// The cluster of the assignment, and the index at which the assignment was read.
@@ -113,7 +113,7 @@ impl Routes {
     pub(super) fn of(cluster: ClusterId, index: CommandIndex, assignment: &Assignment) -> Self {
         let route = |(number, shard): (usize, &Shard)| {
             // A request to the leader needs no forwarding.
-            let mut hosts = Vec::from_iter(shard.hosts());
+            let mut hosts = Vec::from_iter(shard.all_hosts());
             hosts.sort_by_key(|host| Some(*host) != shard.preferred_leader.as_deref());
             let replicas = hosts.iter().map(|host| replica_address(host, number)).collect();
             Some(Route { cluster: shard.cluster?, replicas })
@@ -122,7 +122,7 @@ impl Routes {
         Self { cluster, index, shards }
     }
 
-    /// Returns false for the routes of a machine that lags, or whose cluster was replaced. The indexes of a
+    /// Returns false for the routes of a host that lags, or whose cluster was replaced. The indexes of a
     /// restored cluster exceed those of its predecessors.
     pub(super) fn are_newer_than(&self, known: &Self) -> bool {
         self.cluster.family() == known.cluster.family() && self.index > known.index

@@ -6,22 +6,22 @@ use quorate::cluster::Problem;
 use quorate::placement::shards::{Assignment, REPLICAS, ReplicaCondition, Shard, Stage};
 use quorate::{Timestamp, cluster};
 
+use super::host::{Host, View};
 use super::layout::{ASSIGNMENT_DIRECTORY, replica_address};
-use super::machine::{Machine, View};
-use crate::admin::{MachineStatus, MoveStatus, ShardStatus, ShardsStatus};
+use crate::admin::{HostStatus, MoveStatus, ShardStatus, ShardsStatus};
 use crate::sync::lock;
 
-const NO_MAJORITY: &str = "the machines have no majority, so nothing moves, and these values may be old; if \
+const NO_MAJORITY: &str = "the hosts have no majority, so nothing moves, and these values may be old; if \
     most of them have lost their data, see `quorate recover --help`";
 
-impl Machine {
+impl Host {
     pub(super) fn status(&self) -> ShardsStatus {
         let view = self.view();
         let members = self.node.status();
 
-        // This machine knows its own replicas, also if it cannot report them.
+        // This host knows its own replicas, also if it cannot report them.
         let mut assignment = Assignment::clone(&view.assignment);
-        if let Some(own) = assignment.machines.get_mut(&self.layout.address) {
+        if let Some(own) = assignment.hosts.get_mut(&self.layout.address) {
             own.condition = self.condition();
         }
         let facts = Facts { assignment: &assignment, live: self.running(), now: *lock(&self.time) };
@@ -34,15 +34,15 @@ impl Machine {
 
     pub(super) fn describe_successor(&self, address: &str) -> String {
         format!(
-            "the cluster at {address} has replaced that of this machine, whose replicas have stopped: to \
-             join it, stop this machine, move {} away, and start it again",
+            "the cluster at {address} has replaced that of this host, whose replicas have stopped: to \
+             join it, stop this host, move {} away, and start it again",
             self.layout.assignment_directory().display()
         )
     }
 
     /// The problems of the cluster of the assignment.
     fn problems_of_members(&self, view: &View, members: &cluster::Status) -> Vec<String> {
-        let is_machine = |address: &String| view.assignment.machines.contains_key(address);
+        let is_host = |address: &String| view.assignment.hosts.contains_key(address);
 
         let mut problems =
             Vec::from_iter(view.successor.iter().map(|address| self.describe_successor(address)));
@@ -52,7 +52,7 @@ impl Machine {
 
         let silent =
             members.nodes.iter().filter(|node| view.is_confirmed && !node.is_live).map(|node| &node.row);
-        for row in silent.filter(|row| row.removal.is_none() && !is_machine(&row.node.address)) {
+        for row in silent.filter(|row| row.removal.is_none() && !is_host(&row.node.address)) {
             problems.push(format!(
                 "{} has stopped before it had joined, and blocks upgrades: start it with the right `count`, \
                  or run `quorate members remove {}`",
@@ -74,7 +74,7 @@ pub(super) fn describe(problem: &Problem, directory: &str) -> String {
         Problem::SeveralClusters { .. } | Problem::OtherCluster { .. } | Problem::OtherHistory { .. }
     );
     if advises_to_empty {
-        format!("{problem} (only `{directory}` in the directory of such a machine: keep its other shards)")
+        format!("{problem} (only `{directory}` in the directory of such a host: keep its other shards)")
     } else {
         problem.to_string()
     }
@@ -88,20 +88,20 @@ struct Facts<'f> {
 
 impl Facts<'_> {
     fn status(&self, is_current: bool) -> ShardsStatus {
-        let Assignment { machines, shards, move_count, .. } = self.assignment;
+        let Assignment { hosts, shards, move_count, .. } = self.assignment;
         let numbered = || shards.iter().enumerate();
         let moves_left = self.assignment.moves_left();
 
         let is_balanced = self.assignment.is_placed()
             && moves_left == 0
-            && shards.iter().all(|shard| shard.is_settled() && shard.machines.len() == REPLICAS)
-            && machines.values().all(|machine| !machine.is_draining);
-        let machines = machines.iter().map(|(address, machine)| MachineStatus {
+            && shards.iter().all(|shard| shard.is_settled() && shard.hosts.len() == REPLICAS)
+            && hosts.values().all(|host| !host.is_draining);
+        let hosts = hosts.iter().map(|(address, host)| HostStatus {
             address: address.clone(),
             is_live: self.is_live(address),
-            is_draining: machine.is_draining,
+            is_draining: host.is_draining,
             shards: numbered()
-                .filter(|(_, shard)| shard.hosts().contains(&**address))
+                .filter(|(_, shard)| shard.all_hosts().contains(&**address))
                 .map(|(number, _)| number)
                 .collect(),
         });
@@ -109,7 +109,7 @@ impl Facts<'_> {
         ShardsStatus {
             is_current,
             is_balanced,
-            machines: machines.collect(),
+            hosts: hosts.collect(),
             shards: numbered().map(|(number, shard)| self.shard(number, shard)).collect(),
             moves: numbered().filter_map(|(number, shard)| self.move_of(number, shard)).collect(),
             moves_left,
@@ -119,17 +119,17 @@ impl Facts<'_> {
     }
 
     fn shard(&self, number: usize, shard: &Shard) -> ShardStatus {
-        let members = shard.members.values().filter(|member| self.is_live(&member.machine));
-        let leads = |machine: &&String| {
-            self.condition(machine, number).is_some_and(|replica| replica.is_leader && replica.can_serve)
+        let members = shard.members.values().filter(|member| self.is_live(&member.host));
+        let leads = |host: &&String| {
+            self.condition(host, number).is_some_and(|replica| replica.is_leader && replica.can_serve)
         };
         let voters = members.clone().filter(|member| member.stage == Stage::Voter);
 
         ShardStatus {
             cluster: shard.cluster,
-            leader: members.map(|member| &member.machine).find(leads).cloned(),
+            leader: members.map(|member| &member.host).find(leads).cloned(),
             replicas: voters
-                .map(|voter| (voter.machine.clone(), replica_address(&voter.machine, number)))
+                .map(|voter| (voter.host.clone(), replica_address(&voter.host, number)))
                 .collect(),
         }
     }
@@ -147,33 +147,29 @@ impl Facts<'_> {
     }
 
     fn problems(&self) -> Vec<String> {
-        let Assignment { machines, shards, .. } = self.assignment;
+        let Assignment { hosts, shards, .. } = self.assignment;
         let mut problems = Vec::new();
-        let counts = BTreeSet::from_iter(machines.values().map(|machine| machine.count));
+        let counts = BTreeSet::from_iter(hosts.values().map(|host| host.count));
         if counts.len() > 1 {
-            problems.push(format!("the machines are set to {counts:?} shards: start all with one `count`"));
+            problems.push(format!("the hosts are set to {counts:?} shards: start all with one `count`"));
         }
-        if (1..REPLICAS).contains(&machines.len()) {
-            problems.push(format!(
-                "a shard needs {REPLICAS} machines, and {} joined: start more",
-                machines.len()
-            ));
+        if (1..REPLICAS).contains(&hosts.len()) {
+            problems.push(format!("a shard needs {REPLICAS} hosts, and {} joined: start more", hosts.len()));
         }
 
         for (number, _) in shards.iter().enumerate().filter(|(_, shard)| shard.voters().len() == 1) {
-            problems
-                .push(format!("shard {number} has only one replica, until other machines have copied it"));
+            problems.push(format!("shard {number} has only one replica, until other hosts have copied it"));
         }
 
         let needed_bytes = (0..shards.len()).map(|shard| self.assignment.needed_bytes(shard)).max();
-        for (address, machine) in machines {
+        for (address, host) in hosts {
             if !self.is_live(address) {
                 let problem = format!("{address} is silent, so balancing pauses: start it, or drain it");
-                problems.extend((!machine.is_draining).then_some(problem));
+                problems.extend((!host.is_draining).then_some(problem));
                 continue;
             }
 
-            if Some(machine.condition.spare_bytes) < needed_bytes && !machine.is_draining {
+            if Some(host.condition.spare_bytes) < needed_bytes && !host.is_draining {
                 problems.push(format!("{address} lacks the disk space for a further replica: free space"));
             }
             for (number, shard) in shards.iter().enumerate() {
@@ -184,19 +180,19 @@ impl Facts<'_> {
         problems
     }
 
-    fn problem_of_replica(&self, machine: &str, number: usize, shard: &Shard) -> Option<&str> {
-        match self.condition(machine, number) {
+    fn problem_of_replica(&self, host: &str, number: usize, shard: &Shard) -> Option<&str> {
+        match self.condition(host, number) {
             Some(ReplicaCondition { problem: Some(problem), .. }) => Some(problem),
             Some(ReplicaCondition { can_serve: true, .. }) => None,
-            Some(_) | None => shard.relies_on(machine, true).then_some("the replica cannot serve yet"),
+            Some(_) | None => shard.relies_on(host, true).then_some("the replica cannot serve yet"),
         }
     }
 
-    fn condition(&self, machine: &str, shard: usize) -> Option<&ReplicaCondition> {
-        self.assignment.machines.get(machine)?.condition.replicas.get(&shard)
+    fn condition(&self, host: &str, shard: usize) -> Option<&ReplicaCondition> {
+        self.assignment.hosts.get(host)?.condition.replicas.get(&shard)
     }
 
-    fn is_live(&self, machine: &str) -> bool {
-        self.live.contains(machine)
+    fn is_live(&self, host: &str) -> bool {
+        self.live.contains(host)
     }
 }

@@ -1,4 +1,4 @@
-//! Starts, stops and deletes this machine's replica of one shard.
+//! Starts, stops and deletes this host's replica of one shard.
 
 mod duty;
 mod leader;
@@ -20,8 +20,8 @@ use tracing::{debug, error, info, warn};
 
 use super::admin::ShardPort;
 use super::factory::{Entrance, Factory};
+use super::host::{Finding, Host, View, rounded};
 use super::layout::{self, shard_directory_name};
-use super::machine::{Finding, Machine, View, rounded};
 use super::status::describe;
 use crate::error::Error;
 use crate::node::StopReason;
@@ -39,17 +39,17 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(5);
 const PROBLEM_DELAY: Duration = Duration::from_secs(2);
 const MAX_PROBLEM_BYTES: usize = 512;
 
-/// The running replicas of a machine, by shard.
+/// The running replicas of a host, by shard.
 pub(super) type LocalReplicas<S> = Mutex<BTreeMap<usize, ReplicaHandle<S>>>;
 
 pub(super) struct Supervisor<S: StateMachine, R: ReplicaRuntime> {
     number: usize,
-    machine: Arc<Machine>,
+    host: Arc<Host>,
     factory: Arc<Factory<S, R>>,
     replicas: Arc<LocalReplicas<S>>,
     directory: PathBuf,
     running: Option<Running<S, R>>,
-    /// Since the start of the replica, the assignment has shown no other member on this machine at some time.
+    /// Since the start of the replica, the assignment has shown no other member on this host at some time.
     has_kept_data: bool,
     /// The directory had no member of the shard's cluster when it was last read.
     lacks_data: bool,
@@ -74,16 +74,16 @@ struct Running<S: StateMachine, R> {
 impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
     pub(super) fn new(
         number: usize,
-        machine: &Arc<Machine>,
+        host: &Arc<Host>,
         factory: &Arc<Factory<S, R>>,
         replicas: &Arc<LocalReplicas<S>>,
     ) -> Self {
         Self {
             number,
-            machine: Arc::clone(machine),
+            host: Arc::clone(host),
             factory: Arc::clone(factory),
             replicas: Arc::clone(replicas),
-            directory: machine.layout.shard_directory(number),
+            directory: host.layout.shard_directory(number),
             running: None,
             has_kept_data: false,
             lacks_data: false,
@@ -97,14 +97,14 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         }
     }
 
-    /// Runs until the machine stops, and then shuts the replica down.
+    /// Runs until the host stops, and then shuts the replica down.
     pub(super) async fn run(mut self) -> Result<(), Error> {
-        let machine = Arc::clone(&self.machine);
-        // Bounded by the life of the machine.
+        let host = Arc::clone(&self.host);
+        // Bounded by the life of the host.
         loop {
-            let view = machine.view();
+            let view = host.view();
             self.measure_if_due().await;
-            // A machine that reports no files may be released, so it reports them before a slow start too.
+            // A host that reports no files may be released, so it reports them before a slow start too.
             self.publish_finding(&view);
 
             if let Err(error) = self.reconcile(&view).await {
@@ -112,7 +112,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
             }
             self.publish_finding(&view);
 
-            let continues = machine.unless_stopping(self.until_next_round(&view)).await.is_some();
+            let continues = host.unless_stopping(self.until_next_round(&view)).await.is_some();
             if !continues {
                 return self.stop().await;
             }
@@ -128,25 +128,25 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
             self.propose(shard).await;
         }
 
-        let is_needed = shard.is_some_and(|shard| shard.needs(&self.machine.layout.address));
+        let is_needed = shard.is_some_and(|shard| shard.needs(&self.host.layout.address));
         if is_needed || self.disk_bytes.is_some() {
-            return self.machine.pause().await;
+            return self.host.pause().await;
         }
         let has_changed = |latest: &View| !Arc::ptr_eq(&latest.assignment, &view.assignment);
-        self.machine.view.until(|latest| has_changed(latest).then_some(())).await;
+        self.host.view.until(|latest| has_changed(latest).then_some(())).await;
     }
 
     /// Lets the running replica bootstrap its shard, or change its members.
     async fn follow_assignment(&self, shard: &Shard) {
         let Some(Running { replica, .. }) = &self.running else { return };
         if replica.status().is_leader
-            && let Err(error) = leader::lead(&self.machine, self.number, shard, replica.node()).await
+            && let Err(error) = leader::lead(&self.host, self.number, shard, replica.node()).await
         {
             debug!(shard = self.number, "cannot follow the assignment: {error}");
         }
 
-        // The first machine of a new shard bootstraps it, and the others join.
-        let is_first = shard.machines.first() == Some(&self.machine.layout.address);
+        // The first host of a new shard bootstraps it, and the others join.
+        let is_first = shard.hosts.first() == Some(&self.host.layout.address);
         if shard.cluster.is_none()
             && is_first
             && let Err(reason) = replica.node().operate(Operation::Init).await
@@ -162,8 +162,8 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         let is_open = |latest: &Shard| latest.cluster == Some(old) && !latest.superseded.contains(&new);
         let is_decided = |view: &mut View| !view.assignment.shards.get(self.number).is_some_and(is_open);
 
-        let decided = pin!(self.machine.view.until(|view| is_decided(view).then_some(())));
-        let attempt = proposal.attempt(&self.machine, &self.factory, self.number, shard);
+        let decided = pin!(self.host.view.until(|view| is_decided(view).then_some(())));
+        let attempt = proposal.attempt(&self.host, &self.factory, self.number, shard);
         select(decided, attempt.boxed()).await;
     }
 
@@ -180,7 +180,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         }
 
         let Some(shard) = view.assignment.shards.get(self.number) else { return Ok(()) };
-        let may_start = self.machine.node.now() >= self.restart_at;
+        let may_start = self.host.node.now() >= self.restart_at;
         if self.failure.is_some() && !may_start {
             return Ok(());
         }
@@ -204,7 +204,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
             }
             Duty::AskOperator => Err(Error::setup(format!(
                 "{} belongs to another cluster than the shard, or its file `replaces` is damaged: stop the \
-                 machine, and either move it away, or keep its data by `quorate recover --lost shard-{}`",
+                 host, and either move it away, or keep its data by `quorate recover --lost shard-{}`",
                 self.directory.display(),
                 self.number
             ))),
@@ -222,21 +222,21 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         });
         let Duty::Run(entrance) = self.duty(view, member) else { return true };
 
-        // An empty replica may have to ask other machines. So may a new shard, whose list must be able to
+        // An empty replica may have to ask other hosts. So may a new shard, whose list must be able to
         // join.
         let is_new = view.assignment.shards[self.number].cluster.is_none();
-        let has_old_list = is_new && status.awaits_list && entrance.machines != running.entrance.machines;
+        let has_old_list = is_new && status.awaits_list && entrance.hosts != running.entrance.hosts;
         has_stopped || has_old_list || member.is_none() && entrance != running.entrance
     }
 
-    /// Returns true if a shard has no member on this machine other than that with this ID.
+    /// Returns true if a shard has no member on this host other than that with this ID.
     fn is_only_member(&self, shard: &Shard, id: Option<NodeId>) -> bool {
-        let address = &self.machine.layout.address;
-        shard.members.iter().all(|(other, member)| member.machine != *address || Some(*other) == id)
+        let address = &self.host.layout.address;
+        shard.members.iter().all(|(other, member)| member.host != *address || Some(*other) == id)
     }
 
     fn duty(&self, view: &View, member: Option<StoredMember>) -> Duty {
-        Duty::of(view, self.number, &self.machine.layout.address, member)
+        Duty::of(view, self.number, &self.host.layout.address, member)
     }
 
     /// Reads the directory, after the replay of a recovery that was prepared in it.
@@ -244,7 +244,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         let factory = Arc::clone(&self.factory);
         let number = self.number;
         let read = move || {
-            let remedy = format!("to change it, run `quorate recover --lost shard-{number}` on this machine");
+            let remedy = format!("to change it, run `quorate recover --lost shard-{number}` on this host");
             factory.replica(number).complete_recovery(&remedy)?;
 
             let directory = factory.layout.shard_directory(number);
@@ -261,8 +261,8 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
     }
 
     async fn start(&mut self, entrance: Entrance) -> Result<(), Error> {
-        self.restart_at = self.machine.node.now().after(RESTART_DELAY);
-        self.healthy_at = self.machine.node.now();
+        self.restart_at = self.host.node.now().after(RESTART_DELAY);
+        self.healthy_at = self.host.node.now();
         self.disk_bytes.get_or_insert(0);
 
         let factory = Arc::clone(&self.factory);
@@ -271,7 +271,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         let builder = R::unblock(move || factory.member(number, &for_job)).boxed().await?;
 
         let launch = ReplicaLaunch::new(builder.settings, builder.own);
-        let port = ShardPort { machine: self.machine.layout.address.clone() };
+        let port = ShardPort { host: self.host.layout.address.clone() };
         let (replica, _) = Replica::launch_extended(launch, |_, _| port).boxed().await?;
         lock(&self.replicas).insert(self.number, ReplicaHandle::clone(&replica));
         self.running = Some(Running { replica, entrance });
@@ -286,7 +286,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
 
         if matches!(replica.node().stopped().await, StopReason::Rejected(Rejection::Removed)) {
             // The assignment soon shows the removal too.
-            self.restart_at = self.machine.node.now().after(MAX_RESTART_DELAY);
+            self.restart_at = self.host.node.now().after(MAX_RESTART_DELAY);
             return Ok(());
         }
         result
@@ -302,7 +302,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
             info!(shard = self.number, "deleted the files of a former replica");
         }
 
-        *self = Self::new(self.number, &self.machine, &self.factory, &self.replicas);
+        *self = Self::new(self.number, &self.host, &self.factory, &self.replicas);
         Ok(())
     }
 
@@ -316,24 +316,24 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         warn!(
             code = "Q205",
             shard = self.number,
-            "the shard continues without this machine's former replica: delete {} once you have checked the \
+            "the shard continues without this host's former replica: delete {} once you have checked the \
              shard",
             path.display()
         );
 
-        *self = Self::new(self.number, &self.machine, &self.factory, &self.replicas);
+        *self = Self::new(self.number, &self.host, &self.factory, &self.replicas);
         Ok(())
     }
 
     fn on_failure(&mut self, error: &Error) {
-        // The error may advise to replace the directory of a node, and that of the machine has other shards.
+        // The error may advise to replace the directory of a node, and that of the host has other shards.
         let failure = format!("{error} (this concerns only `{}`)", shard_directory_name(self.number));
         if self.failure.as_ref() != Some(&failure) {
             error!(code = "Q205", shard = self.number, "{failure}");
         }
 
         self.failure = Some(failure);
-        self.restart_at = self.machine.node.now().after(self.restart_delay);
+        self.restart_at = self.host.node.now().after(self.restart_delay);
         self.restart_delay = MAX_RESTART_DELAY.min(self.restart_delay * 2);
     }
 
@@ -346,7 +346,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
     }
 
     async fn measure_if_due(&mut self) {
-        let now = self.machine.node.now();
+        let now = self.host.node.now();
         if now < self.measure_at {
             return;
         }
@@ -359,7 +359,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
 
     fn publish_finding(&mut self, view: &View) {
         if self.disk_bytes.is_none() && self.failure.is_none() {
-            lock(&self.machine.findings).remove(&self.number);
+            lock(&self.host.findings).remove(&self.number);
             return;
         }
 
@@ -373,12 +373,12 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         condition.problem = self.problem_to_report(problem);
 
         let finding = Finding { condition, port, has_kept_data: self.has_kept_data };
-        lock(&self.machine.findings).insert(self.number, finding);
+        lock(&self.host.findings).insert(self.number, finding);
     }
 
     /// The last failure, or else the `present` problem of the replica if that has lasted.
     fn problem_to_report(&mut self, present: Option<String>) -> Option<String> {
-        let now = self.machine.node.now();
+        let now = self.host.node.now();
         if present.is_none() {
             self.healthy_at = now;
         }
@@ -394,7 +394,7 @@ impl<S: StateMachine, R: ReplicaRuntime> Supervisor<S, R> {
         let members = node.status();
         let status = replica.status();
         let moving = shard.and_then(|shard| shard.moving.as_ref());
-        let is_target = moving.is_some_and(|moving| moving.to == self.machine.layout.address);
+        let is_target = moving.is_some_and(|moving| moving.to == self.host.layout.address);
 
         // A replica gets no entries while it receives the state.
         let is_expected = |problem: &&Problem| {

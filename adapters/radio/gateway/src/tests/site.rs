@@ -1,7 +1,7 @@
 //! Three members behind a pseudo-terminal or a UDP socket, in virtual time.
 //!
 //! Time advances by one step whenever the gateway reads its clock. The members run in that step, while the
-//! gateway waits. So no test depends on the speed of the machine.
+//! gateway waits. So no test depends on the speed of the host.
 
 use super::{Sums, config};
 use crate::clock::Clock;
@@ -39,7 +39,7 @@ pub struct Site {
     /// The frames that were passed to the gateway.
     pub passed: Vec<Vec<u8>>,
     pub connection: Option<Connection>,
-    /// The suspensions of the computer so far, which only its own clock shows.
+    /// The suspensions of the host so far, which only its own clock shows.
     pub suspended: Duration,
     bridge: Option<Bridge>,
     delayed: VecDeque<(Instant, Vec<u8>)>,

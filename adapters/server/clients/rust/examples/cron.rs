@@ -1,4 +1,4 @@
-//! A job that cron starts on several machines, and that runs once a day.
+//! A job that cron starts on several hosts, and that runs once a day.
 //!
 //! ```text
 //! 0 3 * * *  cron 10.0.0.1:7411,10.0.0.2:7411,10.0.0.3:7411 $(date +\%F)
@@ -20,15 +20,15 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let client = Client::connect_with(nodes.clone()).await?;
     let lock = match client.lock(Request::exclusive("nightly").wait(Duration::ZERO)).await {
         Err(Error::NotAcquired) => {
-            println!("another machine is at it");
+            println!("another host is at it");
             return Ok(());
         }
         lock => lock?,
     };
-    // The clock of this machine may be late, so another machine may have finished the job already.
+    // The clock of this host may be late, so another host may have finished the job already.
     let done: Option<String> = request(&nodes, redis::cmd("GET").arg("nightly:done")).await?;
     if done.as_ref() >= Some(day) {
-        println!("another machine has done it");
+        println!("another host has done it");
     } else {
         tokio::select! {
             () = report() => {

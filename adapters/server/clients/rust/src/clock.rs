@@ -1,4 +1,4 @@
-//! A clock that also runs while the machine sleeps, unlike [`std::time::Instant`] on Linux.
+//! A clock that also runs while the host sleeps, unlike [`std::time::Instant`] on Linux.
 
 use rustix::time::{ClockId, clock_gettime};
 use std::time::Duration;
@@ -10,10 +10,10 @@ const CLOCK: ClockId = ClockId::Boottime;
 const CLOCK: ClockId = ClockId::Monotonic;
 
 /// Interval at which [`sleep_until`] checks the clock. It bounds how late that function returns after the
-/// machine was suspended.
+/// host was suspended.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Time since the start of the machine.
+/// Time since the start of the host.
 #[must_use]
 pub fn now() -> Duration {
     // Unit tests run on the paused clock of their runtime.
@@ -28,7 +28,7 @@ pub fn now() -> Duration {
 /// Waits until [`now`] reaches `time`.
 pub async fn sleep_until(time: Duration) {
     while let Some(remaining) = time.checked_sub(now()).filter(|remaining| !remaining.is_zero()) {
-        // Tokio's timers stop while the machine sleeps, so check this clock at intervals.
+        // Tokio's timers stop while the host sleeps, so check this clock at intervals.
         tokio::time::sleep(remaining.min(CHECK_INTERVAL)).await;
     }
 }

@@ -97,7 +97,7 @@ impl Client {
     pub async fn lock(&self, request: impl Into<Request>) -> Result<Lock, Error> {
         let acquisition = Acquisition::new(&self.nodes, request.into(), self.ttl)?;
 
-        // A session can expire before the grant, if the machine sleeps or no node answers. The wait then
+        // A session can expire before the grant, if the host sleeps or no node answers. The wait then
         // continues in a new session.
         loop {
             let session = Session::start(&acquisition);

@@ -123,7 +123,7 @@ impl Admin {
         Ok(nodes)
     }
 
-    /// Returns `None` unless the node is a machine of shards.
+    /// Returns `None` unless the node is a host of shards.
     pub(crate) async fn shards(&mut self) -> Result<Option<ShardsStatus>, AdminError> {
         match self.call(&Request::Shards).await? {
             Answer::Shards(status) => Ok(Some(status)),

@@ -101,7 +101,7 @@ pub(crate) enum Command {
     /// Issue certificates for nodes, users and operators, and show when they expire.
     ///
     /// Nodes and clients that have certificates encrypt their connections (`--tls`). Keep the directory on a
-    /// machine of your own: its ca.key can issue a certificate for anyone. Copy only a node's own
+    /// host of your own: its ca.key can issue a certificate for anyone. Copy only a node's own
     /// subdirectory to that node.
     ///
     /// Exit status: 0; 3 if a listed certificate expires within 30 days; 2 if the command line is wrong; 1
@@ -113,21 +113,21 @@ pub(crate) enum Command {
     ///
     /// `term` is the number of the last election, `commit` the last log entry that a majority has stored,
     /// `applied` the last one that the node has executed. For `Shards` of the library, this shows the shards
-    /// of each machine, and the moves.
+    /// of each host, and the moves.
     ///
     /// The verdict of the contacted node follows: healthy, degraded or unavailable, with the reasons.
     ///
     /// Exit status: 3 if that node is unavailable; 1 if it does not answer, or if the nodes have met another
     /// cluster or a diverged copy of their own; otherwise 0. For shards: 3 if a shard has no leader that can
-    /// commit, 1 if the machine does not answer.
+    /// commit, 1 if the host does not answer.
     Status(StatusWatchArgs),
     /// List the members of a cluster, or change them.
     ///
     /// A new node of the lock server joins with `quorate join`, and a replica by starting.
     Members(MembersArgs),
-    /// Move all shards off some machines, and remove these machines.
+    /// Move all shards off some hosts, and remove these hosts.
     ///
-    /// For `Shards` of the library. The machines may be down for good. Name all of them at once, so that no
+    /// For `Shards` of the library. The hosts may be down for good. Name all of them at once, so that no
     /// replica moves twice. The command shows the progress; the drain continues without it, and cannot be
     /// undone.
     Drain(DrainArgs),
@@ -140,7 +140,7 @@ pub(crate) enum Command {
     /// Estimate the nodes, disks and network that a load needs.
     ///
     /// Shows the formulas with their numbers, and what they leave out. The defaults for core and sync times
-    /// were measured on 2 shared cores with a virtual disk; your machines are probably faster.
+    /// were measured on 2 shared cores with a virtual disk; your hosts are probably faster.
     ///
     /// Exit status: 0 if the load can be served within --p99; 3 if not; 2 if the command line is wrong; 1 for
     /// any other failure.
@@ -154,10 +154,10 @@ pub(crate) enum Command {
     /// Start a new cluster from a backup.
     ///
     /// For a service on the library, only --data matters: start the program with that directory. A backup of
-    /// shards also needs --peer-address, the address of that machine.
+    /// shards also needs --peer-address, the address of that host.
     ///
     /// Locks stay held until they are released or expire. New fencing tokens are higher than all earlier
-    /// ones, if the clock of this machine is right.
+    /// ones, if the clock of this host is right.
     Restore(RestoreArgs),
     /// Start a new cluster from a node, after the loss of a majority.
     ///
@@ -165,8 +165,8 @@ pub(crate) enum Command {
     /// --accept-data-loss, this command only shows where their logs end. It never changes the directories in
     /// --from. No running node may use these directories.
     ///
-    /// For shards, name the directory of a whole machine. Only shards that have lost their majority are
-    /// replaced, and none that serves when the machine starts.
+    /// For shards, name the directory of a whole host. Only shards that have lost their majority are
+    /// replaced, and none that serves when the host starts.
     ///
     /// For a service on the library, this copies the survivors into --data. The program replays their log
     /// when it starts there.
@@ -207,9 +207,9 @@ pub(crate) enum Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct DrainArgs {
-    /// Addresses of the machines, as `quorate status` shows them.
+    /// Addresses of the hosts, as `quorate status` shows them.
     #[arg(required = true, value_parser = host_port, value_name = "HOST:PORT")]
-    pub(crate) machines: Vec<String>,
+    pub(crate) hosts: Vec<String>,
     #[command(flatten)]
     pub(crate) contact: Contact,
 }
@@ -244,8 +244,8 @@ pub(crate) struct RecoverArgs {
     /// Leave out commands at which a service on the library panics. `quorate inspect` prints their names.
     #[arg(long, value_name = "INDEX:HASH,...", value_delimiter = ',')]
     pub(crate) skip: Vec<CommandRef>,
-    /// For shards: what is lost for good, as addresses of machines, as shard-N or as `assignment` [default:
-    /// all machines that are not in --from].
+    /// For shards: what is lost for good, as addresses of hosts, as shard-N or as `assignment` [default:
+    /// all hosts that are not in --from].
     #[arg(long, value_name = "WHAT,...", value_delimiter = ',')]
     pub(crate) lost: Vec<Loss>,
     /// For shards: a backup, for those of which no more recent replica is left.

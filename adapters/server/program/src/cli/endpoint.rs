@@ -321,7 +321,7 @@ impl TypedValueParser for UrlParser {
     }
 }
 
-/// Returns true if only this machine can reach an address.
+/// Returns true if only this host can reach an address.
 pub(crate) fn is_loopback(address: &str) -> bool {
     let address = address.strip_prefix("redis://").unwrap_or(address);
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
@@ -370,7 +370,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn password_leaves_the_machine_only_with_encryption_or_on_request() {
+    fn password_leaves_the_host_only_with_encryption_or_on_request() {
         let password = || Some("secret".to_owned());
         let near = Endpoint::node("[::1]:1", password());
         assert!(near.check_login().is_ok() && near.client().is_ok());

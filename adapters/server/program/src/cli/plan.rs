@@ -170,12 +170,12 @@ mod tests {
     }
 
     #[test]
-    fn shards_are_planned_only_if_three_machines_do_not_suffice() {
+    fn shards_are_planned_only_if_three_hosts_do_not_suffice() {
         let plan = |arguments| {
             let load = load(&format!("--shards --writes 1 --p99 1s {arguments}"));
             let plan = Sharding::new(&load, load.sync_time);
             assert!(plan.explain().lines().all(|line| line.len() <= 80));
-            (plan.machines, plan.shards, plan.estimate.met)
+            (plan.hosts, plan.shards, plan.estimate.met)
         };
 
         assert_eq!(plan("--rate 1000"), (3, 1, true));

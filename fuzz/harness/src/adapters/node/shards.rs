@@ -16,7 +16,7 @@ use std::rc::Rc;
 pub type AssignmentNode = Replica<Assignment, Simulated>;
 
 const NAME: &str = "Shards: Sum";
-const MACHINE: &str = "a:7500";
+const HOST: &str = "a:7500";
 const COUNT: usize = 2;
 
 impl Program for Run<AssignmentNode> {
@@ -56,14 +56,14 @@ impl Program for Run<AssignmentNode> {
 
 /// Records the node's own cluster as that of each shard.
 async fn bootstrap_shards(node: &AssignmentNode) {
-    let place = Command::Step(0, Step::Place(vec![[MACHINE.into()].into(); COUNT]));
+    let place = Command::Step(0, Step::Place(vec![[HOST.into()].into(); COUNT]));
     assert_eq!(node.command(place).await, Ok(Ok(())));
 
     let (cluster, id) = node.node().status().member.expect("it has committed");
     let observation = Observation {
         cluster,
         last_id: id,
-        members: [(id, Member { machine: MACHINE.into(), stage: Stage::Voter })].into(),
+        members: [(id, Member { host: HOST.into(), stage: Stage::Voter })].into(),
     };
     for shard in 0..COUNT {
         assert_eq!(node.command(Command::Observe(shard, observation.clone())).await, Ok(Ok(())));

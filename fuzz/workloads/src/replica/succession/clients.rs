@@ -90,7 +90,7 @@ impl Succession {
     /// before their stop.
     fn excuses_old_cluster(&self, generation: usize, sent_at: u64) -> bool {
         let has_returned = self.generations.borrow()[generation].returned_until >= Some(sent_at);
-        excused(has_returned, "all old machines return: they serve while the successor is off")
+        excused(has_returned, "all old hosts return: they serve while the successor is off")
     }
 
     async fn write_at_nodes(self: Rc<Self>) -> Check {

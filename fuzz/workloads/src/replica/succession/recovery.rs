@@ -163,7 +163,7 @@ impl Succession {
     }
 
     /// After a restore or a recovery, a minority of the hosts or all of them boot from their old disks.
-    pub(super) async fn bring_back_old_machines(self: &Rc<Self>) -> Check {
+    pub(super) async fn bring_back_old_hosts(self: &Rc<Self>) -> Check {
         let generation = self.generations.borrow().len() - 1;
         let mut old = match self.below(2) {
             0 => self.restore(&[self.any_member()]).await?,

@@ -18,7 +18,7 @@ pub const AUTHORITY_KEY_FILE: &str = "ca.key";
 
 const DAY: Duration = Duration::from_secs(86_400);
 const AUTHORITY_DAYS: u32 = 3_650;
-/// Certificates are backdated by this much, so that machines with a slow clock accept them too.
+/// Certificates are backdated by this much, so that hosts with a slow clock accept them too.
 const CLOCK_SKEW: Duration = Duration::from_secs(3_600);
 
 /// Values for the parameter `is_private` of [`write_file`].

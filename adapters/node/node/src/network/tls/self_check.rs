@@ -53,10 +53,10 @@ fn explain(error: &rustls::Error, address: &str) -> Error {
             format!("is not valid for {address}: issue one with this host among its alternative names")
         }
         Invalid(CertificateError::Expired | CertificateError::ExpiredContext { .. }) => {
-            "has expired, by the clock of this machine: renew it".into()
+            "has expired, by the clock of this host: renew it".into()
         }
         Invalid(CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. }) => {
-            "is not valid yet, by the clock of this machine".into()
+            "is not valid yet, by the clock of this host".into()
         }
         Invalid(CertificateError::UnknownIssuer | CertificateError::BadSignature) => format!(
             "is not signed by an authority in {AUTHORITY_FILE}: add the authority there on all nodes, or \

@@ -117,8 +117,8 @@ impl<N: ReplicaKind> Builder<N> {
     }
 
     /// Lets the leader answer reads without a message, for as long as a majority has promised not to elect
-    /// another one. **Reads can be stale unless the clock of this machine runs within `max_drift_percent` of
-    /// the true time**, also while the machine is suspended or migrated. 10 covers the corrections of NTP.
+    /// another one. **Reads can be stale unless the clock of this host runs within `max_drift_percent` of
+    /// the true time**, also while the host is suspended or migrated. 10 covers the corrections of NTP.
     ///
     /// The leader and a majority need this setting. Before a node restarts without it, or with a shorter
     /// [`election_timeout`](Self::election_timeout), the node has to be down for the former timeout.

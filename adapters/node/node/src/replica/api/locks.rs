@@ -396,7 +396,7 @@ impl LockGuard {
     }
 
     /// The time for which no other guard can get the lock, even if the lease is not renewed again. Zero once
-    /// the lock is lost. Time during which this machine was suspended counts as elapsed.
+    /// the lock is lost. Time during which this host was suspended counts as elapsed.
     #[must_use]
     pub fn remaining(&self) -> Duration {
         self.request.remaining()

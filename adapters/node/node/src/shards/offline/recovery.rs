@@ -1,4 +1,4 @@
-//! Prepares a machine to replace the shards, and the assignment, that have lost their majorities.
+//! Prepares a host to replace the shards, and the assignment, that have lost their majorities.
 
 use std::collections::BTreeSet;
 use std::io::Read;
@@ -19,8 +19,8 @@ use crate::shards::layout::{self, ASSIGNMENT_DIRECTORY, Layout, Stored, shard_na
 /// `assignment`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// All data of the machine at this address.
-    Machine(String),
+    /// All data of the host at this address.
+    Host(String),
     /// The majority of the shard with this number.
     Shard(usize),
     /// The majority of the assignment.
@@ -41,37 +41,37 @@ pub enum Source {
     },
     /// The backup. The shard loses the commands after this Unix time.
     Backup(Duration),
-    /// The machine at this address has a surviving replica, and needs a recovery of its own.
+    /// The host at this address has a surviving replica, and needs a recovery of its own.
     Elsewhere(String),
     /// No replica has survived, and there is no backup of the shard.
     Nothing,
 }
 
-/// The recovery of one machine, before anything is written.
+/// The recovery of one host, before anything is written.
 #[derive(Debug)]
 pub struct Recovery {
-    /// The machines that count as lost.
+    /// The hosts that count as lost.
     pub lost: BTreeSet<String>,
-    /// The assignment has lost its majority, so the machine starts a new one.
+    /// The assignment has lost its majority, so the host starts a new one.
     pub replaces_assignment: bool,
     /// The source of each shard, in the order of their numbers.
     pub sources: Vec<Source>,
-    /// The directory of the machine itself.
+    /// The directory of the host itself.
     layout: Layout,
     /// That directory, and those of further survivors.
     directories: Vec<PathBuf>,
     assignment: Assignment,
-    /// Keeps the machines from starting.
+    /// Keeps the hosts from starting.
     of_assignment: Survivors<CommandLog>,
 }
 
 impl Recovery {
-    /// Reads the directories of stopped machines. The first one is the machine to recover, and the others
-    /// only lend their replicas. Without `losses`, all further machines count as lost. `backup` is the result
+    /// Reads the directories of stopped hosts. The first one is the host to recover, and the others
+    /// only lend their replicas. Without `losses`, all further hosts count as lost. `backup` is the result
     /// of [`check_backup`](super::check_backup), or empty.
     ///
     /// # Errors
-    /// A directory is in use, is damaged or belongs to another cluster, or a loss names no other machine and
+    /// A directory is in use, is damaged or belongs to another cluster, or a loss names no other host and
     /// no shard.
     pub fn read(
         application: &str,
@@ -91,13 +91,13 @@ impl Recovery {
         // A recovered assignment would bootstrap again what it does not know.
         if !assignment.is_placed() || assignment.shards.iter().any(|shard| shard.cluster.is_none()) {
             return Err(Error::setup(
-                "this machine has not seen the bootstrap of all shards: recover another, or restore a backup",
+                "this host has not seen the bootstrap of all shards: recover another, or restore a backup",
             ));
         }
 
         let survivors = directories.iter().map(|directory| address_of(directory, &assignment));
         let survivors = survivors.collect::<Result<Vec<_>, _>>()?;
-        let lost = lost_machines(&assignment, &survivors, losses)?;
+        let lost = lost_hosts(&assignment, &survivors, losses)?;
         let layout = Layout {
             name: name_of(application).unwrap_or_default().into(),
             count: assignment.shards.len(),
@@ -108,7 +108,7 @@ impl Recovery {
 
         let mut recovery = Self {
             replaces_assignment: losses.contains(&Loss::Assignment)
-                || 2 * lost.len() >= assignment.machines.len(),
+                || 2 * lost.len() >= assignment.hosts.len(),
             of_assignment: offline::read_survivors(application, &of_assignments)?,
             directories: directories.into(),
             sources: Vec::new(),
@@ -124,19 +124,19 @@ impl Recovery {
         Ok(recovery)
     }
 
-    /// The address of the machine.
+    /// The address of the host.
     #[must_use]
     pub fn address(&self) -> &str {
         &self.layout.address
     }
 
-    /// Returns true if this machine would replace neither the assignment nor any shard.
+    /// Returns true if this host would replace neither the assignment nor any shard.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         !self.replaces_assignment && !self.sources.iter().any(Source::is_replacement)
     }
 
-    /// Writes the machine into an empty `directory`. Its next start replays the logs of the survivors without
+    /// Writes the host into an empty `directory`. Its next start replays the logs of the survivors without
     /// the `skipped` commands, and asks the assignment to replace each lost shard.
     ///
     /// # Errors
@@ -180,7 +180,7 @@ impl Recovery {
         restore_shards: impl FnOnce(&Layout, &[Source]) -> Result<(), Error>,
     ) -> Result<(), Error> {
         if self.is_empty() {
-            return Err(Error::setup("this machine has nothing to recover"));
+            return Err(Error::setup("this host has nothing to recover"));
         }
         let skipped = self.divide(skipped)?;
 
@@ -192,7 +192,7 @@ impl Recovery {
                 self.write_shard(&new, number, source, &skipped[number])?;
             }
 
-            // A damaged copy of the assignment is left out, because the machine writes it again.
+            // A damaged copy of the assignment is left out, because the host writes it again.
             if let Ok(Some(Stored { cluster, index, assignment, .. })) = self.layout.load() {
                 new.store(cluster, index, assignment)?;
             }
@@ -260,7 +260,7 @@ impl Recovery {
             });
         }
 
-        // Only a machine that should have had a replica takes the backup for a shard that is named as lost.
+        // Only a host that should have had a replica takes the backup for a shard that is named as lost.
         if let [voter, ..] = left[..]
             && !left.contains(&self.address())
         {
@@ -278,8 +278,8 @@ impl Recovery {
     fn read_replicas(&self, number: usize) -> Result<Option<Survivors<CommandLog>>, Error> {
         let shard = &self.assignment.shards[number];
         let mut replicas = Vec::new();
-        for machine in &self.directories {
-            let directory = machine.join(layout::shard_directory_name(number));
+        for host in &self.directories {
+            let directory = host.join(layout::shard_directory_name(number));
             // The replay of an earlier recovery may have failed.
             replicas.extend(offline::planned_survivors(&directory)?);
 
@@ -334,35 +334,33 @@ impl Source {
         Self::Backup(Duration::from_secs(header.created))
     }
 
-    /// Returns true if this machine prepares a new cluster for the shard.
+    /// Returns true if this host prepares a new cluster for the shard.
     #[must_use]
     pub const fn is_replacement(&self) -> bool {
         matches!(self, Self::Survivors { .. } | Self::Backup(_))
     }
 }
 
-/// The address of the machine with this directory, from its own file or else from its ID in the assignment.
+/// The address of the host with this directory, from its own file or else from its ID in the assignment.
 fn address_of(directory: &Path, assignment: &Assignment) -> Result<String, Error> {
     if let Ok(Some(stored)) = Stored::read(directory) {
         return Ok(stored.address);
     }
 
     let id = layout::identity_in(&directory.join(ASSIGNMENT_DIRECTORY))?.map(|identity| identity.id);
-    let row = assignment.machines.iter().find(|(_, machine)| Some(machine.condition.id) == id);
-    let unknown =
-        || Error::setup(format!("{} has never joined: recover another machine", directory.display()));
+    let row = assignment.hosts.iter().find(|(_, host)| Some(host.condition.id) == id);
+    let unknown = || Error::setup(format!("{} has never joined: recover another host", directory.display()));
     row.map(|(address, _)| address.clone()).ok_or_else(unknown)
 }
 
-/// The machines among `losses`, or all but the survivors if nothing is named.
-fn lost_machines(
+/// The hosts among `losses`, or all but the survivors if nothing is named.
+fn lost_hosts(
     assignment: &Assignment,
     survivors: &[String],
     losses: &[Loss],
 ) -> Result<BTreeSet<String>, Error> {
-    let others = BTreeSet::from_iter(
-        assignment.machines.keys().filter(|machine| !survivors.contains(machine)).cloned(),
-    );
+    let others =
+        BTreeSet::from_iter(assignment.hosts.keys().filter(|host| !survivors.contains(host)).cloned());
     if losses.is_empty() {
         return Ok(others);
     }
@@ -370,13 +368,13 @@ fn lost_machines(
     let mut lost = BTreeSet::new();
     for loss in losses {
         match loss {
-            Loss::Machine(address) if others.contains(address) => {
+            Loss::Host(address) if others.contains(address) => {
                 lost.insert(address.clone());
             }
-            Loss::Machine(address) => {
+            Loss::Host(address) => {
                 let others = Vec::from_iter(others).join(", ");
                 return Err(Error::setup(format!(
-                    "{address} is none of the other machines, which are {others}"
+                    "{address} is none of the other hosts, which are {others}"
                 )));
             }
             Loss::Shard(number) if *number >= assignment.shards.len() => {
@@ -400,9 +398,9 @@ impl FromStr for Loss {
         } else if text == ASSIGNMENT_DIRECTORY {
             Ok(Self::Assignment)
         } else if text.contains(':') {
-            Ok(Self::Machine(text.into()))
+            Ok(Self::Host(text.into()))
         } else {
-            Err(Error::setup("name a machine as HOST:PORT, a shard as shard-N, or the `assignment`"))
+            Err(Error::setup("name a host as HOST:PORT, a shard as shard-N, or the `assignment`"))
         }
     }
 }

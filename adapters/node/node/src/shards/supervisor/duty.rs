@@ -5,7 +5,7 @@ use quorate::placement::shards::Shard;
 use quorate::{ClusterId, NodeId};
 
 use crate::shards::factory::Entrance;
-use crate::shards::machine::View;
+use crate::shards::host::View;
 
 /// The member that a directory holds.
 #[derive(Clone, Copy)]
@@ -34,7 +34,7 @@ pub(super) enum Duty {
 }
 
 impl Duty {
-    /// Decides about the directory of a shard on the machine at `address`.
+    /// Decides about the directory of a shard on the host at `address`.
     pub(super) fn of(view: &View, number: usize, address: &str, member: Option<StoredMember>) -> Self {
         let Some(shard) = view.assignment.shards.get(number) else { return Self::Wait };
         match member {
@@ -50,8 +50,8 @@ impl Duty {
         // The assignment has chosen a restored replica, which therefore waits for no list. Once others have
         // joined, its directory may be an old copy, and must not serve alone.
         let is_first = member.stage == Stage::Restored && shard.members.keys().all(|id| *id == member.id);
-        let machines = if is_first { Vec::new() } else { hosts(shard) };
-        Self::Run(Entrance { cluster: Some(member.cluster), machines })
+        let hosts = if is_first { Vec::new() } else { hosts(shard) };
+        Self::Run(Entrance { cluster: Some(member.cluster), hosts })
     }
 
     /// Decides about a member that has left the shard, or belongs to another cluster.
@@ -75,8 +75,8 @@ impl Duty {
     fn of_empty(shard: &Shard, address: &str) -> Self {
         if shard.needs(address) {
             // An empty replica of a bootstrapped shard only joins, with its cluster ID.
-            Self::Run(Entrance { cluster: shard.cluster, machines: hosts(shard) })
-        } else if shard.cluster.is_some() && !shard.hosts().contains(address) {
+            Self::Run(Entrance { cluster: shard.cluster, hosts: hosts(shard) })
+        } else if shard.cluster.is_some() && !shard.all_hosts().contains(address) {
             Self::Delete
         } else {
             Self::Wait
@@ -91,7 +91,7 @@ fn is_current(shard: &Shard, member: StoredMember) -> bool {
 }
 
 fn hosts(shard: &Shard) -> Vec<String> {
-    shard.hosts().into_iter().map(String::from).collect()
+    shard.all_hosts().into_iter().map(String::from).collect()
 }
 
 #[cfg(test)]
@@ -106,14 +106,14 @@ mod tests {
     const CURRENT: ClusterId = ClusterId::new(8);
     const OTHER: ClusterId = ClusterId::new(9);
 
-    /// A shard that was restored on the machine `a` as member 4, and now has these members.
+    /// A shard that was restored on the host `a` as member 4, and now has these members.
     fn view(members: &[(u64, &str)], is_confirmed: bool) -> View {
         let mut old = Assignment::default();
         old.shards.push(Shard::default());
         let mut assignment = old.restored("a", &[OLD]).restored("a", &[CURRENT]);
 
-        let voter = |(id, machine): &(u64, &str)| {
-            (NodeId::new(*id), Member { machine: (*machine).into(), stage: shards::Stage::Voter })
+        let voter = |(id, host): &(u64, &str)| {
+            (NodeId::new(*id), Member { host: (*host).into(), stage: shards::Stage::Voter })
         };
         let members = members.iter().map(voter).collect();
         assignment.shards[0].observe(&Observation { cluster: CURRENT, last_id: NodeId::new(5), members });
@@ -135,7 +135,7 @@ mod tests {
     #[test]
     fn old_copy_of_a_restored_replica_waits_for_the_others() {
         let list = |members| match duty(&view(members, true), CURRENT, Stage::Restored, None) {
-            Duty::Run(entrance) => entrance.machines,
+            Duty::Run(entrance) => entrance.hosts,
             _ => panic!("the replica is a member"),
         };
         assert!(list(&[(4, "a")]).is_empty());

@@ -6,12 +6,12 @@ use quorate::placement::shards::{Command, Member, Observation, Shard, Stage};
 use crate::error::Error;
 use crate::event_loop::Handle;
 use crate::replica::StateService;
-use crate::shards::layout::machine_address;
-use crate::shards::machine::Machine;
+use crate::shards::host::Host;
+use crate::shards::layout::host_address;
 
 /// Reports the members of a shard, and makes the changes that the assignment has decided.
 pub(super) async fn lead(
-    machine: &Machine,
+    host: &Host,
     number: usize,
     shard: &Shard,
     node: &Handle<StateService>,
@@ -22,13 +22,13 @@ pub(super) async fn lead(
     let mut updated = shard.clone();
     updated.observe(&observation);
     if updated != *shard {
-        return machine.command(Command::Observe(number, observation)).await;
+        return host.command(Command::Observe(number, observation)).await;
     }
     if shard.cluster != Some(observation.cluster) {
         return Ok(());
     }
 
-    let version = machine.replica.status().version;
+    let version = host.replica.status().version;
     let upgrade = (members.version < version).then_some(Operation::Upgrade(version));
     let changes = members.nodes.iter().filter_map(|member| change_of(member, number, shard));
 
@@ -51,7 +51,7 @@ fn observe(number: usize, members: &cluster::Status) -> Option<Observation> {
             NodeState::Leaving => Stage::Leaving,
             NodeState::Removed => return None,
         };
-        Some((node.row.id, Member { machine: machine_address(&node.row.node.address, number), stage }))
+        Some((node.row.id, Member { host: host_address(&node.row.node.address, number), stage }))
     };
     let last_id = members.nodes.last()?.row.id;
     Some(Observation { cluster, last_id, members: members.nodes.iter().filter_map(member).collect() })
@@ -61,12 +61,12 @@ fn change_of(NodeStatus { row, .. }: &NodeStatus, number: usize, shard: &Shard) 
     if row.removal.is_some() {
         return None;
     }
-    // The removal names an ID and no address, because the machine may be a new member when it arrives.
+    // The removal names an ID and no address, because the host may be a new member when it arrives.
     if shard.members.get(&row.id)?.stage == Stage::Leaving {
         return Some(Operation::Remove(row.id));
     }
 
-    let is_preferred = shard.preferred_leader == Some(machine_address(&row.node.address, number));
+    let is_preferred = shard.preferred_leader == Some(host_address(&row.node.address, number));
     let leadership = if is_preferred { Leadership::Preferred } else { Leadership::Normal };
     (row.leadership != leadership).then_some(Operation::SetLeadership(row.id, leadership))
 }

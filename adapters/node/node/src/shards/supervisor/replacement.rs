@@ -12,8 +12,8 @@ use crate::error::{Error, ErrorKind};
 use crate::replica::{ReplicaRuntime, StateMachine};
 use crate::shards::client::ClientOptions;
 use crate::shards::factory::Factory;
+use crate::shards::host::Host;
 use crate::shards::layout::{replica_address, shard_name};
-use crate::shards::machine::Machine;
 
 /// A shard that answers no read within this time does not serve. That is several elections.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
@@ -22,7 +22,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Proposal {
     pub(super) old: ClusterId,
     pub(super) new: ClusterId,
-    /// The machines that have run during any attempt. One with a replica must not count as lost while it
+    /// The hosts that have run during any attempt. One with a replica must not count as lost while it
     /// restarts, least of all if the operator has stopped it to recover from that replica.
     heard: BTreeSet<String>,
     /// The error of the last attempt.
@@ -37,15 +37,15 @@ impl Proposal {
     /// Proposes the replacement, or withdraws it for good if the old cluster serves.
     pub(super) async fn attempt<S: StateMachine, R: ReplicaRuntime>(
         &mut self,
-        machine: &Machine,
+        host: &Host,
         factory: &Factory<S, R>,
         number: usize,
         shard: &Shard,
     ) {
-        self.heard.extend(machine.running());
-        let result = match self.is_old_serving(machine, factory, number, shard).await {
-            Ok(true) => machine.command(Command::Withdraw(number, self.new)).await,
-            Ok(false) => self.replace(machine, number).await,
+        self.heard.extend(host.running());
+        let result = match self.is_old_serving(host, factory, number, shard).await {
+            Ok(true) => host.command(Command::Withdraw(number, self.new)).await,
+            Ok(false) => self.replace(host, number).await,
             Err(error) => Err(error),
         };
         self.refusal = result.err();
@@ -53,29 +53,29 @@ impl Proposal {
 
     async fn is_old_serving<S: StateMachine, R: ReplicaRuntime>(
         &self,
-        machine: &Machine,
+        host: &Host,
         factory: &Factory<S, R>,
         number: usize,
         shard: &Shard,
     ) -> Result<bool, Error> {
-        // A recovered assignment may have missed a move, so any machine may have a replica.
-        let running = machine.running();
-        let silent_hosts = shard.hosts().into_iter().filter(|host| !running.contains(*host));
+        // A recovered assignment may have missed a move, so any host may have a replica.
+        let running = host.running();
+        let silent_hosts = shard.all_hosts().into_iter().filter(|address| !running.contains(*address));
         let hosts = running.iter().map(String::as_str).chain(silent_hosts);
-        let replicas = hosts.map(|host| replica_address(host, number)).collect();
+        let replicas = hosts.map(|address| replica_address(address, number)).collect();
 
-        let name = shard_name(&machine.layout.name, number, machine.layout.count);
+        let name = shard_name(&host.layout.name, number, host.layout.count);
         let options = ClientOptions { timeout: READ_TIMEOUT, ..factory.client_options() };
         Ok(options.probe::<S, R>(name, self.old, replicas).await?.is_some())
     }
 
-    async fn replace(&mut self, machine: &Machine, number: usize) -> Result<(), Error> {
-        let registered = &machine.view().assignment.machines;
+    async fn replace(&mut self, host: &Host, number: usize) -> Result<(), Error> {
+        let registered = &host.view().assignment.hosts;
         self.heard.retain(|address| registered.contains_key(address));
-        self.heard.extend(machine.running());
+        self.heard.extend(host.running());
 
-        // Such a machine has stopped its replicas, and reports nothing about them.
-        for problem in machine.node.status().problems {
+        // Such a host has stopped its replicas, and reports nothing about them.
+        for problem in host.node.status().problems {
             if let Problem::OtherCluster { address, .. } = problem {
                 let message = format!("{address} runs with another assignment: let it join");
                 self.heard.insert(address);
@@ -84,9 +84,9 @@ impl Proposal {
         }
 
         let Self { old, new, .. } = *self;
-        let proposer = machine.layout.address.clone();
-        let replacement = Replacement { old, new, machine: proposer, running: self.heard.clone() };
-        machine.command(Command::Replace(number, replacement)).await
+        let proposer = host.layout.address.clone();
+        let replacement = Replacement { old, new, host: proposer, running: self.heard.clone() };
+        host.command(Command::Replace(number, replacement)).await
     }
 }
 

@@ -127,7 +127,7 @@ impl From<ElectArgs> for LockArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct GuardArgs {
-    /// Expiry of the lease, in milliseconds since the start of the machine.
+    /// Expiry of the lease, in milliseconds since the start of the host.
     pub(crate) deadline: u64,
     #[arg(last = true)]
     pub(crate) command: Vec<OsString>,

@@ -80,7 +80,7 @@ pub(crate) struct ServeArgs {
     /// Address for a status page, health checks and metrics, such as 7611 for port 7611 of loopback.
     ///
     /// Plain HTTP: /, /livez, /readyz and /metrics. They contain no keys or values. Names of locks are shown
-    /// on the machine of the node only.
+    /// on the host of the node only.
     #[arg(long, value_parser = http_address, value_name = "[HOST:]PORT")]
     pub(crate) http: Option<String>,
     /// Data directory of this node.

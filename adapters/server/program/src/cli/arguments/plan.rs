@@ -49,20 +49,20 @@ pub(crate) struct PlanArgs {
     /// The universal scalability law is fitted to these rates, to estimate the peak rate.
     #[arg(long, value_parser = fit_measurements, value_name = "FILE|CLIENTS=RATE,...")]
     pub(crate) measured: Option<Scalability>,
-    /// Plan `Shards` of the library: the machines and the shards that the load needs.
+    /// Plan `Shards` of the library: the hosts and the shards that the load needs.
     #[arg(long, conflicts_with = "survive")]
     pub(crate) shards: bool,
-    /// With --shards: the cores of a machine.
+    /// With --shards: the cores of a host.
     #[arg(long, default_value_t = 8, requires = "shards")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=64))]
     pub(crate) cores: u32,
     /// With --shards: the size of the whole state.
     #[arg(long, default_value_t = 0, requires = "shards", value_name = "GIB")]
     pub(crate) state_gib: u32,
-    /// With --shards: the state that one machine can hold, in its memory or on its disk.
+    /// With --shards: the state that one host can hold, in its memory or on its disk.
     #[arg(long, default_value_t = 16, requires = "shards", value_name = "GIB")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
-    pub(crate) machine_gib: u32,
+    pub(crate) host_gib: u32,
     /// Output format [default: table].
     #[arg(short, long, value_name = "FORMAT")]
     pub(crate) output: Option<Output>,

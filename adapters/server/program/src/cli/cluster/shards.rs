@@ -13,23 +13,23 @@ use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Time limit for the answer of one machine or replica.
+/// Time limit for the answer of one host or replica.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
-/// `drain` stops following the progress if no machine has a majority for this long.
+/// `drain` stops following the progress if no host has a majority for this long.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Drains machines, and prints the progress until they have left.
-pub(crate) async fn drain(DrainArgs { machines, contact }: &DrainArgs) -> Result<(), BoxError> {
+/// Drains hosts, and prints the progress until they have left.
+pub(crate) async fn drain(DrainArgs { hosts, contact }: &DrainArgs) -> Result<(), BoxError> {
     let contact = contact.node()?;
     let mut admin = Admin::connect(&contact).await?;
     admin.shards().await?.ok_or(NOT_SHARDED)?;
-    admin.change(&Request::Drain(machines.clone())).await?;
+    admin.change(&Request::Drain(hosts.clone())).await?;
     let mut status = admin.shards().await?.ok_or(UNEXPECTED)?;
 
     let mut printed = BTreeSet::new();
     let mut heard_at = Instant::now();
-    while status.machines.iter().any(|machine| machine.is_draining && machines.contains(&machine.address)) {
-        let lines = progress(&status, machines);
+    while status.hosts.iter().any(|host| host.is_draining && hosts.contains(&host.address)) {
+        let lines = progress(&status, hosts);
         for line in lines.difference(&printed) {
             println!("{}", wrap(line));
         }
@@ -40,19 +40,17 @@ pub(crate) async fn drain(DrainArgs { machines, contact }: &DrainArgs) -> Result
             status = current;
             heard_at = Instant::now();
         } else if heard_at.elapsed() > SILENCE_TIMEOUT {
-            return Err(
-                "no machine with a majority answers; the drain continues: see `quorate status`".into()
-            );
+            return Err("no host with a majority answers; the drain continues: see `quorate status`".into());
         }
     }
 
-    println!("{}", wrap(&format!("drained: {}", machines.join(", "))));
+    println!("{}", wrap(&format!("drained: {}", hosts.join(", "))));
     Ok(())
 }
 
 fn progress(status: &ShardsStatus, drained: &[String]) -> BTreeSet<String> {
-    let machines = status.machines.iter().filter(|machine| drained.contains(&machine.address));
-    let summary = match machines.map(|machine| machine.shards.len()).sum::<usize>() {
+    let hosts = status.hosts.iter().filter(|host| drained.contains(&host.address));
+    let summary = match hosts.map(|host| host.shards.len()).sum::<usize>() {
         0 => "all replicas have moved; waiting up to 30 s for the deletion of their files".into(),
         count => format!("replicas left: {count}"),
     };
@@ -61,9 +59,9 @@ fn progress(status: &ShardsStatus, drained: &[String]) -> BTreeSet<String> {
     moves.chain([summary]).chain(status.problems.iter().cloned()).collect()
 }
 
-/// Asks the contact, which may itself be drained, and then the other machines.
+/// Asks the contact, which may itself be drained, and then the other hosts.
 async fn current_status(contact: &Endpoint, known: &ShardsStatus) -> Option<ShardsStatus> {
-    let others = known.machines.iter().map(|machine| contact.at(&machine.address));
+    let others = known.hosts.iter().map(|host| contact.at(&host.address));
     for endpoint in [contact.clone()].into_iter().chain(others) {
         let answer = timeout(ANSWER_TIMEOUT, async { Admin::connect(&endpoint).await?.shards().await }).await;
         if let Ok(Ok(Some(status))) = answer
@@ -92,11 +90,11 @@ async fn leader_of(replica: Endpoint, shard: &ShardStatus) -> Option<String> {
     };
 
     let leader = replica.status().await.ok()?.members.into_iter().find(leads)?;
-    let (machine, _) = shard.replicas.iter().find(|(_, address)| **address == leader.peer_address)?;
-    Some(machine.clone())
+    let (host, _) = shard.replicas.iter().find(|(_, address)| **address == leader.peer_address)?;
+    Some(host.clone())
 }
 
-/// The problems that a machine may be unable to write to the assignment.
+/// The problems that a host may be unable to write to the assignment.
 pub(super) fn problems_of_members(cluster: &ClusterReport) -> Vec<String> {
     let mut problems = Vec::new();
     for MemberReport { peer_address, report, .. } in &cluster.members {

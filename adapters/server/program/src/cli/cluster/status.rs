@@ -146,15 +146,15 @@ async fn report(arguments: &StatusArgs) -> Result<Report, BoxError> {
     Ok(Report { text, exit_code })
 }
 
-/// The same for the machines of shards.
+/// The same for the hosts of shards.
 async fn report_of_shards(
     mut admin: Admin,
     mut status: ShardsStatus,
     output: Option<Output>,
 ) -> Result<Report, BoxError> {
-    // A machine that waits for its cluster has only its own problems to show.
+    // A host that waits for its cluster has only its own problems to show.
     let cluster = admin.status().await.ok();
-    // That has taken long enough to notice a machine that has just stopped.
+    // That has taken long enough to notice a host that has just stopped.
     status = admin.shards().await?.unwrap_or(status);
     if !status.is_current {
         shards::ask_for_leaders(&admin, &mut status).await;

@@ -7,7 +7,7 @@ use quorate::cluster::{Role, Row};
 use quorate::{CommandIndex, Index};
 use quorate_node::backup::{InspectedLog, Inspection, LoggedCommand, LoggedEntry, Selection};
 use quorate_node::replica::offline;
-use quorate_node::shards::offline::{is_part_of_machine, name_of, shard_of};
+use quorate_node::shards::offline::{is_part_of_host, name_of, shard_of};
 use serde_json::{Value, json};
 use std::process::ExitCode;
 
@@ -28,13 +28,11 @@ pub(crate) fn run(arguments: &InspectArgs) -> Result<ExitCode, BoxError> {
         return Err("--command is for services on the library, and this is a lock server; omit it".into());
     }
 
-    if application
-        .as_deref()
-        .is_some_and(|name| name_of(name).is_some() && !is_part_of_machine(name, directory))
+    if application.as_deref().is_some_and(|name| name_of(name).is_some() && !is_part_of_host(name, directory))
     {
         let directory = directory.display();
         return Err(
-            format!("{directory} is a machine of shards; inspect each {directory}/shard-N instead").into()
+            format!("{directory} is a host of shards; inspect each {directory}/shard-N instead").into()
         );
     }
 

@@ -11,7 +11,7 @@ use crate::cli::terminal::{spinner, wrap};
 use quorate::{Application, NodeId, Position, Replicated, Space};
 use quorate_disk::Error;
 use quorate_node::replica::offline;
-use quorate_node::shards::offline::{is_part_of_machine, name_of};
+use quorate_node::shards::offline::{is_part_of_host, name_of};
 use quorate_server::{read_survivors, recover};
 use quorate_tokio::backup::{Survivors, all_or_nothing};
 use std::path::{Path, PathBuf};
@@ -33,20 +33,18 @@ pub(crate) fn run(arguments: &RecoverArgs) -> Result<(), BoxError> {
     let application = applications.collect::<Result<Vec<_>, _>>()?.into_iter().flatten().next();
 
     if let Some(application) = &application {
-        if let Some(part) = arguments.from.iter().find(|directory| is_part_of_machine(application, directory))
-        {
+        if let Some(part) = arguments.from.iter().find(|directory| is_part_of_host(application, directory)) {
             let part = part.display();
-            return Err(format!(
-                "{part} is one replica of a machine of shards; name the whole machine in --from"
-            )
-            .into());
+            return Err(
+                format!("{part} is one replica of a host of shards; name the whole host in --from").into()
+            );
         }
         if name_of(application).is_some() {
             return shards::run(application, arguments);
         }
     }
     if !arguments.lost.is_empty() || arguments.backup.is_some() {
-        return Err("--lost and --backup are for a machine of shards, and this is none; omit them".into());
+        return Err("--lost and --backup are for a host of shards, and this is none; omit them".into());
     }
 
     match application {

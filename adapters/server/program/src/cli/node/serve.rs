@@ -318,7 +318,7 @@ fn reachable_address(bound: SocketAddr, peer_address: &str) -> String {
     }
 }
 
-/// Binds a listener. `refusal` is the reason, if any, why the node must not be reachable from other machines.
+/// Binds a listener. `refusal` is the reason, if any, why the node must not be reachable from other hosts.
 /// Only a loopback address is then allowed.
 async fn bind(address: &str, refusal: Option<&str>) -> Result<std::net::TcpListener, BoxError> {
     let addresses: Vec<_> =

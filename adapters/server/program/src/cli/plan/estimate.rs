@@ -15,7 +15,7 @@ const MEASURED_WRITES: f64 = 62_000.0;
 /// Common links in Mbit/s. Half of a link is left for headers, snapshots and bursts.
 const LINKS: [u32; 5] = [100, 1_000, 10_000, 25_000, 100_000];
 
-/// The machines for a load, if it can be served. Times are in seconds.
+/// The hosts for a load, if it can be served. Times are in seconds.
 #[derive(Debug, Serialize)]
 pub(super) struct Estimate {
     pub(super) met: bool,

@@ -14,7 +14,7 @@ use crate::replica::{ReplicaHandle, ReplicaKind, StateMachine, doubts};
 use crate::start::Builder;
 
 impl<S: StateMachine> ReplicaHandle<S> {
-    /// Writes the state to a file on this machine, with all commands that any node has answered before.
+    /// Writes the state to a file on this host, with all commands that any node has answered before.
     /// Commands continue meanwhile. The file is compressed, encrypted if there is a key, and replaced only
     /// when the new one is durable. Returns its size in bytes. [`Builder::restore`] uses it.
     ///
@@ -46,7 +46,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
 impl<N: ReplicaKind> Builder<N> {
     /// Bootstraps a new cluster from a [backup](ReplicaHandle::backup), as [`init`](Self::init) does from
     /// nothing. The directory has to be empty. The indexes of the new cluster, and so its fencing tokens, are
-    /// derived from the clock of this machine, and are greater than those of all earlier clusters.
+    /// derived from the clock of this host, and are greater than those of all earlier clusters.
     ///
     /// # Errors
     /// As [`init`](Self::init), or the directory is not empty, or the file is damaged, has another key, or

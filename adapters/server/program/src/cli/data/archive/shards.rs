@@ -85,12 +85,12 @@ async fn begin(contact: &Endpoint, number: usize) -> Result<(Admin, Bytes), BoxE
 
     // A replica that is about to leave comes last, because it may stop during the copy.
     let moving = status.moves.iter().find(|moving| moving.shard == number);
-    let is_source = |machine: &String| {
-        moving.is_some_and(|moving| moving.from.as_ref() == Some(machine))
-            || status.machines.iter().any(|listed| listed.address == *machine && listed.is_draining)
+    let is_source = |host: &String| {
+        moving.is_some_and(|moving| moving.from.as_ref() == Some(host))
+            || status.hosts.iter().any(|listed| listed.address == *host && listed.is_draining)
     };
     let mut replicas = Vec::from_iter(&shard.replicas);
-    replicas.sort_by_key(|(machine, _)| is_source(machine));
+    replicas.sort_by_key(|(host, _)| is_source(host));
 
     let mut last_error = "none of its replicas runs; see `quorate status`".into();
     for (_, address) in replicas {
@@ -108,7 +108,7 @@ async fn begin_at(replica: &Endpoint, cluster: Option<ClusterId>) -> Result<(Adm
 
     if BackupHeader::decode(&header).ok().map(|header| header.cluster) != cluster {
         return Err(
-            format!("{replica} leads to another cluster; run this command on one of the machines").into()
+            format!("{replica} leads to another cluster; run this command on one of the hosts").into()
         );
     }
     Ok((admin, header))
@@ -159,17 +159,17 @@ pub(super) fn restore(
     NodeArgs { data, peer_address, .. }: &NodeArgs,
     progress: ProgressBar,
 ) -> Result<(), BoxError> {
-    // A machine cannot change its address, so a restore with the lock server's default would be in vain.
+    // A host cannot change its address, so a restore with the lock server's default would be in vain.
     if peer_address == NodeArgs::DEFAULT_PEER_ADDRESS {
         return Err(
-            format!("name the machine in --peer-address (the default, {peer_address}, is refused)").into()
+            format!("name the host in --peer-address (the default, {peer_address}, is refused)").into()
         );
     }
     offline::restore(path, first, blocks, peer_address, data, unix_time())?;
     drop(progress);
 
     let steps = format!(
-        "All shards are in {}. Start the machine {peer_address} with that directory, and the other machines \
+        "All shards are in {}. Start the host {peer_address} with that directory, and the other hosts \
          with empty directories. Each list has to name {peer_address}. The shards serve once a majority of \
          its list has joined, and then spread by themselves.",
         data.display()

@@ -1,4 +1,4 @@
-//! The recovery of a machine of shards.
+//! The recovery of a host of shards.
 
 use crate::cli::arguments::RecoverArgs;
 use crate::cli::data::archive::{Key, open, unix_time};
@@ -9,15 +9,15 @@ use quorate_tokio::backup::explain;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-const JOIN_ASSIGNMENT: &str = "Stop each other machine that has survived, move only its subdirectory \
+const JOIN_ASSIGNMENT: &str = "Stop each other host that has survived, move only its subdirectory \
     `assignment` away, and start it again.";
-const EMPTY_REPLICAS: &str = "Stop each other machine with a replica of a replaced shard, move only that \
+const EMPTY_REPLICAS: &str = "Stop each other host with a replica of a replaced shard, move only that \
     subdirectory `shard-N` away, and start it again.";
-const REPLACE_MACHINES: &str = "Start each lost machine with an empty directory, or add a successor and \
-    `quorate drain` it. Never start this machine with its old directory again, but keep that until you have \
+const REPLACE_HOSTS: &str = "Start each lost host with an empty directory, or add a successor and \
+    `quorate drain` it. Never start this host with its old directory again, but keep that until you have \
     checked the data.";
 
-/// Shows what each shard may lose. With `--accept-data-loss`, writes the machine that replaces them.
+/// Shows what each shard may lose. With `--accept-data-loss`, writes the host that replaces them.
 pub(super) fn run(application: &str, arguments: &RecoverArgs) -> Result<(), BoxError> {
     let RecoverArgs { from, data, accept_data_loss, skip, lost, backup, encryption, .. } = arguments;
     let key = Key::read(encryption)?;
@@ -38,22 +38,20 @@ pub(super) fn run(application: &str, arguments: &RecoverArgs) -> Result<(), BoxE
         let steps = numbered(&steps_for_other_shards(&recovery));
         let old = from[0].display();
         println!("\n{steps}");
-        return Err(
-            format!("this machine has nothing to recover; start it again with the data in {old}").into()
-        );
+        return Err(format!("this host has nothing to recover; start it again with the data in {old}").into());
     }
     if !accept_data_loss {
         return Err(format!(
-            "nothing was changed. If the lost machines can still be started with their data, start them \
+            "nothing was changed. If the lost hosts can still be started with their data, start them \
              instead: then nothing is lost. Otherwise repeat this command with --accept-data-loss, which \
-             writes the machine to {}",
+             writes the host to {}",
             data.display()
         )
         .into());
     }
 
     let steps = next_steps(&recovery, data, !skip.is_empty());
-    let progress = spinner("copying the machine");
+    let progress = spinner("copying the host");
     match backup {
         Some(path) => {
             let (first, blocks) = open(path, &key)?;
@@ -68,13 +66,13 @@ pub(super) fn run(application: &str, arguments: &RecoverArgs) -> Result<(), BoxE
 }
 
 fn print_plan(recovery: &Recovery, is_default: bool) {
-    // Without a list of the lost machines, nothing is known about the majorities.
+    // Without a list of the lost hosts, nothing is known about the majorities.
     let knows_majorities = !recovery.lost.is_empty();
     if knows_majorities {
-        let machines = Vec::from_iter(recovery.lost.iter().map(String::as_str)).join(", ");
+        let hosts = Vec::from_iter(recovery.lost.iter().map(String::as_str)).join(", ");
         let hint =
             if is_default { " If any of them has its data, name only the others in --lost." } else { "" };
-        println!("{}\n", wrap(&format!("These machines count as lost: {machines}.{hint}")));
+        println!("{}\n", wrap(&format!("These hosts count as lost: {hosts}.{hint}")));
     }
 
     println!("shard  continues with   may lose");
@@ -92,28 +90,28 @@ fn print_plan(recovery: &Recovery, is_default: bool) {
                 "the backup",
                 format!("the commands after {}", humantime::format_rfc3339_seconds(UNIX_EPOCH + *time)),
             ),
-            Source::Elsewhere(machine) => ("another machine", format!("what {machine} lacks")),
+            Source::Elsewhere(host) => ("another host", format!("what {host} lacks")),
             Source::Nothing => ("nothing", "everything: name a file in --backup".into()),
         };
         println!("{number:>5}  {data:<15}  {loss}");
     }
 
     let fate = match (recovery.replaces_assignment, knows_majorities) {
-        (true, _) => "The assignment of the shards to the machines is lost, and is replaced.",
-        (false, true) => "The assignment of the shards to the machines keeps its majority.",
-        (false, false) => "The other shards, and their assignment to the machines, are not changed.",
+        (true, _) => "The assignment of the shards to the hosts is lost, and is replaced.",
+        (false, true) => "The assignment of the shards to the hosts keeps its majority.",
+        (false, false) => "The other shards, and their assignment to the hosts, are not changed.",
     };
     println!("\n{fate}");
 }
 
-/// The steps for the lost shards that this machine does not replace.
+/// The steps for the lost shards that this host does not replace.
 fn steps_for_other_shards(recovery: &Recovery) -> Vec<String> {
     let step = |(number, source): (usize, &Source)| match source {
-        Source::Elsewhere(machine) => Some(format!(
-            "Stop {machine}, and run this command there, with shard-{number} in --lost, and no machine."
+        Source::Elsewhere(host) => Some(format!(
+            "Stop {host}, and run this command there, with shard-{number} in --lost, and no host."
         )),
         Source::Nothing => Some(format!(
-            "Shard {number} stays unavailable until it is recovered with --backup, or on another machine."
+            "Shard {number} stays unavailable until it is recovered with --backup, or on another host."
         )),
         Source::Majority | Source::Survivors { .. } | Source::Backup(_) => None,
     };
@@ -125,7 +123,7 @@ fn next_steps(recovery: &Recovery, data: &Path, skips: bool) -> Vec<String> {
     let mut steps = steps_for_other_shards(recovery);
     if recovery.replaces_assignment {
         steps.push(format!(
-            "Change the list of each machine to the machines that will run, including {address}. The new \
+            "Change the list of each host to the hosts that will run, including {address}. The new \
              assignment serves once a majority of that list has joined."
         ));
         steps.push(JOIN_ASSIGNMENT.into());
@@ -137,9 +135,9 @@ fn next_steps(recovery: &Recovery, data: &Path, skips: bool) -> Vec<String> {
     let data = data.display();
     steps.push(format!(
         "Start {address} with the directory {data}. A shard is not replaced if it serves then, or while \
-         another machine has a replica of it: see `quorate status`."
+         another host has a replica of it: see `quorate status`."
     ));
-    steps.push(REPLACE_MACHINES.into());
+    steps.push(REPLACE_HOSTS.into());
     steps
 }
 

@@ -1,4 +1,4 @@
-//! What the tasks and the handles of a machine share. Nothing here knows the type of the state.
+//! What the tasks and the handles of a host share. Nothing here knows the type of the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -20,7 +20,7 @@ use crate::sync::{Monitor, lock};
 /// The time between two rounds of the controller or of a supervisor.
 const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 
-pub(super) struct Machine {
+pub(super) struct Host {
     pub(super) layout: Layout,
     /// The replica of the assignment, and its node.
     pub(super) replica: ReplicaHandle<Assignment>,
@@ -35,13 +35,13 @@ pub(super) struct Machine {
     life: Monitor<Life>,
 }
 
-/// The latest assignment that this machine knows.
+/// The latest assignment that this host knows.
 #[derive(Clone, Default)]
 pub(super) struct View {
     pub(super) assignment: Arc<Assignment>,
     /// This process has read the assignment from a majority. Otherwise it is empty, or the stored copy.
     pub(super) is_confirmed: bool,
-    /// The address of a machine whose cluster has replaced this one. The assignment then has no shards.
+    /// The address of a host whose cluster has replaced this one. The assignment then has no shards.
     pub(super) successor: Option<String>,
 }
 
@@ -61,7 +61,7 @@ enum Life {
     Stopped(Result<(), Error>),
 }
 
-impl Machine {
+impl Host {
     pub(super) fn new(
         layout: Layout,
         was_member: bool,
@@ -89,7 +89,7 @@ impl Machine {
         self.replica.command(command).await?.map_err(|refusal| Error::caused_by(ErrorKind::Refused, refusal))
     }
 
-    /// The addresses of the machines that this one hears in the cluster of the assignment, with its own.
+    /// The addresses of the hosts that this one hears in the cluster of the assignment, with its own.
     pub(super) fn running(&self) -> BTreeSet<String> {
         let members = self.node.status().nodes.into_iter();
         members.filter(|member| member.is_live).map(|member| member.row.node.address).collect()
@@ -111,7 +111,7 @@ impl Machine {
         }
     }
 
-    /// Waits for a future. Returns `None` if the machine begins to stop first.
+    /// Waits for a future. Returns `None` if the host begins to stop first.
     pub(super) async fn unless_stopping<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         let is_asked = pin!(self.life.until(|life| (!matches!(life, Life::Running)).then_some(())));
         let has_failed = pin!(self.node.stopped());
@@ -130,7 +130,7 @@ impl Machine {
         });
     }
 
-    /// Reports the end of the machine. Only the first result counts.
+    /// Reports the end of the host. Only the first result counts.
     pub(super) fn on_stopped(&self, result: Result<(), Error>) {
         self.life.update(|life| {
             if !matches!(life, Life::Stopped(_)) {
