@@ -24,7 +24,7 @@
 //!
 //! Time advances only with log entries ([`EntryMeta::time`](crate::EntryMeta)). Between two entries it does
 //! not advance faster than real time, so no lease expires early. A leader must keep time advancing, or the
-//! sessions of crashed clients do not expire. `docs/internals/decisions/0001-cluster-time.md` describes how.
+//! sessions of crashed clients do not expire. `docs/internals/decisions.md` describes how.
 //!
 //! # States
 //!

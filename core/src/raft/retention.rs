@@ -14,8 +14,8 @@
 //! with the log, or stops making progress. Meanwhile the leader retains that snapshot and all entries that
 //! the follower lacks, up to a limit.
 //!
-//! `docs/internals/decisions/0013-log-on-disk.md` has the reasons. Only [`Replicated`](crate::Replicated) on
-//! the heap has such a log.
+//! `docs/internals/decisions.md` has the reasons. Only [`Replicated`](crate::Replicated) on the heap has such
+//! a log.
 
 use super::durable_machine::decode_record;
 use super::older::MAX_SPANS;

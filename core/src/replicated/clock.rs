@@ -9,7 +9,7 @@
 //! the duration of every commit.
 //!
 //! Time also passes without entries: a new leader that has applied all timestamps in its log continues from
-//! its estimate at the last sign of a leader. `docs/internals/decisions/0001-cluster-time.md` has the proof.
+//! its estimate at the last sign of a leader. `docs/internals/decisions.md` has the proof.
 
 use crate::{Index, Instant, Term, Timestamp};
 

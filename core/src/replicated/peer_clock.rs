@@ -2,7 +2,7 @@
 //!
 //! A chip logs the time rarely, to spare its flash. In between, only the running nodes know how much time has
 //! passed. A node that restarts regains that time from a peer, and logs it if it becomes the leader. This
-//! costs no write. `docs/internals/decisions/0001-cluster-time.md` has the proof.
+//! costs no write. `docs/internals/decisions.md` has the proof.
 
 use super::Replicated;
 use crate::raft::Content;

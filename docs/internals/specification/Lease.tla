@@ -42,7 +42,7 @@ Init ==
   /\ held = {} /\ granted = {} /\ relied = {} /\ waived = {}
 
 ------------------------------------------------------------------------------
-\* Leaders (docs/internals/decisions/0001-cluster-time.md has their four rules)
+\* Leaders (rules 1 to 4 of cluster time in docs/internals/decisions.md)
 
 \* A new leader has applied all stamps in its log, or only earlier ones.
 \* Code: `on_role`, `on_applied`.

@@ -4,7 +4,7 @@
 //! follow it. When the segment is full, and at each boot, the live entries are copied to a new segment that
 //! follows the old one. The pages therefore wear evenly, and an incarnation never writes near data that a
 //! power cut may have torn. `docs/internals/reference/flash-format.md` describes the format, and
-//! `docs/internals/decisions/0007-flash-log.md` gives the reasons.
+//! `docs/internals/decisions.md` gives the reasons.
 //!
 //! A page is *worn* if an erase or a write fails in it. The store then starts a new segment behind that page.
 //! It keeps no list of worn pages, and tries each page again in the next turn of the ring.

@@ -1,5 +1,4 @@
-//! Limits the time and the memory of a script. `docs/internals/decisions/0011-lua-scripts.md` explains the
-//! design, with measurements.
+//! Limits the time and the memory of a script. `docs/internals/decisions.md` says why scripts run in Lua 5.1.
 //!
 //! The limits are checked between Lua instructions, and in each loop of the host. A *step* is the work
 //! between two checks. Nothing can interrupt a step, so the memory that one step may allocate is limited as

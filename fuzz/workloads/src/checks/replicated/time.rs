@@ -1,6 +1,5 @@
 //! Checks cluster time: it is never faster than real time, it is as fast as the clock of a leader, and a new
-//! leader keeps the time of its predecessor. `docs/internals/decisions/0001-cluster-time.md` states all
-//! three.
+//! leader keeps the time of its predecessor. `docs/internals/decisions.md` states all three.
 
 use quorate::raft::{Role, Status};
 use quorate::{Index, Instant, Term, Timestamp};
