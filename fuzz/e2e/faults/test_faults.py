@@ -1,4 +1,4 @@
-"""The fault test on real processes. `docs/internals/guides/fault-test.md` describes it."""
+"""The fault test on real processes. `docs/internals/guides/checks.md` describes it."""
 
 import collections
 import itertools

@@ -2,7 +2,7 @@
 //! misbehaves.
 //!
 //! `fuzz/run` searches for failing inputs with libFuzzer. The test `corpus` replays the saved inputs in
-//! any build. `docs/internals/guides/fuzzing.md` describes both.
+//! any build. `docs/internals/guides/checks.md` describes both.
 //!
 //! A target reads its input from front to back, one byte per decision ([`Tape`]). A changed byte then changes
 //! one decision, which helps the fuzzer, and a real run can be written down as an input.
