@@ -30,10 +30,6 @@ pub mod tutorial {}
 pub mod replicas {}
 
 #[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
-#[doc = include_str!("../guide/guides/large-states.md")]
-pub mod large_states {}
-
-#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/clients.md")]
 pub mod clients {}
 
@@ -76,10 +72,6 @@ pub mod two_phase_commit {}
 #[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/guides/other-engines.md")]
 pub mod other_engines {}
-
-#[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
-#[doc = include_str!("../guide/guides/other-runtimes.md")]
-pub mod other_runtimes {}
 
 #[cfg_attr(not(doctest), doc = include_str!("guide_links.txt"))]
 #[doc = include_str!("../guide/reference/limits.md")]
