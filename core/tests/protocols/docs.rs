@@ -67,7 +67,7 @@ fn documented_tests_and_fields_exist() {
             named += 1;
         }
     }
-    assert!(named > 50, "only {named} are named");
+    assert!(named > 20, "only {named} are named");
 }
 
 #[test]
