@@ -12,7 +12,7 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
 import pytest
-from quorate import Job, run
+from quorate_client import Job, run
 
 
 class Records(Job):

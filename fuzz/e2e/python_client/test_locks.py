@@ -9,9 +9,9 @@ import threading
 import time
 
 import pytest
-import quorate.nodes
+import quorate_client.nodes
 import redis
-from quorate import Client, Holder
+from quorate_client import Client, Holder
 
 from cluster import LOOPBACK, TIMEOUT, until
 
@@ -89,7 +89,7 @@ def test_lock_is_kept_and_released_although_the_first_host_is_off(cluster, node,
     with Client([f"{LOOPBACK}:{listener.getsockname()[1]}", node()], ttl=4, timeout=8).lock("x") as lock:
         time.sleep(4.8)
         assert lock.holds()
-        quorate.nodes.failed_at.clear()
+        quorate_client.nodes.failed_at.clear()
     assert "LOCK.CLOSE" in received
 
 
@@ -106,7 +106,7 @@ def test_wait_is_not_shortened_by_a_node_that_hangs_before(node):
 
 
 def test_wait_moves_on_from_a_node_that_hangs(node, monkeypatch):
-    monkeypatch.setattr(quorate.nodes, "PING_INTERVAL", 0.1)
+    monkeypatch.setattr(quorate_client.nodes, "PING_INTERVAL", 0.1)
     with Client([node({"LOCK.ACQUIRE": HANG}), node()], ttl=12, timeout=12).lock("x") as lock:
         assert lock.token == 7
 

@@ -9,7 +9,7 @@ import sys
 import time
 
 import pytest
-from quorate import Client, Job
+from quorate_client import Client, Job
 
 from cluster import ROOT, until
 

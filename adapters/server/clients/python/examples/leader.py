@@ -7,7 +7,7 @@ import os
 import sys
 import time
 
-from quorate import Client, now
+from quorate_client import Client, now
 
 
 def main():

@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Executor, ProcessPoolExecutor
 from pathlib import Path
 
-from quorate import Job, run
+from quorate_client import Job, run
 
 
 def words(path: str) -> Counter[str]:

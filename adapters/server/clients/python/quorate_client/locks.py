@@ -22,7 +22,7 @@ from dataclasses import dataclass
 
 import redis
 
-from quorate.nodes import ask, now, wait_for_reply
+from quorate_client.nodes import ask, now, wait_for_reply
 
 # Seconds for which an observer waits at one node.
 OBSERVE = 10

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import FIRST_COMPLETED, BrokenExecutor, Executor, Future, wait
 from dataclasses import dataclass
 
-from quorate.nodes import ask
+from quorate_client.nodes import ask
 
 
 @dataclass(frozen=True)

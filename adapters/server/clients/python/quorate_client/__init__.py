@@ -1,7 +1,7 @@
 """A client of a quorate cluster: locks with fencing tokens, and jobs whose results count once."""
 
-from quorate.jobs import Job, run
-from quorate.locks import Client, Holder, Lock, NotAcquired
-from quorate.nodes import now
+from quorate_client.jobs import Job, run
+from quorate_client.locks import Client, Holder, Lock, NotAcquired
+from quorate_client.nodes import now
 
 __all__ = ["Client", "Holder", "Job", "Lock", "NotAcquired", "now", "run"]
