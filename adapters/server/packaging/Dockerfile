@@ -8,7 +8,8 @@ RUN cargo install --locked --profile dist --root /out --path /src/adapters/serve
 FROM gcr.io/distroless/cc-debian12:nonroot
 COPY --from=build /out/bin/quorate /usr/bin/quorate
 COPY --from=build --chown=nonroot:nonroot /out/data /data
-ENV QUORATE_DATA=/data QUORATE_LISTEN=0.0.0.0:7411 QUORATE_PEER_LISTEN=0.0.0.0:7511 QUORATE_INSECURE=true
+# A node starts only with QUORATE_TLS and a password, or with QUORATE_INSECURE=true.
+ENV QUORATE_DATA=/data QUORATE_LISTEN=0.0.0.0:7411 QUORATE_PEER_LISTEN=0.0.0.0:7511
 VOLUME /data
 EXPOSE 7411 7511
 STOPSIGNAL SIGTERM

@@ -11,6 +11,7 @@ x-node: &node
   restart: on-failure
 
 x-cluster: &cluster
+  QUORATE_INSECURE: "true"
   QUORATE_CLUSTER: 1=node1:7511,2=node2:7511,3=node3:7511
 
 services:

@@ -1,6 +1,6 @@
 # Three nodes, each on a host of its own: kubectl apply -f kubernetes.yaml
 # Bootstrap a new cluster once: kubectl exec quorate-1 -- quorate init --connect 127.0.0.1:7411
-# Clients use quorate:7411. There is no authentication: restrict who can connect with a NetworkPolicy.
+# Clients use quorate:7411. Replace QUORATE_INSECURE with TLS and a password, or add a NetworkPolicy.
 # A node whose volume is lost gets a new ID, and copies the data from the others. Needs Kubernetes 1.31.
 apiVersion: v1
 kind: Service
@@ -75,6 +75,9 @@ spec:
               value: $(POD).quorate-nodes:7411
             - name: QUORATE_CLUSTER
               value: 1=quorate-1.quorate-nodes:7511,2=quorate-2.quorate-nodes:7511,3=quorate-3.quorate-nodes:7511
+            # Every pod that can connect has full access.
+            - name: QUORATE_INSECURE
+              value: "true"
             - name: QUORATE_HTTP
               value: 0.0.0.0:7611
           ports: [{name: redis, containerPort: 7411}, {name: peers, containerPort: 7511}, {name: http, containerPort: 7611}]

@@ -30,6 +30,7 @@ class StatefulSet:
 
         image = (PACKAGING / "Dockerfile").read_text()
         self.defaults = dict(pair.split("=") for pair in re.search("^ENV (.*)", image, re.M)[1].split())
+        assert "QUORATE_INSECURE" not in self.defaults, "only a manifest may open a node to everyone"
         arguments = self.container.get("args") or json.loads(re.search("^CMD (.*)", image, re.M)[1])
 
         self.network = f"127.{random.randrange(1, 255)}.{random.randrange(1, 255)}"
