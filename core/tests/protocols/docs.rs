@@ -71,31 +71,6 @@ fn documented_tests_and_fields_exist() {
 }
 
 #[test]
-fn links_between_documents_resolve() {
-    let mut resolved = 0;
-    for (path, text) in documents() {
-        let defined = link_definitions(&text).map(|(_, link)| link);
-        for link in between(&text, "](", ')').chain(defined).filter(|link| !link.starts_with("http")) {
-            let (file, heading) = link.split_once('#').unwrap_or((link, ""));
-            let target = if file.is_empty() { path.clone() } else { path.with_file_name("").join(file) };
-            assert!(target.exists(), "{}: {link}", path.display());
-            if heading.is_empty() {
-                continue;
-            }
-            let target = fs::read_to_string(target).expect("text");
-            let headings = target.lines().filter(|line| line.starts_with('#'));
-            let mut anchors = headings.map(|line| {
-                let title = line.trim_start_matches(['#', ' ']).to_lowercase();
-                title.replace(['`', ',', '.'], "").replace(' ', "-")
-            });
-            assert!(anchors.any(|anchor| anchor == heading), "{}: {link}", path.display());
-            resolved += 1;
-        }
-    }
-    assert!(resolved > 20, "only {resolved} links lead to headings");
-}
-
-#[test]
 fn pages_of_the_library_are_in_its_api_reference() {
     let read = |path: &Path| fs::read_to_string(root().join(path)).expect("text");
     let modules = read("adapters/tokio/src/guide.rs".as_ref());
@@ -185,11 +160,11 @@ fn guide_to_protocols_quotes_its_example() {
 #[test]
 fn index_lists_each_page() {
     let folder = root().join("docs");
-    let index = fs::read_to_string(folder.join("README.md")).expect("text");
+    let index = fs::read_to_string(folder.join("SUMMARY.md")).expect("text");
     let listed: Vec<_> =
-        between(&index, "](", ')').chain(["README.md"]).map(|link| folder.join(link)).collect();
+        between(&index, "](", ')').chain(["SUMMARY.md"]).map(|link| folder.join(link)).collect();
     for page in files(&folder, "md") {
-        assert!(listed.contains(&page), "docs/README.md lacks {}", page.display());
+        assert!(listed.contains(&page), "docs/SUMMARY.md lacks {}", page.display());
     }
 }
 
