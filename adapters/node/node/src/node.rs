@@ -391,6 +391,7 @@ impl<S: Service> RawNode<S> {
                         service.on_body(body);
                     }
                     self.on_snapshot(SnapshotResult::Loaded { snapshot, bytes: &head })?;
+                    self.outputs.service.check_loaded(&self.machine)?;
                 }
             }
             Stored::Entries { group, first, records } => {

@@ -129,6 +129,15 @@ pub trait Service: Sized + Send + 'static {
     /// (the *head*).
     fn on_body(&mut self, body: StoredBody) {}
 
+    /// Called when the machine has loaded a snapshot. The cluster's outputs precede the events of that
+    /// snapshot, and may already tell the peers that this node is ready to vote.
+    ///
+    /// # Errors
+    /// The node has to stop before any further output.
+    fn check_loaded(&self, machine: &Cluster<Self::Machine>) -> Result<(), StopReason> {
+        Ok(())
+    }
+
     /// Lets the service correct a measurement of the disk. The measurement only estimates the size of the
     /// state, from the sizes of the last snapshots.
     fn on_disk_space(&mut self, machine: &Cluster<Self::Machine>, space: &mut DiskSpace) {}

@@ -517,6 +517,11 @@ impl Service for StateService {
         self.snapshots.loading = Some(body);
     }
 
+    fn check_loaded(&self, machine: &Cluster<CommandLog>) -> Result<(), StopReason> {
+        let Some(log) = machine.machine() else { return Ok(()) };
+        self.check_types(log.application().schemas()).map_err(StopReason::Application)
+    }
+
     /// Reserves no disk space for a copy of the state if this node is the leader and its state is on disk.
     ///
     /// The leader may have a large snapshot because it has copied the state for another node. Its next

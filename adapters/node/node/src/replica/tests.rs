@@ -16,6 +16,7 @@ use quorate::codec::{self, BufferFull, Sink};
 use quorate::machine::group::Stall;
 use quorate::{EntryMeta, Frozen, State};
 
+use super::schema::{NodeTypes, describe};
 use super::{ReplicaHandle, SnapshotCost};
 use crate::admin::Health;
 use crate::error::ErrorKind;
@@ -77,6 +78,22 @@ impl State for List {
 async fn append(node: &ReplicaHandle<List>, count: u32) {
     let results = join_all((0..count).map(|number| node.command(number))).await;
     assert_eq!(results.into_iter().find_map(Result::err), None);
+}
+
+#[test]
+fn joiner_that_refuses_the_types_of_its_snapshot_gets_no_vote() {
+    let (mut nodes, [founder, ..]) = Nodes::bootstrap(1);
+    nodes.complete(append(&founder, 1));
+
+    let mut types = NodeTypes::of::<List>();
+    types.build.command = describe::<i32>("Command");
+    nodes.slow_log = Some(1);
+    nodes.join(1, types);
+    nodes.run_until(10 * TIMEOUT, |nodes| nodes.stop_reason.is_some());
+    nodes.run_for(TIMEOUT);
+
+    assert!(nodes.stop_reason.take().is_some_and(|reason| reason.to_string().contains("from u32 to i32")));
+    assert_eq!(nodes.complete(founder.command(7)), Ok(7));
 }
 
 #[test]

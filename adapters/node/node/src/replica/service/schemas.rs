@@ -27,11 +27,16 @@ impl Recording {
 }
 
 impl StateService {
+    pub(super) fn check_types(&self, schemas: &Schemas) -> Result<(), Error> {
+        let checked = schemas.check(&self.config.types.build);
+        checked.map_err(|mismatch| Error::new(ErrorKind::Stopped, mismatch.to_string()))
+    }
+
     /// The application gets no entry and no snapshot after schemas that its types contradict.
     pub(super) fn on_schemas(&mut self, schemas: &Schemas) {
         let build = &self.config.types.build;
-        if let Err(mismatch) = schemas.check(build) {
-            self.log.recording.mismatch = Some(Error::new(ErrorKind::Stopped, mismatch.to_string()));
+        if let Err(mismatch) = self.check_types(schemas) {
+            self.log.recording.mismatch = Some(mismatch);
         } else if schemas.with_build(build, schemas.version()).is_none() {
             self.log.recording.version = schemas.version();
         }
@@ -52,11 +57,7 @@ impl StateService {
         let is_needed = machine.status().can_serve() || self.admission.has_queued_commands();
         let Some(log) = machine.machine().filter(|_| is_needed && self.applies_log()) else { return };
         let recorded = log.application().schemas();
-        // The log may have loaded a snapshot whose schemas are not delivered yet.
-        let build = &self.config.types.build;
-        let Some(next) = recorded.with_build(build, version).filter(|_| recorded.check(build).is_ok()) else {
-            return;
-        };
+        let Some(next) = recorded.with_build(&self.config.types.build, version) else { return };
 
         match propose(machine, self.now, Operation::Schemas(Box::new(next))) {
             Offer::Accepted(ticket) => self.log.recording.proposal = Some(ticket),

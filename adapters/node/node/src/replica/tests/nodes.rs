@@ -15,12 +15,13 @@ use crate::event_loop::Clock;
 use crate::event_loop::handle::Shared;
 use crate::limits::Limits;
 use crate::network::ConnectionId;
-use crate::node::{Action, Control, Done, Job, Queue, RawNode, Setup, Work};
+use crate::node::{Action, Control, Done, Job, Queue, RawNode, Setup, StopReason, Work};
 use crate::replica::api::client::Access;
 use crate::replica::api::node_port::{self, NodePort};
 use crate::replica::api::port::Port;
 use crate::replica::api::updates::{Progress, Published, Publisher};
 use crate::replica::apply::state_type::StateType;
+use crate::replica::schema::NodeTypes;
 use crate::replica::service::request::Request;
 use crate::replica::{ClientHandle, ReplicaHandle, StateService, log, service};
 use crate::storage::{MemoryDisk, Storage};
@@ -31,6 +32,8 @@ pub(super) const SNAPSHOT_ENTRIES: u32 = 256;
 /// The entries that fit in a backlog.
 pub(super) const BACKLOG_ENTRIES: usize = 8;
 const STEP: Duration = Duration::from_millis(10);
+/// The interval at which a node greets its peers.
+const GREETING_MICROS: u64 = 250_000;
 
 pub(super) struct Nodes {
     hosts: [Host; 3],
@@ -43,6 +46,11 @@ pub(super) struct Nodes {
     pub(super) walk_times: [Duration; 3],
     /// The node whose writes to the log never end.
     pub(super) hung_log: Option<usize>,
+    /// The node whose storage answers only at the moments when that node greets its peers.
+    pub(super) slow_log: Option<usize>,
+    /// The node that may stop.
+    joiner: Option<usize>,
+    pub(super) stop_reason: Option<StopReason>,
 }
 
 struct Host {
@@ -51,6 +59,8 @@ struct Host {
     handle: ReplicaHandle<List>,
     /// The job of the application, and the time at which it has begun.
     job: Option<(Job<StateService>, Instant)>,
+    /// The job of a slow storage.
+    log_job: Option<Job<StateService>>,
     /// The results of the jobs that are walking through the state, each with the time at which it has begun.
     walks: Vec<(Walk, Done<StateService>, Instant)>,
 }
@@ -58,7 +68,22 @@ struct Host {
 impl Nodes {
     /// Returns once the node 0 leads, and the comparisons after the start are over.
     pub(super) fn start() -> (Self, [ReplicaHandle<List>; 3]) {
-        let hosts = [0, 1, 2].map(Host::new);
+        let (mut nodes, handles) = Self::bootstrap(3);
+        for at in 1..3 {
+            nodes.control(at, Control::Transfer(id(0)));
+        }
+        nodes.run_for(TIMEOUT);
+        assert!(handles[0].status().is_leader);
+        (nodes, handles)
+    }
+
+    /// Runs a cluster of the first `count` nodes. The others are empty, and know no peer.
+    pub(super) fn bootstrap(count: usize) -> (Self, [ReplicaHandle<List>; 3]) {
+        let founders = (0..count).map(|at| (id(at), address(at).to_string())).collect();
+        let hosts = [0, 1, 2].map(|at| {
+            let identity = (at < count).then(|| Identity::first(ClusterId::new(1), id(at), &founders, 1));
+            Host::new(at, identity, Vec::new(), NodeTypes::of::<List>())
+        });
         let handles = hosts.each_ref().map(|host| host.handle.clone());
         let mut nodes = Self {
             hosts,
@@ -67,14 +92,18 @@ impl Nodes {
             job_times: Default::default(),
             walk_times: Default::default(),
             hung_log: None,
+            slow_log: None,
+            joiner: None,
+            stop_reason: None,
         };
         nodes.run_for(2 * TIMEOUT);
-        for at in 1..3 {
-            nodes.control(at, Control::Transfer(id(0)));
-        }
-        nodes.run_for(TIMEOUT);
-        assert!(handles[0].status().is_leader);
         (nodes, handles)
+    }
+
+    /// Lets an empty node join the node 0, and claim these types.
+    pub(super) fn join(&mut self, at: usize, types: NodeTypes) {
+        self.hosts[at] = Host::new(at, None, vec![address(0).to_string()], types);
+        self.joiner = Some(at);
     }
 
     pub(super) fn control(&mut self, at: usize, control: Control<log::CommandLog>) {
@@ -156,10 +185,23 @@ impl Nodes {
         for at in 0..3 {
             self.hosts[at].set_time(self.now, self.job_times[at], self.walk_times[at]);
             self.pass_requests(at, self.take_requests(at));
-            while let Some(action) = self.hosts[at].poll(self.now) {
+            while let Some(action) = self.poll(at) {
                 self.carry_out(at, action);
             }
         }
+        self.transmit();
+    }
+
+    fn poll(&mut self, at: usize) -> Option<Action<Job<StateService>>> {
+        self.step_node(at);
+        // As in the event loop, a node that stops sends its last bytes before its connections close.
+        if !self.hosts[at].node.can_accept() {
+            self.transmit();
+        }
+        self.hosts[at].node.poll()
+    }
+
+    fn transmit(&mut self) {
         for &[(from, sender), (to, receiver)] in &self.links {
             let bytes = self.hosts[from].node.unsent(sender).to_vec();
             if !bytes.is_empty() {
@@ -173,6 +215,11 @@ impl Nodes {
         match action {
             Action::Connect(connection, peer) => {
                 let to = (0..3).find(|to| address(*to) == peer).expect("it is listed");
+                if !self.hosts[to].node.can_accept() {
+                    let error = std::io::ErrorKind::ConnectionRefused.into();
+                    return self.hosts[at].node.on_disconnected(connection, error);
+                }
+
                 let near = (at, connection);
                 let far = (to, self.hosts[to].node.on_accepted(address(at)));
                 self.links.extend([[near, far], [far, near]]);
@@ -187,6 +234,7 @@ impl Nodes {
                 self.hosts[at].job = Some((job, self.now));
             }
             Action::Run(Queue::Log, _) if self.hung_log == Some(at) => {}
+            Action::Run(Queue::Log, job) if self.slow_log == Some(at) => self.hosts[at].log_job = Some(job),
             Action::Run(_, job) => {
                 WALK.set(None);
                 let done = job.run();
@@ -196,15 +244,15 @@ impl Nodes {
                 }
             }
             Action::Show(_) => {}
+            Action::Stopped(reason) if self.joiner == Some(at) => self.stop_reason = Some(reason),
             Action::Stopped(reason) => panic!("{reason}"),
         }
     }
 }
 
 impl Host {
-    fn new(at: usize) -> Self {
-        let nodes = [0, 1, 2].map(|at| (id(at), address(at).to_string()));
-        let config = Config::new(&nodes[at].1);
+    fn new(at: usize, identity: Option<Identity>, list: Vec<String>, types: NodeTypes) -> Self {
+        let config = Config { list, ..Config::new(address(at).to_string()) };
         let mut machine = log::settings(Duration::from_millis(300), false);
         machine.snapshot_entries = SNAPSHOT_ENTRIES as usize;
         machine.raft.trailing_entries = 0;
@@ -216,7 +264,7 @@ impl Host {
         let published = Arc::new(Published::new());
         let config = service::Config {
             state_type: StateType::of::<List>(),
-            types: crate::replica::schema::NodeTypes::of::<List>(),
+            types,
             directory: "unused".into(),
             timeout: TIMEOUT,
             clients: service::ClientAccess::None,
@@ -226,7 +274,9 @@ impl Host {
         };
         let service = StateService::new(config, &limits, Publisher(Arc::clone(&published)));
         let mut storage = MemoryDisk::default().open();
-        storage.init(Identity::first(ClusterId::new(1), id(at), &nodes.into(), 1)).expect("it is empty");
+        if let Some(identity) = identity {
+            storage.init(identity).expect("it is empty");
+        }
         let contents = storage.load().expect("the disk works");
         let node = RawNode::new(setup, service, (Box::new(storage), contents), at as u64, Instant::default())
             .expect("it is new");
@@ -246,7 +296,7 @@ impl Host {
             Arc::new(NodePort { node: crate::event_loop::Handle(Arc::clone(&tasks)), published, shared });
         let client =
             ClientHandle::new(Access::new(Port::Node(Arc::clone(&port)), tasks, TIMEOUT, 1, at as u64));
-        Self { node, handle: ReplicaHandle { port, client }, job: None, walks: Vec::new() }
+        Self { node, handle: ReplicaHandle { port, client }, job: None, log_job: None, walks: Vec::new() }
     }
 
     fn set_time(&mut self, now: Instant, job_time: Duration, walk_time: Duration) {
@@ -257,11 +307,9 @@ impl Host {
         if let Some((job, _)) = self.job.take_if(|(_, began_at)| now.since(*began_at) >= job_time) {
             self.node.on_done(job.run());
         }
-    }
-
-    fn poll(&mut self, now: Instant) -> Option<Action<Job<StateService>>> {
-        self.node.step(|| now);
-        self.node.poll()
+        if let Some(job) = self.log_job.take_if(|_| now.as_micros().is_multiple_of(GREETING_MICROS)) {
+            self.node.on_done(job.run());
+        }
     }
 }
 
