@@ -7,14 +7,14 @@ use std::time::Duration;
 use quorate::codec::{self, FrameHeader};
 use quorate::lock_service::lease_holder::Action;
 use quorate::lock_service::{Limit, Reply, Ttl};
-use quorate::{ClusterId, EntryMeta, NodeId, Position, Rng, SnapshotId, State};
-use quorate_tokio::{MemoryDisk, Replica};
+use quorate::{ClusterId, EntryMeta, NodeId, Position, Rng, SnapshotId, State, Timestamp};
+use quorate_tokio::{Client, MemoryDisk, Query, Replica, ReplicaBuilder, StateError, Tokio};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::clients::{Numbers, client};
-use crate::nodes::{Hosts, List, TIMEOUT, numbers, ready, within};
+use crate::nodes::{Hosts, List, TIMEOUT, Tree, kill, numbers, ready, within};
 
 struct Raw(TcpStream);
 
@@ -221,4 +221,83 @@ async fn connection_has_one_lock_in_a_session_and_one_share_of_sessions() {
     assert!(matches!(first, Some(Reply::Granted { .. })), "{first:?}");
     assert_eq!(raw.lock(lock_call(9, Action::Acquire(session), "b")).await, Some(Reply::Full(Limit::Locks)));
     assert_eq!(raw.lock(open(9 << 32)).await, None);
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Forest(Vec<Tree>);
+
+impl State for Forest {
+    type Command = Tree;
+    type Reply = Tree;
+
+    fn apply(&mut self, _: EntryMeta, tree: &Tree) -> Tree {
+        self.0.push(tree.clone());
+        tree.clone()
+    }
+}
+
+/// Asks whether the forest has this tree.
+impl Query<Forest> for Tree {
+    type Reply = bool;
+
+    fn run(self, forest: &Forest, _: Timestamp) -> Result<bool, StateError> {
+        Ok(forest.0.contains(&self))
+    }
+}
+
+fn serve_trees(builder: ReplicaBuilder<Forest, Tokio>) -> ReplicaBuilder<Forest, Tokio> {
+    builder.name("List").serve_clients().serve_query::<Tree>()
+}
+
+#[tokio::test]
+async fn million_levels_are_refused_and_cost_no_connection() {
+    let hosts = Hosts::new();
+    let node = ready(serve_trees(hosts.unlisted(0).alone())).await;
+    let mut raw = Raw::connect(&hosts).await;
+    let tree = [vec![1_u8; 1_000_000], vec![0]].concat();
+
+    for call in [request((0_u8, 1_u8, &tree, [0_u8; 2])), request((2_u8, "Tree", [1_u8, 0], &tree))] {
+        raw.send([call].into_iter()).await.expect("it reads");
+        let reply = raw.reply().await.expect("it answers");
+        assert!(String::from_utf8_lossy(&reply).contains("more than 64 levels"), "{reply:?}");
+    }
+    assert_eq!(node.read(|forest| forest.0.len()).await, Ok(0));
+}
+
+#[tokio::test]
+async fn client_may_nest_64_levels_and_keeps_its_lock_after_more() -> Result<(), quorate_tokio::Error> {
+    let hosts = Hosts::new();
+    let nodes = hosts.three_with(serve_trees).await;
+    let client = Client::<Forest>::of(&hosts.addresses[..3]).name("List").timeout(TIMEOUT).connect().await?;
+    let guard = client.lock_with_ttl("a", TIMEOUT).await?;
+
+    let command = client.command_under(&guard, Tree::of(65)).await.expect_err("it is too deep");
+    let query = client.query(Tree::of(65)).await.expect_err("it is too deep");
+    for error in [command, query] {
+        assert_eq!((error.kind(), error.may_have_taken_effect()), (quorate_tokio::ErrorKind::Refused, false));
+    }
+
+    assert_eq!(client.command_under(&guard, Tree::of(64)).await?, Tree::of(64));
+    assert!(client.query(Tree::of(64)).await?);
+    for node in &nodes {
+        let digest = node.read(codec::digest).await?;
+        assert_eq!(digest, codec::digest(&Forest(vec![Tree::of(64)])));
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn deeper_value_is_loaded_from_a_log_and_from_a_snapshot() -> Result<(), quorate_tokio::Error> {
+    let hosts = Hosts::new();
+    let first = ready(hosts.unlisted::<Forest>(0).init()?).await;
+    first.command(Tree::of(200)).await?;
+    kill(first).await;
+
+    let restarted = ready(hosts.unlisted::<Forest>(0)).await;
+    assert!(restarted.query(Tree::of(200)).await?);
+
+    // A joiner begins with a snapshot.
+    let joiner = ready(hosts.unlisted::<Forest>(1).cluster(&hosts.addresses[..1])).await;
+    assert!(joiner.query(Tree::of(200)).await?);
+    Ok(())
 }

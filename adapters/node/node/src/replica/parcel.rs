@@ -10,8 +10,8 @@ use quorate::codec;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::StateMachine;
 use super::remote::call::encode;
+use super::{StateMachine, nesting};
 use crate::error::{Error, ErrorKind};
 
 /// The encoding of a query or a reply.
@@ -65,8 +65,18 @@ impl Parcel {
     where
         T: Serialize + DeserializeOwned,
     {
-        let value = codec::decode_exact(&self.bytes).ok();
-        let value = value.filter(|value| self.label.matches(S::VERSION, value));
+        self.check::<S, T>(role, codec::decode_exact(&self.bytes).ok())
+    }
+
+    /// Decodes the query of a client, unless it is nested too deeply.
+    pub(super) fn unpack_query<S: StateMachine, Q: Serialize + DeserializeOwned>(&self) -> Result<Q, Error> {
+        let role = "the query";
+        self.check::<S, Q>(role, nesting::decode(role, &self.bytes)?)
+    }
+
+    /// Returns the decoded value if it is the one that was written.
+    fn check<S: StateMachine, T: Serialize>(&self, role: &str, decoded: Option<T>) -> Result<T, Error> {
+        let value = decoded.filter(|value| self.label.matches(S::VERSION, value));
         value.ok_or_else(|| Error::new(ErrorKind::Outdated, self.label.mismatch::<T>(S::VERSION, role)))
     }
 }

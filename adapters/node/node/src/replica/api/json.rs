@@ -6,6 +6,8 @@ use serde::de::{self, DeserializeOwned};
 use serde::ser;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::replica::nesting::JsonText;
+
 /// Stores a value as JSON text, within a command, a reply, a query, an event, a row or a state.
 ///
 /// Postcard stores no names and no types. So it cannot decode `serde_json::Value`, or a type with
@@ -46,7 +48,7 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for Json<T> {
             return T::deserialize(deserializer).map(Self);
         }
 
-        let text = String::deserialize(deserializer)?;
+        let text = deserializer.deserialize_string(JsonText)?;
         serde_json::from_str(&text).map(Self).map_err(de::Error::custom)
     }
 }

@@ -62,6 +62,6 @@ where
     S: StateMachine,
     Q: Query<S, Reply: Serialize + DeserializeOwned> + Serialize + DeserializeOwned,
 {
-    let query: Q = parcel.unpack::<S, _>("the query")?;
+    let query = parcel.unpack_query::<S, Q>()?;
     Parcel::pack::<S, _>("the reply to the query", &run::<S, Q>(query, &seen)?)
 }

@@ -13,7 +13,7 @@ use super::applier::{Value, downcast};
 use crate::error::Error;
 use crate::replica::parcel::Parcel;
 use crate::replica::schema::NodeTypes;
-use crate::replica::{StateError, StateMachine};
+use crate::replica::{StateError, StateMachine, nesting};
 
 type Opened = Result<Box<dyn AnyState>, StateError>;
 
@@ -29,8 +29,9 @@ pub(crate) struct StateType {
     pub(crate) new_commands: fn() -> Box<dyn AppliedCommands>,
     /// Fails if no value of the command's type can be decoded.
     pub(crate) check_command_type: fn() -> Result<(), InvalidValue>,
-    /// Decodes a command, and returns the first version that knows it. `None` if the bytes are no command.
-    pub(crate) version_of: fn(&[u8]) -> Option<u8>,
+    /// Decodes the command of a client, and returns the first version that knows it. `None` if the bytes are
+    /// no command. Fails if they are nested too deeply.
+    pub(crate) version_of: fn(&[u8]) -> Result<Option<u8>, Error>,
     /// Encodes the reply to a command for a client.
     pub(crate) pack_reply: fn(Value) -> Result<Parcel, Error>,
     /// Decodes a reply that the journal has cached.
@@ -47,7 +48,7 @@ impl StateType {
             restore: |directory, version, from| Ok(Box::new(S::restore(directory, version, from)?)),
             new_commands: || Box::new(CommandsOf::<S>::new()),
             check_command_type: codec::check_type::<S::Command>,
-            version_of: |bytes| codec::decode_exact(bytes).ok().map(|command| S::version_of(&command)),
+            version_of: |bytes| Ok(nesting::decode("the command", bytes)?.as_ref().map(S::version_of)),
             pack_reply: |reply| Parcel::of_reply::<S>(&downcast(reply)),
             unpack_reply: |parcel| Ok(Box::new(parcel.unpack_stored_reply::<S>()?)),
         }

@@ -100,7 +100,7 @@ impl StateService {
         let version_of = self.config.state_type.version_of;
         let bytes = &*command.bytes;
         // No client can put a command in the log that stops the nodes.
-        let version = catch_unwind(|| version_of(bytes)).ok().flatten();
+        let version = catch_unwind(|| version_of(bytes)).unwrap_or(Ok(None))?;
         let own_version = version.ok_or_else(|| {
             let message = "the node cannot decode the command: run the same release on client and nodes";
             Error::new(ErrorKind::Outdated, message)
