@@ -153,3 +153,25 @@ async fn singleton_does_not_continue_after_a_pause_that_outlasts_its_lease() {
     resumed.notify_one();
     assert_eq!(singleton.now_or_never(), None);
 }
+
+#[tokio::test(start_paused = true)]
+async fn singleton_releases_its_lock_and_a_failed_release_keeps_its_result() {
+    let hosts = Hosts::new();
+    let nodes = hosts.three::<Locks>().await;
+    let set_cut = |is_cut| {
+        for member in nodes[0].status().members {
+            nodes[0].node().set_cut(member.id, is_cut);
+        }
+    };
+
+    assert_eq!(within(nodes[0].singleton("task", async |_| 1)).await, Ok(1));
+    set_cut(true);
+    assert!(nodes[1].try_lock("task").await.expect("a majority runs").is_some());
+    set_cut(false);
+
+    let lose_majority = async |_| {
+        set_cut(true);
+        2
+    };
+    assert_eq!(within(nodes[0].singleton("task", lose_majority)).await, Ok(2));
+}

@@ -241,7 +241,7 @@ impl<S: StateMachine> ReplicaHandle<S> {
     }
 
     pub(crate) async fn shutdown(&self) -> Result<(), Error> {
-        self.client.access.finish_releases(self.client.access.timeout).await;
+        self.client.finish_releases().await;
         let reason = self.port.node.shutdown().await;
 
         // The program may start another node with the same port.

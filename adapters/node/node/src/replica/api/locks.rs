@@ -38,8 +38,11 @@ impl State for Locks {
     fn apply(&mut self, _: EntryMeta, (): &()) {}
 }
 
-/// A lock that this process holds. It is renewed in the background, and released when the guard is dropped.
-/// A shutdown waits for that release. A guard that outlives its node keeps the lock until its lease expires.
+/// A lock that this process holds. Its lease is renewed in the background.
+///
+/// Dropping the guard only starts the release, because async code cannot wait in a drop. **Before the program
+/// ends, await [`release`](Self::release)**, [`finish_releases`](ClientHandle::finish_releases) or the node's
+/// `shutdown`. Otherwise, or if the guard outlives its node, the lock stays held until its lease expires.
 ///
 /// **The process may be paused until it has lost the lock.** Pass the [`token`](Self::token) with each write,
 /// and let the storage reject a token that is lower than the highest that it has seen.
@@ -142,8 +145,10 @@ impl<S: StateMachine> ClientHandle<S> {
 
     /// Runs a task in only one process at a time, among all processes that call this method with the same
     /// name. The task is dropped when its lock may be lost, and starts again in the process that gets the
-    /// lock next: 10 s after a crash. Returns when the task has completed. Dropping the future drops the
-    /// task, and releases the lock.
+    /// lock next: 10 s after a crash. Dropping the future drops the task and its guard.
+    ///
+    /// Once the task has completed, the call waits for the [release](LockGuard::release) of the lock, unless
+    /// the task has kept a clone of the guard. It returns the task's output even if the release fails.
     ///
     /// The task is not polled after the end of its lease. A process can still be paused within one poll, so
     /// change the state with [`command_under`](Self::command_under), and give others the
@@ -161,7 +166,13 @@ impl<S: StateMachine> ClientHandle<S> {
             match self.lock(name).await.map(Arc::new) {
                 Ok(guard) => {
                     info!(name, token = guard.token(), "a singleton runs here");
-                    if let Some(output) = guard.while_held(task(Arc::clone(&guard))).await {
+                    let output = guard.while_held(task(Arc::clone(&guard))).await;
+
+                    if let Some(output) = output {
+                        if let Some(guard) = Arc::into_inner(guard) {
+                            // A lock that is not released expires with its lease.
+                            let _ = guard.release().await;
+                        }
                         return Ok(output);
                     }
                     info!(
@@ -176,6 +187,12 @@ impl<S: StateMachine> ClientHandle<S> {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Waits up to the timeout until the locks of all dropped guards of this node or client are released. A
+    /// lock whose release fails expires with its lease.
+    pub async fn finish_releases(&self) {
+        self.access.finish_releases(self.access.timeout).await;
     }
 }
 
@@ -423,8 +440,8 @@ impl LockGuard {
         .await
     }
 
-    /// Releases the lock, and waits until the release is complete. If the future is dropped, the release
-    /// continues.
+    /// Releases the lock, and waits until the release is complete, for at most one lease. If the future is
+    /// dropped, the release continues.
     ///
     /// # Errors
     /// The lock was lost before, or no majority has answered. The lock then expires with its lease.
@@ -435,11 +452,11 @@ impl LockGuard {
         self.request.release();
 
         let tasks = &self.request.access.tasks;
-        let has_finished = |status| matches!(status, Status::Closed(_));
+        let has_finished = |status| matches!(status, Status::Closed(_) | Status::Abandoned(_));
         let deadline = tasks.now().after(self.request.access.timeout.saturating_mul(2));
         match tasks.until(deadline, self.request.until(has_finished)).await {
-            Some(Some(_)) => Ok(()),
-            Some(None) | None => Err(self.request.access.port.unavailable().in_doubt()),
+            Some(Some(Status::Closed(_))) => Ok(()),
+            Some(_) | None => Err(self.request.access.port.unavailable().in_doubt()),
         }
     }
 }

@@ -122,12 +122,6 @@ impl<S: StateMachine, R: Runtime> Client<S, R> {
         self.running.announcement.until(Option::take).await.unpack::<S, T>("the announcement")
     }
 
-    /// Waits up to the timeout until the locks of all dropped guards are released. A lock that is not
-    /// released before the program ends stays held until its lease expires.
-    pub async fn finish_releases(&self) {
-        self.handle.access.finish_releases(self.handle.access.timeout).await;
-    }
-
     pub(crate) fn tasks(&self) -> &dyn Tasks {
         &*self.running.driver
     }

@@ -91,7 +91,8 @@ impl<V: RegisterValue, R: Runtime> Registers<V, R> {
     }
 }
 
-/// The held lock of a register. The node renews the lease, and releases the lock when the guard is dropped.
+/// The held lock of a register. The node renews the lease. Dropping the guard only starts the release, so
+/// await [`release`](Self::release) or the node's `shutdown` before the program ends.
 #[must_use = "dropping the guard releases the lock"]
 pub struct RegisterGuard {
     token: u64,
