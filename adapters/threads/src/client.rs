@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::ops::Deref;
+use std::sync::Arc;
 
 use pollster::block_on;
 use quorate::CommandIndex;
@@ -12,6 +13,7 @@ use serde::de::DeserializeOwned;
 
 use crate::Threads;
 use crate::runtime::Starting;
+use crate::wait_on_drop::WaitOnDrop;
 
 /// A client of the cluster that replicates `S`. The client is not a member and stores nothing. It discovers
 /// the members, and switches to another member when its current node fails.
@@ -24,7 +26,7 @@ use crate::runtime::Starting;
 /// reports [`Restored`](crate::ErrorKind::Restored) once.
 pub struct Client<S: StateMachine> {
     handle: ClientHandle<S>,
-    connection: replica::Client<S, Threads>,
+    connection: Arc<WaitOnDrop<replica::Client<S, Threads>>>,
 }
 
 impl<S: StateMachine> Client<S> {
@@ -37,7 +39,7 @@ impl<S: StateMachine> Client<S> {
     /// The client of the driver, which can also be [redirected](replica::Client::redirect), and receives
     /// [announcements](replica::Client::announcement).
     #[must_use]
-    pub const fn connection(&self) -> &replica::Client<S, Threads> {
+    pub fn connection(&self) -> &replica::Client<S, Threads> {
         &self.connection
     }
 }
@@ -47,7 +49,9 @@ impl<S: StateMachine> Start<replica::Client<S, Threads>> for Threads {
 
     fn start(launch: Starting<replica::Client<S, Threads>>) -> Self::Output {
         let connection = block_on(launch)?;
-        Ok(Client { handle: ClientHandle((*connection).clone()), connection })
+        let handle = ClientHandle((*connection).clone());
+        let connection = WaitOnDrop::new(connection, |connection| block_on(connection.finish_releases()));
+        Ok(Client { handle, connection: Arc::new(connection) })
     }
 }
 
@@ -61,7 +65,7 @@ impl<S: StateMachine> Deref for Client<S> {
 
 impl<S: StateMachine> Clone for Client<S> {
     fn clone(&self) -> Self {
-        Self { handle: self.handle.clone(), connection: self.connection.clone() }
+        Self { handle: self.handle.clone(), connection: Arc::clone(&self.connection) }
     }
 }
 
@@ -134,22 +138,22 @@ impl<S: StateMachine> ClientHandle<S> {
 
     /// Waits for a [lock](replica::ClientHandle::lock).
     pub fn lock(&self, name: &str) -> Result<LockGuard, Error> {
-        block_on(self.0.lock(name)).map(LockGuard)
+        block_on(self.0.lock(name)).map(LockGuard::new)
     }
 
     /// Waits for a lock in shared mode. Any number of guards can hold a lock in this mode at the same time.
     pub fn lock_shared(&self, name: &str) -> Result<LockGuard, Error> {
-        block_on(self.0.lock_shared(name)).map(LockGuard)
+        block_on(self.0.lock_shared(name)).map(LockGuard::new)
     }
 
     /// Waits for one permit of a semaphore that has `permits` permits in total.
     pub fn semaphore(&self, name: &str, permits: u32) -> Result<LockGuard, Error> {
-        block_on(self.0.semaphore(name, permits)).map(LockGuard)
+        block_on(self.0.semaphore(name, permits)).map(LockGuard::new)
     }
 
     /// Acquires a lock if it is free. Returns `None` if another guard holds the lock.
     pub fn try_lock(&self, name: &str) -> Result<Option<LockGuard>, Error> {
-        Ok(block_on(self.0.try_lock(name))?.map(LockGuard))
+        Ok(block_on(self.0.try_lock(name))?.map(LockGuard::new))
     }
 
     /// The same requests as futures, so that one thread can have many in flight.
@@ -160,14 +164,17 @@ impl<S: StateMachine> ClientHandle<S> {
 }
 
 /// A [lock that this process holds](replica::LockGuard), with methods that block.
+///
+/// Dropping the guard releases the lock, and waits for the release for at most one lease. A lock whose
+/// release fails, or whose guard outlives its node, expires with its lease.
 #[derive(Debug)]
 #[must_use = "dropping the guard releases the lock"]
-pub struct LockGuard(replica::LockGuard);
+pub struct LockGuard(WaitOnDrop<replica::LockGuard>);
 
 impl LockGuard {
     /// The fencing token. It is greater than that of all earlier holders.
     #[must_use]
-    pub const fn token(&self) -> u64 {
+    pub fn token(&self) -> u64 {
         self.0.token()
     }
 
@@ -190,7 +197,11 @@ impl LockGuard {
     /// The lock was already lost, or no majority has answered. A lock that could not be released expires with
     /// its lease.
     pub fn release(self) -> Result<(), Error> {
-        block_on(self.0.release())
+        block_on(self.0.into_inner().release())
+    }
+
+    fn new(guard: replica::LockGuard) -> Self {
+        Self(WaitOnDrop::new(guard, |guard| drop(block_on(guard.release()))))
     }
 }
 

@@ -57,6 +57,7 @@ pub mod sagas;
 pub mod services;
 pub mod shards;
 pub mod transactions;
+mod wait_on_drop;
 
 pub use client::{Client, ClientHandle, LockGuard};
 pub use quorate_node::MemoryDisk;

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::ops::Deref;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use pollster::block_on;
 use quorate::CommandIndex;
@@ -16,6 +17,7 @@ pub use quorate_node::start::Builder;
 
 use crate::node::NodeHandle;
 use crate::runtime::Starting;
+use crate::wait_on_drop::WaitOnDrop;
 use crate::{ClientHandle, Threads, Verdict};
 
 /// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it. It stores
@@ -26,10 +28,11 @@ use crate::{ClientHandle, Threads, Verdict};
 /// state with [`read`](Self::read). Further reads and the members come from [`ReplicaHandle`]. Idempotency
 /// keys, locks and watches come from [`ClientHandle`].
 ///
-/// Clones refer to the same node, which stops as in a crash when the last one is dropped.
+/// Clones refer to the same node. Dropping the last clone waits until the locks of dropped guards are
+/// released, and then stops the node as in a crash.
 #[must_use = "dropping a replica stops it as in a crash"]
 pub struct Replica<S: StateMachine> {
-    replica: replica::Replica<S, Threads>,
+    replica: Arc<WaitOnDrop<replica::Replica<S, Threads>>>,
     handle: ReplicaHandle<S>,
     node: NodeHandle<StateService>,
 }
@@ -87,7 +90,8 @@ impl<S: StateMachine> Replica<S> {
     pub(crate) fn new(replica: replica::Replica<S, Threads>) -> Self {
         let handle = ReplicaHandle::new((*replica).clone());
         let node = NodeHandle(replica.node().clone());
-        Self { replica, handle, node }
+        let replica = WaitOnDrop::new(replica, |replica| block_on(replica.finish_releases()));
+        Self { replica: Arc::new(replica), handle, node }
     }
 }
 
@@ -109,7 +113,7 @@ impl<S: StateMachine> Deref for Replica<S> {
 
 impl<S: StateMachine> Clone for Replica<S> {
     fn clone(&self) -> Self {
-        Self::new(self.replica.clone())
+        Self { replica: Arc::clone(&self.replica), handle: self.handle.clone(), node: self.node.clone() }
     }
 }
 

@@ -17,6 +17,8 @@ use quorate_node::system::{self, Watchdog, WatchedTask, Workers};
 use quorate_node::transactions::Spawn;
 use quorate_node::{Clock, Drivable, EventLoop, Io, Launch, Limits, Runtime, Task};
 
+use crate::wait_on_drop::IS_EVENT_LOOP;
+
 /// The future that starts a node or a client.
 pub(crate) type Starting<N, E = Error> = Pin<Box<dyn Future<Output = Result<N, E>> + Send>>;
 
@@ -83,6 +85,8 @@ impl Spawn for Threads {
 /// Polls the driver until the node has stopped. Between two polls, sleeps until a socket is ready, the timer
 /// expires or the waker is called.
 fn run<N: Drivable>(mut driver: Box<EventLoop<N, MioIo>>, waker: &Waker) {
+    IS_EVENT_LOOP.set(true);
+
     let mut events = Events::with_capacity(1024);
     while driver.poll(&mut Context::from_waker(waker)).is_pending() {
         if let Some(task) = driver.io_mut().in_place.take() {

@@ -10,6 +10,7 @@ pub use quorate_node::start::NodeKind;
 use quorate_node::{Start, services};
 
 use crate::runtime::Starting;
+use crate::wait_on_drop::WaitOnDrop;
 use crate::{Error, Threads};
 
 /// One node of small linearizable values and their locks, without a leader. See [`services::Registers`].
@@ -45,7 +46,7 @@ impl<V: RegisterValue> Registers<V> {
 
     /// Waits without a limit for the [lock of a register](services::Registers::lock).
     pub fn lock(&self, register: u16, ttl: Duration) -> Result<RegisterGuard, Error> {
-        block_on(self.0.lock(register, ttl)).map(RegisterGuard)
+        block_on(self.0.lock(register, ttl)).map(RegisterGuard::new)
     }
 
     /// As [`lock`](Self::lock), but returns `None` after `wait`.
@@ -55,7 +56,7 @@ impl<V: RegisterValue> Registers<V> {
         ttl: Duration,
         wait: Duration,
     ) -> Result<Option<RegisterGuard>, Error> {
-        block_on(self.0.lock_within(register, ttl, wait)).map(|guard| guard.map(RegisterGuard))
+        block_on(self.0.lock_within(register, ttl, wait)).map(|guard| guard.map(RegisterGuard::new))
     }
 
     /// [Shuts the node down](services::Registers::shutdown).
@@ -77,16 +78,17 @@ impl<V: RegisterValue> Start<services::Registers<V, Threads>> for Threads {
     }
 }
 
-/// The held lock of a register. The node renews the lease, and releases the lock when the guard is dropped.
+/// The held lock of a register. The node renews the lease. Dropping the guard releases the lock, and waits
+/// until a majority has stored the release, or the request has timed out.
 #[derive(Debug)]
 #[must_use = "dropping the guard releases the lock"]
-pub struct RegisterGuard(services::RegisterGuard);
+pub struct RegisterGuard(WaitOnDrop<services::RegisterGuard>);
 
 #[allow(clippy::missing_errors_doc, reason = "the type of the driver has them")]
 impl RegisterGuard {
     /// The fencing token. It is greater than that of all earlier holders.
     #[must_use]
-    pub const fn token(&self) -> u64 {
+    pub fn token(&self) -> u64 {
         self.0.token()
     }
 
@@ -105,7 +107,11 @@ impl RegisterGuard {
 
     /// Releases the lock, and waits until a majority has stored the release.
     pub fn release(self) -> Result<(), Error> {
-        block_on(self.0.release())
+        block_on(self.0.into_inner().release())
+    }
+
+    fn new(guard: services::RegisterGuard) -> Self {
+        Self(WaitOnDrop::new(guard, |guard| drop(block_on(guard.release()))))
     }
 }
 
@@ -127,12 +133,12 @@ impl Mutex {
 
     /// Waits without a limit for the resource.
     pub fn lock(&self) -> Result<MutexGuard, Error> {
-        block_on(self.0.lock())
+        block_on(self.0.lock()).map(MutexGuard::new)
     }
 
     /// As [`lock`](Self::lock), but returns `None` after `wait`.
     pub fn lock_within(&self, wait: Duration) -> Result<Option<MutexGuard>, Error> {
-        block_on(self.0.lock_within(wait))
+        block_on(self.0.lock_within(wait)).map(|guard| guard.map(MutexGuard::new))
     }
 
     /// The nodes that have not agreed to this node's last request for the resource.
@@ -165,8 +171,19 @@ impl Start<services::Mutex<Threads>> for Threads {
     }
 }
 
-/// The right to use the resource of a [`Mutex`], until this is dropped.
-pub type MutexGuard = services::MutexGuard<Threads>;
+/// The right to use the resource of a [`Mutex`]. Dropping the guard releases the resource, and waits until
+/// this node has sent its agreement to the nodes that wait.
+#[derive(Debug)]
+#[must_use = "dropping the guard releases the resource"]
+pub struct MutexGuard {
+    _guard: WaitOnDrop<services::MutexGuard<Threads>>,
+}
+
+impl MutexGuard {
+    fn new(guard: services::MutexGuard<Threads>) -> Self {
+        Self { _guard: WaitOnDrop::new(guard, |guard| block_on(guard.release())) }
+    }
+}
 
 /// One member of a fleet, which tracks the other running members. See [`services::Fleet`].
 #[derive(Clone, Debug)]

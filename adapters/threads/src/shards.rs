@@ -5,6 +5,7 @@
 use std::fmt;
 use std::ops::Deref;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use pollster::block_on;
 use quorate_node::admin::Verdict;
@@ -17,20 +18,21 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::runtime::Starting;
+use crate::wait_on_drop::WaitOnDrop;
 use crate::{ClientHandle, ReplicaHandle, Threads};
 
 /// One of the [hosts](shards::Shards) that run the shards of a state. It has all methods of a [`Router`].
 /// Clones refer to the same host, which stops as in a crash when the last one is dropped.
 #[must_use = "dropping a host stops it as in a crash"]
 pub struct Shards<S: StateMachine> {
-    host: shards::Shards<S, Threads>,
+    host: Arc<WaitOnDrop<shards::Shards<S, Threads>>>,
     router: Router<S>,
 }
 
 /// A [client](shards::ShardsClient) of [`Shards`]. It has all methods of a [`Router`], and a thread for each
 /// shard.
 pub struct ShardsClient<S: StateMachine> {
-    client: shards::ShardsClient<S, Threads>,
+    client: Arc<WaitOnDrop<shards::ShardsClient<S, Threads>>>,
     router: Router<S>,
 }
 
@@ -86,7 +88,8 @@ impl<S: StateMachine> Shards<S> {
     }
 
     fn new(host: shards::Shards<S, Threads>) -> Self {
-        Self { router: Router((*host).clone()), host }
+        let router = Router((*host).clone());
+        Self { host: Arc::new(WaitOnDrop::new(host, |host| finish_releases(&host))), router }
     }
 }
 
@@ -97,7 +100,8 @@ impl<S: StateMachine> ShardsClient<S> {
     }
 
     fn new(client: shards::ShardsClient<S, Threads>) -> Self {
-        Self { router: Router((*client).clone()), client }
+        let router = Router((*client).clone());
+        Self { client: Arc::new(WaitOnDrop::new(client, |client| finish_releases(&client))), router }
     }
 }
 
@@ -126,6 +130,13 @@ impl<S: StateMachine> Router<S> {
     }
 }
 
+/// The shards release their locks at the same time, so these waits overlap.
+fn finish_releases<S: StateMachine>(router: &shards::Router<S, Threads>) {
+    for shard in router.shards() {
+        block_on(shard.finish_releases());
+    }
+}
+
 impl<S: StateMachine> Start<shards::Shards<S, Threads>> for Threads {
     type Output = Result<Shards<S>, Error>;
 
@@ -144,7 +155,7 @@ impl<S: StateMachine> Deref for Shards<S> {
 
 impl<S: StateMachine> Clone for Shards<S> {
     fn clone(&self) -> Self {
-        Self::new(self.host.clone())
+        Self { host: Arc::clone(&self.host), router: Router(self.router.0.clone()) }
     }
 }
 
@@ -172,7 +183,7 @@ impl<S: StateMachine> Deref for ShardsClient<S> {
 
 impl<S: StateMachine> Clone for ShardsClient<S> {
     fn clone(&self) -> Self {
-        Self::new(self.client.clone())
+        Self { client: Arc::clone(&self.client), router: Router(self.router.0.clone()) }
     }
 }
 

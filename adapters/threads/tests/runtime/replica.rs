@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 use std::time::Duration;
 
+use pollster::block_on;
 use quorate::{EntryMeta, State};
 use quorate_threads::sagas::{Queue, Saga, Task};
 use quorate_threads::tls::Authority;
@@ -136,6 +137,61 @@ fn shutdown_releases_the_lock_of_a_dropped_guard() {
         drop(locks.try_lock("printer").expect("it runs").expect("the last run has released it"));
         locks.shutdown().expect("it ran");
     }
+}
+
+#[test]
+fn job_that_ends_normally_frees_its_lock() {
+    fn client(node: &Replica<Locks>) -> Client<Locks> {
+        let address = node.node().address().expect("it listens").to_string();
+        Client::of([address]).timeout(TIMEOUT).connect().expect("it serves")
+    }
+    let jobs: [fn(Replica<Locks>); 5] = [
+        |node| {
+            drop(node.lock("job").expect("it is free"));
+            // Unlike the replica, its node does not wait for releases.
+            node.node().shutdown();
+        },
+        |node| drop(client(&node).lock("job").expect("it is free")),
+        |node| drop(block_on(node.handle().lock("job")).expect("it is free")),
+        |node| drop(block_on(client(&node).handle().lock("job")).expect("it is free")),
+        |node| {
+            let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+            runtime.block_on(async { drop(node.lock("job").expect("it is free")) });
+        },
+    ];
+
+    for (number, job) in jobs.into_iter().enumerate() {
+        let root = TempDir::new().expect("a directory");
+        let start = || {
+            let builder = Replica::<Locks>::at("127.0.0.1:0", root.path()).alone().serve_clients();
+            builder.timeout(TIMEOUT).start().expect("it starts")
+        };
+
+        // The node stops as in a crash when the job drops it.
+        let replica = start();
+        let node = replica.node().clone();
+        job(replica);
+        node.stopped();
+
+        assert!(start().try_lock("job").expect("it runs").is_some(), "job {number}");
+    }
+}
+
+#[test]
+fn guard_that_is_dropped_on_the_thread_of_its_node_does_not_deadlock() {
+    let root = TempDir::new().expect("a directory");
+    let locks = Replica::<Locks>::at("127.0.0.1:0", root.path()).alone().timeout(TIMEOUT).start();
+    let locks = locks.expect("it starts");
+    let guard = locks.lock("job").expect("it is free");
+
+    let node = locks.node().clone();
+    let (sender, result) = std::sync::mpsc::channel();
+    std::thread::spawn(move || sender.send(node.inspect(|_| drop(guard)).is_ok()));
+    assert_eq!(result.recv_timeout(TIMEOUT), Ok(true));
+
+    // This guard outlives its node.
+    let _next = locks.lock("job").expect("it was released");
+    locks.shutdown().expect("it ran");
 }
 
 #[test]

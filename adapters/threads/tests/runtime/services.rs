@@ -81,6 +81,19 @@ fn register_without_its_directory_stops_and_the_others_serve() -> Outcome {
 }
 
 #[test]
+fn lock_of_a_register_is_free_once_its_guard_is_dropped() -> Outcome {
+    let hosts = Hosts::new(3);
+    let start = |at| hosts.node(at, Registers::<u8>::at).start();
+    let [holder, next, _third] = [start(0)?, start(1)?, start(2)?];
+    next.update(0, |_| Some(1))?;
+
+    drop(holder.lock(0, 10 * LIMIT)?);
+    drop(holder);
+    assert!(next.lock_within(0, LIMIT, LIMIT)?.is_some());
+    Ok(())
+}
+
+#[test]
 fn mutex_passes_on_after_a_wait_that_was_given_up() -> Outcome {
     let hosts = Hosts::new(2);
     let [one, other] = [hosts.node(0, Mutex::at).start()?, hosts.node(1, Mutex::at).start()?];

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::select;
-use quorate_tokio::{ErrorKind, Locks};
+use quorate_tokio::{ErrorKind, Locks, Mutex};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -174,4 +174,24 @@ async fn singleton_releases_its_lock_and_a_failed_release_keeps_its_result() {
         2
     };
     assert_eq!(within(nodes[0].singleton("task", lose_majority)).await, Ok(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn mutex_passes_on_when_its_holder_ends_right_after_the_release() {
+    let hosts = Hosts::new();
+    let start = async |at: usize| {
+        let listener = hosts.listeners[at].try_clone().expect("a socket");
+        let builder = Mutex::at(&hosts.addresses[at], hosts.directory(at)).listener(listener);
+        builder.cluster(&hosts.addresses[..2]).start().await.expect("it starts")
+    };
+    let [holder, next] = [start(0).await, start(1).await];
+
+    let guard = within(holder.lock()).await.expect("it is free");
+    let waiter = tokio::spawn(next.lock());
+    sleep(Duration::from_secs(1)).await;
+
+    // The node stops as in a crash once the guard is gone too.
+    drop(holder);
+    guard.release().await;
+    drop(within(waiter).await.expect("no panic").expect("it is next"));
 }

@@ -40,7 +40,8 @@ pub struct Mutex<R: Runtime> {
 }
 
 /// The right to use the resource, until the guard is dropped. The guard has no lease and no fencing token.
-/// Drop the guard before its node is restarted.
+/// Drop the guard before its node is restarted. The drop only starts the release, so await
+/// [`release`](Self::release) or the node's `shutdown` before the program ends.
 #[derive(Debug)]
 #[must_use = "dropping the guard releases the resource"]
 pub struct MutexGuard<R: Runtime> {
@@ -145,6 +146,22 @@ impl<R: Runtime> Mutex<R> {
         guard.is_granted = true;
         guard.mutex.guards.fetch_add(1, Ordering::SeqCst);
         Ok(guard)
+    }
+}
+
+impl<R: Runtime> MutexGuard<R> {
+    /// Releases the resource, and waits until this node has sent its agreement to the nodes that wait. The
+    /// release continues if the future is dropped.
+    pub fn release(self) -> BoxFuture<'static, ()> {
+        let node = self.mutex.node.clone();
+        drop(self);
+
+        Box::pin(async move {
+            // A node sends its messages at the end of a turn. So the second answer follows the agreement.
+            for _ in 0..2 {
+                let _ = node.port().inspect(|_| ()).await;
+            }
+        })
     }
 }
 
