@@ -1,4 +1,4 @@
-//! A blocking client. It must not be used inside an async runtime.
+//! A blocking client. Its methods must not be called inside an async runtime.
 //!
 //! ```no_run
 //! # fn report(_token: u64) {}
@@ -15,15 +15,33 @@
 //! ```
 
 use crate::{Error, Participant, Request};
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::oneshot;
 
 /// A client of the lock service. A background thread renews the leases of its locks.
 #[derive(Clone, Debug)]
 pub struct Client {
     runtime: Arc<Runtime>,
     client: crate::Client,
+}
+
+/// A runtime on a thread of its own. Unlike a runtime of tokio, this value may be dropped in async code.
+#[derive(Debug)]
+struct Runtime {
+    handle: Handle,
+    _stop_on_drop: oneshot::Sender<()>,
+}
+
+impl Runtime {
+    fn start() -> Self {
+        let runtime = Builder::new_current_thread().enable_all().build().expect("a new runtime");
+        let handle = runtime.handle().clone();
+        let (_stop_on_drop, dropped) = oneshot::channel();
+        std::thread::spawn(move || runtime.block_on(dropped));
+        Self { handle, _stop_on_drop }
+    }
 }
 
 impl Client {
@@ -35,9 +53,8 @@ impl Client {
     /// # Panics
     /// The system refuses a new thread.
     pub fn connect<A: AsRef<str>>(nodes: impl IntoIterator<Item = A>) -> Result<Self, Error> {
-        let runtime =
-            Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("a new thread");
-        let client = runtime.block_on(crate::Client::connect(nodes))?;
+        let runtime = Runtime::start();
+        let client = runtime.handle.block_on(crate::Client::connect(nodes))?;
         Ok(Self { runtime: Arc::new(runtime), client })
     }
 
@@ -52,18 +69,18 @@ impl Client {
     /// # Errors
     /// Another client held the lock for the whole [wait](Request::wait), or no node answered for 5 to 60 s.
     pub fn lock(&self, request: impl Into<Request>) -> Result<Lock, Error> {
-        let lock = self.runtime.block_on(self.client.lock(request))?;
+        let lock = self.runtime.handle.block_on(self.client.lock(request))?;
         Ok(Lock { runtime: Arc::clone(&self.runtime), lock: Some(lock) })
     }
 
     /// Yields the holders of a lock now, and after each change: [`crate::Client::observe`].
     pub fn observe(&self, name: impl Into<String>) -> impl Iterator<Item = Result<Vec<Participant>, Error>> {
         let mut observer = self.client.observe(name);
-        std::iter::repeat_with(move || self.runtime.block_on(observer.next()))
+        std::iter::repeat_with(move || self.runtime.handle.block_on(observer.next()))
     }
 }
 
-/// A lock that this program holds. Dropping this value releases the lock.
+/// A lock that this program holds. Dropping this value releases the lock, and waits up to 2 s for that.
 #[derive(Debug)]
 pub struct Lock {
     runtime: Arc<Runtime>,
@@ -98,7 +115,7 @@ impl Lock {
     /// The lock is lost, or no node answers before the lease expires.
     pub fn set_value(&self, value: &str) -> Result<(), Error> {
         let Some(lock) = &self.lock else { return Err(Error::Expired) };
-        self.runtime.block_on(lock.set_value(value))
+        self.runtime.handle.block_on(lock.set_value(value))
     }
 
     /// Releases the lock.
@@ -107,15 +124,18 @@ impl Lock {
     /// The lock was lost before, or no node answers. Other clients then get the lock when its lease expires.
     pub fn release(mut self) -> Result<(), Error> {
         let Some(lock) = self.lock.take() else { return Ok(()) };
-        self.runtime.block_on(lock.release())
+        self.runtime.handle.block_on(lock.release())
     }
 }
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        if let Some(lock) = self.lock.take() {
-            // If no node answers, others get the lock when its lease expires.
-            let _ = self.runtime.block_on(lock.release());
-        }
+        let Some(lock) = self.lock.take() else { return };
+
+        // `block_on` would panic in async code.
+        let (sender, result) = mpsc::channel();
+        self.runtime.handle.spawn(async move { sender.send(lock.release().await).is_ok() });
+        // If no node answers, others get the lock when its lease expires.
+        let _ = result.recv();
     }
 }

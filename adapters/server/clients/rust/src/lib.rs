@@ -151,8 +151,8 @@ impl Client {
     }
 }
 
-/// A lock that this program holds. Dropping this value releases the lock in the background, provided that the
-/// runtime is still running.
+/// A lock that this program holds. Dropping this value only starts the release, so await
+/// [`release`](Self::release) or [`Client::released`] before the program ends.
 #[derive(Debug)]
 pub struct Lock {
     session: Session,

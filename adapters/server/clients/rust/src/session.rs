@@ -435,6 +435,19 @@ mod tests {
         open(vec![first, second], Duration::from_secs(60)).await;
     }
 
+    #[tokio::test(flavor = "multi_thread")]
+    async fn blocking_lock_can_be_dropped_in_async_code() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("an address").to_string();
+        let node = tokio::spawn(serve(listener, "LOCK.CLOSE", Duration::ZERO, "+OK\r\n"));
+        let lock = tokio::task::spawn_blocking(|| {
+            crate::blocking::Client::connect([address])?.lock(Request::exclusive("x").wait(Duration::ZERO))
+        });
+
+        drop(lock.await.expect("no panic").expect("it is free"));
+        node.await.expect("it has received the release");
+    }
+
     #[tokio::test(start_paused = true)]
     async fn session_is_closed_at_another_node_if_one_hangs() {
         let (hanging, first) = listen().await;
