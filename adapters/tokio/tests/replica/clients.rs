@@ -9,9 +9,10 @@ use quorate_tokio::tls::Authority;
 use quorate_tokio::{Client, ErrorKind, Query, Replica, StateError, StateMachine};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
 
 use crate::durable::Sum;
-use crate::nodes::{Hosts, List, TIMEOUT, kill, numbers, ready, within};
+use crate::nodes::{Hosts, List, TIMEOUT, init_first, kill, numbers, ready, within};
 
 /// Repeats the numbers of a list this many times.
 #[derive(Serialize, Deserialize)]
@@ -232,6 +233,51 @@ async fn watch_has_the_events_of_commands_and_timers_and_continues_at_another_no
         client.command((key.into(), 20)).await.expect("a majority runs");
     }
     assert_eq!([next().await, next().await], ["jobs/2 set", "jobs/2 rung"].map(|it| Ok(it.into())));
+}
+
+/// Other keys change under a watch at the node `watched`. Then each of `count` nodes is restarted in turn.
+async fn quiet_watch_survives(count: usize, watched: usize, stop: impl AsyncFn(Replica<Alarms>)) {
+    let hosts = Hosts::new();
+    let addresses = &hosts.addresses[..count];
+    let settings = |at| hosts.unlisted::<Alarms>(at).cluster(addresses).serve_clients().snapshot_entries(4);
+    let mut nodes = Vec::new();
+    for at in 0..count {
+        nodes.push(init_first(at, settings(at)).start().await.expect("it starts"));
+    }
+    for node in &nodes {
+        within(node.ready()).await.expect("it runs");
+    }
+
+    // On a connection of this age, the first wait of the watch lasts until the restarts.
+    let client = client::<Alarms>(&addresses[watched..=watched]).await;
+    sleep(TIMEOUT).await;
+    let mut watch = client.watch::<String>("quiet", client.index().await.expect("a majority runs"));
+    let event = tokio::spawn(async move { watch.next().await });
+    sleep(Duration::from_secs(1)).await;
+    for _ in 0..20 {
+        client.command(("other".into(), 3_600_000)).await.expect("a majority runs");
+    }
+    sleep(Duration::from_secs(3)).await;
+
+    for at in 0..count {
+        stop(nodes.remove(at)).await;
+        nodes.insert(at, ready(settings(at)).await);
+        sleep(Duration::from_secs(2)).await;
+    }
+    client.command(("quiet".into(), 3_600_000)).await.expect("a majority runs");
+    assert_eq!(within(event).await.expect("no panic").map(|event| event.value).as_deref(), Ok("set"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn quiet_watch_survives_a_rolling_restart() {
+    for (count, watched) in [(1, 0), (3, 0), (3, 2)] {
+        quiet_watch_survives(count, watched, async |node| node.shutdown().await.expect("it ran")).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn quiet_watch_survives_being_moved_by_each_crash() {
+    quiet_watch_survives(3, 0, kill).await;
 }
 
 #[tokio::test]

@@ -544,6 +544,8 @@ impl Service for StateService {
     fn on_shutdown(&mut self) {
         self.phase = self.phase.max(Phase::ShuttingDown);
         self.admission.fail_queued(&StopReason::Shutdown.into());
+        // Watchers learn how far they are while their connections are still open.
+        self.history.expire(END_OF_TIME, None);
     }
 
     fn on_stop(&mut self, reason: &StopReason, is_final: bool) {

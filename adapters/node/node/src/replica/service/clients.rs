@@ -51,6 +51,7 @@ pub(super) struct Clients {
 struct Client {
     /// Each call of the client has a weak reference to this, and so notices when the client has left.
     presence: Arc<()>,
+    connected_at: Instant,
     requests: usize,
     request_bytes: usize,
     /// The [owner](owner_of) of the client's lock holders. The client's first lock call sets it.
@@ -133,7 +134,10 @@ impl StateService {
                 }
                 call.is_of_client = true;
             }
-            Call::Query(..) | Call::Index | Call::Events { .. } => {}
+            // A watch from a node that has crashed learns soon how far it is. Otherwise it could move on
+            // with its old index until each node has restarted, and has lost the events after that index.
+            Call::Events { timeout, .. } => *timeout = self.now.since(client.connected_at).min(*timeout),
+            Call::Query(..) | Call::Index => {}
         }
         self.admit_call(Ticket { client: id, number, size_bytes: message.len() }, call);
         Ok(())
@@ -186,7 +190,7 @@ impl StateService {
         let has_changes = !changes.is_empty();
         for (id, has_connected) in changes {
             if has_connected {
-                self.clients.connected.insert(id, Client::default());
+                self.clients.connected.insert(id, Client { connected_at: self.now, ..Client::default() });
                 let interface = Box::new(self.config.types.interface.clone());
                 connections.send(id, &Response::Welcome(Answer::Interface(interface)));
                 connections.send(id, &self.heartbeat());
