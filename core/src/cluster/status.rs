@@ -283,7 +283,8 @@ impl fmt::Display for Problem {
             ),
             Self::NoCluster => f.write_str(
                 "this node is empty and waits for its cluster (is the volume mounted?); only if the cluster \
-                 is new, run `quorate init --connect HOST:PORT` once, for one of its nodes",
+                 is new, run `quorate init --connect HOST:PORT` once, for one of its nodes (in Rust: \
+                 `Builder::init`)",
             ),
             Self::Unanswered => f.write_str(
                 "no member has accepted this node: check that they run the same application, and that they \

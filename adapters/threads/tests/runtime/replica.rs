@@ -106,7 +106,56 @@ fn timeout_names_a_refused_connection() {
     let node = node.timeout(Duration::from_millis(200)).start().expect("it starts");
     let mut errors = (0..300).map(|_| node.read(|_| ()).expect_err("it is alone").to_string());
     let error = errors.find(|error| error.contains("127.0.0.1:1: ")).expect("it names the peer");
-    assert!(error.contains("refused"), "{error}");
+    assert!(error.contains("refused") && error.contains("start a node there"), "{error}");
+}
+
+#[test]
+fn timeout_names_a_missing_init() {
+    let root = TempDir::new().expect("a directory");
+    let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
+    let addresses = listeners.each_ref().map(|one| one.local_addr().expect("an address").to_string());
+    let [node, _other] = [0, 1].map(|at| {
+        let builder = Replica::<Text>::at(&addresses[at], root.path().join(at.to_string()));
+        let builder = builder.cluster(&addresses).listener(listeners[at].try_clone().expect("a socket"));
+        builder.timeout(Duration::from_millis(200)).start().expect("it starts")
+    });
+
+    let mut errors = (0..300).map(|_| node.read(|_| ()).expect_err("it has no cluster").to_string());
+    let error = errors.find(|error| error.contains("`quorate init")).expect("it names the command");
+    assert!(error.contains("`Builder::init`"), "{error}");
+}
+
+#[test]
+fn wrong_address_of_a_node_is_refused_with_advice() {
+    let root = TempDir::new().expect("a directory");
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let taken = listener.local_addr().expect("an address").to_string();
+
+    for (address, advice) in [
+        (&*taken, "stop the process that has this port"),
+        ("192.0.2.1:7501", "an address of this host"),
+        ("no such host:7501", "an address of this host"),
+    ] {
+        let error = Replica::<Text>::at(address, root.path()).start().expect_err("it cannot listen");
+        assert!(error.to_string().contains(advice), "{error}");
+    }
+}
+
+#[test]
+fn client_with_a_wrong_address_gets_advice() {
+    let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let silent_address = silent.local_addr().expect("an address").to_string();
+
+    for (address, advice) in [
+        ("127.0.0.1:1", "start a node there"),
+        ("http://127.0.0.1:1", "write it as HOST:PORT"),
+        ("no such host:7501", "correct the host name"),
+        (&*silent_address, "check its address"),
+    ] {
+        let connect = || Client::<Text>::of([address]).timeout(Duration::from_millis(200)).connect();
+        let has_advice = (0..100).any(|_| connect().is_err_and(|error| error.to_string().contains(advice)));
+        assert!(has_advice, "{:?}", connect());
+    }
 }
 
 #[test]

@@ -278,7 +278,7 @@ impl Network {
 
         // `try_next` pops from the end.
         addresses.reverse();
-        self.try_next(id, addresses, &error.into());
+        self.try_next(id, addresses, &ConnectionError::Unresolved(error));
     }
 
     /// Dials the last of the `untried` addresses. If there is none, the attempt fails with `error`.

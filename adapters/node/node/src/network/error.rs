@@ -64,6 +64,8 @@ pub(crate) enum ConnectionError {
     BadLength(usize),
     /// A frame or its message cannot be decoded.
     Malformed(Malformed),
+    /// The host name has no address.
+    Unresolved(io::Error),
     /// The connection failed.
     Io(io::Error),
 }
@@ -104,7 +106,7 @@ impl ConnectionError {
             Self::Displaced | Self::Crowded => metrics.refused_busy.add(1),
             Self::BadLength(_) => metrics.malformed_length.add(1),
             Self::Malformed(malformed) => metrics.count_malformed(*malformed),
-            Self::TimedOut | Self::Replaced | Self::Unasked | Self::Io(_) => {}
+            Self::TimedOut | Self::Replaced | Self::Unasked | Self::Unresolved(_) | Self::Io(_) => {}
         }
     }
 }
@@ -178,13 +180,17 @@ impl fmt::Display for ConnectionError {
                 "too many connections do not finish their handshake, and this one was evicted: keep \
                  other programs from the port for peers",
             ),
-            Self::TimedOut => f.write_str("peer did not answer in time"),
+            Self::TimedOut => f.write_str("peer did not answer in time: check its address, and the network"),
             Self::Replaced => f.write_str("a newer connection has taken its place"),
             Self::Unasked => f.write_str("the peer sent data after the handshake"),
             Self::BadLength(length) => write!(f, "the peer announced a frame of {length} bytes"),
             Self::Malformed(malformed) => write!(f, "malformed frame: {malformed}"),
+            Self::Unresolved(error) => write!(f, "{error}: correct the host name, or check the DNS"),
             Self::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 f.write_str("the peer closed the connection")
+            }
+            Self::Io(error) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                write!(f, "{error}: start a node there, or correct the address")
             }
             Self::Io(error) => write!(f, "{error}"),
         }

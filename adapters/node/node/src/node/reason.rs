@@ -118,10 +118,15 @@ pub enum StartError {
 }
 
 fn listen_advice(error: &io::Error) -> &'static str {
-    if error.kind() == io::ErrorKind::AddrInUse {
-        "; stop the process that has this port, or choose another"
-    } else {
-        ""
+    const LOCAL_ADDRESS: &str = "; correct the address, or set `listen` to an address of this host";
+
+    match error.kind() {
+        io::ErrorKind::AddrInUse => "; stop the process that has this port, or choose another",
+        io::ErrorKind::PermissionDenied => "; choose a port from 1024 on",
+        io::ErrorKind::AddrNotAvailable => LOCAL_ADDRESS,
+        // A failed look-up has no stable kind, and no code of the operating system.
+        _ if error.raw_os_error().is_none() => LOCAL_ADDRESS,
+        _ => "",
     }
 }
 

@@ -185,8 +185,8 @@ impl Remote {
             matches!(error, ConnectionError::Io(cause) if cause.kind() == io::ErrorKind::UnexpectedEof);
         if is_cut_off && !was_accepted {
             self.note_error(
-                &"the node has closed the connection: use `tls` on both, or on neither; behind a load \
-                  balancer, check that a node runs",
+                &"the node has closed the connection: use `tls` on both, or on neither; otherwise check that \
+                  the address leads to a node that runs",
             );
         } else {
             self.note_error(error);
@@ -356,7 +356,7 @@ impl Drivable for Remote {
                     self.connect(address);
                 }
             }
-            Err(error) => self.on_error(&error.into()),
+            Err(error) => self.on_error(&ConnectionError::Unresolved(error)),
         }
     }
 

@@ -81,7 +81,8 @@ impl Settings {
 
 pub(crate) fn check_address(address: &str) -> Result<(), Error> {
     let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    if !has_port {
+    let is_url = address.contains("://");
+    if !has_port || is_url {
         return Err(Error::setup(format!("'{address}' is not an address: write it as HOST:PORT")));
     }
     Ok(())

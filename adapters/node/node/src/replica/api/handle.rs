@@ -153,7 +153,8 @@ impl<S: StateMachine> ReplicaHandle<S> {
     }
 
     /// Waits without a limit until this node has joined, has caught up, and reaches a majority. Meanwhile
-    /// [`status`](Self::status) and the log say what it waits for.
+    /// [`status`](Self::status) and the log say what it waits for. **A new cluster waits until one of its
+    /// nodes gets [`init`](crate::start::Builder::init)**, or `quorate init`.
     ///
     /// # Errors
     /// The node has stopped.
