@@ -233,6 +233,16 @@ impl<S: StateMachine> ReplicaHandle<S> {
         block_on(self.handle.backup(file, key))
     }
 
+    /// Makes the error of a call name the feature.
+    #[cfg(not(feature = "backup"))]
+    #[doc(hidden)]
+    pub fn backup(&self, _: impl Into<PathBuf>, _: Option<&[u8; 32]>) -> Result<u64, Error>
+    where
+        Self: quorate_node::disabled::Backup,
+    {
+        unreachable!("no type implements the trait")
+    }
+
     /// The asynchronous handle. Its requests return futures, so that one thread can have many in flight. It
     /// also has the metrics.
     #[must_use]

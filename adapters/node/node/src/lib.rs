@@ -24,6 +24,8 @@
 pub mod admin;
 pub mod backup;
 mod bare;
+#[doc(hidden)]
+pub mod disabled;
 mod error;
 mod event_loop;
 #[cfg(feature = "http")]
