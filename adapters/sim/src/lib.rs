@@ -3,14 +3,16 @@
 //! **To test an application**, call [`check`] in a test, and [`fuzz`] in a target of cargo-fuzz:
 //!
 //! ```
+//! use quorate_sim::{EntryMeta, State};
+//!
 //! #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 //! struct Greatest(u32);
 //!
-//! impl quorate::State for Greatest {
+//! impl State for Greatest {
 //!     type Command = u32;
 //!     type Reply = u32;
 //!
-//!     fn apply(&mut self, _: quorate::EntryMeta, number: &u32) -> u32 {
+//!     fn apply(&mut self, _: EntryMeta, number: &u32) -> u32 {
 //!         self.0 = self.0.max(*number);
 //!         self.0
 //!     }
@@ -55,6 +57,15 @@ mod checks;
 mod trace;
 #[cfg(feature = "world")]
 mod world;
+
+#[cfg(not(target_family = "wasm"))]
+#[doc(no_inline)]
+pub use arbitrary;
+#[cfg(all(feature = "simulator", not(target_family = "wasm")))]
+#[doc(no_inline)]
+pub use quickcheck::{Arbitrary, Gen};
+#[doc(no_inline)]
+pub use quorate::{EntryMeta, State};
 
 pub use base::invariant::{BrokenInvariant, Check, ensure};
 #[cfg(feature = "simulator")]

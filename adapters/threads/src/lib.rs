@@ -4,8 +4,7 @@
 //! finds its cluster, and recovers from its peers after losing its disk.
 //!
 //! ```
-//! use quorate::{EntryMeta, State};
-//! use quorate_threads::Replica;
+//! use quorate_threads::{EntryMeta, Replica, State};
 //!
 //! #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 //! struct Counter(u64);
@@ -60,19 +59,15 @@ pub mod transactions;
 mod wait_on_drop;
 
 pub use client::{Client, ClientHandle, LockGuard};
-pub use quorate_node::MemoryDisk;
-pub use quorate_node::admin::{Health, Verdict};
+#[doc(no_inline)]
+pub use quorate;
 #[cfg(feature = "backup")]
 pub use quorate_node::backup;
+pub use quorate_node::prelude::*;
 #[cfg(feature = "redb")]
 pub use quorate_node::replica::redb;
-pub use quorate_node::replica::{
-    Change, EncodingCheck, Error, ErrorKind, Json, Locks, Query, Refusal, ReplicaBuilder, SnapshotCost,
-    StateError, StateMachine, StateWriter, Status, Watched,
-};
 #[cfg(feature = "tls")]
 pub use quorate_node::tls;
-pub use quorate_node::transactions::{Resource, ResourceError};
 #[doc(inline)]
 pub use replica::{Replica, ReplicaHandle};
 pub use runtime::Threads;
@@ -84,8 +79,3 @@ pub use services::{Fleet, Mutex, Quota, Registers, SharedCounter};
 pub use shards::{Shards, ShardsClient};
 #[doc(inline)]
 pub use transactions::Transactions;
-
-/// The storage of a node's log: files, or one of your own. Tests can use a [`MemoryDisk`].
-pub mod storage {
-    pub use quorate_node::{Contents, DiskStorage, SnapshotReader, SnapshotWriter, Storage, StorageError};
-}

@@ -20,7 +20,7 @@ use crate::runtime::Starting;
 use crate::wait_on_drop::WaitOnDrop;
 use crate::{ClientHandle, Threads, Verdict};
 
-/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it. It stores
+/// One node of a replicated [`State`](crate::State) or [`StateMachine`], with locks beside it. It stores
 /// its data, finds or joins its cluster, and heals after the loss of its disk. [The front page](crate) has an
 /// example.
 ///

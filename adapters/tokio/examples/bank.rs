@@ -3,9 +3,8 @@
 //! No command is atomic across shards. So a saga withdraws, then deposits, and refunds if the deposit is
 //! refused. Between the steps, the money is in neither account.
 
-use quorate::{EntryMeta, State, Timestamp};
 use quorate_tokio::sagas::{Failure, Queue, Saga, Task};
-use quorate_tokio::{Error, Query, Sagas, Shards, StateError};
+use quorate_tokio::{EntryMeta, Error, Query, Sagas, Shards, State, StateError, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -3,8 +3,7 @@
 //! It adds a status page, a lock, and a defect: seat 0 panics. The variable `TLS` names a directory with
 //! certificates, and `RELEASE=1` runs the first version. None of its code is for administration.
 
-use quorate::{EntryMeta, State, Timestamp};
-use quorate_tokio::{Client, Error, Query, Replica, StateError};
+use quorate_tokio::{Client, EntryMeta, Error, Query, Replica, State, StateError, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

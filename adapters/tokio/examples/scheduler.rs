@@ -11,9 +11,8 @@
 use axum::extract::{Json, Path, State};
 use axum::routing::{get, post};
 use axum::{Router, http::StatusCode, response::IntoResponse, response::Response};
-use quorate::{CommandIndex, EntryMeta, Timestamp};
 use quorate_tokio::redb::{Redb, RedbState, Result, Table, Transaction, View};
-use quorate_tokio::{Error, ErrorKind, LockGuard, Replica, StateError};
+use quorate_tokio::{CommandIndex, EntryMeta, Error, ErrorKind, LockGuard, Replica, StateError, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -4,9 +4,9 @@
 //! prints warnings. A host has its status page 99 ports above its own.
 
 use futures_util::future::try_join_all;
-use quorate::{EntryMeta, Event, State, Timestamp};
 use quorate_tokio::{
-    Client, ClientHandle, Error, ErrorKind, Query, Replica, Shards, ShardsClient, StateError,
+    Client, ClientHandle, EntryMeta, Error, ErrorKind, Event, Query, Replica, Shards, ShardsClient, State,
+    StateError, Timestamp,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;

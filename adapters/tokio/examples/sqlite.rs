@@ -20,8 +20,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
-use quorate::{CommandIndex, EntryMeta};
-use quorate_tokio::{Replica, StateError, StateMachine, StateWriter};
+use quorate_tokio::{CommandIndex, EntryMeta, Replica, StateError, StateMachine, StateWriter};
 use rusqlite::{Connection, ErrorCode};
 use sandbox::{Effect, Limit, Sandbox};
 use tokio::io::{AsyncBufReadExt, BufReader};

@@ -1,7 +1,8 @@
 //! The nodes and the client of `docs/library/tutorial.md`.
 
-use quorate::{EntryMeta, State, Timestamp};
-use quorate_tokio::{Client, Error, Query, Replica, ReplicaBuilder, StateError, Tokio};
+use quorate_tokio::{
+    Client, EntryMeta, Error, Query, Replica, ReplicaBuilder, State, StateError, Timestamp, Tokio,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -4,8 +4,7 @@
 //! finds its cluster, and recovers from its peers after losing its disk.
 //!
 //! ```
-//! use quorate::{EntryMeta, State};
-//! use quorate_tokio::Replica;
+//! use quorate_tokio::{EntryMeta, Replica, State};
 //!
 //! #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 //! struct Counter(u64);
@@ -63,30 +62,21 @@ pub mod replica;
 mod runtime;
 mod wall_clock;
 
-pub use quorate_node::MemoryDisk;
-pub use quorate_node::admin::{Health, Verdict};
+#[doc(no_inline)]
+pub use quorate;
 #[cfg(feature = "backup")]
 pub use quorate_node::backup;
+pub use quorate_node::prelude::*;
 #[cfg(feature = "redb")]
 pub use quorate_node::replica::redb;
-pub use quorate_node::replica::{
-    Change, ClientHandle, CommandRef, EncodingCheck, Error, ErrorKind, Json, LockGuard, Locks, Query,
-    Refusal, ReplicaBuilder, ReplicaHandle, SnapshotCost, StateError, StateMachine, StateWriter, Status,
-    Watch, Watched,
-};
+pub use quorate_node::replica::{ClientHandle, LockGuard, ReplicaHandle, Watch};
 pub use quorate_node::services::{self, sagas};
 pub use quorate_node::shards;
 #[cfg(feature = "tls")]
 pub use quorate_node::tls;
-pub use quorate_node::transactions::{Resource, ResourceError};
 #[doc(inline)]
 pub use replica::{Client, Replica};
 pub use runtime::Tokio;
-
-/// The storage of a node's log: files, or one of your own. Tests can use a [`MemoryDisk`].
-pub mod storage {
-    pub use quorate_node::{Contents, DiskStorage, SnapshotReader, SnapshotWriter, Storage, StorageError};
-}
 
 /// The settings of [`Transactions`], and the test for a [`Resource`].
 pub mod transactions {

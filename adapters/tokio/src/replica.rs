@@ -12,7 +12,7 @@ use quorate_node::{Handle, Start};
 
 use crate::{ClientHandle, Error, ReplicaBuilder, ReplicaHandle, StateMachine, Tokio};
 
-/// One node of a replicated [`State`](quorate::State) or [`StateMachine`], with locks beside it. It stores
+/// One node of a replicated [`State`](crate::State) or [`StateMachine`], with locks beside it. It stores
 /// its data, finds or joins its cluster, and heals after the loss of its disk. [The front page](crate) has an
 /// example.
 ///

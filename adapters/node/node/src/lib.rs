@@ -34,6 +34,7 @@ mod limits;
 mod monitoring;
 mod network;
 mod node;
+pub mod prelude;
 #[cfg(feature = "prometheus")]
 pub mod prometheus;
 pub mod replica;

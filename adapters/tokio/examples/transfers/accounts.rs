@@ -2,9 +2,8 @@
 
 use std::sync::Mutex;
 
-use quorate::TxId;
 use quorate_tokio::postgres::{Client, Statements};
-use quorate_tokio::{Refusal, Resource, ResourceError};
+use quorate_tokio::{Refusal, Resource, ResourceError, TxId};
 
 /// An account, and the amount to add to it.
 #[derive(serde::Serialize, serde::Deserialize)]

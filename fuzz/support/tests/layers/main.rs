@@ -49,7 +49,7 @@ fn node_has_layers() {
             "replica",
             "services transactions",
             "shards",
-            "disabled",
+            "disabled prelude",
         ],
     );
 }
