@@ -60,14 +60,14 @@ async fn main() -> Result<(), ResourceError> {
         let node = if nodes.is_empty() { node.init()? } else { node };
         nodes.push(node.cluster(addresses).start().await?);
     }
-    try_join_all(nodes.iter().map(Node::ready)).await?;
+    try_join_all(nodes.iter().map(|node| node.ready())).await?;
 
     let began = Instant::now();
     let end = began + Duration::from_secs(seconds.parse()?);
     let callers = nodes.iter().cycle().zip((0..rows.parse()?).cycle()).take(callers.parse()?);
     let results = join_all(callers.map(|(node, row)| transfer(node, addresses, row, end))).await.concat();
     let elapsed = began.elapsed();
-    try_join_all(nodes.iter().map(Node::shutdown)).await?;
+    try_join_all(nodes.iter().map(|node| node.shutdown())).await?;
 
     let mut latencies = Vec::from_iter(results.iter().flatten().copied());
     latencies.sort();

@@ -53,6 +53,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod cluster;
+mod engines;
 #[cfg(any(doc, doctest))]
 pub mod guide;
 pub mod node;
@@ -61,7 +62,9 @@ pub mod postgres;
 pub mod replica;
 mod runtime;
 mod wall_clock;
+mod wrapper;
 
+pub use engines::{Fleet, Mutex, Quota, Registers, Sagas, Shards, ShardsClient, SharedCounter, Transactions};
 #[doc(no_inline)]
 pub use quorate;
 #[cfg(feature = "backup")]
@@ -85,36 +88,6 @@ pub mod transactions {
     /// The settings of a node of [`Transactions`](crate::Transactions).
     pub type Builder<T> = quorate_node::transactions::Builder<T, crate::Tokio>;
 }
-
-/// One of several nodes that change their [`Resource`]s together or not at all. Create it with `at`.
-/// [`quorate_node::transactions::Transactions`] has its requests.
-pub type Transactions<T> = quorate_node::transactions::Transactions<T, Tokio>;
-
-/// One of the hosts that run the shards of a state. Create it with `at`. [`shards::Shards`] has its
-/// requests.
-pub type Shards<S> = shards::Shards<S, Tokio>;
-
-/// A client of [`Shards`]. Create it with `of`. [`shards::Router`] has its requests.
-pub type ShardsClient<S> = shards::ShardsClient<S, Tokio>;
-
-/// One node of a cluster that runs sagas and their workers. See [`sagas::Sagas`].
-pub type Sagas = sagas::Sagas<Tokio>;
-
-/// One node of small linearizable values and their locks, without a leader. See [`services::Registers`].
-pub type Registers<V> = services::Registers<V, Tokio>;
-
-/// One of the nodes that take turns with a resource, without a server. See [`services::Mutex`].
-pub type Mutex = services::Mutex<Tokio>;
-
-/// One member of a fleet, which tracks the other running members. See [`services::Fleet`].
-pub type Fleet = services::Fleet<Tokio>;
-
-/// One node of a counter that needs no agreement. See [`services::SharedCounter`].
-pub type SharedCounter = services::SharedCounter<Tokio>;
-
-/// One of the nodes that share a quota. Each node spends its own part without asking the others. See
-/// [`services::Quota`].
-pub type Quota = services::Quota<Tokio>;
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/protocols/reference/paxos.md")]

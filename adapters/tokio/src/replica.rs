@@ -1,39 +1,45 @@
 //! Replicas and their clients, with the types that programs rarely name.
 
-use std::fmt;
-use std::ops::Deref;
 use std::path::PathBuf;
 
 use futures_util::future::BoxFuture;
+use quorate_node::Handle;
 use quorate_node::replica::{self, StateService};
 pub use quorate_node::replica::{ClientBuilder, DamagedState, Member, Updates};
 pub use quorate_node::start::Builder;
-use quorate_node::{Handle, Start};
 
+use crate::wrapper::wrapper;
 use crate::{ClientHandle, Error, ReplicaBuilder, ReplicaHandle, StateMachine, Tokio};
 
-/// One node of a replicated [`State`](crate::State) or [`StateMachine`], with locks beside it. It stores
-/// its data, finds or joins its cluster, and heals after the loss of its disk. [The front page](crate) has an
-/// example.
-///
-/// Start a replica with [`at`](Self::at), change its state with [`command`](Self::command), and look at the
-/// state with [`read`](Self::read). Further reads and the members come from [`ReplicaHandle`]. Idempotency
-/// keys, locks and watches come from [`ClientHandle`].
-///
-/// Clones refer to the same node, which stops as in a crash when the last one is dropped.
-#[must_use = "dropping a replica stops it as in a crash"]
-pub struct Replica<S: StateMachine>(replica::Replica<S, Tokio>);
+wrapper! {
+    /// One node of a replicated [`State`](crate::State) or [`StateMachine`], with locks beside it. It stores
+    /// its data, finds or joins its cluster, and heals after the loss of its disk. [The front page](crate)
+    /// has an example.
+    ///
+    /// Start a replica with [`at`](Self::at), change its state with [`command`](Self::command), and look at
+    /// the state with [`read`](Self::read). Further reads and the members come from [`ReplicaHandle`].
+    /// Idempotency keys, locks and watches come from [`ClientHandle`].
+    ///
+    /// Clones refer to the same node, which stops as in a crash when the last one is dropped.
+    #[must_use = "dropping a replica stops it as in a crash"]
+    pub struct Replica<S: StateMachine>(replica::Replica<S, Tokio>);
+    type Target = ReplicaHandle<S>;
+}
 
-/// A client of the cluster that replicates `S`. The client is not a member and stores nothing. It discovers
-/// the members, and switches to another member when its current node fails.
-///
-/// Each request is repeated on other nodes until the [timeout](ClientBuilder::timeout), and a command still
-/// takes effect only once. Clones share one connection, which ends with the last clone, guard and watch.
-///
-/// The client stays with the first cluster that serves it, and never sends requests to an unrelated cluster.
-/// If its cluster is restored from a backup or recovered, the client continues with the new cluster, and
-/// reports [`Restored`](crate::ErrorKind::Restored) once.
-pub struct Client<S: StateMachine>(replica::Client<S, Tokio>);
+wrapper! {
+    /// A client of the cluster that replicates `S`. The client is not a member and stores nothing. It
+    /// discovers the members, and switches to another member when its current node fails.
+    ///
+    /// Each request is repeated on other nodes until the [timeout](ClientBuilder::timeout), and a command
+    /// still takes effect only once. Clones share one connection, which ends with the last clone, guard and
+    /// watch.
+    ///
+    /// The client stays with the first cluster that serves it, and never sends requests to an unrelated
+    /// cluster. If its cluster is restored from a backup or recovered, the client continues with the new
+    /// cluster, and reports [`Restored`](crate::ErrorKind::Restored) once.
+    pub struct Client<S: StateMachine>(replica::Client<S, Tokio>);
+    type Target = ClientHandle<S>;
+}
 
 impl<S: StateMachine> Replica<S> {
     /// Executes a command on all nodes, exactly once, and returns its reply. The command is durable on a
@@ -103,61 +109,5 @@ impl<S: StateMachine> Client<S> {
     #[must_use]
     pub const fn connection(&self) -> &replica::Client<S, Tokio> {
         &self.0
-    }
-}
-
-impl<S: StateMachine> Start<replica::Replica<S, Tokio>> for Tokio {
-    type Output = BoxFuture<'static, Result<Replica<S>, Error>>;
-
-    fn start(launch: BoxFuture<'static, Result<replica::Replica<S, Tokio>, Error>>) -> Self::Output {
-        Box::pin(async { launch.await.map(Replica) })
-    }
-}
-
-impl<S: StateMachine> Start<replica::Client<S, Tokio>> for Tokio {
-    type Output = BoxFuture<'static, Result<Client<S>, Error>>;
-
-    fn start(launch: BoxFuture<'static, Result<replica::Client<S, Tokio>, Error>>) -> Self::Output {
-        Box::pin(async { launch.await.map(Client) })
-    }
-}
-
-impl<S: StateMachine> Deref for Replica<S> {
-    type Target = ReplicaHandle<S>;
-
-    fn deref(&self) -> &ReplicaHandle<S> {
-        &self.0
-    }
-}
-
-impl<S: StateMachine> Clone for Replica<S> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
-
-impl<S: StateMachine> fmt::Debug for Replica<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl<S: StateMachine> Deref for Client<S> {
-    type Target = ClientHandle<S>;
-
-    fn deref(&self) -> &ClientHandle<S> {
-        &self.0
-    }
-}
-
-impl<S: StateMachine> Clone for Client<S> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
-
-impl<S: StateMachine> fmt::Debug for Client<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }

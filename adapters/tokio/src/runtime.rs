@@ -14,12 +14,11 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_node::replica::{
-    ClientLaunch, Error, ReplicaLaunch, ReplicaRuntime, RunningClient, RunningReplica, StateMachine,
+    ClientLaunch, Error, ReplicaLaunch, ReplicaRuntime, RunningClient, RunningReplica,
 };
-use quorate_node::services::RegisterValue;
 use quorate_node::system::{self, Workers};
 use quorate_node::transactions::Spawn;
-use quorate_node::{Clock, Drivable, Io, Launch, Limits, Node, Runtime, Service, Start, Task};
+use quorate_node::{Clock, Drivable, Io, Launch, Limits, Node, Runtime, Service, Start, StartError, Task};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{spawn_blocking, yield_now};
@@ -82,24 +81,10 @@ impl ReplicaRuntime for Tokio {
     }
 }
 
-/// Marks the node types that `start` returns as they are, without a wrapper from this crate.
-trait Unwrapped {}
+impl<S: Service> Start<Node<S, Self>, StartError> for Tokio {
+    type Output = BoxFuture<'static, Result<Node<S, Self>, StartError>>;
 
-impl<S: Service> Unwrapped for Node<S, Tokio> {}
-impl<T> Unwrapped for crate::Transactions<T> {}
-impl<V: RegisterValue> Unwrapped for crate::Registers<V> {}
-impl<S: StateMachine> Unwrapped for crate::Shards<S> {}
-impl<S: StateMachine> Unwrapped for crate::ShardsClient<S> {}
-impl Unwrapped for crate::Sagas {}
-impl Unwrapped for crate::Mutex {}
-impl Unwrapped for crate::Fleet {}
-impl Unwrapped for crate::SharedCounter {}
-impl Unwrapped for crate::Quota {}
-
-impl<N: Unwrapped, E> Start<N, E> for Tokio {
-    type Output = BoxFuture<'static, Result<N, E>>;
-
-    fn start(launch: BoxFuture<'static, Result<N, E>>) -> Self::Output {
+    fn start(launch: Self::Output) -> Self::Output {
         launch
     }
 }

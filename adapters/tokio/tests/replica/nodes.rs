@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate::{EntryMeta, State};
 use quorate_node::replica::ReplicaKind;
 use quorate_tokio::replica::Builder;
-use quorate_tokio::{ErrorKind, Replica, ReplicaBuilder, Sagas, StateMachine, Status, Tokio};
+use quorate_tokio::{ErrorKind, Replica, ReplicaBuilder, Sagas, StateMachine, Status, Tokio, sagas};
 use tempfile::TempDir;
 
 /// Time limit for anything that a test waits for; generous, since the host may be busy.
@@ -73,7 +73,7 @@ impl Hosts {
     }
 
     /// A node of sagas that knows no other.
-    pub fn sagas(&self, at: usize) -> Builder<Sagas> {
+    pub fn sagas(&self, at: usize) -> Builder<sagas::Sagas<Tokio>> {
         let listener = self.listeners[at].try_clone().expect("a socket");
         Sagas::at(&self.addresses[at], self.directory(at)).listener(listener).timeout(TIMEOUT)
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_tokio::replica::Builder;
 use quorate_tokio::sagas::{Decision, Failure, Queue, Saga, SagaStatus};
-use quorate_tokio::{ErrorKind, Sagas};
+use quorate_tokio::{ErrorKind, Sagas, Tokio, sagas};
 use tokio::sync::{mpsc, watch};
 
 use crate::nodes::{Hosts, TIMEOUT, init_first, within};
@@ -13,11 +13,11 @@ use crate::nodes::{Hosts, TIMEOUT, init_first, within};
 const SEATS: Queue<u8, String> = Queue::new("seats").lease(TIMEOUT.saturating_mul(10));
 const CARS: Queue<()> = Queue::new("cars").lease(Duration::from_secs(2));
 
-fn listed(hosts: &Hosts, at: usize) -> Builder<Sagas> {
+fn listed(hosts: &Hosts, at: usize) -> Builder<sagas::Sagas<Tokio>> {
     hosts.sagas(at).cluster(&hosts.addresses[..3])
 }
 
-async fn ready(builder: Builder<Sagas>) -> Sagas {
+async fn ready(builder: Builder<sagas::Sagas<Tokio>>) -> Sagas {
     let node = builder.start().await.expect("it starts");
     within(node.ready()).await.expect("it runs");
     node
