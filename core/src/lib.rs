@@ -1,13 +1,13 @@
-//! Protocol engines without I/O: Raft, locks, two-phase commit and others, for servers and microcontrollers.
+//! Sans-I/O Raft, distributed locks and two-phase commit, for servers and microcontrollers (`no_std`).
 //!
-//! Each protocol is a [`Machine`]: it takes events and returns actions. It has no clock, socket, file or
-//! thread. So the same code runs under tokio, on a radio, and in a simulated network that reproduces each
-//! failure from its seed.
+//! Each protocol is a deterministic state machine, a [`Machine`]: it takes events and returns actions. It has
+//! no clock, socket, file or thread. So the same code runs on tokio, over a radio, and in a simulator that
+//! reproduces each failure from its seed.
 //!
 //! # Start here
 //!
-//! To replicate a state of your own, implement [`State`], and run it with `Replica` of `quorate-tokio` or
-//! `quorate-threads`. A `Replica` stores the state, connects the nodes, and lets nodes join and heal.
+//! To replicate a state of your own, implement [`State`]. `quorate-tokio`, `quorate-threads` and
+//! `quorate-embassy` run it with storage and a network. Each re-exports the trait, so add only that crate.
 //!
 //! ```
 //! use quorate::{EntryMeta, State};
@@ -30,44 +30,32 @@
 //! assert!(Auction(90).apply(EntryMeta::default(), &100));
 //! ```
 //!
-//! To run an engine in a loop of your own, start from `driver` (feature `alloc`). It handles records,
-//! snapshots and restarts for any machine, and leaves you the clock, the network and the files.
-//! `docs/core/tutorial.md` leads from one thread to UDP sockets.
+//! To run a protocol in your own event loop, add this crate with the feature `alloc`, and start from the
+//! module `driver`. It handles the log, snapshots and restarts, and leaves you the clock, the network and the
+//! files. `docs/core/tutorial.md` in the repository leads from one thread to UDP sockets.
 //!
-//! # Modules
+//! # The main protocols
 //!
-//! ## Consensus
+//! - **Raft.** [`raft`] has leader election, log replication, snapshots and membership changes.
+//!   [`replicated`] runs a state machine on that log, with exactly-once commands and linearizable reads.
+//! - **Locks.** [`lock_service`] is such a state machine, with leases, wait queues and fencing tokens.
+//! - **Two-phase commit.** [`two_phase`] commits across nodes, with [locks on keys](two_phase::key_locks).
+//!   Its module `xa` commits across databases, with a replicated coordinator.
 //!
-//! - [`raft`]: consensus on a log of commands.
-//! - [`replicated`]: a deterministic [`Application`] on that log, with sessions and linearizable reads.
-//! - [`cluster`]: how a cluster bootstraps, grows, heals and is upgraded, and which node has lost data.
-//! - `exactly_once` (feature `alloc`): clients outside a cluster, and the sequencer that deduplicates and
-//!   numbers their commands.
+//! # Running a protocol
 //!
-//! ## Locks and commit
-//!
-//! - [`lock_service`]: an application with leases, locks, wait queues and fencing tokens.
-//! - [`two_phase`]: two-phase commit across nodes, with [locks on keys](two_phase::key_locks). Its module
-//!   `xa` (feature `alloc`) commits across databases, with a replicated coordinator.
-//!
-//! ## Other protocols
-//!
-//! - [`paxos`]: registers and locks without a leader.
-//! - [`saga`]: an application that completes or undoes work in several steps, and work queues.
-//! - [`placement`]: consistent hashing and load balancing. Its module `shards` (feature `alloc`) assigns the
-//!   clusters of a partitioned state to hosts.
-//! - [`swim`]: the running members of a fleet, and a [failure detector](swim::failure_detector).
-//! - [`crdt`]: counters, quotas and sets that nodes change without agreement.
-//! - [`textbook`]: Ricart-Agrawala, Multi-Paxos, Paxos Commit, three-phase commit and elections, for study.
-//!
-//! ## Running a machine
-//!
-//! - [`machine`]: [the contract](#the-contract) between a protocol and its driver. `quorate-tokio` and
-//!   `quorate-threads` run a [`DurableMachine`] on servers, `quorate-radio` on microcontrollers, and
-//!   `quorate-sim` in a simulation.
-//! - `driver` (feature `alloc`): runs any machine in your own loop, with a blocking or an async store.
+//! - [`machine`]: [the contract](#the-contract) between a protocol and its driver.
+//! - `driver`: runs any [`DurableMachine`] in your own loop, with a blocking or an async store.
+//! - [`cluster`]: bootstrap, joining, recovery of a lost node, and rolling upgrades.
+//! - `exactly_once`: sessions of clients outside the cluster, and the deduplication of their commands.
 //! - [`codec`]: the encoding of frames, messages and records.
 //! - [`space`]: collections with a fixed capacity, inline or on the heap.
+//!
+//! # Other protocols
+//!
+//! [`paxos`] has registers and locks without a leader, [`saga`] sagas and work queues, [`swim`] gossip
+//! membership and failure detection, [`crdt`] counters, quotas and sets, and [`placement`] consistent hashing
+//! and the assignment of shards to hosts. [`textbook`] has further classic protocols, for study.
 //!
 //! # The contract
 //!
@@ -94,6 +82,7 @@
 //! type Node = Raft<u32, fixed_space! { nodes: 3, log_entries: 64 }, u32>;
 //!
 //! let ids = [1, 2, 3].map(NodeId::new);
+//! // The ID is a good seed only because no node restarts here. A real node needs a new seed at each start.
 //! let start = |id: NodeId| Node::new(Config::new(id, &ids), id.get(), Instant::default());
 //! let nodes = ids.map(|id| (id, RefCell::new(start(id).expect("valid settings"))));
 //! let mut is_proposed = false;
@@ -135,8 +124,8 @@
 //!
 //! # Features
 //!
-//! Without features, the crate needs no allocator. `alloc` adds collections on the heap, and the machines
-//! that depend on them. It does not change the behaviour of existing items.
+//! Without features, the crate needs no allocator. `alloc` adds collections on the heap, and the modules
+//! `driver`, `exactly_once`, `two_phase::xa` and `placement::shards`. It changes no behaviour.
 #![no_std]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]

@@ -1,6 +1,8 @@
-//! A deterministic simulator for replicated applications and for protocols.
+//! Deterministic simulation testing and fuzzing, for replicated state machines and for protocols.
 //!
-//! **To test an application**, call [`check`] in a test, and [`fuzz`] in a target of cargo-fuzz:
+//! **To test a [`State`]**, call [`check`] in a test, or [`fuzz`] in a target of cargo-fuzz. They find
+//! nondeterminism, panics and broken invariants. `check` draws commands through [`Arbitrary`], and also runs
+//! them on simulated clusters with crashes, partitions and disk faults:
 //!
 //! ```
 //! use quorate_sim::{EntryMeta, State};
@@ -21,26 +23,30 @@
 //! quorate_sim::check::<Greatest>();
 //! ```
 //!
-//! [`check_schema`] fails when a stored type changes in a way that old data cannot follow.
+//! [`check_schema`] fails when a changed type would misread stored data.
 //!
 //! **To test a protocol**, write a [`Workload`] for its [`DurableMachine`](quorate::DurableMachine): the
-//! requests of the clients, and the invariants. A [`World`] has its nodes with their network, disks and
-//! clocks. It uses a machine only as drivers do, and passes each message and record through its codec. The
-//! same seed gives the same run in every build.
+//! requests of the clients, and the invariants. A [`World`] simulates the network, the disks and the clocks
+//! of its nodes, and passes each message and record through the codec. The same seed gives the same run in
+//! every build.
 //!
-//! - [`simulate`] searches its first steps, runs it under the [`Faults`] of many seeds, and says what they
-//!   hit.
+//! - [`simulate`] searches the first steps exhaustively, injects the [`Faults`] of many seeds, and reports
+//!   their coverage.
 //! - [`Script`] runs one schedule step by step, for bugs that random seeds rarely find.
-//! - [`explore`] visits all schedules of a small cluster.
+//! - [`explore`] is a model checker: it visits all schedules of a small cluster.
 //!
-//! **To test whole nodes** of any service, with their real drivers and logs, write a [`nodes::Program`].
+//! **To test whole nodes** of any service, with their real event loops and logs, write a [`nodes::Program`].
 //!
-//! **A failure explains itself.** It is shrunk, and printed with its cause and as a test. A
-//! [page](report::Page) below `target/` draws it.
+//! **A failure is shrunk**, and printed with its cause and a regression test. An [HTML page](report::Page)
+//! below `target/` draws it.
 //!
-//! All but [`fuzz`], [`fuzz_with`] and [`check_schema`] needs the default feature `simulator`. A fuzz target
-//! builds much faster without it. The feature `world` alone has [`World`], [`Script`], [`explore`] and the
-//! reports.
+//! # Features
+//!
+//! | features | the crate has |
+//! |---|---|
+//! | none | [`fuzz`], [`fuzz_with`] and [`check_schema`]; a fuzz target builds much faster this way |
+//! | `world` | also [`World`], [`Script`], [`explore`] and the reports |
+//! | `simulator` (default) | everything |
 #![forbid(unsafe_code)]
 #![cfg_attr(not(feature = "simulator"), allow(unused, reason = "the simulator shares these modules"))]
 

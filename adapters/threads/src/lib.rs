@@ -1,7 +1,8 @@
-//! Replicated state, locks and two-phase commit on plain threads, without an async runtime.
+//! Replicated state machines, locks and two-phase commit on plain threads, without an async runtime.
 //!
-//! A [`Replica`] is one node of a state that is replicated on several hosts. The replica stores its data,
-//! finds its cluster, and recovers from its peers after losing its disk.
+//! A [`Replica`] is one node of a Raft cluster. You implement [`State`], and the replica does the rest:
+//! leader election, log replication, snapshots, exactly-once commands and linearizable reads. A node that has
+//! lost its disk recovers from its peers.
 //!
 //! ```
 //! use quorate_threads::{EntryMeta, Replica, State};
@@ -21,7 +22,7 @@
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let directory = tempfile::tempdir()?;
-//! // With `.cluster([..])` in the place of `.alone()`, the node joins the listed nodes.
+//! // For a cluster, replace `.alone()` by `.cluster([..])`, and bootstrap it once with `init` on one node.
 //! let counter = Replica::<Counter>::at("127.0.0.1:0", directory.path()).alone().start()?;
 //! assert_eq!(counter.command(5)?, 5);
 //! assert_eq!(counter.read(|counter| counter.0)?, 5);
@@ -30,21 +31,34 @@
 //! # }
 //! ```
 //!
-//! The page of [`Replica`] lists the requests, and [`Builder`](replica::Builder) the settings. A
-//! [`StateMachine`] may live on disk, and each replica grants [locks](ClientHandle::lock).
-//! `docs/library/tutorial.md` and `docs/library/guides/replicas.md` in the repository lead through all of it.
+//! Besides this crate, a program needs only `serde`. The protocol engines are re-exported as
+//! [`quorate`].
 //!
-//! [`Registers`], [`Mutex`], [`SharedCounter`], [`Quota`] and [`Fleet`] run the other engines. The module
-//! [`node`] runs any machine.
+//! # Main types
+//!
+//! - [`Replica`]: one node, with the settings of its [`Builder`](replica::Builder). Its state is a [`State`]
+//!   in memory, or a [`StateMachine`] on disk.
+//! - [`Client`]: sends commands and queries from outside the cluster, and fails over between nodes.
+//! - [`LockGuard`]: a distributed lock with a lease and a fencing token. Replicas and clients
+//!   [acquire](ClientHandle::lock) it.
+//! - [`Transactions`]: two-phase commit across databases.
+//! - [`Shards`] and [`ShardsClient`]: a state that is partitioned by key, with a Raft cluster for each shard.
+//! - [`Sagas`], [`Registers`], [`Mutex`], [`SharedCounter`], [`Quota`] and [`Fleet`]: the other protocols.
+//! - [`node`]: runs any protocol engine, also one of your own.
+//!
+//! The tutorial and the guides of `quorate-tokio` (its module `guide`) apply too: leave out `.await`.
 //!
 //! # Features
 //!
+//! None is enabled by default.
+//!
 //! | feature | adds |
 //! |---|---|
-//! | `tls` | mutual TLS between nodes: `tls` of the builder, and the module `tls` |
-//! | `prometheus` | `metrics` of a replica, for `prometheus-client` |
+//! | `tls` | mutual TLS for nodes and clients: `tls` of the builders, and the module `tls` |
+//! | `http` | `http` of the builder: a status page, `/metrics` and health probes; includes `prometheus` |
+//! | `prometheus` | `metrics` of a replica's [`handle`](ReplicaHandle::handle), for `prometheus-client` |
+//! | `backup` | `backup` of a replica, and `restore` of its builder; the command line needs no feature |
 //! | `redb` | the module `redb`: a state on disk that needs only `apply`, and its `view` for any thread |
-//! | `backup` | `backup` of a replica, and `restore` and `recover` of its builder |
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 

@@ -1,7 +1,8 @@
-//! Replicated state, locks and two-phase commit on tokio.
+//! Replicated state machines, locks and two-phase commit on tokio.
 //!
-//! A [`Replica`] is one node of a state that is replicated on several hosts. The replica stores its data,
-//! finds its cluster, and recovers from its peers after losing its disk.
+//! A [`Replica`] is one node of a Raft cluster. You implement [`State`], and the replica does the rest:
+//! leader election, log replication, snapshots, exactly-once commands and linearizable reads. A node that has
+//! lost its disk recovers from its peers.
 //!
 //! ```
 //! use quorate_tokio::{EntryMeta, Replica, State};
@@ -22,7 +23,7 @@
 //! # #[tokio::main]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let directory = tempfile::tempdir()?;
-//! // With `.cluster([..])` in the place of `.alone()`, the node joins the listed nodes.
+//! // For a cluster, replace `.alone()` by `.cluster([..])`, and bootstrap it once with `init` on one node.
 //! let counter = Replica::<Counter>::at("127.0.0.1:0", directory.path()).alone().start().await?;
 //! assert_eq!(counter.command(5).await?, 5);
 //! assert_eq!(counter.read(|counter| counter.0).await?, 5);
@@ -31,24 +32,35 @@
 //! # }
 //! ```
 //!
-//! The page of [`Replica`] lists the requests, and [`Builder`](replica::Builder) the settings. A
-//! [`StateMachine`] may live on disk. Each replica grants [locks](ClientHandle::lock), and [`Transactions`]
-//! commits to several databases together. [`Shards`] spreads a state over more hosts. [The guide](guide)
-//! leads through all of it.
+//! Besides this crate, a program needs only `serde` and `tokio`. The protocol engines are re-exported as
+//! [`quorate`].
 //!
-//! [`Registers`], [`Mutex`], [`SharedCounter`], [`Quota`] and [`Fleet`] run the other engines. The module
-//! [`node`] runs any machine.
+//! # Main types
+//!
+//! - [`Replica`]: one node, with the settings of its [`Builder`](replica::Builder). Its state is a [`State`]
+//!   in memory, or a [`StateMachine`] on disk.
+//! - [`Client`]: sends commands and queries from outside the cluster, and fails over between nodes.
+//! - [`LockGuard`]: a distributed lock with a lease and a fencing token. Replicas and clients
+//!   [acquire](ClientHandle::lock) it.
+//! - [`Transactions`]: two-phase commit across databases.
+//! - [`Shards`] and [`ShardsClient`]: a state that is partitioned by key, with a Raft cluster for each shard.
+//! - [`Sagas`], [`Registers`], [`Mutex`], [`SharedCounter`], [`Quota`] and [`Fleet`]: the other protocols.
+//! - [`node`]: runs any protocol engine, also one of your own.
+//!
+//! [The guide](guide) begins with [a tutorial](guide::tutorial) for three nodes.
 //!
 //! # Features
 //!
+//! None is enabled by default.
+//!
 //! | feature | adds |
 //! |---|---|
-//! | `tls` | mutual TLS between nodes: `tls` of the builder, and the module `tls` |
+//! | `tls` | mutual TLS for nodes and clients: `tls` of the builders, and the module `tls` |
+//! | `http` | `http` of the builder: a status page, `/metrics` and health probes; includes `prometheus` |
 //! | `prometheus` | `metrics` of a replica, for `prometheus-client` |
+//! | `backup` | `backup` of a replica, and `restore` of its builder; the command line needs no feature |
 //! | `redb` | the module `redb`: a state on disk that needs only `apply`, and its `view` for any thread |
 //! | `postgres` | the module `postgres`: PostgreSQL as a [`Resource`] |
-//! | `backup` | `backup` of a replica, and `restore` of its builder; the command line needs no feature |
-//! | `http` | the setting `http`: a status page, `/metrics` and the probes |
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 

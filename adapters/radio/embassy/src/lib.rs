@@ -1,9 +1,9 @@
-//! Replicated state and locks for microcontrollers with embassy, without an allocator.
+//! Raft and distributed locks for microcontrollers on embassy: `no_std`, no allocator, over a lossy radio.
 //!
-//! A [`Voter`] holds a copy of a [`State`], and a [`Client`] has none. Each is a `static` whose
-//! `run` takes the hardware of a [`Board`]. Any task can then send commands, read the state, or
-//! acquire a [`Lock`]. An [`ExclusiveOutput`] is on at no more than one voter. Chips that are too small for a
-//! log can replicate a single [`Register`] instead, which can have a [`RegisterLock`].
+//! A [`Voter`] holds a replica of a [`State`], and a [`Client`] has none. Each is a `static` whose `run`
+//! takes the hardware of a [`Board`]. Any task can then send commands, read the state, or acquire a [`Lock`].
+//! An [`ExclusiveOutput`] is on at no more than one voter. Chips that are too small for a log can replicate a
+//! single [`Register`] instead, which can have a [`RegisterLock`].
 //!
 //! ```
 //! use postcard::experimental::max_size::MaxSize;
@@ -46,13 +46,20 @@
 //! }
 //! ```
 //!
-//! In the repository, `docs/boards/tutorial.md` leads from simulated boards to an image for the nRF52840.
+//! Besides this crate, the state needs `serde`, and `postcard` with its feature `experimental-derive`, for
+//! their derive macros. `docs/boards/tutorial.md` in the repository leads from simulated boards to firmware
+//! for the nRF52840.
 //!
 //! # Features
 //!
-//! None are enabled by default. `nrf`, `esp-now`, `udp`, `lora` and `serial` each add a [`radio`]. `auth`
-//! adds authenticated encryption. `defmt` logs new leaders, new voters and lost contact, and lets errors be
-//! logged. `serial` also adds the task `bridge`, for a gateway.
+//! None is enabled by default.
+//!
+//! | feature | adds |
+//! |---|---|
+//! | `nrf`, `esp-now`, `udp`, `lora` | the [`radio`] of that name |
+//! | `serial` | a serial line as a radio, and the task `bridge` for a gateway |
+//! | `auth` | authenticated encryption of all frames |
+//! | `defmt` | logs of new leaders, new voters and lost contact, and `defmt::Format` for errors |
 #![no_std]
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
