@@ -12,6 +12,10 @@ use serde::{Serialize, de::DeserializeOwned};
 /// **It has to be deterministic.** The same commands at the same times give the same state and the same
 /// replies on every node. So they depend on no clock, no randomness and no iteration order of a hash map.
 ///
+/// **[`apply`](Self::apply) must not block**, and neither must the other methods: no I/O, no sleep, no
+/// `block_on` or `blocking_send`. They may run on a thread of the async runtime, and all later commands wait.
+/// To act on a command outside the state, return an event from `take_events`, and watch for it.
+///
 /// ```
 /// use quorate::{EntryMeta, State};
 /// use std::collections::HashMap;

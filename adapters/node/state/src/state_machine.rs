@@ -37,8 +37,11 @@ pub enum SnapshotCost {
 
 /// An application that may keep its state on disk, for example in SQLite or redb, and may take its time.
 /// Every [`State`](quorate::State) implements this trait, and so do the lock table and the saga table. One
-/// method runs at a time. A durable state has a thread of its own, and may block. A state in memory may run
-/// on a thread of the async runtime, so it cannot call `block_on` or the like.
+/// method runs at a time.
+///
+/// **[`apply`](Self::apply) must not block, unless the state [is durable](Self::IS_DURABLE).** A state in
+/// memory may run on a thread of the async runtime, where `block_on` and `blocking_send` panic. A durable
+/// state has a thread of its own, and may wait for its disk.
 ///
 /// The node applies commands in batches, each followed by [`commit`](Self::commit). A read through the
 /// replica ends the batch, so it sees a committed state. Replies and changes do not wait for the commit.
