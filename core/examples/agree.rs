@@ -1,4 +1,4 @@
-//! Three Raft nodes agree on one command. The README begins with this program.
+//! Three Raft nodes agree on one command. The README of this crate shows the program.
 
 use quorate::driver::{BlockingDriver, MemoryStore};
 use quorate::raft::{Config, Request};
@@ -9,6 +9,7 @@ type Node = BlockingDriver<Raft<u64, Heap, u64>>;
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let ids = [1, 2, 3].map(NodeId::new);
+    // The ID serves as a seed only because no node restarts. Otherwise, draw a new seed at each start.
     let start =
         |id| Node::start(&Config::new(id, &ids), MemoryStore::default(), id.get(), Instant::default());
     let mut nodes = [start(ids[0])?, start(ids[1])?, start(ids[2])?];

@@ -188,3 +188,7 @@ pub use rng::Rng;
 pub use space::Space;
 pub use state::State;
 pub use time::Instant;
+
+#[cfg(all(doctest, feature = "alloc"))]
+#[doc = include_str!("../README.md")]
+struct Readme;

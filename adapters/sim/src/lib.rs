@@ -110,3 +110,7 @@ pub mod internals {
     pub use crate::report::page::html;
     pub use crate::trace::{Recorder, Trace, Value, hash_snapshot};
 }
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

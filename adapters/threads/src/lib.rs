@@ -93,3 +93,7 @@ pub use services::{Fleet, Mutex, Quota, Registers, SharedCounter};
 pub use shards::{Shards, ShardsClient};
 #[doc(inline)]
 pub use transactions::Transactions;
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -108,3 +108,7 @@ pub mod transactions {
 #[doc = include_str!("../../../docs/protocols/reference/counters.md")]
 #[doc = include_str!("../../../docs/protocols/reference/sagas.md")]
 struct ServicePages;
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

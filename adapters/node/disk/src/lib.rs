@@ -68,3 +68,7 @@ pub use shrinking::ShrinkStep;
 pub use snapshot::{SnapshotReader, SnapshotWriter};
 pub use space::DiskSpace;
 pub use store::DiskStore;
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

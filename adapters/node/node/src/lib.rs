@@ -63,3 +63,7 @@ pub use storage::{
     Body, Contents, DiskStorage, IDENTITY_FILE, MemoryDisk, ShrinkStep, SnapshotReader, SnapshotWriter,
     Storage, StorageError, StoredBody, check_storage, read_identity,
 };
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -11,3 +11,7 @@ mod state_machine;
 
 pub use refusal::{DamagedState, Refusal};
 pub use state_machine::{EncodingCheck, SnapshotCost, StateError, StateMachine, StateWriter};
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -118,3 +118,7 @@ fn on_clock(time: Option<quorate::Instant>) -> embassy_time::Instant {
     let since_boot = time.and_then(|time| embassy_time::Duration::try_from_micros(time.as_micros()));
     embassy_time::Instant::from_ticks(since_boot.map_or(u64::MAX, |span| span.as_ticks()))
 }
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

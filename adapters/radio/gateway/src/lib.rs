@@ -47,3 +47,7 @@ pub use port::Port;
 #[doc(no_inline)]
 pub use quorate_radio::{CommandError, Config, ConfigError, MemberStatus, Members, Phy, WithLocks};
 pub use udp::Udp;
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -75,3 +75,7 @@ pub use request::{CommandError, JoinRefusal, Request, Response};
 #[cfg(feature = "auth")]
 pub use source::FrameSource;
 pub use stored_machine::{MachineOutput, StoredMachine};
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

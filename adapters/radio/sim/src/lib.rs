@@ -42,3 +42,7 @@ struct Guide;
 #[cfg(doctest)]
 #[doc = include_str!("../../../../docs/boards/guides/outputs.md")]
 struct OutputsGuide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

@@ -211,3 +211,7 @@ impl Lock {
         self.session.close().await
     }
 }
+
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
