@@ -15,8 +15,7 @@ STEP = re.compile(r"^cargo run (.*)$|Press (\d) to kill", re.M)
 FIRST_PORT = 7411
 # A pattern for the output of each program that ends.
 OUTPUTS = {
-    "examples/agree": r"^\[42, 42, 42\]$",
-    "quorate-radio-sim": r"^1 passed, 0 failed$",
+    "examples/three_nodes": r"has restarted and knows that bob holds the lock$",
     "quorate-sim": r"run\.html",
     "quorate": r"^\d+$",
 }

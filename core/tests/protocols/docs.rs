@@ -104,8 +104,7 @@ fn index_lists_every_example() {
 fn programs_in_documents_are_examples() {
     let read = |path: &str| fs::read_to_string(root().join(path)).expect("text");
     for (page, example) in [
-        ("README.md", "core/examples/agree.rs"),
-        ("README.md", "adapters/tokio/examples/seats.rs"),
+        ("core/README.md", "core/examples/agree.rs"),
         ("docs/core/tutorial.md", "core/examples/cluster/mod.rs"),
         ("docs/core/tutorial.md", "core/examples/raft.rs"),
         ("docs/core/tutorial.md", "adapters/node/disk/examples/udp.rs"),
