@@ -1,7 +1,6 @@
 //! Seat reservations with TLS. `seats DIRECTORY CERTIFICATES OWN_ADDRESS ADDRESS...` reserves a seat.
 
-use quorate::{EntryMeta, State};
-use quorate_tokio::{Error, Replica};
+use quorate_tokio::{EntryMeta, Error, Replica, State};
 use std::collections::HashMap;
 
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
