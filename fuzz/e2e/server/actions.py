@@ -43,7 +43,7 @@ def lock_command(cluster, name, script, *options):
     """Starts `quorate lock` with a shell script."""
     command = ["lock", name, "--grace", "1s", *options, "--", "sh", "-c", script]
     process = cluster.spawn(cluster.program("quorate"), *command)
-    # The script has a process group of its own, to which the command forwards this signal.
+    # The command forwards this signal to the script.
     cluster.callback(process.wait)
     cluster.callback(process.terminate)
     return process

@@ -1,4 +1,4 @@
-"""`quorate dev` on a pseudo-terminal."""
+"""`quorate dev` and a shell on a pseudo-terminal."""
 
 import contextlib
 import os
@@ -67,3 +67,40 @@ class Dev:
         """The term of each node that is shown in this role."""
         rows = TABLE_ROW.findall(self.screen.frame)
         return {int(node): int(term) for node, shown, term in rows if shown == role}
+
+
+class Shell:
+    """An interactive bash, in which `$lock` stands for `quorate lock` with these options."""
+
+    def __init__(self, cluster, *options):
+        self.master, slave = pty.openpty()
+        cluster.callback(os.close, slave)
+        # Closing the terminal ends the shell and its jobs.
+        cluster.callback(os.close, self.master)
+        os.set_blocking(self.master, False)
+        self.unread = ""
+
+        lock = " ".join([str(cluster.program("quorate")), "lock", *options])
+        command = ["env", "--default-signal", "setsid", "--ctty", "bash", "--norc", "--noediting", "-ib"]
+        streams = dict.fromkeys(("stdin", "stdout", "stderr"), slave)
+        environment = {"lock": lock, "PS1": "prompt>", "HISTFILE": ""}
+        cluster.spawn(*command, process_group=None, environment=environment, **streams)
+        self.expect("prompt>")
+        self.type("stty -echo\n")
+        self.expect("prompt>")
+
+    def type(self, keys):
+        os.write(self.master, keys.encode())
+
+    def expect(self, pattern):
+        """Waits for output that matches, and consumes the output up to the end of the match."""
+
+        def search():
+            with contextlib.suppress(BlockingIOError):
+                self.unread += os.read(self.master, 4096).decode()
+            assert (match := re.search(pattern, self.unread)), self.unread
+            return match
+
+        match = until(search, ignore=AssertionError)
+        self.unread = self.unread[match.end() :]
+        return match

@@ -1,6 +1,8 @@
 """Locks on a healthy cluster: redis-py's, those of sessions, and `quorate lock`."""
 
 import asyncio
+import os
+import signal
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -11,8 +13,21 @@ from redis.exceptions import LockNotOwnedError, ResponseError
 
 from cluster import TIMEOUT, until
 from server.actions import LATE_SECONDS, LONG_MILLIS, acquire, fence, lock_command, open_session
+from server.terminal import Shell
 
 pytestmark = pytest.mark.smoke
+
+CTRL_C = "\x03"
+CTRL_Z = "\x1a"
+REPORT_SIGNALS = """
+import os, signal
+awaited = [signal.SIGINT, signal.SIGTERM]
+signal.pthread_sigmask(signal.SIG_BLOCK, awaited)
+signal.alarm(600)
+print("up", os.getpid(), os.getppid(), os.getpgrp())
+while True:
+    print(signal.sigwait(awaited).name)
+"""
 
 
 def test_lock_excludes_others_until_it_is_released(one, two):
@@ -135,3 +150,83 @@ def test_lock_command_exits_with_3_if_the_lock_stays_held(healthy):
 
     holder.terminate()
     assert lock_command(healthy, "held", "true", *options, "--wait", "1h").wait() == 0
+
+
+@pytest.fixture
+def shell(cluster, healthy):
+    """A shell in which `$lock` takes a lock that no other test uses."""
+    name = f"terminal-{time.monotonic_ns()}"
+    shell = Shell(cluster, name, "--connect", ",".join(healthy.addresses), "--wait", "1h")
+    shell.is_held = lambda: bool(healthy.nodes[0].client().execute_command("LOCK.LIST", name))
+    return shell
+
+
+def has_ended(process):
+    return not os.path.exists(f"/proc/{process}")
+
+
+@pytest.mark.parametrize("source", ["", "</dev/tty"])
+def test_command_reads_from_the_terminal(shell, source):
+    shell.type(f"stty tostop; $lock -- sh -c 'echo ask; read word {source}; echo got $word.'\n")
+    shell.expect("ask")
+    shell.type("yes\n")
+    assert shell.expect(r"got (\w*)\.")[1] == "yes"
+
+
+def test_pager_behind_the_command_keeps_the_terminal(shell):
+    pager = "{ read line; echo $line; read word </dev/tty; echo got $word; }"
+    shell.type(f"$lock -- sh -c 'echo page; exec sleep 600' | {pager}\n")
+    shell.expect("page")
+    shell.type("q\n")
+    shell.expect("got q")
+
+
+def test_background_job_reads_once_it_is_in_the_foreground(shell):
+    shell.type("$lock --ttl 1h -- sh -c 'read word; echo got $word.' &\n")
+    shell.expect("Stopped")
+    shell.type("fg\nyes\n")
+    assert shell.expect(r"got (\w*)\.")[1] == "yes"
+
+
+def test_ctrl_c_ends_the_calling_script_and_frees_the_lock(shell):
+    shell.type("""bash -c '$lock --ttl 1h -- sh -c "echo up; exec sleep 600"; exit 7'\n""")
+    shell.expect("up")
+    shell.type(CTRL_C)
+    shell.expect("prompt>")
+    shell.type("echo status $?.\n")
+    assert shell.expect(r"status (\d+)\.")[1] == "130"
+    assert not shell.is_held()
+
+
+def test_ctrl_c_arrives_once_and_the_lock_outlasts_the_descendants(cluster, shell):
+    (cluster.directory / "child.py").write_text(REPORT_SIGNALS)
+    shell.type("$lock --ttl 1h -- sh -c 'python3 child.py & wait'\n")
+    child, command, job = map(int, shell.expect(r"up (\d+) (\d+) (\d+)\s").groups())
+    shell.type(CTRL_C)
+    shell.expect("SIGINT")
+    until(lambda: has_ended(command))
+
+    # Only a `quorate lock` that still runs can pass this signal on.
+    os.kill(job, signal.SIGTERM)
+    assert shell.expect(r"SIG\w+\s")[0].strip() == "SIGTERM"
+    assert shell.is_held()
+
+    os.kill(child, signal.SIGKILL)
+    until(lambda: not shell.is_held())
+
+
+def test_ctrl_z_ends_the_renewals_and_the_guard_kills_only_the_command(shell):
+    script = 'trap "" TSTP; sleep 600 & echo up $!.; wait'
+    shell.type(f"set -o pipefail; $lock --ttl 4s -- sh -c '{script}' | {{ cat; echo pager lives; }}\n")
+    child = shell.expect(r"up (\d+)\.")[1]
+    shell.type(CTRL_Z)
+    shell.expect("Stopped")
+    until(lambda: has_ended(child) and not shell.is_held())
+
+    shell.type("fg >/dev/null; echo status $?.\n")
+    shell.expect(r"(?s)was lost.*pager lives.*status 4\.")
+
+
+def test_missing_command_is_reported_under_tostop(shell):
+    shell.type("stty tostop; $lock -- no-such-command; echo status $?.\n")
+    shell.expect(r"(?s)cannot run.*status 1\.")

@@ -6,25 +6,26 @@ mod descendants;
 pub(crate) mod guard;
 mod register;
 mod register_lock;
+mod signals;
 mod store;
 
 use crate::cli::arguments::{LockArgs, OnLost};
 use crate::cli::endpoint::Endpoint;
 use cluster_lock::ClusterLock;
-use guard::Guard;
+use guard::{COMMAND_ENDED, Guard};
 use quorate_server_client::clock;
 use register_lock::RegisterLock;
-use rustix::process::Signal;
+use signals::{Received, Signals};
 use std::cell::Cell;
-use std::future::poll_fn;
 use std::io;
 use std::process::ExitCode;
-use std::task::Poll;
 use std::time::Duration;
-use tokio::signal::unix::{self, SignalKind, signal};
+use tokio::io::AsyncReadExt;
 
 const NOT_ACQUIRED_STATUS: u8 = 3;
 const LOST_STATUS: u8 = 4;
+/// The status of a command that SIGINT has ended.
+const INTERRUPTED_STATUS: u8 = 130;
 
 /// A client of one lock. The lock is either in the lock service of a cluster, or in a Paxos register on
 /// independent Redis servers (*stores*).
@@ -51,7 +52,7 @@ enum RunError {
     /// The lock was lost while the command ran.
     Lost(String),
     /// A signal arrived before the command was started.
-    Signal(Signal),
+    Signal(Received),
     /// Any other failure.
     Other(String),
 }
@@ -63,52 +64,52 @@ impl From<io::Error> for RunError {
 }
 
 /// Runs a command while holding a lock.
-pub(crate) async fn run(arguments: LockArgs) -> ExitCode {
+pub(crate) async fn run(arguments: LockArgs) -> io::Result<ExitCode> {
     let name = &arguments.name;
     let wait = humantime::format_duration(arguments.wait());
+    let mut signals = Signals::new()?;
 
-    match run_locked(&arguments).await {
-        Ok(code) => ExitCode::from(code),
+    let status = match run_locked(&arguments, &mut signals).await {
+        Ok(status) => status,
         Err(RunError::NotAcquired(reason)) => {
             eprintln!(
                 "quorate: lock '{name}' was not acquired within {wait}: {reason}; \
                  try again or use a longer --wait"
             );
-            ExitCode::from(NOT_ACQUIRED_STATUS)
+            NOT_ACQUIRED_STATUS
         }
         Err(RunError::Lost(why)) => {
             eprintln!(
                 "quorate: lock '{name}' was lost: {why}; the command was stopped, and its work \
                  may be incomplete"
             );
-            ExitCode::from(LOST_STATUS)
+            LOST_STATUS
         }
-        Err(RunError::Signal(signal)) => {
-            u8::try_from(signal.as_raw()).map_or(ExitCode::FAILURE, |signal| ExitCode::from(128 + signal))
-        }
-        Err(RunError::Other(why)) => {
-            eprintln!("quorate: {why}");
-            ExitCode::FAILURE
-        }
+        Err(RunError::Signal(signal)) => u8::try_from(128 + signal.number).unwrap_or(1),
+        Err(RunError::Other(why)) => return Err(io::Error::other(why)),
+    };
+
+    if status == INTERRUPTED_STATUS {
+        signals.die_after_ctrl_c();
     }
+    Ok(ExitCode::from(status))
 }
 
 /// Runs the command under a lock of a cluster or, with `--on`, under a lock on independent stores. Returns
 /// the exit status of the command.
-async fn run_locked(arguments: &LockArgs) -> Result<u8, RunError> {
+async fn run_locked(arguments: &LockArgs, signals: &mut Signals) -> Result<u8, RunError> {
     let LockArgs { name, ttl, nodes, on, .. } = arguments;
-    let mut signals = Signals::new()?;
 
     if on.is_empty() {
         let clients = nodes.clients().map_err(RunError::Other)?;
         let lock = ClusterLock::connect(clients, ttl.duration(), arguments.request());
-        hold(arguments, lock, &mut signals).await
+        hold(arguments, lock, signals).await
     } else {
         let stores = on.iter().cloned().map(|store| store.with_certificates(nodes.tls.as_deref()));
         let stores: Vec<Endpoint> = stores.collect::<Result<_, _>>().map_err(RunError::Other)?;
         let seed = getrandom::u64().expect("the operating system has random numbers");
         let lock = RegisterLock::open(&stores, name, ttl.duration(), seed);
-        hold(arguments, async { lock.await.map_err(RunError::Other) }, &mut signals).await
+        hold(arguments, async { lock.await.map_err(RunError::Other) }, signals).await
     }
 }
 
@@ -162,11 +163,21 @@ async fn acquire_and_run(
         }
     }));
 
+    let expired = || RunError::Lost("its lease has expired".to_owned());
     let mut runs_without_lock = false;
     let status = loop {
         tokio::select! {
             biased;
-            status = guard.process.wait() => break status?,
+            signal = signals.next() => guard.orders.signal(signal),
+            report = guard.reports.read_u8() => match report {
+                // The command may have ended because of a Ctrl-C that this process has not handled yet.
+                Ok(COMMAND_ENDED) => match signals.pending() {
+                    Some(signal) => guard.orders.signal(signal),
+                    None => guard.orders.finish(),
+                },
+                Ok(_) => return Err(expired()),
+                Err(_) => break guard.process.wait().await?,
+            },
             reason = &mut renewing, if !runs_without_lock => {
                 if *on_lost == OnLost::Continue {
                     eprintln!("quorate: lock '{name}' was lost: {reason}; the command continues without it");
@@ -174,7 +185,7 @@ async fn acquire_and_run(
                     continue;
                 }
 
-                guard.orders.signal(Signal::TERM);
+                guard.orders.signal(Received::TERM);
                 tokio::select! {
                     _ = guard.process.wait() => (),
                     () = clock::sleep_until(kill_deadline.get()) => (),
@@ -182,12 +193,10 @@ async fn acquire_and_run(
                 guard.kill().await;
                 return Err(RunError::Lost(reason));
             }
-            signal = signals.next() => guard.orders.signal(signal),
         }
     };
 
     // A guard without an exit code was killed by a signal, so the command may still be running.
-    let expired = || RunError::Lost("its lease has expired".to_owned());
     let Some(code) = status.code().and_then(|code| u8::try_from(code).ok()) else {
         guard.kill().await;
         return Err(if clock::now() < kill_deadline.get() {
@@ -196,9 +205,6 @@ async fn acquire_and_run(
             expired()
         });
     };
-    if guard.orders.is_expired() {
-        return Err(expired());
-    }
 
     // Keep renewing the lease until `--hold-at-least` is over.
     tokio::select! {
@@ -207,46 +213,4 @@ async fn acquire_and_run(
         _ = signals.next() => {}
     }
     Ok(code)
-}
-
-/// Signals that are forwarded to the command.
-struct Signals(Vec<(Signal, unix::Signal)>);
-
-impl Signals {
-    fn new() -> io::Result<Self> {
-        let ignored_mask = ignored_signals();
-        // Ignore SIGTSTP, which Ctrl-Z sends. The signal would suspend this process and its lease renewals,
-        // but not the command.
-        let _ignored = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
-
-        let mut listeners = Vec::new();
-        for forwarded in [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT] {
-            let is_ignored = (ignored_mask >> (forwarded.as_raw() - 1)) & 1 != 0;
-            if !is_ignored {
-                listeners.push((forwarded, signal(SignalKind::from_raw(forwarded.as_raw()))?));
-            }
-        }
-        Ok(Self(listeners))
-    }
-
-    async fn next(&mut self) -> Signal {
-        poll_fn(|context| {
-            for (forwarded, listener) in &mut self.0 {
-                let received = listener.poll_recv(context);
-                if received.is_ready() {
-                    return Poll::Ready(*forwarded);
-                }
-            }
-            Poll::Pending
-        })
-        .await
-    }
-}
-
-/// A bit mask of the signals that this process has ignored since its start, where bit 0 stands for signal 1.
-/// For example, `nohup` ignores SIGHUP, and a script ignores SIGINT and SIGQUIT for its background jobs.
-fn ignored_signals() -> u64 {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
-    ignored.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok()).unwrap_or(0)
 }

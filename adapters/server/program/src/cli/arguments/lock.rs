@@ -58,7 +58,7 @@ pub(crate) struct LockArgs {
     /// SIGKILL is sent when the lease expires, before another client can get the lock.
     #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
     grace: Option<Duration>,
-    /// Command to run, in its own process group and without input from the terminal.
+    /// Command to run.
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub(crate) command: Vec<OsString>,
 }
@@ -129,6 +129,9 @@ impl From<ElectArgs> for LockArgs {
 pub(crate) struct GuardArgs {
     /// Expiry of the lease, in milliseconds since the start of the host.
     pub(crate) deadline: u64,
+    /// Process group for the command, or 0 for a new one.
+    #[arg(value_parser = clap::value_parser!(i32).range(0..))]
+    pub(crate) job: i32,
     #[arg(last = true)]
     pub(crate) command: Vec<OsString>,
 }

@@ -1,12 +1,13 @@
 //! All processes that a command has started, even those in their own process groups and sessions.
 //!
 //! On Linux, a process whose parent ends becomes a child of its nearest ancestor that has called
-//! [`adopt_orphans`]. So every process that the command has started remains a descendant of that ancestor.
-//! When the ancestor has no children, all these processes have ended. Other systems have no such call; there,
-//! only the process group of the command can be tracked.
+//! [`Descendants::adopt`]. So every process that the command has started remains a descendant of that
+//! ancestor. When the ancestor has no children, all these processes have ended. Other systems have no such
+//! call; there, only the process group of the command can be tracked.
 
-use rustix::process::{Pid, Signal, WaitOptions, getpgrp, getpid, wait, waitpgid};
-use rustix::process::{kill_process_group, test_kill_process_group};
+use super::signals::Received;
+use rustix::process::{Pid, Signal, WaitOptions, getpgrp, getpid, wait, waitpgid, waitpid};
+use rustix::process::{kill_process, kill_process_group, test_kill_process_group};
 use std::collections::{HashMap, HashSet};
 use std::fs;
 use std::path::Path;
@@ -16,61 +17,159 @@ use tokio::time::sleep;
 /// Time between two attempts to kill the remaining descendants.
 const KILL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How far a search for process groups descends from this process.
+/// Finds the processes of the command among the descendants of this process.
+#[derive(Debug)]
+pub(super) struct Descendants {
+    /// The process group that the command shares with `quorate lock`, and maybe with a pipeline or a script.
+    job: Option<Pid>,
+    /// The targets that existed before the command.
+    spared: HashSet<Target>,
+}
+
+/// The receiver of a signal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Target {
+    /// A process group other than the job.
+    Group(Pid),
+    /// One process in the job.
+    Process(Pid),
+}
+
+/// How far a search descends from this process.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Depth {
     Children,
+    /// The children, and their descendants as far as they stay in the job.
+    Job,
     AllDescendants,
 }
 
-/// Makes this process the parent of descendants whose own parent ends. Returns the process groups that exist
-/// before the command: those of this process and of its children.
-///
-/// This process can have children before the command starts. For example, for `quorate lock ... 2> >(logger)`
-/// a shell starts `logger`, and then executes `quorate lock` in the shell's own process.
-pub(super) fn adopt_orphans() -> HashSet<Pid> {
-    #[cfg(target_os = "linux")]
-    let _ = rustix::process::set_child_subreaper(Some(getpid()));
-    let own_group = HashSet::from([getpgrp()]);
-    &own_group | &groups(getpid(), Depth::Children, &own_group)
+/// A signal on its way to the processes of the command.
+pub(super) struct Signalling {
+    signal: Signal,
+    /// The terminal has sent the signal to the job already.
+    has_reached_job: bool,
+    signalled: HashSet<Target>,
 }
 
-/// Sends a signal to each process group of this process's children that is not in `signalled` yet, and adds
-/// the group to that set.
-///
-/// Deeper descendants in other groups receive the signal from their parents, as under `timeout`, or from a
-/// later call once they have become orphans. So no process receives the signal twice. `child` is the only
-/// child that this process has started.
-pub(super) fn signal_children(child: Pid, signal: Signal, signalled: &mut HashSet<Pid>) {
-    for group in groups(child, Depth::Children, signalled) {
-        signalled.insert(group);
-        send(group, signal);
-        // A suspended process handles the signal only when it continues.
-        send(group, Signal::CONT);
+impl Signalling {
+    pub(super) fn new(received: Received) -> Option<Self> {
+        let signal = Signal::from_named_raw(received.number)?;
+        Some(Self { signal, has_reached_job: received.is_from_keyboard, signalled: HashSet::new() })
     }
 }
 
-fn send(group: Pid, signal: Signal) {
-    // The call fails if all processes of the group have ended or belong to another user. Neither case needs
-    // handling.
-    let _ = kill_process_group(group, signal);
+impl Descendants {
+    /// Makes this process the parent of descendants whose own parent ends.
+    ///
+    /// This process can have children before the command starts, which are spared. For example, for `quorate
+    /// lock ... 2> >(logger)` a shell starts `logger`, and then executes `quorate lock` in its own process.
+    pub(super) fn adopt(job: Option<Pid>) -> Self {
+        #[cfg(target_os = "linux")]
+        let _ = rustix::process::set_child_subreaper(Some(getpid()));
+
+        let mut descendants = Self { job, spared: HashSet::from([Target::Group(getpgrp())]) };
+        let earlier = descendants.find(getpid(), Depth::Job);
+        descendants.spared.extend(earlier);
+        descendants
+    }
+
+    /// Sends a signal to the children of this process that do not have it yet, and to the descendants in
+    /// their process groups.
+    ///
+    /// Deeper descendants in other groups receive the signal from their parents, as under `timeout`, or from
+    /// a later call once they have become orphans. So no process receives the signal twice. `child` is the
+    /// only child that this process has started.
+    pub(super) fn signal(
+        &self,
+        child: Pid,
+        Signalling { signal, has_reached_job, signalled }: &mut Signalling,
+    ) {
+        // Later calls must not hit the processes that a handler of the signal starts.
+        let depth = if signalled.is_empty() { Depth::Job } else { Depth::Children };
+
+        for target in &self.find(child, depth) - signalled {
+            signalled.insert(target);
+            if *has_reached_job && matches!(target, Target::Process(_)) {
+                continue;
+            }
+
+            target.send(*signal);
+            // A suspended process handles the signal only when it continues.
+            target.send(Signal::CONT);
+        }
+    }
+
+    /// Kills all descendants that are not spared, and waits until they have ended.
+    pub(super) async fn kill_all(&self, child: Pid) {
+        loop {
+            let targets = self.find(child, Depth::AllDescendants);
+            if targets.is_empty() {
+                return;
+            }
+
+            for target in &targets {
+                target.send(Signal::KILL);
+            }
+            sleep(KILL_INTERVAL).await;
+            for target in targets {
+                target.reap();
+            }
+        }
+    }
+
+    /// The descendants down to `depth`. Omits the spared ones, and their descendants.
+    fn find(&self, child: Pid, depth: Depth) -> HashSet<Target> {
+        if cfg!(not(target_os = "linux")) {
+            let group = test_kill_process_group(child).is_ok().then_some(Target::Group(child));
+            return group.into_iter().collect();
+        }
+
+        let mut children: HashMap<Pid, Vec<(Pid, Pid)>> = HashMap::new();
+        for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
+            if let Some([process, parent, group]) = read_process(&entry.path()) {
+                children.entry(parent).or_default().push((process, group));
+            }
+        }
+
+        let own_id = getpid();
+        let mut targets = HashSet::new();
+        let mut parents = vec![own_id];
+        while let Some(parent) = parents.pop() {
+            for (process, group) in children.remove(&parent).into_iter().flatten() {
+                let is_in_job = Some(group) == self.job;
+                let target = if is_in_job { Target::Process(process) } else { Target::Group(group) };
+                if self.spared.contains(&target) {
+                    continue;
+                }
+
+                let descends = depth == Depth::AllDescendants || depth == Depth::Job && is_in_job;
+                if descends {
+                    parents.push(process);
+                }
+                if descends || parent == own_id {
+                    targets.insert(target);
+                }
+            }
+        }
+        targets
+    }
 }
 
-/// Kills all descendants of this process that are not in `spared_groups`, and waits until they have ended.
-pub(super) async fn kill_all(child: Pid, spared_groups: &HashSet<Pid>) {
-    loop {
-        let groups = groups(child, Depth::AllDescendants, spared_groups);
-        if groups.is_empty() {
-            return;
-        }
+impl Target {
+    fn send(self, signal: Signal) {
+        // The call fails if the processes have ended or belong to another user. Neither case needs handling.
+        let _ = match self {
+            Self::Group(group) => kill_process_group(group, signal),
+            Self::Process(process) => kill_process(process, signal),
+        };
+    }
 
-        for group in &groups {
-            send(*group, Signal::KILL);
-        }
-        sleep(KILL_INTERVAL).await;
-        // Reap the killed children, so that they do not remain as zombies.
-        for group in groups {
-            while let Ok(Some(_)) = waitpgid(group, WaitOptions::NOHANG) {}
+    /// Reaps the killed children, so that they do not remain as zombies.
+    fn reap(self) {
+        match self {
+            Self::Group(group) => while let Ok(Some(_)) = waitpgid(group, WaitOptions::NOHANG) {},
+            Self::Process(process) => drop(waitpid(Some(process), WaitOptions::NOHANG)),
         }
     }
 }
@@ -88,36 +187,6 @@ pub(super) fn reap(mut on_end: impl FnMut(Pid, u8)) -> bool {
             Err(_) => return false,
         }
     }
-}
-
-/// The process groups of this process's descendants, down to `depth`. Omits the groups in `except`, and the
-/// descendants of their processes.
-fn groups(child: Pid, depth: Depth, except: &HashSet<Pid>) -> HashSet<Pid> {
-    if cfg!(not(target_os = "linux")) {
-        return [child].into_iter().filter(|group| test_kill_process_group(*group).is_ok()).collect();
-    }
-
-    let mut children: HashMap<Pid, Vec<(Pid, Pid)>> = HashMap::new();
-    for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
-        if let Some([process, parent, group]) = read_process(&entry.path()) {
-            children.entry(parent).or_default().push((process, group));
-        }
-    }
-
-    let mut groups = HashSet::new();
-    let mut parents = vec![getpid()];
-    while let Some(parent) = parents.pop() {
-        for (process, group) in children.remove(&parent).into_iter().flatten() {
-            if except.contains(&group) {
-                continue;
-            }
-            groups.insert(group);
-            if depth == Depth::AllDescendants {
-                parents.push(process);
-            }
-        }
-    }
-    groups
 }
 
 /// Reads the IDs of a process, of its parent and of its process group from a directory of `/proc`. Returns

@@ -5,8 +5,13 @@
 //! both cases the command would continue without the lock. So the guard learns the expiry time of each lease
 //! through a socket. When the lease expires or the socket is closed, the guard kills the command and all its
 //! descendants. If the guard itself is killed or paused, `quorate lock` kills them.
+//!
+//! On a terminal, the command joins the *job*: the process group of `quorate lock`. The shell and the
+//! terminal then treat the command like any other part of that job, so nobody has to hand the terminal over.
+//! Ctrl-Z also stops the renewals. The guard is never in the job, and so still enforces the lease.
 
-use super::{Signals, descendants};
+use super::descendants::{self, Descendants, Signalling};
+use super::signals::{Received, Signals};
 use crate::cli::arguments::GuardArgs;
 use crate::cli::error::BoxError;
 use quorate_server_client::clock;
@@ -14,14 +19,13 @@ use rustix::cmsg_space;
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
-use rustix::process::{Pid, Signal};
+use rustix::process::{Pid, Signal, getpgrp, setpgid};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use std::collections::HashSet;
 use std::env::current_exe;
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, IoSlice, IoSliceMut, IsTerminal, Read, Write, stdin};
+use std::io::{self, IoSlice, IoSliceMut, IsTerminal, Write, stdin};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -41,6 +45,12 @@ pub(crate) const SUBCOMMAND: &str = "lock-guard";
 /// the command.
 const ORPHAN_INTERVAL: Duration = Duration::from_millis(100);
 
+/// A report of the guard: the command has ended, and has left descendants. The guard waits for an
+/// [`Order::Signal`] or an [`Order::Finish`].
+pub(super) const COMMAND_ENDED: u8 = 0;
+/// A report of the guard: it has killed the command, because the lease has expired.
+const LEASE_EXPIRED: u8 = 1;
+
 /// The handle that `quorate lock` has of the guard process. Dropping the handle kills the command.
 #[derive(Debug)]
 pub(super) struct Guard {
@@ -49,8 +59,9 @@ pub(super) struct Guard {
     pub(super) process: Child,
     id: Pid,
     pub(super) orders: Orders,
-    /// Process groups that do not belong to the command.
-    spared_groups: HashSet<Pid>,
+    /// The reports of the guard, one byte each. The stream ends when the guard exits.
+    pub(super) reports: tokio::net::UnixStream,
+    descendants: Descendants,
 }
 
 /// The socket to the guard.
@@ -62,7 +73,9 @@ enum Order {
     /// Kill the command at this time of [`clock`], in milliseconds.
     Deadline(u64),
     /// Pass this signal on to all processes of the command.
-    Signal(i32),
+    Signal(Received),
+    /// Exit without waiting for the descendants, unless a signal came before.
+    Finish,
 }
 
 impl Orders {
@@ -70,14 +83,12 @@ impl Orders {
         self.send(&Order::Deadline(millis(deadline)));
     }
 
-    pub(super) fn signal(&self, signal: Signal) {
-        self.send(&Order::Signal(signal.as_raw()));
+    pub(super) fn signal(&self, signal: Received) {
+        self.send(&Order::Signal(signal));
     }
 
-    /// True if the guard has killed the command because the lease had expired.
-    pub(super) fn is_expired(&self) -> bool {
-        // The guard reports the expiry by writing one byte to the socket.
-        matches!((&self.0).read(&mut [0]), Ok(1))
+    pub(super) fn finish(&self) {
+        self.send(&Order::Finish);
     }
 
     fn send(&self, order: &Order) {
@@ -99,28 +110,38 @@ impl Guard {
         token: u64,
         deadline: Duration,
     ) -> io::Result<Self> {
-        let spared_groups = descendants::adopt_orphans();
+        // Only Linux can tell the processes of the command from the other processes of the job.
+        let shares_job = cfg!(target_os = "linux") && File::open("/dev/tty").is_ok();
+        let job = shares_job.then(getpgrp);
+        let descendants = Descendants::adopt(job);
+
+        // Outside the job, a read from the terminal would suspend the command while the lock is renewed.
+        let null = if !shares_job && stdin().is_terminal() { Some(File::open("/dev/null")?) } else { None };
         let (orders, socket) = UnixStream::pair()?;
-        // The terminal belongs to the group of this process. The command runs in another group, so a read
-        // from the terminal would suspend the command while the lock is held. The command reads from
-        // `/dev/null` instead.
-        let null = if stdin().is_terminal() { Some(File::open("/dev/null")?) } else { None };
         send_input(&orders, null.as_ref().map_or(stdin().as_fd(), File::as_fd))?;
         orders.set_nonblocking(true)?;
+        let reports = tokio::net::UnixStream::from_std(orders.try_clone()?)?;
 
         let mut guard = Command::new(own_program()?);
-        guard.args([SUBCOMMAND, &millis(deadline).to_string(), "--"]).args(command);
+        guard.args([SUBCOMMAND, &millis(deadline).to_string(), &Pid::as_raw(job).to_string()]);
+        guard.arg("--").args(command);
         guard.env("QUORATE_LOCK", lock).env("QUORATE_TOKEN", token.to_string());
         // The guard gets its own process group, so that a signal to the group of `quorate lock` does not end
         // or pause both processes.
         let process = guard.stdin(OwnedFd::from(socket)).process_group(0).spawn()?;
         let id = process.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-        Ok(Self { id: id.ok_or(io::ErrorKind::NotFound)?, process, orders: Orders(orders), spared_groups })
+        Ok(Self {
+            id: id.ok_or(io::ErrorKind::NotFound)?,
+            process,
+            orders: Orders(orders),
+            reports,
+            descendants,
+        })
     }
 
     /// Kills the guard, the command and all that it has started, and waits until none of them is left.
     pub(super) async fn kill(&self) {
-        descendants::kill_all(self.id, &self.spared_groups).await;
+        self.descendants.kill_all(self.id).await;
     }
 }
 
@@ -134,15 +155,15 @@ pub(crate) async fn run(arguments: GuardArgs) -> Result<ExitCode, BoxError> {
     // The guard ignores signals. A signal that is sent to all processes also reaches `quorate lock`, which
     // forwards it through the socket.
     let _ignored = Signals::new()?;
-    let (orders, input) = receive_input()?;
-    let mut report = orders.try_clone()?;
-    if let Some(status) = run_command(arguments, orders, input).await? {
+    let _ignored_stop = signal(SignalKind::from_raw(Signal::TSTP.as_raw()))?;
+    let (mut socket, input) = receive_input()?;
+    if let Some(status) = run_command(arguments, &socket, input).await? {
         return Ok(ExitCode::from(status));
     }
 
     // The command may exit with any status, so the guard's exit status cannot signal that the lease has
     // expired. The guard writes a byte to the socket instead. The write fails if `quorate lock` has ended.
-    let _ = report.write_all(b"\n");
+    let _ = socket.write_all(&[LEASE_EXPIRED]);
     Ok(ExitCode::FAILURE)
 }
 
@@ -150,26 +171,23 @@ pub(crate) async fn run(arguments: GuardArgs) -> Result<ExitCode, BoxError> {
 /// lock` exits first, kills the command with all its descendants and returns `None`.
 async fn run_command(
     arguments: GuardArgs,
-    orders: UnixStream,
+    mut socket: &UnixStream,
     input: OwnedFd,
 ) -> Result<Option<u8>, BoxError> {
-    let mut orders = BufReader::new(tokio::net::UnixStream::from_std(orders)?).lines();
+    let mut orders = BufReader::new(tokio::net::UnixStream::from_std(socket.try_clone()?)?).lines();
     let mut child_exits = signal(SignalKind::child())?;
-    let spared_groups = descendants::adopt_orphans();
+    let job = Pid::from_raw(arguments.job);
+    let descendants = Descendants::adopt(job);
     let mut deadline = Duration::from_millis(arguments.deadline);
     if deadline <= clock::now() {
         return Ok(None);
     }
 
-    let (program, options) = arguments.command.split_first().ok_or("a command is missing")?;
-    let spawned = process::Command::new(program).args(options).stdin(input).process_group(0).spawn();
-    let child = spawned.map_err(|error| format!("cannot run '{}': {error}", program.display()))?;
-    let command_pid = Pid::from_child(&child);
+    let command_pid = spawn(&arguments.command, input, job)?;
 
     let mut status = None;
-    let mut last_signal = None;
-    // The process groups that have received `last_signal`.
-    let mut signalled = HashSet::new();
+    let mut signalling = None;
+    let mut may_leave_descendants = false;
     let mut expiring = pin!(expiry(deadline));
     loop {
         tokio::select! {
@@ -180,36 +198,54 @@ async fn run_command(
                         deadline = Duration::from_millis(end);
                         expiring.set(expiry(deadline));
                     }
-                    Some(Order::Signal(signal)) => {
-                        last_signal = Signal::from_named_raw(signal);
-                        signalled.clear();
-                    }
+                    Some(Order::Signal(signal)) => signalling = Signalling::new(signal),
+                    Some(Order::Finish) => may_leave_descendants = true,
                     // `quorate lock` has ended.
                     None => break,
                 }
             }
             () = &mut expiring => break,
             _ = child_exits.recv() => (),
-            () = sleep(ORPHAN_INTERVAL), if last_signal.is_some() => (),
+            () = sleep(ORPHAN_INTERVAL), if signalling.is_some() => (),
         }
 
+        let was_running = status.is_none();
         let has_descendants = descendants::reap(|process, code| {
             if process == command_pid {
                 status = Some(code);
             }
         });
-        // After a signal, descendants that outlive the command still need the lock, so wait for them.
-        let awaits_descendants = last_signal.is_some() && has_descendants;
+        if was_running && status.is_some() && has_descendants {
+            let _ = socket.write_all(&[COMMAND_ENDED]);
+        }
+
+        // After a signal, descendants that outlive the command still need the lock, so wait for them. Only
+        // `quorate lock` knows whether the terminal has sent one.
+        let awaits_descendants = has_descendants && (signalling.is_some() || !may_leave_descendants);
         if status.is_some() && !awaits_descendants && clock::now() < deadline {
             return Ok(status);
         }
-        if let Some(signal) = last_signal {
-            descendants::signal_children(command_pid, signal, &mut signalled);
+        if let Some(signalling) = &mut signalling {
+            descendants.signal(command_pid, signalling);
         }
     }
 
-    descendants::kill_all(command_pid, &spared_groups).await;
+    descendants.kill_all(command_pid).await;
     Ok(None)
+}
+
+/// Starts the command in the `job`, or else in a new process group.
+fn spawn(command: &[OsString], input: OwnedFd, job: Option<Pid>) -> Result<Pid, BoxError> {
+    let (program, options) = command.split_first().ok_or("a command is missing")?;
+    match process::Command::new(program).args(options).stdin(input).process_group(Pid::as_raw(job)).spawn() {
+        Ok(child) => Ok(Pid::from_child(&child)),
+        Err(error) => {
+            // Nothing is left to guard. Outside the job, `stty tostop` would suspend this process when it
+            // prints the error.
+            let _ = setpgid(None, job);
+            Err(format!("cannot run '{}': {error}", program.display()).into())
+        }
+    }
 }
 
 /// Waits until a deadline has passed, and then briefly for orders that have already arrived.
